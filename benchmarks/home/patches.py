@@ -22,7 +22,7 @@ from swarm.net import audited
 from swarm.node.discovery import announcements
 from swarm.node.spot_checks import coordinator
 from swarm.reduce import cohorts
-from swarm.reduce.pacing import SilenceDetector
+from swarm.reduce.silence import SilenceDetector
 from swarm.round import broadcast
 from swarm.storage import head, write_budget
 from swarm.storage.head import Head, Successor

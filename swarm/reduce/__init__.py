@@ -1,5 +1,21 @@
-"""The reduction: under one roster every peer gets the same mean of all updates, chunk by chunk.
+"""The all-reduce, which gives every peer of a roster the same mean of all updates, chunk by chunk.
 
-`swarm.round` forms groups, decides and commits; this package does none of that. Read `reduction.py` first, then
-`plan.py`, which says which peer owns which chunk. Each reduction sums updates either in the open or masked (`secure/`).
+Forming the roster, voting and committing are the job of `swarm.round`. Throughout this package, a peer is identified
+by its *index* in the roster. A *part* is one chunk of one peer's update, a *sum* is a group's mean of a chunk on its
+way to a higher owner, and a *result* is the final mean of a chunk. Read the modules in this order:
+
+    reduction.py       one peer's all-reduce in one attempt: lanes, and the takeover of a failed owner's chunks
+    plan.py            which peer owns which chunk (`cohorts.py` sizes the groups of large regions)
+    attempt.py         the state that the modules share during an attempt
+    exchange.py        the sender's side of a lane
+    owner.py           the owner's side: when a sum is complete, and where it goes
+    open_sums.py       the arithmetic of the sums
+    branch_senders.py  who may send the sum of another group
+    delivery.py        quantisation and error feedback
+    guarded_sum.py     robust aggregation, with the evidence that `judge.py` keeps across rounds
+    inspector.py       signatures and checks on the owners' means
+    pacing.py          keeps lanes at equal progress
+    arrivals.py        timings for adaptive deadlines, and the detection of slow senders
+    silence.py         the detection of dead peers
+    secure/            the replacements for some of these under secure aggregation
 """

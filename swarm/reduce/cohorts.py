@@ -1,12 +1,14 @@
-"""Chooses the owners of a large region's cohorts, and counts the auxiliary peers that a swarm needs. Pure.
+"""Chooses the owners of a large region's cohorts, and computes how many auxiliary peers a swarm needs.
 
-For charters with `round_seconds`. An owner *carries* as many peers as its link can send all results to in half a
-round. The other half is for forming, voting, late peers, and the cohort of an owner that is lost.
+This applies to runs with timed rounds, where `plan.py` divides a large region into groups called cohorts. An owner's
+*capacity* is the number of peers to which its link can send all results in half a round. The other half is reserved
+for forming the roster, voting, late peers, and taking over the cohort of an owner that fails.
 
-The fastest owners are taken until they carry all peers. A server gets a cohort of its own, and home PCs share one. So
-most peers open one lane, and volunteers own nothing while servers suffice.
+The fastest owners are chosen until their capacities cover all peers. A server gets a cohort of its own, whereas home
+PCs share one as a *team*. As a result, most peers open a single lane, and volunteers own nothing while the servers
+suffice.
 
-All numbers are integers, so that all peers agree.
+All functions are pure and use only integers, so that all peers reach the same result.
 """
 
 from collections.abc import Mapping
@@ -14,65 +16,81 @@ from collections.abc import Mapping
 from swarm.chain.run import Run
 
 SERVER_BPS = 940_000_000
-"""TCP's rate on a link of 1 Gbit/s. An auxiliary peer counts as so fast until a round has measured it."""
+"""TCP's rate on a link of 1 Gbit/s, which is assumed for an auxiliary peer until a round has measured it."""
 MAX_COHORT_PEERS = 256
-"""The most peers that one owner is meant to carry. Each takes a lane, and memory for a window of parts."""
-_UNITS = 1000
-"""Loads are in thousandths of a peer."""
+"""The maximum capacity of one owner, for which every peer costs a lane and the memory for a window of parts."""
+_UNITS_PER_PEER = 1000
 
-Loads = dict[int, int]
-"""By seat, the peers that an owner carries."""
+Capacities = dict[int, int]
+"""Each owner's capacity in thousandths of a peer, by roster index."""
 
 
 def auxiliary_peers_needed(run: Run, trainers: int, server_bps: int = SERVER_BPS) -> int:
-    """The auxiliary peers that carry so many trainers, even if none of these can be dialled."""
-    trainers_each = max(1, _load(server_bps, run.of_round(1).peer_bps) // _UNITS - 1)
-    return -(-trainers // trainers_each)
+    """Return how many auxiliary peers can serve this many trainers, even if none of the trainers is dialable."""
+    capacity = _capacity(server_bps, run.of_round(1).peer_bps)
+    trainers_per_server = max(1, capacity // _UNITS_PER_PEER - 1)
+    return -(-trainers // trainers_per_server)
 
 
-def choose_owners(proven: Mapping[int, int], unproven: Mapping[int, int], peers: int, each_bps: int) -> Loads:
-    """The fewest owners that carry a region's peers, fastest first; all owners if they are too few.
+def choose_owners(proven: Mapping[int, int], unproven: Mapping[int, int], peers: int, peer_bps: int) -> Capacities:
+    """Return the fewest owners that can serve a region, fastest first, or all of them if even they are too few.
 
     Args:
-        proven, unproven: rates by seat. Unproven seats own only if the others would need over a whole round.
-        each_bps: the result of `peer_bps`.
+        proven: The rates of the candidates with enough past service, by roster index.
+        unproven: The rates of the others, which are chosen only if the proven ones would need more than a whole round.
+        peers: The number of peers in the region.
+        peer_bps: The rate that an owner needs for each peer that it serves (`Run.peer_bps`).
     """
-    needed = peers * _UNITS
-    first, second = (_fastest_first(rates_bps, each_bps) for rates_bps in (proven, unproven))
-    if 2 * sum(first.values()) >= needed:
-        second = {}
-    if first:  # no parameter server: one owner takes over half only if the other proven ones cannot carry it
-        fastest = next(iter(first))
-        others = sum(first.values()) - first[fastest]
-        first[fastest] = min(first[fastest], max(needed // 2, needed - others))
-        first = {participant: min(load, first[fastest]) for participant, load in first.items()}
-    chosen: Loads = {}
-    for participant, load in (first | second).items():
+    needed = peers * _UNITS_PER_PEER
+    preferred = _capacities_fastest_first(proven, peer_bps)
+    reserve = _capacities_fastest_first(unproven, peer_bps)
+    if 2 * sum(preferred.values()) >= needed:
+        reserve = {}
+
+    if preferred:
+        # To avoid a parameter server, one owner serves more than half only if the other proven owners cannot.
+        fastest_capacity, *other_capacities = preferred.values()
+        cap = min(fastest_capacity, max(needed // 2, needed - sum(other_capacities)))
+        preferred = {index: min(capacity, cap) for index, capacity in preferred.items()}
+
+    chosen: Capacities = {}
+    for index, capacity in (preferred | reserve).items():
         if needed <= 0:
             break
-        chosen[participant] = load
-        needed -= load
+        chosen[index] = capacity
+        needed -= capacity
     return chosen
 
 
-def form_teams(loads: Loads, peers: int, most_peers: int) -> list[Loads]:
-    """Divides owners into one team for each cohort. Owners share a cohort only up to about `most_peers`."""
-    total = sum(loads.values())
-    alone = [participant for participant, load in loads.items() if 2 * load * peers >= most_peers * total]
-    shared = [participant for participant in loads if participant not in alone]
-    count = min(len(shared), -(-sum(loads[participant] for participant in shared) * peers // (most_peers * total)))
-    found = [*([participant] for participant in sorted(alone)), *(shared[first::count] for first in range(count))]
-    return [{participant: loads[participant] for participant in team} for team in found]
+def form_teams(capacities: Capacities, peers: int, max_peers: int) -> list[Capacities]:
+    """Divide the owners of a region with `peers` peers into one team for each cohort.
+
+    An owner whose share of the region is at least half of `max_peers` gets a cohort of its own. The others share
+    cohorts of up to about `max_peers` peers.
+    """
+    total = sum(capacities.values())
+    large_owners = [index for index, capacity in capacities.items() if 2 * capacity * peers >= max_peers * total]
+    small_owners = [index for index in capacities if index not in large_owners]
+
+    small_capacity = sum(capacities[index] for index in small_owners)
+    cohorts_needed = -(-small_capacity * peers // (max_peers * total))
+    shared_cohorts = min(len(small_owners), cohorts_needed)
+
+    owner_teams = [{index: capacities[index]} for index in sorted(large_owners)]
+    for start in range(shared_cohorts):
+        owner_teams.append({index: capacities[index] for index in small_owners[start::shared_cohorts]})
+    return owner_teams
 
 
-def _fastest_first(rates_bps: Mapping[int, int], each_bps: int) -> Loads:
-    return {
-        participant: _load(rates_bps[participant], each_bps)
-        for participant in sorted(rates_bps, key=lambda participant: -rates_bps[participant])
-    }
+def _capacities_fastest_first(rates_bps: Mapping[int, int], peer_bps: int) -> Capacities:
+    fastest_first = sorted(rates_bps, key=lambda index: -rates_bps[index])
+    return {index: _capacity(rates_bps[index], peer_bps) for index in fastest_first}
 
 
-def _load(rate_bps: int, each_bps: int) -> int:
-    """An owner's own update takes the rate of one peer. Measured rates may be below the link's, so half is left."""
-    load = _UNITS * rate_bps // each_bps
-    return min(max(load - _UNITS, load // 2, 1), MAX_COHORT_PEERS * _UNITS)
+def _capacity(rate_bps: int, peer_bps: int) -> int:
+    """Return the capacity of an owner with this rate, in thousandths of a peer."""
+    gross = _UNITS_PER_PEER * rate_bps // peer_bps
+    # The owner's own update uses the rate of one peer. That takes at most half of the capacity, however, because a
+    # measured rate may be below what the link can do.
+    net = max(gross - _UNITS_PER_PEER, gross // 2, 1)
+    return min(net, MAX_COHORT_PEERS * _UNITS_PER_PEER)

@@ -1,26 +1,23 @@
-"""Encodes this peer's update for one attempt, and keeps the losses from quantising (error feedback).
+"""Encodes this peer's update for one attempt, and keeps the quantisation errors for error feedback.
 
-`x_N` stays unchanged during a round, so every attempt encodes the same values. After the commit, `settle_chunk`
-puts each counted chunk's loss into the next residual. From then on `x_N` belongs to the next round, even if late
-parts of this round are still being sent.
+Whatever quantisation or a missed round has lost is a peer's *residual*, which it adds to its next update. An update is
+the Shared Base minus the local weights, and a residual is "intended minus applied" in the same direction:
 
-A peer adds what quantisation or a missed round has lost, its *residual*, to its next update. Residuals change only on
-commit, and `swarm.storage.residual` keeps them.
+    x        = update + residual          frozen at a round's first attempt, so that retries encode the same values
+    residual = x - decode(encode(x))      if the chunk was counted (`Codec.encode` computes this in the same pass)
+    residual = x                          if it was not counted, so that the update is only delayed
 
-Sign convention: the outer step subtracts an update from the Shared Base, so an update is base minus local weights. A
-residual is "meant minus applied" in the same direction, so it is always *added*:
+The residual (`swarm.storage.residual`) changes only when a round commits, and `Delivery.settle_chunk` then supplies the
+error of each counted chunk. From the commit on, the memory of `x` belongs to the next round, even if late parts of this
+round are still being sent.
 
-    x        = update + residual          frozen at the first attempt of a round, encoded alike in retries
-    residual = x - decode(encode(x))      if the chunk was counted (`Codec.encode` gives it in the same pass)
-    residual = x                          if the chunk was not counted: nothing is lost, only late
+The owner of a chunk adds its own part unquantised, and quantises the mean once, which deprives every contributor of
+`mean - decoded`. The owner alone carries that error in its residual. It multiplies it by W / w, the total weight over
+its own, because its next update will be scaled by w / W. Over many rounds, the sum of all applied means therefore
+differs from the sum of the true means only by the current residuals (arXiv 1901.09847).
 
-The owner of a chunk adds its own part unquantised, and quantises the mean once. This takes `mean - decoded` from every
-peer in the mean. The owner alone carries that loss in its residual, multiplied by W/w, because its own contribution
-will be scaled by w/W. So over many rounds the sum of all applied means differs from the sum of the true means only by
-the present residuals. (arXiv 1901.09847)
-
-If guards made the owner's part count for less than its weight (`swarm.reduce.guarded_sum`), the factor grows
-accordingly. If they left it out, nobody carries the loss from quantising the mean.
+If the guards have scaled the owner's part down (`guarded_sum.py`), the factor grows accordingly. If they have left it
+out, nobody carries the mean's error.
 """
 
 from collections.abc import Sequence
@@ -39,146 +36,169 @@ from swarm.vector.stored import Int8Chunks, int8_slot_bytes
 from swarm.vector.turns import scratch
 
 
-class AuxiliaryResidual:
-    """Error feedback for an auxiliary peer, which has no update to carry the loss from quantising its means.
+@dataclass(frozen=True)
+class Contribution:
+    """What this peer contributes to a round, together with the gate's permit to send it."""
 
-    It keeps that loss in int8, and adds it to the next result or sum that it makes for the same chunk. The loss is
-    never saved: a restart or a full disk drops at most one quantising error of each chunk.
+    x_N: Readable
+    """The update plus the residual, in float32. It is the same in all attempts of a round."""
+    permit: Permit
+
+
+class Delivery:
+    """Encodes one peer's parts and means in one attempt, and remembers what each encoding has lost.
+
+    The errors are kept in `store`, which should be that of the residual, so that they can move there without a copy.
+    By default they get a store of their own in memory.
+    """
+
+    def __init__(self, run: Run, contribution: Contribution | None, store: ChunkStore | None = None) -> None:
+        self._run = run
+        self.contribution = contribution
+        self._part_errors = Int8Chunks.zeros(run.grid, store)
+        """The quantisation errors of this peer's own parts."""
+        self._mean_errors = Int8Chunks.zeros(run.grid, store)
+        """The scaled quantisation errors of the means that this peer has computed with its own part in them."""
+        self._mean_ids: dict[int, bytes] = {}
+        """What identifies each of those means: the digest of a result, or the contributors' bitmap of a sum."""
+        self.rounding: AuxiliaryResidual | None = None
+        """On an auxiliary peer, the residual that takes the errors of its means."""
+        self.is_over = False
+        """Whether the round is committed. From then on, only `settle_chunk` may read the contribution."""
+
+    def encode_part(self, chunk: int) -> Encoded:
+        """Encode this peer's part of a chunk. After the commit, when no part can count any more, encode zeros."""
+        if self.is_over:
+            return self._run.codec.encode(np.zeros(self._run.grid.length(chunk), np.float32))
+        self._mean_ids.pop(chunk, None)
+        return self._part_errors.put_loss(chunk, self._own_part(chunk), self._run.codec)
+
+    def as_received(self, chunk: int) -> Vector | None:
+        """Return this peer's part as its owner decodes it, or None if there is no update to read.
+
+        The values are in this thread's scratch buffer, so they are valid only until its next use.
+        """
+        if self.is_over or self.contribution is None:
+            return None
+
+        x_n = self._own_part(chunk)
+        data = self._run.codec.encode(x_n)
+        received_n = scratch(x_n.size)
+        self._run.codec.decode_into(data, received_n, is_checked=True)
+        return received_n
+
+    def encode_mean(self, chunk: int, mean_n: Vector, own_share: float, codec: Codec) -> Encoded:
+        """Encode a mean that includes this peer's unquantised part, and keep its error times `own_share`, W / w."""
+        if chunk not in self._mean_ids:
+            return self._mean_errors.put_loss(chunk, mean_n, codec, own_share)
+
+        # This peer quantised its group's sum before it inherited the result, so both errors count.
+        error_n = scratch(mean_n.size)
+        data = codec.encode(mean_n, error_n)
+        scale_error(error_n, own_share)
+        self._mean_errors.add_to(chunk, error_n)
+        with suppress(StateError):
+            self._mean_errors.put(chunk, error_n)
+        return data
+
+    def note_mean(self, chunk: int, mean_id: bytes) -> None:
+        """Record which mean `encode_mean` has encoded: a result by its digest, or a sum by its contributors' bitmap."""
+        self._mean_ids[chunk] = mean_id
+
+    def settle_chunk(self, chunk: int, residual: Int8Chunks, *, digest: bytes, group_bitmap: bytes) -> None:
+        """Write the error of a chunk that the committed round has counted into the next residual.
+
+        That is the error of this peer's last mean if that mean was committed, and otherwise the error of its own part.
+
+        Args:
+            chunk: The chunk's number.
+            residual: The residual for the next round.
+            digest: The digest of the committed result.
+            group_bitmap: The committed result's contributors within this peer's group.
+
+        Raises:
+            StateError: The residual cannot be written.
+        """
+        if self._mean_ids.get(chunk) in (digest, group_bitmap):
+            residual.take(chunk, self._mean_errors)
+        elif chunk in self._part_errors:
+            residual.take(chunk, self._part_errors)
+        else:
+            residual.put(chunk, quantisation_error(self._run, self._own_part(chunk)))
+
+    def close(self) -> None:
+        """Free this attempt's errors. Call this after its last chunk has been settled."""
+        self._mean_errors.clear()
+        self._part_errors.clear()
+
+    def _own_part(self, chunk: int) -> Vector:
+        assert self.contribution is not None
+        return self.contribution.x_N[self._run.grid.bounds(chunk)]
+
+
+class AuxiliaryResidual:
+    """Error feedback for an auxiliary peer, which has no update that could carry the quantisation error of its means.
+
+    It keeps each error in int8, and adds it to the next result or sum that it computes for the same chunk. The errors
+    are never saved, so a restart or a full disk loses at most one error per chunk. They are kept in `store`, or by
+    default in memory.
     """
 
     def __init__(self, fragments: Fragments, store: ChunkStore | None = None) -> None:
-        """By default in a store of its own, in memory."""
         self._fragments = fragments
-        self._store = store or ChunkStore(int8_slot_bytes(fragments.whole))
-        self._kept: dict[int, Int8Chunks] = {}
-        """Losses of committed results, by fragment."""
+        self._store = ChunkStore(int8_slot_bytes(fragments.whole)) if store is None else store
+        self._committed: dict[int, Int8Chunks] = {}
+        """The errors of committed results, by fragment."""
         self._fragment = 0
-        self._lost = self._zeros()
-        """Losses of the latest attempt's results."""
+        self._pending = self._zeros()
+        """The errors of the current attempt's means."""
         self.digests: dict[int, bytes] = {}
-        """The digests of those results, or of the results that hold its sums."""
+        """For each chunk, the digest of the result that must be committed for its pending error to count."""
 
     def begin(self, round_number: int) -> "AuxiliaryResidual":
-        """Begins an attempt, and forgets the results of one that was not committed."""
-        self._lost.release()
+        """Begin an attempt, dropping the errors of any earlier attempt that did not commit, and return self."""
+        self._pending.release()
         self._fragment = self._fragments.of_round(round_number)
-        self._lost, self.digests = self._zeros(), {}
-        if self._fragment not in self._kept:
-            self._kept[self._fragment] = self._zeros()
+        self._pending = self._zeros()
+        self.digests = {}
+        if self._fragment not in self._committed:
+            self._committed[self._fragment] = self._zeros()
         return self
 
-    def add_loss(self, chunk: int, mean_n: Vector, share: float = 1.0) -> None:
-        """Adds the chunk's earlier loss to a mean, float32 [n], in place.
+    def add_error(self, chunk: int, mean_n: Vector, share: float = 1.0) -> None:
+        """Add the chunk's error from earlier rounds to a mean, in place.
 
-        `share` is the mean's weight in the round's result: below 1 for a group's sum. Losses are kept at that weight.
+        `share` is the mean's weight in the round's result, which is below 1 for a group's sum. Errors are stored at the
+        scale of the result.
         """
-        self._kept[self._fragment].add_to(chunk, mean_n, 1 / share)
+        self._committed[self._fragment].add_to(chunk, mean_n, 1 / share)
 
     def encode(self, chunk: int, mean_n: Vector, codec: Codec, share: float = 1.0) -> Encoded:
-        """Encodes a mean after `add_loss`, and notes the new loss."""
-        return self._lost.put_loss(chunk, mean_n, codec, share)
+        """Encode a mean to which `add_error` has been applied, and keep the new error as pending."""
+        return self._pending.put_loss(chunk, mean_n, codec, share)
 
     def settle(self, committed: Sequence[bytes]) -> None:
-        """Keeps the losses of the results with these digests, by chunk."""
+        """Keep the pending errors of the results that were committed, given the committed digest of every chunk."""
         for chunk, digest in enumerate(committed):
-            if self.digests.get(chunk) == digest:  # without a new loss, the earlier one is used up all the same
-                self._kept[self._fragment].take(chunk, self._lost)
-        self._lost.clear()
+            if self.digests.get(chunk) == digest:
+                # The earlier error has been used up, so it is replaced even if there is no new one.
+                self._committed[self._fragment].take(chunk, self._pending)
+        self._pending.clear()
         self.digests = {}
 
     def _zeros(self) -> Int8Chunks:
         return Int8Chunks.zeros(self._fragments.grid(self._fragment), self._store)
 
 
-@dataclass(frozen=True)
-class Contribution:
-    """This peer's contribution: `x_N` is update plus residual, float32 [N], the same in all attempts of a round."""
-
-    x_N: Readable
-    permit: Permit
-
-
-class Delivery:
-    """One attempt's encodings of one peer."""
-
-    def __init__(self, run: Run, contribution: Contribution | None, store: ChunkStore | None = None) -> None:
-        """`store` is that of the residual; by default the losses get one of their own, in memory."""
-        self._run = run
-        self.contribution = contribution
-        self._rounded = Int8Chunks.zeros(run.grid, store)
-        """Losses from quantising this peer's own part, by chunk."""
-        self._taken = Int8Chunks.zeros(run.grid, store)
-        """Losses from quantising the means that this peer made with its own part in them, by chunk."""
-        self._means: dict[int, bytes] = {}
-        """For the same chunks, the digest of the result or the bitmap of the sum."""
-        self.rounding: AuxiliaryResidual | None = None
-        """Takes the losses of results, if this is an auxiliary peer."""
-        self.is_over = False
-        """Whether the round is committed. From then on `x_N` is only used to settle it."""
-
-    def encode_part(self, chunk: int) -> Encoded:
-        """This peer's own part of a chunk, encoded. After the commit, when parts come too late, it is all zeros."""
-        if self.is_over:
-            return self._run.codec.encode(np.zeros(self._run.grid.length(chunk), np.float32))
-        self._means.pop(chunk, None)
-        return self._rounded.put_loss(chunk, self._own(chunk), self._run.codec)
-
-    def as_received(self, chunk: int) -> Vector | None:
-        """This peer's part as its owner has decoded it; None if there is no update to read."""
-        if self.is_over or self.contribution is None:
-            return None
-        x_n, codec = self._own(chunk), self._run.codec
-        codec.decode_into(codec.encode(x_n), received_n := scratch(x_n.size), is_checked=True)
-        return received_n
-
-    def encode_mean(self, chunk: int, mean_n: Vector, own_share: float, codec: Codec) -> Encoded:
-        """Encodes a mean that has this peer's own part in it unquantised. The loss goes into this peer's residual."""
-        if chunk not in self._means:
-            return self._taken.put_loss(chunk, mean_n, codec, own_share)
-        # This peer quantised a sum before, and a result now: both losses count.
-        data = codec.encode(mean_n, lost_n := scratch(mean_n.size))
-        scale_error(lost_n, own_share)
-        self._taken.add_to(chunk, lost_n)
-        with suppress(StateError):
-            self._taken.put(chunk, lost_n)
-        return data
-
-    def made(self, chunk: int, mark: bytes) -> None:
-        """Notes the digest of the result, or the bitmap of the sum, that `encode_mean` made."""
-        self._means[chunk] = mark
-
-    def settle_chunk(self, chunk: int, left: Int8Chunks, *, digest: bytes, group_bitmap: bytes) -> None:
-        """Puts the residual of a counted chunk into `left`. Raises StateError.
-
-        `digest` is the committed result's digest. `group_bitmap` has its contributors within this peer's group. If the
-        committed mean is not the last one that this peer made, only the loss of its own part remains.
-        """
-        if self._means.get(chunk) in (digest, group_bitmap):
-            left.take(chunk, self._taken)
-        elif chunk in self._rounded:
-            left.take(chunk, self._rounded)
-        else:
-            left.put(chunk, quantisation_error(self._run, self._own(chunk)))
-
-    def close(self) -> None:
-        """Frees the losses of this attempt, after its last chunk is settled."""
-        self._taken.clear()
-        self._rounded.clear()
-
-    def _own(self, chunk: int) -> Vector:
-        assert self.contribution is not None
-        return self.contribution.x_N[self._run.grid.bounds(chunk)]
-
-
 def quantisation_error(run: Run, x_n: Vector) -> Vector:
-    """The loss from quantising a part, which is encoded again for that."""
-    lost_n = np.empty_like(x_n)
-    run.codec.encode(x_n, lost_n)
-    return lost_n
+    """Return what quantising a part loses, by encoding it again."""
+    error_n = np.empty_like(x_n)
+    run.codec.encode(x_n, error_n)
+    return error_n
 
 
-def scale_error(lost_N: Vector, share: float) -> None:
-    """Turns the loss from quantising a mean into its owner's residual, in place: `share` is W / w."""
+def scale_error(error_n: Vector, share: float) -> None:
+    """Turn a mean's quantisation error into its owner's residual, by multiplying it in place by `share`, W / w."""
     assert share >= 0, share
     if share != 1:
-        np.multiply(lost_N, np.float32(share), out=lost_N)
+        np.multiply(error_n, np.float32(share), out=error_n)

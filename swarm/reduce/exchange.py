@@ -1,4 +1,8 @@
-"""The sender's side of a lane: parts and sums go up to an owner, and results come down on the same stream."""
+"""The sender's side of a lane, which is a stream between a peer and one owner of chunks.
+
+Parts and sums go up to the owner while the results come back on the same stream. `Reduction` opens the lane and calls
+`exchange`. The owner's side is `Reduction.serve`.
+"""
 
 import asyncio
 from collections.abc import Sequence
@@ -11,77 +15,85 @@ from swarm.reduce.owner import Owner
 from swarm.sovereignty.permit import Denied
 from swarm.vector.turns import Turns
 
-_BATCH_CHUNKS = 512
-"""The most chunks that one frame asks for."""
+_MAX_CHUNKS_PER_REQUEST = 512
 
 
 async def exchange(attempt: Attempt, owner: Owner, stream: AuditedStream, chunks: Sequence[int]) -> None:
-    """Sends this peer's part or sum of each chunk to the owner above, and returns once all their results are here.
+    """Send this peer's part or sum of each chunk over a lane, and return once all their results have arrived.
+
+    `owner` is this peer's own `Owner`. For the chunks that it owns in a lower group, its sum replaces this peer's part.
 
     Raises:
-        StreamLostError: the owner is gone.
-        ProtocolError: the owner broke the protocol.
+        StreamLostError: The peer at the other end is gone.
+        ProtocolError: The peer at the other end broke the protocol.
     """
-    sums = [chunk for chunk in chunks if owner.has(chunk)]
-    parts = sorted(set(chunks) - set(sums))
+    sum_chunks = [chunk for chunk in chunks if owner.has_sum(chunk)]
+    part_chunks = sorted(set(chunks) - set(sum_chunks))
     await all_of(
-        _send_parts(attempt, stream, parts),
-        _send_sums(attempt, owner, stream, sums),
-        _take_results(attempt, stream, set(chunks)),
+        _send_parts(attempt, stream, part_chunks),
+        _send_sums(attempt, owner, stream, sum_chunks),
+        _receive_results(attempt, stream, set(chunks)),
     )
 
 
 async def _send_parts(attempt: Attempt, stream: AuditedStream, chunks: Sequence[int]) -> None:
+    """Send this peer's part of each chunk, or only request the results if it has no update for this owner."""
     contribution = attempt.delivery.contribution
-    above = attempt.roster.index[stream.remote]
-    if contribution is None or above not in attempt.plan.neighbours(attempt.index):
-        for start in range(0, len(chunks), _BATCH_CHUNKS):
-            await stream.send(_ask(attempt, chunks[start : start + _BATCH_CHUNKS]))
+    recipient = attempt.roster.index[stream.remote]
+    # A single update never leaves its leaf group.
+    if contribution is None or recipient not in attempt.plan.neighbours(attempt.index):
+        for start in range(0, len(chunks), _MAX_CHUNKS_PER_REQUEST):
+            await stream.send(_result_request(attempt, chunks[start : start + _MAX_CHUNKS_PER_REQUEST]))
         return
-    others = Turns()  # on a fast link `send` never pauses, so other tasks need turns
-    with attempt.parts_pace.lane(stream, len(chunks), attempt.lane_rate_bps(above, len(chunks))) as lane:
+
+    yielder = Turns()  # on a fast link, `send` never yields to other tasks
+    rate_bps = attempt.lane_rate_bps(recipient, len(chunks))
+    with attempt.parts_pacer.lane(stream, len(chunks), rate_bps) as lane:
         for chunk in chunks:
-            await lane.turn()
+            await lane.wait_for_turn()
             if attempt.is_closed:
                 return
             data = await attempt.jobs.run(attempt.delivery.encode_part, chunk)
             if attempt.is_closed:
                 return
             await stream.send(wire.Part(chunk, memoryview(data)), contribution.permit)
-            lane.sent()
-            await others.after(attempt.run.grid.length(chunk))
+            lane.mark_sent()
+            await yielder.after(attempt.run.grid.length(chunk))
 
 
 async def _send_sums(attempt: Attempt, owner: Owner, stream: AuditedStream, chunks: Sequence[int]) -> None:
-    """Sends each sum as soon as it is made. If a sum is empty or may not be sent, asks for the chunk's result."""
-    made: asyncio.Queue[int] = asyncio.Queue()
+    """Send each sum as soon as it is ready. If a sum is empty or the gate denies it, only request the result."""
+    ready: asyncio.Queue[int] = asyncio.Queue()
     for chunk in chunks:
-        owner.send_up_by(chunk, made)
-    others = Turns()
+        owner.notify_when_summed(chunk, ready)
+
+    yielder = Turns()
     for _ in chunks:
-        chunk = await made.get()
-        await others.after(attempt.run.grid.length(chunk))
-        passed = owner.sums.get(chunk)
-        if passed is None or not attempt.roster.contributors(passed.contributors):
-            await stream.send(_ask(attempt, (chunk,)))
+        chunk = await ready.get()
+        await yielder.after(attempt.run.grid.length(chunk))
+        group_sum = owner.sums.get(chunk)
+        if group_sum is None or not attempt.roster.contributors(group_sum.contributors):
+            await stream.send(_result_request(attempt, (chunk,)))
             continue
-        permit = attempt.permit(owner.members_behind(passed), stream.remote)
+
+        permit = attempt.request_permit(owner.members_behind(group_sum), stream.remote)
         if isinstance(permit, Denied):
-            await stream.send(_ask(attempt, (chunk,)))
+            await stream.send(_result_request(attempt, (chunk,)))
         else:
-            await stream.send(passed, permit)
+            await stream.send(group_sum, permit)
 
 
-async def _take_results(attempt: Attempt, stream: AuditedStream, wanted: set[int]) -> None:
-    others = Turns()
-    while wanted:
+async def _receive_results(attempt: Attempt, stream: AuditedStream, pending: set[int]) -> None:
+    yielder = Turns()
+    while pending:
         result = await stream.receive(wire.ChunkResult, attempt.part_limit_bytes)
-        attempt.heard(stream.remote)
-        check_requested(result, wanted)
+        attempt.on_heard(stream.remote)
+        check_requested(result, pending)
+        # The next `receive` overwrites this frame's bytes, so `adopt` must have copied them by then.
         await attempt.adopt(result, stream.remote)
-        wanted.discard(result.chunk)
-        await others.after(attempt.run.grid.length(result.chunk))
+        pending.discard(result.chunk)
+        await yielder.after(attempt.run.grid.length(result.chunk))
 
 
-def _ask(attempt: Attempt, chunks: Sequence[int]) -> wire.GetReduced:
+def _result_request(attempt: Attempt, chunks: Sequence[int]) -> wire.GetReduced:
     return wire.GetReduced(attempt.roster.round, attempt.roster.ballot, tuple(chunks))

@@ -1,12 +1,14 @@
-"""A weighted mean of one chunk's updates that limits very long updates and leaves out contradicting ones.
+"""Computes a robust weighted mean of one chunk, which scales down very long updates and leaves out contradicting ones.
 
-A usual update counts for at most twice the median length, or for a quarter of the mean; no residual keeps the rest.
-Updates of a peer that contradicts all others count for nothing (`judge`): like late ones, they stay in that peer's
-residual. Otherwise this is the plain weighted mean. A group's mean goes up with the mean length of its updates, because
-a mean of many updates is short by itself.
+The *length* of an update is its Euclidean norm. An update of the usual weight counts for at most twice the median
+length, or for as much as moves the mean by a quarter of that median, and no residual keeps what is cut off. The updates
+of a peer that contradicts all others (`judge.py`) do not count at all, so they stay in its residual as if they were
+late. In every other respect this is the plain weighted mean. A group's mean is judged by the mean length of its
+updates, which travels with it, because averaging many updates makes it short.
 
-In a chunk that most peers left idle, the same limits hold for each peer's longest recent chunk instead (`peaks`).
-The median there would silence the only peer that trained it, and a median of busy peers would let a liar set its limit.
+Most peers may leave a chunk *idle*, for example the embedding of a language that they do not train. The median there
+would silence the only peer that trained the chunk, and a median over busy peers alone would let a liar set its own
+limit. In such a chunk, the same limits apply to each peer's longest recent chunk instead, its *peak* (`judge.Peaks`).
 
 Shape letter: n elements of the chunk.
 """
@@ -18,294 +20,392 @@ from dataclasses import dataclass, replace
 import numpy as np
 
 from swarm.identity.peer_id import PeerId
-from swarm.reduce.judge import ALIKE, Agreements, Judge, Pattern, likenesses, pattern, structure_score
+from swarm.reduce.judge import (
+    MIN_MAGNITUDE_AGREEMENT,
+    Agreements,
+    Judge,
+    Pattern,
+    magnitude_agreements,
+    magnitude_pattern,
+    structure_score,
+)
 from swarm.vector.codec_base import Codec
 from swarm.vector.grid import Buffer, Vector, add_weighted, squares
 from swarm.vector.turns import scratch
 
 MAX_LENGTHS = 2.0
-"""An update may be this many median lengths long. One with k times the usual weight has more steps, and may be
-sqrt(k) times longer still. Otherwise many slow peers would cut down the updates of a few fast ones."""
+"""The limit on an update's length, in median lengths. An update with k times the usual weight has more steps, and may
+be sqrt(k) times longer still. Otherwise, many slow peers would scale down the updates of a few fast ones."""
 MAX_SHARE = 0.25
-"""An update may also be longer, if it moves the round's mean by at most this share of the median length. An owner's
-update carries the loss of a whole mean (`swarm.reduce.delivery`), which grows with the number of peers."""
-_IDLE = 1 / 8
-"""A length below this share of a trained one counts as idle: weight decay, old momentum, or a few rows."""
-_CHANCE = 3.0
-"""Standard deviations by which a cosine or a structure must exceed that of noise."""
-_UNRELATED = 0.5
-"""An update's magnitudes are unrelated to the others' below this share of their agreement. Negating keeps it near 1."""
-_STRUCTURED = 0.3
-"""The least share that a structured update gets. It suffices if a third of a peer's chunks show structure."""
-_OPPOSED = -0.4
-"""A structured update's cosine counts as 0 down to this. Its peer raises the rows of its tokens in the model's head,
-and all other languages lower them. That gives about -0.2 with bytes as tokens."""
+"""An update may exceed that limit if it moves the round's mean by at most this share of the median length. This allows
+for an owner's update, which carries the error of a whole mean (`delivery.py`) and so grows with the number of peers."""
+_IDLE_SHARE = 1 / 8
+"""Below this share of a trained length, a chunk counts as idle: it holds weight decay, old momentum or a few rows."""
+_SIGNIFICANT_DEVIATIONS = 3.0
+"""The number of standard deviations by which a cosine or a structure score must exceed that of noise."""
+_UNRELATED_SHARE = 0.5
+"""Magnitudes are unrelated to the others' below this share of the others' agreement. A negated update stays near 1."""
+_STRUCTURED_SHARE = 0.3
+"""The minimum share of the others' agreement that is credited to an update with structure. With this value, a peer is
+safe if a third of its chunks show structure."""
+_TOLERATED_COSINE = -0.4
+"""Down to this value, the cosine of an update with structure counts as 0. A peer raises the rows of its own tokens in
+the model's head while all other languages lower them, which gives about -0.2 when bytes are the tokens."""
 
 _Key = PeerId | int
-"""A peer, or the number of a group's mean."""
+"""Identifies an input of the mean: a single update by its peer, or a group's mean by a serial number."""
 
 
 @dataclass(frozen=True)
-class _Given:
-    """One update, or a group's mean."""
+class _Input:
+    """One input of the mean, which is a single update or a group's mean."""
 
     peers: Collection[PeerId]
     values: Vector | bytes
-    """Encoded, except this peer's own."""
+    """A copy of the encoded values, or the unquantised values of this peer's own update."""
     weight: int
     norm: float
+    """The norm of `values`."""
     length: float
-    """A single update's norm, or the mean length of a group's updates."""
+    """What the limits apply to: a single update's norm, or the mean norm of a group's updates."""
     peak: float
-    """The length that this chunk would have at its sender's peak."""
+    """The length that this chunk would have if it were as large as its sender's peak."""
     may_be_noise: bool = False
+    """Whether its peer adds noise for differential privacy."""
     pattern: Pattern | None = None
-    """The pattern of its magnitudes; None for updates that may be noise, and for groups' means."""
+    """The pattern of its magnitudes. None for a group's mean, and for an update that may be noise."""
     factor: float = 1.0
-    """Scale in the sum, besides the weight."""
+    """The factor by which the guards scale it, in addition to its weight."""
 
     @property
     def pull(self) -> float:
-        """How far this update moves the sum."""
+        """How far this input moves the weighted sum."""
         return self.weight * self.factor * self.norm
 
 
 @dataclass(frozen=True)
 class Merged:
-    """The mean of the updates that count."""
+    """The mean of the updates that the guards have let count."""
 
     values_n: Vector
     length: float
-    """Mean length of the updates after scaling."""
+    """The weighted mean length of the updates, after scaling."""
     own_factor: float
-    """Factor by which this peer's own update counts; 0 if it does not, or if there was no `add_own`.
+    """The factor by which this peer's own update was scaled, or 0 if it was left out or never added.
 
-    It is also 0 for zeros among mostly zeros, so that this peer does not carry the loss from quantising the mean.
-    That loss would pass for a tiny update in the next round, and limit the peers that train."""
+    It is also 0 if this update and most others are zeros, so that this peer does not carry the mean's quantisation
+    error. In the next round that error would pass for a tiny update, and limit the peers that really train."""
     left_out: frozenset[PeerId]
 
 
 class GuardedSum:
-    """The updates of one chunk."""
+    """Collects the updates for one chunk, and merges them into a guarded mean.
+
+    Updates are summed as they arrive, since the guards rarely intervene. They are also kept, so that `merge` can redo
+    the sum with other factors.
+
+    Args:
+        codec: The encoding of the parts and sums.
+        judge: This peer's evidence about other peers.
+        weight: The total weight of the round's updates, including those in other groups.
+        sum_n: The buffer for the sum, whose initial content does not matter.
+        votes: Each peer's vote in medians, 1 by default. This must not depend on claimed tokens, or one peer with a
+            large claim would be the median, and all honest updates would be scaled down to its length.
+    """
 
     def __init__(
         self, codec: Codec, judge: Judge, weight: int, sum_n: Vector, votes: Mapping[PeerId, int] | None = None
     ) -> None:
-        """`weight` is that of all updates of the round, also of those in other groups.
-
-        `sum_n` may hold anything at first. `votes` weigh peers in medians, by default equally. Claimed tokens must not:
-        one peer with a large claim would be the median, and all honest updates would be cut down to its length.
-        """
         self._codec = codec
         self._judge = judge
-        self._weight, self._votes = weight, votes or {}
+        self._round_weight = weight
+        self._votes = votes or {}
         self.sum_n = sum_n
         self._length_per_rms = math.sqrt(sum_n.size)
-        self._given: dict[_Key, _Given] = {}
-        self._summed: dict[_Key, float] = {}
-        """Updates in `sum_n`, with their factors. The judge may change its mind after an update was added."""
-        self._own: PeerId | None = None
+        self._inputs: dict[_Key, _Input] = {}
+        self._summed_factors: dict[_Key, float] = {}
+        """The inputs that are in `sum_n` at present, with the factors that they were added with."""
+        self._own_peer: PeerId | None = None
         self._too_long: set[PeerId] = set()
 
     def add_part(
-        self, peer: PeerId, data: Buffer, weight: int, *, may_be_noise: bool = False, most_rms: float = math.inf
+        self, peer: PeerId, data: Buffer, weight: int, *, may_be_noise: bool = False, max_rms: float = math.inf
     ) -> None:
-        """Adds a single encoded update. Its bytes were checked.
+        """Add one peer's encoded update.
 
-        `may_be_noise` is for peers that add noise for differential privacy. An update above `most_rms` is left out,
-        even if most are: the median would be a broken one's.
+        Args:
+            peer: The sender.
+            data: The encoded values, which the caller has validated. They are copied.
+            weight: The update's weight in the mean.
+            may_be_noise: Whether the peer adds noise for differential privacy.
+            max_rms: An update above this root mean square is left out. Unlike the median, this limit works even if most
+                updates are broken.
         """
-        norm = math.sqrt(squares(x_n := self._decoded(data)))
-        self._note_length(peer, norm, most_rms)
-        found = None if may_be_noise else pattern(x_n)
-        self._take(peer, _Given([peer], bytes(data), weight, norm, norm, self._peak([peer], norm), may_be_noise, found))
+        self._add_update(peer, bytes(data), weight, may_be_noise, max_rms)
 
     def add_own(
-        self, peer: PeerId, x_n: Vector, weight: int, *, may_be_noise: bool = False, most_rms: float = math.inf
+        self, peer: PeerId, x_n: Vector, weight: int, *, may_be_noise: bool = False, max_rms: float = math.inf
     ) -> None:
-        """Adds this peer's own update unquantised. It is judged like all others."""
-        norm = math.sqrt(squares(x_n))
-        self._own = peer
-        self._note_length(peer, norm, most_rms)
-        found = None if may_be_noise else pattern(x_n)
-        self._take(peer, _Given([peer], x_n, weight, norm, norm, self._peak([peer], norm), may_be_noise, found))
+        """Add this peer's own update, unquantised and without copying it. It is judged like those of `add_part`."""
+        self._own_peer = peer
+        self._add_update(peer, x_n, weight, may_be_noise, max_rms)
 
     def add_mean(self, data: Buffer, weight: int, length: float, peers: Collection[PeerId] = ()) -> None:
-        """Adds the encoded mean of a group of `peers`. Its bytes were checked."""
-        norm = math.sqrt(squares(self._decoded(data)))
-        self._take(len(self._given), _Given(peers, bytes(data), weight, norm, length, self._peak(peers, length)))
+        """Add the validated, encoded mean of a group of peers, whose updates have the mean length `length`."""
+        norm = math.sqrt(squares(self._decode(data)))
+        mean = _Input(peers, bytes(data), weight, norm, length, self._update_peak(peers, length))
+        self._add_input(len(self._inputs), mean)
 
     def merge(self, *, has_statistics: bool = False) -> Merged:
-        """The mean of all updates that count, in the memory of `sum_n`.
+        """Apply the guards, and return the mean of the updates that count, in the memory of `sum_n`.
 
-        Running statistics are no evidence for the judge: a peer with other data pulls them against all others for good.
+        A chunk with running statistics, such as those of batch normalisation, is no evidence for the judge, because a
+        peer with different data pulls them against all other peers permanently.
         """
-        counted = self._bounded(self._allowed())
+        counted = self._limit_and_sum(self._allowed_keys())
         if not has_statistics:
-            self._show_judge(counted)
-        if self._allowed() != counted.keys():
-            counted = self._bounded(self._allowed())
-        weight = sum(given.weight for given in counted.values())
+            self._report_to_judge(counted)
+        if self._allowed_keys() != counted.keys():  # the judge has changed its verdict on a peer
+            counted = self._limit_and_sum(self._allowed_keys())
+
+        weight = sum(update.weight for update in counted.values())
         np.divide(self.sum_n, np.float32(weight), out=self.sum_n)
-        length = sum(given.weight * given.factor * given.length for given in counted.values()) / weight
-        own = None if self._own is None else counted.get(self._own)
-        own_factor = own.factor if own is not None and (own.length or self._median_length(counted.values())) else 0.0
-        left_out = frozenset(key for key in self._given.keys() - counted.keys() if isinstance(key, str))
-        return Merged(self.sum_n, length, own_factor, left_out)
+        length = sum(update.weight * update.factor * update.length for update in counted.values()) / weight
+        left_out = frozenset(key for key in self._inputs.keys() - counted.keys() if isinstance(key, str))
+        return Merged(self.sum_n, length, self._own_factor(counted), left_out)
 
     def products(self, along_n: Vector) -> dict[PeerId, tuple[float, float]]:
-        """After `merge`, each counted peer's factor and its update's inner product, as in `wire.ChunkResult`."""
-        found: dict[PeerId, tuple[float, float]] = {}
-        for key, factor in self._summed.items():
-            product = float(np.dot(self._decoded(self._given[key].values), along_n))
-            found |= dict.fromkeys(self._given[key].peers, (factor if isinstance(key, str) else -factor, product))
-        return found
+        """Return each counted peer's factor, and the inner product of its update with `along_n`. Call `merge` first.
 
-    def _note_length(self, peer: PeerId, norm: float, most_rms: float) -> None:
-        if norm > most_rms * self._length_per_rms:
+        As in `wire.ChunkResult`, all peers of a group's mean get that mean's product, marked by a negative factor.
+        """
+        by_peer: dict[PeerId, tuple[float, float]] = {}
+        for key, factor in self._summed_factors.items():
+            update = self._inputs[key]
+            product = float(np.dot(self._decode(update.values), along_n))
+            marked_factor = factor if isinstance(key, str) else -factor
+            by_peer |= dict.fromkeys(update.peers, (marked_factor, product))
+        return by_peer
+
+    # --- collecting ---------------------------------------------------------------------------------------------------
+
+    def _add_update(
+        self, peer: PeerId, values: Vector | bytes, weight: int, may_be_noise: bool, max_rms: float
+    ) -> None:
+        x_n = self._decode(values)
+        norm = math.sqrt(squares(x_n))
+        if norm > max_rms * self._length_per_rms:
             self._too_long.add(peer)
             with self._judge.lock:
-                self._judge.found_too_long(peer)
+                self._judge.report_too_long(peer)
 
-    def _take(self, key: _Key, given: _Given) -> None:
-        self._given[key] = given
+        pattern = None if may_be_noise else magnitude_pattern(x_n)
+        peak = self._update_peak([peer], norm)
+        self._add_input(peer, _Input([peer], values, weight, norm, norm, peak, may_be_noise, pattern))
+
+    def _add_input(self, key: _Key, update: _Input) -> None:
+        self._inputs[key] = update
         if not self._is_left_out(key):
-            self._add(key, given)
+            self._accumulate(key, update)
 
-    def _peak(self, peers: Collection[PeerId], length: float) -> float:
+    def _update_peak(self, peers: Collection[PeerId], length: float) -> float:
+        """Record a length in the peaks of these peers, and return their peak as a length of this chunk."""
         with self._judge.lock:
-            return self._judge.peaks.see(peers, length / self._length_per_rms) * self._length_per_rms
+            return self._judge.peaks.observe(peers, length / self._length_per_rms) * self._length_per_rms
 
-    def _allowed(self) -> set[_Key]:
-        """All updates that the judge does not leave out; all if none would remain."""
-        return {key for key in self._given if not self._is_left_out(key)} or set(self._given)
+    def _decode(self, values: Vector | Buffer) -> Vector:
+        """Return values as floats. Encoded ones go to this thread's scratch buffer, which the next call overwrites."""
+        if isinstance(values, np.ndarray):
+            return values
+        x_n = scratch(self.sum_n.size)
+        self._codec.decode_into(values, x_n, is_checked=True)
+        return x_n
+
+    def _accumulate(self, key: _Key, update: _Input) -> None:
+        scale = update.weight * update.factor
+        is_first = not self._summed_factors
+        self._summed_factors[key] = update.factor
+        if isinstance(update.values, bytes):
+            self._codec.accumulate(update.values, self.sum_n.size, scale, self.sum_n, is_first, is_checked=True)
+        elif is_first:
+            np.multiply(update.values, np.float32(scale), out=self.sum_n)
+        else:
+            add_weighted(self.sum_n, update.values, np.float32(scale))
+
+    # --- limiting lengths ---------------------------------------------------------------------------------------------
+
+    def _allowed_keys(self) -> set[_Key]:
+        """Return the inputs that are not left out, or all of them if none would remain."""
+        allowed = {key for key in self._inputs if not self._is_left_out(key)}
+        if not allowed:
+            return set(self._inputs)
+        return allowed
 
     def _is_left_out(self, key: _Key) -> bool:
         return isinstance(key, str) and (key in self._too_long or self._judge.leaves_out(key))
 
-    def _bounded(self, allowed: Iterable[_Key]) -> dict[_Key, _Given]:
-        """Scales down allowed updates that are too long. Then `sum_n` is the sum of exactly the allowed ones."""
-        given = {key: self._given[key] for key in allowed}
-        median, peak = self._median_length(given.values()), self._peak_if_idle(given.values())
-        usual_weight = self._median([(one, one.weight) for one in given.values()])
-        counted: dict[_Key, _Given] = {}
-        for key, one in given.items():
-            faster = max(1.0, one.weight / usual_weight) if isinstance(key, str) else 1.0
-            most = max(MAX_LENGTHS * math.sqrt(faster), MAX_SHARE * self._weight / one.weight)
-            factor = most * median / one.length if one.length > most * median else 1.0
-            length, usual = one.length, median
-            # Noise for privacy fills all idle rows, and would drown the few trained ones.
-            if peak and factor < 1 and not (one.may_be_noise and median):
-                # by its peak, so that a peer that is too loud elsewhere gains nothing here
-                factor = max(factor, min(1.0, most * peak / one.peak))
-                length, usual = one.peak, peak
-            if isinstance(key, str) and usual > 0:
+    def _limit_and_sum(self, allowed: Iterable[_Key]) -> dict[_Key, _Input]:
+        """Return the allowed inputs with the factors that limit their lengths, and make `sum_n` exactly their sum."""
+        inputs = {key: self._inputs[key] for key in allowed}
+        median_length = self._median_length(inputs.values())
+        median_peak = self._peak_if_idle(inputs.values())
+        median_weight = self._median([(update, update.weight) for update in inputs.values()])
+
+        counted: dict[_Key, _Input] = {}
+        for key, update in inputs.items():
+            speed = max(1.0, update.weight / median_weight) if isinstance(key, str) else 1.0
+            max_ratio = max(MAX_LENGTHS * math.sqrt(speed), MAX_SHARE * self._round_weight / update.weight)
+            max_length = max_ratio * median_length
+            factor = max_length / update.length if update.length > max_length else 1.0
+            length = update.length
+            usual_length = median_length
+
+            # In an idle chunk, peaks are compared instead, so a peer whose updates are too long elsewhere gains nothing
+            # here. Noise for privacy is not allowed this, because it fills all idle rows and would drown trained ones.
+            if median_peak and factor < 1 and not (update.may_be_noise and median_length):
+                factor = max(factor, min(1.0, max_ratio * median_peak / update.peak))
+                length = update.peak
+                usual_length = median_peak
+
+            if isinstance(key, str) and usual_length > 0:
                 with self._judge.lock:
-                    self._judge.measured(key, length / usual, most)
-            counted[key] = replace(one, factor=factor) if factor < 1 else one
-        if self._summed != {key: one.factor for key, one in counted.items()}:
-            self._summed.clear()
-            for key, one in counted.items():
-                self._add(key, one)
+                    self._judge.observe_length(key, length / usual_length, max_ratio)
+            counted[key] = replace(update, factor=factor) if factor < 1 else update
+
+        if self._summed_factors != {key: update.factor for key, update in counted.items()}:
+            self._summed_factors.clear()
+            for key, update in counted.items():
+                self._accumulate(key, update)
         return counted
 
-    def _peak_if_idle(self, given: Collection[_Given]) -> float:
-        """The median peak if most peers left this chunk idle, or else 0."""
-        median = self._median_length(given)
-        presumed = 0.0 if median else self._judge.peaks.presumed_rms * self._length_per_rms
-        peak = self._median([(one, one.peak or presumed) for one in given])
-        return peak if median < _IDLE * peak else 0.0
+    def _own_factor(self, counted: dict[_Key, _Input]) -> float:
+        """Return the value for `Merged.own_factor`."""
+        if self._own_peer is None or self._own_peer not in counted:
+            return 0.0
+        own = counted[self._own_peer]
+        if not own.length and not self._median_length(counted.values()):
+            return 0.0
+        return own.factor
 
-    def _show_judge(self, counted: dict[_Key, _Given]) -> None:
-        patterns = {key: one.pattern for key, one in self._given.items() if isinstance(key, str) and one.pattern}
-        cosines, alike = self._cosines(counted), likenesses(patterns, {key for key in patterns if key in counted})
-        for peer in self._structured(patterns, alike):
-            likeness, others = alike[peer]
-            alike[peer] = max(likeness, _STRUCTURED * others), others
-            if peer in cosines and _OPPOSED < cosines[peer][0] < 0:
-                cosines[peer] = 0.0, cosines[peer][1]
-        # An update that points the others' way is no noise. In a model's head, languages share little else.
-        for peer in alike.keys() & cosines.keys():
-            likeness, others = alike[peer]
-            alike[peer] = max(likeness, cosines[peer][0] - _CHANCE / self._length_per_rms), others
-        excused = self._excused(patterns, counted.values())
-        with self._judge.lock:
-            self._judge.see(cosines, alike, excused)
+    def _peak_if_idle(self, inputs: Collection[_Input]) -> float:
+        """Return the median peak if most peers left this chunk idle, and 0 otherwise."""
+        median_length = self._median_length(inputs)
+        presumed_peak = 0.0 if median_length else self._judge.peaks.presumed_rms * self._length_per_rms
+        median_peak = self._median([(update, update.peak or presumed_peak) for update in inputs])
+        return median_peak if median_length < _IDLE_SHARE * median_peak else 0.0
 
-    def _structured(self, patterns: dict[PeerId, Pattern], alike: Agreements) -> set[PeerId]:
-        """Peers whose dense updates are large in other places than the rest's, and have structure that noise lacks."""
-        return {
-            peer
-            for peer, (likeness, others) in alike.items()
-            if others > ALIKE
-            and likeness < _UNRELATED * others
-            and not patterns[peer].is_sparse
-            and structure_score(self._decoded(self._given[peer].values))
-            > _CHANCE  # last, since it costs a Fourier transform
-        }
+    def _median_length(self, inputs: Iterable[_Input]) -> float:
+        return self._median([(update, update.length) for update in inputs])
 
-    def _excused(self, patterns: dict[PeerId, Pattern], counted: Collection[_Given]) -> set[PeerId]:
-        """Peers that may have trained other rows of this chunk than the rest did."""
-        ranked = sorted((one.pattern for one in counted if one.pattern), key=lambda each: each.untouched)
-        if not ranked or self._peak_if_idle(counted):
-            return set(patterns)
-        median, usual = self._median_length(counted), ranked[len(ranked) // 2]
-        # A new owner knows no peaks yet, but sees that idle peers give the same weight decay.
-        short = [one.pattern for one in counted if one.pattern and one.length <= MAX_LENGTHS * median]
-        may_be_decay = any(map(Pattern.is_twin_of, short, short[1:]))
-        return {
-            peer
-            for peer, own in patterns.items()
-            if own.may_differ_from(usual)
-            or self._given[peer].length < _IDLE * median
-            or (may_be_decay and self._given[peer].length > MAX_LENGTHS * median)
-        }
+    def _median(self, values: list[tuple[_Input, float]]) -> float:
+        """Return the median of one value per input, in which each input counts by the votes of its peers."""
+        ranked = sorted((value, self._votes_of(update), update.weight) for update, value in values)
+        half_votes = sum(votes for _, votes, _ in ranked) / 2
+        half_weight = sum(weight for _, _, weight in ranked) / 2
 
-    def _cosines(self, counted: dict[_Key, _Given]) -> dict[PeerId, tuple[float, float]]:
-        """For each single update: its mean cosine with the others that count, and the others' among themselves."""
-        found: dict[PeerId, tuple[float, float]] = {}
-        whole = squares(self.sum_n)
-        pulls = sum(one.pull for one in counted.values())
-        pulls_squared = sum(one.pull**2 for one in counted.values())
-        for key, one in self._given.items():
-            if not isinstance(key, str) or one.norm == 0:
-                continue
-            own = counted[key].pull if key in counted else 0.0
-            others, others_squared = pulls - own, pulls_squared - own * own
-            pairs = others * others - others_squared
-            if pairs <= 1e-6 * pulls * pulls:
-                continue  # a single other update could only agree with itself
-            along = float(np.dot(self._decoded(one.values), self.sum_n)) / one.norm
-            rest = whole - 2 * own * along + own * own
-            found[key] = (along - own) / others, (rest - others_squared) / pairs
-        return found
-
-    def _decoded(self, values: Vector | Buffer) -> Vector:
-        if isinstance(values, np.ndarray):
-            return values
-        self._codec.decode_into(values, x_n := scratch(self.sum_n.size), is_checked=True)
-        return x_n
-
-    def _add(self, key: _Key, given: _Given) -> None:
-        times, is_first = given.weight * given.factor, not self._summed
-        self._summed[key] = given.factor
-        if isinstance(given.values, bytes):
-            self._codec.accumulate(given.values, self.sum_n.size, times, self.sum_n, is_first, is_checked=True)
-        elif is_first:
-            np.multiply(given.values, np.float32(times), out=self.sum_n)
-        else:
-            add_weighted(self.sum_n, given.values, np.float32(times))
-
-    def _median_length(self, given: Iterable[_Given]) -> float:
-        return self._median([(one, one.length) for one in given])
-
-    def _median(self, figures: list[tuple[_Given, float]]) -> float:
-        """The median by votes. Weight only breaks a tie, so that one laptop does not limit the one GPU beside it."""
-        ranked = sorted(
-            (figure, sum(self._votes.get(peer, 1) for peer in one.peers) or 1, one.weight) for one, figure in figures
-        )
-        half, passed = (sum(each[1] for each in ranked) / 2, sum(each[2] for each in ranked) / 2), (0, 0)
-        for figure, votes, weight in ranked:
-            if (passed := (passed[0] + votes, passed[1] + weight)) >= half:
-                return figure
+        votes_so_far = 0
+        weight_so_far = 0
+        for value, votes, weight in ranked:
+            votes_so_far += votes
+            weight_so_far += weight
+            # Weight only breaks a tie in votes, so that one laptop does not limit the one GPU beside it.
+            if (votes_so_far, weight_so_far) >= (half_votes, half_weight):
+                return value
         return 0.0
+
+    def _votes_of(self, update: _Input) -> int:
+        votes = sum(self._votes.get(peer, 1) for peer in update.peers)
+        return max(1, votes)
+
+    # --- evidence for the judge ---------------------------------------------------------------------------------------
+
+    def _report_to_judge(self, counted: dict[_Key, _Input]) -> None:
+        """Tell the judge how well each single update agrees with the others, in direction and in magnitudes."""
+        patterns = {
+            key: update.pattern for key, update in self._inputs.items() if isinstance(key, str) and update.pattern
+        }
+        directions = self._direction_agreements(counted)
+        magnitudes = magnitude_agreements(patterns, {peer for peer in patterns if peer in counted})
+
+        # An update with rows and columns of its own is no noise, and may come from another language.
+        for peer in self._structured_peers(patterns, magnitudes):
+            agreement, among_others = magnitudes[peer]
+            magnitudes[peer] = max(agreement, _STRUCTURED_SHARE * among_others), among_others
+            if peer in directions:
+                cosine, cosine_among_others = directions[peer]
+                if _TOLERATED_COSINE < cosine < 0:
+                    directions[peer] = 0.0, cosine_among_others
+
+        # Nor is an update that points the same way as the others. In a model's head, languages share little else.
+        chance_cosine = _SIGNIFICANT_DEVIATIONS / self._length_per_rms
+        for peer in magnitudes.keys() & directions.keys():
+            agreement, among_others = magnitudes[peer]
+            cosine, _ = directions[peer]
+            magnitudes[peer] = max(agreement, cosine - chance_cosine), among_others
+
+        excused = self._excused_peers(patterns, counted.values())
+        with self._judge.lock:
+            self._judge.observe_chunk(directions, magnitudes, excused)
+
+    def _structured_peers(self, patterns: dict[PeerId, Pattern], magnitudes: Agreements) -> set[PeerId]:
+        """Return the peers whose dense updates are large in unusual places, but have structure that noise lacks."""
+        structured: set[PeerId] = set()
+        for peer, (agreement, among_others) in magnitudes.items():
+            is_unrelated = among_others > MIN_MAGNITUDE_AGREEMENT and agreement < _UNRELATED_SHARE * among_others
+            if not is_unrelated or patterns[peer].is_sparse:
+                continue
+            # This test comes last, because it costs a Fourier transform.
+            if structure_score(self._decode(self._inputs[peer].values)) > _SIGNIFICANT_DEVIATIONS:
+                structured.add(peer)
+        return structured
+
+    def _excused_peers(self, patterns: dict[PeerId, Pattern], counted: Collection[_Input]) -> set[PeerId]:
+        """Return the peers that may have trained different rows of this chunk than the others did."""
+        by_sparsity = [update.pattern for update in counted if update.pattern]
+        by_sparsity.sort(key=lambda pattern: pattern.untouched)
+        if not by_sparsity or self._peak_if_idle(counted):
+            return set(patterns)
+        usual_pattern = by_sparsity[len(by_sparsity) // 2]
+        median_length = self._median_length(counted)
+        max_length = MAX_LENGTHS * median_length
+
+        # A new owner knows no peaks yet, but it can recognise idle peers by their nearly identical weight decay.
+        short_patterns = [update.pattern for update in counted if update.pattern and update.length <= max_length]
+        others_may_be_idle = any(map(Pattern.is_twin_of, short_patterns, short_patterns[1:]))
+
+        excused: set[PeerId] = set()
+        for peer, pattern in patterns.items():
+            length = self._inputs[peer].length
+            is_idle = length < _IDLE_SHARE * median_length
+            is_busy_among_idle = others_may_be_idle and length > max_length
+            if pattern.may_differ_from(usual_pattern) or is_idle or is_busy_among_idle:
+                excused.add(peer)
+        return excused
+
+    def _direction_agreements(self, counted: dict[_Key, _Input]) -> dict[PeerId, tuple[float, float]]:
+        """Return each single update's mean cosine with the other counted inputs, and their mean cosine with each other.
+
+        The sum is S = sum of p_i u_i, with pulls p_i and unit vectors u_i. Both means, weighted by pulls, therefore
+        follow from the update's inner product with S, without comparing any pairs.
+        """
+        sum_squared = squares(self.sum_n)
+        all_pulls = sum(update.pull for update in counted.values())
+        all_pulls_squared = sum(update.pull**2 for update in counted.values())
+
+        agreements: dict[PeerId, tuple[float, float]] = {}
+        for key, update in self._inputs.items():
+            if not isinstance(key, str) or update.norm == 0:
+                continue
+            own_pull = counted[key].pull if key in counted else 0.0
+            other_pulls = all_pulls - own_pull
+            other_pulls_squared = all_pulls_squared - own_pull * own_pull
+            other_pairs = other_pulls * other_pulls - other_pulls_squared
+            if other_pairs <= 1e-6 * all_pulls * all_pulls:
+                continue  # a single other update could only agree with itself
+
+            projection = float(np.dot(self._decode(update.values), self.sum_n)) / update.norm
+            other_sum_squared = sum_squared - 2 * own_pull * projection + own_pull * own_pull
+            with_others = (projection - own_pull) / other_pulls
+            among_others = (other_sum_squared - other_pulls_squared) / other_pairs
+            agreements[key] = with_others, among_others
+        return agreements

@@ -1,14 +1,13 @@
 """Signs this peer's means, and checks those of other owners against the round's limits (`swarm.chain.lengths`).
 
-    an honest owner   scales its mean down to the limit, encodes it, measures the bytes, and signs
-    a receiver        checks the signature, measures the bytes, and refuses a mean of more than twice the limit
+An honest owner scales its mean down to the limit, encodes it, measures the root mean square of the encoding, and signs
+a *statement* (`wire.MeanMade`) with these figures. A receiver verifies the signature, measures the same bytes, and
+refuses a mean of more than twice the limit. Quantising never doubles a vector's length, so no updates, however wrong,
+can make an honest owner fail this check. Secure sums have no such checks.
 
-Quantising makes no vector twice as long. So no updates, however wrong, can make an honest owner fail the check.
-Secure sums have no such check, since their owners cannot read a mean.
-
-A length says nothing about the direction. So under `aggregation.checked` the owner also signs the inner product of each
-update with the encoded mean. If that is the updates' mean, the weighted mean of these products is its square. Their
-ratio is the `agreement`. Every receiver computes it, and every sender compares its own product.
+A length says nothing about the direction. Under `aggregation.checked`, the owner therefore also signs the inner product
+of each update with the encoded mean, divided by the mean's squared norm. For a true mean, the weighted average of these
+products, the *agreement*, is 1. Every receiver computes the agreement, and every sender verifies its own product.
 
 Shape letters: n elements of a chunk, C contributors.
 """
@@ -41,78 +40,95 @@ from swarm.vector.kernels import kernels
 from swarm.vector.turns import on_loop, scratch
 
 MAX_QUANTISATION_GROWTH = 2.0
-"""Quantising makes a vector at most this many times as long."""
-_ZEROED = 64.0
-"""Quantising makes a vector at most this many times as short."""
-_CANCELLED = 1e-4
-"""A mean below this share of its updates' length is mostly rounding, and agrees with nothing."""
-_MAX_LOSS, _MAX_LOSS_ALONG = 0.5, 0.15
-"""An auxiliary peer's earlier loss is in no update. It may be this share of a checked mean, and this much along it."""
-_OWN_AGREEMENTS, _NEAR_LIMIT = (0.65, 1.5), 0.7
-"""An owner keeps its encoded mean in this range, or above that share of its limit. `is_proof` allows a little more."""
-_SAME_PRODUCT = 1e-3
-"""Two machines' inner products differ by less than this share of the product of the lengths."""
-_FLOAT = np.dtype("<f4")
-PRODUCT_BYTES = 2 * _FLOAT.itemsize
+"""Quantising lengthens a vector by at most this factor."""
+_MAX_QUANTISATION_SHRINKAGE = 64.0
+"""Quantising shortens a vector by at most this factor."""
+_CANCELLED_SHARE = 1e-4
+"""A mean below this share of its updates' length is mostly rounding error, and would agree with none of them."""
+# An auxiliary peer's residual is in no update, so it distorts the agreement. It is added to a checked mean only if its
+# norm, and its component along that mean, are at most these shares of the mean.
+_MAX_RESIDUAL_SHARE = 0.5
+_MAX_RESIDUAL_SHARE_ALONG = 0.15
+# An owner keeps the agreement of its encoded mean within this range, which is a little narrower than what `is_proof`
+# allows. The upper end does not apply once the mean has reached `_NEAR_LIMIT_SHARE` of its limit.
+_MIN_OWN_AGREEMENT = 0.65
+_MAX_OWN_AGREEMENT = 1.5
+_NEAR_LIMIT_SHARE = 0.7
+_PRODUCT_TOLERANCE = 1e-3
+"""The inner products that two machines compute differ by less than this share of the product of the norms."""
+_WIRE_FLOAT = np.dtype("<f4")
+PRODUCT_BYTES = 2 * _WIRE_FLOAT.itemsize
+"""The size of one contributor's row in a mean's `products`: the factor from the guards, and the inner product."""
 
 Mean = TypeVar("Mean", wire.ChunkResult, wire.Sum)
 
 
 class WrongMeanError(ProtocolError):
-    """An owner has signed a mean that no honest owner makes."""
+    """An owner has signed a mean that no honest owner would compute."""
 
 
 def rms_of(values_n: Vector) -> float:
+    """Return the root mean square of a vector, without warning if it is infinite or NaN."""
     with np.errstate(over="ignore", invalid="ignore"):
         return math.sqrt(squares(values_n) / values_n.size)
 
 
 def measure_rms(codec: Codec, data: Buffer, elements: int) -> float:
-    """The length of an encoded mean; NaN if the bytes are none."""
+    """Return the root mean square of an encoded mean, or NaN if the bytes are not a valid encoding."""
     try:
         if isinstance(codec, BlockCodec):
             return math.sqrt(kernels.squares(*codec.checked(data, elements)) / elements)
-        codec.decode_into(data, mean_n := scratch(elements))
+        mean_n = scratch(elements)
+        codec.decode_into(data, mean_n)
     except ProtocolError:
         return math.nan
     return rms_of(mean_n)
 
 
 def stated_length(codec: Codec, mean_n: Vector, data: Buffer, length: float) -> float:
-    """The length to send with a group's encoded mean: `length`, unless the owner above would refuse that by rounding.
+    """Return the length to send with a group's mean `mean_n`, whose encoding is `data`.
 
-    int4 may round most values of a block up. A mean or bytes that rounding does not explain are left to be refused.
+    This is normally `length`, the mean norm of the group's updates. However, int4 may round most values of a block up,
+    so that the owner above would find the encoding too long. In that case it is the norm of the encoding. An excess
+    that rounding cannot explain is not covered up, so that such a mean is refused.
     """
-    root = math.sqrt(mean_n.size)
-    most = max_quantised_norm(codec, length / root)
-    if not len(data) or codec.is_within(data, mean_n.size, most):
+    length_per_rms = math.sqrt(mean_n.size)
+    accepted_rms = max_quantised_norm(codec, length / length_per_rms)
+    if not len(data) or codec.is_within(data, mean_n.size, accepted_rms):
         return length
-    before, after = rms_of(mean_n), measure_rms(codec, data, mean_n.size)
-    return after * root if before <= most and after <= MAX_QUANTISATION_GROWTH * before else length
+
+    exact_rms = rms_of(mean_n)
+    encoded_rms = measure_rms(codec, data, mean_n.size)
+    if exact_rms <= accepted_rms and encoded_rms <= MAX_QUANTISATION_GROWTH * exact_rms:
+        return encoded_rms * length_per_rms
+    return length
 
 
-def describe_length_fault(chunk: int, rms: float, least_rms: float, most_rms: float) -> str:
-    """Describes a mean with a wrong length; empty if the length is within the limits."""
-    if least_rms <= rms <= most_rms:
+def describe_length_fault(chunk: int, rms: float, min_rms: float, max_rms: float) -> str:
+    """Describe what is wrong with a mean's length, to complete "the mean ...", or return "" if it is within limits."""
+    if min_rms <= rms <= max_rms:
         return ""
     if not math.isfinite(rms):
         return f"for chunk {chunk} is not made of numbers"
-    if rms < least_rms:
+    if rms < min_rms:
         return f"for chunk {chunk} is all zeros"
-    return f"for chunk {chunk} has the length {rms:.3g}, and the limit is {most_rms:.3g}"
+    return f"for chunk {chunk} has the length {rms:.3g}, and the limit is {max_rms:.3g}"
 
 
-def describe_proven_fault(made: wire.MeanMade) -> str:
-    """Describes the fault that a statement proves; empty if it proves none."""
-    if not is_proof(made):
+def describe_proven_fault(statement: wire.MeanMade) -> str:
+    """Describe the fault that a statement's own figures prove, or return "" if they prove none."""
+    if not is_proof(statement):
         return ""
-    foreign = f"for chunk {made.chunk} is not the mean of the updates: their agreement is {made.agreement:.2f}, not 1"
-    return describe_length_fault(made.chunk, made.rms, made.least_rms, made.most_rms) or foreign
+    chunk = statement.chunk
+    length_fault = describe_length_fault(chunk, statement.rms, statement.least_rms, statement.most_rms)
+    if length_fault:
+        return length_fault
+    return f"for chunk {chunk} is not the mean of the updates: their agreement is {statement.agreement:.2f}, not 1"
 
 
 @dataclass(eq=False)
 class Inspector:
-    """One peer's signatures and checks in one attempt."""
+    """Signs and checks means for one peer in one attempt. Its methods may run in threads."""
 
     run: Run
     roster: Roster
@@ -120,178 +136,253 @@ class Inspector:
     limits: MeanLimits
     identity: Identity
     on_refused: Callable[[wire.Sealed, str], None]
-    """Called with the statement and the fault of each wrong mean, also of this peer's own."""
+    """Called with the signed statement and the fault of each wrong mean, including this peer's own."""
     on_disputed: Callable[[wire.Sealed], None] = lambda sealed: None
-    """Called with the statement of each result whose product with this peer's update is not the stated one."""
+    """Called with the signed statement of each result that misstates its inner product with this peer's update."""
 
     def __post_init__(self) -> None:
         self.measured: dict[bytes, float] = {}
-        """The lengths of results by digest, so that the vote need not decode them again."""
+        """The root mean square of each result, by digest, so that the vote need not decode it again."""
         self.leaders_faults: dict[bytes, str] = {}
-        """The leader's own wrong results, by digest. It might propose them all the same."""
+        """The faults of the leader's own wrong results, by digest, in case it proposes them anyway."""
         self.own_fault = ""
-        """The first wrong result of this peer itself, in words."""
+        """The fault of the first wrong result that this peer has computed itself, if any."""
+
+    # --- this peer's own means ----------------------------------------------------------------------------------------
 
     def apply_limits(
         self,
         chunk: int,
-        taken: ClosedSum,
-        rounding: AuxiliaryResidual | None,
+        closed: ClosedSum,
+        residual: AuxiliaryResidual | None,
         share: float = 1.0,
         codec: Codec | None = None,
     ) -> ClosedSum:
-        """Brings a closed sum within the limits, in place. Zeros in a busy chunk count no update.
+        """Adjust a mean in place, so that it passes the receivers' checks once it is encoded.
 
-        A mean that is far longer than its updates is this machine's own fault. It stays as it is, so that it is found.
-        `codec` will encode it; that of results by default.
+        Args:
+            chunk: The chunk's number.
+            closed: The mean.
+            residual: An auxiliary peer's residual, which is added to the mean.
+            share: The mean's weight in the round's result.
+            codec: The codec that will encode the mean. By default, that of results.
+
+        Returns:
+            `closed`, or an empty mean that counts no update if it is nearly zero in a chunk that should not be.
         """
-        bitmap, mean_n = self.roster.bitmap(taken.counted), taken.values_n
-        rms, most = rms_of(mean_n), self.limits.most_rms(chunk, bitmap)
-        if not math.isfinite(rms) or rms > max(
-            most, MAX_QUANTISATION_GROWTH * taken.length_of_updates / math.sqrt(mean_n.size)
-        ):
-            return taken
-        if self.run.checks_means and rms < _CANCELLED * taken.length_of_updates / math.sqrt(mean_n.size):
-            mean_n[:] = rms = 0.0
-        true_n = mean_n.copy() if self.run.checks_means else None
-        if rounding is not None and taken.counted:
-            rounding.add_loss(chunk, lost_n := np.zeros_like(mean_n), share)
-            if not self.run.checks_means or _is_minor(lost_n, mean_n + lost_n):
-                mean_n += lost_n
+        bitmap = self.roster.bitmap(closed.counted)
+        mean_n = closed.values_n
+        length_per_rms = math.sqrt(mean_n.size)
+        rms = rms_of(mean_n)
+        max_rms = self.limits.most_rms(chunk, bitmap)
+
+        # A mean that is far longer than its updates is this machine's own fault. Scaling it down would hide that.
+        plausible_rms = MAX_QUANTISATION_GROWTH * closed.length_of_updates / length_per_rms
+        if not math.isfinite(rms) or rms > max(max_rms, plausible_rms):
+            return closed
+
+        if self.run.checks_means and rms < _CANCELLED_SHARE * closed.length_of_updates / length_per_rms:
+            mean_n[:] = 0.0
+            rms = 0.0
+        true_mean_n = mean_n.copy() if self.run.checks_means else None
+
+        if residual is not None and closed.counted:
+            error_n = np.zeros_like(mean_n)
+            residual.add_error(chunk, error_n, share)
+            if not self.run.checks_means or _is_minor_error(error_n, mean_n + error_n):
+                mean_n += error_n
             rms = rms_of(mean_n)
-        if rms > most:
-            np.multiply(mean_n, np.float32(most / rms), out=mean_n)
-        if true_n is not None:
-            _keep_agreement(true_n, mean_n, codec or self.run.result_codec, most)
-        is_zero = min(rms, most) < _ZEROED * self.limits.least_rms(chunk, bitmap)
-        return ClosedSum(frozenset(), np.zeros_like(mean_n)) if is_zero else taken
+
+        if rms > max_rms:
+            np.multiply(mean_n, np.float32(max_rms / rms), out=mean_n)
+        if true_mean_n is not None:
+            _keep_agreement(true_mean_n, mean_n, codec or self.run.result_codec, max_rms)
+
+        if min(rms, max_rms) < _MAX_QUANTISATION_SHRINKAGE * self.limits.least_rms(chunk, bitmap):
+            return ClosedSum(frozenset(), np.zeros_like(mean_n))
+        return closed
 
     def attach_products(self, mean: Mean, updates: GuardedSum | None) -> Mean:
-        """This peer's own mean with its inner products, where the charter wants them."""
+        """Return this peer's mean together with its inner products with the updates, if the charter requires them."""
         if not self.run.checks_means or updates is None:
             return mean
-        codec = self.run.codec if isinstance(mean, wire.Sum) else self.run.result_codec
         try:
-            mean_n = codec.decode(mean.data, self.run.grid.length(mean.chunk))
+            mean_n = self._codec_of(mean).decode(mean.data, self.run.grid.length(mean.chunk))
         except ProtocolError:
             return mean
-        if not ZERO_RMS / 2 < (rms := rms_of(mean_n)) < math.inf:  # half, since a receiver may measure a little more
+
+        # Receivers expect products above ZERO_RMS. The threshold here is lower, since they may measure a little more.
+        rms = rms_of(mean_n)
+        if not ZERO_RMS / 2 < rms < math.inf:
             return mean
+
         mean_n /= np.float32(rms * rms * mean_n.size)
-        found, peers = updates.products(mean_n), self.roster.peers
-        rows = [found[peers[participant]] for participant in self.roster.contributors(mean.contributors)]
-        return msgspec.structs.replace(mean, products=np.array(rows, _FLOAT).tobytes())
+        products = updates.products(mean_n)
+        rows = [products[self.roster.peers[index]] for index in self.roster.contributors(mean.contributors)]
+        return msgspec.structs.replace(mean, products=np.array(rows, _WIRE_FLOAT).tobytes())
 
     def sign(self, mean: Mean) -> Mean:
-        """This peer's own mean with its statement. A wrong one is signed too: that is how others learn of the fault."""
-        made = self._statement(mean)
-        sealed = wire.seal(self.identity, made)
-        if is_proof(made):
-            on_loop(self.on_refused, sealed, describe_proven_fault(made))
-            if not made.is_sum:
-                self.own_fault = self.own_fault or describe_proven_fault(made)
+        """Return this peer's mean with a signed statement. A wrong mean is signed too, so that others learn of it."""
+        statement = self._statement(mean)
+        sealed = wire.seal(self.identity, statement)
+        if is_proof(statement):
+            fault = describe_proven_fault(statement)
+            on_loop(self.on_refused, sealed, fault)
+            if not statement.is_sum and not self.own_fault:
+                self.own_fault = fault
         return msgspec.structs.replace(mean, made=sealed)
 
+    # --- the means of other owners ------------------------------------------------------------------------------------
+
     def check(self, mean: Mean, sender: PeerId) -> tuple[bytes, float]:
-        """Checks another owner's mean, which `sender` may have passed on. Returns its digest and length.
+        """Check another owner's mean, which `sender` may only have relayed. Return its digest and root mean square.
 
         Raises:
-            WrongMeanError: its length or its agreement is wrong. Its maker has been reported.
-            ProtocolError: no owner of the chunk has signed these bytes for this roster.
+            WrongMeanError: The mean's length or agreement is wrong. Its author has been reported.
+            ProtocolError: No owner of the chunk has signed these bytes for this roster.
         """
         if mean.made is None:
             raise ProtocolError("a mean without its owner's signature")
-        stated, maker, own = read_statement(mean.made, self.run.id), mean.made.author, self._statement(mean)
-        if _subject(stated) != _subject(own):
-            if maker == sender:  # no proof for others, but this peer knows who is at the other end
+        claimed = read_statement(mean.made, self.run.id)
+        author = mean.made.author
+        observed = self._statement(mean)
+
+        if _subject(claimed) != _subject(observed):
+            # Others could suspect a relay of changing the bytes, but this peer knows who is at the other end.
+            if author == sender:
                 on_loop(self.on_refused, mean.made, f"for chunk {mean.chunk} is not the one that it has signed")
             raise ProtocolError("a mean that is not the one that its owner has signed")
-        if not (maker == sender if own.is_sum else self._may_own(maker, mean.chunk)):
-            raise ProtocolError("a mean that another peer than an owner of its chunk has signed")
-        if fault := describe_proven_fault(own):
-            if maker == self.roster.ballot.leader:
-                self.leaders_faults[own.digest] = fault
-            on_loop(self.on_refused, mean.made, fault)
-            raise WrongMeanError(f"the mean of {maker} {fault}")
-        return own.digest, own.rms
 
-    def compare(self, result: wire.ChunkResult, participant: int, delivery: Delivery, rms: float) -> None:
-        """Compares this peer's product after `check` has given `rms`. The result counts anyway: this peer may err."""
+        # Results are relayed down the plan's tree, whereas a sum always comes straight from its author.
+        is_by_owner = author == sender if observed.is_sum else self._may_own_result(author, mean.chunk)
+        if not is_by_owner:
+            raise ProtocolError("a mean that another peer than an owner of its chunk has signed")
+
+        # The verdict rests on this peer's own measurements, never on the figures that the author claims.
+        fault = describe_proven_fault(observed)
+        if fault:
+            if author == self.roster.ballot.leader:
+                self.leaders_faults[observed.digest] = fault
+            on_loop(self.on_refused, mean.made, fault)
+            raise WrongMeanError(f"the mean of {author} {fault}")
+        return observed.digest, observed.rms
+
+    def compare(self, result: wire.ChunkResult, own_index: int, delivery: Delivery, rms: float) -> None:
+        """Recompute a result's inner product with this peer's update, and call `on_disputed` if it was misstated.
+
+        `rms` is the value from `check`. A disputed result still counts, because this peer may be the faulty one.
+        """
         if not result.products or result.made is None or result.made.author == self.identity.peer_id:
             return
-        participants = self.roster.contributors(result.contributors)
-        if participant not in participants or len(result.products) != PRODUCT_BYTES * len(participants):
+        contributors = self.roster.contributors(result.contributors)
+        if own_index not in contributors or len(result.products) != PRODUCT_BYTES * len(contributors):
             return
-        factor, stated = np.frombuffer(
-            result.products, _FLOAT, 2, PRODUCT_BYTES * participants.index(participant)
-        ).tolist()
+
+        offset = PRODUCT_BYTES * contributors.index(own_index)
+        factor, stated_product = np.frombuffer(result.products, _WIRE_FLOAT, count=2, offset=offset).tolist()
+        # A negative factor marks the product of a whole group's sum, which only that group's owner knows.
         if factor == 0 or (factor < 0 and self.plan.depth > 1):
-            return  # only the group's owner knows its sum
-        if not ZERO_RMS / 2 < rms < math.inf or (x_n := delivery.as_received(result.chunk)) is None:
             return
-        self.run.result_codec.decode_into(result.data, mean_n := np.empty_like(x_n), is_checked=True)
+        if not ZERO_RMS / 2 < rms < math.inf:
+            return
+        x_n = delivery.as_received(result.chunk)
+        if x_n is None:
+            return
+
+        mean_n = np.empty_like(x_n)  # not `scratch`, which holds x_n
+        self.run.result_codec.decode_into(result.data, mean_n, is_checked=True)
         product = float(np.dot(x_n, mean_n)) / (rms * rms * x_n.size)
-        if not abs(product - stated) <= _SAME_PRODUCT * (1 + rms_of(x_n) / rms):
+        tolerance = _PRODUCT_TOLERANCE * (1 + rms_of(x_n) / rms)
+        if not abs(product - stated_product) <= tolerance:  # NaN fails as well
             on_loop(self.on_disputed, result.made)
 
-    def _agreement(self, mean: Mean) -> float:
-        """The same bits on every CPU; NaN without a factor and a product for each contributor."""
-        weights = [self.roster.weights[participant] for participant in self.roster.contributors(mean.contributors)]
-        if not any(weights) or len(mean.products) != PRODUCT_BYTES * len(weights):
-            return math.nan
-        if not np.isfinite(rows_C2 := np.frombuffer(mean.products, _FLOAT).reshape(-1, 2)).all():
-            return math.nan
-        factors_C = np.abs(rows_C2[:, 0], dtype=np.float64)
-        if factors_C.max() != 1:  # guards lengthen no update, and leave the median one as it is
-            return math.nan
-        return math.fsum((factors_C * rows_C2[:, 1] * weights).tolist()) / sum(weights)
+    def _may_own_result(self, peer: PeerId, chunk: int) -> bool:
+        """Return whether a peer is a chunk's first owner in the root group, or one of its heirs."""
+        plan = self.plan
+        index = self.roster.index.get(peer)
+        if index is None:
+            return False
+        if plan.owner(plan.root, chunk, frozenset()) == index:
+            return True
+        everyone_else = plan.root.indices - {index}
+        return plan.owner(plan.root, chunk, failed=everyone_else) == index
+
+    # --- measuring ----------------------------------------------------------------------------------------------------
 
     def _statement(self, mean: Mean) -> wire.MeanMade:
-        run, chunk, bitmap, is_sum = self.run, mean.chunk, mean.contributors, isinstance(mean, wire.Sum)
-        rms = measure_rms(run.codec if is_sum else run.result_codec, mean.data, run.grid.length(chunk))
-        digest = result_digest(bitmap, mean.data)
+        """Measure an encoded mean, and return the statement that an honest owner would sign for it."""
+        run = self.run
+        is_sum = isinstance(mean, wire.Sum)
+        rms = measure_rms(self._codec_of(mean), mean.data, run.grid.length(mean.chunk))
+        digest = result_digest(mean.contributors, mean.data)
         if not is_sum:
             self.measured[digest] = rms
+
         return wire.MeanMade(
             run_id=run.id,
             round=self.roster.round,
             roster=self.roster.digest,
-            chunk=chunk,
+            chunk=mean.chunk,
             is_sum=is_sum,
             digest=digest,
             rms=rms,
-            least_rms=self.limits.least_rms(chunk, bitmap),
-            most_rms=MAX_QUANTISATION_GROWTH * self.limits.most_rms(chunk, bitmap),
-            products=mean.products and chunk_digest(mean.products),
+            least_rms=self.limits.least_rms(mean.chunk, mean.contributors),
+            most_rms=MAX_QUANTISATION_GROWTH * self.limits.most_rms(mean.chunk, mean.contributors),
+            products=chunk_digest(mean.products) if mean.products else b"",
             agreement=self._agreement(mean) if run.checks_means and rms > ZERO_RMS else 1.0,
         )
 
-    def _may_own(self, peer: PeerId, chunk: int) -> bool:
-        """Whether a peer is the first owner of a chunk's result, or one of its heirs."""
-        participant, plan = self.roster.index.get(peer), self.plan
-        if participant is None:
-            return False
-        if plan.owner(plan.root, chunk, frozenset()) == participant:
-            return True
-        return plan.owner(plan.root, chunk, plan.root.participants - {participant}) == participant
+    def _agreement(self, mean: Mean) -> float:
+        """Return the weighted average of a mean's products, or NaN if they are missing or invalid.
+
+        The result has the same bits on every CPU.
+        """
+        weights = [self.roster.weights[index] for index in self.roster.contributors(mean.contributors)]
+        if not any(weights) or len(mean.products) != PRODUCT_BYTES * len(weights):
+            return math.nan
+        rows_C2 = np.frombuffer(mean.products, _WIRE_FLOAT).reshape(-1, 2)
+        if not np.isfinite(rows_C2).all():
+            return math.nan
+
+        factors_C = np.abs(rows_C2[:, 0], dtype=np.float64)
+        if factors_C.max() != 1:  # the guards lengthen no update, and leave the median one unchanged
+            return math.nan
+        products_C = rows_C2[:, 1]
+        return math.fsum((factors_C * products_C * weights).tolist()) / sum(weights)
+
+    def _codec_of(self, mean: wire.ChunkResult | wire.Sum) -> Codec:
+        return self.run.codec if isinstance(mean, wire.Sum) else self.run.result_codec
 
 
-def _keep_agreement(true_n: Vector, mean_n: Vector, codec: Codec, most_rms: float) -> None:
-    """Rescales a mean in the rare case that quantising would make it fail: few bits shrink a sparse one by a third."""
-    codec.decode_into(codec.encode(mean_n), sent_n := scratch(mean_n.size), is_checked=True)
-    if (rms := rms_of(sent_n)) > ZERO_RMS / 2:
-        agreement, (least, most) = float(np.dot(true_n, sent_n)) / (rms * rms * sent_n.size), _OWN_AGREEMENTS
-        if agreement < least:
-            mean_n *= np.float32(agreement / least)
-        elif agreement > most:
-            mean_n *= np.float32(max(1.0, min(agreement / most, _NEAR_LIMIT * most_rms / rms)))
+def _keep_agreement(true_mean_n: Vector, mean_n: Vector, codec: Codec, max_rms: float) -> None:
+    """Rescale `mean_n` in place, in the rare case that quantising would push its agreement out of range.
+
+    For example, a codec with few bits shrinks a sparse mean by a third.
+    """
+    data = codec.encode(mean_n)
+    decoded_n = scratch(mean_n.size)
+    codec.decode_into(data, decoded_n, is_checked=True)
+    rms = rms_of(decoded_n)
+    if not rms > ZERO_RMS / 2:
+        return
+
+    # The agreement is inversely proportional to the scale of the mean.
+    agreement = float(np.dot(true_mean_n, decoded_n)) / (rms * rms * decoded_n.size)
+    if agreement < _MIN_OWN_AGREEMENT:
+        mean_n *= np.float32(agreement / _MIN_OWN_AGREEMENT)
+    elif agreement > _MAX_OWN_AGREEMENT:
+        growth = min(agreement / _MAX_OWN_AGREEMENT, _NEAR_LIMIT_SHARE * max_rms / rms)
+        mean_n *= np.float32(max(1.0, growth))
 
 
-def _is_minor(lost_n: Vector, with_loss_n: Vector) -> bool:
-    whole = squares(with_loss_n)
-    along = abs(float(np.dot(lost_n, with_loss_n)))
-    return squares(lost_n) <= _MAX_LOSS**2 * whole and along <= _MAX_LOSS_ALONG * whole
+def _is_minor_error(error_n: Vector, corrected_n: Vector) -> bool:
+    """Return whether a residual is small enough to be added to a checked mean, which would give `corrected_n`."""
+    corrected_squared = squares(corrected_n)
+    along_mean = abs(float(np.dot(error_n, corrected_n)))
+    is_short = squares(error_n) <= _MAX_RESIDUAL_SHARE**2 * corrected_squared
+    return is_short and along_mean <= _MAX_RESIDUAL_SHARE_ALONG * corrected_squared
 
 
-def _subject(made: wire.MeanMade) -> tuple[int, bytes, int, bool, bytes, bytes]:
-    return made.round, made.roster, made.chunk, made.is_sum, made.digest, made.products
+def _subject(statement: wire.MeanMade) -> tuple[int, bytes, int, bool, bytes, bytes]:
+    """Return the fields that say which mean a statement is about, as opposed to its measurements."""
+    return statement.round, statement.roster, statement.chunk, statement.is_sum, statement.digest, statement.products

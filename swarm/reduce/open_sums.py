@@ -1,6 +1,11 @@
-"""The sums that one owner has open in one attempt, plain or guarded: counted seats, awaited seats, and values so far.
+"""Holds an owner's running sums during one attempt: their values so far, whom they include, and whom they await.
 
-`owner.py` decides when a sum is closed. Memory is used again from chunk to chunk. Threads may work on different chunks.
+`owner.py` decides when a sum closes. `OpenSums` computes the plain weighted mean, and `GuardedOpenSums` applies the
+guards of `guarded_sum.py`. Threads may work on different chunks at once, but never on the same one.
+
+The bytes of a part or sum are only borrowed from their stream, so they are accumulated or copied before a method
+returns. A sum's own buffer comes from a small pool. `take` hands it to the caller, who returns it with `recycle` once
+the mean is encoded, and must not read it afterwards.
 """
 
 import math
@@ -21,271 +26,314 @@ from swarm.reduce.guarded_sum import GuardedSum
 from swarm.reduce.judge import Judge
 from swarm.vector.grid import Buffer, Vector, add_weighted
 
-_SPARE = 4
+_MAX_SPARE_BUFFERS = 4
+
 KeepPart = Callable[[int, int, Buffer], None]
-"""Gets the chunk, the seat and the bytes of each valid part, in any thread."""
+"""A callback that gets the chunk, the sender's index and the borrowed bytes of each valid part, in any thread."""
 
 
 @dataclass(frozen=True)
 class ClosedSum:
-    """A closed sum."""
+    """The mean of one chunk after its sum has closed, before it is quantised."""
 
     counted: frozenset[int]
-    """Seats whose updates are in the sum."""
+    """The peers whose updates are in the mean."""
     values_n: Vector
-    """The mean of these updates, or zeros if there are none. `recycle` takes their memory back."""
+    """The mean of these updates, or zeros if there are none."""
     own_share: float = 0.0
-    """The sum's weight / this peer's weight: scales the loss from quantising the mean for this peer's residual."""
+    """The total weight divided by this peer's, which scales the quantisation error for this peer's residual."""
     length: float = 0.0
-    """As in `wire.Sum`."""
+    """The value for `wire.Sum.length`, which is 0 unless this is a guarded mean for an owner above."""
     length_of_updates: float = math.inf
-    """The same for results too, if guards have measured it. No mean is longer."""
+    """The mean norm of the updates, if the guards have measured it. Their mean cannot be longer than this."""
     updates: GuardedSum | None = None
-    """The single updates, which guards keep."""
+    """The individual updates, if the guards have kept them."""
 
 
 @dataclass
 class OpenSum:
-    """The open sum of one chunk."""
+    """The running weighted sum of one chunk."""
 
-    sum_N: Vector | None = None
+    sum_n: Vector | None = None
+    """The sum so far, or None until the first update is added."""
     counted: set[int] = field(default_factory=set[int])
-    """Seats whose update is in the sum."""
+    """The peers whose updates are in the sum."""
     settled: set[int] = field(default_factory=set[int])
-    """Seats that send nothing more for this chunk, whether they were counted or not."""
+    """The peers from which nothing more is accepted for this chunk, whether they were counted or not."""
 
 
 class OpenSums:
-    """All open sums of one peer in one attempt."""
+    """All open sums of one peer in one attempt. A chunk's sum is created when it is first used."""
 
     def __init__(self, run: Run, roster: Roster) -> None:
         self._run = run
         self._roster = roster
         self._contributors = frozenset(
-            number for number, participant in enumerate(roster.participants) if participant.contributes
+            index for index, participant in enumerate(roster.participants) if participant.contributes
         )
         self._lost: set[int] = set()
         self._open_sums: dict[int, OpenSum] = {}
-        self._spare: list[Vector] = []
+        self._spare_buffers: list[Vector] = []
 
-    def add(self, chunk: int, participants: Set[int], data: Buffer) -> bool:
-        """Counts the encoded mean over `seats`; False if one of these seats is settled already or gives nothing.
+    def add(self, chunk: int, indices: Set[int], data: Buffer) -> bool:
+        """Add the encoded mean of these peers' updates, and return whether it was counted.
+
+        It is not counted if any of the peers is settled already, or is not a contributor.
 
         Raises:
-            ProtocolError: the bytes are not a valid encoding of this chunk, or exceed the norm bound.
+            ProtocolError: The bytes are not a valid encoding of this chunk, or exceed the charter's norm bound.
         """
-        length = self._run.grid.length(chunk)
-        open_sum = self._open_sum(chunk)
-        if participants & open_sum.settled or not participants <= self._contributors:
-            self._run.codec.check(data, length)
+        elements = self._run.grid.length(chunk)
+        if not self._may_count(chunk, indices):
+            self._run.codec.check(data, elements)
             return False
-        self._run.check_part(data, length)
-        is_first = open_sum.sum_N is None
-        sum_N = self._space(length) if open_sum.sum_N is None else open_sum.sum_N
-        weight = sum(self._roster.weights[participant] for participant in participants)
-        self._run.codec.accumulate(data, length, weight, sum_N, is_first, is_checked=True)
-        self._count(open_sum, participants, sum_N)
+        self._run.check_part(data, elements)
+
+        open_sum = self._open_sum(chunk)
+        is_first = open_sum.sum_n is None
+        sum_n = self._allocate(elements) if open_sum.sum_n is None else open_sum.sum_n
+        self._run.codec.accumulate(data, elements, self._weight_of(indices), sum_n, is_first, is_checked=True)
+        self._mark_counted(open_sum, indices, sum_n)
         return True
 
-    def check_sum(self, passed: wire.Sum) -> None:
-        """Raises ProtocolError where `add_sum` would."""
-        self._run.check_part(passed.data, self._run.grid.length(passed.chunk))
-        self._check_length(passed)
+    def add_part(self, chunk: int, sender: int, data: Buffer) -> None:
+        """Add one peer's encoded part. Invalid bytes raise ProtocolError."""
+        self.add(chunk, {sender}, data)
 
-    def aside(self, passed: wire.Sum) -> wire.Sum:
-        """Copies a group's mean that may count later. Raises ProtocolError like `add_sum`."""
-        self.check_sum(passed)
-        data = memoryview(bytes(passed.data))  # the next frame overwrites this one
-        return wire.Sum(passed.chunk, passed.contributors, data, passed.length)
+    def add_sum(self, indices: Set[int], group_sum: wire.Sum) -> None:
+        """Add a group's mean of these peers' updates. An invalid mean raises ProtocolError."""
+        self._check_length(group_sum)
+        self.add(group_sum.chunk, indices, group_sum.data)
 
-    def add_part(self, chunk: int, participant: int, data: Buffer) -> None:
-        """Counts one seat's part. Raises ProtocolError like `add`."""
-        self.add(chunk, {participant}, data)
-
-    def add_sum(self, participants: Set[int], passed: wire.Sum) -> None:
-        """Counts a group's mean over `seats`. Raises ProtocolError like `add`."""
-        self._check_length(passed)
-        self.add(passed.chunk, participants, passed.data)
-
-    def add_own(self, chunk: int, participant: int, x_n: Vector) -> None:
-        """Counts this peer's own part. It is not sent, so it need not be quantised."""
+    def add_own(self, chunk: int, own_index: int, x_n: Vector) -> None:
+        """Add this peer's own part, which is never sent and so needs no quantising."""
         open_sum = self._open_sum(chunk)
-        if participant in open_sum.settled:
+        if own_index in open_sum.settled:
             return
-        weight = np.float32(self._roster.weights[participant])
-        if open_sum.sum_N is None:
-            sum_N = np.multiply(x_n, weight, out=self._space(x_n.size))
+
+        weight = np.float32(self._roster.weights[own_index])
+        if open_sum.sum_n is None:
+            sum_n = np.multiply(x_n, weight, out=self._allocate(x_n.size))
         else:
-            sum_N = open_sum.sum_N
-            add_weighted(sum_N, x_n, weight)
-        self._count(open_sum, {participant}, sum_N)
+            sum_n = open_sum.sum_n
+            add_weighted(sum_n, x_n, weight)
+        self._mark_counted(open_sum, {own_index}, sum_n)
 
-    def settle(self, chunk: int, participants: Iterable[int]) -> None:
-        """Notes that these seats send nothing more for this chunk."""
-        self._open_sum(chunk).settled.update(participants)
+    def check_sum(self, group_sum: wire.Sum) -> None:
+        """Validate a group's mean without adding it, and raise ProtocolError if `add_sum` would."""
+        self._run.check_part(group_sum.data, self._run.grid.length(group_sum.chunk))
+        self._check_length(group_sum)
 
-    def lose(self, participant: int) -> None:
-        """Notes that a seat is lost, so that no sum waits for it."""
-        self._lost.add(participant)
+    def copy_for_later(self, group_sum: wire.Sum) -> wire.Sum:
+        """Validate a group's mean like `check_sum`, and return a copy that outlives the stream's next frame."""
+        self.check_sum(group_sum)
+        data = memoryview(bytes(group_sum.data))
+        return wire.Sum(group_sum.chunk, group_sum.contributors, data, group_sum.length)
 
-    def is_lost(self, participant: int) -> bool:
-        return participant in self._lost
+    def settle(self, chunk: int, indices: Iterable[int]) -> None:
+        """Neither await nor accept anything more from these peers for this chunk."""
+        self._open_sum(chunk).settled.update(indices)
 
-    def waits_for(self, chunk: int, participants: Set[int]) -> Set[int]:
-        """Those of `seats` whose update may still come."""
-        return (self._contributors & participants) - self._open_sum(chunk).settled - self._lost
+    def lose(self, index: int) -> None:
+        """Mark a peer as lost, so that no sum waits for it."""
+        self._lost.add(index)
 
-    def discard(self, chunk: int) -> None:
-        """Drops the sum of a chunk whose result is here."""
+    def is_lost(self, index: int) -> bool:
+        """Return whether `lose` has been called for a peer."""
+        return index in self._lost
+
+    def waits_for(self, chunk: int, scope: Set[int]) -> Set[int]:
+        """Return the peers in `scope` whose updates for a chunk are still expected."""
+        return (self._contributors & scope) - self._open_sum(chunk).settled - self._lost
+
+    def take(self, chunk: int, own_index: int, *, goes_up: bool) -> ClosedSum:
+        """Close a chunk's sum and return its mean, whose buffer the caller should `recycle`.
+
+        `goes_up` says whether the mean is for an owner above, instead of being the chunk's result.
+        """
         open_sum = self._open_sums.pop(chunk, None)
-        if open_sum is not None and open_sum.sum_N is not None:
-            self.recycle(open_sum.sum_N)
+        if open_sum is None or open_sum.sum_n is None:
+            return self._empty_sum(chunk)
 
-    def take(self, chunk: int, participant: int, *, goes_up: bool) -> ClosedSum:
-        """Closes a sum. `seat` is this peer's own; without `goes_up` the mean is the result."""
-        open_sum = self._open_sums.pop(chunk, None) or OpenSum()
-        if open_sum.sum_N is None:
-            return self._nothing(chunk)
-        weight = sum(self._roster.weights[participant] for participant in open_sum.counted)
-        own_share = weight / self._roster.weights[participant] if participant in open_sum.counted else 0.0
-        mean_n = np.divide(open_sum.sum_N, np.float32(weight), out=open_sum.sum_N)
+        weight = self._weight_of(open_sum.counted)
+        own_share = weight / self._roster.weights[own_index] if own_index in open_sum.counted else 0.0
+        mean_n = np.divide(open_sum.sum_n, np.float32(weight), out=open_sum.sum_n)
         return ClosedSum(frozenset(open_sum.counted), mean_n, own_share)
 
-    def _nothing(self, chunk: int) -> ClosedSum:
-        return ClosedSum(frozenset(), np.zeros(self._run.grid.length(chunk), np.float32))
+    def discard(self, chunk: int) -> None:
+        """Drop a chunk's sum and recycle its buffer. No thread may be working on it."""
+        open_sum = self._open_sums.pop(chunk, None)
+        if open_sum is not None and open_sum.sum_n is not None:
+            self.recycle(open_sum.sum_n)
 
-    def _check_length(self, passed: wire.Sum) -> None:
-        if passed.length:
-            raise ProtocolError("a sum with a length, where the charter averages whole updates")
+    def recycle(self, buffer_n: Vector) -> None:
+        """Return a buffer to the pool, after which another sum may overwrite it at any time."""
+        if len(self._spare_buffers) < _MAX_SPARE_BUFFERS and buffer_n.size == self._run.grid.chunk_elements:
+            self._spare_buffers.append(buffer_n)
 
-    def _count(self, open_sum: OpenSum, participants: Set[int], sum_N: Vector) -> None:
-        open_sum.sum_N = sum_N
-        open_sum.counted |= participants
-        open_sum.settled |= participants
+    def close(self) -> None:
+        """Free all sums now, because an attempt's reference cycles would keep them until a full garbage collection."""
+        for chunk in list(self._open_sums):
+            self.discard(chunk)
+        self._spare_buffers.clear()
+
+    def _allocate(self, elements: int) -> Vector:
+        """Return a buffer with arbitrary content, from the pool if possible."""
+        if elements == self._run.grid.chunk_elements:
+            with suppress(IndexError):  # testing for an empty pool first would race with other threads
+                return self._spare_buffers.pop()
+        return np.empty(elements, np.float32)
 
     def _open_sum(self, chunk: int) -> OpenSum:
         return self._open_sums.setdefault(chunk, OpenSum())
 
-    def recycle(self, sum_N: Vector) -> None:
-        if len(self._spare) < _SPARE and sum_N.size == self._run.grid.chunk_elements:
-            self._spare.append(sum_N)
+    def _empty_sum(self, chunk: int) -> ClosedSum:
+        return ClosedSum(frozenset(), np.zeros(self._run.grid.length(chunk), np.float32))
 
-    def close(self) -> None:
-        """Frees the sums now. An attempt is full of reference cycles, so it lives until a full garbage collection."""
-        for chunk in list(self._open_sums):
-            self.discard(chunk)
-        self._spare.clear()
+    def _weight_of(self, indices: Iterable[int]) -> int:
+        return sum(self._roster.weights[index] for index in indices)
 
-    def _space(self, length: int) -> Vector:
-        if length == self._run.grid.chunk_elements:
-            with suppress(IndexError):
-                return self._spare.pop()
-        return np.empty(length, np.float32)
+    def _may_count(self, chunk: int, indices: Set[int]) -> bool:
+        """Return whether all these peers are contributors that are not settled, so that no update counts twice."""
+        return self._open_sum(chunk).settled.isdisjoint(indices) and indices <= self._contributors
+
+    def _mark_counted(self, open_sum: OpenSum, indices: Set[int], sum_n: Vector) -> None:
+        open_sum.sum_n = sum_n
+        open_sum.counted |= indices
+        open_sum.settled |= indices
+
+    def _check_length(self, group_sum: wire.Sum) -> None:
+        """Check the norm that a sum states for its updates. Without guards, it must not state any."""
+        if group_sum.length:
+            raise ProtocolError("a sum with a length, where the charter averages whole updates")
 
 
 class GuardedOpenSums(OpenSums):
-    """An owner's sums under a charter with guards (`aggregation.guarded`), with the arithmetic of `guarded_sum`."""
+    """An owner's open sums under a charter with guards (`aggregation.guarded`), with one `GuardedSum` per chunk.
+
+    Args:
+        run: The run's settings for this round.
+        roster: The attempt's roster.
+        judge: This peer's evidence about other peers, which outlives the attempt.
+        limits: If given, updates that are too long to have come from inner steps are left out.
+        keep: If given, it is shown every valid part, so that it can keep some for spot checks.
+    """
 
     def __init__(
         self, run: Run, roster: Roster, judge: Judge, limits: MeanLimits | None = None, keep: KeepPart | None = None
     ) -> None:
-        """With `limits`, updates that no inner steps can have made are left out."""
         super().__init__(run, roster)
-        self._limits, self._keep = limits, keep
+        self._limits = limits
+        self._keep_part = keep
         self._judge = judge
         judge.begin(roster.round // run.fragments.sweep_rounds, run.charter.training)
-        self._weight = sum(roster.weights[participant] for participant in self._contributors)
-        self._open: dict[int, GuardedSum] = {}
+        self._round_weight = self._weight_of(self._contributors)
+        self._guarded_sums: dict[int, GuardedSum] = {}
         self._own_factors: dict[int, float] = {}
-        """Factor by which this peer's own update counts, by chunk, until there is a result."""
+        """For each chunk without a result, the factor by which the guards have scaled this peer's own update."""
 
-    def _check_length(self, passed: wire.Sum) -> None:
-        """Refuses a mean that is longer than its updates are on average. NaN fails the comparison as well."""
-        elements, codec = self._run.grid.length(passed.chunk), self._run.codec
-        rms = passed.length / math.sqrt(elements)
-        if not 0 <= rms <= max_quantised_norm(codec, self._run.charter.reduce.max_rms):
-            raise ProtocolError("a sum whose length is above the charter's norm bound (reduce.max_rms)")
-        if not codec.is_within(passed.data, elements, max_quantised_norm(codec, rms)):
-            raise ProtocolError("a sum that is longer than its updates are")
-
-    def add_part(self, chunk: int, participant: int, data: Buffer) -> None:
-        length = self._run.grid.length(chunk)
-        if not self._may_count(chunk, {participant}):
-            self._run.codec.check(data, length)
+    def add_part(self, chunk: int, sender: int, data: Buffer) -> None:
+        elements = self._run.grid.length(chunk)
+        if not self._may_count(chunk, {sender}):
+            self._run.codec.check(data, elements)
             return
-        self._run.check_part(data, length)
-        if self._keep is not None:
-            self._keep(chunk, participant, data)
-        guarded, sender, weight = (
-            self._sum(chunk),
-            self._roster.participants[participant],
-            self._roster.weights[participant],
-        )
-        guarded.add_part(
-            sender.peer, data, weight, may_be_noise=sender.adds_noise, most_rms=self._most_rms(participant)
-        )
-        self._count(self._open_sum(chunk), {participant}, guarded.sum_n)
+        self._run.check_part(data, elements)
+        if self._keep_part is not None:
+            self._keep_part(chunk, sender, data)
 
-    def add_sum(self, participants: Set[int], passed: wire.Sum) -> None:
-        self.check_sum(passed)
-        if self._may_count(passed.chunk, participants):
-            weight = sum(self._roster.weights[participant] for participant in participants)
-            peers = [self._roster.peers[participant] for participant in participants]
-            self._sum(passed.chunk).add_mean(passed.data, weight, passed.length, peers)
-            self._count(self._open_sum(passed.chunk), participants, self._sum(passed.chunk).sum_n)
+        guarded = self._guarded_sum(chunk)
+        entry = self._roster.participants[sender]
+        weight = self._roster.weights[sender]
+        guarded.add_part(entry.peer, data, weight, may_be_noise=entry.adds_noise, max_rms=self._max_rms(sender))
+        self._mark_counted(self._open_sum(chunk), {sender}, guarded.sum_n)
 
-    def add_own(self, chunk: int, participant: int, x_n: Vector) -> None:
-        if participant not in self._open_sum(chunk).settled:
-            guarded, own, weight = (
-                self._sum(chunk),
-                self._roster.participants[participant],
-                self._roster.weights[participant],
-            )
-            guarded.add_own(own.peer, x_n, weight, may_be_noise=own.adds_noise, most_rms=self._most_rms(participant))
-            self._count(self._open_sum(chunk), {participant}, guarded.sum_n)
+    def add_sum(self, indices: Set[int], group_sum: wire.Sum) -> None:
+        self.check_sum(group_sum)
+        if not self._may_count(group_sum.chunk, indices):
+            return
 
-    def take(self, chunk: int, participant: int, *, goes_up: bool) -> ClosedSum:
-        open_sum, guarded = self._open_sums.pop(chunk, None), self._open.pop(chunk, None)
+        guarded = self._guarded_sum(group_sum.chunk)
+        peers = [self._roster.peers[index] for index in indices]
+        guarded.add_mean(group_sum.data, self._weight_of(indices), group_sum.length, peers)
+        self._mark_counted(self._open_sum(group_sum.chunk), indices, guarded.sum_n)
+
+    def add_own(self, chunk: int, own_index: int, x_n: Vector) -> None:
+        if own_index in self._open_sum(chunk).settled:
+            return
+
+        guarded = self._guarded_sum(chunk)
+        entry = self._roster.participants[own_index]
+        weight = self._roster.weights[own_index]
+        guarded.add_own(entry.peer, x_n, weight, may_be_noise=entry.adds_noise, max_rms=self._max_rms(own_index))
+        self._mark_counted(self._open_sum(chunk), {own_index}, guarded.sum_n)
+
+    def take(self, chunk: int, own_index: int, *, goes_up: bool) -> ClosedSum:
+        open_sum = self._open_sums.pop(chunk, None)
+        guarded = self._guarded_sums.pop(chunk, None)
         if open_sum is None or guarded is None:
-            return self._nothing(chunk)
-        fragments, model = self._run.fragments, self._run.charter.model
-        statistics = fragments.in_front(model.statistics, fragments.of_round(self._roster.round), chunk)
-        merged = guarded.merge(has_statistics=statistics > 0)
+            return self._empty_sum(chunk)
+
+        fragments = self._run.fragments
+        fragment = fragments.of_round(self._roster.round)
+        statistics_elements = fragments.in_front(self._run.charter.model.statistics, fragment, chunk)
+        merged = guarded.merge(has_statistics=statistics_elements > 0)
+        left_out = {self._roster.index[peer] for peer in merged.left_out}
+        counted = frozenset(open_sum.counted) - left_out
+
+        # The factor is remembered, because an heir's own update enters its second sum only as part of its first.
         if merged.own_factor:
             self._own_factors[chunk] = merged.own_factor
-        counted = frozenset(open_sum.counted) - {self._roster.index[peer] for peer in merged.left_out}
-        weight = sum(self._roster.weights[one] for one in counted)
-        own = self._roster.weights[participant] * self._own_factors.get(chunk, 0.0)
-        own_share = weight / own if participant in counted and own else 0.0
-        return ClosedSum(counted, merged.values_n, own_share, merged.length if goes_up else 0.0, merged.length, guarded)
+        own_weight = self._roster.weights[own_index] * self._own_factors.get(chunk, 0.0)
+        own_share = 0.0
+        if own_index in counted and own_weight:
+            own_share = self._weight_of(counted) / own_weight
+
+        return ClosedSum(
+            counted,
+            merged.values_n,
+            own_share,
+            length=merged.length if goes_up else 0.0,
+            length_of_updates=merged.length,
+            updates=guarded,
+        )
 
     def discard(self, chunk: int) -> None:
         super().discard(chunk)
         self._own_factors.pop(chunk, None)
-        self._open.pop(chunk, None)
+        self._guarded_sums.pop(chunk, None)
+
+    def _check_length(self, group_sum: wire.Sum) -> None:
+        """Check that a sum's stated length is within the charter's bound, and that the sum does not exceed it."""
+        elements = self._run.grid.length(group_sum.chunk)
+        codec = self._run.codec
+        stated_rms = group_sum.length / math.sqrt(elements)
+        if not 0 <= stated_rms <= max_quantised_norm(codec, self._run.charter.reduce.max_rms):  # NaN fails as well
+            raise ProtocolError("a sum whose length is above the charter's norm bound (reduce.max_rms)")
+        if not codec.is_within(group_sum.data, elements, max_quantised_norm(codec, stated_rms)):
+            raise ProtocolError("a sum that is longer than its updates are")
 
     @cached_property
-    def _votes(self) -> dict[PeerId, int]:
-        """The weights that equal claims would give. The cap keeps a member with many peers from being the median."""
-        participants = [
-            participant
-            for participant, weight in zip(self._roster.participants, self._roster.weights, strict=True)
-            if weight
-        ]
+    def _median_votes(self) -> dict[PeerId, int]:
+        """Each peer's vote in the guards' medians: the weight that it would have if all claimed equally many tokens.
+
+        The charter's cap on a member's weight thus keeps a member with many peers from determining the median.
+        """
+        roster = self._roster
+        weighted = [entry for entry, weight in zip(roster.participants, roster.weights, strict=True) if weight]
         try:
-            votes = self._run.weights([1] * len(participants), [participant.member for participant in participants])
-        except ValueError:  # too many peers for integers under the cap
+            votes = self._run.weights([1] * len(weighted), [entry.member for entry in weighted])
+        except ValueError:  # there are too many peers for integer weights under the cap
             return {}
-        return dict(zip((participant.peer for participant in participants), votes, strict=True))
+        return {entry.peer: vote for entry, vote in zip(weighted, votes, strict=True)}
 
-    def _most_rms(self, participant: int) -> float:
-        return math.inf if self._limits is None else self._limits.max_update_rms(participant)
+    def _max_rms(self, index: int) -> float:
+        if self._limits is None:
+            return math.inf
+        return self._limits.max_update_rms(index)
 
-    def _may_count(self, chunk: int, participants: Set[int]) -> bool:
-        return not participants & self._open_sum(chunk).settled and participants <= self._contributors
-
-    def _sum(self, chunk: int) -> GuardedSum:
-        if chunk not in self._open:
-            sum_n = self._space(self._run.grid.length(chunk))
-            self._open[chunk] = GuardedSum(self._run.codec, self._judge, self._weight, sum_n, self._votes)
-        return self._open[chunk]
+    def _guarded_sum(self, chunk: int) -> GuardedSum:
+        if chunk not in self._guarded_sums:
+            sum_n = self._allocate(self._run.grid.length(chunk))
+            guarded = GuardedSum(self._run.codec, self._judge, self._round_weight, sum_n, self._median_votes)
+            self._guarded_sums[chunk] = guarded
+        return self._guarded_sums[chunk]

@@ -1,12 +1,16 @@
-"""An owner's side of an all-reduce: opens sums, adds parts and sums from below, and passes on each sum when complete.
+"""An owner's side of the all-reduce, which adds up the parts and sums for its chunks and passes on each mean.
 
-A sum closes when nothing more is missing, or at its deadline. Sums close in any order, so a sum that waits for a far
-region does not hold up another. `reduction.py` decides which stream carries what.
+A sum closes when nothing is missing from it, or at its deadline. The root's owner then turns it into the chunk's
+result, and any other owner sends it one level up. Sums close in any order, so one that waits for a distant region does
+not delay the others. The streams are the concern of `reduction.py`, and the arithmetic that of `open_sums.py`.
 
-The event loop decides, and worker threads do the arithmetic (`Attempt.jobs`). A lock gives each sum to one at a time.
+The event loop makes the decisions, while worker threads do the arithmetic (`Attempt.jobs`). A chunk's lock is held for
+as long as a thread works on its sum, and the sum's buffer is never recycled during that time. Code that may run in a
+thread hands its effects on queues and tasks to `on_loop`.
 """
 
 import asyncio
+import itertools
 import math
 from collections import defaultdict, deque
 from collections.abc import Callable, Coroutine, Iterable, Sequence, Set
@@ -17,91 +21,99 @@ from swarm.chain.participant import is_proof
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.net import wire
-from swarm.reduce.attempt import Attempt, BranchSenders
+from swarm.reduce.attempt import Attempt, UpwardFrame
+from swarm.reduce.branch_senders import BranchSenders
 from swarm.reduce.delivery import AuxiliaryResidual
 from swarm.reduce.inspector import Mean, WrongMeanError, stated_length
 from swarm.reduce.open_sums import ClosedSum, OpenSums
-from swarm.reduce.pacing import ChunkQueue
 from swarm.reduce.plan import Group
 from swarm.vector.codec_base import Codec, Encoded
 from swarm.vector.turns import Turns, on_loop
 
+# A sender that answers probes but sends no part is left out after `_STALL_S`, plus the time that `_STALL_FRAMES` frames
+# to each owner take on the slowest link. An owner that kept waiting for it would hold back all other senders.
 _STALL_S = 20.0
 _STALL_FRAMES = 4
-"""How long a peer may owe a part while it only answers questions: these seconds, plus the time that this many frames to
-each owner take on the slowest link. Then it is left out, because an owner that waits for it holds back all others."""
-Given = wire.Part | wire.Sum | wire.GetReduced
-"""Frames from below for a chunk."""
 
 
 class Owner:
-    """The sums of one peer in one attempt."""
+    """The chunks that one peer owns in one attempt."""
 
     def __init__(self, attempt: Attempt, open_sums: OpenSums) -> None:
         self._attempt = attempt
         self._open_sums = open_sums
-        self.speakers = BranchSenders(attempt, open_sums)
+        self.branch_senders = BranchSenders(attempt, open_sums)
         self.spawn: Callable[[Coroutine[None, None, None]], None]
-        """Starts a task that ends with the attempt. The reduction sets it."""
-        self._open: set[int] = set()
-        """Chunks whose sum is yet to be closed."""
-        self._closing: dict[int, tuple[int, Group]] = {}
-        """Chunks whose mean a thread is making, with the scope that they had when it began."""
-        self._locks = defaultdict[int, asyncio.Lock](asyncio.Lock)
-        self._due = deque[int]()
-        """Chunks whose sum may be whole. So many `_closers` look at them."""
-        self._closers = 0
+        """Starts a task that ends with the attempt. `Reduction` sets this."""
+
         self._queue = ChunkQueue()
-        """Places of this peer's own chunks that have no result yet."""
+        """This peer's chunks that have no result yet, which determine the senders' window."""
+        self._open: set[int] = set()
+        """The chunks whose sums still accept parts."""
+        self._closing: dict[int, tuple[int, Group]] = {}
+        """The chunks whose means a thread is computing, each with the scope that it had when the thread began."""
+        self._locks = defaultdict[int, asyncio.Lock](asyncio.Lock)
+        self._to_check = deque[int]()
+        """The chunks whose sums may have become complete."""
+        self._closer_count = 0
+        """The number of tasks that are working through `_to_check`."""
+
         self.sums: dict[int, wire.Sum] = {}
-        """Sums that go up, by chunk. They are kept until the result is here, in case the owner above fails."""
+        """The finished sums for the owners above. Each is kept until its result arrives, in case that owner fails."""
         self._outboxes: dict[int, asyncio.Queue[int]] = {}
-        """By chunk, the queue of the lane that waits for its sum."""
+        """For each chunk, the queue of the lane that is waiting to send its sum."""
 
-    # --- which chunks -------------------------------------------------------------------------------------------------
+    # --- opening sums, and their deadlines ----------------------------------------------------------------------------
 
-    def take_on(self, chunks: Iterable[int]) -> None:
-        """Makes this peer the owner of these chunks. The caller runs `see_to` next."""
+    def open_chunks(self, chunks: Iterable[int]) -> None:
+        """Make this peer the owner of these chunks. The caller then runs `close_by_deadline` for them."""
         for chunk in chunks:
             self._open.add(chunk)
             self._queue.append(chunk)
-            passed = self.sums.get(chunk)
-            if passed is not None:  # the owner above failed and this peer is its heir: its own sum counts first
-                participants = frozenset(self._attempt.roster.contributors(passed.contributors))
-                if participants and not _is_confessed(passed):  # an empty sum is all zeros, and has no weight
-                    self._open_sums.add_sum(participants, passed)
-                self._open_sums.settle(chunk, self._attempt.plan.neighbours(self._attempt.index))
+            own_sum = self.sums.get(chunk)
+            if own_sum is None:
+                continue
 
-    def has(self, chunk: int) -> bool:
-        """Whether this peer's sum of a chunk is open, or on its way up."""
+            # The owner above has failed and this peer is its heir, so the new sum starts with the one that it sent up.
+            # An empty sum is skipped, because it is all zeros and has no weight.
+            contributors = frozenset(self._attempt.roster.contributors(own_sum.contributors))
+            if contributors and not _failed_own_check(own_sum):
+                self._open_sums.add_sum(contributors, own_sum)
+            self._open_sums.settle(chunk, self._attempt.plan.neighbours(self._attempt.index))
+
+    def is_open(self, chunk: int) -> bool:
+        """Return whether this peer is still collecting or computing its sum of a chunk."""
+        return chunk in self._open or chunk in self._closing
+
+    def has_sum(self, chunk: int) -> bool:
+        """Return whether this peer has a sum of a chunk, either open or on its way to the owner above."""
         return self.is_open(chunk) or chunk in self.sums
 
     @property
     def unfinished(self) -> int:
-        """How many of this peer's chunks have no result yet."""
+        """The number of this peer's chunks that have no result yet."""
         return len(self._queue)
 
-    def is_open(self, chunk: int) -> bool:
-        return chunk in self._open or chunk in self._closing
+    async def close_by_deadline(self, chunks: Sequence[int]) -> None:
+        """Close the complete sums among these chunks now, and give up on late senders at each level's deadline."""
+        attempt = self._attempt
+        began_s = monotonic_s()
+        self._close_if_complete(chunks)
 
-    async def see_to(self, chunks: Sequence[int]) -> None:
-        """Closes complete sums at once, others at their deadlines."""
-        attempt, began_s = self._attempt, monotonic_s()
-        self._look_at(chunks)
         for level in range(attempt.plan.depth):
-            closes_s = began_s + attempt.closes_after_s(level)
-            await asyncio.sleep(max(0.0, closes_s - monotonic_s()))
-            first_place = self._queue.first
-            in_time = [chunk for chunk in chunks if attempt.is_in_window(self._queue.of(chunk), first_place)]
-            await self._stop_waiting(in_time, level)
-            if len(in_time) < len(chunks):
-                # Parts beyond the window could not be sent while this owner waited for a late peer.
-                self._look_at(chunks)
-                await asyncio.sleep(max(0.0, closes_s + attempt.respite_s - monotonic_s()))
-                await self._stop_waiting(chunks, level)
+            deadline_s = began_s + attempt.closes_after_s(level)
+            await asyncio.sleep(max(0.0, deadline_s - monotonic_s()))
+            first_position = self._queue.first_position
+            in_window = [chunk for chunk in chunks if attempt.is_in_window(self._queue.position(chunk), first_position)]
+            await self._enforce_deadline(in_window, level)
 
-    async def _stop_waiting(self, chunks: Sequence[int], level: int) -> None:
-        """Gives up the late peers in this peer's own group of that level."""
+            if len(in_window) < len(chunks):
+                # Nobody could send parts beyond the window while this owner waited for a late peer, so allow more time.
+                self._close_if_complete(chunks)
+                await asyncio.sleep(max(0.0, deadline_s + attempt.window_grace_s - monotonic_s()))
+                await self._enforce_deadline(chunks, level)
+
+    async def _enforce_deadline(self, chunks: Sequence[int], level: int) -> None:
         for chunk in chunks:
             if self.is_open(chunk):
                 async with self._locks[chunk]:
@@ -109,277 +121,396 @@ class Owner:
                         self._give_up_waiting(chunk, level)
                 await asyncio.sleep(0)
 
-    # --- from below ---------------------------------------------------------------------------------------------------
+    def _give_up_waiting(self, chunk: int, level: int) -> None:
+        """Stop waiting for the peers in this peer's group at `level` that a chunk's sum still lacks."""
+        waited_s = self._attempt.closes_after_s(level)
+        group_indices = self._attempt.plan.peers_at_level(self._attempt.index, level)
+        self.branch_senders.count_deferred(chunk, group_indices & self._scope_indices(chunk), is_last=True)
+        for sender in sorted(self._missing(chunk) & group_indices):
+            self._attempt.report_lost(sender, "sender", f"its part did not come within {waited_s:.1f} s")
+            self._open_sums.lose(sender)
+        self._close_if_complete([chunk])
 
-    async def room_for(self, chunk: int, given: Given) -> None:
-        """Holds back a sender that is too far ahead of this owner's first unfinished chunk.
+    # --- receiving ----------------------------------------------------------------------------------------------------
 
-        Sums are not held back: they come in any order, and the windows of the owners below bound their number. A frame
-        for a chunk that this peer does not own yet waits until it does, or has the result.
+    async def wait_for_window(self, chunk: int, frame: UpwardFrame) -> None:
+        """Hold back a sender for as long as its frame is too far ahead of this owner's first unfinished chunk.
+
+        Sums are exempt, because they arrive in any order, and the windows of the owners below already bound their
+        number. A frame for a chunk that this peer does not own waits until it inherits the chunk or has its result.
         """
         while chunk not in self._attempt.results:
             if chunk in self._queue:
-                is_near = self._attempt.is_in_window(self._queue.of(chunk), self._queue.first)
-                if is_near or isinstance(given, wire.Sum):
+                is_in_window = self._attempt.is_in_window(self._queue.position(chunk), self._queue.first_position)
+                if is_in_window or isinstance(frame, wire.Sum):
                     return
             await self._attempt.changed.wait()
 
-    async def count(self, participant: int, chunk: int, given: Given) -> None:
-        """Counts a frame from a seat below for a chunk, unless the frame comes too late.
+    async def receive(self, sender: int, chunk: int, frame: UpwardFrame) -> None:
+        """Add a sender's frame to a chunk's sum, unless it is too late. Its bytes are not needed after this returns.
 
         Raises:
-            ProtocolError: the seat may not send this frame.
+            ProtocolError: The frame is invalid, or this sender may not send it.
         """
         if chunk in self._attempt.results:
             return
         async with self._locks[chunk]:
             try:
                 if chunk not in self._attempt.results:
-                    scope = self._scope(chunk)[1].participants if chunk in self._open else frozenset[int]()
-                    await self._attempt.jobs.run(self._count, participant, chunk, given, scope)
+                    scope = self._scope_indices(chunk) if chunk in self._open else frozenset[int]()
+                    await self._attempt.jobs.run(self._add_frame, sender, chunk, frame, scope)
             finally:
-                self._discard_if_settled(chunk)
-                if self._is_whole(chunk):
-                    self._look_at([chunk])
+                self._discard_if_finished(chunk)
+                if self._is_complete(chunk):
+                    self._close_if_complete([chunk])
 
-    def _count(self, participant: int, chunk: int, given: Given, scope: Set[int]) -> None:
-        """`scope` has the seats whose updates may be in the sum; none if it is closed."""
-        if isinstance(given, wire.Sum):
-            given = self._checked(participant, given)
-        if not isinstance(given, wire.Part):
-            self.speakers.hear(participant, chunk, given, scope)
-        elif participant not in self._attempt.plan.neighbours(self._attempt.index):
+    def _add_frame(self, sender: int, chunk: int, frame: UpwardFrame, scope: Set[int]) -> None:
+        """Add a frame to a sum, perhaps in a thread. `scope` holds the sum's peers, and is empty if it has closed."""
+        if isinstance(frame, wire.Sum):
+            frame = self._inspect_sum(sender, frame)
+
+        if not isinstance(frame, wire.Part):
+            self.branch_senders.receive(sender, chunk, frame, scope)
+        elif sender not in self._attempt.plan.neighbours(self._attempt.index):
             raise ProtocolError("a single update from another group")
         elif scope:
-            self._open_sums.add_part(chunk, participant, given.data)
+            self._open_sums.add_part(chunk, sender, frame.data)
 
-    def _checked(self, participant: int, passed: wire.Sum) -> wire.Sum | wire.GetReduced:
-        """A wrong sum counts as none, and its lane stays open: else its sender would take this owner for failed."""
+    def _inspect_sum(self, sender: int, group_sum: wire.Sum) -> wire.Sum | wire.GetReduced:
+        """Return the sum if it passes the inspector's checks, and otherwise a mere request for the result.
+
+        A wrong sum does not end its lane, because its sender would conclude that this owner had failed.
+        """
         attempt = self._attempt
         try:
             if attempt.inspector is not None:
-                attempt.inspector.check(passed, attempt.roster.peers[participant])
+                attempt.inspector.check(group_sum, attempt.roster.peers[sender])
         except WrongMeanError:
-            return wire.GetReduced(attempt.roster.round, attempt.roster.ballot, (passed.chunk,))
-        return passed
+            return wire.GetReduced(attempt.roster.round, attempt.roster.ballot, (group_sum.chunk,))
+        return group_sum
 
-    def owes(self, participant: int, asked: set[int]) -> bool:
-        """Whether a seat has yet to send something for a chunk whose sum is open."""
-        attempt = self._attempt
-        due = self._open - asked
-        return any(attempt.plan.upstream(participant, chunk, attempt.failed) == attempt.index for chunk in due)
+    def expects_more_from(self, sender: int, received: set[int]) -> bool:
+        """Return whether an open sum needs a frame from this sender, apart from the chunks in `received`."""
+        return any(self._sends_here(sender, chunk) for chunk in self._open - received)
 
     def awaited(self) -> dict[int, float]:
-        """Seats that owe this peer a part or sum for one of its first unfinished chunks.
+        """Return the senders that owe a frame within the window, each with how long it may take to send its next one.
 
-        Each has the seconds for which it may only answer questions: no limit for sums, which wait for other peers.
+        The senders of sums have no such limit, because they may be waiting for other peers themselves.
         """
         attempt = self._attempt
-        near = attempt.plan.neighbours(attempt.index)
+        neighbours = attempt.plan.neighbours(attempt.index)
         frames = _STALL_FRAMES * attempt.plan.contenders(attempt.index)
         stall_s = _STALL_S + frames * attempt.run.vector_s / attempt.run.grid.chunks
-        due = [chunk for chunk in self._queue.front(attempt.window_chunks) if chunk in self._open]
-        return {
-            participant: stall_s if participant in near else math.inf
-            for chunk in due
-            for participant in self._missing(chunk)
-            if attempt.plan.upstream(participant, chunk, attempt.failed) == attempt.index
-        }
 
-    def lose(self, participant: int) -> None:
-        """Stops waiting for a lost seat in all sums."""
-        self._open_sums.lose(participant)
-        self.look_again()
+        limits_s: dict[int, float] = {}
+        for chunk in self._queue.front(attempt.window_chunks):
+            if chunk not in self._open:
+                continue
+            for sender in self._missing(chunk):
+                if self._sends_here(sender, chunk):
+                    limits_s[sender] = stall_s if sender in neighbours else math.inf
+        return limits_s
 
-    def look_again(self) -> None:
-        """Closes all sums that wait for nothing more."""
-        self._look_at(sorted(self._open))
+    def _sends_here(self, sender: int, chunk: int) -> bool:
+        attempt = self._attempt
+        return attempt.plan.upstream(sender, chunk, attempt.failed) == attempt.index
 
-    def settled(self, chunk: int) -> None:
-        """Forgets the sum of a chunk whose result is here."""
+    def lose(self, index: int) -> None:
+        """Stop waiting for a lost peer in all sums."""
+        self._open_sums.lose(index)
+        self.close_complete_sums()
+
+    def on_result(self, chunk: int) -> None:
+        """Drop everything that was kept for a chunk, now that it has its result."""
         self._open.discard(chunk)
-        passed, attempt = self.sums.pop(chunk, None), self._attempt
-        if passed is not None and (rounding := attempt.delivery.rounding) is not None:
-            counted = attempt.roster.contributors(passed.contributors)
-            if counted and set(counted) <= set(attempt.roster.contributors(attempt.results[chunk].contributors)):
-                rounding.digests[chunk] = attempt.results.digest(chunk) or b""
-        if (lock := self._locks.pop(chunk, None)) is None or not lock.locked():  # else a thread may have the sum
-            self._discard_if_settled(chunk)
-        self._queue.discard(chunk)
-        if (outbox := self._outboxes.pop(chunk, None)) is not None:
-            outbox.put_nowait(chunk)  # the lane need not wait for this sum
+        own_sum = self.sums.pop(chunk, None)
+        if own_sum is not None:
+            self._note_if_counted(own_sum)
 
-    def _discard_if_settled(self, chunk: int) -> None:
+        # While the lock is held, a thread may be writing to the sum. The lock's holder then discards it afterwards.
+        lock = self._locks.pop(chunk, None)
+        if lock is None or not lock.locked():
+            self._discard_if_finished(chunk)
+
+        self._queue.discard(chunk)
+        self._wake_lane(chunk)  # it need not wait for this sum any more
+
+    def _note_if_counted(self, own_sum: wire.Sum) -> None:
+        """Let an auxiliary peer carry the quantisation error of its sum forward if the result includes that sum."""
+        attempt = self._attempt
+        residual = attempt.delivery.rounding
+        if residual is None:
+            return
+        in_sum = attempt.roster.contributors(own_sum.contributors)
+        if not in_sum:
+            return
+
+        chunk = own_sum.chunk
+        in_result = attempt.roster.contributors(attempt.results[chunk].contributors)
+        if set(in_sum) <= set(in_result):
+            residual.digests[chunk] = attempt.results.digest(chunk) or b""
+
+    def _discard_if_finished(self, chunk: int) -> None:
         if chunk in self._attempt.results:
-            self.speakers.settled(chunk)
+            self.branch_senders.discard(chunk)
             self._open_sums.discard(chunk)
 
-    def send_up_by(self, chunk: int, outbox: "asyncio.Queue[int]") -> None:
-        """Puts the chunk into the queue once, when its sum is made or its result is here."""
-        if chunk in self.sums or chunk in self._attempt.results:
-            outbox.put_nowait(chunk)
-        else:
-            self._outboxes[chunk] = outbox
+    # --- closing sums -------------------------------------------------------------------------------------------------
 
-    def members_behind(self, passed: wire.Sum) -> int:
-        """Number of members whose updates are together in a sum that goes up."""
-        return self._attempt.roster.members_in(passed.contributors)
+    def close_complete_sums(self) -> None:
+        """Start closing all sums from which nothing is missing."""
+        self._close_if_complete(sorted(self._open))
 
-    # --- closing ------------------------------------------------------------------------------------------------------
-
-    def _look_at(self, chunks: Iterable[int]) -> None:
-        """Closes those of these sums that are whole. They may be thousands, so a few tasks take them in turns."""
+    def _close_if_complete(self, chunks: Iterable[int]) -> None:
+        """Start closing the complete sums among these chunks. There may be thousands, so a few tasks share them."""
         if self._attempt.is_closed:
             return
-        self._due += chunks
-        for _ in range(min(len(self._due), self._attempt.jobs.at_once - self._closers)):
-            self._closers += 1
-            self.spawn(self._close_due())
+        self._to_check += chunks
+        new_closers = min(len(self._to_check), self._attempt.jobs.at_once - self._closer_count)
+        for _ in range(new_closers):
+            self._closer_count += 1
+            self.spawn(self._run_closer())
 
-    async def _close_due(self) -> None:
-        others = Turns()
-        while self._due:
-            if (chunk := self._due.popleft()) in self._open:
-                async with self._locks[chunk]:
-                    while self._is_whole(chunk):
-                        await self._close(chunk)
-                await others.after(self._attempt.run.grid.length(chunk))
-        self._closers -= 1
+    async def _run_closer(self) -> None:
+        yielder = Turns()
+        while self._to_check:
+            chunk = self._to_check.popleft()
+            if chunk not in self._open:
+                continue
+            async with self._locks[chunk]:
+                # Closing a sum reopens it if this peer has meanwhile become the root's owner.
+                while self._is_complete(chunk):
+                    await self._close(chunk)
+            await yielder.after(self._attempt.run.grid.length(chunk))
+        self._closer_count -= 1
 
-    def _is_whole(self, chunk: int) -> bool:
-        """Whether an open sum waits for nothing more. The caller has its lock."""
+    def _is_complete(self, chunk: int) -> bool:
+        """Count deferred frames that are due, and return whether an open sum is complete. Needs the chunk's lock."""
         if chunk not in self._open or self._attempt.delivery.is_over or self._attempt.is_closed:
             return False  # a committed round needs no more sums
-        self.speakers.look_again(chunk, self._scope(chunk)[1].participants)
+        self.branch_senders.count_deferred(chunk, self._scope_indices(chunk))
         return not self._missing(chunk)
 
     def _missing(self, chunk: int) -> Set[int]:
-        """Seats that an open sum waits for."""
-        _, scope = self._scope(chunk)
-        return self._open_sums.waits_for(chunk, scope.participants) - {self._attempt.index}
-
-    def _give_up_waiting(self, chunk: int, level: int) -> None:
-        after_s = self._attempt.closes_after_s(level)
-        near = self._attempt.plan.around(self._attempt.index, level)
-        self.speakers.look_again(chunk, near & self._scope(chunk)[1].participants, is_last=True)
-        for participant in sorted(self._missing(chunk) & near):
-            self._attempt.report_lost(participant, "sender", f"its part did not come within {after_s:.1f} s")
-            self._open_sums.lose(participant)
-        self._look_at([chunk])
+        """Return the other peers for which an open sum is waiting."""
+        return self._open_sums.waits_for(chunk, self._scope_indices(chunk)) - {self._attempt.index}
 
     async def _close(self, chunk: int) -> None:
         attempt = self._attempt
         self._open.discard(chunk)
         self._closing[chunk] = self._scope(chunk)
-        await attempt.jobs.run(self._complete, chunk)
-        _, scope = self._closing.pop(chunk)
-        self._discard_if_settled(chunk)
-        if chunk in self.sums and scope is not attempt.plan.root and self._scope(chunk)[1] is attempt.plan.root:
-            self.take_on([chunk])  # the owner above has failed meanwhile
+        await attempt.jobs.run(self._add_own_and_finish, chunk)
+        _, closed_group = self._closing.pop(chunk)
+
+        self._discard_if_finished(chunk)
+        if chunk in self.sums and closed_group is not attempt.plan.root and self._is_root_owner(chunk):
+            self.open_chunks([chunk])  # the owner above failed while the thread was working
         attempt.changed.fire()
 
-    def _complete(self, chunk: int) -> None:
-        """Adds this peer's own part, and finishes the sum."""
+    def _scope(self, chunk: int) -> tuple[int, Group]:
+        """Return the level and the largest group in which this peer owns a chunk.
+
+        The scope grows as other owners fail, but it is frozen while a thread closes the sum.
+        """
+        scope = self._closing.get(chunk)
+        if scope is None:
+            scope = self._attempt.plan.scope(self._attempt.index, chunk, self._attempt.failed)
+        assert scope is not None
+        return scope
+
+    def _scope_indices(self, chunk: int) -> frozenset[int]:
+        """Return the peers whose updates belong in this peer's sum of a chunk."""
+        _, group = self._scope(chunk)
+        return group.indices
+
+    def _is_root_owner(self, chunk: int) -> bool:
+        _, group = self._scope(chunk)
+        return group is self._attempt.plan.root
+
+    # --- computing means, perhaps in a thread -------------------------------------------------------------------------
+
+    def _add_own_and_finish(self, chunk: int) -> None:
         attempt = self._attempt
         if attempt.delivery.is_over:
-            return
+            return  # after the commit, the update's memory belongs to the next round
+
+        # If this peer has sent a sum up before, its own part is already in that.
         contribution = attempt.delivery.contribution
         if contribution is not None and chunk not in self.sums:
             self._open_sums.add_own(chunk, attempt.index, contribution.x_N[attempt.run.grid.bounds(chunk)])
         self._finish(chunk)
 
     def _finish(self, chunk: int) -> None:
-        """Makes the result, or the sum to pass on."""
-        if self._scope(chunk)[1] is self._attempt.plan.root:
-            self._conclude(chunk)
+        """Turn a complete sum into the chunk's result, or into a sum for the owner above."""
+        if self._is_root_owner(chunk):
+            self._compute_result(chunk)
         else:
             self._pass_up(chunk)
 
-    def _scope(self, chunk: int) -> tuple[int, Group]:
-        """The largest group in which this peer owns the chunk, and its level. It only grows, as other owners fail."""
-        found = self._closing.get(chunk) or self._attempt.plan.scope(self._attempt.index, chunk, self._attempt.failed)
-        assert found is not None
-        return found
-
-    def _conclude(self, chunk: int) -> None:
-        """Makes the result, as the root's owner."""
+    def _compute_result(self, chunk: int) -> None:
+        """Compute, sign and store a chunk's result, as the root's owner."""
         attempt = self._attempt
-        taken = self._open_sums.take(chunk, attempt.index, goes_up=False)
-        if not attempt.roster.may_cross(taken.counted, attempt.run.least_members):
-            taken = ClosedSum(frozenset(), np.zeros_like(taken.values_n))
-        rounding = attempt.delivery.rounding
-        taken, data = self._make(chunk, taken, attempt.run.result_codec, rounding)
-        self._open_sums.recycle(taken.values_n)
-        result = wire.ChunkResult(chunk, attempt.roster.bitmap(taken.counted), memoryview(data))
-        result = self._signed(result, taken)
-        stated = b"" if result.made is None else wire.decode(result.made.payload, wire.MeanMade).digest
-        digest = attempt.results.put(result, stated)  # the bytes were hashed for the statement
-        if attempt.index in taken.counted:
-            attempt.delivery.made(chunk, digest)
-        elif rounding is not None and taken.counted:
-            rounding.digests[chunk] = digest
+        closed = self._open_sums.take(chunk, attempt.index, goes_up=False)
+        if not attempt.roster.may_cross(closed.counted, attempt.run.least_members):
+            # The result goes to every region, so a mean of too few members is replaced by an empty one.
+            closed = ClosedSum(frozenset(), np.zeros_like(closed.values_n))
+
+        residual = attempt.delivery.rounding
+        closed, data = self._limit_and_encode(chunk, closed, attempt.run.result_codec, residual)
+        self._open_sums.recycle(closed.values_n)
+        result = wire.ChunkResult(chunk, attempt.roster.bitmap(closed.counted), memoryview(data))
+        result = self._sign(result, closed)
+
+        known_digest = b""
+        if result.made is not None:  # signing has already hashed the bytes
+            known_digest = wire.decode(result.made.payload, wire.MeanMade).digest
+        digest = attempt.results.put(result, known_digest)
+
+        # The quantisation error is carried forward only if this very result is committed.
+        if attempt.index in closed.counted:
+            attempt.delivery.note_mean(chunk, digest)
+        elif residual is not None and closed.counted:
+            residual.digests[chunk] = digest
 
     def _pass_up(self, chunk: int) -> None:
-        """Quantises the group's mean and gives it to the lane above, as an owner below the root."""
+        """Quantise the group's mean of a chunk and queue it for the owner above, as an owner below the root."""
         attempt = self._attempt
-        taken, rounding = self._open_sums.take(chunk, attempt.index, goes_up=True), attempt.delivery.rounding
-        taken, data = self._make(chunk, taken, attempt.run.codec, rounding)
-        length = taken.length
-        if rounding is not None and attempt.run.is_guarded:
-            # Owners refuse a sum above its stated length, and the earlier loss has added to it.
-            length = max(length, float(np.linalg.norm(taken.values_n)))
+        closed = self._open_sums.take(chunk, attempt.index, goes_up=True)
+        residual = attempt.delivery.rounding
+        closed, data = self._limit_and_encode(chunk, closed, attempt.run.codec, residual)
+
+        length = closed.length
         if attempt.run.is_guarded:
-            length = stated_length(attempt.run.codec, taken.values_n, data, length)
-        if attempt.index in taken.counted:
-            attempt.delivery.made(chunk, attempt.roster.bitmap(taken.counted))
-        self._open_sums.recycle(taken.values_n)
-        self._send_up(chunk, taken.counted, data, length, taken)
+            if residual is not None:
+                # Owners refuse a sum that exceeds its stated length, and the residual may have lengthened this one.
+                length = max(length, float(np.linalg.norm(closed.values_n)))
+            length = stated_length(attempt.run.codec, closed.values_n, data, length)
 
-    def _send_up(
-        self, chunk: int, counted: frozenset[int], data: Encoded, length: float = 0.0, taken: ClosedSum | None = None
-    ) -> None:
-        """Keeps the sum for the chunk's owner above, and tells the lane to that owner."""
-        passed = wire.Sum(chunk, self._attempt.roster.bitmap(counted), memoryview(data), length)
-        on_loop(self._keep, self._signed(passed, taken))
+        if attempt.index in closed.counted:
+            attempt.delivery.note_mean(chunk, attempt.roster.bitmap(closed.counted))
+        self._open_sums.recycle(closed.values_n)
+        self._queue_sum(chunk, closed.counted, data, length, closed)
 
-    def _keep(self, passed: wire.Sum) -> None:
-        if passed.chunk not in self._attempt.results:
-            self.sums[passed.chunk] = passed
-        if (outbox := self._outboxes.pop(passed.chunk, None)) is not None:
-            outbox.put_nowait(passed.chunk)
-
-    def _make(
-        self, chunk: int, taken: ClosedSum, codec: Codec, rounding: AuxiliaryResidual | None
+    def _limit_and_encode(
+        self, chunk: int, closed: ClosedSum, codec: Codec, residual: AuxiliaryResidual | None
     ) -> tuple[ClosedSum, Encoded]:
-        """Brings a mean within the round's limits, and encodes it."""
+        """Bring a mean within the round's limits, and return it together with its encoding."""
         inspector = self._attempt.inspector
         if inspector is None:
-            return taken, self._encode(chunk, taken, codec)
-        taken = inspector.apply_limits(chunk, taken, rounding, self._share(chunk, taken), codec)
+            return closed, self._encode(chunk, closed, codec)
+
+        closed = inspector.apply_limits(chunk, closed, residual, self._share_of_result(chunk, closed), codec)
         try:
-            return taken, self._encode(chunk, taken, codec)
-        except ValueError:  # NaN from checked parts: this machine's fault, which its signed statement then shows
-            return taken, b""
+            return closed, self._encode(chunk, closed, codec)
+        except ValueError:
+            # The parts were checked, so a NaN is this machine's own fault. The signed empty mean tells the others.
+            return closed, b""
 
-    def _encode(self, chunk: int, taken: ClosedSum, codec: Codec) -> Encoded:
+    def _encode(self, chunk: int, closed: ClosedSum, codec: Codec) -> Encoded:
+        """Encode a mean, and keep the quantisation error if this peer has a residual that can carry it."""
         delivery = self._attempt.delivery
-        if self._attempt.index in taken.counted:
-            return delivery.encode_mean(chunk, taken.values_n, taken.own_share, codec)
-        if delivery.rounding is not None and taken.counted:
-            return delivery.rounding.encode(chunk, taken.values_n, codec, self._share(chunk, taken))
-        return codec.encode(taken.values_n)
+        if self._attempt.index in closed.counted:
+            return delivery.encode_mean(chunk, closed.values_n, closed.own_share, codec)
+        if delivery.rounding is not None and closed.counted:
+            return delivery.rounding.encode(chunk, closed.values_n, codec, self._share_of_result(chunk, closed))
+        return codec.encode(closed.values_n)
 
-    def _share(self, chunk: int, taken: ClosedSum) -> float:
-        """The weight of this peer's mean in the chunk's result."""
+    def _share_of_result(self, chunk: int, closed: ClosedSum) -> float:
+        """Return the weight that this peer's mean will have in the chunk's result, between 0 and 1."""
         weights = self._attempt.roster.weights
-        weight = sum(weights[participant] for participant in taken.counted)
-        return weight / sum(weights) if weight and self._scope(chunk)[1] is not self._attempt.plan.root else 1.0
+        weight = sum(weights[index] for index in closed.counted)
+        if not weight or self._is_root_owner(chunk):
+            return 1.0
+        return weight / sum(weights)
 
-    def _signed(self, mean: Mean, taken: ClosedSum | None) -> Mean:
+    def _sign(self, mean: Mean, closed: ClosedSum | None) -> Mean:
         inspector = self._attempt.inspector
-        return mean if inspector is None else inspector.sign(inspector.attach_products(mean, taken and taken.updates))
+        if inspector is None:
+            return mean
+        updates = None if closed is None else closed.updates
+        return inspector.sign(inspector.attach_products(mean, updates))
+
+    # --- sending sums up ----------------------------------------------------------------------------------------------
+
+    def notify_when_summed(self, chunk: int, outbox: "asyncio.Queue[int]") -> None:
+        """Put the chunk's number into a lane's queue once, as soon as its sum is ready or its result has arrived."""
+        if chunk in self.sums or chunk in self._attempt.results:
+            outbox.put_nowait(chunk)
+        else:
+            self._outboxes[chunk] = outbox
+
+    def members_behind(self, group_sum: wire.Sum) -> int:
+        """Return the number of members among which a sum hides each update, by which the gate judges it."""
+        return self._attempt.roster.members_in(group_sum.contributors)
+
+    def _queue_sum(
+        self, chunk: int, counted: frozenset[int], data: Encoded, length: float = 0.0, closed: ClosedSum | None = None
+    ) -> None:
+        """Sign an encoded sum, and hand it to the lane to the chunk's owner above."""
+        group_sum = wire.Sum(chunk, self._attempt.roster.bitmap(counted), memoryview(data), length)
+        on_loop(self._store_sum, self._sign(group_sum, closed))
+
+    def _store_sum(self, group_sum: wire.Sum) -> None:
+        if group_sum.chunk not in self._attempt.results:
+            self.sums[group_sum.chunk] = group_sum
+        self._wake_lane(group_sum.chunk)
+
+    def _wake_lane(self, chunk: int) -> None:
+        outbox = self._outboxes.pop(chunk, None)
+        if outbox is not None:
+            outbox.put_nowait(chunk)
 
 
-def _is_confessed(passed: wire.Sum) -> bool:
-    """Whether this peer has found its own sum wrong."""
-    return passed.made is not None and is_proof(wire.decode(passed.made.payload, wire.MeanMade))
+def _failed_own_check(own_sum: wire.Sum) -> bool:
+    """Return whether this peer found its own sum to be wrong when it signed it."""
+    return own_sum.made is not None and is_proof(wire.decode(own_sum.made.payload, wire.MeanMade))
+
+
+class ChunkQueue:
+    """An owner's unfinished chunks, numbered in the order in which it took them on.
+
+    Chunks may finish in any order, and every change takes constant time on average.
+    """
+
+    def __init__(self) -> None:
+        self._positions: dict[int, int] = {}
+        self._entries: deque[tuple[int, int]] = deque()
+        """Pairs of position and chunk, in order. An outdated pair is removed only when it reaches the front."""
+        self._next_position = 0
+
+    def __len__(self) -> int:
+        return len(self._positions)
+
+    def __contains__(self, chunk: int) -> bool:
+        return chunk in self._positions
+
+    def append(self, chunk: int) -> None:
+        """Put a chunk at the end of the queue, moving it there if it is queued already."""
+        self._positions[chunk] = self._next_position
+        self._entries.append((self._next_position, chunk))
+        self._next_position += 1
+
+    def discard(self, chunk: int) -> None:
+        """Remove a chunk if it is queued. The other chunks keep their positions."""
+        self._positions.pop(chunk, None)
+
+    def position(self, chunk: int) -> int:
+        """Return a chunk's position, or 0 if it is not queued."""
+        return self._positions.get(chunk, 0)
+
+    def front(self, count: int) -> list[int]:
+        """Return the unfinished chunks in the `count` positions that begin with the first unfinished one."""
+        end = self.first_position + count
+        entries = itertools.takewhile(lambda entry: entry[0] < end, self._entries)
+        return [chunk for position, chunk in entries if self._positions.get(chunk) == position]
+
+    @property
+    def first_position(self) -> int:
+        """The position of the first unfinished chunk, or 0 if there is none."""
+        while self._entries:
+            position, chunk = self._entries[0]
+            if self._positions.get(chunk) == position:
+                return position
+            self._entries.popleft()
+        return 0

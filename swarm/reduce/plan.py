@@ -1,16 +1,19 @@
-"""The plan of a reduction under one roster: a tree of groups, and the owners of every chunk in each group.
+"""Decides which peer owns which chunk in the all-reduce of one roster.
 
-    peers of a region          form one group; more than 64 peers first form cohorts, which form the region's group
-    regions                    form the root; with one region, or `levels = 1`, that region's group is the root
+The plan is a tree of groups. The peers of a region form one *leaf group*, unless there are more than 64 of them. In
+that case they form several leaf groups, called *cohorts*, whose parent is the region's group. The regions are the
+children of the root. With a single region, or with `levels = 1`, that region's group is the root.
 
-In a group of peers every chunk has a first owner and heirs in a fixed order. An inner group takes its owners from its
-children, which take turns at being first. So the owner of a chunk in a group also owns the chunk in its own child
-group. A peer sends its part of a chunk to the owner in its group of peers. That owner sends its sum to the owner one
-level up, and the root's owner makes the result.
+In a leaf group, every chunk has a first owner, followed by *heirs* that take over in a fixed order if it fails. A
+parent group takes its owners from its children, which take turns at being first. The owner of a chunk in a parent
+group therefore also owns that chunk in its own child group. A peer sends its part of a chunk to the owner in its leaf
+group, that owner sends its sum to the owner one level up, and the root's owner computes the result.
 
-How many chunks a peer owns follows from measured rates. Among n peers, a peer that owns the share w of N bytes sends
-and receives N * (1 + (n - 2) * w) bytes. A closed form gives the shares that minimise the longest transfer time.
-Where rounds are due after seconds, cohorts are as large as their owners' links allow (`cohorts.py`).
+Faster peers own more chunks. Among n peers, one that owns the share w of N bytes sends and receives
+N * (1 + (n - 2) * w) bytes, and `owner_shares` finds the shares that minimise the longest transfer. In timed rounds,
+each cohort is as large as its owners' links allow (see `cohorts.py`).
+
+Every peer computes the plan for itself, so the choice of owners uses only integer arithmetic on data that all share.
 """
 
 import hashlib
@@ -27,379 +30,543 @@ from swarm.identity.peer_id import PeerId
 from swarm.reduce import cohorts
 
 MAX_GROUP_PEERS = 64
+"""A region with more peers than this is divided into cohorts."""
 MAX_RATE_BPS = Deadlines().fastest_bps
-"""Faster links count as this fast, unless the charter names another rate."""
-_SAME_PERCENT = 115
-"""Rates within 15 % of each other count as equal. Smaller differences are measurement noise."""
+"""The rate at which faster links are capped, unless the charter sets another."""
+_EQUAL_RATES_PERCENT = 115
+"""Rates within 15 % of each other count as equal, because smaller differences are measurement noise."""
 _BUSY_MS_PER_S = 750
-"""The part of `round_seconds` that owners may need for their chunks."""
+"""The share of `round_seconds` that owners may spend on transferring their chunks."""
 
 
 @dataclass(frozen=True)
 class OwnerLimits:
-    """Limits on the owners of chunks. Integers, so that all peers agree."""
+    """Restrictions on who may own chunks, and how many. All rates are integers, so that all peers agree."""
 
     unproven: frozenset[PeerId]
-    """Peers that own chunks only if no other peer can."""
+    """Peers without enough past service, which own chunks only if no other peer can."""
     vector_bps: int
-    """The rate that carries one encoded vector within a round; 0 if a round has no fixed time, and so none to spare."""
+    """The rate that transfers one encoded vector within a round, or 0 if rounds have no fixed duration."""
     unknown_bps: int
-    """Stands for a rate that is not measured yet."""
+    """The rate to assume for a link that has not been measured yet."""
     peer_bps: int
-    """The rate that a cohort's owner needs for each peer; 0 likewise."""
+    """The rate that a cohort's owner needs for each of its peers, or 0 if rounds have no fixed duration."""
     refused: frozenset[PeerId] = frozenset()
-    """Peers whose means were wrong. They own chunks only if no other peer can be dialled."""
+    """Peers that have made wrong means, which own chunks only if no other peer is dialable."""
     fastest_bps: int = MAX_RATE_BPS
 
     @classmethod
     def for_run(cls, run: Run, unproven: frozenset[PeerId], refused: frozenset[PeerId] = frozenset()) -> "OwnerLimits":
-        bits = 8 * max(run.encoded_bytes_total, run.part_bytes_total)
+        """Derive the limits from a run's charter and the size of its vectors."""
+        vector_bits = 8 * max(run.encoded_bytes_total, run.part_bytes_total)
         busy_ms = int(run.charter.training.round_seconds * _BUSY_MS_PER_S)
         fastest_bps = run.charter.deadlines.fastest_bps
         unknown_bps = run.charter.deadlines.slowest_bps or fastest_bps
         if not busy_ms:
             return cls(unproven, 0, unknown_bps, 0, refused, fastest_bps)
-        return cls(unproven, 1000 * bits // busy_ms + 1, unknown_bps, run.peer_bps, refused, fastest_bps)
+
+        vector_bps = 1000 * vector_bits // busy_ms + 1
+        return cls(unproven, vector_bps, unknown_bps, run.peer_bps, refused, fastest_bps)
 
     def cap_at_half(self, weights: list[int], rates_bps: Sequence[int], peers: int) -> list[int]:
-        """Shares in which no owner has more than half, if the other owners can carry the rest within the round.
+        """Return shares in which no owner has more than half, if the others can transfer the rest within a round.
 
-        Otherwise a server among home PCs would own every chunk, and be their parameter server.
+        Without this cap, a server among home PCs would own every chunk and become their parameter server.
+
+        Args:
+            weights: The owners' shares from `owner_shares`, which are returned as they are if no cap applies.
+            rates_bps: The owners' rates, with 0 for an unknown rate.
+            peers: The size of the group.
         """
         if not self.vector_bps:
             return weights
+
+        # An owner's spare rate is what remains after its own update has been transferred.
         largest = weights.index(max(weights))
-        spare_bps = [max(0, min(rate or self.unknown_bps, self.fastest_bps) - self.vector_bps) for rate in rates_bps]
+        capped_bps = [min(rate or self.unknown_bps, self.fastest_bps) for rate in rates_bps]
+        spare_bps = [max(0, rate - self.vector_bps) for rate in capped_bps]
         spare_bps[largest] = 0
-        if 2 * weights[largest] <= sum(weights) or 2 * sum(spare_bps) < max(1, (peers - 2) * self.vector_bps):
+
+        has_over_half = 2 * weights[largest] > sum(weights)
+        others_can_carry_half = 2 * sum(spare_bps) >= max(1, (peers - 2) * self.vector_bps)
+        if not has_over_half or not others_can_carry_half:
             return weights
+
         spare_bps[largest] = sum(spare_bps)
         return spare_bps
 
 
 @dataclass(frozen=True, eq=False)
 class Group:
-    """Peers or child groups that reduce among themselves. A group of peers has no `children`."""
+    """A node of the plan's tree: peers, or child groups, that average among themselves."""
 
-    participants: frozenset[int]
+    indices: frozenset[int]
+    """All peers in this group, including those of its children."""
     children: tuple["Group", ...] = ()
+    """The child groups, of which a leaf group has none."""
     candidates: tuple[int, ...] = ()
-    """For a group of peers, the seats that may own chunks: dialable seats, or the group's only seat."""
+    """In a leaf group, the peers that may own chunks. They are dialable, unless the group has only one peer."""
     first: tuple[int, ...] = ()
-    """For a group of peers, the first owner's seat by chunk; empty if no seat may own chunks."""
+    """In a leaf group, the first owner of each chunk. Empty if there are no candidates."""
     vector_bps: float | None = None
-    """For a group with unequal owners, the rate per whole vector at which all lanes end together."""
+    """If the owners have unequal shares, the rate for a whole vector at which all lanes finish together."""
     turns: tuple[int, ...] = ()
-    """For cohorts of unequal size, the child that is first by chunk. Otherwise children take equal turns."""
+    """If the children are cohorts sized by their links, the one that is first for each chunk. Otherwise empty."""
 
     @cached_property
     def owned(self) -> Counter[int]:
-        """For a group of peers, how many chunks each seat owns first."""
+        """In a leaf group, the number of chunks of which each peer is the first owner."""
         return Counter(self.first)
 
     @property
     def senders(self) -> int:
-        """How many of this group's seats send a chunk to the group above: the owner, or all seats if none may own."""
-        return 1 if self.children or self.first else len(self.participants)
+        """The number of peers that send each chunk to the parent group: the owner, or everyone if there is none."""
+        if self.children or self.first:
+            return 1
+        return len(self.indices)
 
 
 class ReducePlan:
-    """The tree of groups for one roster and a number of chunks."""
+    """The tree of groups for one roster, and the routes that chunks take through it.
+
+    Args:
+        roster: The round's participants, whose indices identify them here.
+        chunks: The number of chunks in the vector.
+        levels: 1 to treat all regions as one, or more to average within each region first.
+        min_members: The number of members that a region's sum must include before it may cross a border.
+        limits: Restrictions on the owners, if the run has any.
+        fastest_bps: The rate at which faster links are capped.
+    """
 
     def __init__(
         self,
         roster: Roster,
         chunks: int,
         levels: int,
-        least_members: int = 1,
+        min_members: int = 1,
         limits: OwnerLimits | None = None,
         fastest_bps: int = MAX_RATE_BPS,
     ) -> None:
-        """`least_members` is the number of members that a region's sum needs before it may cross a border."""
         self._roster = roster
         self._chunks = chunks
-        self._owning = limits
+        self._limits = limits
         self._fastest_bps = fastest_bps
+
         by_region: dict[str, list[int]] = {}
-        for number, participant in enumerate(roster.participants):
-            by_region.setdefault(participant.region if levels > 1 else "", []).append(number)
-        regions = tuple(self._region(numbers) for _, numbers in sorted(by_region.items()))
-        self.root = regions[0] if len(regions) == 1 else Group(frozenset(range(len(roster.participants))), regions)
-        givers = {
-            region: [n for n in participants if roster.participants[n].contributes]
-            for region, participants in by_region.items()
-        }
-        small = [region for region, participants in givers.items() if not roster.may_cross(participants, least_members)]
-        self._mute = frozenset(number for region in small for number in by_region[region])
-        """Seats of regions with too few members: a mean with their own updates in it could not leave the region."""
+        for index, participant in enumerate(roster.participants):
+            region = participant.region if levels > 1 else ""
+            by_region.setdefault(region, []).append(index)
+
+        regions = tuple(self._build_region(indices) for _, indices in sorted(by_region.items()))
+        if len(regions) == 1:
+            self.root = regions[0]
+        else:
+            self.root = Group(frozenset(range(len(roster.participants))), regions)
+
+        self._confined: set[int] = set()
+        """The peers of regions with too few members. A mean that included their updates could not leave the region."""
+        for indices in by_region.values():
+            contributors = [index for index in indices if roster.participants[index].contributes]
+            if not roster.may_cross(contributors, min_members):
+                self._confined.update(indices)
+
         self._paths: dict[int, tuple[Group, ...]] = {}
-        self._climb(self.root, ())
-        self._cycle = max(1, *(len(path[0].candidates) for path in self._paths.values()))
+        """For each peer, the groups from its leaf group up to the root."""
+        self._record_paths(self.root, ())
+        self._cycle_chunks = max(1, *(len(path[0].candidates) for path in self._paths.values()))
+
+    # --- routes -------------------------------------------------------------------------------------------------------
 
     def owner(self, group: Group, chunk: int, failed: Set[int]) -> int | None:
-        """The first owner of a chunk in a group that is not in `failed`; None if no owner is left."""
+        """Return the current owner of a chunk in a group, or None if all its possible owners are in `failed`."""
         if group.first and group.first[chunk] not in failed:
             return group.first[chunk]
-        return next((participant for participant in self._owners(group, chunk) if participant not in failed), None)
+        for owner in self._owners_in_order(group, chunk):
+            if owner not in failed:
+                return owner
+        return None
 
-    def upstream(self, participant: int, chunk: int, failed: Set[int]) -> int | None:
-        """The seat to which this seat sends its part or sum of a chunk; None if it is the root's owner itself.
+    def upstream(self, index: int, chunk: int, failed: Set[int]) -> int | None:
+        """Return the owner to which a peer sends its part or sum of a chunk, or None if it is the root's owner.
 
         Raises:
-            LookupError: every possible owner of the chunk has failed.
+            LookupError: Every possible owner of the chunk has failed.
         """
-        for group in self._paths[participant]:
+        for group in self._paths[index]:
             owner = self.owner(group, chunk, failed)
-            if owner is not None and owner != participant:
+            if owner is not None and owner != index:
                 return owner
         if self.owner(self.root, chunk, failed) is None:
             raise LookupError("every peer that could own a chunk has failed")
         return None
 
-    def scope(self, participant: int, chunk: int, failed: Set[int]) -> tuple[int, Group] | None:
-        """The largest group in which this seat owns a chunk, and its level; None if it owns the chunk nowhere."""
-        found = None
-        for level, group in enumerate(self._paths[participant]):
-            if self.owner(group, chunk, failed) != participant:
+    def scope(self, index: int, chunk: int, failed: Set[int]) -> tuple[int, Group] | None:
+        """Return the level and the largest group in which a peer owns a chunk, or None if it does not own it."""
+        largest = None
+        for level, group in enumerate(self._paths[index]):
+            if self.owner(group, chunk, failed) != index:
                 break
-            found = level, group
-        return found
+            largest = level, group
+        return largest
 
-    def branch(self, participant: int, other: int) -> frozenset[int]:
-        """The seats for which `other` may send to `seat`: its largest group without `seat`, or itself alone."""
-        group = self._branch(participant, other)
-        return frozenset((other,)) if group is None else group.participants
+    def branch(self, receiver: int, sender: int) -> frozenset[int]:
+        """Return the peers on whose behalf `sender` may send to `receiver`.
 
-    def branch_owners(self, participant: int, other: int, chunk: int) -> Iterator[int]:
-        """Owners that may send a chunk to `seat` for the branch of `other`: the first owner, then its heirs."""
-        group = self._branch(participant, other)
-        return iter(()) if group is None else self._owners(group, chunk)
-
-    def sums_for(self, participant: int, other: int, chunk: int) -> frozenset[int]:
-        """The largest group without `seat` for which `other` may own a chunk; empty if there is none.
-
-        This can be smaller than its branch: a peer that cannot be dialled only owns chunks in a group of its own.
+        This *branch* is the largest group that contains the sender but not the receiver. If both are in the same leaf
+        group, it is the sender alone.
         """
-        groups = (group for group in self._paths[other] if group not in self._paths[participant])
-        return max(
-            (group.participants for group in groups if other in self._owners(group, chunk)),
-            key=len,
-            default=frozenset(),
-        )
+        group = self._branch_group(receiver, sender)
+        if group is None:
+            return frozenset((sender,))
+        return group.indices
+
+    def branch_owners(self, receiver: int, sender: int, chunk: int) -> Iterator[int]:
+        """Return the owners of a chunk in the sender's branch: the first owner, and then its heirs."""
+        group = self._branch_group(receiver, sender)
+        if group is None:
+            return iter(())
+        return self._owners_in_order(group, chunk)
+
+    def sums_for(self, receiver: int, sender: int, chunk: int) -> frozenset[int]:
+        """Return the peers whose updates may be in a sum of a chunk that `sender` sends to `receiver`.
+
+        They form the largest group without the receiver in which the sender may own the chunk, and the set is empty if
+        there is no such group. It can be smaller than the sender's branch, because a peer that is not dialable owns
+        chunks only in a group of its own.
+        """
+        groups = (group for group in self._paths[sender] if group not in self._paths[receiver])
+        owned_groups = (group.indices for group in groups if sender in self._owners_in_order(group, chunk))
+        return max(owned_groups, key=len, default=frozenset())
 
     @cached_property
     def summing_groups(self) -> tuple[frozenset[int], ...]:
-        """The seats of each group of peers that has owners."""
-        return tuple(dict.fromkeys(path[0].participants for path in self._paths.values() if path[0].first))
-
-    def neighbours(self, participant: int) -> frozenset[int]:
-        """The seats in this seat's group of peers."""
-        return self._paths[participant][0].participants
-
-    def owned(self, participant: int) -> list[int]:
-        """The chunks that a seat owns first in its group of peers."""
-        return [chunk for chunk, owner in enumerate(self._paths[participant][0].first) if owner == participant]
-
-    def around(self, participant: int, level: int) -> frozenset[int]:
-        """The seats in this seat's group of a level."""
-        return self._paths[participant][min(level, len(self._paths[participant]) - 1)].participants
-
-    def contenders(self, participant: int) -> int:
-        """How many parts on the slowest link take as long as one part from each peer of this seat's group.
-
-        In a cohort that was sized by links, a sender has a lane to each owner, and a fast owner takes many at once.
-        """
-        group = self._paths[participant][0]
-        if self._owning is None or len(self._paths[participant][-1].participants) <= MAX_GROUP_PEERS:
-            return len(group.participants)
-        participants, slowest_bps = self._roster.participants, self._owning.unknown_bps
-        rate_bps = min((participants[owner].down_bps for owner in group.owned), default=0)
-        return max(len(group.owned), len(group.participants) * slowest_bps // max(rate_bps, slowest_bps))
-
-    def lane_rate_bps(self, participant: int, chunks: int) -> float | None:
-        """The rate at which a lane with this many chunks, inside the seat's group of peers, ends with the others.
-
-        None if owners are equal: then all links are used equally, and lanes need no limits.
-        """
-        vector_bps = self._paths[participant][0].vector_bps
-        return None if vector_bps is None else vector_bps * chunks / self._chunks
-
-    def vectors_through(self, participant: int) -> float:
-        """How many encoded vectors pass a seat's link each way, for its parts and its own chunks, if no peer fails."""
-        group, *above = self._paths[participant]
-        if not group.owned[participant]:
-            return 1.0
-        owned = group.owned[participant] / self._chunks
-        vectors = (1 - owned) + owned * (len(group.participants) - 1)
-        for inner in above:
-            # Children take turns at owning chunks. Mute children are left out as long as there are others.
-            turning = [child for child in inner.children if not child.participants <= self._mute] or inner.children
-            mine = next(child for child in inner.children if participant in child.participants)
-            own_turns = owned / len(turning) if mine in turning else 0.0
-            if inner.turns:
-                own_turns = owned * len(mine.participants) / len(inner.participants)
-            vectors += own_turns * sum(child.senders for child in inner.children if child is not mine)
-            vectors += owned - own_turns
-            owned = own_turns
-        return vectors
+        """The peers of each leaf group that has owners."""
+        leaves = (path[0] for path in self._paths.values())
+        return tuple(dict.fromkeys(leaf.indices for leaf in leaves if leaf.first))
 
     @cached_property
     def depth(self) -> int:
+        """The number of levels in the tree."""
         return max(len(path) for path in self._paths.values())
 
-    def _branch(self, participant: int, other: int) -> Group | None:
-        """The largest group with `other` but without `seat`; None if both are in one group of peers."""
-        mine = self._paths[participant]
-        return next((group for group in reversed(self._paths[other]) if group not in mine), None)
+    def neighbours(self, index: int) -> frozenset[int]:
+        """Return the peers in a peer's leaf group, including itself."""
+        return self._paths[index][0].indices
 
-    def _owners(self, group: Group, chunk: int) -> Iterator[int]:
-        """Owners of a chunk in a group, the first and its heirs."""
-        if not group.children:
-            if group.first:
-                yield group.first[chunk]
-                place = group.candidates.index(group.first[chunk])
-                heirs = group.candidates[place + 1 :] + group.candidates[:place]
-                # Equal owners repeat every len(able) chunks. The quotient spreads a failed owner's chunks over its
-                # heirs. A cohort's server owns all chunks, and one home PC could not inherit them.
-                begin = chunk // len(group.candidates if self._owning is None else group.owned)
-                for step in range(len(heirs)):
-                    yield heirs[(begin + step) % len(heirs)]
+    def peers_at_level(self, index: int, level: int) -> frozenset[int]:
+        """Return the peers in a peer's group at a level, where 0 is its leaf group."""
+        path = self._paths[index]
+        return path[min(level, len(path) - 1)].indices
+
+    def owned(self, index: int) -> list[int]:
+        """Return the chunks of which a peer is the first owner in its leaf group."""
+        leaf = self._paths[index][0]
+        return [chunk for chunk, owner in enumerate(leaf.first) if owner == index]
+
+    def _branch_group(self, receiver: int, sender: int) -> Group | None:
+        """Return the largest group with the sender but not the receiver, or None if they share a leaf group."""
+        receiver_path = self._paths[receiver]
+        for group in reversed(self._paths[sender]):
+            if group not in receiver_path:
+                return group
+        return None
+
+    def _owners_in_order(self, group: Group, chunk: int) -> Iterator[int]:
+        """Return the first owner of a chunk in a group, followed by its heirs."""
+        if group.children:
+            return self._parent_owners(group, chunk)
+        return self._leaf_owners(group, chunk)
+
+    def _leaf_owners(self, leaf: Group, chunk: int) -> Iterator[int]:
+        if not leaf.first:
             return
-        # Children take turns by whole cycles of owners, so that a group's chunks are spread over all its owners.
-        begin = group.turns[chunk] if group.turns else chunk // self._cycle + self._roster.round
-        begin %= len(group.children)
-        turned = group.children[begin:] + group.children[:begin]
-        for child in sorted(turned, key=lambda child: child.participants <= self._mute) if self._mute else turned:
-            yield from (owner for owner in self._owners(child, chunk) if self._roster.participants[owner].dialable)
+        yield leaf.first[chunk]
 
-    def _region(self, numbers: Sequence[int]) -> Group:
-        count = -(-len(numbers) // MAX_GROUP_PEERS)
-        if count <= 1:
-            return self._peers(numbers)
-        participants = self._roster.participants
-        ranks = {n: hashlib.sha256(f"{self._roster.round}/{participants[n].peer}".encode()).digest() for n in numbers}
-        dealt = sorted(numbers, key=lambda n: (not participants[n].dialable, ranks[n]))
-        if self._owning is not None and self._owning.peer_bps:
-            return self._by_links(dealt, self._owning)
-        return Group(frozenset(numbers), tuple(self._peers(sorted(dealt[first::count])) for first in range(count)))
+        position = leaf.candidates.index(leaf.first[chunk])
+        heirs = leaf.candidates[position + 1 :] + leaf.candidates[:position]
+        # Equal owners repeat with this period, so the quotient spreads a failed owner's chunks over all its heirs.
+        # That matters most for a cohort's server, whose chunks a single home PC could not inherit.
+        period = len(leaf.candidates) if self._limits is None else len(leaf.owned)
+        start = chunk // period
+        for step in range(len(heirs)):
+            yield heirs[(start + step) % len(heirs)]
 
-    def _by_links(self, dealt: Sequence[int], owning: OwnerLimits) -> Group:
-        """A region whose cohorts are as large as their owners can carry. Seats are dealt in the given order."""
-        participants = self._roster.participants
-        fit, proven = self._fit(dealt)
-        if not fit:
-            return self._peers(sorted(dealt))
+    def _parent_owners(self, parent: Group, chunk: int) -> Iterator[int]:
+        # Children take turns by whole cycles of owners, so that a child's chunks are spread over all its owners.
+        turn = parent.turns[chunk] if parent.turns else chunk // self._cycle_chunks + self._roster.round
+        start = turn % len(parent.children)
+        children = parent.children[start:] + parent.children[:start]
+        if self._confined:
+            # A confined region owns a chunk only as a last resort.
+            children = sorted(children, key=self._is_confined)
 
-        def rate_bps(number: int) -> int:
-            participant = participants[number]
-            unknown_bps = cohorts.SERVER_BPS if participant.is_auxiliary and number in proven else owning.unknown_bps
-            return min(participant.up_bps, participant.down_bps, self._fastest_bps) or unknown_bps
+        for child in children:
+            for owner in self._owners_in_order(child, chunk):
+                if self._roster.participants[owner].dialable:
+                    yield owner
 
-        first, second = {n: rate_bps(n) for n in proven}, {n: rate_bps(n) for n in fit if n not in proven}
-        loads = cohorts.choose_owners(first, second, len(dealt), owning.peer_bps)
-        teams = cohorts.form_teams(loads, len(dealt), MAX_GROUP_PEERS)
-        sizes, members = [sum(team.values()) for team in teams], [list(team) for team in teams]
-        others = [number for number in dealt if number not in loads]
-        room = [max(1, size * len(dealt) - len(team) * sum(sizes)) for size, team in zip(sizes, teams, strict=True)]
-        for number, turn in zip(others, interleave(room, len(others)), strict=True):
-            members[turn].append(number)
-        children = tuple(map(self._cohort, members, teams))
+    def _is_confined(self, group: Group) -> bool:
+        return group.indices <= self._confined
+
+    # --- traffic ------------------------------------------------------------------------------------------------------
+
+    def contenders(self, index: int) -> int:
+        """Return how many parts the slowest link transfers while each peer of a peer's leaf group delivers one.
+
+        This is normally the size of the group. In a cohort that was sized by its links it is less, because a fast owner
+        receives many parts at once, but a sender still shares its link among its lanes to all owners.
+        """
+        leaf = self._paths[index][0]
+        root = self._paths[index][-1]
+        if self._limits is None or len(root.indices) <= MAX_GROUP_PEERS:
+            return len(leaf.indices)
+
+        slowest_bps = self._limits.unknown_bps
+        owner_bps = min((self._roster.participants[owner].down_bps for owner in leaf.owned), default=0)
+        parts_at_owner = len(leaf.indices) * slowest_bps // max(owner_bps, slowest_bps)
+        return max(len(leaf.owned), parts_at_owner)
+
+    def lane_rate_bps(self, index: int, chunks: int) -> float | None:
+        """Return the rate at which a lane of `chunks` chunks in a peer's leaf group finishes together with the others.
+
+        The result is None if the owners have equal shares, because all links are then used equally without any limit.
+        """
+        vector_bps = self._paths[index][0].vector_bps
+        if vector_bps is None:
+            return None
+        return vector_bps * chunks / self._chunks
+
+    def vectors_through(self, index: int) -> float:
+        """Return how many encoded vectors pass through a peer's link in each direction, provided that no peer fails."""
+        leaf, *parents = self._paths[index]
+        if not leaf.owned[index]:
+            return 1.0
+
+        # The peer sends the chunks that it does not own, and receives its own chunks from every neighbour.
+        share = leaf.owned[index] / self._chunks
+        vectors = (1 - share) + share * (len(leaf.indices) - 1)
+
+        # At each level above, it keeps some of its chunks, and sends its sums of the remainder up.
+        for parent in parents:
+            own_child = next(child for child in parent.children if index in child.indices)
+            kept_share = self._share_in_parent(parent, own_child, share)
+            vectors += kept_share * sum(child.senders for child in parent.children if child is not own_child)
+            vectors += share - kept_share
+            share = kept_share
+        return vectors
+
+    def _share_in_parent(self, parent: Group, child: Group, share: float) -> float:
+        """Return the share of all chunks that a peer owns in `parent`, given the share that it owns in `child`."""
+        if parent.turns:
+            return share * len(child.indices) / len(parent.indices)
+
+        # Children take equal turns, but confined ones are skipped as long as there are others.
+        taking_turns = [sibling for sibling in parent.children if not self._is_confined(sibling)]
+        if not taking_turns:
+            return share / len(parent.children)
+        return share / len(taking_turns) if child in taking_turns else 0.0
+
+    # --- building the tree --------------------------------------------------------------------------------------------
+
+    def _build_region(self, indices: Sequence[int]) -> Group:
+        """Build a region's group, which is divided into cohorts if it is large."""
+        cohort_count = -(-len(indices) // MAX_GROUP_PEERS)
+        if cohort_count <= 1:
+            return self._build_leaf(indices)
+
+        # Each round shuffles the peers differently. Dialable ones are dealt first, which spreads them over the cohorts.
+        def dealing_order(index: int) -> tuple[bool, bytes]:
+            participant = self._roster.participants[index]
+            rank = hashlib.sha256(f"{self._roster.round}/{participant.peer}".encode()).digest()
+            return not participant.dialable, rank
+
+        shuffled = sorted(indices, key=dealing_order)
+        if self._limits is not None and self._limits.peer_bps:
+            return self._build_region_by_links(shuffled, self._limits)
+
+        children = tuple(self._build_leaf(sorted(shuffled[start::cohort_count])) for start in range(cohort_count))
+        return Group(frozenset(indices), children)
+
+    def _build_region_by_links(self, shuffled: Sequence[int], limits: OwnerLimits) -> Group:
+        """Build a region whose cohorts are as large as their owners can carry, dealing peers in the given order."""
+        eligible, proven = self._eligible_owners(shuffled)
+        if not eligible:
+            return self._build_leaf(sorted(shuffled))
+
+        def rate_bps(index: int) -> int:
+            participant = self._roster.participants[index]
+            measured_bps = min(participant.up_bps, participant.down_bps, self._fastest_bps)
+            if measured_bps:
+                return measured_bps
+            if participant.is_auxiliary and index in proven:
+                return cohorts.SERVER_BPS
+            return limits.unknown_bps
+
+        proven_bps = {index: rate_bps(index) for index in proven}
+        unproven_bps = {index: rate_bps(index) for index in eligible if index not in proven}
+        capacities = cohorts.choose_owners(proven_bps, unproven_bps, len(shuffled), limits.peer_bps)
+        owner_teams = cohorts.form_teams(capacities, len(shuffled), MAX_GROUP_PEERS)
+
+        # Each cohort begins with its team, and is filled up until its size is in proportion to the team's capacity.
+        team_capacities = [sum(team.values()) for team in owner_teams]
+        vacancies = [
+            max(1, capacity * len(shuffled) - len(team) * sum(team_capacities))
+            for capacity, team in zip(team_capacities, owner_teams, strict=True)
+        ]
+        cohort_indices = [list(team) for team in owner_teams]
+        non_owners = [index for index in shuffled if index not in capacities]
+        for index, cohort in zip(non_owners, interleave(vacancies, len(non_owners)), strict=True):
+            cohort_indices[cohort].append(index)
+
+        children = tuple(map(self._build_cohort, cohort_indices, owner_teams))
         if len(children) == 1:
             return children[0]
-        return Group(frozenset(dealt), children, turns=tuple(interleave(sizes, self._chunks)))
+        return Group(frozenset(shuffled), children, turns=tuple(interleave(team_capacities, self._chunks)))
 
-    def _cohort(self, numbers: Sequence[int], team: cohorts.Loads) -> Group:
-        """A team's cohort. Other proven peers in it are heirs."""
-        able = tuple(sorted({*team, *self._fit(numbers)[1]}))
-        turns = interleave([team.get(number, 0) for number in able], self._chunks)
-        return Group(frozenset(numbers), (), able, tuple(able[turn] for turn in turns))
+    def _build_cohort(self, indices: Sequence[int], team: cohorts.Capacities) -> Group:
+        """Build a cohort whose first owners are a team. Any other proven peers in it become heirs."""
+        _, proven = self._eligible_owners(indices)
+        candidates = tuple(sorted({*team, *proven}))
+        turns = interleave([team.get(index, 0) for index in candidates], self._chunks)
+        first = tuple(candidates[turn] for turn in turns)
+        return Group(frozenset(indices), candidates=candidates, first=first)
 
-    def _dialable(self, numbers: Sequence[int]) -> list[int]:
-        """Without refused owners, if another seat remains."""
-        participants, refused = self._roster.participants, () if self._owning is None else self._owning.refused
-        dialable = [number for number in numbers if participants[number].dialable]
-        return [number for number in dialable if participants[number].peer not in refused] or dialable
+    def _build_leaf(self, indices: Sequence[int]) -> Group:
+        """Build a leaf group whose owners share the chunks according to their rates."""
+        candidates = tuple(self._choose_candidates(indices))
+        if not candidates:
+            return Group(frozenset(indices))
 
-    def _fit(self, numbers: Sequence[int]) -> tuple[list[int], list[int]]:
-        """The seats that are fit to own chunks, and the proven ones among them.
+        participants = self._roster.participants
+        rates_bps = [min(participants[index].up_bps, participants[index].down_bps) for index in candidates]
+        weights = owner_shares(rates_bps, len(indices), self._fastest_bps)
+        if self._limits is not None:
+            capped_weights = self._limits.cap_at_half(weights, rates_bps, len(indices))
+            if capped_weights != weights:
+                weights = _round_to_chunks(capped_weights, self._chunks)
 
-        A trainer that gives nothing has no residual for the loss from quantising a mean, so it is not fit.
+        # The assignment rotates by one chunk in every round.
+        turns = interleave(weights, self._chunks)
+        rotation = self._roster.round
+        first = tuple(candidates[turns[(chunk + rotation) % self._chunks]] for chunk in range(self._chunks))
+        vector_bps = self._common_vector_bps(weights, rates_bps, len(indices))
+        return Group(frozenset(indices), candidates=candidates, first=first, vector_bps=vector_bps)
+
+    def _common_vector_bps(self, weights: Sequence[int], rates_bps: Sequence[int], peers: int) -> float | None:
+        """Return the rate for a whole vector that every measured owner can sustain, or None if all shares are equal."""
+        if len(set(weights)) <= 1:
+            return None
+
+        sustained_bps: list[float] = []
+        for weight, measured_bps in zip(weights, rates_bps, strict=True):
+            if measured_bps <= 0:
+                continue
+            rate_bps = measured_bps
+            if not weight and self._limits is not None and self._limits.vector_bps:
+                # A timed round continues without a straggler, so a slow peer that owns nothing must not set the pace.
+                rate_bps = max(measured_bps, self._limits.unknown_bps)
+            sustained_bps.append(rate_bps / (1 + (peers - 2) * weight / sum(weights)))
+        return min(sustained_bps)
+
+    def _choose_candidates(self, indices: Sequence[int]) -> Sequence[int]:
+        """Return the peers of a leaf group that may own chunks: the most trusted class of peers that is not empty."""
+        eligible, proven = self._eligible_owners(indices)
+        for candidates in (proven, eligible, self._dialable(indices)):
+            if candidates:
+                return candidates
+        # A peer that is alone in its group owns the group's chunks, even if it is not dialable.
+        return indices if len(indices) == 1 else ()
+
+    def _eligible_owners(self, indices: Sequence[int]) -> tuple[list[int], list[int]]:
+        """Return the peers that are eligible to own chunks, and the proven ones among them.
+
+        A trainer that contributes no update is not eligible, because it has no residual to carry the quantisation error
+        of its means.
         """
         participants = self._roster.participants
-        fit = [n for n in self._dialable(numbers) if participants[n].contributes or participants[n].is_auxiliary]
-        return fit, [n for n in fit if self._owning is None or participants[n].peer not in self._owning.unproven]
+        eligible = [
+            index
+            for index in self._dialable(indices)
+            if participants[index].contributes or participants[index].is_auxiliary
+        ]
+        unproven = () if self._limits is None else self._limits.unproven
+        proven = [index for index in eligible if participants[index].peer not in unproven]
+        return eligible, proven
 
-    def _peers(self, numbers: Sequence[int]) -> Group:
-        participants, dialable = self._roster.participants, self._dialable(numbers)
-        # A peer that is alone in its group owns the group's chunks, even if it cannot be dialled.
-        alone = numbers if len(numbers) == 1 else ()
-        fit, proven = self._fit(numbers)
-        able = tuple(proven or fit or dialable or alone)
-        if not able:
-            return Group(frozenset(numbers))
-        rates_bps = [min(participants[number].up_bps, participants[number].down_bps) for number in able]
-        weights = owner_shares(rates_bps, len(numbers), self._fastest_bps)
-        if (
-            self._owning is not None
-            and (halves := self._owning.cap_at_half(weights, rates_bps, len(numbers))) != weights
-        ):
-            weights = _whole_chunks(halves, self._chunks)
-        turns = interleave(weights, self._chunks)
-        begin = self._roster.round
-        first = tuple(able[turns[(chunk + begin) % self._chunks]] for chunk in range(self._chunks))
-        vector_bps = None
-        if len(set(weights)) > 1:
-            known = [(weight, rate) for weight, rate in zip(weights, rates_bps, strict=True) if rate > 0]
-            if self._owning is not None and self._owning.vector_bps:  # rounds by the clock go on without a straggler
-                known = [(weight, rate if weight else max(rate, self._owning.unknown_bps)) for weight, rate in known]
-            vector_bps = min(rate / (1 + (len(numbers) - 2) * weight / sum(weights)) for weight, rate in known)
-        return Group(frozenset(numbers), (), able, first, vector_bps)
+    def _dialable(self, indices: Sequence[int]) -> list[int]:
+        """Return the dialable peers, leaving out refused owners unless nobody else would remain."""
+        participants = self._roster.participants
+        refused = () if self._limits is None else self._limits.refused
+        dialable = [index for index in indices if participants[index].dialable]
+        trusted = [index for index in dialable if participants[index].peer not in refused]
+        if trusted:
+            return trusted
+        return dialable
 
-    def _climb(self, group: Group, above: tuple[Group, ...]) -> None:
-        path = (group, *above)
+    def _record_paths(self, group: Group, ancestors: tuple[Group, ...]) -> None:
+        """Fill in `_paths` for all peers in a group."""
+        path = (group, *ancestors)
         for child in group.children:
-            self._climb(child, path)
+            self._record_paths(child, path)
         if not group.children:
-            self._paths.update(dict.fromkeys(group.participants, path))
+            self._paths.update(dict.fromkeys(group.indices, path))
 
 
 def owner_shares(rates_bps: Sequence[int], peers: int, fastest_bps: int = MAX_RATE_BPS) -> list[int]:
-    """Integer shares of the chunks for owners with these rates (0: not known), among `peers` that send and receive.
+    """Return each owner's share of the chunks, as integer weights that minimise the longest transfer.
 
-    In proportion to their sum, the shares w minimise the largest (1 + (n - 2) w_i) / b_i. The slowest owners get none.
-    The others get w_i proportional to (n - 2 + k) b_i - B, where k is the number of owners with a share, and B is the
-    sum of their rates.
+    Among n peers, an owner with the rate b_i and the share w_i needs a time proportional to (1 + (n - 2) w_i) / b_i.
+    In the optimum the slowest owners get nothing. The others get w_i proportional to (n - 2 + k) b_i - B, where k is
+    their number and B is the sum of their rates.
+
+    Args:
+        rates_bps: The owners' rates. An unknown rate is given as 0, and counts as the median of the known ones.
+        peers: The number of peers that send parts and receive results, n.
+        fastest_bps: The rate at which faster links are capped.
     """
-    known = sorted(min(rate, fastest_bps) for rate in rates_bps if rate > 0)
-    if not known or peers <= 2 or known[-1] * 100 <= known[0] * _SAME_PERCENT:
+    known_bps = sorted(min(rate, fastest_bps) for rate in rates_bps if rate > 0)
+    if not known_bps or peers <= 2 or known_bps[-1] * 100 <= known_bps[0] * _EQUAL_RATES_PERCENT:
         return [1] * len(rates_bps)
-    rates = [min(rate, fastest_bps) if rate > 0 else median_low(known) for rate in rates_bps]
-    total, owning = 0, 0
-    for rate in sorted(rates, reverse=True):
-        if owning and (peers - 2 + owning) * rate <= total:
+    assumed_bps = [min(rate, fastest_bps) if rate > 0 else median_low(known_bps) for rate in rates_bps]
+
+    # Add owners from the fastest down, for as long as the next one would get a positive share.
+    total_bps = 0
+    owner_count = 0
+    for rate in sorted(assumed_bps, reverse=True):
+        if owner_count and (peers - 2 + owner_count) * rate <= total_bps:
             break
-        total, owning = total + rate, owning + 1
-    return [max(0, (peers - 2 + owning) * rate - total) for rate in rates]
+        total_bps += rate
+        owner_count += 1
+    return [max(0, (peers - 2 + owner_count) * rate - total_bps) for rate in assumed_bps]
 
 
-def _whole_chunks(halves: Sequence[int], chunks: int) -> list[int]:
-    """Numbers of chunks for shares of which the largest is a half. That one is rounded down."""
-    largest = halves.index(max(halves))
-    rest = [0 if index == largest else share for index, share in enumerate(halves)]
-    counts = Counter(interleave(rest, chunks - chunks // 2))
-    return [chunks // 2 if index == largest else counts[index] for index in range(len(halves))]
+def _round_to_chunks(weights: Sequence[int], chunks: int) -> list[int]:
+    """Convert the weights from `cap_at_half` to numbers of chunks, rounding the largest owner's half down."""
+    largest = weights.index(max(weights))
+    other_weights = list(weights)
+    other_weights[largest] = 0
+
+    counts = Counter(interleave(other_weights, chunks - chunks // 2))
+    counts[largest] = chunks // 2
+    return [counts[owner] for owner in range(len(weights))]
 
 
 def interleave(weights: Sequence[int], turns: int) -> list[int]:
-    """`turns` indices in which index i comes about weights[i] / sum(weights) of the time, evenly spread."""
+    """Return `turns` positions in `weights`, each appearing in proportion to its weight and evenly spread.
+
+    For example, `interleave([2, 1], 6)` is `[0, 1, 0, 0, 1, 0]`.
+    """
     total = sum(weights)
     counts = [turns * weight // total for weight in weights]
-    # The remaining turns go to the largest weights, for which one more chunk costs the least time.
-    by_weight = sorted(range(len(weights)), key=lambda i: (-weights[i], i))
-    for index in by_weight[: turns - sum(counts)]:
-        counts[index] += 1
-    scale = 2**32
-    places = [
-        ((2 * turn + 1) * scale // (2 * count), index) for index, count in enumerate(counts) for turn in range(count)
-    ]
-    return [index for _, index in sorted(places)]
+    # The turns that rounding has left over go to the largest weights, for which one more chunk costs the least time.
+    heaviest_first = sorted(range(len(weights)), key=lambda position: (-weights[position], position))
+    for position in heaviest_first[: turns - sum(counts)]:
+        counts[position] += 1
+
+    # Divide a timeline into `count` equal intervals for each position, and put a turn in the middle of each interval.
+    timeline_length = 2**32
+    timeline: list[tuple[int, int]] = []
+    for position, count in enumerate(counts):
+        for turn in range(count):
+            timeline.append(((2 * turn + 1) * timeline_length // (2 * count), position))
+    return [position for _, position in sorted(timeline)]

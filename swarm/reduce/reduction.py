@@ -1,17 +1,18 @@
-"""The chunk-owner all-reduce of one attempt: every chunk is averaged by its owners, and all peers get the same bytes.
+"""Runs one peer's all-reduce in one attempt, in which owners average the chunks and all peers receive the same bytes.
 
-The roster's plan (`plan.py`) says which peer owns which chunk, and where each part goes. A peer opens a *lane* to each
-owner of its parts or sums, and receives the results on the same stream. As an owner it serves the lanes that other
-peers open. Parts are quantised when they are sent, and summed as they arrive. An owner adds its own part unquantised.
-An owner below the root quantises its group's mean once and sends it on as a `Sum`. The root's owner quantises the mean
-of all once, and those bytes come back down verbatim. A chunk counts the parts that arrive before its deadline. A peer
-that gives nothing sends `GetReduced` instead of parts, which only asks for the results.
+The plan (`plan.py`) says which peer owns which chunk. A peer opens a stream, called a *lane*, to each owner that gets
+its parts or sums, and receives the results on the same lane. As an owner, it also serves the lanes that others open.
 
-When an owner fails, or a result of it is refused (`inspector.py`), its unfinished chunks go to its heir, the next owner
-in the group's order. The heir first asks the group for results that the failed owner may have sent. It reduces only the
-chunks without such a result. Two peers may still end with different results of one chunk. No peer acts on a result
-before the round's proposal has named its digest. Peers with another result then fetch the right one by its digest
-(`swarm.round.shared_steps`).
+Parts are quantised when they are sent and summed as they arrive, until the chunk is complete or its deadline passes.
+An owner adds its own part unquantised. An owner below the root quantises its group's mean once, and sends it up as a
+`Sum`. The root's owner quantises the overall mean once, and those bytes travel back down unchanged. A peer without an
+update sends `GetReduced` instead of parts, which only requests the results.
+
+When an owner fails, or one of its results is refused (`inspector.py`), its unfinished chunks go to its *heir*, the next
+owner in the group's order. The heir first asks its group for results that the failed owner may already have sent, and
+recomputes only the remainder. Two peers can nevertheless end up with different results for a chunk. This is safe,
+because no peer acts on a result before the round's proposal has named its digest, and a peer that holds another result
+then fetches the right one (`swarm.round.shared_steps`).
 """
 
 import asyncio
@@ -30,14 +31,16 @@ from swarm.net.audited import AuditedStream
 from swarm.net.calls import Caller
 from swarm.net.tasks import Signal, spawn
 from swarm.net.transport import StreamLostError
-from swarm.reduce.attempt import Arrivals, Attempt, ChunkResults, check_requested
+from swarm.reduce.arrivals import Arrivals
+from swarm.reduce.attempt import Attempt, ChunkResults, UpwardFrame, check_requested
 from swarm.reduce.delivery import Delivery
 from swarm.reduce.exchange import exchange
 from swarm.reduce.inspector import Inspector
 from swarm.reduce.open_sums import OpenSums
-from swarm.reduce.owner import Given, Owner
-from swarm.reduce.pacing import LanePacer, SilenceDetector
+from swarm.reduce.owner import Owner
+from swarm.reduce.pacing import LanePacer
 from swarm.reduce.plan import ReducePlan
+from swarm.reduce.silence import SilenceDetector
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.permit import Denied
 from swarm.vector.chunk_store import ChunkStore
@@ -46,39 +49,47 @@ from swarm.vector.turns import Jobs, Turns
 _CONNECT_LIMIT_S = 5.0
 _PROBE_LIMIT_S = 2.0
 _PACE_LIMIT_S = 5.0
-"""How long a lane may wait for another that does not move, in runs that watch for silent peers."""
-_SILENT = "it has fallen silent"
+"""How long a lane may wait for another lane that is not moving, in runs that detect silent peers."""
+_SILENT_REASON = "it has fallen silent"
 
 
 class PlainSums:
-    """One attempt's sums in the open: owners read the parts that they add. `MaskedSums` has the same methods."""
+    """The way in which an attempt adds up updates without secure aggregation: owners can read the parts.
+
+    `Reduction` leaves to this class everything that secure aggregation does differently, and `MaskedSums` overrides it.
+    """
 
     def __init__(self, delivery: Delivery, open_sums: OpenSums) -> None:
         self.delivery = delivery
         self._open_sums = open_sums
 
-    def owner(self, attempt: Attempt) -> Owner:
+    def create_owner(self, attempt: Attempt) -> Owner:
+        """Create the `Owner` that handles this peer's chunks."""
         return Owner(attempt, self._open_sums)
 
     def begin(self, abandon: Callable[[str], None]) -> None:
-        """Called when the reduction begins. Sums that can fail as a whole call `abandon` with a reason when they do."""
+        """Prepare for the all-reduce. Sums that can fail as a whole report this by calling `abandon` with a reason."""
 
-    def lane(self, stream: AuditedStream, participant: int) -> AbstractContextManager[AuditedStream]:
-        """The stream on which parts and results go to or from a seat."""
+    def lane(self, stream: AuditedStream, index: int) -> AbstractContextManager[AuditedStream]:
+        """Wrap the stream that carries parts and results to or from another peer."""
         return nullcontext(stream)
 
-    def go_on_without(self, lost: str) -> bool:
-        """Whether the sums can go on without a lost peer. If not, they fail with `lost` as the reason."""
+    def continue_without(self, reason: str) -> bool:
+        """Handle the loss of a peer, and return whether the sums can continue. If not, they fail with this reason."""
         return True
 
     def close(self) -> None:
-        """Called when the attempt has ended and is settled."""
+        """Free all memory, once the attempt has ended and the residual has been updated."""
         self.delivery.close()
         self._open_sums.close()
 
 
 class Reduction:
-    """One peer's part in one attempt's all-reduce."""
+    """One peer's part in the all-reduce of one attempt.
+
+    The round awaits `run`, and meanwhile passes the lanes that other peers open to `serve`. Slower peers may need this
+    peer's results after `run` has returned, so the lanes stay open until `close`.
+    """
 
     def __init__(
         self,
@@ -98,14 +109,15 @@ class Reduction:
         self.plan = plan
         self.inspector = inspector
         self.index = roster.index[caller.peer_id]
+        """This peer's index in the roster."""
         self.limit_s = limit_s
         self.sums = sums
         self.delivery = sums.delivery
-        self.results = ChunkResults(run, roster, store, self._settled)
+        self.results = ChunkResults(run, roster, store, self._on_result)
+
         self._caller = caller
         self._chunks = run.grid.chunks
         self._changed = Signal()
-        self._watches = run.charter.deadlines.are_scaled
         self._attempt = Attempt(
             run=run,
             roster=roster,
@@ -120,29 +132,41 @@ class Reduction:
             jobs=Jobs(run.grid.length(0)),
             inspector=inspector,
         )
-        self._silence = SilenceDetector(caller, roster.undialable, self._give_up)
-        if self._watches:
-            self._attempt.heard = self._silence.heard
-            self._attempt.parts_pace = LanePacer(_PACE_LIMIT_S)
-        self._exchanges: dict[int, set[asyncio.Timeout]] = {}
-        """Timeouts of the lanes to each owner above, by the owner's seat."""
+
+        # Deadlines that scale with the model can be long, so such runs do not rely on them to notice a dead peer.
+        self._detects_silence = run.charter.deadlines.are_scaled
+        self._silence = SilenceDetector(caller, roster.undialable, self._on_silent)
+        if self._detects_silence:
+            self._attempt.on_heard = self._silence.heard
+            self._attempt.parts_pacer = LanePacer(_PACE_LIMIT_S)
+        self._lane_timeouts: dict[int, set[asyncio.Timeout]] = {}
+        """The timeouts of this peer's open lanes, by the owner at their other end."""
         self._silent: set[int] = set()
         self.arrivals = Arrivals(self._attempt)
-        self._owner = sums.owner(self._attempt)
-        self._owner.speakers.on_doubt = self._doubt
+
+        self._owner = sums.create_owner(self._attempt)
+        self._owner.branch_senders.on_suspect = self._on_suspect
         self._owner.spawn = self._spawn
-        self._doubted: set[int] = set()
+        self._suspected: set[int] = set()
         self._tasks: set[asyncio.Task[None]] = set()
         self._errors: list[BaseException] = []
-        self._given: dict[int, set[int]] = {}
-        """Chunks that came from a seat. After a lost lane a peer goes to the next owner, so no chunk comes twice."""
+        self._received: dict[int, set[int]] = {}
+        """The chunks that each peer has sent. None may come twice, since a peer that loses a lane turns to the heir."""
+
+    # --- life cycle ---------------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Takes part until this peer holds a result for every chunk. Raises StreamLostError if no owner is left."""
+        """Take part in the all-reduce until this peer has a result for every chunk.
+
+        Raises:
+            StreamLostError: Every possible owner of a chunk has failed.
+            ProtocolError: The attempt was abandoned, or this peer leads it and has computed a wrong result.
+        """
         self.sums.begin(self._abandon)
-        if self._watches:
-            self._spawn(self._silence.watch(self._awaited, self._attempt.run.beat_s))
-        self._assign(range(self._chunks), is_takeover=False)
+        if self._detects_silence:
+            self._spawn(self._silence.watch(self._review_awaited, self._attempt.run.beat_s))
+        self._route(range(self._chunks), is_takeover=False)
+
         while not self.results.are_complete:
             if self._errors:
                 raise self._errors[0]
@@ -151,248 +175,300 @@ class Reduction:
         self._end_if_leader_is_wrong()
 
     def _end_if_leader_is_wrong(self) -> None:
-        """A leader cannot propose its own wrong result. The next attempt's roster gives its chunks to others."""
+        """End the attempt if this peer leads it and has computed a wrong result, which it cannot propose.
+
+        The next attempt's roster gives its chunks to other peers.
+        """
         is_leader = self.roster.peers[self.index] == self.roster.ballot.leader
         if is_leader and self.inspector is not None and self.inspector.own_fault:
             raise ProtocolError(f"this leader's own result {self.inspector.own_fault}")
 
     def commit(self) -> None:
-        """Notes that the round is committed. No thread reads this peer's update afterwards, or changes its losses."""
+        """Mark the round as committed. On return, no thread reads this peer's update or changes its rounding errors."""
         self.delivery.is_over = True
         self._attempt.jobs.join()
 
     def close(self) -> None:
-        """Ends all tasks and streams of this attempt, including lanes that other peers opened."""
+        """End all tasks and streams of this attempt, including the lanes that other peers opened, and free memory."""
         self._attempt.is_closed = True  # a cancelled task may take one more step
-        self._stop()
+        self._cancel_tasks()
+        # Wait for the worker threads before freeing the buffers that they use.
         self._attempt.jobs.close()
         self.sums.close()
         self.results.release()
 
-    def _stop(self) -> None:
-        for task in list(self._tasks):
-            if task is not asyncio.current_task():
-                task.cancel()
-
     def _abandon(self, reason: str) -> None:
-        """Ends the attempt and all its lanes, because its sums have failed."""
-        self._break(ProtocolError(reason))
-        self._stop()
+        """End the attempt and all its lanes, so that `run` raises ProtocolError with this reason."""
+        self._fail(ProtocolError(reason))
+        self._cancel_tasks()
 
-    async def serve(self, stream: AuditedStream) -> None:
-        """The owner's side of a lane: takes parts and sums, sends results, until the sender closes it or is lost.
-
-        Raises:
-            ProtocolError: the sender broke the protocol; the caller must close the stream.
-        """
-        participant = self.roster.index.get(stream.remote)
-        if participant is None:
-            raise ProtocolError("a lane from a peer that is not in the roster")
-        if self._watches:
-            stream.patience_s = None
-        with self.sums.lane(stream, participant) as lane:
-            await self._serve(lane, participant)
-
-    async def _serve(self, stream: AuditedStream, participant: int) -> None:
-        serving = asyncio.current_task()
-        assert serving is not None
-        self._tasks.add(serving)
-        ready: asyncio.Queue[int] = asyncio.Queue()
-        answering = spawn(self._tasks, self._answer(stream, ready))
-        asked: set[int] = set()
-        given_before = self._given.setdefault(participant, set())
-        others = Turns()
-        try:
-            while True:
-                given = await stream.receive(Given, self._attempt.part_limit_bytes)
-                self._silence.heard(stream.remote)
-                for chunk in given.chunks if isinstance(given, wire.GetReduced) else (given.chunk,):
-                    if not 0 <= chunk < self._chunks or chunk in given_before:
-                        raise ProtocolError(f"a part for chunk {chunk}, which does not exist or was sent before")
-                    asked.add(chunk)
-                    given_before.add(chunk)
-                    with self.arrivals.taking(participant, chunk, given):
-                        await self._owner.room_for(chunk, given)
-                    await self._owner.count(participant, chunk, given)
-                    self.results.tell(chunk, ready)
-                    await others.after(self._attempt.run.grid.length(chunk))
-        except StreamLostError:
-            # The sender may still owe parts that come on another lane, for chunks of an owner that has failed since. In
-            # runs that do not watch for silent peers, it is lost even so.
-            is_owing = not self._watches and self._owner.owes(participant, asked)
-            if any(chunk not in self.results for chunk in asked) or is_owing:
-                self._lose(participant)
-        except ProtocolError:
-            self._lose(participant)
-            raise
-        finally:
-            self._tasks.discard(serving)
-            answering.cancel()
-
-    async def send_result(self, stream: AuditedStream, result: wire.ChunkResult) -> None:
-        """Sends one result if the gate lets this aggregate go to that peer; closes the stream otherwise."""
-        permit = self._attempt.permit(self.roster.members_in(result.contributors), stream.remote)
-        if isinstance(permit, Denied):
-            stream.close()
-        else:
-            await stream.send(result, permit)
-
-    async def _answer(self, stream: AuditedStream, ready: "asyncio.Queue[int]") -> None:
-        """Sends each result that the other peer asked for, as soon as it is there."""
-        attempt, chunks, others = self._attempt, self._owner.unfinished, Turns()
-        rate_bps = attempt.lane_rate_bps(self.roster.index[stream.remote], chunks)
-        with suppress(StreamLostError), attempt.results_pace.lane(stream, chunks, rate_bps) as lane:
-            while True:
-                result = self.results[await ready.get()]
-                await lane.turn()
-                await self.send_result(stream, result)
-                lane.sent()
-                await others.after(attempt.run.grid.length(result.chunk))
-
-    def _lose(self, participant: int, reason: str = "its stream ended early") -> None:
-        self._attempt.report_lost(participant, "sender", reason)
-        if self.sums.go_on_without(f"{self.roster.peers[participant]} left before its results were there"):
-            self._owner.lose(participant)
-
-    def _awaited(self) -> dict[PeerId, float]:
-        """Gives stragglers up. Returns the peers that owe something, and how long each may send nothing but answers."""
-        for participant in self.arrivals.stragglers((owing := self._owner.awaited()).keys()):
-            self._lose(participant, "its link is too slow")
-        if self.arrivals.is_holding_up():
-            self._abandon("this peer's link is too slow, so it leaves its chunks to others")
-            return {}
-        due = dict.fromkeys(self._exchanges, math.inf) | owing
-        return {self.roster.peers[participant]: limit_s for participant, limit_s in due.items()}
-
-    def _give_up(self, peer: PeerId) -> None:
-        """Stops waiting for a silent peer's parts, and gives its chunks to the next owner."""
-        participant = self.roster.index[peer]
-        self._silent.add(participant)
-        for limit in self._exchanges.pop(participant, ()):
-            limit.reschedule(monotonic_s())
-        if participant in self._owner.awaited():
-            self._lose(participant, _SILENT)
-
-    def _doubt(self, participant: int) -> None:
-        if participant not in self._doubted:
-            self._doubted.add(participant)
-            self._spawn(self._lose_if_dead(participant))
-
-    async def _lose_if_dead(self, participant: int) -> None:
-        """Asks an owner whether it is there. If it died before it opened a lane to this peer, no stream shows that."""
-        try:
-            request = wire.GetStatus(), wire.Status, wire.MAX_REQUEST_BYTES
-            await self._caller.ask(self.roster.peers[participant], *request, _PROBE_LIMIT_S)
-        except (StreamLostError, ProtocolError):
-            self._attempt.report_lost(participant, "owner", "another peer speaks for it, and it does not answer")
-            self._owner.lose(participant)
-
-    def _assign(self, chunks: Iterable[int], *, is_takeover: bool) -> None:
-        """Starts a lane to each owner above for its chunks, and the work on this peer's own chunks."""
-        lanes: dict[int, list[int]] = {}
-        heirs: dict[PeerId, list[int]] = {}
-        mine: list[int] = []
-        for chunk in chunks:
-            try:
-                above = self._attempt.above(chunk)
-            except LookupError as error:
-                self._break(StreamLostError(str(error)))
-                return
-            if is_takeover:
-                heirs.setdefault(self.roster.peers[self.index if above is None else above], []).append(chunk)
-            if above is not None:
-                lanes.setdefault(above, []).append(chunk)
-            is_new = not self._owner.is_open(chunk) and (above is None or not self._owner.has(chunk))
-            if is_new and self.plan.scope(self.index, chunk, self._attempt.failed) is not None:
-                mine.append(chunk)
-        for heir, taken in heirs.items():
-            event = events.ChunkTakenOver(round=self.roster.round, chunk=taken[0], owner=heir, chunks=len(taken))
-            self._attempt.sink(event)
-        self._owner.take_on(mine)
-        for above, theirs in lanes.items():
-            self._spawn(self._lane(above, theirs))
-        if mine:
-            self._spawn(self._take_over(mine) if is_takeover else self._owner.see_to(mine))
-        if is_takeover:
-            self._owner.look_again()  # this peer may now be the root's owner of chunks that it had already
+    def _on_result(self, chunk: int) -> None:
+        self._owner.on_result(chunk)
         self._changed.fire()
 
-    async def _lane(self, above: int, chunks: list[int]) -> None:
-        """Sends `chunks` up to one owner. If the owner fails, the chunks without a result go to the next owner."""
+    # --- lanes that this peer opens -----------------------------------------------------------------------------------
+
+    def _route(self, chunks: Iterable[int], *, is_takeover: bool) -> None:
+        """Open a lane to the current owner of each chunk, and start summing the chunks that this peer owns."""
+        chunks_by_owner: dict[int, list[int]] = {}
+        chunks_by_heir: dict[PeerId, list[int]] = {}
+        own_chunks: list[int] = []
+        for chunk in chunks:
+            try:
+                upstream = self._attempt.upstream(chunk)
+            except LookupError as error:
+                self._fail(StreamLostError(str(error)))
+                return
+            if is_takeover:
+                heir_index = self.index if upstream is None else upstream
+                chunks_by_heir.setdefault(self.roster.peers[heir_index], []).append(chunk)
+            if upstream is not None:
+                chunks_by_owner.setdefault(upstream, []).append(chunk)
+            if self._needs_new_sum(chunk, upstream):
+                own_chunks.append(chunk)
+
+        for heir, inherited in chunks_by_heir.items():
+            event = events.ChunkTakenOver(
+                round=self.roster.round, chunk=inherited[0], owner=heir, chunks=len(inherited)
+            )
+            self._attempt.sink(event)
+
+        self._owner.open_chunks(own_chunks)
+        for owner, lane_chunks in chunks_by_owner.items():
+            self._spawn(self._run_lane(owner, lane_chunks))
+        if own_chunks and is_takeover:
+            self._spawn(self._take_over(own_chunks))
+        elif own_chunks:
+            self._spawn(self._owner.close_by_deadline(own_chunks))
+        if is_takeover:
+            # This peer may have become the root's owner of chunks that it was summing already.
+            self._owner.close_complete_sums()
+        self._changed.fire()
+
+    def _needs_new_sum(self, chunk: int, upstream: int | None) -> bool:
+        """Return whether this peer owns a chunk, and has to open a sum for it."""
+        if self._owner.is_open(chunk):
+            return False
+        if upstream is not None and self._owner.has_sum(chunk):
+            return False  # its finished sum only has to go to another owner
+        return self.plan.scope(self.index, chunk, self._attempt.failed) is not None
+
+    async def _run_lane(self, owner: int, chunks: list[int]) -> None:
+        """Exchange `chunks` with one owner. If it fails, send those that have no result yet to their next owners."""
+        failure = await self._exchange_with(owner, chunks)
+        unfinished = [chunk for chunk in chunks if chunk not in self.results]
+        if not failure or not unfinished:
+            return
+
+        if owner not in self._attempt.failed:
+            self._attempt.failed.add(owner)
+            self._attempt.report_lost(owner, "owner", failure)
+            if not self.sums.continue_without(f"{self.roster.peers[owner]}: {failure}"):
+                return
+            self._owner.lose(owner)
+        self._route(unfinished, is_takeover=True)
+
+    async def _exchange_with(self, owner: int, chunks: list[int]) -> str:
+        """Open a lane to an owner and exchange `chunks` on it. Return why that failed, or "" if it succeeded."""
         stream: AuditedStream | None = None
-        reason = ""
         opening = wire.OpenReduce(self.roster.round, self.roster.ballot)
-        # The owner closes its chunks by its own deadline. One level more covers the way there and back.
+        # The root's owner closes its chunks by its own deadline. One more level allows for the way there and back.
         limit_s = self._attempt.closes_after_s(self.plan.depth)
         try:
             connect_s = min(_CONNECT_LIMIT_S, self._attempt.limit_s)
-            stream = await self._caller.open_bulk(self.roster.peers[above], opening, connect_s)
-            if self._watches:
+            stream = await self._caller.open_bulk(self.roster.peers[owner], opening, connect_s)
+            if self._detects_silence:
                 stream.patience_s = None  # a live owner may hold this peer back while it waits for a slow peer
-            async with asyncio.timeout(limit_s) as limit:
-                exchanges = self._exchanges.setdefault(above, set())
-                exchanges.add(limit)
+
+            async with asyncio.timeout(limit_s) as timeout:
+                timeouts = self._lane_timeouts.setdefault(owner, set())
+                timeouts.add(timeout)
                 try:
-                    with self.sums.lane(stream, above) as lane:
+                    with self.sums.lane(stream, owner) as lane:
                         await exchange(self._attempt, self._owner, lane, chunks)
                 finally:
-                    exchanges.discard(limit)
-                    if not exchanges and self._exchanges.get(above) is exchanges:
-                        del self._exchanges[above]
+                    timeouts.discard(timeout)
+                    # `_on_silent` may have removed this set, and a later lane may have registered a new one.
+                    if not timeouts and self._lane_timeouts.get(owner) is timeouts:
+                        del self._lane_timeouts[owner]
         except TimeoutError:
-            reason = _SILENT if above in self._silent else f"no result within {limit_s:.1f} s"
+            return _SILENT_REASON if owner in self._silent else f"no result within {limit_s:.1f} s"
         except (StreamLostError, ProtocolError) as error:
-            reason = str(error)
+            return str(error)
         finally:
             if stream is not None:
                 stream.close()
-        left = [chunk for chunk in chunks if chunk not in self.results]
-        if reason and left:
-            if above not in self._attempt.failed:
-                self._attempt.failed.add(above)
-                self._attempt.report_lost(above, "owner", reason)
-                if not self.sums.go_on_without(f"{self.roster.peers[above]}: {reason}"):
-                    return
-                self._owner.lose(above)
-            self._assign(left, is_takeover=True)
+        return ""
 
     async def _take_over(self, chunks: list[int]) -> None:
-        """Takes over chunks of failed owners. Asks the group for existing results before it makes new ones."""
+        """Take over the chunks of failed owners, asking the neighbours for existing results before computing any."""
         request = wire.GetReduced(self.roster.round, self.roster.ballot, tuple(chunks))
-        near = self.plan.neighbours(self.index) - self._attempt.failed - {self.index}
+        neighbours = self.plan.neighbours(self.index) - self._attempt.failed - {self.index}
         async with asyncio.TaskGroup() as group:
-            for participant in sorted(near):
-                if self.roster.participants[participant].dialable:
-                    group.create_task(self._ask_existing(self.roster.peers[participant], request))
-        await self._owner.see_to(chunks)
+            for index in sorted(neighbours):
+                if self.roster.participants[index].dialable:
+                    group.create_task(self._fetch_existing_results(self.roster.peers[index], request))
+        await self._owner.close_by_deadline(chunks)
 
-    async def _ask_existing(self, peer: PeerId, request: wire.GetReduced) -> None:
-        others = Turns()
-        with suppress(StreamLostError, ProtocolError, TimeoutError):  # then the chunks are reduced anew
+    async def _fetch_existing_results(self, peer: PeerId, request: wire.GetReduced) -> None:
+        """Adopt the requested results that a peer already has. Errors only mean that the chunks are averaged again."""
+        yielder = Turns()
+        with suppress(StreamLostError, ProtocolError, TimeoutError):
             async with asyncio.timeout(_PROBE_LIMIT_S):
-                with closing(await self._caller.open_bulk(peer, request, _PROBE_LIMIT_S)) as stream:
+                stream = await self._caller.open_bulk(peer, request, _PROBE_LIMIT_S)
+                with closing(stream):
                     for chunk in request.chunks:
                         answer = await stream.receive(wire.ChunkResult | wire.Missing, self._attempt.part_limit_bytes)
                         if isinstance(answer, wire.ChunkResult):
                             check_requested(answer, {chunk})
                             await self._attempt.adopt(answer, peer)
-                        await others.after(self._attempt.run.grid.length(chunk))
+                        await yielder.after(self._attempt.run.grid.length(chunk))
 
-    def _settled(self, chunk: int) -> None:
-        self._owner.settled(chunk)
-        self._changed.fire()
+    # --- lanes that other peers open ----------------------------------------------------------------------------------
+
+    async def serve(self, stream: AuditedStream) -> None:
+        """Serve a lane as its owner, receiving parts and sums and sending results until the sender closes it or fails.
+
+        Raises:
+            ProtocolError: The sender broke the protocol. The caller must close the stream.
+        """
+        sender = self.roster.index.get(stream.remote)
+        if sender is None:
+            raise ProtocolError("a lane from a peer that is not in the roster")
+        if self._detects_silence:
+            stream.patience_s = None
+        with self.sums.lane(stream, sender) as lane:
+            await self._serve_lane(lane, sender)
+
+    async def _serve_lane(self, stream: AuditedStream, sender: int) -> None:
+        serving_task = asyncio.current_task()
+        assert serving_task is not None
+        self._tasks.add(serving_task)
+
+        ready: asyncio.Queue[int] = asyncio.Queue()
+        sending_task = spawn(self._tasks, self._send_results(stream, ready))
+        on_this_lane: set[int] = set()
+        on_any_lane = self._received.setdefault(sender, set())
+        yielder = Turns()
+        try:
+            while True:
+                # The frame borrows the stream's buffer, so it must be summed or copied before the next `receive`.
+                frame = await stream.receive(UpwardFrame, self._attempt.part_limit_bytes)
+                self._silence.heard(stream.remote)
+                chunks = frame.chunks if isinstance(frame, wire.GetReduced) else (frame.chunk,)
+                for chunk in chunks:
+                    if not 0 <= chunk < self._chunks or chunk in on_any_lane:
+                        raise ProtocolError(f"a part for chunk {chunk}, which does not exist or was sent before")
+                    on_this_lane.add(chunk)
+                    on_any_lane.add(chunk)
+
+                    with self.arrivals.receiving(sender, chunk, frame):
+                        await self._owner.wait_for_window(chunk, frame)
+                    await self._owner.receive(sender, chunk, frame)
+                    self.results.notify_when_ready(chunk, ready)
+                    await yielder.after(self._attempt.run.grid.length(chunk))
+        except StreamLostError:
+            # A sender that has finished this lane may still owe parts on another, for the chunks of an owner that has
+            # failed since. Only runs that detect silent peers keep waiting for those.
+            still_owes = not self._detects_silence and self._owner.expects_more_from(sender, on_this_lane)
+            left_early = any(chunk not in self.results for chunk in on_this_lane)
+            if left_early or still_owes:
+                self._lose_sender(sender)
+        except ProtocolError:
+            self._lose_sender(sender)
+            raise
+        finally:
+            self._tasks.discard(serving_task)
+            sending_task.cancel()
+
+    async def _send_results(self, stream: AuditedStream, ready: "asyncio.Queue[int]") -> None:
+        """Send the result of each chunk that appears in `ready`, until the lane ends."""
+        attempt = self._attempt
+        chunk_count = self._owner.unfinished
+        rate_bps = attempt.lane_rate_bps(self.roster.index[stream.remote], chunk_count)
+        yielder = Turns()
+        with suppress(StreamLostError), attempt.results_pacer.lane(stream, chunk_count, rate_bps) as lane:
+            while True:
+                result = self.results[await ready.get()]
+                await lane.wait_for_turn()
+                await self.send_result(stream, result)
+                lane.mark_sent()
+                await yielder.after(attempt.run.grid.length(result.chunk))
+
+    async def send_result(self, stream: AuditedStream, result: wire.ChunkResult) -> None:
+        """Send one result if the gate allows it to go to that peer, and close the stream otherwise."""
+        permit = self._attempt.request_permit(self.roster.members_in(result.contributors), stream.remote)
+        if isinstance(permit, Denied):
+            stream.close()
+        else:
+            await stream.send(result, permit)
+
+    # --- slow and dead peers ------------------------------------------------------------------------------------------
+
+    def _lose_sender(self, sender: int, reason: str = "its stream ended early") -> None:
+        self._attempt.report_lost(sender, "sender", reason)
+        if self.sums.continue_without(f"{self.roster.peers[sender]} left before its results were there"):
+            self._owner.lose(sender)
+
+    def _review_awaited(self) -> dict[PeerId, float]:
+        """Give up on stragglers, and return the peers to watch, each with how long it may send no part or result."""
+        awaited_senders = self._owner.awaited()
+        for sender in self.arrivals.find_stragglers(awaited_senders.keys()):
+            self._lose_sender(sender, "its link is too slow")
+
+        if self.arrivals.is_holding_up():
+            self._abandon("this peer's link is too slow, so it leaves its chunks to others")
+            return {}
+
+        # An owner that answers probes has no limit, because it may be waiting for other peers.
+        awaited_owners = dict.fromkeys(self._lane_timeouts, math.inf)
+        limits_s = awaited_owners | awaited_senders
+        return {self.roster.peers[index]: limit_s for index, limit_s in limits_s.items()}
+
+    def _on_silent(self, peer: PeerId) -> None:
+        """Stop waiting for a silent peer's parts, and time out the lanes to it, which moves its chunks to the heirs."""
+        index = self.roster.index[peer]
+        self._silent.add(index)
+        for timeout in self._lane_timeouts.pop(index, ()):
+            timeout.reschedule(monotonic_s())
+        if index in self._owner.awaited():
+            self._lose_sender(index, _SILENT_REASON)
+
+    def _on_suspect(self, owner: int) -> None:
+        if owner not in self._suspected:
+            self._suspected.add(owner)
+            self._spawn(self._lose_if_dead(owner))
+
+    async def _lose_if_dead(self, owner: int) -> None:
+        """Probe an owner whose heir has sent a sum. If it died before opening a lane here, no stream would show it."""
+        try:
+            peer = self.roster.peers[owner]
+            await self._caller.ask(peer, wire.GetStatus(), wire.Status, wire.MAX_REQUEST_BYTES, _PROBE_LIMIT_S)
+        except (StreamLostError, ProtocolError):
+            self._attempt.report_lost(owner, "owner", "another peer speaks for it, and it does not answer")
+            self._owner.lose(owner)
+
+    # --- tasks --------------------------------------------------------------------------------------------------------
 
     def _spawn(self, work: Coroutine[None, None, None]) -> None:
+        """Start a task that is cancelled with the attempt, and whose error `run` raises."""
         task = asyncio.create_task(work)
         self._tasks.add(task)
-        task.add_done_callback(self._ended)
+        task.add_done_callback(self._on_task_done)
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
-        """Ends the attempt if one of its tasks has failed: `run` raises the task's error."""
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
-            self._break(error)
+        if task.cancelled():
+            return
+        error = task.exception()
+        if error is not None:
+            self._fail(error)
 
-    def _break(self, error: BaseException) -> None:
+    def _fail(self, error: BaseException) -> None:
         self._errors.append(error)
         self._changed.fire()
+
+    def _cancel_tasks(self) -> None:
+        for task in list(self._tasks):
+            if task is not asyncio.current_task():
+                task.cancel()

@@ -159,7 +159,7 @@ class MeanChecks:
         self.suspects.hear(roster.refused, refused)
         for peer in sorted(refused & roster.index.keys()):
             participant = roster.index[peer]
-            if plan.owner(plan.root, 0, plan.root.participants - {participant}) == participant:
+            if plan.owner(plan.root, 0, plan.root.indices - {participant}) == participant:
                 self._peer.warn(warnings.cannot_replace(peer))
         limits = MeanLimits(self._replica.run, roster, self.recorded_lengths())
         reports = self.suspects.refuse, self.suspects.dispute

@@ -21,7 +21,7 @@ from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
-from swarm.reduce.pacing import SilenceDetector
+from swarm.reduce.silence import SilenceDetector
 from swarm.round import broadcast
 from swarm.round.context import Context
 from swarm.round.deadlines import Phase

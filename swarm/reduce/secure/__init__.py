@@ -1,10 +1,15 @@
-"""Secure sums: the parts of a reduction that differ under a charter with `aggregation = secure_sum`.
+"""Secure aggregation, in which owners add up updates that they cannot read (`aggregation = secure_sum`).
 
-sums.py       `MaskedSums`, which a reduction uses in the place of `Sums`, with its lanes and its owner
-standing.py   fresh secrets for every attempt, the public ranges, and the last spent round
-circles.py    which peers mask with each other under a roster, or why none can
-phases.py     the pure state machine: parts, receipts, words, self-masks
-stage.py      its driver in one attempt: statements on lanes, secrets, the end of a sum that fails
-masked_open_sums.py  masked sums of an owner, unmasked when every self-mask is there
-parts.py      this peer's masked parts, and their residual
+Each contributor rounds its update to small integers and adds two kinds of mask (`swarm.vector.masks`). Pairwise masks
+cancel in the sum of a *masking group*. A *self-mask*, known only to its peer, keeps even that sum unreadable until the
+peer reveals it. An update stays private because of four invariants:
+
+1. Masks are never reused. Every attempt has fresh secrets, which serve only one roster (`peer_state.py`).
+2. A masking group has at least three members, and a sum is unmasked only if it includes all of the group's parts
+   (`masking_groups.py`, `masked_open_sums.py`).
+3. No self-mask is revealed until every contributor has confirmed that the owners have all its parts (`phases.py`).
+4. An update is in at most one readable sum, because the difference between two sums could expose it. A peer therefore
+   saves to disk that its update is *spent* before it reveals its self-mask (`driver.py`).
+
+`sums.py` connects all this to the ordinary all-reduce, and `parts.py` encodes and masks this peer's parts.
 """

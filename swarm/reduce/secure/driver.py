@@ -1,8 +1,11 @@
-"""The driver of a secure sum in one attempt: sends and takes statements on the attempt's own lanes.
+"""Drives the state machine of `phases.py` in one attempt, and holds the attempt's secrets.
 
-Every lane carries this peer's statements and those that it has heard from others, each statement once. So a self-mask
-that reached one peer reaches all owners that sum its author's parts, even if the author has died. Statements are
-verified before they count or are passed on. If the sum cannot be completed, the attempt and all its lanes end.
+The machine's events and actions travel as signed *statements* on the lanes that also carry the parts. A receipt goes
+from an owner to one sender. Acknowledgements and self-masks are gossiped: each lane carries, once, those of this peer
+and those that it has received from others. A self-mask that has reached one peer therefore reaches all owners that need
+it, even if its author has died. Statements are verified before they count or are passed on.
+
+If the sum cannot be completed, the driver forgets its secrets, and ends the attempt with all its lanes.
 """
 
 import asyncio
@@ -27,273 +30,320 @@ from swarm.vector.masks import KEY_BYTES, SEED_BYTES, chunk_key, pair_secret
 from swarm.vector.turns import on_loop
 
 Statement = wire.KeptIs | wire.AllKeptIs | wire.SelfMaskIs
-"""Statements that a lane carries both ways, beside parts and results."""
+"""A signed receipt, acknowledgement or self-mask, which a lane carries in either direction."""
 Random = Callable[[int], bytes]
-"""Bytes from the operating system's generator; tests may fix them."""
+"""Returns this many secret random bytes. It is the operating system's generator, except in tests."""
 
 
 @dataclass(frozen=True)
 class Secrets:
-    """One peer's secrets, made for one attempt."""
+    """The secrets that one peer draws for one attempt."""
 
     private: X25519PrivateKey
+    """The key from which the pairwise masks are derived. It is never sent."""
     seed: bytes
-    """The self-mask, until it is revealed."""
+    """The seed of the self-mask, which is revealed in the last phase."""
     rounding: bytes
     """The seed of stochastic rounding. It is never sent, because it would reveal the digits that were rounded away."""
 
     @classmethod
     def fresh(cls, random: Random) -> "Secrets":
-        return cls(X25519PrivateKey.from_private_bytes(random(KEY_BYTES)), random(SEED_BYTES), random(SEED_BYTES))
+        """Draw new secrets."""
+        private = X25519PrivateKey.from_private_bytes(random(KEY_BYTES))
+        return cls(private, seed=random(SEED_BYTES), rounding=random(SEED_BYTES))
 
     @property
     def mask_key(self) -> bytes:
+        """The public key, which the other peers learn from the roster."""
         return self.private.public_key().public_bytes_raw()
 
 
 @dataclass(kw_only=True, eq=False, repr=False)  # a repr would show the secrets
 class SecureSumDriver:
-    """One peer's part in the secure sums of one attempt."""
+    """One peer's part in the secure sum of one attempt."""
 
     run: Run
     roster: Roster
     plan: ReducePlan
     index: int
+    """This peer's index in the roster."""
     masking_groups: MaskingGroups
     ranges_K: Vector
+    """The public clipping range of each block of the vector."""
     secrets: Secrets | None
-    """None for a peer that gives nothing."""
+    """None if this peer contributes nothing, and after the sum has ended."""
     seal: Callable[[wire.Frame], wire.Sealed]
+    """Signs a statement with this peer's key."""
     spend: Callable[[], Awaitable[None]]
     """Saves durably that this peer's update is spent."""
     sink: events.Sink
 
     def __post_init__(self) -> None:
-        self.circle = self.masking_groups.summed_by(self.plan.neighbours(self.index))
+        self.masking_group = self.masking_groups.summed_by(self.plan.neighbours(self.index))
+        """The peers whose masked parts this peer adds up as an owner, and with which it masks its own."""
         self.on_change: Callable[[], None] = lambda: None
-        """Called when a self-mask has come."""
+        """Called whenever another self-mask becomes known."""
         self.on_end: Callable[[str], None] = lambda reason: None
-        """Called once, when the sum has failed."""
+        """Called once, if the sum fails."""
         self.rounding = b"" if self.secrets is None else self.secrets.rounding
-        """Kept longer than the masks: a part's loss from quantising may be computed again after the commit."""
-        self._pairs: dict[int, bytes] = {}
-        self._said: list[tuple[int, Statement]] = []
-        """The statements that every lane carries, each with its author's seat."""
+        """The rounding seed. It outlives the masks, because a part's error may be recomputed after the commit."""
+
+        self._pair_secrets: dict[int, bytes] = {}
+        self._gossip: list[tuple[int, Statement]] = []
+        """The acknowledgements and self-masks so far, each with its author."""
         self._outboxes: dict[asyncio.Queue[Statement], int] = {}
-        self._sent: dict[int, blake3.blake3] = {}
-        self._held: dict[int, tuple[blake3.blake3, int]] = {}
-        """By seat, a digest of all parts from it, and the number of chunks still to come."""
-        self._revealing: asyncio.Task[None] | None = None
-        participant, masking_groups, near = self.index, self.masking_groups, self.plan.neighbours(self.index)
-        chunks = range(self.run.grid.chunks)
-        due = {
-            self.plan.upstream(participant, chunk, frozenset())
-            for chunk in chunks
-            if participant in masking_groups.contributors
-        }
-        self._phases = phases.Phases(
-            index=participant if participant in masking_groups.contributors else None,
-            contributors=masking_groups.contributors,
-            due=frozenset(above for above in due if above is not None and (masking_groups.is_across or above in near)),
-        )
+        """The queue of each open lane, with the peer at its other end."""
+        self._sent_hashes: dict[int, blake3.blake3] = {}
+        """For each owner, a running hash of the masked frames sent to it, which its receipt must match."""
+        self._received_hashes: dict[int, tuple[blake3.blake3, int]] = {}
+        """For each sender, a running hash of its masked frames, and the number of those still to come."""
+        self._reveal_task: asyncio.Task[None] | None = None
+        self._phases = self._initial_phases()
+
+    def _initial_phases(self) -> phases.Phases:
+        contributors = self.masking_groups.contributors
+        if self.index not in contributors:
+            return phases.Phases(index=None, contributors=contributors, awaited_receipts=frozenset())
+
+        owners = {self.plan.upstream(self.index, chunk, frozenset()) for chunk in range(self.run.grid.chunks)}
+        awaited = frozenset(owner for owner in owners if owner is not None and self._is_masked_between(owner))
+        return phases.Phases(index=self.index, contributors=contributors, awaited_receipts=awaited)
 
     def start(self) -> None:
-        """Derives the secrets of all pairs, and takes the first actions."""
-        if self.secrets is not None and self._phases.index is not None:
-            for other in sorted(self.circle - {self.index}):
+        """Derive the secret that this peer shares with each other peer of its group, and take the first actions."""
+        if self.secrets is not None and self.contributes:
+            for other in sorted(self.masking_group - {self.index}):
+                public_key = self.roster.participants[other].mask_key
                 try:
-                    self._pairs[other] = pair_secret(self.secrets.private, self.roster.participants[other].mask_key)
+                    self._pair_secrets[other] = pair_secret(self.secrets.private, public_key)
                 except ProtocolError:
                     self.fail(Code.BAD_KEY, f"the mask key of {self.roster.peers[other]} gives no secret")
                     return
-        self._do(phases.begin(self._phases))
+        self._apply(phases.begin(self._phases))
 
-    def ranges(self, chunk: int) -> Vector:
-        """The ranges of a chunk's blocks, float32 [K]."""
-        bounds, codes = self.run.grid.bounds(chunk), self.run.secure_codes
-        begin = bounds.start // codes.block_elements
-        return self.ranges_K[begin : begin + codes.blocks(bounds.stop - bounds.start)]
+    def fail(self, code: Code, reason: str) -> None:
+        """End this secure sum, and with it the attempt. Only the first failure has any effect."""
+        self._apply(phases.advance(self._phases, phases.Failure(code)), reason)
 
-    # --- keys ---------------------------------------------------------------------------------------------------------
+    def close(self) -> None:
+        """Forget the secrets, so that a self-mask that has not been revealed yet never will be."""
+        # The order matters, because a thread may be masking a part. It reads the pair secrets first and the self-mask
+        # second. If it finds no pair secrets, it must find no self-mask either, or it would omit the pairwise masks.
+        self.secrets = None
+        self._pair_secrets = {}
+        if self._reveal_task is not None:
+            self._reveal_task.cancel()
 
     @property
-    def gives(self) -> bool:
-        """Whether the others count on this peer's parts."""
+    def contributes(self) -> bool:
+        """Whether the other peers count on this peer's parts."""
         return self._phases.index is not None
 
     @property
     def is_over(self) -> bool:
+        """Whether the sum has failed."""
         return self._phases.ended is not None
 
+    # --- ranges and keys ----------------------------------------------------------------------------------------------
+
+    def ranges(self, chunk: int) -> Vector:
+        """Return the clipping ranges of a chunk's blocks."""
+        bounds = self.run.grid.bounds(chunk)
+        codes = self.run.secure_codes
+        first_block = bounds.start // codes.block_elements
+        return self.ranges_K[first_block : first_block + codes.blocks(bounds.stop - bounds.start)]
+
     def pair_keys(self, chunk: int) -> Mapping[int, bytes]:
-        """The keys of a chunk's pairwise masks, by the other peer's seat."""
-        return {
-            other: chunk_key(secret, self.masking_groups.group, "pair", chunk) for other, secret in self._pairs.items()
-        }
+        """Return the keys of this peer's pairwise masks for a chunk, by the other peer's index."""
+        sum_id = self.masking_groups.sum_id
+        return {other: chunk_key(secret, sum_id, "pair", chunk) for other, secret in self._pair_secrets.items()}
 
     def own_key(self, chunk: int) -> bytes:
-        """The key of this peer's self-mask for a chunk. Raises ProtocolError after the secure sum has ended."""
-        if (secrets := self.secrets) is None:
-            raise ProtocolError("the secure sum is over")
-        return chunk_key(secrets.seed, self.masking_groups.group, "self", chunk)
-
-    def self_keys(self, chunk: int) -> Mapping[int, bytes]:
-        """The keys of a chunk's known self-masks in the circle, by seat."""
-        return {
-            participant: chunk_key(seed, self.masking_groups.group, "self", chunk)
-            for participant, seed in self._phases.seeds.items()
-        }
-
-    @property
-    def unknown(self) -> frozenset[int]:
-        """Seats of the circle whose self-mask has yet to come."""
-        return self.circle - self._phases.seeds.keys()
-
-    # --- lanes --------------------------------------------------------------------------------------------------------
-
-    def note_sent(self, owner: int, chunk: int, data: Buffer) -> None:
-        """Notes a part or sum that goes to an owner. The owner signs for it if it is masked."""
-        if not self._is_masked_between(owner):
-            return
-        digest = self._sent.setdefault(owner, blake3.blake3())
-        digest.update(chunk.to_bytes(8, "little"))
-        digest.update(data)
-
-    def note_held(self, participant: int, chunk: int, data: Buffer, outbox: "asyncio.Queue[Statement]") -> None:
-        """Notes a part or sum that came from a seat. After the seat's last one, sends the receipt for all of them."""
-        if not self._is_masked_between(participant):
-            return
-        digest, left = self._held.get(participant) or (blake3.blake3(), self._chunks_from(participant))
-        digest.update(chunk.to_bytes(8, "little"))
-        digest.update(data)
-        self._held[participant] = digest, left - 1
-        if left == 1 and not self.is_over:
-            sender = self.roster.peers[participant]
-            receipt = wire.PartsKept(self.run.id, self.masking_groups.group, sender, digest.digest())
-            on_loop(outbox.put_nowait, wire.KeptIs(self.seal(receipt)))
-
-    def _is_masked_between(self, participant: int) -> bool:
-        """Whether parts and sums between this peer and a seat are masked; otherwise they are plain means."""
-        return self.masking_groups.is_across or participant in self.plan.neighbours(self.index)
-
-    def _chunks_from(self, participant: int) -> int:
-        chunks = range(self.run.grid.chunks)
-        return sum(self.plan.upstream(participant, chunk, frozenset()) == self.index for chunk in chunks)
-
-    def outbox(self, participant: int) -> "asyncio.Queue[Statement]":
-        """The queue of a lane to or from a seat: all statements so far, and then each new one."""
-        outbox: asyncio.Queue[Statement] = asyncio.Queue()
-        self._outboxes[outbox] = participant
-        for author, statement in self._said:
-            self._put(outbox, participant, author, statement)
-        return outbox
-
-    def drop(self, outbox: "asyncio.Queue[Statement]") -> None:
-        self._outboxes.pop(outbox, None)
-
-    def hear(self, participant: int, statement: Statement) -> None:
-        """Takes a statement that came on the lane of a seat.
+        """Return the key of this peer's self-mask for a chunk.
 
         Raises:
-            ProtocolError: the statement is not signed, or its author may not make it.
+            ProtocolError: The secure sum has ended, so no more parts may be masked.
+        """
+        secrets = self.secrets  # read once, because the event loop may clear it while a thread is here
+        if secrets is None:
+            raise ProtocolError("the secure sum is over")
+        return chunk_key(secrets.seed, self.masking_groups.sum_id, "self", chunk)
+
+    def revealed_keys(self, chunk: int) -> Mapping[int, bytes]:
+        """Return the keys for a chunk of the self-masks that have been revealed, by their peers' indices."""
+        sum_id = self.masking_groups.sum_id
+        return {index: chunk_key(seed, sum_id, "self", chunk) for index, seed in self._phases.seeds.items()}
+
+    @property
+    def unrevealed(self) -> frozenset[int]:
+        """The peers of this peer's masking group whose self-masks it does not know yet."""
+        return self.masking_group - self._phases.seeds.keys()
+
+    # --- receipts -----------------------------------------------------------------------------------------------------
+
+    def note_sent(self, owner: int, chunk: int, data: Buffer) -> None:
+        """Hash a masked part or sum that goes to an owner, so that its receipt can be checked. May run in a thread."""
+        if not self._is_masked_between(owner):
+            return
+        hasher = self._sent_hashes.setdefault(owner, blake3.blake3())
+        hasher.update(chunk.to_bytes(8, "little"))
+        hasher.update(data)
+
+    def note_received(self, sender: int, chunk: int, data: Buffer, outbox: "asyncio.Queue[Statement]") -> None:
+        """Hash a sender's masked part or sum, and after its last one queue a receipt for all. May run in a thread."""
+        if not self._is_masked_between(sender):
+            return
+        if sender not in self._received_hashes:
+            self._received_hashes[sender] = blake3.blake3(), self._count_chunks_from(sender)
+
+        hasher, remaining = self._received_hashes[sender]
+        hasher.update(chunk.to_bytes(8, "little"))
+        hasher.update(data)
+        remaining -= 1
+        self._received_hashes[sender] = hasher, remaining
+
+        if remaining == 0 and not self.is_over:
+            peer = self.roster.peers[sender]
+            receipt = wire.PartsKept(self.run.id, self.masking_groups.sum_id, peer, hasher.digest())
+            on_loop(outbox.put_nowait, wire.KeptIs(self.seal(receipt)))
+
+    def _is_masked_between(self, other: int) -> bool:
+        """Return whether what this peer exchanges with another is masked, instead of being a group's plain mean."""
+        return self.masking_groups.across_regions or other in self.plan.neighbours(self.index)
+
+    def _count_chunks_from(self, sender: int) -> int:
+        owners = [self.plan.upstream(sender, chunk, frozenset()) for chunk in range(self.run.grid.chunks)]
+        return owners.count(self.index)
+
+    # --- incoming statements ------------------------------------------------------------------------------------------
+
+    def receive(self, sender: int, statement: Statement) -> None:
+        """Verify and apply a statement that arrived on the lane from `sender`.
+
+        Raises:
+            ProtocolError: The statement's signature is invalid, or its author may not make it.
         """
         match statement:
-            case wire.KeptIs(sealed):
-                self._hear_receipt(participant, sealed)
-            case wire.AllKeptIs(sealed):
-                said = wire.unseal(sealed, wire.AllKept)
-                author = self._author(sealed, said.run_id)
-                if self._is_of_group(author, said.group) and author not in self._phases.words:
-                    self._say(author, statement)
-                    self._do(phases.advance(self._phases, phases.Ack(author)))
-            case wire.SelfMaskIs(sealed):
-                revealed = wire.unseal(sealed, wire.SelfMask)
-                author = self._author(sealed, revealed.run_id)
-                if author not in self.circle or len(revealed.seed) != SEED_BYTES:
-                    raise ProtocolError("a self-mask that is none, or of another circle")
-                if self._is_of_group(author, revealed.group) and self._phases.seeds.get(author) != revealed.seed:
-                    self._say(author, statement)
-                    self._do(phases.advance(self._phases, phases.Seed(author, revealed.seed)))
-                    self.on_change()
+            case wire.KeptIs(receipt):
+                self._receive_receipt(sender, receipt)
+            case wire.AllKeptIs(ack):
+                self._receive_ack(ack)
+            case wire.SelfMaskIs(self_mask):
+                self._receive_self_mask(self_mask)
 
-    def _hear_receipt(self, participant: int, sealed: wire.Sealed) -> None:
+    def _receive_receipt(self, owner: int, sealed: wire.Sealed) -> None:
         receipt = wire.unseal(sealed, wire.PartsKept)
-        author = self._author(sealed, receipt.run_id, anybody=True)
-        if (author, receipt.sender) != (participant, self.roster.peers[self.index]):
+        author = self._check_author(sealed, receipt.run_id, must_contribute=False)
+        if author != owner or receipt.sender != self.roster.peers[self.index]:
             raise ProtocolError("a receipt of or for somebody else")
-        if not self._is_of_group(participant, receipt.group):
+        if not self._check_sum_id(owner, receipt.group):
             return
-        sent = self._sent.get(participant)
-        if sent is None or sent.digest() != receipt.digest:
-            self.fail(Code.BAD_RECEIPT, f"{self.roster.peers[participant]} signed for other parts than it was sent")
-            return
-        self._do(phases.advance(self._phases, phases.OwnerReceipt(participant)))
 
-    def _author(self, sealed: wire.Sealed, run_id: str, *, anybody: bool = False) -> int:
+        hasher = self._sent_hashes.get(owner)
+        if hasher is None or hasher.digest() != receipt.digest:
+            self.fail(Code.BAD_RECEIPT, f"{self.roster.peers[owner]} signed for other parts than it was sent")
+            return
+        self._apply(phases.advance(self._phases, phases.OwnerReceipt(owner)))
+
+    def _receive_ack(self, sealed: wire.Sealed) -> None:
+        ack = wire.unseal(sealed, wire.AllKept)
+        author = self._check_author(sealed, ack.run_id)
+        if self._check_sum_id(author, ack.group) and author not in self._phases.acks:
+            self._broadcast(author, wire.AllKeptIs(sealed))
+            self._apply(phases.advance(self._phases, phases.Ack(author)))
+
+    def _receive_self_mask(self, sealed: wire.Sealed) -> None:
+        self_mask = wire.unseal(sealed, wire.SelfMask)
+        author = self._check_author(sealed, self_mask.run_id)
+        if author not in self.masking_group or len(self_mask.seed) != SEED_BYTES:
+            raise ProtocolError("a self-mask that is none, or of another circle")
+
+        # A repeated seed is ignored. A second, different seed is queued for the lanes, and then ends the sum.
+        if self._check_sum_id(author, self_mask.group) and self._phases.seeds.get(author) != self_mask.seed:
+            self._broadcast(author, wire.SelfMaskIs(sealed))
+            self._apply(phases.advance(self._phases, phases.Seed(author, self_mask.seed)))
+            self.on_change()
+
+    def _check_author(self, sealed: wire.Sealed, run_id: str, *, must_contribute: bool = True) -> int:
+        """Return the index of a statement's author, or raise ProtocolError if it has no part in this sum."""
         author = self.roster.index.get(sealed.author)
-        if author is None or run_id != self.run.id or not (anybody or author in self.masking_groups.contributors):
+        has_role = not must_contribute or author in self.masking_groups.contributors
+        if author is None or run_id != self.run.id or not has_role:
             raise ProtocolError("a statement of a secure sum by a peer that has no part in it")
         return author
 
-    def _is_of_group(self, author: int, group: bytes) -> bool:
-        if group != self.masking_groups.group:
+    def _check_sum_id(self, author: int, sum_id: bytes) -> bool:
+        """Fail the sum if a statement is about another roster or other ranges. Return whether the sum is still alive.
+
+        Acknowledgements are checked in this way, so no peer reveals its self-mask unless all contributors agree on who
+        is in the sum.
+        """
+        if sum_id != self.masking_groups.sum_id:
             peer = self.roster.peers[author]
             self.fail(Code.OTHER_GROUP, f"{peer} is in another roster, or goes by other ranges, in the same attempt")
         return not self.is_over
 
-    # --- the machine's wishes -----------------------------------------------------------------------------------------
+    # --- actions and outgoing statements ------------------------------------------------------------------------------
 
-    def fail(self, code: Code, reason: str) -> None:
-        """Ends this secure sum, and with it the attempt; only the first failure counts."""
-        self._do(phases.advance(self._phases, phases.Failure(code)), reason)
-
-    def close(self) -> None:
-        """Forgets the secrets. A self-mask that was not revealed before never will be."""
-        self.secrets = None  # first: a thread that finds no pairs must find no self-mask either, and so make no part
-        self._pairs = {}
-        if self._revealing is not None:
-            self._revealing.cancel()
-
-    def _do(self, step: tuple[phases.Phases, tuple[phases.Action, ...]], reason: str = "") -> None:
-        self._phases, todo = step
-        for each in todo:
-            match each:
+    def _apply(self, transition: tuple[phases.Phases, tuple[phases.Action, ...]], reason: str = "") -> None:
+        """Adopt the machine's new state, and carry out its actions. `reason` describes a failure."""
+        self._phases, actions = transition
+        for action in actions:
+            match action:
                 case phases.SendAck():
-                    word = wire.AllKept(self.run.id, self.masking_groups.group)
-                    self._say(self.index, wire.AllKeptIs(self.seal(word)))
+                    ack = wire.AllKept(self.run.id, self.masking_groups.sum_id)
+                    self._broadcast(self.index, wire.AllKeptIs(self.seal(ack)))
                 case phases.Reveal():
-                    self._revealing = asyncio.create_task(self._reveal())
+                    self._reveal_task = asyncio.create_task(self._reveal())
                 case phases.End(code, is_spent):
-                    self.close()
-                    number, attempt = self.roster.round, self.roster.ballot.attempt
-                    self.sink(
-                        events.SecureSumEnded(
-                            round=number, attempt=attempt, code=code, reason=reason, is_spent=is_spent
-                        )
-                    )
-                    self.on_end(f"the secure sum failed ({code}): {reason}")
+                    self._end(code, reason, is_spent=is_spent)
 
     async def _reveal(self) -> None:
         assert self.secrets is not None
+        # The disk must know first. Otherwise, after a crash, the same update could enter a second readable sum.
         try:
             await self.spend()
         except StateError as error:
             self.fail(Code.TOO_LATE, f"this peer cannot note that its update is spent: {error}")
             return
         if self.is_over:
-            return
+            return  # the sum failed during the write
+
         seed = self.secrets.seed
-        self._say(self.index, wire.SelfMaskIs(self.seal(wire.SelfMask(self.run.id, self.masking_groups.group, seed))))
-        self._do(phases.advance(self._phases, phases.Seed(self.index, seed)))
+        self_mask = wire.SelfMask(self.run.id, self.masking_groups.sum_id, seed)
+        self._broadcast(self.index, wire.SelfMaskIs(self.seal(self_mask)))
+        self._apply(phases.advance(self._phases, phases.Seed(self.index, seed)))
         self.on_change()
 
-    def _say(self, author: int, statement: Statement) -> None:
-        self._said.append((author, statement))
-        for outbox, participant in list(self._outboxes.items()):
-            self._put(outbox, participant, author, statement)
+    def _end(self, code: Code, reason: str, *, is_spent: bool) -> None:
+        self.close()
+        event = events.SecureSumEnded(
+            round=self.roster.round, attempt=self.roster.ballot.attempt, code=code, reason=reason, is_spent=is_spent
+        )
+        self.sink(event)
+        self.on_end(f"the secure sum failed ({code}): {reason}")
 
-    def _put(self, outbox: "asyncio.Queue[Statement]", participant: int, author: int, statement: Statement) -> None:
-        """Queues a statement, but not for its author. Self-masks go only to peers that sum the same parts."""
-        is_near = self.masking_groups.is_across or participant in self.plan.neighbours(author)
-        if participant != author and (is_near or not isinstance(statement, wire.SelfMaskIs)):
+    def open_outbox(self, recipient: int) -> "asyncio.Queue[Statement]":
+        """Return the queue of statements for a new lane, which gets all statements so far and then each new one."""
+        outbox: asyncio.Queue[Statement] = asyncio.Queue()
+        self._outboxes[outbox] = recipient
+        for author, statement in self._gossip:
+            self._enqueue(outbox, recipient, author, statement)
+        return outbox
+
+    def close_outbox(self, outbox: "asyncio.Queue[Statement]") -> None:
+        """Stop queueing statements for a lane that has ended."""
+        self._outboxes.pop(outbox, None)
+
+    def _broadcast(self, author: int, statement: Statement) -> None:
+        self._gossip.append((author, statement))
+        for outbox, recipient in list(self._outboxes.items()):
+            self._enqueue(outbox, recipient, author, statement)
+
+    def _enqueue(self, outbox: "asyncio.Queue[Statement]", recipient: int, author: int, statement: Statement) -> None:
+        """Queue a statement, unless the recipient is its author or it is a self-mask of another masking group."""
+        if recipient == author:
+            return
+        sums_authors_parts = self.masking_groups.across_regions or recipient in self.plan.neighbours(author)
+        if sums_authors_parts or not isinstance(statement, wire.SelfMaskIs):
             outbox.put_nowait(statement)

@@ -1,8 +1,11 @@
-"""Masked sums of an owner: adds parts modulo 2**16, and removes the self-masks when those of the whole circle are here.
+"""Holds an owner's sums of masked parts, and unmasks each sum once all self-masks of the masking group are known.
 
-If peers mask by region, an owner unmasks the sum of its own group, and then treats it like any mean. Sums from other
-groups are means already. If all peers mask together, sums stay masked on their way up, and the root's owner unmasks the
-total. A sum is complete only with the parts of all givers in its circle. It is never scaled to fewer.
+Masked parts are added modulo 2**16. If peers mask by region, an owner unmasks its own group's sum and then treats it
+like any other mean, and the sums from other groups arrive as plain means. If peers mask across regions, sums stay
+masked on their way up, and only the root's owner unmasks the total.
+
+Pairwise masks cancel only when the parts of the whole masking group are added. Unlike a plain sum, a masked one can
+therefore never close without a late peer.
 """
 
 from collections.abc import Set
@@ -24,102 +27,118 @@ from swarm.vector.turns import on_loop
 
 
 class MaskedOpenSums(OpenSums):
-    """All open sums of one peer in one attempt."""
+    """All open sums of one peer in one attempt of secure aggregation.
 
-    def __init__(self, run: Run, roster: Roster, stage: SecureSumDriver, parts: MaskedParts) -> None:
+    Masked values are collected apart from the base class's sums of floats, and `unmask` moves them there. In all
+    methods, `scope` is the set of peers for which this peer owns the chunk.
+    """
+
+    def __init__(self, run: Run, roster: Roster, driver: SecureSumDriver, parts: MaskedParts) -> None:
         super().__init__(run, roster)
-        self._contributors = stage.masking_groups.contributors
-        self._stage = stage
+        self._contributors = driver.masking_groups.contributors
+        self._driver = driver
         self._parts = parts
-        self._sums: dict[int, Words] = {}
-        self._in_sum: dict[int, set[int]] = {}
+        self._masked_sums: dict[int, Words] = {}
+        self._masked_indices: dict[int, set[int]] = {}
+        """For each chunk, the peers whose parts are in its masked sum."""
 
-    def add_part(self, chunk: int, participant: int, data: Buffer) -> None:
-        self._add(chunk, {participant}, data)
+    def add_part(self, chunk: int, sender: int, data: Buffer) -> None:
+        self._add_masked(chunk, {sender}, data)
 
-    def add_sum(self, participants: Set[int], passed: wire.Sum) -> None:
-        if self._stage.masking_groups.is_across:
-            self._add(passed.chunk, participants, passed.data)
+    def add_sum(self, indices: Set[int], group_sum: wire.Sum) -> None:
+        if self._driver.masking_groups.across_regions:
+            self._add_masked(group_sum.chunk, indices, group_sum.data)
         else:
-            super().add_sum(participants, passed)
+            super().add_sum(indices, group_sum)
 
-    def add_own(self, chunk: int, participant: int, x_n: Vector) -> None:
-        open_sum = self._open_sum(chunk)
-        if participant not in open_sum.settled:
-            self._put(chunk, {participant}, self._parts.masked(chunk))
+    def add_own(self, chunk: int, own_index: int, x_n: Vector) -> None:
+        """Add this peer's own part, which must be masked like the others so that their pairwise masks cancel."""
+        if own_index not in self._open_sum(chunk).settled:
+            self._accumulate(chunk, {own_index}, self._parts.masked(chunk))
 
-    def aside(self, passed: wire.Sum) -> wire.Sum:
+    def copy_for_later(self, group_sum: wire.Sum) -> wire.Sum:
+        """Refuse an heir's sum, because the failure of an owner ends a secure sum."""
         raise ProtocolError("a secure sum from an heir: no owner is replaced there")
 
-    def waits_for(self, chunk: int, participants: Set[int]) -> Set[int]:
-        missing = super().waits_for(chunk, participants)
-        return missing | (self._stage.unknown & participants) if self._opens(participants) else missing
+    def waits_for(self, chunk: int, scope: Set[int]) -> Set[int]:
+        """Return the peers in `scope` whose parts are missing, or whose self-masks this owner still needs."""
+        missing_parts = super().waits_for(chunk, scope)
+        if not self._unmasks(scope):
+            return missing_parts
+        return missing_parts | (self._driver.unrevealed & scope)
 
-    def may_close(self, participants: Set[int]) -> bool:
-        """Whether a sum over `seats` with all its parts may be closed: not while a self-mask is missing."""
-        return not (self._opens(participants) and self._stage.unknown)
+    def may_close(self, scope: Set[int]) -> bool:
+        """Return whether a sum that has all its parts may close, which it may not while it needs a self-mask."""
+        return not self._unmasks(scope) or not self._driver.unrevealed
 
-    def unmask(self, chunk: int, participants: Set[int]) -> bool:
-        """Removes the masks from the circle's sum, if the owner for `seats` may see it.
+    def unmask(self, chunk: int, scope: Set[int]) -> bool:
+        """Unmask the group's sum of a chunk and add it to the plain sum, if `scope` includes the whole masking group.
 
-        Ends the attempt and returns False if parts are missing or the result is no sum of updates.
+        Returns:
+            False if the secure sum has failed, because parts are missing or the values cannot be a sum of updates.
         """
-        if not self._stage.circle or not self._opens(participants):
+        masking_group = self._driver.masking_group
+        if not masking_group or not self._unmasks(scope):
             return True
-        counted = frozenset(self._in_sum.pop(chunk, ()))
-        if counted != self._stage.circle:
-            absent = [self._roster.peers[participant] for participant in sorted(self._stage.circle - counted)]
+
+        counted = frozenset(self._masked_indices.pop(chunk, ()))
+        if counted != masking_group:
+            absent = [self._roster.peers[index] for index in sorted(masking_group - counted)]
             reason = f"chunk {chunk} was closed without the parts of {', '.join(absent)}"
-            on_loop(self._stage.fail, Code.INCOMPLETE, reason)
+            on_loop(self._driver.fail, Code.INCOMPLETE, reason)
             return False
-        sum_n = self._sums.pop(chunk)
-        weight = sum(self._roster.weights[participant] for participant in counted)
-        codes = self._run.secure_codes
-        masks.unmask(sum_n, self._stage.self_keys(chunk))
-        if not codes.is_sum(sum_n, weight):
-            on_loop(self._stage.fail, Code.OUT_OF_RANGE, f"chunk {chunk} is no sum of updates when its masks are off")
+
+        # With every part in the sum, the pairwise masks have cancelled, and only the self-masks remain.
+        codes_n = self._masked_sums.pop(chunk)
+        weight = self._weight_of(counted)
+        masks.unmask(codes_n, self._driver.revealed_keys(chunk))
+        if not self._run.secure_codes.is_sum(codes_n, weight):
+            on_loop(self._driver.fail, Code.OUT_OF_RANGE, f"chunk {chunk} is no sum of updates when its masks are off")
             return False
+
         open_sum = self._open_sum(chunk)
-        sum_N = self._space(sum_n.size)
-        codes.decode_sum(sum_n, self._stage.ranges(chunk), weight, sum_N)
-        if open_sum.sum_N is None:
-            open_sum.sum_N = sum_N
+        decoded_n = self._allocate(codes_n.size)
+        self._run.secure_codes.decode_sum(codes_n, self._driver.ranges(chunk), weight, decoded_n)
+        if open_sum.sum_n is None:
+            open_sum.sum_n = decoded_n
         else:
-            open_sum.sum_N += sum_N
-            self.recycle(sum_N)
+            open_sum.sum_n += decoded_n
+            self.recycle(decoded_n)
         open_sum.counted |= counted
         return True
 
     def take_masked(self, chunk: int) -> tuple[frozenset[int], bytes]:
-        """Closes a masked sum that goes up: the seats whose parts are in it, and its words."""
-        sum_n = self._sums.pop(chunk, None)
-        counted = frozenset(self._in_sum.pop(chunk, ()))
+        """Close a sum that goes up still masked, and return the peers whose parts are in it and its bytes."""
+        sum_n = self._masked_sums.pop(chunk, None)
+        counted = frozenset(self._masked_indices.pop(chunk, ()))
         self._open_sums.pop(chunk, None)
-        return counted, np.zeros(self._run.grid.length(chunk), WORD).tobytes() if sum_n is None else sum_n.tobytes()
+        if sum_n is None:
+            sum_n = np.zeros(self._run.grid.length(chunk), WORD)
+        return counted, sum_n.tobytes()
 
     def discard(self, chunk: int) -> None:
-        self._sums.pop(chunk, None)
-        self._in_sum.pop(chunk, None)
+        self._masked_sums.pop(chunk, None)
+        self._masked_indices.pop(chunk, None)
         super().discard(chunk)
 
-    def _opens(self, participants: Set[int]) -> bool:
-        """Whether the owner of a chunk for these seats removes the masks."""
-        return self._stage.circle <= participants
+    def _unmasks(self, scope: Set[int]) -> bool:
+        """Return whether an owner with this scope gets the parts of its whole masking group, and so unmasks them."""
+        return self._driver.masking_group <= scope
 
-    def _add(self, chunk: int, participants: Set[int], data: Buffer) -> None:
-        length = self._run.grid.length(chunk)
-        check_size(data, WORD.itemsize * length)
+    def _add_masked(self, chunk: int, indices: Set[int], data: Buffer) -> None:
+        """Validate the masked part or sum of these peers, and add it unless one of them is settled already."""
+        check_size(data, WORD.itemsize * self._run.grid.length(chunk))
         open_sum = self._open_sum(chunk)
-        if not participants <= self._stage.circle:
+        if not indices <= self._driver.masking_group:
             raise ProtocolError("a masked part of a peer that is in no circle with this one")
-        if not participants & open_sum.settled:
-            self._put(chunk, participants, np.frombuffer(data, WORD))
+        if open_sum.settled.isdisjoint(indices):
+            self._accumulate(chunk, indices, np.frombuffer(data, WORD))
 
-    def _put(self, chunk: int, participants: Set[int], words_n: Words) -> None:
-        sum_n = self._sums.get(chunk)
+    def _accumulate(self, chunk: int, indices: Set[int], masked_n: Words) -> None:
+        sum_n = self._masked_sums.get(chunk)
         if sum_n is None:
-            self._sums[chunk] = words_n.astype(np.uint16)
+            self._masked_sums[chunk] = masked_n.astype(np.uint16)  # a copy, since a frame's bytes are only borrowed
         else:
-            masks.add(sum_n, words_n)
-        self._in_sum.setdefault(chunk, set()).update(participants)
-        self._open_sum(chunk).settled |= participants
+            masks.add(sum_n, masked_n)
+        self._masked_indices.setdefault(chunk, set()).update(indices)
+        self._open_sum(chunk).settled |= indices

@@ -1,9 +1,12 @@
-"""Which peers mask with each other under one roster. All peers compute the same, or refuse for the same reason.
+"""Decides which peers of a roster mask their updates with each other.
 
-A *circle* is a set of peers whose pairwise masks cancel in the sum of their parts: the givers of one group of peers
-(a region, or a cohort of it), or all givers of the roster if the charter masks across regions. A circle needs at least
-three distinct members: from the sum of two, each member could compute the other's update. A peer in no circle gives
-nothing in this round. All circles of a roster end together: no peer reveals its self-mask before all givers are ready.
+A *masking group* is a set of peers whose pairwise masks cancel in the sum of their parts. It consists of the
+contributors in one leaf group of the plan (a region, or a cohort of it), or in all of them if the charter masks across
+regions. It needs at least three distinct members, because from a sum of two, each could compute the other's update. A
+peer that is in no masking group contributes nothing to this round.
+
+All peers compute the same groups, or refuse the roster for the same reason. The groups of a roster also proceed
+together: no peer reveals its self-mask until the contributors of all groups are ready.
 """
 
 from collections.abc import Iterable
@@ -22,70 +25,72 @@ from swarm.vector.secure_codes import pack_ranges
 
 @dataclass(frozen=True)
 class MaskingGroups:
-    """The circles of one roster, by seat."""
+    """The masking groups of one roster."""
 
-    group: bytes
-    """Digest of this secure sum's run, round, roster and ranges. All keys are bound to it."""
-    all: tuple[frozenset[int], ...]
-    is_across: bool
-    """Whether there is one circle for the whole roster, so that sums are still masked where they cross a border."""
+    sum_id: bytes
+    """A digest of the run, round, roster and ranges, to which all keys are bound. Statements carry it as `group`."""
+    groups: tuple[frozenset[int], ...]
+    """The roster indices in each group."""
+    across_regions: bool
+    """Whether the whole roster has a single group, so that sums are still masked when they cross a border."""
 
     @cached_property
     def contributors(self) -> frozenset[int]:
-        """Seats whose updates are in the sums: every chunk of a committed round holds exactly these."""
-        return frozenset().union(*self.all)
+        """The peers in any of the groups. Every chunk of a committed round includes exactly their updates."""
+        return frozenset().union(*self.groups)
 
-    def summed_by(self, near: Iterable[int]) -> frozenset[int]:
-        """The circle whose parts the owners among these neighbours sum; empty if they give nothing."""
-        around = frozenset(near)
-        return next((circle for circle in self.all if self.is_across or circle <= around), frozenset())
+    def summed_by(self, neighbours: Iterable[int]) -> frozenset[int]:
+        """Return the masking group whose parts the owners in this leaf group add up, or an empty set if it has none."""
+        leaf_indices = frozenset(neighbours)
+        for group in self.groups:
+            if self.across_regions or group <= leaf_indices:
+                return group
+        return frozenset()
 
 
 def form_masking_groups(run: Run, roster: Roster, plan: ReducePlan, ranges_K: Vector) -> MaskingGroups:
-    """The circles of a roster.
+    """Return the masking groups of a roster, for a secure sum with the public clipping ranges `ranges_K`.
 
     Raises:
-        ProtocolError: no circle has enough members, or the weights of one do not fit into 16 bits.
+        ProtocolError: No group has enough members, or the weighted sum of a group could overflow 16 bits.
     """
     rule = run.secure
     assert rule is not None
-    contributing = frozenset(
-        number for number, participant in enumerate(roster.participants) if participant.contributes
-    )
-    found = [group & contributing for group in plan.summing_groups]
+    contributors = frozenset(index for index, participant in enumerate(roster.participants) if participant.contributes)
+    candidates = [leaf & contributors for leaf in plan.summing_groups]
+    min_members = SECURE_MEMBERS
     if rule.across_regions:
-        found = [frozenset[int]().union(*found)]
-    least = max(SECURE_MEMBERS, run.least_members if rule.across_regions else 1)
-    enough = [circle for circle in found if count_members(roster, circle) >= least]
+        candidates = [frozenset[int]().union(*candidates)]
+        min_members = max(SECURE_MEMBERS, run.least_members)
+
+    groups = [group for group in candidates if count_members(roster, group) >= min_members]
     if not rule.across_regions:
-        enough = [circle for circle in enough if _may_cross(roster, circle, enough, run.least_members)]
-    if not enough:
+        groups = [group for group in groups if _may_cross(roster, group, groups, run.least_members)]
+    if not groups:
         raise ProtocolError(
-            f"a secure sum takes updates of {least} distinct members at least, and this roster has them "
+            f"a secure sum takes updates of {min_members} distinct members at least, and this roster has them "
             + ("nowhere" if rule.across_regions else "in no region")
         )
-    for circle in enough:
-        weight = sum(roster.weights[participant] for participant in circle)
+
+    for group in groups:
+        weight = sum(roster.weights[index] for index in group)
         if not run.secure_codes.fits(weight):
             raise ProtocolError(
                 f"weights of {weight} together at {rule.bits} bits do not fit into the 16 bits of a secure sum"
             )
-    group = group_id(run.id, roster.round, roster.digest, pack_ranges(ranges_K))
-    return MaskingGroups(group, tuple(sorted(enough, key=min)), rule.across_regions)
+
+    sum_id = group_id(run.id, roster.round, roster.digest, pack_ranges(ranges_K))
+    return MaskingGroups(sum_id, tuple(sorted(groups, key=min)), rule.across_regions)
 
 
-def count_members(roster: Roster, participants: Iterable[int]) -> int:
-    """Number of distinct members at these seats."""
-    return len({roster.participants[participant].member for participant in participants})
+def count_members(roster: Roster, indices: Iterable[int]) -> int:
+    """Return the number of distinct members to which these peers belong."""
+    return len({roster.participants[index].member for index in indices})
 
 
-def _may_cross(roster: Roster, circle: frozenset[int], masking_groups: list[frozenset[int]], least: int) -> bool:
-    """Whether enough members of a circle's region give for its sum to cross a border."""
-    region = roster.participants[min(circle)].region
-    givers = [
-        participant
-        for each in masking_groups
-        for participant in each
-        if roster.participants[participant].region == region
-    ]
-    return count_members(roster, givers) >= least
+def _may_cross(roster: Roster, group: frozenset[int], all_groups: list[frozenset[int]], min_members: int) -> bool:
+    """Return whether enough members contribute in a group's region for the region's sum to cross a border."""
+    region = roster.participants[min(group)].region
+    contributors = frozenset[int]().union(*all_groups)
+    in_region = [index for index in contributors if roster.participants[index].region == region]
+    return count_members(roster, in_region) >= min_members

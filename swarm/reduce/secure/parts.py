@@ -1,7 +1,8 @@
-"""This peer's masked parts in one attempt, and their residual for the next round (error feedback).
+"""Rounds and masks this peer's parts for a secure sum, and keeps their errors for error feedback.
 
-Unlike in `swarm.reduce.delivery`, an owner also quantises and masks its own part: a sum is exact only if all parts are
-codes. Stochastic rounding is drawn from a secret of this attempt.
+This replaces the encoding of `swarm.reduce.delivery`. Here an owner rounds and masks even its own part, because the sum
+is exact only if all parts are integer codes. The rounding is stochastic, and drawn from a secret seed of this attempt,
+so that encoding a chunk again gives the same codes and the same error.
 """
 
 from contextlib import suppress
@@ -20,45 +21,57 @@ from swarm.vector.turns import scratch
 
 
 class MaskedParts(Delivery):
-    """One attempt's masked parts of one peer."""
+    """One peer's masked parts in one attempt. The peer applies its own `weight`, since owners only add."""
 
     def __init__(
-        self, run: Run, contribution: Contribution | None, stage: SecureSumDriver, weight: int, store: ChunkStore
+        self, run: Run, contribution: Contribution | None, driver: SecureSumDriver, weight: int, store: ChunkStore
     ) -> None:
         super().__init__(run, contribution, store)
-        self.driver = stage
+        self.driver = driver
         self._weight = weight
 
     def encode_part(self, chunk: int) -> Encoded:
+        """Return the bytes of this peer's masked part of a chunk, or zeros after the commit."""
         if self.is_over:
             return bytes(WORD.itemsize * self._run.grid.length(chunk))
         return self.masked(chunk).data.cast("B")
 
     def masked(self, chunk: int) -> Words:
-        """This peer's masked part of a chunk, as words of shape (n,)."""
-        codes_n, lost_n = self._codes(chunk)
-        with suppress(StateError):  # `settle_chunk` computes it again
-            self._rounded.put(chunk, lost_n)
-        keys = self.driver.pair_keys(chunk)
-        masked_n = mask(
-            codes_n, self._weight, participant=self.driver.index, pairs=keys, own=self.driver.own_key(chunk)
-        )
+        """Return this peer's masked part of a chunk, and keep the error from clipping and rounding it.
+
+        Raises:
+            ProtocolError: The secure sum has ended.
+        """
+        codes_n, error_n = self._round_to_codes(chunk)
+        with suppress(StateError):  # `settle_chunk` can recompute the error
+            self._part_errors.put(chunk, error_n)
+
+        # Keep this order. If the driver has meanwhile forgotten the pair keys, `own_key` raises, so a part can never
+        # leave without its pairwise masks.
+        pair_keys = self.driver.pair_keys(chunk)
+        own_key = self.driver.own_key(chunk)
+        masked_n = mask(codes_n, self._weight, participant=self.driver.index, pairs=pair_keys, own=own_key)
         return masked_n.astype(WORD, copy=False)
 
-    def settle_chunk(self, chunk: int, left: Int8Chunks, *, digest: bytes, group_bitmap: bytes) -> None:
-        has_made = self._means.get(chunk) in (digest, group_bitmap)
-        if chunk in self._rounded and not has_made:
-            left.take(chunk, self._rounded)
+    def settle_chunk(self, chunk: int, residual: Int8Chunks, *, digest: bytes, group_bitmap: bytes) -> None:
+        """Write a counted chunk's error into the next residual: that of the part, plus that of this peer's mean."""
+        is_own_mean = self._mean_ids.get(chunk) in (digest, group_bitmap)
+        if chunk in self._part_errors and not is_own_mean:
+            residual.take(chunk, self._part_errors)
             return
-        left_n = self._rounded.get(chunk) if chunk in self._rounded else self._codes(chunk)[1]
-        if has_made:
-            self._taken.add_to(chunk, left_n)
-        left.put(chunk, left_n)
 
-    def _codes(self, chunk: int) -> tuple[Words, Vector]:
-        """This peer's part of a chunk as codes, and the loss."""
-        x_n = self._own(chunk)
-        codes = self._run.secure_codes
-        key = chunk_key(self.driver.rounding, self.driver.masking_groups.group, "rounding", chunk)
-        lost_n = scratch(x_n.size)
-        return codes.encode(x_n, self.driver.ranges(chunk), stream(key, x_n.size), lost_n), lost_n
+        if chunk in self._part_errors:
+            error_n = self._part_errors.get(chunk)
+        else:
+            _, error_n = self._round_to_codes(chunk)
+        if is_own_mean:
+            self._mean_errors.add_to(chunk, error_n)
+        residual.put(chunk, error_n)
+
+    def _round_to_codes(self, chunk: int) -> tuple[Words, Vector]:
+        """Return this peer's part of a chunk as integer codes, and their error in this thread's scratch buffer."""
+        x_n = self._own_part(chunk)
+        key = chunk_key(self.driver.rounding, self.driver.masking_groups.sum_id, "rounding", chunk)
+        error_n = scratch(x_n.size)
+        codes_n = self._run.secure_codes.encode(x_n, self.driver.ranges(chunk), stream(key, x_n.size), error_n)
+        return codes_n, error_n

@@ -1,7 +1,8 @@
-"""A peer's state for secure sums between two attempts: fresh secrets, the public ranges, and the last spent round.
+"""What a peer keeps for secure sums between attempts: its next secrets, and the last round whose update it spent.
 
-A self-mask that was sent opens its sum, so the peer's update is spent. The peer saves this to disk first. After a
-restart it would train on the same data again, so it gives nothing more to that round.
+Revealing a self-mask makes a sum readable, so the update in it is *spent* and must not enter another sum. The peer
+saves that round's number to disk first. After a restart it would train on the same data again, so it contributes
+nothing more to that round.
 """
 
 import os
@@ -18,48 +19,70 @@ from swarm.vector.secure_codes import pack_ranges, unpack_ranges
 
 
 class SecurePeerState:
-    """One peer's state for secure sums."""
+    """One peer's state for secure sums, which lasts as long as its node.
+
+    Raises:
+        StateError: The last spent round cannot be read from disk.
+    """
 
     def __init__(self, store: Store, archive: Archive, random: Random = os.urandom) -> None:
-        """Raises StateError if the last spent round cannot be read from disk."""
         self._store = store
         self._archive = archive
         self._random = random
-        self._secrets: tuple[wire.Ballot, Secrets] | None = None
-        """For the attempt that this peer joined last, until that has a roster."""
+        self._pending: tuple[wire.Ballot, Secrets] | None = None
+        """The attempt that this peer joined last and its secrets, until that attempt has a roster."""
         self.spent_before = store.load_spent()
-        """The last round in which an earlier process of this peer revealed a self-mask; 0 if there was none."""
+        """The last round in which an earlier process of this peer revealed a self-mask, or 0 if there was none."""
 
     def may_contribute(self, run: Run, round_number: int) -> bool:
+        """Return whether this peer knows a round's ranges, and did not spend an update on it before restarting."""
         return round_number != self.spent_before and self.ranges(run, round_number) is not None
 
+    def mask_key(self, ballot: wire.Ballot) -> bytes:
+        """Draw fresh secrets for an attempt that this peer joins as a contributor, and return their public key."""
+        secrets = Secrets.fresh(self._random)
+        self._pending = ballot, secrets
+        return secrets.mask_key
+
+    def take(self, ballot: wire.Ballot) -> Secrets | None:
+        """Return the secrets with which this peer joined an attempt, or None if it has none for that attempt."""
+        if self._pending is None:
+            return None
+        joined_ballot, secrets = self._pending
+        # Secrets are handed out only once, so that a leader cannot have the same ones used under two rosters.
+        self._pending = None
+        return secrets if joined_ballot == ballot else None
+
+    async def spend(self, round_number: int) -> None:
+        """Save durably that this peer is about to reveal its self-mask in a round.
+
+        Raises:
+            StateError: The disk cannot be written, so the self-mask must stay secret.
+        """
+        await self._store.save_spent(round_number)
+
     async def forget_spent(self) -> None:
-        """Lets this peer give to every round again: after a rollback, its trainer goes on with other batches."""
+        """Let this peer contribute to any round again after a rollback, when its trainer continues with new batches."""
         if self._store.load_spent():
             await self._store.save_spent(0)
         self.spent_before = 0
 
-    def mask_key(self, ballot: wire.Ballot) -> bytes:
-        """The public key of fresh secrets for an attempt that this peer joins and gives to."""
-        self._secrets = ballot, Secrets.fresh(self._random)
-        return self._secrets[1].mask_key
-
-    def take(self, ballot: wire.Ballot) -> Secrets | None:
-        """The secrets with which this peer joined an attempt; returned once, for one roster."""
-        secrets, self._secrets = self._secrets, None
-        return None if secrets is None or secrets[0] != ballot else secrets[1]
-
-    async def spend(self, round_number: int) -> None:
-        """Notes durably that a self-mask is about to go out. Raises StateError."""
-        await self._store.save_spent(round_number)
-
     def ranges(self, run: Run, round_number: int) -> Vector | None:
-        """The public ranges for a round's secure sums, float32 [K]; None if this peer does not know them."""
+        """Return the public clipping range of each block for a round, or None if this peer does not know them.
+
+        They come from the record of the last round that averaged the same fragment, or at first from the charter.
+        """
         rule = run.secure
         assert rule is not None
-        blocks, fragments = run.secure_codes.blocks(run.grid.elements), run.fragments.count
-        last_turn = round_number - fragments
-        if last_turn < fragments:  # there was none, or it had only a share of the inner steps
-            return unpack_ranges(pack_ranges(np.full(blocks, rule.kappa * rule.initial_rms, np.float32)), blocks)
-        last = self._archive.committed(last_turn)
-        return None if last is None else unpack_ranges(last.value.ranges, blocks)
+        blocks = run.secure_codes.blocks(run.grid.elements)
+        previous_round = round_number - run.fragments.count
+
+        if previous_round < run.fragments.count:
+            # There was no such round, or it had only a share of the inner steps. Packing rounds the ranges to bfloat16.
+            initial_K = np.full(blocks, rule.kappa * rule.initial_rms, np.float32)
+            return unpack_ranges(pack_ranges(initial_K), blocks)
+
+        previous = self._archive.committed(previous_round)
+        if previous is None:
+            return None
+        return unpack_ranges(previous.value.ranges, blocks)

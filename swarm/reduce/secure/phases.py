@@ -1,13 +1,13 @@
-"""The phases of a secure sum for one peer and one attempt, as a pure state machine: takes events, returns actions.
+"""The phases of a secure sum for one peer and one attempt, as a pure state machine that turns events into actions.
 
-    A  this peer has sent its masked parts; each owner answers with a signed receipt    Receipt(owner)
-    B  all receipts are here: this peer signs its word that they are                    -> SayAllKept
-    C  the words of all givers are here: this peer reveals its self-mask                -> Reveal
-       the self-masks of a circle are here: its owners remove them from the sums
+    phase  the peer waits for                                          and then
+    A      a signed receipt from each owner of its masked parts        acknowledges that it has them all (`SendAck`)
+    B      such an acknowledgement from every contributor              reveals its self-mask (`Reveal`)
+    C      the self-masks of its masking group                         can unmask the sums that it owns
 
-If a peer is missing in A or B, the attempt ends before any self-mask was sent. Then the masked parts reveal nothing,
-and the same update may go into another attempt under fresh keys. From C on the update is spent: it is in this sum or in
-none. After its end the machine returns no more actions.
+If a peer is missing in phase A or B, the attempt ends before this peer has revealed its self-mask. Its masked parts
+then reveal nothing, so the same update may enter another attempt under fresh keys. From phase C on, the update is
+*spent*: it counts in this sum or in none. `driver.py` feeds the machine and carries out its actions.
 """
 
 from dataclasses import dataclass, field, replace
@@ -15,7 +15,7 @@ from enum import StrEnum
 
 
 class Code(StrEnum):
-    """Why a secure sum failed. Codes are stable."""
+    """The reason why a secure sum failed. These values appear in events, and are stable."""
 
     MEMBER_LOST = "member_lost"
     """A peer in the roster is gone."""
@@ -32,26 +32,26 @@ class Code(StrEnum):
     BAD_MASK = "bad_mask"
     """One peer has revealed two different self-masks."""
     OUT_OF_RANGE = "out_of_range"
-    """The unmasked values are no sum of updates, so a mask was wrong. The peer at fault cannot be found."""
+    """The unmasked values cannot be a sum of updates, so a mask was wrong. The peer at fault cannot be identified."""
 
 
 @dataclass(frozen=True)
 class OwnerReceipt:
-    """An owner has signed for this peer's parts."""
+    """The event that an owner has signed for all the parts that this peer sent it."""
 
     owner: int
 
 
 @dataclass(frozen=True)
 class Ack:
-    """A giver has all its receipts."""
+    """The event that a contributor has acknowledged having all its receipts."""
 
     index: int
 
 
 @dataclass(frozen=True)
 class Seed:
-    """A giver's self-mask."""
+    """The event that a contributor has revealed the seed of its self-mask."""
 
     index: int
     seed: bytes
@@ -59,7 +59,7 @@ class Seed:
 
 @dataclass(frozen=True)
 class Failure:
-    """The sum cannot be completed."""
+    """The event that the sum can no longer be completed."""
 
     code: Code
 
@@ -69,17 +69,17 @@ Event = OwnerReceipt | Ack | Seed | Failure
 
 @dataclass(frozen=True)
 class SendAck:
-    """Sign and send this peer's word."""
+    """The action of signing and sending this peer's acknowledgement."""
 
 
 @dataclass(frozen=True)
 class Reveal:
-    """The update is spent from here on: make that durable, then send the self-mask."""
+    """The action of saving durably that the update is spent, and then sending the self-mask."""
 
 
 @dataclass(frozen=True)
 class End:
-    """Forget every secret of this attempt; send nothing more of it."""
+    """The action of forgetting this attempt's secrets, after which nothing more is sent for it."""
 
     code: Code
     is_spent: bool
@@ -90,51 +90,59 @@ Action = SendAck | Reveal | End
 
 @dataclass(frozen=True)
 class Phases:
-    """The state of one peer. `seat` is None for a peer that gives nothing, but owns chunks."""
+    """The state of one peer in a secure sum. Peers are identified by their indices in the roster."""
 
     index: int | None
+    """This peer, or None if it contributes nothing and only owns chunks."""
     contributors: frozenset[int]
-    due: frozenset[int]
-    """Owners that have yet to send this peer their receipt."""
-    words: frozenset[int] = frozenset()
+    awaited_receipts: frozenset[int]
+    """The owners that have yet to send this peer a receipt."""
+    acks: frozenset[int] = frozenset()
+    """The contributors that have acknowledged, including this peer."""
     seeds: dict[int, bytes] = field(default_factory=dict[int, bytes])
-    has_said: bool = False
+    """The self-masks that have been revealed so far."""
+    has_acked: bool = False
     is_revealed: bool = False
     ended: Code | None = None
+    """The reason for the failure, once the sum has failed."""
 
 
 def begin(phases: Phases) -> tuple[Phases, tuple[Action, ...]]:
-    """The first actions: a peer that sends its parts to no owner needs no receipt."""
-    return _due(phases)
+    """Return the first state and actions. A contributor that sends parts to no other owner acknowledges at once."""
+    return _take_due_actions(phases)
 
 
-def advance(phases: Phases, happened: Event) -> tuple[Phases, tuple[Action, ...]]:
-    """The state and actions after an event."""
+def advance(phases: Phases, event: Event) -> tuple[Phases, tuple[Action, ...]]:
+    """Return the state after an event, and the actions to carry out."""
     if phases.ended is not None:
-        return phases, ()
-    match happened:
+        return phases, ()  # late acknowledgements must never make a failed attempt reveal its self-mask
+
+    match event:
         case OwnerReceipt(owner):
-            return _due(replace(phases, due=phases.due - {owner}))
-        case Ack(participant):
-            return _due(replace(phases, words=phases.words | {participant}))
-        case Seed(participant, seed):
-            if phases.seeds.get(participant, seed) != seed:
+            return _take_due_actions(replace(phases, awaited_receipts=phases.awaited_receipts - {owner}))
+        case Ack(index):
+            return _take_due_actions(replace(phases, acks=phases.acks | {index}))
+        case Seed(index, seed):
+            if index in phases.seeds and phases.seeds[index] != seed:
                 return _end(phases, Code.BAD_MASK)
-            return replace(phases, seeds=phases.seeds | {participant: seed}), ()
+            return replace(phases, seeds=phases.seeds | {index: seed}), ()
         case Failure(code):
             return _end(phases, code)
 
 
-def _due(phases: Phases) -> tuple[Phases, tuple[Action, ...]]:
-    todo: list[Action] = []
-    if phases.index is not None and not phases.due and not phases.has_said:
-        phases = replace(phases, has_said=True, words=phases.words | {phases.index})
-        todo.append(SendAck())
-    if phases.has_said and phases.words >= phases.contributors and not phases.is_revealed:
+def _take_due_actions(phases: Phases) -> tuple[Phases, tuple[Action, ...]]:
+    actions: list[Action] = []
+    if phases.index is not None and not phases.awaited_receipts and not phases.has_acked:
+        phases = replace(phases, has_acked=True, acks=phases.acks | {phases.index})
+        actions.append(SendAck())
+
+    # Revealing spends the update, so it waits until the owners are known to have every contributor's parts.
+    if phases.has_acked and phases.acks >= phases.contributors and not phases.is_revealed:
         phases = replace(phases, is_revealed=True)
-        todo.append(Reveal())
-    return phases, tuple(todo)
+        actions.append(Reveal())
+    return phases, tuple(actions)
 
 
 def _end(phases: Phases, code: Code) -> tuple[Phases, tuple[Action, ...]]:
-    return replace(phases, ended=code, seeds={}), (End(code, phases.is_revealed),)
+    # Dropping the seeds leaves nothing with which this peer could unmask a sum of the failed attempt.
+    return replace(phases, ended=code, seeds={}), (End(code, is_spent=phases.is_revealed),)

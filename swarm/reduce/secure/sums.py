@@ -1,4 +1,8 @@
-"""Secure sums with the methods of `PlainSums`: owners see only masked parts, and the loss of one peer ends the attempt."""
+"""Adapts the ordinary all-reduce to secure aggregation.
+
+A `Reduction` that is given `MaskedSums` instead of `PlainSums` routes its chunks in the same way, but its lanes also
+carry the statements of the secure sum, its owner sees only masked parts, and the loss of any peer ends the attempt.
+"""
 
 import asyncio
 import math
@@ -11,9 +15,9 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.net.transport import StreamLostError
-from swarm.reduce.attempt import Attempt
+from swarm.reduce.attempt import Attempt, UpwardFrame
 from swarm.reduce.delivery import Contribution
-from swarm.reduce.owner import Given, Owner
+from swarm.reduce.owner import Owner
 from swarm.reduce.reduction import PlainSums
 from swarm.reduce.secure.driver import SecureSumDriver, Statement
 from swarm.reduce.secure.masked_open_sums import MaskedOpenSums
@@ -24,143 +28,159 @@ from swarm.sovereignty.permit import Permit
 from swarm.vector.chunk_store import ChunkStore
 from swarm.vector.turns import compute
 
-_MASKED = wire.Part | wire.Sum
+_DataFrame = wire.Part | wire.Sum
 
 
 class MaskedLane(AuditedStream):
-    """A stream to or from one seat. While its context is active, it also carries signed statements and receipts.
+    """A lane that, inside its `with` block, also carries the statements of a secure sum, unseen by its user.
 
-    An owner signs only for parts that it has added to a sum. A part has been added when the owner reads the next frame.
+    Args:
+        stream: The lane to wrap.
+        driver: Supplies the outgoing statements, and gets the incoming ones.
+        remote_index: The roster index of the peer at the other end.
+        on_heard: Called with that peer's id whenever a statement arrives, as a sign that it is alive.
     """
 
     def __init__(
-        self, stream: AuditedStream, stage: SecureSumDriver, participant: int, heard: Callable[[PeerId], None]
+        self, stream: AuditedStream, driver: SecureSumDriver, remote_index: int, on_heard: Callable[[PeerId], None]
     ) -> None:
-        """`heard` is called with the other end's peer id whenever a statement comes."""
         super().__init__(stream._stream, stream._ledger, stream._standing, stream._reads, stream._throttle)
         self.patience_s = stream.patience_s
-        self._stage = stage
-        self._participant = participant
-        self._heard = heard
-        self._unsigned: wire.Part | wire.Sum | None = None
-        """The last masked part or sum, which has no receipt yet."""
+        self._driver = driver
+        self._remote_index = remote_index
+        self._on_heard = on_heard
+        self._unhashed: _DataFrame | None = None
+        """The last part or sum that was received, until it has been hashed for the receipt."""
 
     def __enter__(self) -> "MaskedLane":
-        self._outbox = self._stage.outbox(self._participant)
-        self._telling = asyncio.create_task(self._tell())
+        self._outbox = self._driver.open_outbox(self._remote_index)
+        self._statement_task = asyncio.create_task(self._send_statements())
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._telling.cancel()
+        self._statement_task.cancel()
 
     async def send(self, frame: wire.Frame, permit: Permit | None = None) -> None:
-        if isinstance(frame, _MASKED):
-            await compute(len(frame.data), self._stage.note_sent, self._participant, frame.chunk, frame.data)
+        """Send a frame. A part or sum is hashed first, so that the owner's receipt can be checked."""
+        if isinstance(frame, _DataFrame):
+            await compute(len(frame.data), self._driver.note_sent, self._remote_index, frame.chunk, frame.data)
         await super().send(frame, permit)
 
     async def receive(self, expected: Any, max_bytes: int) -> Any:
-        if (held := self._unsigned) is not None:
-            await compute(len(held.data), self._stage.note_held, self._participant, held.chunk, held.data, self._outbox)
-            self._unsigned = None
+        """Return the next frame of the expected type, passing any statements before it to the driver."""
+        # The previous part is hashed at exactly this point. An owner signs only for parts that it has added to a sum,
+        # which it has done by the time it asks for the next frame. And reading that frame overwrites the part's bytes.
+        previous = self._unhashed
+        if previous is not None:
+            note_received = self._driver.note_received
+            data = previous.data
+            await compute(len(data), note_received, self._remote_index, previous.chunk, data, self._outbox)
+            self._unhashed = None
+
         while True:
             frame = await super().receive(expected | Statement, max_bytes)
             if not isinstance(frame, Statement):
-                self._unsigned = frame if isinstance(frame, _MASKED) else None
+                self._unhashed = frame if isinstance(frame, _DataFrame) else None
                 return frame
-            self._heard(self.remote)
-            self._stage.hear(self._participant, frame)
+            self._on_heard(self.remote)
+            self._driver.receive(self._remote_index, frame)
 
     def limit_rate(self, bytes_per_s: int | None) -> None:
-        """Does nothing: rates are planned for parts and results that share a link, but here results come last."""
+        """Ignore the limit, which assumes that parts and results share a link. Here, results come after all parts."""
 
-    async def _tell(self) -> None:
-        """Sends statements until the other end is gone, which the reading task handles."""
+    async def _send_statements(self) -> None:
         try:
             while True:
                 statement = await self._outbox.get()
-                if self._stage.is_over:
-                    return
+                if self._driver.is_over:
+                    return  # after a failure, not even a self-mask that is already queued may leave
                 await self.send(statement)
         except StreamLostError:
-            return
+            return  # the task that reads from the lane handles its loss
         finally:
-            self._stage.drop(self._outbox)
+            self._driver.close_outbox(self._outbox)
 
 
 class MaskedOwner(Owner):
-    """An owner of masked parts: closes a sum once it has all parts of a circle, and then removes the masks."""
+    """An owner of masked parts, which closes a sum only when it has all parts and all self-masks that it needs."""
 
-    def __init__(self, attempt: Attempt, open_sums: MaskedOpenSums, stage: SecureSumDriver) -> None:
+    def __init__(self, attempt: Attempt, open_sums: MaskedOpenSums, driver: SecureSumDriver) -> None:
         super().__init__(attempt, open_sums)
-        self._masked = open_sums
-        self._stage = stage
+        self._masked_sums = open_sums
+        self._driver = driver
 
-    async def room_for(self, chunk: int, given: Given) -> None:
-        """Waits until this peer owns the chunk. There is no window: all sums stay open until the last part is here."""
+    async def wait_for_window(self, chunk: int, frame: UpwardFrame) -> None:
+        """Wait only until this peer owns the chunk. A window would deadlock, as no sum closes before the last part."""
         while chunk not in self._attempt.results and chunk not in self._queue:
             await self._attempt.changed.wait()
 
     def awaited(self) -> dict[int, float]:
-        """Peers that answer have no limit: a self-mask waits for all parts."""
+        """Return the awaited senders without time limits, because a self-mask has to wait for everyone's parts."""
         return dict.fromkeys(super().awaited(), math.inf)
 
-    def members_behind(self, passed: wire.Sum) -> int:
-        """A masked sum hides each update among the members of the whole circle."""
-        members = super().members_behind(passed)
-        is_masked = members and self._stage.masking_groups.is_across
-        return count_members(self._attempt.roster, self._stage.circle) if is_masked else members
+    def members_behind(self, group_sum: wire.Sum) -> int:
+        """Return the number of members that hide each update. If a sum is still masked, its whole group counts."""
+        members = super().members_behind(group_sum)
+        if members and self._driver.masking_groups.across_regions:
+            return count_members(self._attempt.roster, self._driver.masking_group)
+        return members
 
     def _give_up_waiting(self, chunk: int, level: int) -> None:
-        """Fails the secure sum at the chunk's last deadline only, because self-masks come after all parts."""
-        if self._scope(chunk)[0] <= level and not self._is_whole(chunk):
-            after_s = self._attempt.closes_after_s(level)
-            peers = ", ".join(self._attempt.roster.peers[participant] for participant in sorted(self._missing(chunk)))
-            self._stage.fail(Code.TOO_LATE, f"after {after_s:.1f} s parts or self-masks are missing: {peers}")
+        """Fail the secure sum if a chunk is incomplete at its last deadline. Self-masks may miss the earlier ones."""
+        own_level, _ = self._scope(chunk)
+        if level >= own_level and not self._is_complete(chunk):
+            waited_s = self._attempt.closes_after_s(level)
+            peers = ", ".join(self._attempt.roster.peers[index] for index in sorted(self._missing(chunk)))
+            self._driver.fail(Code.TOO_LATE, f"after {waited_s:.1f} s parts or self-masks are missing: {peers}")
 
-    def _is_whole(self, chunk: int) -> bool:
-        """A sum closes only when all self-masks are known, this peer's own included."""
-        is_whole = not self._stage.is_over and super()._is_whole(chunk)
-        return is_whole and self._masked.may_close(self._scope(chunk)[1].participants)
+    def _is_complete(self, chunk: int) -> bool:
+        """Return whether a sum has all its parts and self-masks, including this peer's own self-mask."""
+        if self._driver.is_over or not super()._is_complete(chunk):
+            return False
+        return self._masked_sums.may_close(self._scope_indices(chunk))
 
     def _finish(self, chunk: int) -> None:
-        if self._masked.unmask(chunk, self._scope(chunk)[1].participants):
+        is_valid = self._masked_sums.unmask(chunk, self._scope_indices(chunk))
+        if is_valid:
             super()._finish(chunk)
 
     def _pass_up(self, chunk: int) -> None:
-        if self._stage.masking_groups.is_across:
-            self._send_up(chunk, *self._masked.take_masked(chunk))
+        if self._driver.masking_groups.across_regions:
+            counted, data = self._masked_sums.take_masked(chunk)
+            self._queue_sum(chunk, counted, data)
         else:
             super()._pass_up(chunk)
 
 
 class MaskedSums(PlainSums):
-    """The secure sums of one attempt, as one peer takes part in them."""
+    """The way in which an attempt adds up updates under secure aggregation. `PlainSums` describes the methods."""
 
     def __init__(
-        self, run: Run, roster: Roster, contribution: Contribution | None, stage: SecureSumDriver, store: ChunkStore
+        self, run: Run, roster: Roster, contribution: Contribution | None, driver: SecureSumDriver, store: ChunkStore
     ) -> None:
-        parts = MaskedParts(run, contribution, stage, roster.weights[stage.index], store)
-        self._masked = MaskedOpenSums(run, roster, stage, parts)
-        super().__init__(parts, self._masked)
-        self.driver = stage
+        parts = MaskedParts(run, contribution, driver, roster.weights[driver.index], store)
+        self._masked_sums = MaskedOpenSums(run, roster, driver, parts)
+        super().__init__(parts, self._masked_sums)
+        self.driver = driver
 
-    def owner(self, attempt: Attempt) -> MaskedOwner:
+    def create_owner(self, attempt: Attempt) -> MaskedOwner:
         self._attempt = attempt
-        self._owner = MaskedOwner(attempt, self._masked, self.driver)
+        self._owner = MaskedOwner(attempt, self._masked_sums, self.driver)
         return self._owner
 
     def begin(self, abandon: Callable[[str], None]) -> None:
-        self.driver.on_change = self._owner.look_again
+        self.driver.on_change = self._owner.close_complete_sums
         self.driver.on_end = abandon
         self.driver.start()
-        if self.driver.gives and self.delivery.contribution is None:
+        if self.driver.contributes and self.delivery.contribution is None:
+            # The other peers' pairwise masks cannot cancel without this peer's parts.
             self.driver.fail(Code.INCOMPLETE, "this peer's own gate lets nothing out")
 
-    def lane(self, stream: AuditedStream, participant: int) -> MaskedLane:
-        return MaskedLane(stream, self.driver, participant, self._attempt.heard)
+    def lane(self, stream: AuditedStream, index: int) -> MaskedLane:
+        return MaskedLane(stream, self.driver, index, self._attempt.on_heard)
 
-    def go_on_without(self, lost: str) -> bool:
-        self.driver.fail(Code.MEMBER_LOST, lost)
+    def continue_without(self, reason: str) -> bool:
+        self.driver.fail(Code.MEMBER_LOST, reason)
         return False
 
     def close(self) -> None:

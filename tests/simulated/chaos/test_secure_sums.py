@@ -77,7 +77,7 @@ class Tap:
         reduction = context(peer).aggregator.reduction
         assert reduction is not None and isinstance(reduction.sums, MaskedSums)
         masking_groups = reduction.sums.driver.masking_groups
-        assert masking_groups.group == group
+        assert masking_groups.sum_id == group
         return {reduction.roster.peers[participant] for participant in masking_groups.contributors}
 
 
@@ -118,7 +118,7 @@ def test_the_committed_mean_is_that_of_everybodys_codes_exactly(across: bool) ->
                 assert isinstance(delivery, MaskedParts)
                 made = delivery.contribution
                 assert made is not None
-                lost_N = np.concatenate([delivery._rounded.get(chunk) for chunk in range(sim.run_info.grid.chunks)])
+                lost_N = np.concatenate([delivery._part_errors.get(chunk) for chunk in range(sim.run_info.grid.chunks)])
                 given[event.round, peer.number] = made.x_N.astype(np.float64) - lost_N
 
         await started(sim)
@@ -238,7 +238,7 @@ def test_a_wrong_mask_ends_the_sum_and_new_updates_make_the_next_one(monkeypatch
         def lying(self: MaskedParts, chunk: int) -> Words:
             found = masked(self, chunk)
             ctx = context(sim.peers[1])
-            group = self.driver.masking_groups.group
+            group = self.driver.masking_groups.sum_id
             is_liar = ctx.aggregator.reduction is not None and ctx.aggregator.reduction.delivery is self
             if is_liar and ctx.round == 2 and (not liars or group in liars):
                 liars.add(group)

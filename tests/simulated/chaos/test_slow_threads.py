@@ -19,7 +19,7 @@ def test_an_heir_makes_the_result_from_the_sum_that_it_was_closing(monkeypatch: 
         attempt = self._attempt
         if not struck and attempt.roster.round == 2:
             struck.append((self, chunk))
-            for participant in attempt.plan.root.participants - attempt.plan.neighbours(attempt.index):
+            for participant in attempt.plan.root.indices - attempt.plan.neighbours(attempt.index):
                 attempt.failed.add(participant)
                 self.lose(participant)
         pass_up(self, chunk)
@@ -35,9 +35,9 @@ def test_an_heir_makes_the_result_from_the_sum_that_it_was_closing(monkeypatch: 
         await sim.finish()
         sim.check()
 
-    conclude, concluded = Owner._conclude, list[tuple[Owner, int]]()
+    conclude, concluded = Owner._compute_result, list[tuple[Owner, int]]()
     monkeypatch.setattr(Owner, "_pass_up", lose_the_owners_above)
-    monkeypatch.setattr(Owner, "_conclude", lambda *given: (concluded.append(given), conclude(*given)))
+    monkeypatch.setattr(Owner, "_compute_result", lambda *given: (concluded.append(given), conclude(*given)))
     with memoised(), late_threads(0, most_s=0.001):
         run_virtual(main())
     assert concluded.count(struck[0]) == 1

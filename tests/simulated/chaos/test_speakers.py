@@ -32,7 +32,7 @@ async def speak_for_all(reduction: Reduction, word: Word) -> None:
     """Sends such a sum to every owner abroad, for each chunk that another peer owns in this region."""
     roster, plan, attempt = reduction.roster, reduction.plan, reduction._attempt
     home = plan.neighbours(reduction.index)
-    (region,) = (group for group in plan.root.children if group.participants == home)
+    (region,) = (group for group in plan.root.children if group.indices == home)
     victims = roster.bitmap(home - {reduction.index})
     for abroad in plan.root.children:
         lanes: dict[int, list[int]] = {}

@@ -111,11 +111,11 @@ def test_whoever_asks_is_told_once_before_or_after() -> None:
     async def main() -> None:
         found, _ = gathered()
         early, late = asyncio.Queue[int](), asyncio.Queue[int]()
-        found.tell(0, early)
-        found.tell(1, early)
+        found.notify_when_ready(0, early)
+        found.notify_when_ready(1, early)
         assert early.empty()
         found.adopt(result(0))
-        found.tell(0, late)
+        found.notify_when_ready(0, late)
         assert (early.get_nowait(), late.get_nowait()) == (0, 0)
         assert early.empty() and late.empty()
 

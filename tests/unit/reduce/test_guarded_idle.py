@@ -130,5 +130,5 @@ def test_a_peak_is_forgotten_after_some_rounds() -> None:
     peaks, found = Peaks(), list[float]()
     for round_number in range(1, 10):
         peaks.begin(round_number, Training())
-        found.append(peaks.see([ME], 9 if round_number == 1 else 1))
+        found.append(peaks.observe([ME], 9 if round_number == 1 else 1))
     assert found == [9] * 7 + [1] * 2

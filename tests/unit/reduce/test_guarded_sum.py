@@ -258,5 +258,5 @@ def test_long_updates_are_reported_once_and_only_if_they_last() -> None:
     for attempt in range(12):
         judge.begin(1, Training(fragments=4))
         for peer, times in ("near", 2.1), ("owner", 25 if attempt < 4 else 1), ("loud", 25):
-            judge.measured(PeerId(peer), times, 2.0)
+            judge.observe_length(PeerId(peer), times, 2.0)
         assert said == ["an update of loud is 25 times as long as most: it counts as 2 times"] * (attempt >= 8)

@@ -22,9 +22,9 @@ class Link:
 
 async def send_all(lane: PacedLane, chunks: int, chunk_s: float, ends: list[float]) -> None:
     for _ in range(chunks):
-        await lane.turn()
+        await lane.wait_for_turn()
         await asyncio.sleep(chunk_s)
-        lane.sent()
+        lane.mark_sent()
     ends.append(monotonic_s())
 
 
@@ -53,7 +53,7 @@ def test_a_lane_that_stalls_holds_up_the_others_no_longer_than_their_patience() 
     async def main() -> None:
         pace, ends = LanePacer(), list[float]()
         with pace.lane(Link(), 100, None) as fast, pace.lane(Link(), 100, None) as stalled:
-            await stalled.turn()
+            await stalled.wait_for_turn()
             began_s = monotonic_s()
             await send_all(fast, 100, 0.01, ends)
             # 1 s of work, half a second of patience, and a fifth of all that
@@ -78,7 +78,7 @@ def test_a_lane_that_is_gone_holds_up_nobody() -> None:
         pace, ends = LanePacer(), list[float]()
         with pace.lane(Link(), 10, None) as lane:
             with pace.lane(Link(), 10, None) as gone:
-                await gone.turn()
+                await gone.wait_for_turn()
                 waiting = asyncio.create_task(send_all(lane, 10, 0.0, ends))
                 await asyncio.sleep(0.01)
                 assert not waiting.done()
@@ -95,8 +95,8 @@ def test_a_limited_lane_is_let_go_near_its_end_and_when_it_is_over() -> None:
         with pace.lane(link, 20, 80_000.0) as lane:
             assert link.limits == [12_000]
             for number in range(20):
-                await lane.turn()
-                lane.sent()
+                await lane.wait_for_turn()
+                lane.mark_sent()
                 assert (link.limits[-1] is None) == (number + 1 >= 17)
         assert link.limits[-1] is None
 

@@ -3,7 +3,7 @@
 import random
 import time
 
-from swarm.reduce.pacing import ChunkQueue
+from swarm.reduce.owner import ChunkQueue
 
 CHUNKS = 66_757
 """The chunks of 7 billion parameters."""
@@ -11,25 +11,25 @@ CHUNKS = 66_757
 
 def test_the_first_place_is_that_of_the_first_unfinished_chunk() -> None:
     chance, places, oracle = random.Random(0), ChunkQueue(), dict[int, int]()
-    assert (places.first, len(places)) == (0, 0)
+    assert (places.first_position, len(places)) == (0, 0)
     for number in range(500):
         places.append(number)
         oracle[number] = number
         for chunk in chance.sample(sorted(oracle), min(len(oracle), chance.randrange(3))):
             places.discard(chunk)
             del oracle[chunk]
-        assert places.first == min(oracle.values(), default=0)
+        assert places.first_position == min(oracle.values(), default=0)
         assert len(places) == len(oracle)
-        assert all(chunk in places and places.of(chunk) == place for chunk, place in oracle.items())
+        assert all(chunk in places and places.position(chunk) == place for chunk, place in oracle.items())
 
 
 def test_a_chunk_that_is_taken_on_again_goes_to_the_end() -> None:
     places = ChunkQueue()
     for chunk in (7, 8, 7):
         places.append(chunk)
-    assert (places.of(7), places.first) == (2, 1)
+    assert (places.position(7), places.first_position) == (2, 1)
     places.discard(8)
-    assert places.first == 2
+    assert places.first_position == 2
 
 
 def test_a_pass_over_a_large_model_takes_linear_time() -> None:
@@ -38,6 +38,6 @@ def test_a_pass_over_a_large_model_takes_linear_time() -> None:
     for chunk in range(CHUNKS):
         places.append(chunk)
     for chunk in range(CHUNKS):
-        assert places.first == chunk
+        assert places.first_position == chunk
         places.discard(chunk)
     assert time.process_time() - began_s < 1.0

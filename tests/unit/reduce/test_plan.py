@@ -93,10 +93,10 @@ def test_who_owns_a_chunk_in_a_group_owns_it_in_its_own_child(
             owner = plan.owner(group, chunk, failed)
             if owner is None:
                 continue
-            (child,) = [child for child in group.children if owner in child.participants]
+            (child,) = [child for child in group.children if owner in child.indices]
             assert plan.owner(child, chunk, failed) == owner
             found = plan.scope(owner, chunk, failed)
-            assert found is not None and group.participants <= found[1].participants
+            assert found is not None and group.indices <= found[1].indices
 
 
 @settings(max_examples=example_count(200))
@@ -113,8 +113,8 @@ def test_scope_and_branch_fit_what_is_sent(made: tuple[ReducePlan, Roster, int, 
             if above is None:
                 assert scope is not None and scope[1] is plan.root
             elif scope is not None:
-                assert scope[1].participants <= plan.branch(above, participant)
-                assert above not in scope[1].participants
+                assert scope[1].indices <= plan.branch(above, participant)
+                assert above not in scope[1].indices
                 if roster.participants[participant].dialable or plan.branch(above, participant) == {
                     participant
                 }:  # no real cohort is one peer
@@ -147,12 +147,10 @@ def test_groups_hold_every_seat_once_and_no_region_is_mixed_with_another(
 ) -> None:
     plan, roster, _, _ = made
     for group in inner(plan.root):
-        assert sorted(participant for child in group.children for participant in child.participants) == sorted(
-            group.participants
-        )
+        assert sorted(participant for child in group.children for participant in child.indices) == sorted(group.indices)
     if len({participant.region for participant in roster.participants}) > 1 and plan.root.children:
         by_leaf = [
-            {roster.participants[participant].region for participant in leaf.participants} for leaf in leaves(plan.root)
+            {roster.participants[participant].region for participant in leaf.indices} for leaf in leaves(plan.root)
         ]
         flat = [regions for regions in by_leaf if len(regions) > 1]
         # With one level there are no regions, and cohorts of the one group may hold several.
@@ -162,7 +160,7 @@ def test_groups_hold_every_seat_once_and_no_region_is_mixed_with_another(
 def test_two_levels_never_put_two_regions_in_one_group_of_peers() -> None:
     roster = roster_of(["eu", "asia"] * 5 + ["us"])
     assert all(
-        len({roster.participants[participant].region for participant in leaf.participants}) == 1
+        len({roster.participants[participant].region for participant in leaf.indices}) == 1
         for leaf in leaves(ReducePlan(roster, 4, 2).root)
     )
     assert (
@@ -176,10 +174,10 @@ def test_large_regions_form_even_cohorts(peers: int) -> None:
     roster = roster_of(["eu"] * peers, undialable=frozenset(range(0, peers, 3)))
     plan = ReducePlan(roster, 7, 2)
     groups = leaves(plan.root)
-    sizes = [len(group.participants) for group in groups]
+    sizes = [len(group.indices) for group in groups]
     assert len(groups) == -(-peers // MAX_GROUP_PEERS) and max(sizes) <= MAX_GROUP_PEERS
     assert max(sizes) - min(sizes) <= 1
-    assert sorted(participant for group in groups for participant in group.participants) == list(range(peers))
+    assert sorted(participant for group in groups for participant in group.indices) == list(range(peers))
     owners_in = [len(group.candidates) for group in groups]
     assert min(owners_in) > 0 and max(owners_in) - min(owners_in) <= 1
     assert plan.depth == (1 if len(groups) == 1 else 2)
@@ -188,7 +186,7 @@ def test_large_regions_form_even_cohorts(peers: int) -> None:
 def test_cohorts_are_dealt_anew_every_round() -> None:
     def cohort_of_first(number: int) -> frozenset[int]:
         plan = ReducePlan(roster_of(["eu"] * 130, number=number), 3, 2)
-        return next(group.participants for group in leaves(plan.root) if 0 in group.participants)
+        return next(group.indices for group in leaves(plan.root) if 0 in group.indices)
 
     assert len({cohort_of_first(number) for number in range(1, 6)}) == 5
 
@@ -217,14 +215,14 @@ def test_a_peer_that_nobody_can_dial_and_that_is_alone_in_its_region_gives_its_s
             root = plan.owner(plan.root, chunk, failed)
             assert root in {0, 1} - failed and plan.upstream(2, chunk, failed) == root
             scope = plan.scope(2, chunk, failed)
-            assert scope is not None and scope[1].participants == {2}
+            assert scope is not None and scope[1].indices == {2}
             assert plan.branch(root, 2) == {2}
 
 
 def test_a_region_too_small_to_let_anything_out_makes_no_results() -> None:
     """A mean made there could not hold the region's own updates, so the region asks others for results."""
     roster = roster_of(["eu"] * 3 + ["asia"] * 2)
-    plan, least = ReducePlan(roster, 12, 2, least_members=3), 3
+    plan, least = ReducePlan(roster, 12, 2, min_members=3), 3
     assert not roster.may_cross([0, 1, 2, 3, 4], least)
     roots = {plan.owner(plan.root, chunk, set()) for chunk in range(12)}
     assert roots == {0, 1, 2}

@@ -9,7 +9,7 @@ import pytest
 from swarm.chain.roster import Roster
 from swarm.errors import ProtocolError
 from swarm.net import wire
-from swarm.reduce.attempt import BranchSenders
+from swarm.reduce.branch_senders import BranchSenders
 from swarm.reduce.open_sums import OpenSums
 from swarm.reduce.plan import ReducePlan
 from tests.unit.round.crew import RUN, roster_of
@@ -37,13 +37,13 @@ class Table:
         plan = ReducePlan(self.roster, RUN.grid.chunks, 2)
         self.open_sums = OpenSums(RUN, self.roster)
         self.speakers = BranchSenders(View(self.roster, plan), self.open_sums)  # type: ignore[arg-type]
-        self.order = list(plan.speakers(ME, 3, CHUNK))
+        self.order = list(plan.branch_owners(ME, 3, CHUNK))
         assert set(self.order) == AWAY
 
     def hear(self, participant: int, scope: frozenset[int] = EVERYONE) -> None:
         """A seat's sum over its whole region arrives; every value in it is the seat's number."""
         data = bytearray(encoded(participant))
-        self.speakers.hear(participant, CHUNK, wire.Sum(CHUNK, self.roster.bitmap(AWAY), memoryview(data)), scope)
+        self.speakers.receive(participant, CHUNK, wire.Sum(CHUNK, self.roster.bitmap(AWAY), memoryview(data)), scope)
         data[:] = bytes(len(data))  # a lane reads the next frame into the same memory
 
     def counted(self) -> int | None:
@@ -70,10 +70,10 @@ def test_an_heir_counts_as_soon_as_all_before_it_are_lost() -> None:
     first, second, third = table.order
     table.hear(third)
     for lost in (second, first):
-        table.speakers.look_again(CHUNK, EVERYONE)
+        table.speakers.count_deferred(CHUNK, EVERYONE)
         assert table.open_sums.waits_for(CHUNK, AWAY)
         table.open_sums.lose(lost)
-    table.speakers.look_again(CHUNK, EVERYONE)
+    table.speakers.count_deferred(CHUNK, EVERYONE)
     assert table.counted() == third
 
 
@@ -81,16 +81,16 @@ def test_at_the_deadline_the_first_heir_that_spoke_counts() -> None:
     table = Table()
     for participant in reversed(table.order[1:]):
         table.hear(participant)
-    table.speakers.look_again(CHUNK, EVERYONE, is_last=True)
+    table.speakers.count_deferred(CHUNK, EVERYONE, is_last=True)
     assert table.counted() == table.order[1]
 
 
 def test_what_comes_before_this_peer_owns_the_chunk_for_both_waits_until_it_does() -> None:
     table = Table()
     table.hear(table.order[0], HOME)
-    table.speakers.look_again(CHUNK, HOME, is_last=True)
+    table.speakers.count_deferred(CHUNK, HOME, is_last=True)
     assert table.open_sums.waits_for(CHUNK, AWAY) == AWAY
-    table.speakers.look_again(CHUNK, EVERYONE)
+    table.speakers.count_deferred(CHUNK, EVERYONE)
     assert table.counted() == table.order[0]
 
 
@@ -98,7 +98,7 @@ def test_a_question_of_an_heir_silences_nobody() -> None:
     table = Table()
     question = wire.GetReduced(1, table.roster.ballot, (CHUNK,))
     for participant in table.order[1:]:
-        table.speakers.hear(participant, CHUNK, question, EVERYONE)
+        table.speakers.receive(participant, CHUNK, question, EVERYONE)
     assert table.open_sums.waits_for(CHUNK, AWAY) == AWAY
     table.hear(table.order[0])
     assert table.counted() == table.order[0]
@@ -115,8 +115,8 @@ def test_what_no_turn_could_make_good_is_refused_when_it_comes() -> None:
         (1, {1}, encoded(1)),
     ):
         with pytest.raises(ProtocolError):
-            table.speakers.hear(
+            table.speakers.receive(
                 participant, CHUNK, wire.Sum(CHUNK, table.roster.bitmap(participants), memoryview(data)), EVERYONE
             )
-    table.speakers.look_again(CHUNK, EVERYONE, is_last=True)
+    table.speakers.count_deferred(CHUNK, EVERYONE, is_last=True)
     assert table.counted() is None

@@ -81,7 +81,7 @@ def reduce_by_hand(
         assert owner is not None
         open_sums = OpenSums(RUN, roster)
         for group in plan.root.children or (plan.root,):
-            if owner in group.participants:
+            if owner in group.indices:
                 _gather(open_sums, members, group, owner, chunk, participants)
             else:
                 _pass_on(open_sums, members, group, chunk, participants)
@@ -114,7 +114,7 @@ def decided_on(results: Sequence[wire.ChunkResult], roster: Roster) -> Decided:
 def _gather(
     open_sums: OpenSums, members: Sequence[HandReduction], group: Group, owner: int, chunk: int, counted: Sequence[int]
 ) -> None:
-    for participant in sorted(group.participants.intersection(counted)):
+    for participant in sorted(group.indices.intersection(counted)):
         delivery = members[participant].delivery
         if participant == owner:
             assert delivery.contribution is not None
@@ -128,7 +128,7 @@ def _pass_on(
 ) -> None:
     """The sum of another group, made by its own owner."""
     owner = members[0].plan.owner(group, chunk, set())
-    if owner is None or not group.participants.intersection(counted):
+    if owner is None or not group.indices.intersection(counted):
         return
     open_sums = OpenSums(RUN, members[owner].roster)
     _gather(open_sums, members, group, owner, chunk, counted)

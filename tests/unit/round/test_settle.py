@@ -98,9 +98,7 @@ def test_nothing_is_lost(
         carried = sum(
             weights[participant] * offers[participant].x_N[bounds].astype(np.float64) for participant in participants
         )
-        groups = [
-            group for group in plan.root.children or (plan.root,) if group.participants.intersection(participants)
-        ]
+        groups = [group for group in plan.root.children or (plan.root,) if group.indices.intersection(participants)]
         makers = {plan.owner(group, chunk, set()) for group in groups} | {plan.owner(plan.root, chunk, set())}
         if makers <= set(participants):
             assert np.abs(total * applied_N[bounds] + carried - meant).max() < 3e-4 * total
@@ -145,7 +143,7 @@ def settled(member: HandReduction, participants: set[int], data: bytes) -> np.nd
     assert member.delivery.contribution is not None
     given = offer(member.delivery.contribution.x_N)
     (kept,) = begin(THREE, [given])
-    kept.delivery._taken, kept.delivery._means = member.delivery._taken, member.delivery._means
+    kept.delivery._mean_errors, kept.delivery._mean_ids = member.delivery._mean_errors, member.delivery._mean_ids
     settle_in_place(NAMES[0], given, decided, kept)
     return given.x_N[RUN.grid.bounds(CHUNK)]
 
@@ -165,7 +163,7 @@ def test_what_was_not_counted_stays_whole(before: str) -> None:
         member.delivery.encode_part(CHUNK)
     elif before in ("mean", "sum"):
         data = member.delivery.encode_mean(CHUNK, x_n, 2, RUN.codec)
-        member.delivery.made(CHUNK, b"digest" if before == "mean" else THREE.bitmap({0, 1}))
+        member.delivery.note_mean(CHUNK, b"digest" if before == "mean" else THREE.bitmap({0, 1}))
         assert data
     assert settled(member, {1, 2}, b"made by another").tobytes() == x_n.tobytes()
 
@@ -175,7 +173,7 @@ def test_a_mean_made_here_that_was_committed_leaves_its_error_blown_up() -> None
     mean_n = ((x_n + updates_of(4, 1)[0][RUN.grid.bounds(CHUNK)]) / np.float32(2)).astype(np.float32)
     data = member.delivery.encode_mean(CHUNK, mean_n, 2, RUN.codec)
     decided = decided_on([result_of({0, 1}, data)], THREE)
-    member.delivery.made(CHUNK, decided.value.chunk_digests[0])
+    member.delivery.note_mean(CHUNK, decided.value.chunk_digests[0])
     lost_n = settled(member, {0, 1}, data)
     assert np.allclose(lost_n, 2 * (mean_n - RUN.codec.decode(data, x_n.size)), atol=1e-4)
 
@@ -185,7 +183,7 @@ def test_a_mean_made_here_when_anothers_was_committed_leaves_what_the_earlier_pa
     member, x_n = member_of(updates_of(5, 3))
     member.delivery.encode_part(CHUNK)
     data = member.delivery.encode_mean(CHUNK, (x_n / 2).astype(np.float32), 2, RUN.codec)
-    member.delivery.made(CHUNK, b"digest of " + data[:8])
+    member.delivery.note_mean(CHUNK, b"digest of " + data[:8])
     assert np.array_equal(settled(member, {0, 1}, b"the first owner's"), own_loss(x_n))
 
 
@@ -193,7 +191,7 @@ def test_a_sum_made_here_leaves_its_error_whatever_result_it_went_into() -> None
     member, x_n = member_of(updates_of(6, 3))
     mean_n = ((x_n + updates_of(7, 1)[0][RUN.grid.bounds(CHUNK)]) / np.float32(2)).astype(np.float32)
     data = member.delivery.encode_mean(CHUNK, mean_n, 2, RUN.codec)
-    member.delivery.made(CHUNK, THREE.bitmap({0, 1}))
+    member.delivery.note_mean(CHUNK, THREE.bitmap({0, 1}))
     lost_n = settled(member, {0, 1}, b"made by the root's owner")
     assert np.allclose(lost_n, 2 * (mean_n - RUN.codec.decode(data, x_n.size)), atol=1e-4)
 
@@ -203,12 +201,12 @@ def test_a_sum_and_the_result_made_from_it_here_leave_both_errors() -> None:
     member, x_n = member_of(updates_of(8, 3))
     sum_n = ((x_n + updates_of(9, 1)[0][RUN.grid.bounds(CHUNK)]) / np.float32(2)).astype(np.float32)
     passed = member.delivery.encode_mean(CHUNK, sum_n, 2, RUN.codec)
-    member.delivery.made(CHUNK, THREE.bitmap({0, 1}))
+    member.delivery.note_mean(CHUNK, THREE.bitmap({0, 1}))
     decoded_n = RUN.codec.decode(passed, x_n.size)
     mean_n = ((2 * decoded_n + updates_of(10, 1)[0][RUN.grid.bounds(CHUNK)]) / np.float32(3)).astype(np.float32)
     data = member.delivery.encode_mean(CHUNK, mean_n, 3, RUN.codec)
     result = result_of({0, 1, 2}, data)
-    member.delivery.made(CHUNK, decided_on([result], THREE).value.chunk_digests[0])
+    member.delivery.note_mean(CHUNK, decided_on([result], THREE).value.chunk_digests[0])
     expected_n = 2 * (sum_n - decoded_n) + 3 * (mean_n - RUN.codec.decode(data, x_n.size))
     assert np.allclose(settled(member, {0, 1, 2}, data), expected_n, atol=2e-4)
 
@@ -217,7 +215,7 @@ def test_a_part_after_a_mean_counts_as_a_part() -> None:
     """The peer made a mean, lost its place as owner, and sent its part to the owner after it."""
     member, x_n = member_of(updates_of(11, 3))
     member.delivery.encode_mean(CHUNK, (x_n / 2).astype(np.float32), 2, RUN.codec)
-    member.delivery.made(CHUNK, b"digest")
+    member.delivery.note_mean(CHUNK, b"digest")
     member.delivery.encode_part(CHUNK)
     assert np.array_equal(settled(member, {0, 1}, b"another's"), own_loss(x_n))
 

@@ -84,7 +84,7 @@ def test_an_auxiliary_peers_rounding_of_sums_and_results_counts_by_their_weight(
     error_n = np.zeros_like(mean_n)
     for number, share in enumerate((0.2, 0.15, 1.0, 0.25) * 20, 1):
         carried_n = mean_n.copy()
-        rounding.begin(number).add_loss(0, carried_n, share)
+        rounding.begin(number).add_error(0, carried_n, share)
         data = rounding.encode(0, carried_n, codec, share)
         rounding.digests[0] = b"ours"
         rounding.settle([b"ours"])
@@ -98,7 +98,7 @@ def test_an_auxiliary_peers_rounding_does_not_add_up() -> None:
     total_n = np.zeros_like(mean_n)
     for number in range(1, 41):
         carried_n = mean_n.copy()
-        rounding.begin(number).add_loss(0, carried_n)
+        rounding.begin(number).add_error(0, carried_n)
         data = rounding.encode(0, carried_n, codec)
         rounding.digests[0] = b"ours"
         rounding.settle([b"ours" if number % 2 else b"an heir's"])

@@ -21,7 +21,7 @@ from swarm.reduce.secure.phases import (
 
 CONTRIBUTORS = frozenset(range(4))
 ME, OWNERS = 0, frozenset({1, 2, 3})
-PHASES = Phases(index=ME, contributors=CONTRIBUTORS, due=OWNERS)
+PHASES = Phases(index=ME, contributors=CONTRIBUTORS, awaited_receipts=OWNERS)
 
 happenings = st.one_of(
     st.sampled_from([OwnerReceipt(owner) for owner in OWNERS]),
@@ -97,12 +97,12 @@ def test_two_self_masks_of_one_member_end_the_sum() -> None:
 
 
 def test_who_gives_nothing_says_and_reveals_nothing() -> None:
-    watcher = Phases(index=None, contributors=CONTRIBUTORS, due=frozenset())
+    watcher = Phases(index=None, contributors=CONTRIBUTORS, awaited_receipts=frozenset())
     _, todos = played([Ack(0), Ack(1), Ack(2), Ack(3), Seed(1, b"a")], watcher)
     assert not any(todos)
 
 
 def test_who_sends_its_parts_to_nobody_is_ready_at_once() -> None:
-    owner_of_all = Phases(index=ME, contributors=CONTRIBUTORS, due=frozenset())
+    owner_of_all = Phases(index=ME, contributors=CONTRIBUTORS, awaited_receipts=frozenset())
     _, todos = played([Ack(1), Ack(2), Ack(3)], owner_of_all)
     assert todos[0] == [SendAck()] and todos[-1] == [Reveal()]
