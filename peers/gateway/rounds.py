@@ -21,7 +21,7 @@ from swarm.charter.manifest import Charter
 from swarm.charter.signing import run_id
 from swarm.charter.sizes import fragments_of
 from swarm.clock import process_s
-from swarm.diloco.pace import TokenCount
+from swarm.diloco.pace import RunTokenEstimate
 from swarm.errors import NetworkError
 from swarm.node.training import messages
 from swarm.node.training.link import TrainerEnd
@@ -69,7 +69,7 @@ class Gateway:
         """None until a job holds the base."""
         self._base = messages.Base(round=0)
         self._base_N = StoredVector.zeros(shared.grid)
-        self._count = TokenCount()
+        self._count = RunTokenEstimate()
         self._due_s = math.inf
         self._give_s = 0.0
         """The last hand-over took so long, so the next one is ordered that much earlier."""

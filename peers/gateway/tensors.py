@@ -12,7 +12,7 @@ from torch.overrides import TorchFunctionMode
 from transformers.core_model_loading import revert_weight_conversion
 
 from peers.models.shard_writer import saved_tensors
-from swarm.diloco.layout import Layout, key_of
+from swarm.diloco.layout import Layout, schema_key
 from swarm.errors import ModelError
 from swarm.vector.flatten import named_parameters, places
 from swarm.vector.grid import Fragments
@@ -91,7 +91,7 @@ class Tensors:
     def of_layout(cls, layout: Layout) -> Self:
         """Of the members' own model."""
         shared, offset = list[Rows](), 0
-        for name in sorted(layout.shared, key=key_of):
+        for name in sorted(layout.shared, key=schema_key):
             if math.prod(shape := layout.shared[name].shape):
                 shared.append(Rows.all_of(name, shape, offset))
                 offset = shared[-1].there.stop

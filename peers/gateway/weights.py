@@ -31,7 +31,7 @@ from torch import Tensor
 from peers.gateway.contract import Answer, Counts, HandOverError, RefusedError, read_rows, write_rows
 from peers.gateway.folder import Folder, Job
 from peers.gateway.tensors import Piece, Rows, Tensors
-from swarm.diloco.layout import decoded, encoded, is_statistic
+from swarm.diloco.layout import from_vector_form, is_statistic, to_vector_form
 from swarm.net.wire import MAX_ROUND
 from swarm.vector.chunk_store import write_all
 from swarm.vector.grid import Fragments, Readable, Vector, Writable
@@ -113,7 +113,7 @@ class JobWeights:
         self._set_fixed()
 
     def set_rows(self, base_N: Readable, some: Sequence[Rows]) -> None:
-        self._send("set", some, lambda rows: decoded(rows.name, torch.tensor(base_N[rows.there])))
+        self._send("set", some, lambda rows: from_vector_form(rows.name, torch.tensor(base_N[rows.there])))
 
     def take_update(self, base_N: Readable, fragment: int, out_F: Writable) -> Counts:
         """Writes y - z into the first elements of `out_F`, and returns the work since the last update."""
@@ -123,7 +123,7 @@ class JobWeights:
             answer = self._ask("give", rows=_ranges(list(pieces)))
             self._folder.await_files(sizes := {path / name: size for name, size in answer.files.items()})
             for rows, values_n in read_rows(sizes, list(pieces)):
-                z_n = encoded(rows.name, torch.from_numpy(values_n)).numpy()
+                z_n = to_vector_form(rows.name, torch.from_numpy(values_n)).numpy()
                 for piece in pieces[rows]:
                     out_F[piece.here] = _y_of(piece, y_F, base_N) - z_n[piece.inside]
                     z_F[piece.here] = z_n[piece.inside]

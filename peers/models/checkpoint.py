@@ -56,7 +56,7 @@ from swarm.charter.rules import MAX_CONFIG_BYTES
 from swarm.corpora import contents, frozen
 from swarm.corpora.model_files import UNTRAINED_NAME, max_untrained_bytes
 from swarm.diloco.buffers import router_biases
-from swarm.diloco.sketch import SKETCH_NAME, sketch_of
+from swarm.diloco.sketch import SKETCH_NAME, make_sketch
 from swarm.errors import ModelError, UsageError
 from swarm.vector.flatten import named_parameters
 
@@ -190,7 +190,7 @@ def _with_new_adapter(folder: Path, lora: Lora) -> tuple[Any, Adapter, dict[str,
         frozen_bytes=contents.decode(encoded).bytes,
     )
     frozen.decode(encoded, adapter)
-    sketch = sketch_of(model, {f"{name}.weight" for name, each in model.named_modules() if isinstance(each, Conv1D)})
+    sketch = make_sketch(model, {f"{name}.weight" for name, each in model.named_modules() if isinstance(each, Conv1D)})
     add_adapter(model, adapter, lora.seed)
     return model, adapter, {frozen.CONTENTS_NAME: encoded, SKETCH_NAME: sketch}
 

@@ -15,7 +15,7 @@ from peers.models.files import files_of
 from peers.models.mapped import mapped_tensors
 from swarm.charter.model import Dtype, Model
 from swarm.corpora.model_files import MAX_BYTES, digest_over
-from swarm.diloco.layout import Entry, Float, Layout, decoded, encoded, key_of
+from swarm.diloco.layout import Entry, Float, Layout, from_vector_form, schema_key, to_vector_form
 from swarm.errors import ModelError, first_line
 from swarm.text.escaping import printable
 from swarm.vector.grid import Readable
@@ -55,9 +55,9 @@ def read_state_dict(path: Path) -> StateDict:
     shared = {name: each for name, each in tensors.items() if each.is_floating_point() and not _is_mask(each)}
     if not any(each.numel() for each in shared.values()):
         raise ModelError(f"{path} holds no floating-point tensor")
-    vector = {key_of(name): encoded(name, each) for name, each in shared.items()}
+    vector = {schema_key(name): to_vector_form(name, each) for name, each in shared.items()}
     for name in shared:
-        if key_of(name) != name and not vector[key_of(name)].isfinite().all():
+        if schema_key(name) != name and not vector[schema_key(name)].isfinite().all():
             raise ModelError(f"{printable(name)} in {path} has a NaN, an infinity or a negative variance: reset it")
     entries = {name: Entry(_FLOATS.get(each.dtype, "float32"), tuple(each.shape)) for name, each in shared.items()}
     layout = Layout(entries, {name: each for name, each in tensors.items() if name not in shared})
@@ -81,9 +81,9 @@ def tensors_of(model: Model, base_N: Readable, state: Path, dtype: Dtype) -> Ite
     """
     layout, start = Layout.read(cast("Path", files_of(state, model)), model), 0
     yield from layout.constants.items()
-    for name in sorted(layout.shared, key=key_of):
+    for name in sorted(layout.shared, key=schema_key):
         entry = layout.shared[name]
         stop = start + math.prod(entry.shape)
-        values = decoded(name, torch.tensor(base_N[start:stop]).view(entry.shape))
+        values = from_vector_form(name, torch.tensor(base_N[start:stop]).view(entry.shape))
         yield name, values if dtype == "float32" else values.to(getattr(torch, entry.dtype))
         start = stop

@@ -199,7 +199,7 @@ class Accumulator:
     def _grow(self) -> None:
         if not self._has_shrunk:
             return
-        if self.ranks.any(is_so=process_s() - self._grown_s > GROWS_EVERY_S and self._shortage.has_eased()):
+        if self.ranks.any(condition=process_s() - self._grown_s > GROWS_EVERY_S and self._shortage.has_eased()):
             self._grown_s = process_s()
             self.restart_search("other programs have given memory back")
             keep_within_free(self._device)

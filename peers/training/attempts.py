@@ -53,18 +53,18 @@ def attempt(
         if not expects(error):
             raise
         cause, is_memory = cause_of(error), is_out_of_memory(error)  # not the error: its traceback holds tensors
-        ranks.any(is_so=True)
+        ranks.any(condition=True)
     else:
-        if not ranks.any(is_so=False):
+        if not ranks.any(condition=False):
             return None
     number, told = next(each for each in enumerate(ranks.gather(cause.encode())) if each[1])
     where = f"rank {number}: " if ranks.count > 1 else ""
-    return Failed(where + told.decode(), not ranks.any(is_so=not is_memory))
+    return Failed(where + told.decode(), not ranks.any(condition=not is_memory))
 
 
 def stop_if_another_failed(ranks: Ranks) -> None:
     """Call it inside an attempt, before a collective."""
-    if ranks.any(is_so=False):
+    if ranks.any(condition=False):
         raise _AnotherFailedError
 
 
@@ -134,7 +134,7 @@ class MemoryWaiter:
     def _await_change(self, idle: Idle) -> bool:
         until_s = process_s() + _TRY_EVERY_S
         while idle(POLL_INTERVAL_S):
-            if self._ranks.any(is_so=self._shortage.has_eased() or process_s() > until_s):
+            if self._ranks.any(condition=self._shortage.has_eased() or process_s() > until_s):
                 return True
         return False
 

@@ -48,7 +48,7 @@ class MemoryModeSelector:
         held_bytes = max(map(int, self._ranks.gather(str(Shortage(self._device).note()).encode())))
         if held_bytes <= DRIVER_AND_DESKTOP_SHARE * self._device.memory_bytes:
             return self._below[0]  # waiting would bring nothing
-        if self._ranks.any(is_so=memory_info(self._device.kind)[0] == 0):
+        if self._ranks.any(condition=memory_info(self._device.kind)[0] == 0):
             return None  # another program has taken what the trainer freed, and would take more
         left_bytes = self._device.memory_bytes - self._device.headroom_bytes - held_bytes  # the driver holds some too
         return next((memory_mode for memory_mode in self._below if self._takes_bytes(memory_mode) <= left_bytes), None)

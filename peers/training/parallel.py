@@ -22,7 +22,7 @@ from peers.machine.accelerator import Device, devices_for, together
 from peers.machine.device import NoMemoryError, probe
 from peers.training.feed import Feed
 from swarm.charter.manifest import Training
-from swarm.diloco.ranks import ALONE, Ranks, among, shown_waiting
+from swarm.diloco.ranks import ALONE, Ranks, create_ranks, report_waiting
 
 _MEET = timedelta(days=30)
 """Long, since the node may look for its run for days."""
@@ -54,7 +54,7 @@ def meet(
     number, started = rank_and_world_size()
     if started == 1:
         return hear(), ALONE
-    with shown_waiting(number):
+    with report_waiting(number):
         store = _store(number)
         if number == 0:
             store.set("begun", msgspec.json.encode(hear()).decode())
@@ -88,9 +88,9 @@ def _connect(kind: str, number: int, count: int, store: Any) -> Ranks:
         return ALONE
     backend = "gloo" if kind == "cpu" else f"cpu:gloo,{kind}:{dist.get_default_backend_for_device(kind)}"
     limit = _MEET if kind == "cpu" else _STUCK
-    with shown_waiting(number):
+    with report_waiting(number):
         dist.init_process_group(backend, store=store, rank=number, world_size=count, timeout=limit)
-        return among(number, count)
+        return create_ranks(number, count)
 
 
 def start_devices(kind: str, ranks: Ranks) -> Device | None:

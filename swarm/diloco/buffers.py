@@ -13,8 +13,8 @@ import torch
 from torch import Tensor, nn
 
 from swarm.charter.model import Model
-from swarm.diloco.layout import Layout, decoded, encoded, is_statistic, key_of
-from swarm.diloco.parameters import saved_name, shared_parameters, unwrapped, vector_in
+from swarm.diloco.layout import Layout, from_vector_form, is_statistic, schema_key, to_vector_form
+from swarm.diloco.parameters import find_vector, saved_name, shared_parameters, unwrap_model
 from swarm.errors import ModelError
 from swarm.text.escaping import printable
 
@@ -48,7 +48,7 @@ class Buffers:
     def __init__(self, model: nn.Module | None = None, shared: Mapping[str, _Slot] | None = None) -> None:
         self._shared = shared or {}
         self.copies = {
-            key_of(name): encoded(name, slot.tensor.detach()).clone(memory_format=torch.contiguous_format)
+            schema_key(name): to_vector_form(name, slot.tensor.detach()).clone(memory_format=torch.contiguous_format)
             for name, slot in self._shared.items()
         }
         slots, taken = {} if model is None else _slots(model), set(self._shared.values())
@@ -57,13 +57,13 @@ class Buffers:
     def read(self) -> None:
         """Brings the copies up to date."""
         for name, slot in self._shared.items():
-            self.copies[key_of(name)].copy_(encoded(name, slot.tensor.detach()))
+            self.copies[schema_key(name)].copy_(to_vector_form(name, slot.tensor.detach()))
 
     def write(self, *, statistics: bool = True) -> None:
         """Gives the model the values of the copies."""
         for name, slot in self._shared.items():
             if statistics or not is_statistic(name):
-                slot.tensor.detach().copy_(decoded(name, self.copies[key_of(name)]))
+                slot.tensor.detach().copy_(from_vector_form(name, self.copies[schema_key(name)]))
 
     @contextmanager
     def written(self) -> Generator[None]:
@@ -98,9 +98,9 @@ def router_biases(model: nn.Module) -> dict[str, _Slot]:
 
 
 def vector_by_config(model: nn.Module, charter: Model) -> tuple[dict[str, Tensor], Buffers]:
-    """The vector of a run without named tensors, with the copies of its buffers. Raises like `vector_in`."""
+    """The vector of a run without named tensors, with the copies of its buffers. Raises like `find_vector`."""
     if not charter.shares_bias:
-        return vector_in(model, charter), Buffers(model)
+        return find_vector(model, charter), Buffers(model)
     buffers = Buffers(model, router_biases(model))
     return shared_parameters(model) | buffers.copies, buffers
 
@@ -129,7 +129,7 @@ def vector_by_layout(model: nn.Module, layout: Layout) -> tuple[dict[str, Tensor
                 f"this model ties {name} to {first}, and the run has both: untie them, or found the run with a file "
                 "from safetensors.torch.save_model, which writes a tied tensor once"
             )
-    for name, parameter in unwrapped(model).named_parameters():
+    for name, parameter in unwrap_model(model).named_parameters():
         if parameter.requires_grad and id(parameter) not in names:
             raise ModelError(f"this model trains {name}, which the run does not share: freeze it, or {_REMEDY}")
     for name, values in layout.constants.items():
@@ -148,7 +148,7 @@ def _slots(model: nn.Module) -> dict[str, _Slot]:
     """Parameters and buffers; a tied one under each of its names."""
     return {
         name: _Slot(module, name.rpartition(".")[2])
-        for path, module in unwrapped(model).named_modules(remove_duplicate=False)
+        for path, module in unwrap_model(model).named_modules(remove_duplicate=False)
         for named in (module.named_parameters, module.named_buffers)
         for name, _ in named(path, recurse=False, remove_duplicate=False)
     }

@@ -39,7 +39,7 @@ _TORCHRUN = "TORCHELASTIC_RUN_ID"
 """`torchrun` sets this variable for the processes that it starts."""
 
 
-class GivenNode:
+class SupervisedNode:
     """The node of the peer that this script trains for.
 
     `tapestry join --trainer` starts a script beside its node, and gives the script a socket to it. Of a script's ranks,
@@ -112,7 +112,7 @@ class Swarm:
 
     def __init__(
         self,
-        node: NodeProcess | GivenNode | FirstRanksNode,
+        node: NodeProcess | SupervisedNode | FirstRanksNode,
         signed: SignedCharter,
         ranks: Ranks = ALONE,
         state: Path = Path(),
@@ -161,7 +161,7 @@ class Swarm:
         from swarm.diloco.layout import Layout
         from swarm.diloco.optimizer import SwarmOptimizer
         from swarm.diloco.optimizer_list import as_one
-        from swarm.diloco.parameters import is_kept_together, unwrapped
+        from swarm.diloco.parameters import is_kept_together, unwrap_model
         from swarm.diloco.ranked_end import RankedEnd
         from swarm.diloco.sketch import SKETCH_NAME, check_frozen
         from swarm.node.training.shared_vectors import SharedVectors
@@ -186,7 +186,7 @@ class Swarm:
         else:
             named, buffers = vector_by_config(model, charter.model)
         if charter.model.is_adapter:
-            check_frozen(unwrapped(model), read_file(self.model_files() / SKETCH_NAME) or b"", charter.model.origin)
+            check_frozen(unwrap_model(model), read_file(self.model_files() / SKETCH_NAME) or b"", charter.model.origin)
         shared = SharedVectors(self._node.shared_fd, self._node.file_fd, self.state)
         end = RankedEnd(first, self._ranks) if first is None or self._ranks.count > 1 else first
         self._optimizer = SwarmOptimizer(
@@ -305,7 +305,11 @@ class Swarm:
     def __enter__(self) -> Self:
         # Only the main thread gets signals. A program's own handler stays, and a peer handles Ctrl+C for its script.
         is_free = signal.getsignal(signal.SIGINT) is signal.default_int_handler
-        if is_free and threading.current_thread() is threading.main_thread() and not isinstance(self._node, GivenNode):
+        if (
+            is_free
+            and threading.current_thread() is threading.main_thread()
+            and not isinstance(self._node, SupervisedNode)
+        ):
             signal.signal(signal.SIGINT, self._end_after_the_step)
             self._handles_ctrl_c = True
         return self

@@ -95,7 +95,7 @@ class InnerSteps:
                 np.add(next_n, made_n, out=next_y[self._here(piece)])
             yield piece, next_n
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Prepares for more steps after an update, without another base."""
         if self._at_rest is not None:
             fragment, self._at_rest = self._at_rest, None
@@ -103,18 +103,18 @@ class InnerSteps:
             for piece, z_n in read_pieces(self._pieces(fragment)):
                 self._set_y(y, piece, z_n)
 
-    def take_update(self, fragment: int, out_F: Writable, *, goes_on: bool) -> None:
+    def take_update(self, fragment: int, out_F: Writable, *, keeps_training: bool) -> None:
         """Writes y - z into the first elements of `out_F`. If more steps follow at once, y becomes z."""
         y = self._begun.pop(fragment, None)
-        next_y = self._memory(y) if goes_on else None
+        next_y = self._memory(y) if keeps_training else None
         for piece, z_n in read_pieces(self._pieces(fragment)):
             y_n = self._y(y, piece)
             if next_y is y and isinstance(y, np.ndarray):
                 y_n = y_n.copy()  # the next line writes over it
             out_F[self._here(piece)] = y_n - self._set_y(next_y, piece, z_n)
-        if goes_on:
+        if keeps_training:
             self._begun[fragment] = next_y
-        self._at_rest = None if goes_on else fragment
+        self._at_rest = None if keeps_training else fragment
 
     def first_changed(self) -> str | None:
         """The name of the first tensor that is not what `begin` made it; None if all are."""

@@ -64,7 +64,7 @@ class Layout:
 
     @property
     def schema(self) -> Schema:
-        return tuple(sorted((key_of(name), entry.shape) for name, entry in self.shared.items()))
+        return tuple(sorted((schema_key(name), entry.shape) for name, entry in self.shared.items()))
 
     @property
     def statistics(self) -> int:
@@ -77,20 +77,20 @@ def is_statistic(name: str) -> bool:
     return name.rpartition(".")[2] in (_MEAN, _VARIANCE)
 
 
-def key_of(name: str) -> str:
+def schema_key(name: str) -> str:
     """A tensor's name in the schema, whose order is that of the vector."""
     return _FRONT + name if is_statistic(name) else name
 
 
-def encoded(name: str, tensor: Tensor) -> Tensor:
+def to_vector_form(name: str, tensor: Tensor) -> Tensor:
     """A tensor's values as the vector holds them."""
     if not is_statistic(name):
         return tensor
     return _SCALE * (tensor.float().sqrt() if name.endswith(_VARIANCE) else tensor.float())
 
 
-def decoded(name: str, values: Tensor) -> Tensor:
-    """The inverse of `encoded`."""
+def from_vector_form(name: str, values: Tensor) -> Tensor:
+    """The inverse of `to_vector_form`."""
     if not is_statistic(name):
         return values
     return (values / _SCALE).square() if name.endswith(_VARIANCE) else values / _SCALE

@@ -30,8 +30,8 @@ from swarm.charter import files
 from swarm.charter import passport as passports
 from swarm.charter.signing import SignedCharter
 from swarm.clock import process_s, unix_s
-from swarm.diloco.handle import FirstRanksNode, GivenNode, Swarm, log_event
-from swarm.diloco.ranks import Ranks, ranks_here
+from swarm.diloco.handle import FirstRanksNode, SupervisedNode, Swarm, log_event
+from swarm.diloco.ranks import Ranks, discover_ranks
 from swarm.errors import CharterError, NetworkError, PolicyError, UnlabelledDataError, UsageError
 from swarm.net.invite import Invite, decode, encode, expand_invites
 from swarm.node.lifecycle.cgroup import for_vectors
@@ -95,9 +95,9 @@ def join(
         PolicyError: the policy is invalid, or demands a sandbox, which needs `tapestry join --trainer`.
         NetworkError: the node could not come up; the message is its cause.
     """
-    ranks = ranks_here()
+    ranks = discover_ranks()
     if SHARED_VARIABLE in os.environ:  # a peer has started this script, which has not taken its place yet
-        return _take_place(GivenNode(), ranks)
+        return _take_place(SupervisedNode(), ranks)
     if not ranks.is_first:
         return _join_first_rank(ranks)
     try:
@@ -184,7 +184,7 @@ def _join_first_rank(ranks: Ranks) -> Swarm:
     return Swarm(FirstRanksNode(process, shared_fd, file_fd), files.decode_toml(charter), ranks, Path(state))
 
 
-def _take_place(node: GivenNode, ranks: Ranks) -> Swarm:
+def _take_place(node: SupervisedNode, ranks: Ranks) -> Swarm:
     """Joins as a peer's trainer, once the peer's node has verified the charter.
 
     Raises:

@@ -31,10 +31,10 @@ from swarm.diloco.hyperparameters import follow_outer_step
 from swarm.diloco.inner_steps import InnerSteps, copy_from_first
 from swarm.diloco.last_steps import LastSteps, RoundWait
 from swarm.diloco.optimizer_list import hookable_parts
-from swarm.diloco.pace import StepPace, TokenCount
-from swarm.diloco.parameters import add_gradients, forget_gathered, shared_parameters
+from swarm.diloco.pace import RunTokenEstimate, StepPace
+from swarm.diloco.parameters import add_gradients, drop_gathered_weights, shared_parameters
 from swarm.diloco.ranks import ALONE, Ranks
-from swarm.diloco.scoring import holding, scored
+from swarm.diloco.scoring import scored, temporarily_load
 from swarm.diloco.weight_guard import WeightGuard
 from swarm.errors import ModelError, NetworkError
 from swarm.node.training.link import TrainerEnd
@@ -144,7 +144,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         self.is_finished = False
         """True once the node has stopped: the model then holds the final Shared Base."""
         self.final_round = 0
-        self._count = TokenCount()
+        self._count = RunTokenEstimate()
         self.lr_decay = RateDecay()
         """How the built-in trainer's learning rate falls, by the rules in force."""
         self.inner_lr = training.inner_lr
@@ -248,8 +248,8 @@ class SwarmOptimizer(torch.optim.Optimizer):
             try:
                 return look(self._model)
             finally:
-                forget_gathered(self._model)
-        with holding(self._model, self._weights, self._base_N, self._buffers):
+                drop_gathered_weights(self._model)
+        with temporarily_load(self._model, self._weights, self._base_N, self._buffers):
             return look(self._model)
 
     def report(self, *, tokens: int, loss: float | SupportsFloat) -> None:
@@ -390,7 +390,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
 
     def restore_base(self) -> None:
         """Loads the newest Shared Base into the model, in place of all that has changed it since."""
-        forget_gathered(self._model)
+        drop_gathered_weights(self._model)
         put(self._base_N, self._weights)
         self._buffers.write()
         self._has_stepped_alone = False
@@ -456,7 +456,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         if self._guard is None:
             return False
         self._guard.before_step()
-        return self._ranks.any(is_so=self._guard.is_tripped)
+        return self._ranks.any(condition=self._guard.is_tripped)
 
     def _hand_over_last_steps(self, last_steps: LastSteps) -> None:
         """Follows the node until no step is left to hand over or to wait for, or until a wait has taken too long."""
@@ -464,7 +464,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
             last_steps.give_up(f"{_REPLACED}, so nothing more was handed in")
         wait = self._round_wait()
         while not self.is_finished:
-            if self._ranks.any(is_so=self.is_interrupted):
+            if self._ranks.any(condition=self.is_interrupted):
                 last_steps.fail("Ctrl+C has ended the wait for their round")
                 return
             message = self._end.wait(0.0 if self._is_awaited else _POLL_S)
@@ -502,7 +502,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         if not self._is_unstepped:
             return
         changed = self._inner_steps.first_changed()
-        if self._ranks.any(is_so=changed is not None):
+        if self._ranks.any(condition=changed is not None):
             first = changed or "on another rank"
             raise ModelError(
                 f"the model's weights ({first} first) were changed after run.wrap, which had loaded the Shared Base "
@@ -525,7 +525,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         if self.steps:
             self._buffers.warn_of_unshared()
         if self._gradient_N is None:
-            self._inner_steps.take_update(self._fragments.of_round(self._round), update_F, goes_on=goes_on)
+            self._inner_steps.take_update(self._fragments.of_round(self._round), update_F, keeps_training=goes_on)
         else:
             self._gradient_N /= np.float32(max(1, self.steps))
             update_F[:] = self._gradient_N
@@ -550,7 +550,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         while True:
             message = self._end.receive()
             if isinstance(message, GoOn):
-                self._inner_steps.go_on()
+                self._inner_steps.resume()
                 self._start_counting()
                 return
             self._obey(message)
@@ -573,7 +573,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
             case Finish(round_number):
                 self._is_called = round_number == self._round
             case Score(number, table):
-                candidate = holding(self._model, self._weights, self._shared.base(table), self._buffers)
+                candidate = temporarily_load(self._model, self._weights, self._shared.base(table), self._buffers)
                 self._end.send(scored(number, candidate, self.score_pieces_with, self.score_with))
             case Stop():
                 self._base_N = self._shared.base(message.table)
@@ -594,7 +594,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
             self.state.clear()
         self._base_N = self._shared.base(base.table)
         check_length(self._named, self._base_N)
-        forget_gathered(self._model)
+        drop_gathered_weights(self._model)
         has_begun = self.steps > 0 or (self._round > 0 and self._fragments.count > 1)
         if base.keeps and has_begun and self._gradient_N is None:
             changed = self._fragments.changed(self._round, base.round - 1)

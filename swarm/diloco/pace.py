@@ -108,7 +108,7 @@ class StepPace:
 
 
 @dataclass
-class TokenCount:
+class RunTokenEstimate:
     """Estimates the tokens that all peers have trained on, between two commit records.
 
     One round may hold a large part of a short run's tokens. A learning rate that changed only with the records would

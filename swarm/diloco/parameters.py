@@ -37,7 +37,7 @@ def is_kept_together(model: nn.Module) -> bool:
     return is_sharded or isinstance(model, nn.parallel.DistributedDataParallel)
 
 
-def forget_gathered(model: nn.Module) -> None:
+def drop_gathered_weights(model: nn.Module) -> None:
     """Makes FSDP drop the weights that it has gathered for a forward pass: it would use them again."""
     for module in model.modules():
         if isinstance(reshard := getattr(module, "reshard", None), MethodType):
@@ -54,7 +54,7 @@ def add_gradients(weights: Sequence[TensorSpan], sum_N: Vector) -> None:
     sum_N += gradient_N
 
 
-def unwrapped(model: nn.Module) -> nn.Module:
+def unwrap_model(model: nn.Module) -> nn.Module:
     """A model as it was before it was compiled or made parallel."""
     while True:
         if isinstance(model, nn.parallel.DistributedDataParallel | nn.DataParallel):
@@ -68,11 +68,11 @@ def unwrapped(model: nn.Module) -> nn.Module:
 def shared_parameters(model: nn.Module) -> dict[str, Tensor]:
     """All of a model's parameters, sorted by the names that they have before it is compiled or made parallel."""
     # Compiled parts of the model have the prefix in the names of their parameters.
-    named = {name.replace(f"{_COMPILED}.", ""): each for name, each in named_parameters(unwrapped(model)).items()}
+    named = {name.replace(f"{_COMPILED}.", ""): each for name, each in named_parameters(unwrap_model(model)).items()}
     return dict(sorted(named.items()))
 
 
-def vector_in(model: nn.Module, charter: Model) -> dict[str, Tensor]:
+def find_vector(model: nn.Module, charter: Model) -> dict[str, Tensor]:
     """The run's vector in a model: its adapter; or else all parameters, or the trainable ones, as the charter has them.
 
     A model without frozen parameters is left to the node, which refuses one that is not the charter's.
@@ -85,7 +85,7 @@ def vector_in(model: nn.Module, charter: Model) -> dict[str, Tensor]:
         return schema_digest(schema(named.items())) == charter.schema_digest
 
     if charter.is_adapter:
-        factors = adapter_parameters(unwrapped(model), charter.adapter)
+        factors = adapter_parameters(unwrap_model(model), charter.adapter)
         if not fits(factors):
             raise ModelError(
                 f"the model's adapter has {_count(factors):,} parameters, and their names or shapes are not those of "

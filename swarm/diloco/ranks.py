@@ -34,7 +34,7 @@ Number = TypeVar("Number", bool, int, float)
 
 
 @contextmanager
-def shown_waiting(number: int) -> Generator[None]:
+def report_waiting(number: int) -> Generator[None]:
     """Shows the process that started this rank that the rank waits for others, and does not hang."""
     board_fd = int(os.environ.get(BOARD_VARIABLE, "-1"))
     if board_fd >= 0:
@@ -76,7 +76,7 @@ class Ranks:
         import torch.distributed as dist
 
         word = torch.tensor([float(value)], dtype=torch.float64)
-        with shown_waiting(self.number):
+        with report_waiting(self.number):
             dist.broadcast(word, 0, group=self._control)
         return type(value)(word.item())
 
@@ -88,13 +88,13 @@ class Ranks:
         import torch.distributed as dist
 
         word = torch.tensor([value], dtype=torch.int64)
-        with shown_waiting(self.number):
+        with report_waiting(self.number):
             dist.all_reduce(word, group=self._control)
         return int(word.item())
 
-    def any(self, *, is_so: bool) -> bool:
-        """Whether `is_so` holds on at least one rank."""
-        return self.total(int(is_so)) > 0
+    def any(self, *, condition: bool) -> bool:
+        """Whether `condition` holds on at least one rank."""
+        return self.total(int(condition)) > 0
 
     def wait(self) -> None:
         """Waits until all ranks have come here."""
@@ -107,7 +107,7 @@ class Ranks:
         import torch
         import torch.distributed as dist
 
-        with shown_waiting(self.number):  # `make` may wait for the node
+        with report_waiting(self.number):  # `make` may wait for the node
             data = make() if self.is_first else b""
         size = self.broadcast(len(data))
         word = torch.frombuffer(bytearray(data), dtype=torch.uint8) if data else torch.empty(size, dtype=torch.uint8)
@@ -133,7 +133,7 @@ class Ranks:
         if self.count > 1:
             import torch.distributed as dist
 
-            with shown_waiting(self.number):
+            with report_waiting(self.number):
                 for tensor in tensors:
                     dist.broadcast(tensor, source)
 
@@ -142,7 +142,7 @@ class Ranks:
         if self.count > 1:
             import torch.distributed as dist
 
-            with shown_waiting(self.number):
+            with report_waiting(self.number):
                 for work in [dist.all_reduce(tensor, async_op=True) for tensor in tensors]:
                     assert work is not None, "a rank is in the default group"
                     work.wait()
@@ -151,7 +151,7 @@ class Ranks:
 ALONE = Ranks()
 
 
-def ranks_here() -> Ranks:
+def discover_ranks() -> Ranks:
     """This process's place among the ranks that `torchrun`, or a peer, has started and that share a process group.
 
     Processes without such a group are peers of their own, each with a state folder of its own.
@@ -170,7 +170,7 @@ def ranks_here() -> Ranks:
             count,
         )
         return ALONE
-    ranks = among(int(os.environ[_NUMBER]), count)
+    ranks = create_ranks(int(os.environ[_NUMBER]), count)
     # Ranks open the first one's files by its process id. Elsewhere, that id would name an unrelated process.
     if len(set(ranks.gather(_pid_namespace().encode()))) > 1:
         raise UsageError(
@@ -188,7 +188,7 @@ def _pid_namespace() -> str:
         return os.uname().nodename
 
 
-def among(number: int, count: int) -> Ranks:
+def create_ranks(number: int, count: int) -> Ranks:
     """A rank of torch's default process group."""
     if count == 1:
         return ALONE

@@ -8,14 +8,14 @@ from statistics import mean
 from torch import Tensor, nn
 
 from swarm.diloco.buffers import Buffers
-from swarm.diloco.parameters import forget_gathered
+from swarm.diloco.parameters import drop_gathered_weights
 from swarm.node.training.messages import Scored
 from swarm.vector.flatten import TensorSpan, put
 from swarm.vector.grid import Readable
 
 
 @contextmanager
-def holding(
+def temporarily_load(
     model: nn.Module, weights: Sequence[TensorSpan], base_N: Readable, buffers: Buffers | None = None
 ) -> Generator[nn.Module]:
     """Loads a base into the model, and restores the weights on exit.
@@ -26,11 +26,11 @@ def holding(
     aside = [_put_aside(place) for place in weights]
     try:
         put(base_N, [TensorSpan(place.name, place.tensor, place.start, place.stop) for place in weights])
-        forget_gathered(model)
+        drop_gathered_weights(model)
         with (buffers or Buffers()).written():
             yield model
     finally:
-        forget_gathered(model)
+        drop_gathered_weights(model)
         for place, before in zip(weights, aside, strict=True):
             place.tensor.copy_(before)
 

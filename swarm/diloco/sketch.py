@@ -40,7 +40,7 @@ class _Sample(msgspec.Struct, frozen=True, array_like=True):
     """Little-endian float32 [R, C]."""
 
 
-def sketch_of(model: nn.Module, transposed: Collection[str] = ()) -> bytes:
+def make_sketch(model: nn.Module, transposed: Collection[str] = ()) -> bytes:
     """The sketch of a model without an adapter. `transposed` names the matrices with a row for each input."""
     samples = {
         name: _Sample(tuple(each.shape), name in transposed, _read(each).numpy().astype("<f4").tobytes())

@@ -59,7 +59,9 @@ class Learning(FakeTrainer):
                 self._weights.follow(head.base_N[:].copy(), [self._fragments.of_round(head.round)])
             for _ in range(self._speed):
                 self._inner_step()
-        self._weights.take_update(self._fragments.of_round(head.round + 1), update_N, goes_on=self._delay_steps > 0)
+        self._weights.take_update(
+            self._fragments.of_round(head.round + 1), update_N, keeps_training=self._delay_steps > 0
+        )
         return Update(update_N, BATCH_TOKENS * STEPS * self._speed)
 
 

@@ -69,7 +69,7 @@ class ShardedInnerState(StateKeeper):
         except _DAMAGE:
             raise UnusableError("is damaged") from None
         held: dict[str, Any] = {**state, **about.numbers}
-        if ranks.any(is_so=not all(bool(local(value).sum().isfinite()) for value in state.values())):
+        if ranks.any(condition=not all(bool(local(value).sum().isfinite()) for value in state.values())):
             raise UnusableError("holds a NaN or an infinity")
         fused = {id(each) for group in inner.param_groups if group.get("fused") for each in group["params"]}
         for key, value in held.items():
@@ -109,7 +109,7 @@ class ShardedInnerState(StateKeeper):
             if shutil.disk_usage(self._folder).free < MIN_FREE * size_bytes:
                 cause = f"the disk has no room for {MIN_FREE:g} times {size_bytes:,} bytes"
         try:
-            if self._ranks.any(is_so=bool(cause)):
+            if self._ranks.any(condition=bool(cause)):
                 raise StateError(cause)
             writer = HuggingFaceStorageWriter(str(new), _files(tensors), save_distributed=True)
             save_checkpoint(tensors, storage_writer=writer)

@@ -213,7 +213,7 @@ def hand_over(found: Device) -> dict[str, Any]:
     gather(named, base_N)
     steps = InnerSteps(places(named), base_N)
     steps.begin(base_N)
-    given_s = _seconds(lambda: steps.take_update(0, update_N, goes_on=False), found)
+    given_s = _seconds(lambda: steps.take_update(0, update_N, keeps_training=False), found)
     assert not update_N.any(), "weights came back changed"
     taken_s = _seconds(lambda: steps.begin(base_N), found)
     return {

@@ -59,7 +59,7 @@ class Marking(FakeTrainer):
         self._z_N[self._number * BATCHES + self._swarm.position[self._number] :: CHUNK] -= MOVE
         self._swarm.position[self._number] += 1
         update_N = np.zeros(ELEMENTS, np.float32)
-        self._weights.take_update(self._fragments.of_round(self._round), update_N, goes_on=False)
+        self._weights.take_update(self._fragments.of_round(self._round), update_N, keeps_training=False)
         return Update(update_N, 1000)
 
 

@@ -11,7 +11,7 @@ from swarm.charter.manifest import Training
 from swarm.diloco.inner_steps import InnerSteps
 from swarm.diloco.optimizer import SwarmOptimizer
 from swarm.diloco.ranks import Ranks
-from swarm.diloco.scoring import holding
+from swarm.diloco.scoring import temporarily_load
 from swarm.node.training.messages import Base
 from swarm.vector import corrected
 from swarm.vector.flatten import named_parameters, places
@@ -56,7 +56,7 @@ def train(fragments: Fragments, rate: float, *, waits: bool, corrects_in: int = 
     for number in range(1, 9 + fragments.count):
         step(number)
         fragment = fragments.of_round(number)
-        steps.take_update(fragment, update_F, goes_on=not waits)
+        steps.take_update(fragment, update_F, keeps_training=not waits)
         if number == corrects_in:
             correct(model)
         if not waits:
@@ -86,7 +86,7 @@ def test_a_base_is_scored_without_a_trace_in_the_weights(has_gradients: bool) ->
     model = correct(nn.Linear(60, 50))
     model.weight.grad = torch.ones_like(model.weight) if has_gradients else None
     before_N = vector_of(model)
-    with holding(model, places(named_parameters(model)), np.full(ELEMENTS, 0.5, np.float32)):
+    with temporarily_load(model, places(named_parameters(model)), np.full(ELEMENTS, 0.5, np.float32)):
         assert (model.weight == 0.5).all() and (model.bias == 0.5).all()
     assert np.array_equal(vector_of(model), before_N)
 

@@ -16,7 +16,7 @@ from peers.models.lora.frozen import adapted
 from peers.models.lora.options import Lora
 from peers.models.model import vector_parameters
 from swarm.charter.model import Model
-from swarm.diloco.parameters import unwrapped, vector_in
+from swarm.diloco.parameters import find_vector, unwrap_model
 from swarm.diloco.sketch import SKETCH_NAME, check_frozen
 from swarm.errors import ModelError
 from swarm.vector.flatten import elements, schema, schema_digest
@@ -48,8 +48,8 @@ class Founded:
         return get_peft_model(base or self.base(), config, name)
 
     def check(self, model: nn.Module) -> dict[str, torch.Tensor]:
-        named = vector_in(model, self.model)
-        check_frozen(unwrapped(model), self.sketch, "acme/loom")
+        named = find_vector(model, self.model)
+        check_frozen(unwrap_model(model), self.sketch, "acme/loom")
         return named
 
 
@@ -156,9 +156,9 @@ def test_the_charter_decides_whether_frozen_parameters_travel(run: Founded, tmp_
     model[0].requires_grad_(requires_grad=False)
     every = dict(model.named_parameters())
     for names in (sorted(every), ["1.bias", "1.weight"]):
-        assert list(vector_in(model, charter_of({name: every[name] for name in names}))) == names
+        assert list(find_vector(model, charter_of({name: every[name] for name in names}))) == names
     with pytest.raises(ModelError, match="neither this model's 13 nor its 4 trainable ones"):
-        vector_in(model, charter_of({"0.bias": every["0.bias"]}))
+        find_vector(model, charter_of({"0.bias": every["0.bias"]}))
     run.with_peft().save_pretrained(tmp_path)
     saved = load_file(tmp_path / "adapter_model.safetensors")
-    assert list(vector_in(run.with_peft(name="mine"), charter_of(saved))) == sorted(saved)
+    assert list(find_vector(run.with_peft(name="mine"), charter_of(saved))) == sorted(saved)

@@ -13,7 +13,7 @@ import pytest
 from swarm.charter import files
 from swarm.charter.manifest import Training
 from swarm.charter.needs import stated
-from swarm.diloco.ranks import ALONE, ranks_here
+from swarm.diloco.ranks import ALONE, discover_ranks
 from swarm.node.training.messages import Base, Begin, TrainerHello, UpdateMade
 from swarm.sandbox.start import CONTROL_VARIABLE, SHARED_VARIABLE
 from swarm.vector.grid import Fragments, Grid
@@ -102,7 +102,7 @@ def test_processes_that_have_not_met_are_peers_of_their_own(monkeypatch: pytest.
     """This holds whatever program has started them."""
     monkeypatch.setenv("WORLD_SIZE", "8")
     monkeypatch.setenv("RANK", "3")
-    assert ranks_here() is ALONE
+    assert discover_ranks() is ALONE
 
 
 @LONG

@@ -171,12 +171,12 @@ def test_figures_that_are_only_shown_lose_their_last_digits() -> None:
 
 
 def test_a_process_that_no_peer_started_is_told_so(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    from swarm.diloco.handle import GivenNode
+    from swarm.diloco.handle import SupervisedNode
     from swarm.errors import UsageError
 
     monkeypatch.setenv("TAPESTRY_CONTROL_FD", "no number")
     with pytest.raises(UsageError, match="unset them"):
-        GivenNode()
+        SupervisedNode()
 
 
 def test_a_trainer_reads_a_long_table_in_pieces_and_the_message_after_it(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,7 +12,7 @@ from peers.training.learning_rate import share_by_tokens
 from swarm.chain.run import Run
 from swarm.charter.manifest import MIN_SHARE, Charter, Genesis, Reduce, SecureSum
 from swarm.charter.rules import check_charter
-from swarm.diloco.pace import TokenCount
+from swarm.diloco.pace import RunTokenEstimate
 from swarm.storage.tokens import counted
 from tests.unit.charter import samples
 
@@ -87,7 +87,7 @@ def test_claims_of_speeds_one_to_ten_count_in_full_and_impossible_ones_do_not(pa
 @pytest.mark.parametrize(("peers", "round_steps"), [(1, 5000), (8, 100), (50, 3)])
 def test_the_decay_ends_with_the_planned_tokens_however_many_steps_a_round_has(peers: int, round_steps: int) -> None:
     charter = founded(135e6, RunOptions(tokens=2_000_000, batch_size=1, sequence_length=1000))
-    count, shares = TokenCount(), dict[int, float]()
+    count, shares = RunTokenEstimate(), dict[int, float]()
     for step in range(2400 // peers):
         rounds, made = divmod(step, round_steps)
         if not made:

@@ -19,7 +19,7 @@ from peers.training.lean.optimizer import step_down
 from peers.training.lean.weights import make_lean
 from peers.training.step import InnerStep, StepOptions
 from swarm.diloco.inner_steps import InnerSteps
-from swarm.diloco.scoring import holding
+from swarm.diloco.scoring import temporarily_load
 from swarm.vector.flatten import named_parameters, places
 from tests.unit.diloco.fake_node import vector_of
 from tests.unit.peers.training.lean.common import (
@@ -119,8 +119,8 @@ def test_a_trainer_that_waits_on_a_full_card_follows_the_run() -> None:
     weights, before_N = places(named_parameters(model)), vector_of(model)
     steps, update_N = InnerSteps(weights, before_N), np.ones_like(before_N)
     leave(0)
-    steps.take_update(0, update_N, goes_on=True)
+    steps.take_update(0, update_N, keeps_training=True)
     steps.follow(2 * before_N, [0])
-    with holding(model, weights, before_N):
+    with temporarily_load(model, weights, before_N):
         pass
     assert not update_N.any() and np.array_equal(vector_of(model), 2 * before_N)

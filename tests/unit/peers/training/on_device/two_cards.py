@@ -24,7 +24,7 @@ from peers.training.parallel import connect_ranks, rank_and_world_size, start_de
 from peers.training.state.sharded import ShardedInnerState
 from peers.training.step import InnerStep, StepOptions
 from swarm.charter.manifest import Recipe
-from swarm.diloco.parameters import forget_gathered
+from swarm.diloco.parameters import drop_gathered_weights
 from swarm.diloco.ranks import ALONE, Ranks
 from tests.long import IS_THOROUGH
 from tests.unit.peers.training.on_device.common import (
@@ -194,7 +194,7 @@ def test_shards_are_scored_with_less_or_not_at_all() -> None:
     with failing(on_second(50)):
         nats = held_out.loss_of(step.model)
     assert float(nats) == pytest.approx(float(HeldOutText(TOKENS_BL.numpy(), alone).loss_of(alone.model)))
-    forget_gathered(step.model)
+    drop_gathered_weights(step.model)
     reading, text = Reading(None, None, 0), bytes(range(128))
     votes = make_vote_scorer(reading, text, 64, RANKS, said.append)
     with failing(on_second(50)):
