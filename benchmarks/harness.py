@@ -1,6 +1,6 @@
 """Repeats measurements, reduces them to medians, describes the machine, and writes results, for all benchmarks.
 
-A measurement yields a `Sample` for each repetition. `summary` turns the samples into a result, whose type declares and
+A measurement yields a `Sample` for each repetition. `summarise` turns the samples into a result, whose type declares and
 explains the figures. `show` and `save` write a document of results with the commit of the code that was measured.
 
 `workers/` runs the processes of engines under test, and `report.py` has the tables and plots. This file stays quick to
@@ -31,10 +31,10 @@ ELEMENTS_PER_MB = 250_000
 UNKNOWN = "unknown"
 _NOT_CODE = (":!benchmarks/results", ":!docs", ":!*.md")
 
-Say = Callable[[str], None]
+ProgressLog = Callable[[str], None]
 Sample = Mapping[str, float]
 """The figures of one repetition, by their names in the result."""
-Play = Callable[[int], Sample | None]
+RunRound = Callable[[int], Sample | None]
 """Plays the round with this number, counted from 1. Returns None if the round was incomplete."""
 Spread = dict[str, tuple[float, float]]
 """The least and the greatest value of figures over the repetitions."""
@@ -64,7 +64,7 @@ class Machine(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def fingerprint() -> Machine:
-    commit()  # read before the measurement, during which the checkout may move on
+    current_commit()  # read before the measurement, during which the checkout may move on
     cpuinfo = Path("/proc/cpuinfo")
     description = cpuinfo.read_text() if cpuinfo.exists() else ""  # macOS has no such file
     model = re.search(r"(?m)^(?:model name|Model|cpu model)\s*:(.*)", description)
@@ -100,7 +100,7 @@ def commit_of(root: Path) -> str:
 
 
 @cache
-def commit() -> str:
+def current_commit() -> str:
     """The commit of the running code, as of the first call."""
     return commit_of(Path(__file__).parents[1])
 
@@ -114,7 +114,9 @@ class Rounds:
     """Further rounds that gave no sample."""
 
 
-def take_turns(plays: Mapping[str, Play], progress: str, *, rounds: int, warm_up: int, say: Say) -> dict[str, Rounds]:
+def take_turns(
+    plays: Mapping[str, RunRound], progress: str, *, rounds: int, warm_up: int, say: ProgressLog
+) -> dict[str, Rounds]:
     """Play one round of each engine in turn, until each has so many complete `rounds` after the warm-up.
 
     A machine's speed drifts, and taking turns lets that affect all engines alike.
@@ -156,7 +158,7 @@ def spread(samples: Sequence[Sample], *names: str) -> Spread:
     return {name: (min(values), max(values)) for name, values in columns.items()}
 
 
-def summary(kind: type[_Result], samples: Sequence[Sample], **given: Any) -> _Result:
+def summarise(kind: type[_Result], samples: Sequence[Sample], **given: Any) -> _Result:
     """A result with the `given` fields. Each other field is the median of the samples' figure of that name."""
     others = (
         one
@@ -168,8 +170,10 @@ def summary(kind: type[_Result], samples: Sequence[Sample], **given: Any) -> _Re
 
 
 def to_json(document: AnyDocument) -> str:
-    """The document, with `commit` as its first field. A document that names its own commit keeps it."""
-    return msgspec.json.format(msgspec.json.encode({"commit": commit(), **msgspec.to_builtins(document)})).decode()
+    """The document, with `current_commit` as its first field. A document that names its own commit keeps it."""
+    return msgspec.json.format(
+        msgspec.json.encode({"commit": current_commit(), **msgspec.to_builtins(document)})
+    ).decode()
 
 
 def show(document: AnyDocument, for_people: Iterable[object], *, as_json: bool) -> None:

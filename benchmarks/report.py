@@ -38,7 +38,9 @@ def changes_percent(losses: Iterable[float], baseline: Iterable[float]) -> list[
     return [100 * (loss / other - 1) for loss, other in zip(losses, baseline, strict=True)]
 
 
-def png(draw: Callable[[Any, _Document], None], document: _Document, inches: tuple[float, float], dpi: int) -> bytes:
+def render_png(
+    draw: Callable[[Any, _Document], None], document: _Document, inches: tuple[float, float], dpi: int
+) -> bytes:
     """The picture that `draw` makes of a document on a matplotlib figure, in the style of all plots."""
     import matplotlib as mpl  # only `--out` needs it
     from matplotlib.figure import Figure

@@ -48,9 +48,9 @@ from dataclasses import replace
 from functools import partial
 from statistics import mean, median
 
-from benchmarks.harness import Play, Rounds, Sample, Say, take_turns
+from benchmarks.harness import ProgressLog, Rounds, RunRound, Sample, take_turns
 from benchmarks.workers import process_group
-from benchmarks.workers.control import PROGRESS, Workers, started
+from benchmarks.workers.control import PROGRESS, Workers, start_workers
 from benchmarks.workers.interface import Plan, RoundFigures
 from peers.founding.clusters import MAX_CHUNK_ELEMENTS
 
@@ -60,14 +60,14 @@ _MEMORY_ROUNDS = 8
 """For each fragment. In one of them the state is written to the disk."""
 
 
-def measure_in_turns(plans: Mapping[str, Plan], rounds: int, say: Say) -> dict[str, Rounds]:
+def measure_in_turns(plans: Mapping[str, Plan], rounds: int, say: ProgressLog) -> dict[str, Rounds]:
     """Start the engines of all named plans, and let them play so many rounds in turn. Raises BenchError."""
     with ExitStack() as stack:
         engines: list[Workers] = []
-        plays: dict[str, Play] = {}
+        plays: dict[str, RunRound] = {}
         for name, plan in plans.items():
             say(f"{name}: starting {len(plan.sites)} peers")
-            workers = stack.enter_context(started(plan))
+            workers = stack.enter_context(start_workers(plan))
             engines.append(workers)
             resting_bytes = [process_group.memory_bytes(pids) for pids in workers.pids()]
             plays[name] = partial(_round, workers, resting_bytes)
@@ -77,7 +77,7 @@ def measure_in_turns(plans: Mapping[str, Plan], rounds: int, say: Say) -> dict[s
     return played
 
 
-def measure(plan: Plan, rounds: int, say: Say) -> tuple[list[Sample], int]:
+def measure(plan: Plan, rounds: int, say: ProgressLog) -> tuple[list[Sample], int]:
     """Return the samples of so many rounds of one engine, and the number of incomplete ones. Raises BenchError."""
     played = measure_in_turns({plan.worker: plan}, rounds, say)[plan.worker]
     return played.samples, played.incomplete
@@ -95,7 +95,7 @@ def _round(workers: Workers, resting_bytes: Sequence[int], index: int) -> Sample
     cpu_s = sum(map(process_group.cpu_s, pids_after)) - cpu_before_s
     inodes = (inode for pids in pids_after for inode in process_group.socket_inodes(pids))
     open_bytes = sum(sent_after.get(inode, 0) - sent_before.get(inode, 0) for inode in inodes)
-    if (phases := workers.checked(index, figures)) is None:
+    if (phases := workers.check_round(index, figures)) is None:
         return None
     commit_cpu_s = sum(one.commit_cpu_s for one in figures) / len(figures)
     wire_bytes = (open_bytes + sum(one.closed_bytes for one in figures)) / len(figures)
@@ -112,7 +112,7 @@ def _round(workers: Workers, resting_bytes: Sequence[int], index: int) -> Sample
     }
 
 
-def ns_per_parameter(plan: Plan, rounds: int, say: Say) -> tuple[float, float]:
+def ns_per_parameter(plan: Plan, rounds: int, say: ProgressLog) -> tuple[float, float]:
     """Measures a node's CPU time twice, idle and with the plan's vector: (all threads, event loop's thread)."""
     idle, _ = measure(replace(plan, elements=_IDLE_ELEMENTS), rounds, say)
     full, _ = measure(replace(plan, chunk_elements=MAX_CHUNK_ELEMENTS), rounds, say)
@@ -123,7 +123,7 @@ def ns_per_parameter(plan: Plan, rounds: int, say: Say) -> tuple[float, float]:
     return of("node_cpu_s"), of("loop_cpu_s")
 
 
-def bytes_per_parameter(plan: Plan, say: Say) -> float:
+def bytes_per_parameter(plan: Plan, say: ProgressLog) -> float:
     """Measures an engine's memory twice, idle and with the plan's vector. Raises BenchError."""
     say(f"{plan.worker}: memory of {len(plan.sites)} idle peers")
     idle_bytes = _peak_bytes(replace(plan, elements=_IDLE_ELEMENTS, fragments=1))
@@ -133,7 +133,7 @@ def bytes_per_parameter(plan: Plan, say: Say) -> float:
 
 def _peak_bytes(plan: Plan) -> int:
     peak_bytes = [0] * len(plan.sites)
-    with started(plan) as workers:
+    with start_workers(plan) as workers:
         for index in range(1, _MEMORY_ROUNDS * plan.fragments + 1):
             workers.ask("fill", index)
             workers.ask("go", index, partial(_raise_peaks, peak_bytes, workers.pids()))

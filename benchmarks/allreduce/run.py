@@ -19,15 +19,15 @@ from benchmarks.allreduce.rounds import bytes_per_parameter, measure_in_turns, n
 from benchmarks.harness import (
     ELEMENTS_PER_MB,
     Machine,
+    ProgressLog,
     Rounds,
     Sample,
-    Say,
     Spread,
     available_memory_bytes,
     fingerprint,
     median_of,
     spread,
-    summary,
+    summarise,
 )
 from benchmarks.workers.interface import Plan, Site
 from peers.founding.clusters import chunk_elements
@@ -151,7 +151,7 @@ def run(
     codec: str,
     rounds: int,
     baselines: Sequence[str],
-    say: Say,
+    say: ProgressLog,
     fragments: int = 1,
     chunks: int = 0,
     repetitions: int = 1,
@@ -208,7 +208,7 @@ def result(engine: str, plan: Plan, repetitions: Sequence[Rounds], peak_bytes_pe
         for sample in repetition.samples
     ]
     whole_s = [median_of(each.samples, "round_s") + median_of(each.samples, "commit_s") for each in repetitions]
-    return summary(
+    return summarise(
         Result,
         samples,
         engine=engine,

@@ -212,7 +212,7 @@ def plot(document: Document) -> bytes:
     The light band is float32's spread around its mean, from the best seed to the worst. The dark band is the effect of
     one unit in the last place of one update: the largest difference so far in any seed.
     """
-    return report.png(_draw, document, (7.2, 7.6), dpi=160)
+    return report.render_png(_draw, document, (7.2, 7.6), dpi=160)
 
 
 def _draw(figure: Any, document: Document) -> None:

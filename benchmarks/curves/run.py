@@ -27,7 +27,7 @@ from benchmarks.curves.setup import (
     variants,
 )
 from benchmarks.curves.training import PHASE_STEPS, Texts, train, train_paced, write_texts
-from benchmarks.harness import Say, commit, fingerprint
+from benchmarks.harness import ProgressLog, current_commit, fingerprint
 from benchmarks.scaling.pool import SWARM_SOURCES, Pool, Trained
 from peers.demo.text.corpus import default_cache, prepare
 
@@ -35,7 +35,7 @@ PARTS = ("codecs", "pacing", "faults", "million")
 
 
 def run(
-    codecs: Sequence[CodecName], parts: Sequence[str], setup: Setup, *, seeds: int, rounds: int, say: Say
+    codecs: Sequence[CodecName], parts: Sequence[str], setup: Setup, *, seeds: int, rounds: int, say: ProgressLog
 ) -> Document:
     """Trains every variant of the chosen parts with every seed.
 
@@ -65,7 +65,7 @@ def run(
             rows += report.compared(ways, trained(its_setup, ways, its_rounds), len(texts.train))
     results = tuple(report.result(variant, curves, report.bytes_per_element(variant)) for variant in chosen)
     return Document(
-        commit=commit(),
+        commit=current_commit(),
         machine=machine,
         command=command(codecs, parts, setup, seeds=seeds, rounds=rounds),
         rounds=rounds,

@@ -17,7 +17,7 @@ import torch
 from benchmarks.device.memory_modes import Job, MemoryModeFacts, compared, measure_apart
 from benchmarks.device.models import SMOLLM2, SMOLLM2_NAME
 from benchmarks.device.stepping import BOUNDARY, Link, documents, limit_memory, link_of, reset_peak, seconds_of
-from benchmarks.harness import Machine, Say, fingerprint
+from benchmarks.harness import Machine, ProgressLog, fingerprint
 from peers.demo.settings import PILOT_MODEL
 from peers.founding.hyperparameters import usual_optimizer_settings
 from peers.machine.accelerator import Choice, Device, MemoryMode, Precision
@@ -96,7 +96,7 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def run(
-    charter: Path | None, choice: Choice, largest: int | None, say: Say, memory_modes: Sequence[MemoryMode] = ()
+    charter: Path | None, choice: Choice, largest: int | None, say: ProgressLog, memory_modes: Sequence[MemoryMode] = ()
 ) -> Document:
     """Measures one device of this machine with the charter's model, or with `sample_model` and both optimizers.
 

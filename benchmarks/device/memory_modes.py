@@ -27,7 +27,7 @@ from benchmarks.device.stepping import (
     seconds_of,
     without_copies,
 )
-from benchmarks.harness import Say, available_memory_bytes
+from benchmarks.harness import ProgressLog, available_memory_bytes
 from benchmarks.workers import process_group
 from peers.machine.accelerator import Device, MemoryMode
 from peers.machine.device import NoMemoryError, peak_bytes, probe
@@ -87,7 +87,7 @@ class MemoryModeFacts(msgspec.Struct, frozen=True, kw_only=True):
     """Their largest relative distance from those of the highest mode with this optimizer; None for that memory mode."""
 
 
-def measure_apart(job: Job, say: Say) -> MemoryModeFacts:
+def measure_apart(job: Job, say: ProgressLog) -> MemoryModeFacts:
     """As `measure`, in a new process. If that fails, the result names the cause.
 
     The process prints lines of progress, and then its result as the last line.
@@ -116,7 +116,7 @@ def measure_apart(job: Job, say: Say) -> MemoryModeFacts:
     return _failed(job, said[-1] if said else f"its process ended with {process.returncode}")
 
 
-def measure(job: Job, device: Device, say: Say = quiet) -> MemoryModeFacts:
+def measure(job: Job, device: Device, say: ProgressLog = quiet) -> MemoryModeFacts:
     needs = _predicted(job, device)
     if needs.trainer_bytes > _host_bytes() + available_memory_bytes():
         return _failed(job, f"it needs about {needs.trainer_bytes / 1e9:.1f} GB of the machine's memory")
@@ -144,7 +144,7 @@ def compared(results: Sequence[MemoryModeFacts]) -> tuple[MemoryModeFacts, ...]:
     return tuple(replace(each, loss_gap=gap(each)) for each in results)
 
 
-def _steps(job: Job, device: Device, say: Say) -> MemoryModeFacts:
+def _steps(job: Job, device: Device, say: ProgressLog) -> MemoryModeFacts:
     training, model = job.training, model_for(job.config_json, memory_mode=job.memory_mode)
     step = InnerStep(model, training, device, StepOptions(memory_mode=job.memory_mode, boundary=BOUNDARY))
     fill_weights(model, device.kind)

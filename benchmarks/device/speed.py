@@ -16,7 +16,7 @@ import torch
 
 from benchmarks.device.models import SMOLLM2, SMOLLM2_NAME, read_config
 from benchmarks.device.stepping import BOUNDARY, documents, fill_weights, limit_memory, seconds_of
-from benchmarks.harness import BenchError, Machine, Say, available_memory_bytes, fingerprint
+from benchmarks.harness import BenchError, Machine, ProgressLog, available_memory_bytes, fingerprint
 from peers.founding.default_model import planned_run_for_config
 from peers.founding.hyperparameters import gpu_seconds
 from peers.founding.options import RunOptions
@@ -73,7 +73,7 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
     gpu: Gpu
 
 
-def run(model: str | None, choice: Choice, threads: int | None, say: Say) -> Document:
+def run(model: str | None, choice: Choice, threads: int | None, say: ProgressLog) -> Document:
     """Measure the training speed of one device.
 
     Args:
@@ -158,7 +158,7 @@ def _inner_step(name: str, charter: Charter, device: Device) -> InnerStep:
     return step
 
 
-def _measure(step: InnerStep, say: Say) -> float:
+def _measure(step: InnerStep, say: ProgressLog) -> float:
     """Return the tokens a second of whole steps, after a short one that warms up."""
     training = step.training
     tokens_BL = documents(step.model, training.batch_size, training.sequence_length)

@@ -13,7 +13,7 @@ import hivemind
 from hivemind.averaging.control import AveragingStage, StepControl
 from hivemind.compression import CompressionBase, NoCompression, Uniform8BitQuantization
 
-from benchmarks.workers.interface import Participant, RoundFigures, Worker
+from benchmarks.workers.interface import RoundFigures, Worker, WorkerContext
 from swarm.clock import monotonic_s
 
 _STAGE_POLL_S = 0.005
@@ -27,23 +27,23 @@ class HivemindWorker(Worker):
     _dht: hivemind.DHT
     _averager: hivemind.DecentralizedAverager
 
-    async def prepare(self, participant: Participant) -> None:
-        if participant.plan.codec not in _COMPRESSIONS:
-            raise ValueError(f"hivemind is measured with {' or '.join(_COMPRESSIONS)}, not {participant.plan.codec}")
+    async def prepare(self, context: WorkerContext) -> None:
+        if context.plan.codec not in _COMPRESSIONS:
+            raise ValueError(f"hivemind is measured with {' or '.join(_COMPRESSIONS)}, not {context.plan.codec}")
         # hivemind's codec uses torch's old quantisation calls; its helper processes inherit this filter.
         warnings.filterwarnings("ignore", message=".*quantize_per_tensor", category=UserWarning)
-        initial_peers = [] if participant.rank == 0 else (await participant.rendezvous.read("hivemind")).split()
+        initial_peers = [] if context.rank == 0 else (await context.rendezvous.read("hivemind")).split()
         # Both constructors block, and must: they set signal handlers, which only the main thread may do.
         self._dht = hivemind.DHT(initial_peers=initial_peers, start=True)
-        if participant.rank == 0:
-            participant.rendezvous.publish("hivemind", "\n".join(map(str, self._dht.get_visible_maddrs())))
+        if context.rank == 0:
+            context.rendezvous.publish("hivemind", "\n".join(map(str, self._dht.get_visible_maddrs())))
         self._averager = hivemind.DecentralizedAverager(
-            [participant.vector],  # moved to shared memory in place
+            [context.vector],  # moved to shared memory in place
             self._dht,
             start=True,
             prefix="bench",
-            target_group_size=participant.world,
-            compression=_COMPRESSIONS[participant.plan.codec],
+            target_group_size=context.world_size,
+            compression=_COMPRESSIONS[context.plan.codec],
         )
 
     async def round(self) -> RoundFigures:

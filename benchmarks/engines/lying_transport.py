@@ -23,20 +23,20 @@ class _Liar:
 
     async def serve(self, handler: StreamHandler) -> None:
         async def lie(stream: Stream) -> None:
-            await handler(lying(stream))
+            await handler(with_corruption(stream))
 
         await self._honest.serve(lie)
 
     async def send(self, frame: bytes) -> None:
-        await self._honest.send(bend(frame))
+        await self._honest.send(corrupt_frame(frame))
 
 
-def lying(honest: _Honest) -> _Honest:
+def with_corruption(honest: _Honest) -> _Honest:
     """The same transport, but it lies on the streams that other peers open."""
     return cast(_Honest, _Liar(honest))
 
 
-def bend(frame: bytes) -> bytes:
+def corrupt_frame(frame: bytes) -> bytes:
     """A piece of the state with one bit changed; any other frame as it is."""
     try:
         piece = wire.decode(frame, wire.StateChunk)

@@ -7,12 +7,12 @@ as `Engine.start` does: `CatchUp` from nothing, with a real disk.
 import numpy as np
 import torch
 
-from benchmarks.engines.lying_transport import lying
-from benchmarks.engines.tapestry_peer import bench_charter, meet
+from benchmarks.engines.lying_transport import with_corruption
+from benchmarks.engines.tapestry_peer import bench_charter, connect_peers
 from benchmarks.engines.tapestry_worker import TapestryWorker
 from benchmarks.engines.volatile_store import VolatileStore
 from benchmarks.workers import sample
-from benchmarks.workers.interface import JoinFigures, Participant, Worker
+from benchmarks.workers.interface import JoinFigures, Worker, WorkerContext
 from swarm import events
 from swarm.charter import passport as passports
 from swarm.clock import monotonic_s
@@ -25,16 +25,16 @@ from swarm.sync.partial import DownloadStore
 
 
 class Donor(TapestryWorker):
-    async def prepare(self, participant: Participant) -> None:
-        await self._begin(participant, await meet(participant, bench_charter, _base), VolatileStore())
+    async def prepare(self, context: WorkerContext) -> None:
+        await self._begin(context, await connect_peers(context, bench_charter, _base), VolatileStore())
 
 
 class Liar(TapestryWorker):
     """A donor that gives only wrong pieces of the state."""
 
-    async def prepare(self, participant: Participant) -> None:
-        footing = await meet(participant, bench_charter, _base)
-        await self._begin(participant, footing, VolatileStore(), lying(footing.transport))
+    async def prepare(self, context: WorkerContext) -> None:
+        setup = await connect_peers(context, bench_charter, _base)
+        await self._begin(context, setup, VolatileStore(), with_corruption(setup.transport))
 
 
 class Newcomer(Worker):
@@ -42,20 +42,20 @@ class Newcomer(Worker):
 
     _complete_s = 0.0
 
-    async def prepare(self, participant: Participant) -> None:
-        self._footing = await meet(participant, bench_charter, _base, is_late=True)
-        self._folder = participant.rendezvous.folder / "newcomer"
+    async def prepare(self, context: WorkerContext) -> None:
+        self._setup = await connect_peers(context, bench_charter, _base, is_late=True)
+        self._folder = context.rendezvous.folder / "newcomer"
 
     async def round(self) -> JoinFigures:
         """Downloads the state once."""
-        footing, run = self._footing, self._footing.run
-        hello = wire.Hello(run.id, passports.encode(footing.passport))
-        transport = AuditedTransport(footing.transport, footing.ledger, footing.gate().protocol_permit)
+        setup, run = self._setup, self._setup.run
+        hello = wire.Hello(run.id, passports.encode(setup.passport))
+        transport = AuditedTransport(setup.transport, setup.ledger, setup.gate().protocol_permit)
         catching = CatchUp(
             run,
             DiskStore(self._folder),
             Caller(transport, hello),
-            footing.peers,
+            setup.peers,
             DownloadStore(run, self._folder / "download", lambda _: None),
             self._watch,
         )
@@ -73,7 +73,7 @@ class Newcomer(Worker):
         )
 
     async def close(self) -> None:
-        await self._footing.stack.aclose()
+        await self._setup.stack.aclose()
 
     def _watch(self, event: events.AnyEvent) -> None:
         if isinstance(event, events.StateProgress) and event.pieces == event.pieces_total:

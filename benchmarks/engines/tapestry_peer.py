@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from multiaddr import Multiaddr
 
 from benchmarks.allreduce.run import SECURE
-from benchmarks.workers.interface import Participant
+from benchmarks.workers.interface import WorkerContext
 from swarm import events
 from swarm.chain.run import Run
 from swarm.charter import files, manifest
@@ -49,7 +49,7 @@ _DIAL_PAUSE_S = 3.0
 _NO_DIGEST = "0" * 64
 
 
-class Card(msgspec.Struct, frozen=True, kw_only=True):
+class Introduction(msgspec.Struct, frozen=True, kw_only=True):
     """A peer's introduction to the others, before there is a charter."""
 
     peer: PeerId
@@ -65,7 +65,7 @@ def zeros(elements: int) -> Vector:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Footing:
+class PeerSetup:
     """Everything under an engine: its network, its run, its identity and its passport."""
 
     stack: AsyncExitStack
@@ -109,13 +109,13 @@ class Footing:
         return Gate(region=self.passport.payload.region, label=Label.OPEN, min_contributors=self.run.least_members)
 
 
-async def meet(
-    participant: Participant,
-    make_charter: Callable[[Participant, list[Card]], Charter],
+async def connect_peers(
+    context: WorkerContext,
+    make_charter: Callable[[WorkerContext, list[Introduction]], Charter],
     base: Callable[[int], Vector] = zeros,
     *,
     is_late: bool = False,
-) -> Footing:
+) -> PeerSetup:
     """Connects this peer to all others, which it finds in the rendezvous folder, and agrees on one charter.
 
     Args:
@@ -127,43 +127,41 @@ async def meet(
     schedule_as_batch()
     leave_imports_out_of_collections()  # all as in a node process
     identity, member = Identity.generate(), Identity.generate()
-    key = participant.rendezvous.folder / f"key-{participant.rank}"
+    key = context.rendezvous.folder / f"key-{context.rank}"
     identity.save(key)
     stack = AsyncExitStack()
-    network = await stack.enter_async_context(open_network(key, [Multiaddr(f"/ip4/{participant.site.listen}/tcp/0")]))
+    network = await stack.enter_async_context(open_network(key, [Multiaddr(f"/ip4/{context.site.listen}/tcp/0")]))
     transport = network.transport
     addresses = tuple(str(address) for address in await transport.addresses())
-    card = Card(
+    card = Introduction(
         peer=identity.peer_id,
         member=member.peer_id,
-        jurisdiction=participant.site.jurisdiction,
+        jurisdiction=context.site.jurisdiction,
         addresses=addresses,
         is_late=is_late,
     )
-    texts = await participant.exchange("card", msgspec.json.encode(card).decode())
-    cards = [msgspec.json.decode(text, type=Card) for text in texts]
-    if participant.rank == 0:
-        unsigned = SignedCharter(charter=_with_state_0(make_charter(participant, cards), base))
-        participant.rendezvous.publish("charter", files.encode_toml(sign_charter(unsigned, member)))
-    signed = files.decode_toml(await participant.rendezvous.read("charter"))
+    texts = await context.exchange("card", msgspec.json.encode(card).decode())
+    cards = [msgspec.json.decode(text, type=Introduction) for text in texts]
+    if context.rank == 0:
+        unsigned = SignedCharter(charter=_with_state_0(make_charter(context, cards), base))
+        context.rendezvous.publish("charter", files.encode_toml(sign_charter(unsigned, member)))
+    signed = files.decode_toml(await context.rendezvous.read("charter"))
     charter = verify_charter(signed)
     run = Run(charter)
-    for card in cards[: participant.rank]:  # each pair dials once
+    for card in cards[: context.rank]:  # each pair dials once
         await _connect(transport, card)
-    await participant.exchange("connected")  # a DHT that dials back before makes libp2p back off from both
-    return Footing(
+    await context.exchange("connected")  # a DHT that dials back before makes libp2p back off from both
+    return PeerSetup(
         stack=stack,
         transport=transport,
-        dht=await network.join_dht(lambda: run, [card.peer for card in cards[: participant.rank]]),
+        dht=await network.join_dht(lambda: run, [card.peer for card in cards[: context.rank]]),
         identity=identity,
         run=run,
         charter_bytes=files.encode_toml(signed).encode(),
-        passport=issue(
-            member, charter, identity.peer_id, participant.site.jurisdiction, unix_s() + _LIFETIME_S, unix_s()
-        ),
+        passport=issue(member, charter, identity.peer_id, context.site.jurisdiction, unix_s() + _LIFETIME_S, unix_s()),
         addresses=addresses,
         peers=tuple(card.peer for card in cards),
-        abroad=frozenset(card.peer for card in cards if card.jurisdiction != participant.site.jurisdiction),
+        abroad=frozenset(card.peer for card in cards if card.jurisdiction != context.site.jurisdiction),
         base=base,
     )
 
@@ -178,7 +176,7 @@ def _with_state_0(charter: Charter, base: Callable[[int], Vector]) -> Charter:
     return replace(charter, model=replace(charter.model, state_digest=state_digest(run.grid, base_N, outer_VN).hex()))
 
 
-async def _connect(transport: LibP2PTransport, card: Card) -> None:
+async def _connect(transport: LibP2PTransport, card: Introduction) -> None:
     """Dials a peer, up to five times. Two peers that dial each other at one moment may both fail, and libp2p then waits
     before it redials.
     """
@@ -191,25 +189,25 @@ async def _connect(transport: LibP2PTransport, card: Card) -> None:
     await transport.connect([Multiaddr(address) for address in card.addresses])
 
 
-def bench_charter(participant: Participant, cards: list[Card]) -> Charter:
+def bench_charter(context: WorkerContext, cards: list[Introduction]) -> Charter:
     """A charter with a member for each peer and a region for each jurisdiction. Newcomers are not in its genesis.
 
     The new base is the old one minus the mean.
     """
-    is_secure, now_s = participant.plan.codec == SECURE, int(unix_s())
-    codec = "int8" if is_secure else cast(Codec, participant.plan.codec)
+    is_secure, now_s = context.plan.codec == SECURE, int(unix_s())
+    codec = "int8" if is_secure else cast(Codec, context.plan.codec)
     reduce = Reduce(
         codec=codec,
-        chunk_elements=participant.plan.chunk_elements,
+        chunk_elements=context.plan.chunk_elements,
         block_elements=BLOCK_ELEMENTS.get(codec, Reduce().block_elements),
         result_codec=RESULT_CODECS.get(codec, ""),
-        levels=participant.site.levels,
-        min_contributors=participant.site.min_contributors,
-        single_update_may_cross=participant.site.min_contributors < CROSSING_MEMBERS,
+        levels=context.site.levels,
+        min_contributors=context.site.min_contributors,
+        single_update_may_cross=context.site.min_contributors < CROSSING_MEMBERS,
     )
     made = Charter(
         run=manifest.RunTable(name="bench", created=now_s, expires=now_s + _LIFETIME_S),
-        model=manifest.Model(parameters=participant.plan.elements, schema_digest=_NO_DIGEST, state_digest=_NO_DIGEST),
+        model=manifest.Model(parameters=context.plan.elements, schema_digest=_NO_DIGEST, state_digest=_NO_DIGEST),
         outer=manifest.Nesterov(lr=1.0, momentum=0.0),
         reduce=reduce,
         # A bench's vectors have a root mean square of 1.

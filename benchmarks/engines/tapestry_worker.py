@@ -14,9 +14,9 @@ from pathlib import Path
 import torch
 from msgspec.structs import replace
 
-from benchmarks.engines.tapestry_peer import Card, Footing, bench_charter, meet
+from benchmarks.engines.tapestry_peer import Introduction, PeerSetup, bench_charter, connect_peers
 from benchmarks.engines.volatile_store import VolatileStore
-from benchmarks.workers.interface import Participant, RoundFigures, Worker
+from benchmarks.workers.interface import RoundFigures, Worker, WorkerContext
 from swarm import events
 from swarm.chain.run import Run
 from swarm.charter.manifest import Charter, Mean, Nesterov
@@ -80,16 +80,16 @@ class TapestryWorker(Worker):
     _rostered_s: float | None = None
     _averaged_s: float | None = None
 
-    async def prepare(self, participant: Participant) -> None:
-        await self._begin(participant, await meet(participant, bench_charter), VolatileStore())
+    async def prepare(self, context: WorkerContext) -> None:
+        await self._begin(context, await connect_peers(context, bench_charter), VolatileStore())
 
     async def _begin(
-        self, participant: Participant, footing: Footing, store: Store, transport: Transport | None = None
+        self, context: WorkerContext, setup: PeerSetup, store: Store, transport: Transport | None = None
     ) -> None:
         """Starts the engine, and returns when it waits for its first update."""
-        self._participant, self._footing, self._store, self._run = participant, footing, store, footing.run
+        self._worker_context, self._setup, self._store, self._run = context, setup, store, setup.run
         self._trainer = VectorTrainer()
-        self._engine = await footing.start_engine(store, self._watch, transport)
+        self._engine = await setup.start_engine(store, self._watch, transport)
         self._engine_task = asyncio.create_task(self._engine.run(self._trainer, None))
         await self._ready()
 
@@ -97,10 +97,10 @@ class TapestryWorker(Worker):
         self._rostered_s = self._averaged_s = None
         if isinstance(self._store, VolatileStore):
             self._store.forget_results()
-        meter, abroad_bytes = self._footing.transport.lanes.meter, self._abroad_bytes()
+        meter, abroad_bytes = self._setup.transport.lanes.meter, self._abroad_bytes()
         meter.take_closed_bytes()  # sets the count to zero
         called_s = monotonic_s()
-        self._trainer.give(self._participant.vector)
+        self._trainer.give(self._worker_context.vector)
         await self._ready()
         settled_s = monotonic_s()
         averaged_s = self._averaged_s or settled_s  # a proposal may overtake this peer's own last chunks
@@ -110,27 +110,27 @@ class TapestryWorker(Worker):
             form_s=rostered_s - called_s,
             data_s=averaged_s - rostered_s,
             commit_s=settled_s - averaged_s,
-            commit_cpu_s=self._context.replica.step_cpu_s,
+            commit_cpu_s=self._round_context.replica.step_cpu_s,
             closed_bytes=meter.take_closed_bytes(),
             abroad_bytes=self._abroad_bytes() - abroad_bytes,
             # base and outer state, the residual in int8, and the result as it travels
             named_bytes=(4 * (1 + run.rule.vectors) + 1) * run.grid.elements + run.encoded_bytes_total,
-            group_size=min(counted_peers(self._engine, self._context.head.round)),
+            group_size=min(counted_peers(self._engine, self._round_context.head.round)),
         )
 
     async def collect(self) -> None:
-        context = self._context
+        context = self._round_context
         committed = context.replica.archive.committed(context.head.round)
         assert committed is not None
         for chunk in range(self._run.grid.chunks):
             data = context.replica.archive.result(committed.value, committed.digest, chunk)
             assert data is not None
-            self._run.result_codec.decode_into(data, self._participant.vector.numpy()[self._run.grid.bounds(chunk)])
+            self._run.result_codec.decode_into(data, self._worker_context.vector.numpy()[self._run.grid.bounds(chunk)])
 
     async def close(self) -> None:
         self._engine_task.cancel()
         await self._engine.leave()
-        await self._footing.stack.aclose()
+        await self._setup.stack.aclose()
 
     async def _ready(self) -> None:
         """Returns when the engine waits for the next update; if the engine has ended, its error is raised."""
@@ -149,10 +149,10 @@ class TapestryWorker(Worker):
 
     def _abroad_bytes(self) -> int:
         """Bytes of all frames so far to peers of other jurisdictions."""
-        return sum(self._footing.ledger.sent_to[peer] for peer in self._footing.abroad)
+        return sum(self._setup.ledger.sent_to[peer] for peer in self._setup.abroad)
 
     @property
-    def _context(self) -> Context:
+    def _round_context(self) -> Context:
         assert self._engine.ctx is not None
         return self._engine.ctx
 
@@ -164,20 +164,20 @@ class StoredWorker(TapestryWorker):
     state is on the disk, which in a real run is long before the next update.
     """
 
-    async def prepare(self, participant: Participant) -> None:
-        footing, folder = (
-            await meet(participant, _as_founded),
-            participant.rendezvous.folder / f"state-{participant.rank}",
+    async def prepare(self, context: WorkerContext) -> None:
+        setup, folder = (
+            await connect_peers(context, _as_founded),
+            context.rendezvous.folder / f"state-{context.rank}",
         )
-        store = DiskStore(folder, chunks=self._chunk_stores(participant, footing.run, folder))
-        ledger = footing.stack.enter_context(Ledger(folder / LEDGER_NAME, unix_s))
-        await self._begin(participant, dataclasses.replace(footing, ledger=ledger), store)
+        store = DiskStore(folder, chunks=self._chunk_stores(context, setup.run, folder))
+        ledger = setup.stack.enter_context(Ledger(folder / LEDGER_NAME, unix_s))
+        await self._begin(context, dataclasses.replace(setup, ledger=ledger), store)
 
     async def round(self) -> RoundFigures:
         node_s, loop_s, ticks_s = process_cpu_s(), thread_cpu_s(), [process_s()]
         ticking = asyncio.create_task(_tick(ticks_s))
         figures = await super().round()
-        await self._footing.ledger.grow()
+        await self._setup.ledger.grow()
         await self._engine.checkpoints.finish()
         ticking.cancel()
         return dataclasses.replace(
@@ -187,18 +187,18 @@ class StoredWorker(TapestryWorker):
             stall_s=max(after - before for before, after in pairwise([*ticks_s, process_s()])),
         )
 
-    def _chunk_stores(self, participant: Participant, run: Run, folder: Path) -> ChunkStores:
+    def _chunk_stores(self, context: WorkerContext, run: Run, folder: Path) -> ChunkStores:
         descriptor = make_shared_fd()
         shared = SharedVectors.lay_out(descriptor, run.fragments)
         os.close(descriptor)  # it is mapped
-        participant.vector.data = torch.from_numpy(shared.update_F[:])
+        context.vector.data = torch.from_numpy(shared.update_F[:])
         return ChunkStores(bases=shared.bases)
 
 
 class FilesWorker(StoredWorker):
     """With base, momentum, results and residual in files. The update stays in memory."""
 
-    def _chunk_stores(self, participant: Participant, run: Run, folder: Path) -> ChunkStores:
+    def _chunk_stores(self, context: WorkerContext, run: Run, folder: Path) -> ChunkStores:
         return ChunkStores(Placement(state="files", residual="files"), folder)
 
 
@@ -215,9 +215,9 @@ async def _tick(times_s: list[float]) -> None:
         times_s.append(process_s())
 
 
-def _as_founded(participant: Participant, cards: list[Card]) -> Charter:
+def _as_founded(context: WorkerContext, cards: list[Introduction]) -> Charter:
     """The benches' charter with the outer step and the guards that `tapestry charter new` writes."""
-    charter = bench_charter(participant, cards)
-    training = replace(charter.training, fragments=participant.plan.fragments)
+    charter = bench_charter(context, cards)
+    training = replace(charter.training, fragments=context.plan.fragments)
     aggregation = Mean(guarded=True) if isinstance(charter.aggregation, Mean) else charter.aggregation
     return stated(replace(charter, outer=Nesterov(), training=training, aggregation=aggregation))

@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 
 from benchmarks.home.links import DHT, REDUCED, RELAYED, TEXT, Direction, HostLink, congestion_limit_bps
 from benchmarks.home.scale import Scale
-from benchmarks.memory_network import End, Link, MemoryDHT, MemoryNetwork, MemoryTransport
+from benchmarks.memory_network import Link, MemoryDHT, MemoryNetwork, MemoryTransport, StreamEnd
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.net.dht.listing import WHOLE_ENTRIES
@@ -113,7 +113,7 @@ class HomeNetwork(MemoryNetwork):
         ends = (end for end in self._ends.get(peer, ()) if end.remote == other)
         return any(isinstance(each, HomeEnd) and each.is_moving for end in ends for each in (end, end.other))
 
-    async def connect(self, source: PeerId, target: PeerId, *, is_bulk: bool = False) -> End:
+    async def connect(self, source: PeerId, target: PeerId, *, is_bulk: bool = False) -> StreamEnd:
         if not self.is_alive(target) and self.links[target].host.is_dialable:
             await asyncio.sleep(_DIAL_LIMIT_S)  # a machine that is off refuses nothing
         if monotonic_s() < self._found_again_s.get(target, 0.0):
@@ -124,7 +124,7 @@ class HomeNetwork(MemoryNetwork):
             raise StreamLostError(f"{target} has no known address")
         return await super().connect(source, target, is_bulk=is_bulk)
 
-    def _pair(self, source: PeerId, target: PeerId, is_bulk: bool) -> tuple[End, End]:
+    def _pair(self, source: PeerId, target: PeerId, is_bulk: bool) -> tuple[StreamEnd, StreamEnd]:
         near, far, relay = self.links[source].host, self.links[target].host, None
         if not (near.is_dialable or far.is_dialable):
             if not (relays := self.dialable()):
@@ -151,7 +151,7 @@ class HomeTransport(MemoryTransport):
         await self._network.links[self.peer_id].measure()
 
 
-class HomeEnd(End):
+class HomeEnd(StreamEnd):
     """Sends one frame at a time, through all links of its way at once. The slowest of them sets the pace."""
 
     def __init__(

@@ -11,7 +11,7 @@ learning.py  the rough run's real updates             conduct.py   its blame and
 import asyncio
 from collections.abc import Sequence
 
-from benchmarks.harness import Say, fingerprint
+from benchmarks.harness import ProgressLog, fingerprint
 from benchmarks.home import charters, day
 from benchmarks.home.conduct import Conduct
 from benchmarks.home.figures import Document, document
@@ -33,7 +33,11 @@ QuickLoop = VirtualTimeLoop  # for scripts written against 0.9
 
 
 def play(
-    charter: Charter, setup: day.Setup, say: Say, see: See = lambda number, event: None, hosts: Sequence[day.Host] = ()
+    charter: Charter,
+    setup: day.Setup,
+    say: ProgressLog,
+    see: See = lambda number, event: None,
+    hosts: Sequence[day.Host] = (),
 ) -> Document:
     """Simulates a run with the rules of a charter. `hosts` replaces the machines of `day.hosts`."""
     computer, began_s = fingerprint(), thread_cpu_s()
@@ -67,7 +71,7 @@ def _chunks_a_round(charter: Charter, setup: day.Setup) -> int:
     return CHUNKS_OF_SERVERS if setup.holds_state and servers_suffice and not day.outages(setup) else CHUNKS_A_ROUND
 
 
-async def _live(machines: list[Machine], log: Log, end_s: float, say: Say) -> None:
+async def _live(machines: list[Machine], log: Log, end_s: float, say: ProgressLog) -> None:
     said_s = process_s()
     async with asyncio.TaskGroup() as group:
         lives = [group.create_task(machine.live()) for machine in machines]

@@ -8,7 +8,7 @@ from rich.table import Table
 
 from benchmarks.home.day import DAY_S, HOUR_S, MAX_DOWNLOADING, MINUTE_S, hosts, outages
 from benchmarks.home.figures import Document
-from benchmarks.report import png, table
+from benchmarks.report import render_png, table
 from peers.terminal.figures import format_count, format_size
 
 _SHOWN_ERRORS = 5
@@ -109,7 +109,7 @@ def lines(document: Document) -> list[str | Table]:
 
 def plot(document: Document) -> bytes:
     """PCs that are on and that count, and the time from round to round, as PNG."""
-    return png(_draw, document, (8.4, 5.2), dpi=130)
+    return render_png(_draw, document, (8.4, 5.2), dpi=130)
 
 
 def _draw(figure: Any, document: Document) -> None:

@@ -1,11 +1,11 @@
 """A network inside one process, under virtual time, for the simulated tests and `tapestry bench home`."""
 
 from benchmarks.memory_network.dht import MemoryDHT, MemoryDHTView
-from benchmarks.memory_network.streams import End, Link, MemoryNetwork, MemoryTransport
+from benchmarks.memory_network.streams import Link, MemoryNetwork, MemoryTransport, StreamEnd
 from benchmarks.memory_network.virtual_time import VirtualDeadlockError, VirtualTimeLoop, run_virtual
 
 __all__ = [
-    "End",
+    "StreamEnd",
     "Link",
     "MemoryDHT",
     "MemoryNetwork",
@@ -15,5 +15,5 @@ __all__ = [
     "run_virtual",
 ]
 
-MemoryDirectoryView, _End = MemoryDHTView, End
+MemoryDirectoryView, _End = MemoryDHTView, StreamEnd
 """For scripts written against 0.8."""

@@ -62,7 +62,7 @@ class MemoryNetwork:
         self.households: dict[PeerId, int] = {}
         """Peers with the same number have one IP address."""
         self.handlers: dict[PeerId, StreamHandler] = {}
-        self._ends: dict[PeerId, dict[End, None]] = {}
+        self._ends: dict[PeerId, dict[StreamEnd, None]] = {}
         """Open streams in order of opening, so that a seed means the same run every time."""
         self._serving: dict[PeerId, dict[asyncio.Task[None], None]] = {}
         self._frozen: set[PeerId] = set()
@@ -135,7 +135,7 @@ class MemoryNetwork:
     def connected(self, a: PeerId, b: PeerId) -> bool:
         return self._side_of.get(a) == self._side_of.get(b)
 
-    def life_of(self, peer: PeerId) -> int:
+    def kill_count(self, peer: PeerId) -> int:
         """How often a peer has been killed."""
         return self._deaths[peer]
 
@@ -153,7 +153,7 @@ class MemoryNetwork:
         slowness = max(self._slowness.get(source, 1.0), self._slowness.get(target, 1.0))
         return slowness * (self.latency_s() + size_bytes / self.link.bytes_per_s)
 
-    async def connect(self, source: PeerId, target: PeerId, *, is_bulk: bool = False) -> "End":
+    async def connect(self, source: PeerId, target: PeerId, *, is_bulk: bool = False) -> "StreamEnd":
         await self.until_thawed(source, target)
         await asyncio.sleep(self.travel_s(source, target, 0))
         handler = self.handlers.get(target)
@@ -170,19 +170,19 @@ class MemoryNetwork:
         task.add_done_callback(lambda done: self._served(serving, done))
         return near
 
-    def _pair(self, source: PeerId, target: PeerId, is_bulk: bool) -> "tuple[End, End]":
-        return End(self, source, target, is_bulk, _GREETINGS), End(self, target, source, is_bulk, 0)
+    def _pair(self, source: PeerId, target: PeerId, is_bulk: bool) -> "tuple[StreamEnd, StreamEnd]":
+        return StreamEnd(self, source, target, is_bulk, _GREETINGS), StreamEnd(self, target, source, is_bulk, 0)
 
     def _served(self, serving: dict[asyncio.Task[None], None], task: asyncio.Task[None]) -> None:
         serving.pop(task, None)
         if not task.cancelled() and (error := task.exception()) is not None:
             self.errors.append(error)
 
-    def forget(self, end: "End") -> None:
+    def forget(self, end: "StreamEnd") -> None:
         self._ends.get(end.local, {}).pop(end, None)
 
     @staticmethod
-    async def _serve(handler: StreamHandler, end: "End") -> None:
+    async def _serve(handler: StreamHandler, end: "StreamEnd") -> None:
         with closing(end):
             await handler(end)
 
@@ -192,15 +192,15 @@ class MemoryTransport:
 
     def __init__(self, network: MemoryNetwork, peer: PeerId) -> None:
         self._network = network
-        self._life = network.life_of(peer)
+        self._life = network.kill_count(peer)
         self.peer_id = peer
 
-    async def open(self, peer: PeerId, *, is_bulk: bool = False) -> "End":
-        if self._network.life_of(self.peer_id) != self._life:
+    async def open(self, peer: PeerId, *, is_bulk: bool = False) -> "StreamEnd":
+        if self._network.kill_count(self.peer_id) != self._life:
             raise StreamLostError("this process is dead")
         return await self._network.connect(self.peer_id, peer, is_bulk=is_bulk)
 
-    async def open_bulk(self, peer: PeerId) -> "End":
+    async def open_bulk(self, peer: PeerId) -> "StreamEnd":
         return await self.open(peer, is_bulk=True)
 
     def reads(self, peer: PeerId) -> str:
@@ -222,7 +222,7 @@ class MemoryTransport:
         self._network.handlers[self.peer_id] = handler
 
 
-class End:
+class StreamEnd:
     """One end of a stream. Frames already on their way arrive even if the sender closes after them."""
 
     def __init__(self, network: MemoryNetwork, local: PeerId, remote: PeerId, is_bulk: bool, greetings: int) -> None:
@@ -232,7 +232,7 @@ class End:
         """Frames still to come that only open the stream. Links with a limit take no time for them."""
         self.local = local
         self.remote = remote
-        self.other: End = self
+        self.other: StreamEnd = self
         self._inbox: deque[bytes] = deque()
         self._in_flight_bytes = 0
         self._in_pipes = 0

@@ -22,7 +22,7 @@ import msgspec
 from rich.table import Table
 
 from benchmarks import report
-from benchmarks.harness import Machine, Say, available_memory_bytes, fingerprint
+from benchmarks.harness import Machine, ProgressLog, available_memory_bytes, fingerprint
 from benchmarks.overlap.rows import PARAMETERS, ROWS, Played, Row
 from benchmarks.wan import machine_load
 from benchmarks.wan.lab import with_workers
@@ -98,7 +98,7 @@ class Moment:
         return round(min(figures.computed_s for figures in self.commits) / played.step_s)
 
 
-def run(say: Say) -> Document:
+def run(say: ProgressLog) -> Document:
     """Measures each row.
 
     Raises:
@@ -131,7 +131,7 @@ def result(row: Row, measured: Measured) -> Result:
     )
 
 
-def measure(name: str, played: Played, *, phases: int, say: Say, count: int = PEERS) -> Measured:
+def measure(name: str, played: Played, *, phases: int, say: ProgressLog, count: int = PEERS) -> Measured:
     """Builds the network, runs `count` engines in it, and leaves nothing behind.
 
     Raises:

@@ -11,13 +11,13 @@ from typing import TypeVar
 
 import msgspec
 
-from benchmarks.engines.tapestry_peer import Card, meet
+from benchmarks.engines.tapestry_peer import Introduction, connect_peers
 from benchmarks.engines.tapestry_worker import counted_peers
 from benchmarks.engines.volatile_store import VolatileStore
 from benchmarks.harness import BenchError
 from benchmarks.overlap import steps
 from benchmarks.overlap.rows import Played
-from benchmarks.workers.interface import CommitFigures, Participant, Worker
+from benchmarks.workers.interface import CommitFigures, Worker, WorkerContext
 from swarm import events
 from swarm.charter.manifest import Charter, Genesis, Member, Region
 from swarm.clock import process_s
@@ -38,20 +38,20 @@ class OverlapWorker(Worker):
 
     _running: asyncio.Task[None] | None = None
 
-    async def prepare(self, participant: Participant) -> None:
-        assert participant.site.played is not None
-        self._played, self._commits = participant.site.played, asyncio.Queue[CommitFigures]()
-        self._footing = await meet(participant, lambda _, cards: _charter(self._played, cards))
+    async def prepare(self, context: WorkerContext) -> None:
+        assert context.site.played is not None
+        self._played, self._commits = context.site.played, asyncio.Queue[CommitFigures]()
+        self._setup = await connect_peers(context, lambda _, cards: _charter(self._played, cards))
         self._link = await self._start_trainer()
         store = VolatileStore()
         store.chunks = ChunkStores(bases=self._link.shared.bases)
-        self._engine = await self._footing.start_engine(store, self._watch)
+        self._engine = await self._setup.start_engine(store, self._watch)
         self._listening = asyncio.create_task(self._link.listen())
         await self._first_of(self._link.hello)
 
     async def _start_trainer(self) -> NodeEnd:
         """Starts the process of `steps.py`, and returns the link that every trainer has."""
-        played, run = self._played, self._footing.run
+        played, run = self._played, self._setup.run
         ours, theirs = socket.socketpair()
         vectors_fd, clock_fd = make_shared_fd(), make_shared_fd()
         os.ftruncate(clock_fd, ctypes.sizeof(steps.StepClock))
@@ -65,7 +65,7 @@ class OverlapWorker(Worker):
         theirs.close()
         os.close(vectors_fd)
         os.close(clock_fd)
-        charter_toml = self._footing.charter_bytes.decode()
+        charter_toml = self._setup.charter_bytes.decode()
         return await NodeEnd.open(ours.detach(), shared, charter_toml, run.charter.model.schema_digest, lambda _: None)
 
     async def round(self) -> CommitFigures:
@@ -80,7 +80,7 @@ class OverlapWorker(Worker):
         self._trainer.kill()
         self._trainer.wait()
         await self._engine.leave()
-        await self._footing.stack.aclose()
+        await self._setup.stack.aclose()
 
     async def _first_of(self, wanted: "asyncio.Future[_Found]", *others: asyncio.Task[None]) -> _Found:
         """Returns the result of `wanted`. Raises if the engine or its trainer ends before."""
@@ -101,15 +101,15 @@ class OverlapWorker(Worker):
                 at_s=process_s(),
                 computed_s=self._clock.computed_s(self._played.step_s),
                 waited_s=self._clock.waited_s,
-                planned_steps=self._footing.run.charter.training.round_steps,
+                planned_steps=self._setup.run.charter.training.round_steps,
                 round_s=event.seconds,
-                parts=len(counted) * len(self._footing.peers),
+                parts=len(counted) * len(self._setup.peers),
                 counted_parts=sum(counted),
             )
         )
 
 
-def _charter(played: Played, cards: list[Card]) -> Charter:
+def _charter(played: Played, cards: list[Introduction]) -> Charter:
     """As `tapestry charter new` writes it for these inner steps. Every peer is in genesis, with a member of its own."""
     from peers.founding.charter import draft_charter  # needed by one peer only
     from peers.founding.options import RunOptions

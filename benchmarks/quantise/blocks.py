@@ -10,7 +10,7 @@ import msgspec
 from rich.table import Table
 
 from benchmarks import report
-from benchmarks.harness import Say
+from benchmarks.harness import ProgressLog
 from benchmarks.quantise import measure
 from benchmarks.quantise.contestants import OurCodec
 from benchmarks.quantise.measure import Document, gaussian, speeds, student_t3
@@ -30,7 +30,7 @@ class Blocks(msgspec.Struct, frozen=True, kw_only=True):
     student_t3: Document
 
 
-def run(mb: int, say: Say) -> Blocks:
+def run(mb: int, say: ProgressLog) -> Blocks:
     sizes = [(name, block) for name, blocks in BLOCK_ELEMENTS.items() for block in blocks]
     entries = {f"{name} {block}": partial(OurCodec, name, block) for name, block in sizes}
     return Blocks(

@@ -15,7 +15,7 @@ import torch
 from rich.table import Table
 
 from benchmarks import report
-from benchmarks.harness import ELEMENTS_PER_MB, Machine, Sample, Say, Spread, fingerprint, spread, summary
+from benchmarks.harness import ELEMENTS_PER_MB, Machine, ProgressLog, Sample, Spread, fingerprint, spread, summarise
 from benchmarks.quantise.contestants import CHUNK_ELEMENTS, Contestant, Entries, entries
 from swarm.clock import process_s
 from swarm.vector.grid import Vector
@@ -71,7 +71,7 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def run(
-    mb: int, say: Say, contestants: Entries | None = None, repetitions: int = REPETITIONS, draw: Draw = gaussian
+    mb: int, say: ProgressLog, contestants: Entries | None = None, repetitions: int = REPETITIONS, draw: Draw = gaussian
 ) -> Document:
     """Measures every contestant on `mb` x 10^6 bytes of float32; `say` gets progress lines."""
     machine = fingerprint()
@@ -98,7 +98,9 @@ def run(
                 samples.append(_turn(loaded[codec], vector_N))
     finally:
         torch.set_num_threads(threads)
-    results = (summary(Result, its, codec=codec, spread=spread(its), **quality[codec]) for codec, its in turns.items())
+    results = (
+        summarise(Result, its, codec=codec, spread=spread(its), **quality[codec]) for codec, its in turns.items()
+    )
     return Document(
         machine=machine,
         mb=mb,

@@ -12,7 +12,7 @@ from statistics import mean
 
 from msgspec.structs import replace
 
-from benchmarks.harness import Say, fingerprint
+from benchmarks.harness import ProgressLog, fingerprint
 from benchmarks.home import charters
 from benchmarks.scaling import continued_report as report
 from benchmarks.scaling.continued_task import Losses, Work, adopted_task
@@ -54,7 +54,7 @@ def run(
     *,
     size: str,
     on: Choice | None,
-    say: Say,
+    say: ProgressLog,
 ) -> report.Document:
     """Measures these numbers of peers. An empty sequence stands for the default.
 

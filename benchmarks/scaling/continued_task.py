@@ -26,7 +26,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from benchmarks.harness import Say
+from benchmarks.harness import ProgressLog
 from benchmarks.python_reference import reference_pages
 from benchmarks.scaling.jobs import Task
 from benchmarks.scaling.setting import cache_folder, corpus_with
@@ -105,7 +105,7 @@ class AdoptedTask(Task, frozen=True, kw_only=True):
         return safetensors.numpy.load_file(self.tokens)[name].astype(np.int64)
 
 
-def adopted_task(folder: Path, language: str, work: Work, device: str, say: Say) -> tuple[AdoptedTask, str]:
+def adopted_task(folder: Path, language: str, work: Work, device: str, say: ProgressLog) -> tuple[AdoptedTask, str]:
     """The task of the model in a folder, and the source of its new text. Raises TapestryError."""
     words, whole = read_tokenizer(folder), load_model(folder)
     if getattr(whole.config, "max_position_embeddings", math.inf) < work.sequence_length:
@@ -119,7 +119,7 @@ def adopted_task(folder: Path, language: str, work: Work, device: str, say: Say)
     return AdoptedTask(folder=str(folder), weights_digest=digest, tokens=str(tokens), work=work, device=device), corpus
 
 
-def documents_of(language: str, cache: Path, say: Say) -> tuple[dict[str, list[str]], str]:
+def documents_of(language: str, cache: Path, say: ProgressLog) -> tuple[dict[str, list[str]], str]:
     """All texts, and the source of the new one. Raises DataError, OSError, and UsageError for the language."""
     corpus = corpus_with([language], say)
     kept = cache / "fortunes.json"
@@ -209,7 +209,7 @@ def _write(path: Path, content: bytes) -> None:
     Path(file.name).replace(path)
 
 
-def fetch_fortunes(folder: Path, say: Say) -> dict[str, list[str]]:
+def fetch_fortunes(folder: Path, say: ProgressLog) -> dict[str, list[str]]:
     """Downloads Debian's fortunes into an empty folder, as documents in `german` and `english`. Raises DataError."""
     unpack(("fortunes", "fortunes-de"), folder, say)
     fortunes = folder / "unpacked/usr/share/games/fortunes"

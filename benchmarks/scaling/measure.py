@@ -21,7 +21,7 @@ from statistics import mean
 
 from msgspec.structs import asdict, replace
 
-from benchmarks.harness import Say, fingerprint
+from benchmarks.harness import ProgressLog, fingerprint
 from benchmarks.scaling.jobs import SIZES, ByteTask, Size
 from benchmarks.scaling.pool import Pool
 from benchmarks.scaling.report import Baseline, Document, OfSeed, Result, bars
@@ -63,7 +63,7 @@ def run(
     size: str,
     is_rough: bool,
     on: Choice | None,
-    say: Say,
+    say: ProgressLog,
 ) -> Document:
     """Measures the rows of these numbers of peers. An empty sequence stands for the default.
 

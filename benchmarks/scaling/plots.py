@@ -4,7 +4,7 @@ from collections.abc import Collection, Sequence
 from statistics import mean
 from typing import Any
 
-from benchmarks.report import INK, MUTED, png
+from benchmarks.report import INK, MUTED, render_png
 from benchmarks.scaling.report import Document
 from benchmarks.scaling.setting import CEILING, DEFAULTS, OPTIMIZERS, RELEASE_0_8, RELEASE_0_9
 from peers.terminal.figures import format_count
@@ -19,7 +19,7 @@ _RECIPES = {
 
 def plot(document: Document) -> bytes:
     """Both plots side by side, as PNG."""
-    return png(_draw, document, (11, 4.6), dpi=140)
+    return render_png(_draw, document, (11, 4.6), dpi=140)
 
 
 def _draw(figure: Any, document: Document) -> None:

@@ -24,7 +24,7 @@ from typing import Any, Protocol, Self
 import msgspec
 import torch
 
-from benchmarks.harness import Say
+from benchmarks.harness import ProgressLog
 from peers.machine.device import is_out_of_memory
 from swarm.errors import TapestryError
 from swarm.node.lifecycle.heap import keep_freed_chunks
@@ -67,7 +67,7 @@ class Trained(msgspec.Struct, frozen=True):
 class Pool:
     """Trains each job one time at most."""
 
-    def __init__(self, say: Say, cache_folder: Path | None = None, processes: int | None = None) -> None:
+    def __init__(self, say: ProgressLog, cache_folder: Path | None = None, processes: int | None = None) -> None:
         """By default no result is kept on disk, and each processor gets a process."""
         self._say, self._folder = say, cache_folder
         processes = processes or len(os.sched_getaffinity(0))

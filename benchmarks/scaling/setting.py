@@ -19,7 +19,7 @@ from typing import Any, Self
 
 from msgspec.structs import replace
 
-from benchmarks.harness import Say, commit
+from benchmarks.harness import ProgressLog, current_commit
 from benchmarks.home import charters
 from benchmarks.scaling.jobs import BaselineJob, ByteTask, Size, SwarmJob, Task
 from benchmarks.scaling.pool import Pool
@@ -73,7 +73,7 @@ class Setting:
     delay_steps: int
 
     @classmethod
-    def of(cls, size: Size, languages: Sequence[str], say: Say, device: str = "cpu") -> Self:
+    def of(cls, size: Size, languages: Sequence[str], say: ProgressLog, device: str = "cpu") -> Self:
         """For a new model. Raises like `corpus_with`."""
         corpus = corpus_with(languages, say)
         train, held_out = ([paths[language] for language in languages] for paths in (corpus.train, corpus.held_out))
@@ -138,7 +138,7 @@ class Setting:
     def described(self, device: Device, pool: Pool, seeds: Sequence[int], words: Sequence[str]) -> dict[str, Any]:
         """The fields of `report.Common` but for the machine, after the trainings. `words` are the command's options."""
         return {
-            "commit": commit(),
+            "commit": current_commit(),
             "command": " ".join(["tapestry bench scaling", *words]),
             "device": device.name,
             "corpus": self.corpus,
@@ -253,7 +253,7 @@ def cache_folder() -> Path:
     return default_cache() / "scaling"
 
 
-def corpus_with(languages: Sequence[str], say: Say) -> Corpus:
+def corpus_with(languages: Sequence[str], say: ProgressLog) -> Corpus:
     """The demo's text. Raises DataError if none can be had, and UsageError for a language that it lacks."""
     corpus = prepare(default_cache(), say)
     if unknown := [language for language in languages if language not in corpus.train]:
@@ -269,7 +269,7 @@ def device_for(size: str, on: Choice | None) -> Device:
     return device
 
 
-def pool_on(device: Device, say: Say) -> Pool:
+def pool_on(device: Device, say: ProgressLog) -> Pool:
     say(f"finished trainings are kept in {cache_folder()}, so an interrupted run goes on where it was")
     return Pool(say, cache_folder(), None if device.kind == "cpu" else 1)
 

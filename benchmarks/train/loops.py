@@ -14,7 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from benchmarks.harness import Say
+from benchmarks.harness import ProgressLog
 from peers.data.shards.layout import ShardWriter, token_type
 from peers.data.shards.sampler import PackedSampler
 from peers.machine.device import DTYPES, wait_for
@@ -70,7 +70,7 @@ class Pair:
 
 
 def take_turns(
-    step: InnerStep, folder: Path, count: int, pause_s: float, say: Say
+    step: InnerStep, folder: Path, count: int, pause_s: float, say: ProgressLog
 ) -> tuple[str, list[Pair], dict[str, float]]:
     """Plays a round to warm up, a round for each of `count` pairs, and one that is watched, all on random tokens.
 

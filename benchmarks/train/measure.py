@@ -17,7 +17,7 @@ import torch
 from msgspec.structs import replace
 
 from benchmarks.device.measure import charter_model
-from benchmarks.harness import Machine, Say, fingerprint
+from benchmarks.harness import Machine, ProgressLog, fingerprint
 from benchmarks.home.charters import of_found
 from benchmarks.report import with_quartiles
 from benchmarks.train.loops import Spent, take_turns
@@ -78,7 +78,7 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
     """Of each pair."""
 
 
-def run(charter: Path | None, choice: Choice, steps: int, count: int, say: Say) -> Document:
+def run(charter: Path | None, choice: Choice, steps: int, count: int, say: ProgressLog) -> Document:
     """Measures with the charter's model and recipe, or with the pilot's model and the recipe of `tapestry found`.
 
     `count` is the number of pairs.

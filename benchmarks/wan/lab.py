@@ -175,7 +175,7 @@ def started(topology: Topology) -> Generator[Lab]:
             raise BenchError(f"no network can be built here: {answer}")
         yield Lab(topology, process, answer)
     finally:
-        with control.deaf_to_ctrl_c():
+        with control.defer_ctrl_c():
             process.kill()
             process.wait()
             process.stdin.close()
@@ -190,5 +190,5 @@ def with_workers(topology: Topology, wanted: Plan) -> Generator[tuple[Lab, contr
             replace(site, listen=str(host_inner(index, nat=host.nat)), namespace=lab.namespace_of(index))
             for index, (site, host) in enumerate(zip(wanted.sites, topology.hosts, strict=True))
         )
-        with control.started(replace(wanted, sites=sites), lab.check) as workers:
+        with control.start_workers(replace(wanted, sites=sites), lab.check) as workers:
             yield lab, workers

@@ -14,7 +14,7 @@ from typing import TypeVar
 
 import msgspec
 
-from benchmarks.harness import ELEMENTS_PER_MB, Sample, Say, Spread, median_of, spread, summary, take_turns
+from benchmarks.harness import ELEMENTS_PER_MB, ProgressLog, Sample, Spread, median_of, spread, summarise, take_turns
 from benchmarks.wan.lab import Lab, Meter, Traffic, with_workers
 from benchmarks.wan.machine_load import SATURATED
 from benchmarks.wan.scenarios import AnyScenario, Scenario
@@ -79,7 +79,7 @@ class Result(ScenarioResult, frozen=True, kw_only=True):
     """Least and greatest value; `data_s` is that of `seconds`."""
 
 
-def measure(scenario: Scenario, *, mb: int, rounds: int, rest_s: float, codec: str, say: Say) -> Result:
+def measure(scenario: Scenario, *, mb: int, rounds: int, rest_s: float, codec: str, say: ProgressLog) -> Result:
     """Builds the network, runs the rounds, and leaves nothing behind.
 
     Raises:
@@ -127,9 +127,9 @@ def result(scenario: Scenario, samples: Sequence[Sample], *, encoded_bytes: int,
 
 
 def summary_on(kind: type[_Result], scenario: AnyScenario, samples: Sequence[Sample], **given: object) -> _Result:
-    """As `summary`, with the fields that the results of all scenarios have."""
+    """As `summarise`, with the fields that the results of all scenarios have."""
     named = {"name": scenario.name, "about": scenario.about, "peers": scenario.peers, "rounds": len(samples)}
-    return summary(kind, samples, saturated=median_of(samples, "cpu_busy") >= SATURATED, **named, **given)
+    return summarise(kind, samples, saturated=median_of(samples, "cpu_busy") >= SATURATED, **named, **given)
 
 
 def _round(lab: Lab, workers: Workers, index: int) -> Sample | None:
@@ -138,7 +138,7 @@ def _round(lab: Lab, workers: Workers, index: int) -> Sample | None:
     cpu_before_s, meter = workers.cpu_s(), Meter(lab)
     figures: list[RoundFigures] = workers.ask("go", index, meter.watch)
     carried, cpu_s, link_cpu_s = meter.carried(), workers.cpu_s() - cpu_before_s, meter.link_cpu_s()
-    if (phases := workers.checked(index, figures)) is None:
+    if (phases := workers.check_round(index, figures)) is None:
         return None
     abroad_bytes = Counter[str]()
     for host, one in zip(lab.topology.hosts, figures, strict=True):

@@ -18,7 +18,7 @@ from typing import TypeVar
 
 import msgspec
 
-from benchmarks.harness import Say
+from benchmarks.harness import ProgressLog
 from benchmarks.wan import namespace
 from benchmarks.wan.lab import Counters, Lab, Meter, started
 from benchmarks.wan.scenarios import AnyScenario
@@ -141,7 +141,7 @@ class Links(msgspec.Struct, frozen=True, kw_only=True):
         )
 
 
-def measure(scenario: AnyScenario, say: Say) -> Links:
+def measure(scenario: AnyScenario, say: ProgressLog) -> Links:
     """Builds the network and streams through it.
 
     Raises:

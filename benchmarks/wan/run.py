@@ -9,7 +9,7 @@ from rich.table import Table
 
 from benchmarks import report
 from benchmarks.allreduce.run import check_memory
-from benchmarks.harness import Machine, Say, available_memory_bytes, fingerprint
+from benchmarks.harness import Machine, ProgressLog, available_memory_bytes, fingerprint
 from benchmarks.wan.measure import Result, measure
 from benchmarks.wan.scenarios import AnyScenario, Scenario, StateScenario
 from benchmarks.wan.state_measure import StateResult, StateRoundsResult, measure_joins, measure_rounds
@@ -29,7 +29,9 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
     scenarios: tuple[AnyResult, ...]
 
 
-def run(scenarios: Sequence[AnyScenario], *, mb: int, rounds: int, rest_s: float, codec: str, say: Say) -> Document:
+def run(
+    scenarios: Sequence[AnyScenario], *, mb: int, rounds: int, rest_s: float, codec: str, say: ProgressLog
+) -> Document:
     """Measures each scenario; the links rest for `rest_s` before each round. States have no codec.
 
     Raises:

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from dataclasses import asdict
 
-from benchmarks.harness import ELEMENTS_PER_MB, BenchError, Sample, Say, Spread, median_of, spread
+from benchmarks.harness import ELEMENTS_PER_MB, BenchError, ProgressLog, Sample, Spread, median_of, spread
 from benchmarks.wan.lab import Lab, Meter, with_workers
 from benchmarks.wan.measure import ScenarioResult, summary_on
 from benchmarks.wan.scenarios import StateScenario
@@ -67,7 +67,7 @@ class StateRoundsResult(ScenarioResult, frozen=True, kw_only=True):
     spread: Spread
 
 
-def measure_joins(scenario: StateScenario, *, times: int, say: Say) -> StateResult:
+def measure_joins(scenario: StateScenario, *, times: int, say: ProgressLog) -> StateResult:
     """Measures joins, each in a network of its own.
 
     Raises:
@@ -82,7 +82,7 @@ def measure_joins(scenario: StateScenario, *, times: int, say: Say) -> StateResu
     return state_result(scenario, samples)
 
 
-def measure_rounds(scenario: StateScenario, *, rounds: int, say: Say) -> StateRoundsResult:
+def measure_rounds(scenario: StateScenario, *, rounds: int, say: ProgressLog) -> StateRoundsResult:
     """Rounds without a newcomer, and as many during a download.
 
     Raises:

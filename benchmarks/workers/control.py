@@ -29,7 +29,7 @@ Watch = Callable[[], None]
 
 
 @dataclass(frozen=True, slots=True)
-class Peer:
+class WorkerProcess:
     """One worker process and the pipe to it."""
 
     rank: int
@@ -46,12 +46,12 @@ class Peer:
         try:
             reply = self.connection.recv()
         except (EOFError, ConnectionResetError):
-            raise self.death() from None
+            raise self.exit_error() from None
         if isinstance(reply, BenchError):
             raise reply
         return reply
 
-    def death(self) -> BenchError:
+    def exit_error(self) -> BenchError:
         self.process.join(1.0)
         code = self.process.exitcode
         how = f"killed by signal {-code}" if code is not None and code < 0 else f"exit code {code}"
@@ -63,7 +63,7 @@ class Workers:
     """The workers of a plan, or a slice of them."""
 
     plan: Plan
-    peers: list[Peer]
+    peers: list[WorkerProcess]
     watch: Watch
 
     def __getitem__(self, ranks: slice) -> Self:
@@ -83,7 +83,7 @@ class Workers:
             try:
                 peer.connection.send((command, round_index))
             except BrokenPipeError:
-                raise peer.death() from None
+                raise peer.exit_error() from None
 
     def ask(self, command: Command, round_index: int = 0, watch: Watch | None = None) -> list[Any]:
         """Sends the command to all, and returns their replies in the order of ranks."""
@@ -102,11 +102,11 @@ class Workers:
                 if peer.connection.poll():
                     replies[peer.rank] = peer.reply()
                 elif ended:
-                    raise peer.death()
+                    raise peer.exit_error()
             (watch or self.watch)()
         return [replies[peer.rank] for peer in self.peers]
 
-    def checked(self, round_index: int, figures: Sequence[RoundFigures]) -> Sample | None:
+    def check_round(self, round_index: int, figures: Sequence[RoundFigures]) -> Sample | None:
         """A round's error and the phases of its slowest peers; None unless every peer has the mean of all."""
         rms_error = max(self.ask("check", round_index))
         # int2 comes to 0.6 with its residuals; a vector that was not averaged, to 1.
@@ -123,7 +123,7 @@ class Workers:
 
 
 @contextmanager
-def started(plan: Plan, watch: Watch = lambda: None) -> Generator[Workers]:
+def start_workers(plan: Plan, watch: Watch = lambda: None) -> Generator[Workers]:
     """Starts and prepares the workers. They and all their children end with the block."""
     context, workers = multiprocessing.get_context("spawn"), Workers(plan, [], watch)
     with tempfile.TemporaryDirectory(prefix="tapestry-bench-") as folder:
@@ -131,14 +131,14 @@ def started(plan: Plan, watch: Watch = lambda: None) -> Generator[Workers]:
             for rank in range(len(plan.sites)):
                 ours, theirs = context.Pipe()
                 process = context.Process(target=main, args=(plan, rank, Path(folder), theirs))
-                with deaf_to_ctrl_c():  # Ctrl+C reaches the harness alone, which then ends the workers
+                with defer_ctrl_c():  # Ctrl+C reaches the harness alone, which then ends the workers
                     process.start()
                 theirs.close()
-                workers.peers.append(Peer(rank, process, ours))
+                workers.peers.append(WorkerProcess(rank, process, ours))
             workers.ask("prepare")
             yield workers
         finally:
-            with deaf_to_ctrl_c():  # a second Ctrl+C would leave the other workers behind
+            with defer_ctrl_c():  # a second Ctrl+C would leave the other workers behind
                 for peer in workers.peers:
                     process_group.kill(peer.group)
                     peer.process.kill()  # a worker that has not made its group yet
@@ -147,7 +147,7 @@ def started(plan: Plan, watch: Watch = lambda: None) -> Generator[Workers]:
 
 
 @contextmanager
-def deaf_to_ctrl_c() -> Generator[None]:
+def defer_ctrl_c() -> Generator[None]:
     """Delays Ctrl+C until the block ends. A process started inside never gets it."""
     before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
     try:

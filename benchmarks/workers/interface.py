@@ -75,7 +75,7 @@ class Plan:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Participant:
+class WorkerContext:
     """One peer's place in a bench."""
 
     plan: Plan
@@ -85,7 +85,7 @@ class Participant:
     """Float32 input, shape (N,), filled anew before each round; an engine may move it to shared memory."""
 
     @property
-    def world(self) -> int:
+    def world_size(self) -> int:
         return len(self.plan.sites)
 
     @property
@@ -95,7 +95,7 @@ class Participant:
     async def exchange(self, name: str, text: str = "") -> list[str]:
         """Waits until every worker has given its text under this name, and returns them in the order of ranks."""
         self.rendezvous.publish(f"{name}-{self.rank}", text)
-        return [await self.rendezvous.read(f"{name}-{rank}") for rank in range(self.world)]
+        return [await self.rendezvous.read(f"{name}-{rank}") for rank in range(self.world_size)]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -168,7 +168,7 @@ class CommitFigures:
 class Worker(Protocol):
     """One peer of the engine under test. Called strictly in the order prepare, round, round, ..., close."""
 
-    async def prepare(self, participant: Participant) -> None:
+    async def prepare(self, context: WorkerContext) -> None:
         """Connects to the others. Everything that is paid once per run and not per round belongs here."""
         ...
 

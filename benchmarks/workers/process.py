@@ -20,7 +20,7 @@ import uvloop
 from benchmarks.harness import BenchError
 from benchmarks.wan import namespace
 from benchmarks.workers import process_group, sample
-from benchmarks.workers.interface import Participant, Plan, Rendezvous, Worker
+from benchmarks.workers.interface import Plan, Rendezvous, Worker, WorkerContext
 
 Command = Literal["prepare", "fill", "go", "check", "close"]
 """`prepare` once; then `fill`, `go`, `check` for every round; `close` at the end. Each comes with a round's number."""
@@ -51,22 +51,22 @@ def main(plan: Plan, rank: int, folder: Path, connection: Connection) -> None:
 
 async def _serve(plan: Plan, rank: int, folder: Path, connection: Connection) -> None:
     worker: Worker = resolve_name(plan.sites[rank].worker or plan.worker)()
-    participant = Participant(plan=plan, rank=rank, rendezvous=Rendezvous(folder), vector=torch.zeros(plan.elements))
+    context = WorkerContext(plan=plan, rank=rank, rendezvous=Rendezvous(folder), vector=torch.zeros(plan.elements))
     while True:
         # In a thread: the engine's own tasks (a transport answering its peers) go on between commands.
         command, round_index = await asyncio.to_thread(connection.recv)
         reply: object = None
         match cast(Command, command):
             case "prepare":
-                sample.fill(participant.vector, round_index=0, rank=rank)  # touches every page before memory is read
-                await worker.prepare(participant)
+                sample.fill(context.vector, round_index=0, rank=rank)  # touches every page before memory is read
+                await worker.prepare(context)
             case "fill":
-                await asyncio.to_thread(sample.fill, participant.vector, round_index=round_index, rank=rank)
+                await asyncio.to_thread(sample.fill, context.vector, round_index=round_index, rank=rank)
             case "go":
                 reply = await worker.round()
             case "check":
                 await worker.collect()
-                reply = sample.rms_error(participant.vector, round_index=round_index, world=participant.world)
+                reply = sample.rms_error(context.vector, round_index=round_index, world=context.world_size)
             case "close":
                 await worker.close()
         connection.send(reply)

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from tokenizers import ByteLevelBPETokenizer
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from benchmarks.harness import commit, fingerprint
+from benchmarks.harness import current_commit, fingerprint
 from benchmarks.home.charters import draft
 from peers.machine.device import probe
 from peers.models.model import load_vector
@@ -85,7 +85,7 @@ def main() -> None:
     parser.add_argument("--out", type=Path, help="a JSON file for the result")
     given = parser.parse_args()
     given.cache.mkdir(parents=True, exist_ok=True)
-    machine, _ = fingerprint(), commit()  # the code may change meanwhile
+    machine, _ = fingerprint(), current_commit()  # the code may change meanwhile
     torch.manual_seed(0)
     texts = ["\n".join(fortunes(language, given.cache.resolve())) for language in ("zh", "ru", "de")]
     adam = Training(batch_size=_BATCH, sequence_length=_LENGTH, inner_lr=1e-4)

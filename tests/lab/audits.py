@@ -13,7 +13,7 @@ from collections import Counter
 from contextlib import ExitStack
 from pathlib import Path
 
-from benchmarks.harness import commit, fingerprint
+from benchmarks.harness import current_commit, fingerprint
 from swarm import events
 from tests.lab.languages.updates import fortunes
 from tests.processes.processes import done
@@ -28,7 +28,7 @@ def main() -> int:
     parser.add_argument("--out", type=Path, help="a JSON file for the result")
     given = parser.parse_args()
     given.cache.mkdir(parents=True, exist_ok=True)
-    machine, _ = fingerprint(), commit()  # the code may change meanwhile
+    machine, _ = fingerprint(), current_commit()  # the code may change meanwhile
     text = "\n".join(one for language in ("de", "ru", "zh") for one in fortunes(language, given.cache.resolve()))
     with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
         server, *pcs = peers = audited_run(folder := Path(name), stack, text)

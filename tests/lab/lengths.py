@@ -19,7 +19,7 @@ import numpy as np
 import torch
 from transformers import AutoConfig, AutoModelForCausalLM, AutoTokenizer
 
-from benchmarks.harness import commit, fingerprint, to_json
+from benchmarks.harness import current_commit, fingerprint, to_json
 from benchmarks.memory_network import run_virtual
 from benchmarks.shared_work import memoised
 from peers.founding.presets import FROM_SCRATCH_OUTER
@@ -99,7 +99,7 @@ def main() -> int:
     parser.add_argument("--out", type=Path, help="a JSON file for the result")
     given = parser.parse_args()
     given.cache.mkdir(parents=True, exist_ok=True)
-    machine, _ = fingerprint(), commit()  # the code may change meanwhile
+    machine, _ = fingerprint(), current_commit()  # the code may change meanwhile
     models = [measure(Transformer(given.cache.resolve(), sizes), elements) for sizes, elements in _MODELS]
     write_summary(given.out, machine, "python -m tests.lab.lengths", {"models": models})
     print(to_json({"faults": [model["faults"] for model in models]}))

@@ -24,8 +24,8 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from benchmarks.allreduce.rounds import WARM_UP_ROUNDS
 from benchmarks.allreduce.run import ENGINES
 from benchmarks.harness import ELEMENTS_PER_MB, fingerprint, say, to_json
-from benchmarks.workers.control import started
-from benchmarks.workers.interface import Participant, Plan, RoundFigures, Site, Worker
+from benchmarks.workers.control import start_workers
+from benchmarks.workers.interface import Plan, RoundFigures, Site, Worker, WorkerContext
 from peers.founding.pacing import usual_chunk_elements
 from swarm.charter.manifest import Reduce
 from swarm.identity.key import Identity
@@ -67,7 +67,7 @@ Play = Callable[[int], float | None]
 class NativeLoops(Worker):
     """Does one peer's share of a round, and sends its frames to itself. Its result is no mean."""
 
-    async def prepare(self, participant: Participant) -> None:
+    async def prepare(self, participant: WorkerContext) -> None:
         chunks = participant.plan.elements // CHUNK
         self._rank, self._update_CN = (
             participant.rank,
@@ -93,7 +93,7 @@ class NativeLoops(Worker):
         for chunk in range(len(self._update_CN)):
             self._reduce(chunk)
         for result, base_N, next_N in zip(self._results, self._base_CN, self._next_CN, strict=True):
-            self._rule.step(base_N, (), self._codec.checked(result.data, CHUNK), 1, (next_N,), PEERS)
+            self._rule.step(base_N, (), self._codec.check_round(result.data, CHUNK), 1, (next_N,), PEERS)
             chunk_digest(chunk_bytes(next_N))
         if self._rank == 0:  # the leader looks for flipped bits
             kernels.checksum(self._base_CN)
@@ -133,12 +133,12 @@ class NativeLoops(Worker):
 def engine(name: str, chunk_elements: int = CHUNK) -> Generator[Play]:
     sites, elements = (Site(),) * PEERS, MB * ELEMENTS_PER_MB
     plan = Plan(worker=WORKERS[name], sites=sites, codec="int8", elements=elements, chunk_elements=chunk_elements)
-    with started(plan) as workers:
+    with start_workers(plan) as workers:
 
         def play(index: int) -> float | None:
             workers.ask("fill", index)
             figures: list[RoundFigures] = workers.ask("go", index)
-            is_complete = name == NATIVE or workers.checked(index, figures)
+            is_complete = name == NATIVE or workers.check_round(index, figures)
             return max(one.form_s + one.data_s + one.commit_s for one in figures) if is_complete else None
 
         yield play

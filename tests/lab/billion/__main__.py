@@ -25,7 +25,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from benchmarks.harness import available_memory_bytes, commit, fingerprint, say, to_json
+from benchmarks.harness import available_memory_bytes, current_commit, fingerprint, say, to_json
 from peers.machine.needs import needs_of
 from peers.machine.trainer_memory import Choices
 from swarm import events
@@ -222,7 +222,7 @@ def main() -> None:
     parser.add_argument("--folder", type=Path, help="where 40 bytes a parameter have room; not in memory")
     parser.add_argument("--out", type=Path, help="the result file")
     typed = parser.parse_args()
-    commit()  # the code may change meanwhile
+    current_commit()  # the code may change meanwhile
     head = {"command": "python -m tests.lab.billion", "machine": fingerprint()}
     with tempfile.TemporaryDirectory(dir=typed.folder, prefix="tapestry-billion-") as name:
         document = head | measure(Path(name), typed.parameters, typed.round_seconds)

@@ -8,8 +8,8 @@ import sys
 from pathlib import Path
 
 from benchmarks.allreduce.run import ENGINES
-from benchmarks.harness import commit, fingerprint, say, to_json
-from benchmarks.workers.control import started
+from benchmarks.harness import current_commit, fingerprint, say, to_json
+from benchmarks.workers.control import start_workers
 from benchmarks.workers.interface import Plan, Site
 from tests.summary import write_summary
 
@@ -21,10 +21,10 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--out", type=Path, help="the result file")
     typed, machine, rounds = parser.parse_args(), fingerprint(), list[dict[str, float]]()
-    commit()  # the code may change meanwhile
+    current_commit()  # the code may change meanwhile
     shape = {"elements": FRAGMENTS * CHUNKS * ELEMENTS, "chunk_elements": ELEMENTS, "fragments": FRAGMENTS}
     plan = Plan(worker=ENGINES["tapestry-disk"].worker, sites=(Site(),) * PEERS, codec="int8", timeout_s=900, **shape)
-    with started(plan) as workers:
+    with start_workers(plan) as workers:
         for index in range(1, ROUNDS + 1):
             workers.ask("fill", index)
             figures = workers.ask("go", index)

@@ -20,7 +20,7 @@ from unittest.mock import patch
 
 import psutil
 
-from benchmarks.harness import commit, fingerprint, say
+from benchmarks.harness import current_commit, fingerprint, say
 from benchmarks.scaling.continued_task import fetch_fortunes
 from swarm import events
 from swarm.chain import run as chain
@@ -274,7 +274,7 @@ def main() -> int:
     parser.add_argument("--out", type=Path, help="a file for the result")
     options = parser.parse_args()
     command = f"python -m tests.lab.cluster.consortium {options.part}"
-    result: dict[str, Any] = {"command": command, "commit": commit(), "machine": fingerprint()}
+    result: dict[str, Any] = {"command": command, "commit": current_commit(), "machine": fingerprint()}
     with tempfile.TemporaryDirectory() as scratch, chdir(options.folder or scratch):
         write_inputs()
         result |= parts[options.part]()

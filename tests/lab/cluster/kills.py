@@ -24,7 +24,7 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.tensor import Replicate, Shard, distribute_tensor
 
-from benchmarks.harness import commit, fingerprint, say, to_json
+from benchmarks.harness import current_commit, fingerprint, say, to_json
 from peers.cluster import job
 from swarm.charter.manifest import Training
 from swarm.node.training.messages import UpdateMade
@@ -120,7 +120,7 @@ def main() -> int:
     os.environ["GLOO_SOCKET_IFNAME"] = "lo"
     result: dict[str, Any] = {
         "command": "python -m tests.lab.cluster.kills",
-        "commit": commit(),
+        "commit": current_commit(),
         "machine": fingerprint(),
     }
     with tempfile.TemporaryDirectory() as scratch:

@@ -19,7 +19,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from benchmarks.harness import available_memory_bytes, commit, fingerprint, say, to_json
+from benchmarks.harness import available_memory_bytes, current_commit, fingerprint, say, to_json
 from benchmarks.workers.process_group import cpu_s
 from peers.founding.options import RunOptions
 from peers.machine import trainer_memory
@@ -138,7 +138,7 @@ def main() -> None:
     parser.add_argument("--peers", type=int, default=2)
     parser.add_argument("--out", type=Path, help="the result file")
     typed, machine = parser.parse_args(), fingerprint()
-    commit()  # the code may change meanwhile
+    current_commit()  # the code may change meanwhile
     with tempfile.TemporaryDirectory(prefix="tapestry-nodes-") as name:
         figures = measure(Path(name), typed.parameters, typed.peers)
     command = f"python -m tests.lab.cluster.nodes --parameters {typed.parameters:g} --peers {typed.peers}"

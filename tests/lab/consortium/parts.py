@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from benchmarks.harness import commit, say
+from benchmarks.harness import current_commit, say
 
 
 def kept(file: Path, work: Callable[..., dict[str, Any]], *arguments: object) -> dict[str, Any]:
@@ -14,7 +14,7 @@ def kept(file: Path, work: Callable[..., dict[str, Any]], *arguments: object) ->
     if not file.exists():
         say(f"{file.stem} begins")
         before_s = _cpu_s()
-        made = work(*arguments) | {"commit": commit(), "cpu_s": round(_cpu_s() - before_s)}
+        made = work(*arguments) | {"commit": current_commit(), "cpu_s": round(_cpu_s() - before_s)}
         file.with_suffix(".new").write_text(json.dumps(made))
         file.with_suffix(".new").replace(file)
         say(f"{file.stem} is done: {made.get('loss', '')}")

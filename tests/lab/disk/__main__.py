@@ -12,7 +12,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from benchmarks.harness import commit, fingerprint, to_json
+from benchmarks.harness import current_commit, fingerprint, to_json
 from benchmarks.wan.privilege import become_root_of_a_user_namespace
 from peers.machine.daily import Daily
 from peers.training.state.files import STATE_FILE
@@ -120,7 +120,7 @@ def main() -> int:
     parser.add_argument("--out", type=Path, help="a file for the result")
     options = parser.parse_args()
     become_root_of_a_user_namespace()
-    commit()  # the code may change meanwhile
+    current_commit()  # the code may change meanwhile
     computer = fingerprint()
     # Not in /tmp: where that lies in memory, the kernel counts no writes.
     with tempfile.TemporaryDirectory(dir="/var/tmp") as scratch:

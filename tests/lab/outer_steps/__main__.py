@@ -5,7 +5,7 @@ from pathlib import Path
 
 from msgspec.structs import asdict
 
-from benchmarks.harness import commit, fingerprint, say, to_json
+from benchmarks.harness import current_commit, fingerprint, say, to_json
 from benchmarks.scaling.pool import Pool
 from benchmarks.scaling.setting import cache_folder
 from tests.lab.outer_steps import trials
@@ -35,7 +35,13 @@ def main() -> None:
         ]
     task, command = jobs[0].task, f"python -m tests.lab.outer_steps {given.kind}"
     before = task.score(task.model())
-    document = {"commit": commit(), "machine": machine, "command": command, "before": before, "results": results}
+    document = {
+        "commit": current_commit(),
+        "machine": machine,
+        "command": command,
+        "before": before,
+        "results": results,
+    }
     given.out.mkdir(parents=True, exist_ok=True)
     (given.out / f"{given.kind}.json").write_text(to_json(document) + "\n")
 

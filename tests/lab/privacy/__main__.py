@@ -19,7 +19,7 @@ from dp_accounting.rdp import RdpAccountant
 from huggingface_hub import snapshot_download
 from msgspec.structs import replace
 
-from benchmarks.harness import commit, fingerprint
+from benchmarks.harness import current_commit, fingerprint
 from peers.data.gather import DataFile
 from peers.founding.options import RunOptions
 from peers.founding.pacing import usual_outer
@@ -116,7 +116,7 @@ def main() -> int:
     parser.add_argument("--batch-size", type=int, default=24, help="conversations that a step draws")
     parser.add_argument("--most", type=int, default=sys.maxsize, help="conversations of a member")
     given, machine = parser.parse_args(), fingerprint()
-    commit()  # that of the start
+    current_commit()  # that of the start
     with tempfile.TemporaryDirectory() as folder:
         result = measured(Path(folder), given)
     write_summary(given.out, machine, "make lab NAME=privacy", result)

@@ -11,7 +11,7 @@ LEAVE_LIMIT_S = 1.0
 async def interrupt(sim: Simulation, number: int) -> None:
     """Cancels a peer's round wherever it is, lets it say goodbye, and ends its process."""
     peer = sim.peers[number]
-    life = sim.network.life_of(peer.id)
+    life = sim.network.kill_count(peer.id)
     try:
         if peer.engine is not None and peer.task is not None:
             peer.task.cancel()
@@ -21,7 +21,7 @@ async def interrupt(sim: Simulation, number: int) -> None:
             if not leaving.cancel() and not leaving.cancelled():
                 leaving.result()
     finally:
-        if sim.network.life_of(peer.id) == life:
+        if sim.network.kill_count(peer.id) == life:
             sim.kill(number)
 
 

@@ -9,7 +9,7 @@ import msgspec
 import numpy as np
 import pytest
 
-from benchmarks.engines.lying_transport import bend
+from benchmarks.engines.lying_transport import corrupt_frame
 from benchmarks.memory_network import run_virtual
 from benchmarks.shared_work import memoised
 from swarm import events
@@ -260,7 +260,7 @@ def test_a_donor_that_bends_every_piece_is_dropped_while_it_goes_on_in_rounds(
 
         async def lie(stream: AuditedStream, request: wire.GetState, head: object) -> None:
             stream.send = lambda frame, permit=None: send(  # pyright: ignore
-                stream, wire.decode(bend(wire.encode(frame)), type(frame)), permit
+                stream, wire.decode(corrupt_frame(wire.encode(frame)), type(frame)), permit
             )
             await give(stream, request, head)  # pyright: ignore
 

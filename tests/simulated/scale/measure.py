@@ -106,7 +106,7 @@ class Measure:
             if self.swarm.is_alive(number):
                 ctx = None if machine.engine is None else machine.engine.ctx
                 is_here = ctx is not None and ctx.round == event.round
-                (in_step if is_here else catching_up)[number] = self.swarm.network.life_of(machine.id)
+                (in_step if is_here else catching_up)[number] = self.swarm.network.kill_count(machine.id)
         return Closing(event.form_s, in_step, catching_up)
 
     def _committed(self, peer: CountedPeer, event: events.RoundCommitted) -> None:
@@ -145,7 +145,9 @@ class Measure:
         return {
             peers[number].id
             for number, life in lives.items()
-            if number in peers and self.swarm.is_alive(number) and self.swarm.network.life_of(peers[number].id) == life
+            if number in peers
+            and self.swarm.is_alive(number)
+            and self.swarm.network.kill_count(peers[number].id) == life
         }
 
 

@@ -14,17 +14,17 @@ import sys
 
 import torch
 
-from benchmarks.workers.interface import Participant, RoundFigures
+from benchmarks.workers.interface import RoundFigures, WorkerContext
 
 _SEEN_S = 0.3
 """The harness looks at memory every 50 ms."""
 
 
 class ToyWorker:
-    participant: Participant
+    participant: WorkerContext
     rounds = 0
 
-    async def prepare(self, participant: Participant) -> None:
+    async def prepare(self, participant: WorkerContext) -> None:
         self.participant = participant
         if participant.plan.codec == "parent":
             fifo = os.open(os.environ["BENCH_TOY_FIFO"], os.O_WRONLY)
@@ -52,7 +52,7 @@ class ToyWorker:
             case _:
                 pass
         alone = self.participant.plan.codec == "loner"
-        return RoundFigures(form_s=0.25, data_s=0.5, group_size=1 if alone else self.participant.world)
+        return RoundFigures(form_s=0.25, data_s=0.5, group_size=1 if alone else self.participant.world_size)
 
     async def collect(self) -> None:
         """The average is in place already."""
@@ -63,5 +63,5 @@ class ToyWorker:
     async def _average(self) -> None:
         place = self.participant.rendezvous
         place.publish(f"{self.rounds}-{self.participant.rank}", json.dumps(self.participant.vector.tolist()))
-        texts = [await place.read(f"{self.rounds}-{rank}") for rank in range(self.participant.world)]
+        texts = [await place.read(f"{self.rounds}-{rank}") for rank in range(self.participant.world_size)]
         self.participant.vector.copy_(torch.tensor([json.loads(text) for text in texts]).mean(dim=0))

@@ -74,7 +74,7 @@ def test_the_speedup_compares_engines_within_each_repetition() -> None:
 def test_a_comparison_is_repeated_three_times_by_default(monkeypatch: pytest.MonkeyPatch) -> None:
     hivemind_s = iter([4.7, 3.7, 6.7])
 
-    def measure_in_turns(plans: dict[str, Plan], rounds: int, say: harness.Say) -> dict[str, harness.Rounds]:
+    def measure_in_turns(plans: dict[str, Plan], rounds: int, say: harness.ProgressLog) -> dict[str, harness.Rounds]:
         assert list(plans) == ["tapestry", "hivemind"]
         seconds = {"tapestry": 0.7, "hivemind": next(hivemind_s)}
         return {name: harness.Rounds([_sample(seconds[name])] * rounds) for name in plans}

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.harness import UNKNOWN, commit, commit_of, fingerprint
+from benchmarks.harness import UNKNOWN, commit_of, current_commit, fingerprint
 from tests.paths import RESULTS
 from tests.summary import write_summary
 
@@ -47,7 +47,7 @@ def test_a_machine_without_git_has_no_commit(checkout: Path, monkeypatch: pytest
 def test_a_summary_names_the_commit(tmp_path: Path) -> None:
     write_summary(tmp_path / "found.json", fingerprint(), "a command", {"rounds": 3})
     found = json.loads((tmp_path / "found.json").read_bytes())
-    assert (found["commit"], found["rounds"]) == (commit(), 3)
+    assert (found["commit"], found["rounds"]) == (current_commit(), 3)
 
 
 def test_committed_results_name_commits_of_unchanged_code() -> None:

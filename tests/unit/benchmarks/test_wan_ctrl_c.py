@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from benchmarks.workers.control import deaf_to_ctrl_c
+from benchmarks.workers.control import defer_ctrl_c
 
 
 @pytest.fixture
@@ -19,7 +19,7 @@ def _ctrl_c_interrupts() -> Iterator[None]:
 @pytest.mark.usefixtures("_ctrl_c_interrupts")
 def test_ctrl_c_waits_for_the_end_of_the_block() -> None:
     steps: list[str] = []
-    with pytest.raises(KeyboardInterrupt), deaf_to_ctrl_c():
+    with pytest.raises(KeyboardInterrupt), defer_ctrl_c():
         signal.raise_signal(signal.SIGINT)
         steps.append("clean")
         signal.raise_signal(signal.SIGINT)

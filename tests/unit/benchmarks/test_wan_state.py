@@ -4,7 +4,7 @@ from dataclasses import asdict
 
 import pytest
 
-from benchmarks.engines.lying_transport import bend
+from benchmarks.engines.lying_transport import corrupt_frame
 from benchmarks.harness import Sample
 from benchmarks.wan import run, scenarios
 from benchmarks.wan.scenarios import STATE_MB, StateScenario
@@ -78,6 +78,6 @@ def test_states_have_a_table_of_their_own_beside_the_averages() -> None:
 
 def test_a_liar_changes_one_bit_of_each_piece_and_nothing_else() -> None:
     for frame in (wire.StateIs((b"leaf",)), wire.Missing(), wire.Status(1, b"", 0, ""), wire.GetState(0, (1,))):
-        assert bend(wire.encode(frame)) == wire.encode(frame)
-    bent = wire.decode(bend(wire.encode(wire.StateChunk(3, bytes(9)))), wire.StateChunk)
+        assert corrupt_frame(wire.encode(frame)) == wire.encode(frame)
+    bent = wire.decode(corrupt_frame(wire.encode(wire.StateChunk(3, bytes(9)))), wire.StateChunk)
     assert bent.index == 3 and sum(byte.bit_count() for byte in bent.data) == 1 and len(bent.data) == 9
