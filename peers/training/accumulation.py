@@ -1,10 +1,10 @@
 """Computes the gradient of one batch in micro-batches that fit into memory.
 
-A micro-batch that does not fit is halved, and the batch begins again. No sequence is lost, and the gradient is that of
-the whole batch (up to the order of additions). If not even one sequence fits, activations are computed twice instead of
-kept. When other programs give memory back, the search begins again from the largest one.
+When a micro-batch does not fit, it is halved and the batch begins again. No sequence is lost, so the gradient is that
+of the whole batch, up to the order of additions. If not even one sequence fits, activation checkpointing is turned on.
+When other programs give memory back, the search restarts from the largest micro-batch.
 
-Forward and backward pass run in the device's precision. fp16 needs scaled gradients: `scaler` scales them.
+The forward and backward passes run in the device's precision. In fp16, `Accumulator.scaler` scales the gradients.
 
 Shapes: B sequences of L tokens each, plus the token to predict.
 """
@@ -30,17 +30,20 @@ from swarm.diloco.ranks import ALONE, Ranks
 from swarm.node.lifecycle.heap import return_freed
 
 Loss = Callable[[nn.Module, Tensor], Tensor]
-"""Mean loss of a model on the targets among tokens [B, L+1]."""
+"""A function that returns a model's mean loss on the targets among tokens [B, L+1]."""
 Setting = tuple[int, bool]
-"""The micro-batch, and whether activations are computed twice."""
+"""The size of the micro-batch, and whether activation checkpointing is on."""
 MAX_TOKENS = 4096
-"""Of an accelerator's micro-batch. More would take memory, and gain next to nothing (`make lab NAME=cuda`)."""
+"""The limit of an accelerator's micro-batch. More would take memory and gain almost nothing (`make lab NAME=cuda`)."""
 GROWS_EVERY_S = 30.0
-"""Each search costs failed passes, so another program's ups and downs are followed only so often."""
+"""The minimum time between two searches for a larger micro-batch, because each search costs failed passes."""
 
 
 class Accumulator:
-    """One model's gradients on one device."""
+    """Accumulates one model's gradients on one device, and adapts the micro-batch to the free memory.
+
+    All ranks must make the same calls.
+    """
 
     def __init__(
         self,
@@ -52,16 +55,19 @@ class Accumulator:
         precision: Precision | None = None,
         ranks: Ranks = ALONE,
     ) -> None:
-        """
+        """Prepare to accumulate gradients, beginning with the largest micro-batch.
+
         Args:
-            micro_batch: the most sequences at once: a whole batch, unless that is known to be too much.
-            on_change: called with the micro-batch and the cause whenever the passes change.
-            precision: by default the device's own choice.
-            ranks: the ranks that share every batch evenly.
+            micro_batch: The maximum number of sequences in a pass: a whole batch, unless that is known not to fit.
+            on_change: Called with the micro-batch and the reason whenever the passes change.
+            precision: The precision of the passes, by default the device's own choice.
+            ranks: The ranks that share every batch evenly.
         """
         self._model: Any = model
-        self._parameters = None if is_sharded(model) else [each for each in model.parameters() if each.requires_grad]
-        """Saves a walk through all modules in every step. FSDP swaps a model's parameters."""
+        # The list saves a walk through all modules in every step. FSDP swaps parameters, so they cannot be cached.
+        self._parameters: list[nn.Parameter] | None = None
+        if not is_sharded(model):
+            self._parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
         self._loss = loss
         self._device = device
         self._on_change = on_change
@@ -69,144 +75,178 @@ class Accumulator:
         self.precision: Precision = precision or device.precision
         self.micro_batch = micro_batch
         self.scaler: Any = torch.amp.GradScaler(device.kind, enabled=self.precision == "fp16")
-        self._computes_twice: bool = getattr(model, "is_activation_checkpointing", False)
-        self._largest = self.setting
+        self._is_checkpointing: bool = getattr(model, "is_activation_checkpointing", False)
+        self._largest_setting = self.setting
         self._compiled: tuple[Loss, Setting] | None = None
         self._fitted: Setting | None = None
+        """The setting in which the last batch fitted."""
         self._shortage = Shortage(device)
-        self._grown_s = -math.inf
-        self._untold = ""
-        """The cause of the latest change. Only the end of a search is reported: a node takes few bytes a second."""
+        self._last_growth_s = -math.inf
+        self._unreported_reason = ""
+        """The reason for the latest change. Only a search's end is reported, since a node takes few bytes a second."""
         self._total = torch.zeros(())
         self._sums = GradientSums(device)
 
     @property
     def setting(self) -> Setting:
-        return self.micro_batch, self._computes_twice
+        """The current micro-batch, and whether activation checkpointing is on."""
+        return self.micro_batch, self._is_checkpointing
 
     @setting.setter
     def setting(self, setting: Setting) -> None:
-        self.micro_batch, computes_twice = setting
-        if computes_twice and not self._computes_twice:
-            self._computes_twice = enable_activation_checkpointing(self._model)
-        elif self._computes_twice and not computes_twice:
+        self.micro_batch, wants_checkpointing = setting
+        if wants_checkpointing and not self._is_checkpointing:
+            self._is_checkpointing = enable_activation_checkpointing(self._model)
+        elif self._is_checkpointing and not wants_checkpointing:
             self._model.activation_checkpointing_disable()
-            self._computes_twice = False
+            self._is_checkpointing = False
 
     @property
     def compiled(self) -> Loss | None:
-        """The same loss, compiled. It serves only the setting in which it was given: others would compile anew."""
-        return self._compiled[0] if self._compiled is not None and self._compiled[1] == self.setting else None
+        """The compiled loss, if it was assigned in the current setting. In any other, it would compile again."""
+        if self._compiled is None:
+            return None
+        loss, setting = self._compiled
+        return loss if setting == self.setting else None
 
     @compiled.setter
     def compiled(self, loss: Loss | None) -> None:
         self._compiled = None if loss is None else (loss, self.setting)
 
     def autocast(self) -> AbstractContextManager[object]:
-        """The context of a forward pass."""
+        """Return the context in which a forward pass runs."""
         # A pass uses each weight once, so the cache would only hold a second copy of the model.
         dtype = DTYPES[self.precision]
         return torch.autocast(self._device.kind, dtype, enabled=self.precision != "fp32", cache_enabled=False)
 
     def backward(self, tokens_BL: Tensor) -> Tensor:
-        """Replaces the model's gradients by those of the mean loss of all ranks' targets, and returns that loss [].
+        """Replace the model's gradients by those of the mean loss on all ranks' targets, and return that loss [].
 
-        The device may still be computing: reading the number waits for it.
+        The device may still be computing when this returns. Reading the loss waits for it.
 
         Raises:
-            NoMemoryError: not even one sequence fits.
+            NoMemoryError: Not even one sequence fits.
         """
-        self._grow()
-        while (failed := self.attempt(tokens_BL)) is not None:
-            if failed.is_out_of_memory and self._fitted == self.setting:
-                self._fitted = None  # the cache may only have been fragmented, and is empty now
-                continue
-            if failed.is_out_of_memory and self.shrink(len(tokens_BL), failed.cause):
-                continue
-            if self.compiled is None:
-                what = f"one sequence of {tokens_BL.shape[1] - 1} tokens"
-                raise NoMemoryError(what, self._device, failed.cause)
-            self.compiled = None
-            self._untold = f"steps are not compiled from now on ({failed.cause})"
+        self._grow_if_memory_returned()
+
+        failure = self.attempt(tokens_BL)
+        while failure is not None:
+            self._prepare_retry(failure, tokens_BL)
+            failure = self.attempt(tokens_BL)
+
         self._fitted = self.setting
-        if self._untold:
-            self.report(self._untold)
-            self._untold = ""
+        if self._unreported_reason:
+            self.report(self._unreported_reason)
+            self._unreported_reason = ""
         return self._total
 
+    def _prepare_retry(self, failure: Failed, tokens_BL: Tensor) -> None:
+        """Apply the mildest remedy for a failed attempt. Raises NoMemoryError if none is left."""
+        if failure.is_out_of_memory and self._fitted == self.setting:
+            # This setting has fitted before. The allocator's cache may only have been fragmented, and is empty now.
+            self._fitted = None
+            return
+        if failure.is_out_of_memory and self.shrink(len(tokens_BL), failure.cause):
+            return
+        if self.compiled is None:
+            what = f"one sequence of {tokens_BL.shape[1] - 1} tokens"
+            raise NoMemoryError(what, self._device, failure.cause)
+
+        self.compiled = None
+        self._unreported_reason = f"steps are not compiled from now on ({failure.cause})"
+
     def attempt(self, tokens_BL: Tensor) -> Failed | None:
-        """Tries `backward` in the present setting."""
+        """Try once to compute the gradients in the current setting. Return the failure, or None on success."""
         # Any call of compiled code may compile again, and compilers fail in many ways.
-        expects: Callable[[Exception], bool] = is_out_of_memory if self.compiled is None else lambda _: True
-        work = partial(self._accumulate, tokens_BL, self._shares(tokens_BL))
-        if (failed := attempt(work, self.ranks, expects)) is not None:
+        is_expected = is_out_of_memory if self.compiled is None else _is_any_error
+        work = partial(self._accumulate, tokens_BL, self._loss_shares(tokens_BL))
+        failure = attempt(work, self.ranks, is_expected)
+        if failure is not None:
             clean_up(self._model)
             self._shortage.note()
-        elif self.ranks.count > 1:
-            gradients = [each.grad for each in self._model.parameters() if each.grad is not None]
-            self.ranks.add_up([self._total, *(() if is_sharded(self._model) else gradients)])
+            return failure
+
+        if self.ranks.count > 1:
+            to_sum = [self._total]
+            if not is_sharded(self._model):  # FSDP has already reduced the gradients
+                to_sum += [parameter.grad for parameter in self._model.parameters() if parameter.grad is not None]
+            self.ranks.add_up(to_sum)
             self._total /= self.ranks.count
-        return failed
+        return None
 
     def restart_search(self, reason: str) -> None:
-        """Begins again from the largest micro-batch, since there is more memory. The next batch reports the reason."""
-        self.setting, self._untold = self._largest, reason
+        """Return to the largest micro-batch, because there is more memory. The next batch reports the reason."""
+        self.setting = self._largest_setting
+        self._unreported_reason = reason
 
     def report(self, reason: str) -> None:
-        """Reports the micro-batch, with a reason."""
+        """Report the current micro-batch, with a reason."""
         self._on_change(self.micro_batch, reason)
 
-    def _shares(self, tokens_BL: Tensor) -> list[Tensor]:
-        """Each micro-batch's targets, divided by those of an average rank. On the host: no device is waited for."""
+    def _loss_shares(self, tokens_BL: Tensor) -> list[Tensor]:
+        """Return the weight of each micro-batch's loss: its number of targets, divided by that of an average rank."""
+        # Counting on the host avoids a wait for the device.
         tokens_BL = tokens_BL.cpu()
-        total = count_targets(tokens_BL)
-        self.ranks.add_up([total])
-        of_a_rank = total.clamp(min=1).double() / self.ranks.count
-        return [count_targets(piece_bL) / of_a_rank for piece_bL in tokens_BL.split(self.micro_batch)]
+        targets = count_targets(tokens_BL)
+        self.ranks.add_up([targets])
+        targets_per_rank = targets.clamp(min=1).double() / self.ranks.count
+        return [count_targets(piece_bL) / targets_per_rank for piece_bL in tokens_BL.split(self.micro_batch)]
 
     def _accumulate(self, tokens_BL: Tensor, shares: list[Tensor]) -> None:
+        """Run the passes of all micro-batches, and leave this rank's loss in `_total`."""
         for parameter in self._parameters or self._model.parameters():
             parameter.grad = None
         self._total = torch.zeros((), device=self._device.kind)
-        summed = 1 if is_sharded(self._model) else self.ranks.count  # FSDP takes the mean over ranks by itself
+
+        # Replicas sum their gradients afterwards, whereas FSDP takes the mean over ranks by itself.
+        divisor = 1 if is_sharded(self._model) else self.ranks.count
         compiled = self.compiled
         pieces = tokens_BL.to(self._device.kind, non_blocking=True).split(self.micro_batch)
-        for number, (piece_bL, share) in enumerate(zip(pieces, shares, strict=True)):
-            loss_of = compiled if compiled is not None and len(piece_bL) == self.micro_batch else self._loss
+        for index, (piece_bL, share) in enumerate(zip(pieces, shares, strict=True)):
+            is_full = len(piece_bL) == self.micro_batch
+            compute_loss = compiled if compiled is not None and is_full else self._loss
             with self.autocast():
-                loss = loss_of(self._model, piece_bL)
-            with self._sums.adding(self._parameters or (), number):
-                self.scaler.scale(loss * (share / summed).float()).backward()
+                loss = compute_loss(self._model, piece_bL)
+            with self._sums.adding(self._parameters or (), index):
+                self.scaler.scale(loss * (share / divisor).float()).backward()
             self._total += loss.detach() * share.float()
 
     def shrink(self, rows: int, cause: str) -> bool:
-        """Makes the next attempt need less memory; False if nothing more can be saved."""
-        tried = min(self.micro_batch, rows)
-        if tried > 1:
-            self.micro_batch = (tried + 1) // 2
-        elif not self._computes_twice and enable_activation_checkpointing(self._model):
-            self.micro_batch, self._computes_twice = self._largest[0], True
+        """Make the next attempt on `rows` sequences need less memory. Return False if nothing more can be saved."""
+        failed_size = min(self.micro_batch, rows)
+        if failed_size > 1:
+            self.micro_batch = (failed_size + 1) // 2
+        elif not self._is_checkpointing and enable_activation_checkpointing(self._model):
+            self.micro_batch, _ = self._largest_setting
+            self._is_checkpointing = True
         else:
             return False
-        twice = ", and activations are computed twice" if self._computes_twice else ""
-        self._untold = f"out of memory with {tried}{twice}: {cause}"
+
+        checkpointing_note = ", and activations are computed twice" if self._is_checkpointing else ""
+        self._unreported_reason = f"out of memory with {failed_size}{checkpointing_note}: {cause}"
         return True
 
     @property
     def _has_shrunk(self) -> bool:
-        return self.setting != self._largest
+        return self.setting != self._largest_setting
 
-    def _grow(self) -> None:
+    def _grow_if_memory_returned(self) -> None:
         if not self._has_shrunk:
             return
-        if self.ranks.any(condition=process_s() - self._grown_s > GROWS_EVERY_S and self._shortage.has_eased()):
-            self._grown_s = process_s()
+
+        may_search = process_s() - self._last_growth_s > GROWS_EVERY_S
+        if self.ranks.any(condition=may_search and self._shortage.has_eased()):
+            self._last_growth_s = process_s()
             self.restart_search("other programs have given memory back")
             keep_within_free(self._device)
 
 
+def _is_any_error(_: Exception) -> bool:
+    return True
+
+
 def enable_activation_checkpointing(model: Any) -> bool:
-    """Makes a model of `transformers` keep only the inputs of its layers; False if it cannot."""
+    """Make a `transformers` model keep only the inputs of its layers. Return False if it does not support that."""
     if not getattr(model, "supports_gradient_checkpointing", False):
         return False
     model.activation_checkpointing_enable({"use_reentrant": False})
@@ -215,13 +255,13 @@ def enable_activation_checkpointing(model: Any) -> bool:
 
 
 def return_freed_between_layers(model: nn.Module) -> None:
-    """Makes activation checkpointing save memory on a CPU.
+    """Return freed memory to the system between layers, so that activation checkpointing saves memory on a CPU.
 
     glibc reuses few of the blocks that a layer frees, so the process would grow as if it kept all activations.
     """
 
-    def at_boundary(passing: Tensor) -> None:
-        return_freed(passing.nbytes)
+    def at_boundary(hidden: Tensor) -> None:
+        return_freed(hidden.nbytes)
 
     def before_layer(_: nn.Module, inputs: tuple[Tensor, ...]) -> None:
         if inputs and inputs[0].requires_grad:

@@ -1,7 +1,8 @@
-"""Attempts at work that may run out of memory. All ranks learn the outcome, so that they go on in the same way.
+"""Runs work that may run out of memory, so that all ranks learn the outcome and react in the same way.
 
-Every attempt ends with one vote. Under FSDP each collective begins with such a vote too (`stop_if_another_failed`). So
-a rank that fails in the middle of a layer meets the others at their next collective, and none waits for ever.
+Every attempt ends with one vote among the ranks on whether any of them failed. Under FSDP, each collective begins with
+such a vote too (`stop_if_another_failed`). A rank that fails in the middle of a layer therefore meets the others at
+their next collective, and none of them waits forever.
 
 If other programs hold the device's memory, `MemoryWaiter` waits for it instead of ending the peer.
 """
@@ -19,32 +20,40 @@ from swarm.clock import process_s
 from swarm.diloco.ranks import Ranks
 
 POLL_INTERVAL_S = 1.0
-_TRY_EVERY_S = 60.0
-"""Also without a sign of more memory, since not every driver tells. Each try takes memory from the other program."""
+_RETRY_INTERVAL_S = 60.0
+"""How often work is retried without a sign of more memory, which not every driver gives.
+
+Retries are rare because each one takes memory from the other program.
+"""
 DRIVER_AND_DESKTOP_SHARE = 1 / 8
-"""A share of a card that is not expected to come back."""
+"""The share of a card's memory that the driver and the desktop may hold, and that is not expected to come back."""
 T = TypeVar("T")
 Idle = Callable[[float], bool]
-"""Passes at most so many seconds. Returns False if the work is not wanted any more."""
+"""A function that waits for at most the given seconds, and returns False if the work is no longer wanted."""
 
 
 @dataclass(frozen=True)
 class Failed:
-    """The same on all ranks."""
+    """The outcome of a failed attempt, which is the same on all ranks."""
 
     cause: str
     is_out_of_memory: bool
 
 
 class _AnotherFailedError(Exception):
-    """Ends this rank's attempt; the vote has been taken."""
+    """Ends this rank's attempt after a vote has shown that another rank failed."""
 
 
 def attempt(
     work: Callable[[], object], ranks: Ranks, expects: Callable[[Exception], bool] = is_out_of_memory
 ) -> Failed | None:
-    """Does some work on all ranks. Returns None if all of them did it. Errors that it does not expect are raised."""
-    cause, is_memory = "", True
+    """Run `work` on all ranks. Return None if it succeeded everywhere, and otherwise the first rank's failure.
+
+    An error for which `expects` returns False is raised as usual.
+    """
+    cause = ""
+    has_other_error = False
+    # Each rank votes exactly once on a failure: inside `work`, or in one of the two branches below.
     try:
         work()
     except _AnotherFailedError:
@@ -52,35 +61,40 @@ def attempt(
     except Exception as error:
         if not expects(error):
             raise
-        cause, is_memory = cause_of(error), is_out_of_memory(error)  # not the error: its traceback holds tensors
+        cause = cause_of(error)  # keep only the text, because the error's traceback holds tensors
+        has_other_error = not is_out_of_memory(error)
         ranks.any(condition=True)
     else:
         if not ranks.any(condition=False):
             return None
-    number, told = next(each for each in enumerate(ranks.gather(cause.encode())) if each[1])
-    where = f"rank {number}: " if ranks.count > 1 else ""
-    return Failed(where + told.decode(), not ranks.any(condition=not is_memory))
+
+    causes = ranks.gather(cause.encode())
+    failed_rank = next(rank for rank, text in enumerate(causes) if text)
+    prefix = f"rank {failed_rank}: " if ranks.count > 1 else ""
+    any_has_other_error = ranks.any(condition=has_other_error)
+    return Failed(prefix + causes[failed_rank].decode(), is_out_of_memory=not any_has_other_error)
 
 
 def stop_if_another_failed(ranks: Ranks) -> None:
-    """Call it inside an attempt, before a collective."""
+    """End this rank's attempt if another rank has failed. Call it inside `attempt`, before each collective."""
     if ranks.any(condition=False):
         raise _AnotherFailedError
 
 
 def require(what: str, work: Callable[[], object], device: Device, ranks: Ranks) -> None:
-    """Does work that cannot do with less. Raises NoMemoryError on all ranks if it fails on one."""
-    if (failed := attempt(work, ranks)) is not None:
-        raise NoMemoryError(what, device, failed.cause)
+    """Run work that has no smaller alternative. If it fails on one rank, all ranks raise NoMemoryError."""
+    failure = attempt(work, ranks)
+    if failure is not None:
+        raise NoMemoryError(what, device, failure.cause)
 
 
 def reserve_memory(what: str, size_bytes: int, device: Device, ranks: Ranks) -> None:
-    """Makes sure of memory for work that cannot fail cleanly. Torch's allocator keeps it. Raises NoMemoryError."""
+    """Reserve memory in torch's allocator for later work that cannot fail cleanly. Raises NoMemoryError."""
     require(what, lambda: torch.empty(size_bytes, dtype=torch.uint8, device=device.kind), device, ranks)
 
 
 def clean_up(model: Any) -> None:
-    """Frees what a failed pass has left: gradients, FSDP's gathered weights, and the allocator's cache."""
+    """Free what a failed pass has left: gradients, FSDP's gathered weights, and the allocator's cache."""
     model.zero_grad(set_to_none=True)
     if hasattr(model, "reset_iter_state"):
         model.reset_iter_state()
@@ -88,56 +102,73 @@ def clean_up(model: Any) -> None:
     release_memory()
 
 
+def max_bytes_held_by_others(shortage: Shortage, ranks: Ranks) -> int:
+    """Note a shortage, and return the most memory that other programs hold on any rank's device."""
+    own_bytes = shortage.note()
+    return max(int(text) for text in ranks.gather(str(own_bytes).encode()))
+
+
 class MemoryWaiter:
-    """All ranks make the same calls."""
+    """Retries work until other programs have freed enough of the device's memory. All ranks make the same calls."""
 
     def __init__(self, device: Device, ranks: Ranks, warn: Callable[[str], None]) -> None:
         self._device = device
         self._ranks = ranks
         self._warn = warn
         self._shortage = Shortage(device)
-        self._limited_s = -POLL_INTERVAL_S
+        self._limit_updated_s = -POLL_INTERVAL_S
         self.has_stepped = False
-        """Whether a step has fitted before: then it will fit again."""
+        """Whether a step has fitted before, which means that waiting will make it fit again."""
 
     def retry_until_fits(self, work: Callable[[], T], idle: Idle) -> T | None:
-        """Repeats work that raises NoMemoryError. Returns None if `idle` ends the wait.
+        """Repeat `work` while it raises NoMemoryError. Return its result, or None if `idle` ends the wait.
 
         Raises:
-            NoMemoryError: the work does not fit although the device is all but free.
+            NoMemoryError: The work does not fit although the device is almost free.
         """
-        is_waiting, tries_left = False, 1  # one more, since another program may have ended just after the failure
+        is_waiting = False
+        # Even a free device gets one retry, since another program may have ended just after the failure.
+        may_retry_at_once = True
         while True:
-            if process_s() - self._limited_s >= POLL_INTERVAL_S:
-                self._limit()
+            if process_s() - self._limit_updated_s >= POLL_INTERVAL_S:
+                self._update_memory_limit()
             try:
                 result = work()
             except NoMemoryError as error:
-                what, cause = error.what, error.cause
+                what = error.what
+                cause = error.cause
             else:
                 if is_waiting:
-                    self._warn(f"{self._device.name} has memory again: the trainer goes on")
+                    self._warn(f"{self._device.name} has memory again: the trainer continues")
                 return result
-            release_memory()
-            held_bytes = max(map(int, self._ranks.gather(str(self._shortage.note()).encode())))
-            if self.has_stepped or held_bytes > DRIVER_AND_DESKTOP_SHARE * self._device.memory_bytes:
-                if not is_waiting:
-                    held = f", since other programs hold {format_size(held_bytes)}" if held_bytes else " at present"
-                    self._warn(f"the trainer waits: {what} does not fit into the memory of {self._device.name}{held}")
-                is_waiting = True
-                if not self._await_change(idle):
-                    return None
-            elif (tries_left := tries_left - 1) < 0:
-                raise NoMemoryError(what, self._device, cause)
-            self._limit()
 
-    def _await_change(self, idle: Idle) -> bool:
-        until_s = process_s() + _TRY_EVERY_S
+            release_memory()
+            held_bytes = max_bytes_held_by_others(self._shortage, self._ranks)
+            waiting_can_help = self.has_stepped or held_bytes > DRIVER_AND_DESKTOP_SHARE * self._device.memory_bytes
+            if waiting_can_help:
+                if not is_waiting:
+                    self._warn_of_wait(what, held_bytes)
+                is_waiting = True
+                if not self._wait_for_memory(idle):
+                    return None
+            elif may_retry_at_once:
+                may_retry_at_once = False
+            else:
+                raise NoMemoryError(what, self._device, cause)
+            self._update_memory_limit()
+
+    def _warn_of_wait(self, what: str, held_bytes: int) -> None:
+        reason = f", since other programs hold {format_size(held_bytes)}" if held_bytes else " at present"
+        self._warn(f"the trainer waits: {what} does not fit into the memory of {self._device.name}{reason}")
+
+    def _wait_for_memory(self, idle: Idle) -> bool:
+        """Wait until a retry is worthwhile. Return False if `idle` ends the wait first."""
+        retry_at_s = process_s() + _RETRY_INTERVAL_S
         while idle(POLL_INTERVAL_S):
-            if self._ranks.any(condition=self._shortage.has_eased() or process_s() > until_s):
+            if self._ranks.any(condition=self._shortage.has_eased() or process_s() > retry_at_s):
                 return True
         return False
 
-    def _limit(self) -> None:
+    def _update_memory_limit(self) -> None:
         keep_within_free(self._device)
-        self._limited_s = process_s()
+        self._limit_updated_s = process_s()

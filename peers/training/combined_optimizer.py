@@ -7,21 +7,23 @@ import torch
 
 
 class CombinedOptimizer(torch.optim.Optimizer):
-    """Several optimizers as one, each with its own parameters. They share their groups and states with this one."""
+    """Several optimizers that act as one. Each steps its own parameters, and shares this one's groups and states."""
 
     def __init__(self, parts: Sequence[torch.optim.Optimizer]) -> None:
-        super().__init__([group for part in parts for group in part.param_groups], {"lr": parts[0].defaults["lr"]})
+        groups = [group for part in parts for group in part.param_groups]
+        super().__init__(groups, {"lr": parts[0].defaults["lr"]})
         self._parts = parts
-        self._share()
+        self._share_with_parts()
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         super().load_state_dict(state_dict)
-        self._share()  # torch has replaced groups and states
+        self._share_with_parts()  # torch has replaced groups and states
 
-    def _share(self) -> None:
+    def _share_with_parts(self) -> None:
         groups = iter(self.param_groups)
         for part in self._parts:
-            part.state, part.param_groups = self.state, [next(groups) for _ in part.param_groups]
+            part.state = self.state
+            part.param_groups = [next(groups) for _ in part.param_groups]
 
     def step(self, closure: Callable[[], float] | None = None) -> Any:
         with torch.enable_grad():

@@ -1,11 +1,10 @@
-"""Compiles the built-in trainer's steps with `torch.compile` where that makes them faster: both ways are timed.
+"""Compiles the built-in trainer's passes with `torch.compile`, and keeps the result if it is measurably faster.
 
-Accelerators gain much, so compiling is tried before the first round. A processor gains little and compiles for a minute
-or more: there compiling is tried only after the trainer has worked for a while. Compiled code is kept in the trainer's
-scratch folder for the next start.
+Accelerators gain much, so they compile before the first round. A CPU gains little and compiles for a minute or more,
+so it tries only after the trainer has worked for a while. Compiled code is cached in the trainer's scratch folder.
 
-Layers are compiled one by one, and equal ones share their code. One graph of the whole model would take longer with
-every layer, and would return all gradients at once, beside the sums of earlier micro-batches.
+Layers are compiled one by one, and equal layers share their code. One graph of the whole model would take longer with
+every layer, and would return all gradients at once, in addition to the sums of earlier micro-batches.
 """
 
 import re
@@ -30,105 +29,147 @@ from peers.training.summing import bf16_embeddings, summing_forward
 from swarm.clock import process_s, thread_cpu_s
 
 WORTH_AFTER_S = 1800.0
-"""Seconds of work before a processor compiles, and before any device compiles for another micro-batch."""
-_MIN_TIMED, _MAX_TIMED, _TIMED_S = 3, 15, 1.0
-"""Gradients timed each way. Short ones vary more, and get more turns within so many seconds."""
+"""The seconds of work before a CPU compiles, and before any device compiles for another micro-batch."""
+# Each way is timed at least `_MIN_TIMINGS` times. Short passes vary more, so they are repeated within a budget.
+_MIN_TIMINGS = 3
+_MAX_TIMINGS = 15
+_TIMING_BUDGET_S = 1.0
 TINY_PARAMETERS = 2_000_000
-_REMEDY = "; for faster steps, install g++ and Python's headers (python3-dev)"
+"""A model with fewer parameters may be compiled as one graph."""
+_MISSING_COMPILER = r"C(\+\+)? compiler|Python\.h"
+_INSTALL_HINT = "; for faster steps, install g++ and Python's headers (python3-dev)"
 
 
 class StepCompiler:
-    """Attempts to compile one loss. All ranks make the same calls, and come to the same outcome."""
+    """Decides whether an accumulator uses a compiled loss. All ranks make the same calls and reach the same outcome."""
 
     def __init__(
         self, accumulator: Accumulator, make: Callable[[], Loss], model: Any, device: Device, shape: tuple[int, int]
     ) -> None:
-        """`make` gives a compiled loss for the present setting. `shape` is that of this rank's tokens in a step."""
+        """Prepare to compile, without doing so yet.
+
+        Args:
+            make: Returns a compiled loss for the accumulator's current setting.
+            shape: The shape of this rank's tokens in a step.
+        """
         self._accumulator = accumulator
         self._make = make
         self._model = model
         self._device = device
         self._shape = shape
-        self._tried: Setting | None = None
-        self._tried_s = process_s()
+        self._tried_setting: Setting | None = None
+        self._tried_at_s = process_s()
         self.unused: set[torch.Tensor] = set()
-        """Parameters that get no gradient in a plain pass. With one of zeros, weight decay would shrink them."""
+        """The parameters that get no gradient in a plain pass. Given one of zeros, weight decay would shrink them."""
 
     @property
     def is_due(self) -> bool:
-        """Whether the present setting is untried, and compiling takes little time beside the time worked."""
-        return self._tried != self._accumulator.setting and process_s() - self._tried_s > WORTH_AFTER_S
+        """Whether the current setting is untried, and compiling would take little time beside the time worked."""
+        return self._tried_setting != self._accumulator.setting and process_s() - self._tried_at_s > WORTH_AFTER_S
 
     def attempt(self) -> str:
-        """Compiles the loss, and returns the outcome in words. The model's weights stay as they are.
+        """Compile the loss, keep it if that pays, and return a sentence on the outcome. The weights do not change.
 
         Raises:
-            NoMemoryError: not even a plain pass fits.
+            NoMemoryError: Not even a plain pass fits.
         """
         accumulator = self._accumulator
-        tokens_BL = torch.randint(self._model.get_input_embeddings().weight.shape[0], self._shape)
-        accumulator.compiled, first = None, accumulator.setting
-        # Two micro-batches stand for all, since the second one finds gradients in place.
-        accumulator.backward(tokens_BL[: 2 * accumulator.micro_batch])  # finds out how many sequences fit
-        self.unused = {each for each in self._model.parameters() if each.grad is None}
+        vocabulary_size = self._model.get_input_embeddings().weight.shape[0]
+        tokens_BL = torch.randint(vocabulary_size, self._shape)
+
+        # Find the setting in which plain passes fit. Two micro-batches represent a whole batch, since the second one
+        # finds gradients in place.
+        accumulator.compiled = None
+        initial_setting = accumulator.setting
+        accumulator.backward(tokens_BL[: 2 * accumulator.micro_batch])
+        plain_setting = accumulator.setting
+        self.unused = {parameter for parameter in self._model.parameters() if parameter.grad is None}
+
         if self._device.kind == "cpu":
             torch._inductor.config.compile_threads = torch.get_num_threads()  # pyright: ignore
-        plain, accumulator.setting = accumulator.setting, first  # compiled passes need less memory
-        while True:
-            torch.compiler.reset()  # after eight variants of a function, torch would silently stop compiling it
-            accumulator.compiled = compiled = self._make()
-            rows = 2 * accumulator.micro_batch
-            timed = accumulator.attempt(tokens_BL[:rows]) or self._timed(tokens_BL[:rows], compiled)
-            if not (isinstance(timed, Failed) and timed.is_out_of_memory and accumulator.shrink(rows, timed.cause)):
-                break
-        clean_up(self._model)  # the cache has the blocks of both ways
-        self._tried, self._tried_s = accumulator.setting, process_s()
-        if isinstance(timed, Failed):
-            why = "that needs more memory" if timed.is_out_of_memory else "torch cannot do that here"
-            remedy = _REMEDY if re.search(r"C(\+\+)? compiler|Python\.h", timed.cause) else ""
-            outcome = f"steps are not compiled, for {why} ({timed.cause}){remedy}"
-        elif timed is None:
+        accumulator.setting = initial_setting  # compiled passes need less memory, so they search from the start
+        time_ratio = self._compile_and_time(tokens_BL)
+        clean_up(self._model)  # the allocator's cache has the blocks of both ways
+        self._tried_setting = accumulator.setting
+        self._tried_at_s = process_s()
+
+        if isinstance(time_ratio, Failed):
+            outcome = _describe_failure(time_ratio)
+        elif time_ratio is None:
             return "steps are compiled"
-        elif accumulator.ranks.broadcast(timed < 1):
-            return f"steps are compiled, and take {timed:.0%} of the time"
+        elif accumulator.ranks.broadcast(time_ratio < 1):
+            return f"steps are compiled, and take {time_ratio:.0%} of the time"
         else:
             outcome = "steps are not compiled: that would not make them faster"
-        accumulator.compiled, accumulator.setting, self._tried = None, plain, plain
+
+        accumulator.compiled = None
+        accumulator.setting = plain_setting
+        self._tried_setting = plain_setting
         return outcome
 
-    def _timed(self, tokens_BL: torch.Tensor, compiled: Loss) -> float | Failed | None:
-        """A compiled gradient's time, divided by a plain one's; None if only the compiled one fits.
+    def _compile_and_time(self, tokens_BL: torch.Tensor) -> float | Failed | None:
+        """Compile for ever smaller settings until one fits, and return its failure or the result of `_time_ratio`."""
+        accumulator = self._accumulator
+        while True:
+            torch.compiler.reset()  # after eight variants of a function, torch would silently stop compiling it
+            compiled = self._make()
+            accumulator.compiled = compiled
+            rows = 2 * accumulator.micro_batch
 
-        The two ways take turns, since a shared machine changes its speed.
-        """
-        plain: list[float] = []
-        quick: list[float] = []
+            outcome = accumulator.attempt(tokens_BL[:rows])
+            if outcome is None:
+                outcome = self._time_ratio(tokens_BL[:rows], compiled)
+            if not isinstance(outcome, Failed) or not outcome.is_out_of_memory:
+                return outcome
+            if not accumulator.shrink(rows, outcome.cause):
+                return outcome
+
+    def _time_ratio(self, tokens_BL: torch.Tensor, compiled: Loss) -> float | Failed | None:
+        """Return a compiled gradient's time divided by a plain one's, or None if only the compiled one fits."""
+        plain_times: list[float] = []
+        compiled_times: list[float] = []
         agree = self._accumulator.ranks.broadcast
-        while len(plain) < _MIN_TIMED or agree(len(plain) < _MAX_TIMED and sum(plain) < _TIMED_S):
-            plain_s, compiled_s = self._gradient_s(tokens_BL, None), self._gradient_s(tokens_BL, compiled)
+
+        def has_budget() -> bool:
+            return len(plain_times) < _MAX_TIMINGS and sum(plain_times) < _TIMING_BUDGET_S
+
+        # The two ways take turns, since the speed of a shared machine changes.
+        while len(plain_times) < _MIN_TIMINGS or agree(has_budget()):
+            plain_s = self._time_gradient(tokens_BL, None)
+            compiled_s = self._time_gradient(tokens_BL, compiled)
             if isinstance(compiled_s, Failed):
                 return compiled_s
             if isinstance(plain_s, Failed):
                 return None
-            plain.append(plain_s)
-            quick.append(compiled_s)
-        plain_s = median(plain)
-        return median(quick) / max(plain_s, 1e-9)
+            plain_times.append(plain_s)
+            compiled_times.append(compiled_s)
 
-    def _gradient_s(self, tokens_BL: torch.Tensor, compiled: Loss | None) -> float | Failed:
+        plain_s = median(plain_times)
+        return median(compiled_times) / max(plain_s, 1e-9)
+
+    def _time_gradient(self, tokens_BL: torch.Tensor, compiled: Loss | None) -> float | Failed:
+        """Return the seconds that one gradient takes, or its failure."""
         # On a shared CPU, wall time often makes the slower way look faster.
         now_s = thread_cpu_s if self._device.kind == "cpu" else process_s
         self._accumulator.compiled = compiled
         wait_for(self._device)
+
         began_s = now_s()
-        if (failed := self._accumulator.attempt(tokens_BL)) is not None:
-            return failed
+        failure = self._accumulator.attempt(tokens_BL)
+        if failure is not None:
+            return failure
         wait_for(self._device)
         return now_s() - began_s
 
 
+def _describe_failure(failure: Failed) -> str:
+    reason = "that needs more memory" if failure.is_out_of_memory else "torch cannot do that here"
+    hint = _INSTALL_HINT if re.search(_MISSING_COMPILER, failure.cause) else ""
+    return f"steps are not compiled, for {reason} ({failure.cause}){hint}"
+
+
 def compile_as_one_graph(loss: Loss) -> Loss:
-    """For a tiny model on a CPU, whose pass would take 6 % longer with a call for each layer."""
+    """Return the loss compiled as a whole. A tiny model on a CPU would take 6 % longer with a call for each layer."""
     compiler: Any = cache(partial(torch.compile, dynamic=False))
 
     def compiled(model: Any, tokens_BL: torch.Tensor) -> Any:
@@ -138,21 +179,30 @@ def compile_as_one_graph(loss: Loss) -> Loss:
 
 
 def compile_by_layer(loss: Loss, model: Any, summing: Sequence[nn.Module] = ()) -> Loss:
-    """The loss with compiled layers, final norm and work on logits. Outside of its calls the model stays plain."""
+    """Return the loss with compiled layers, final norm and work on logits. Outside its calls, the model stays plain.
+
+    Args:
+        summing: The linear layers that add straight into their weights' gradients (`peers.training.summing`).
+    """
     options: Any = {"joint_custom_post_pass": _SaveResidual()} if summing else None
     compiler = cache(partial(torch.compile, dynamic=False, options=options))
+
     children = list(model.get_decoder().children())
-    modules = [layer for each in children if isinstance(each, nn.ModuleList) for layer in each]
-    modules += [each for each in children if "Norm" in type(each).__name__]
+    modules: list[nn.Module] = []
+    for child in children:
+        if isinstance(child, nn.ModuleList):
+            modules.extend(child)
+    modules += [child for child in children if "Norm" in type(child).__name__]
 
     def compiled(model: Any, tokens_BL: torch.Tensor) -> Any:
         # `torch.compile` refuses some Pythons, so it is first called in a pass, whose failure all ranks hear of.
-        forwards = {each: compiler(each.forward) for each in modules}
+        forwards = {module: compiler(module.forward) for module in modules}
+        summing_forwards = {linear: summing_forward(linear) for linear in summing}
         with (
-            standing_in(forwards | {each: summing_forward(each) for each in summing}),
+            standing_in(forwards | summing_forwards),
             model.get_input_embeddings().register_forward_hook(bf16_embeddings) if summing else nullcontext(),
         ):
-            model.compiler = compiler
+            model.compiler = compiler  # the loss uses it for its work on logits
             try:
                 return loss(model, tokens_BL)
             finally:

@@ -1,4 +1,4 @@
-"""The settings of the built-in trainer or of a gateway, as its supervisor passes them. Imports nothing slow."""
+"""The settings that the supervisor passes to the built-in trainer or to a gateway. This module imports quickly."""
 
 import msgspec
 
@@ -9,18 +9,21 @@ class TrainerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """The trainer's settings, passed as one JSON argument."""
 
     parent_pid: int = 0
-    """The trainer ends with this process; 0 if the launcher sees to that."""
+    """The trainer ends when this process does. It is 0 if the sandbox's launcher ensures that instead."""
     control_fd: int
+    """The socket to the node."""
     shared_fd: int
+    """The shared memory through which the trainer and the node exchange vectors."""
     file_fd: int = -1
+    """The file for the vectors that are not in shared memory, or -1."""
     data: str
-    """A file that lists the files to train on and to score on (peers.data.handover)."""
+    """A file that lists the files to train on and to score on (`peers.data.handover`)."""
     packed: str
-    """The folder in which the text is kept as tokens."""
+    """The folder in which the tokenized text is kept."""
     provided: bool = False
     """Whether the run provides the text, as shards that the node puts into the scratch folder."""
     adopted: str = ""
-    """Folder with the tokenizer of the checkpoint that the run began from."""
+    """The folder with the tokenizer of the checkpoint that the run began from."""
     state: str = ""
     """The state folder, of which the trainer may read the model's files."""
     cluster: str = ""
@@ -29,4 +32,4 @@ class TrainerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     scratch: str = ""
     """The only other folder that the trainer may write to. It keeps the trainer's state for a restart."""
     export: str
-    """The folder to make at the end, for the Shared Base in the format of `transformers`."""
+    """The folder to create at the end, for the Shared Base in the format of `transformers`."""

@@ -1,4 +1,4 @@
-"""The things that both of the built-in trainer's loops begin with, and their reports to the node."""
+"""What the trainer's set-up hands to its two training loops, `inner_loop.py` and `private_loop.py`."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -29,59 +29,78 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, kw_only=True)
 class TrainerContext:
+    """The run, the data, the model and the device of a trainer, with its link to the node."""
+
     charter: Charter
     options: Choices
     data: TrainerData
+    """The peer's own files."""
     packed: PackedText | None
     """The peer's text, if it is already packed with the run's tokenizer."""
     provided: Mixture | None
-    """The run's own text, as shards that arrive while the trainer works; their tokenizer is in `packed`."""
+    """The run's own text, as shards that arrive while the trainer works. Their tokenizer is in `packed`."""
     reading: Reading
+    """How text is turned into this model's tokens."""
     model: Any
-    """Not yet on its device."""
+    """The model, which is not yet on its device."""
     frozen: FrozenWeights | None = None
-    """In an adapter run: puts the model on its device."""
+    """Puts the model on its device. Only adapter runs have it."""
     mode_selector: MemoryModeSelector | None = None
-    """In a run that trains all weights."""
+    """Chooses the memory mode. Only runs that train all weights have it."""
     device: Device
     end: TrainerEnd
+    """The trainer's end of the link to the node."""
     shared: SharedVectors
     score: Callable[[Any], Sequence[float]] | None
+    """Scores a model for quality votes, if the peer has held-out text."""
     scratch: Path
     ranks: Ranks
     is_sharded: bool
     """Whether every rank has only a part of the model."""
 
     def warn(self, text: str) -> None:
+        """Send a warning to the node."""
         self.end.send(Warned(text))
 
     def warn_of_wait(self, text: str) -> None:
+        """Send a warning about something that holds training up."""
         self.end.send(Warned(text, holds_up=True))
 
     def report_set_up(self, precision: str, micro_batch: int, reason: str) -> None:
-        """Reports how the trainer trains."""
+        """Report the trainer's device and settings to the node."""
         weights = self.frozen or self.mode_selector
+        if weights is not None:
+            reason = f"{weights.description}; {reason}"
+        device_name = self.device.name
+        if self.ranks.count != 1:
+            device_name = f"{self.ranks.count} x {device_name}"
+
         event = events.TrainerSetUp(
             device=self.device.kind,
-            name=self.device.name if self.ranks.count == 1 else f"{self.ranks.count} x {self.device.name}",
+            name=device_name,
             memory_bytes=self.device.memory_bytes,
             precision=precision,
             micro_batch=micro_batch,
             batch=self.charter.training.batch_size,
-            reason=reason if weights is None else f"{weights.description}; {reason}",
+            reason=reason,
             rung="float32" if self.mode_selector is None else self.mode_selector.memory_mode,
         )
         self.end.send(SetUp(event))
 
     def run_when_memory_allows(self, work: Callable[[], T]) -> T:
-        """Does work of the set-up, and waits if other programs hold the memory. Raises NoMemoryError, NetworkError."""
-        done: list[T] = []
-        waiting = MemoryWaiter(self.device, self.ranks, self.warn_of_wait)
-        waiting.retry_until_fits(lambda: done.append(work()), lambda seconds: idle_in_set_up(self.end, seconds))
-        return done[0]
+        """Run a part of the set-up and return its result, waiting first if other programs hold the memory.
+
+        Raises:
+            NoMemoryError: The work does not fit although the device is almost free.
+            NetworkError: The node stopped during the wait.
+        """
+        results: list[T] = []
+        waiter = MemoryWaiter(self.device, self.ranks, self.warn_of_wait)
+        waiter.retry_until_fits(lambda: results.append(work()), lambda seconds: idle_in_set_up(self.end, seconds))
+        return results[0]
 
     def join(self, inner: Any, training: Training) -> SwarmOptimizer:
-        """Waits for the first base, and loads it into the model."""
+        """Wait for the first Shared Base, load it into the model, and return the swarm's optimizer around `inner`."""
         chunk_elements = self.charter.reduce.chunk_elements
         named, buffers = vector_by_config(self.model, self.charter.model)
         optimizer = SwarmOptimizer(
@@ -92,7 +111,8 @@ class TrainerContext:
 
 
 def idle_in_set_up(end: TrainerEnd, seconds: float) -> bool:
-    """Passes some time. Raises NetworkError if the node stops: before the trainer's hello it says nothing else."""
+    """Wait for `seconds` during the set-up, and return True. Raises NetworkError if the node stops meanwhile."""
+    # Before the trainer's hello, the only thing that the node may send is that it stops.
     if end.has_message(seconds):
         raise NetworkError("the node has stopped")
     return True

@@ -1,6 +1,6 @@
-"""Feeds tokens to inner steps: a thread draws them ahead.
+"""Feeds tokens to inner steps from a background thread that draws batches ahead.
 
-Buffers are pinned where the system allows that, so that no step waits for their copy. They take no accelerator memory.
+Batches are pinned where the system allows it, so that no step waits for their copy. They take no accelerator memory.
 
 Shapes: b sequences of L tokens each, plus the token to predict.
 """
@@ -18,15 +18,14 @@ from torch import Tensor
 from peers.machine.accelerator import Device
 from swarm.clock import process_s
 
-_AHEAD = 4
-"""Batches that are drawn ahead."""
-_TICK_S = 0.2
+_PREFETCHED_BATCHES = 4
+_CLOSE_POLL_S = 0.2
 _PATIENCE_S = 2.0
-"""A step that waits longer for its tokens says so."""
+"""A step that waits longer than this for its tokens reports it."""
 
 
 class Feed:
-    """Gives each step as many sequences as it wants. Use as a context manager."""
+    """A prefetching source of tokens that gives each step as many sequences as it wants. It is a context manager."""
 
     def __init__(
         self,
@@ -35,73 +34,87 @@ class Feed:
         taken: int = 0,
         starved: Callable[[], None] = lambda: None,
     ) -> None:
-        """
+        """Start the thread that draws batches.
+
         Args:
-            batches: an endless stream of [B, L+1] tokens, from which a thread draws.
-            taken: sequences that an earlier feed gave to steps.
-            starved: called in the step's thread when it has waited for a batch for some seconds.
+            batches: An endless stream of tokens [B, L+1].
+            taken: The number of sequences that earlier feeds gave to steps.
+            starved: Called in the step's thread when it has waited some seconds for a batch.
         """
-        self._starved = starved
+        self._on_starved = starved
         self.taken = taken
-        """Sequences given to steps, by earlier feeds too."""
+        """The number of sequences given to steps, by earlier feeds too."""
         self.waited_s = 0.0
-        """Time in which steps waited for tokens."""
+        """The time that steps have spent waiting for tokens."""
         self._batches = batches
-        self._may_pin = device.kind not in ("cpu", "mps")  # a Mac has one memory
-        self._drawn: queue.Queue[Tensor | BaseException] = queue.Queue(_AHEAD)
+        self._may_pin = device.kind not in ("cpu", "mps")  # a Mac's CPU and GPU share their memory
+        self._queue: queue.Queue[Tensor | BaseException] = queue.Queue(_PREFETCHED_BATCHES)
         self._ready: list[Tensor] = []
+        """The sequences that have left the queue, but that no step has taken yet."""
         self._failure: BaseException | None = None
-        """The reason why no more can be drawn."""
-        self._is_over = threading.Event()
+        """The error that ended the drawing thread."""
+        self._is_closed = threading.Event()
         self._thread = threading.Thread(target=self._draw, name="feed", daemon=True)
         self._thread.start()
 
     def take(self, sequences: int) -> Tensor:
-        """The next `sequences` sequences [b, L+1]. Raises DataError if the text is unreadable."""
+        """Return the next `sequences` sequences [b, L+1]. Raises DataError if the text is unreadable."""
         began_s = process_s()
         while sum(map(len, self._ready)) < sequences:
-            if isinstance(drawn := self._failure or self._next(), BaseException):
-                self._failure = drawn
-                raise drawn
-            self._ready.append(drawn)
+            self._ready.append(self._next_batch())
         self.waited_s += process_s() - began_s
-        together = self._ready[0] if len(self._ready[0]) >= sequences else torch.cat(self._ready)
-        rest = [together[sequences:], *(self._ready[1:] if together is self._ready[0] else ())]
-        self._ready = [each for each in rest if len(each)]
+
+        if len(self._ready[0]) >= sequences:
+            tokens_BL, *later = self._ready
+        else:
+            tokens_BL = torch.cat(self._ready)
+            later = []
+        self._ready = [rows for rows in (tokens_BL[sequences:], *later) if len(rows)]
         self.taken += sequences
-        return together[:sequences]
+        return tokens_BL[:sequences]
 
     def __enter__(self) -> "Feed":
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._is_over.set()
+        self._is_closed.set()
         self._thread.join()
 
-    def _next(self) -> Tensor | BaseException:
+    def _next_batch(self) -> Tensor:
+        """Wait for the next batch. Once the drawing thread has failed, every call raises its error."""
+        if self._failure is not None:
+            raise self._failure
+
+        batch = self._get()
+        if isinstance(batch, BaseException):
+            self._failure = batch
+            raise batch
+        return batch
+
+    def _get(self) -> Tensor | BaseException:
         with suppress(queue.Empty):
-            return self._drawn.get(timeout=_PATIENCE_S)
-        self._starved()
-        return self._drawn.get()
+            return self._queue.get(timeout=_PATIENCE_S)
+        self._on_starved()
+        return self._queue.get()
 
     def _draw(self) -> None:
         try:
             for batch_BL in self._batches:
-                if not self._put(self._pinned(torch.from_numpy(batch_BL))):
+                if not self._put(self._pin(torch.from_numpy(batch_BL))):
                     return
         except BaseException as error:  # noqa: BLE001 - the step raises it
             self._put(error)
 
-    def _put(self, drawn: Tensor | BaseException) -> bool:
-        """False if the feed was closed."""
-        while not self._is_over.is_set():
+    def _put(self, item: Tensor | BaseException) -> bool:
+        """Queue an item once there is space. Return False if the feed was closed first."""
+        while not self._is_closed.is_set():
             with suppress(queue.Full):
-                self._drawn.put(drawn, timeout=_TICK_S)
+                self._queue.put(item, timeout=_CLOSE_POLL_S)
                 return True
         return False
 
-    def _pinned(self, batch_BL: Tensor) -> Tensor:
-        """The batch in pinned memory, which the device reads by itself; unchanged if the system has no such memory."""
+    def _pin(self, batch_BL: Tensor) -> Tensor:
+        """Return the batch in pinned memory, which the device reads by itself, or unchanged if the system has none."""
         if self._may_pin:
             try:
                 return batch_BL.pin_memory()

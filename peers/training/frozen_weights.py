@@ -12,20 +12,22 @@ from peers.training.attempts import require
 from swarm.diloco.ranks import ALONE, Ranks
 from swarm.errors import DeviceError
 
-_SPARE = 1 / 32
-"""A share of the device that 16-bit weights leave free. A layer's NF4 codes need room before its weights are freed."""
+_SPARE_SHARE = 1 / 32
+"""The share of the device that 16-bit weights leave free, since a layer's NF4 codes are made before it is freed."""
 
 
 class FrozenWeights:
-    """All ranks make the same calls."""
+    """Places an adapter run's model on the device, and falls back to NF4. All ranks make the same calls."""
 
     def __init__(
         self, model: Any, holding: Holding, device: Device, ranks: Ranks = ALONE, *, is_auto: bool = False
     ) -> None:
-        """
+        """Remember the model, without moving it yet.
+
         Args:
-            model: from `peers.models.lora.frozen.mapped`.
-            is_auto: whether the form was predicted, and not typed. Only then may it change.
+            model: A model from `peers.models.lora.frozen.mapped`.
+            holding: The form and the precision to begin with.
+            is_auto: Whether the form was predicted, and not chosen by the user. Only then may it change.
         """
         self.form: Form = holding.form
         self.precision: Precision = holding.precision
@@ -38,14 +40,17 @@ class FrozenWeights:
 
     @property
     def description(self) -> str:
-        """For the screen."""
-        own = "fp16" if self._model.get_input_embeddings().weight.dtype == torch.float16 else "bf16"
+        """The form of the weights, as a phrase for the screen."""
+        is_fp16 = self._model.get_input_embeddings().weight.dtype == torch.float16
+        stored_type = "fp16" if is_fp16 else "bf16"
         if self.form == "bf16":
-            return f"frozen weights in {own}"
-        return "frozen weights in NF4" + (f", since {own} does not fit" if self._is_auto else "")
+            return f"frozen weights in {stored_type}"
+        if self._is_auto:
+            return f"frozen weights in NF4, since {stored_type} does not fit"
+        return "frozen weights in NF4"
 
     def place(self) -> None:
-        """Puts the model on the device, unless it is there. Raises NoMemoryError; it may be called again."""
+        """Put the model on the device, unless it is there. After a NoMemoryError, it may be called again."""
         while not self._is_placed:
             try:
                 require("the model", self._place, self._device, self._ranks)
@@ -56,10 +61,11 @@ class FrozenWeights:
             release_memory()
 
     def step_down(self) -> bool:
-        """Makes NF4 the form of the next `place`. False if it is already, or if the user has chosen."""
+        """Make the next `place` use NF4. Return False if the weights are NF4 already, or the user chose their form."""
         if not self._may_step_down:
             return False
-        self.form, self._is_placed = "nf4", False
+        self.form = "nf4"
+        self._is_placed = False
         return True
 
     @property
@@ -67,7 +73,7 @@ class FrozenWeights:
         return self.form == "bf16" and self._is_auto
 
     def _place(self) -> None:
-        spare_bytes = round(_SPARE * self._device.memory_bytes) if self._may_step_down else 0
+        spare_bytes = round(_SPARE_SHARE * self._device.memory_bytes) if self._may_step_down else 0
         spare = torch.empty(spare_bytes, dtype=torch.uint8, device=self._device.kind)
         try:
             place(self._model, self._device.kind, self.form)

@@ -1,4 +1,4 @@
-"""Scores a Shared Base on text that the trainer never trains on. Scoring that does not fit into memory is left out.
+"""Scores a Shared Base on text that the trainer never trains on. Scoring is skipped while it does not fit into memory.
 
 The held-out loss takes at most a hundredth of a round's computing, except in runs with few and small steps.
 
@@ -21,59 +21,66 @@ from peers.training.sharding import is_sharded
 from peers.training.step import InnerStep
 from swarm.diloco.ranks import Ranks
 
-_SHARE = 0.03
-"""Share of a round's sequences: a forward pass costs a third of a step."""
-_LEAST = 4
+_SCORED_SHARE = 0.03
+"""The share of a round's sequences that is scored. A forward pass costs a third of a step."""
+_MIN_SEQUENCES = 4
 T = TypeVar("T")
 Warn = Callable[[str], None]
 
 
-class _Scoring:
-    """Halves the sequences of a pass until they fit. Warns once for each spell in which not even one does."""
+class _ShrinkingScorer:
+    """Runs a scoring function with ever fewer sequences a pass until it fits into memory.
 
-    def __init__(self, left_out: str, ranks: Ranks, warn: Warn) -> None:
-        self._left_out = left_out
+    If not even one sequence fits, it warns once, and again only after scoring has worked in between.
+    """
+
+    def __init__(self, consequence: str, ranks: Ranks, warn: Warn) -> None:
+        self._consequence = consequence
         self._ranks = ranks
         self._warn = warn
         self._has_warned = False
 
-    def __call__(self, model: Any, score: Callable[[int], T], at_once: int) -> T | None:
+    def __call__(self, model: Any, score: Callable[[int], T], pass_size: int) -> T | None:
+        """Return `score(size)` for the largest size that fits, or None if none does."""
         model.zero_grad(set_to_none=True)  # the last step has used them
         scores: list[T] = []
-        while (failed := attempt(lambda size=at_once: scores.append(score(size)), self._ranks)) is not None:
+        while True:
+            failure = attempt(lambda size=pass_size: scores.append(score(size)), self._ranks)
+            if failure is None:
+                self._has_warned = False
+                return scores[-1]
+
             clean_up(model)
-            if at_once == 1:
+            if pass_size == 1:
                 if not self._has_warned:
-                    self._warn(f"{self._left_out} while scoring does not fit into memory ({failed.cause})")
+                    self._warn(f"{self._consequence} while scoring does not fit into memory ({failure.cause})")
                 self._has_warned = True
                 return None
-            at_once = (at_once + 1) // 2
-        self._has_warned = False
-        return scores[-1]
+            pass_size = (pass_size + 1) // 2
 
 
 class HeldOutText:
-    """A fixed set of held-out sequences, for the loss of every new base."""
+    """A fixed set of held-out sequences, on which the loss of every new Shared Base is measured."""
 
     def __init__(self, tokens_HL: NDArray[Any], step: InnerStep, warn: Warn = lambda text: None) -> None:
-        wanted = max(_LEAST, int(_SHARE * step.training.round_steps * step.training.batch_size))
-        every = max(1, len(tokens_HL) // wanted)
-        self._tokens_HL = torch.from_numpy(tokens_HL[::every][:wanted])
+        count = max(_MIN_SEQUENCES, int(_SCORED_SHARE * step.training.round_steps * step.training.batch_size))
+        stride = max(1, len(tokens_HL) // count)
+        self._tokens_HL = torch.from_numpy(tokens_HL[::stride][:count])
         self._step = step
-        self._scoring = _Scoring("no held-out loss is shown", step.options.ranks, warn)
+        self._scorer = _ShrinkingScorer("no held-out loss is shown", step.options.ranks, warn)
 
     def loss_of(self, model: Any) -> Tensor | None:
-        """Mean nats a target []; None if there is too little text to hold any out, or too little memory."""
+        """Return the mean loss [] in nats per target, or None if no text is held out or memory is too short."""
         if not len(self._tokens_HL):
             return None
-        at_once = min(len(self._tokens_HL), self._step.accumulator.micro_batch)
+        pass_size = min(len(self._tokens_HL), self._step.accumulator.micro_batch)
         with evaluating(model):
-            return self._scoring(model, lambda size: self._mean(model, size), at_once)
+            return self._scorer(model, lambda size: self._mean_loss(model, size), pass_size)
 
-    def _mean(self, model: Any, at_once: int) -> Tensor:
+    def _mean_loss(self, model: Any, pass_size: int) -> Tensor:
         step = self._step
         total = torch.zeros((), device=step.device.kind)
-        for piece_hL in self._tokens_HL.split(at_once):
+        for piece_hL in self._tokens_HL.split(pass_size):
             weight = count_targets(piece_hL) / step.training.sequence_length
             with step.accumulator.autocast():
                 total += step.loss_of_text(model, piece_hL.to(step.device.kind)).float() * weight
@@ -83,16 +90,21 @@ class HeldOutText:
 def make_vote_scorer(
     reading: Reading, text: bytes, window: int, ranks: Ranks, warn: Warn, answers: Sequence[Answers] = ()
 ) -> Callable[[Any], Sequence[float]]:
-    """A scorer for quality votes: bits per byte of each piece of a text and of answers; none if memory is too short."""
-    scoring = _Scoring("this peer casts no quality votes", ranks, warn)
+    """Return the function that scores a model for quality votes.
 
-    def pieces(model: Any, at_once: int) -> list[float]:
-        of_text = reading.piecewise(text, window, at_once)(model) if text else ()
-        return [*of_text, *(bits_per_answer_byte(model, each) for each in answers)]
+    It returns the bits per byte of each piece of `text` and of each of `answers`, or nothing if memory is too short.
+    """
+    scorer = _ShrinkingScorer("this peer casts no quality votes", ranks, warn)
+
+    def score_pieces(model: Any, pass_size: int) -> list[float]:
+        text_scores = reading.piecewise(text, window, pass_size)(model) if text else ()
+        answer_scores = [bits_per_answer_byte(model, group) for group in answers]
+        return [*text_scores, *answer_scores]
 
     def score(model: Any) -> Sequence[float]:
         # A scorer of bytes halves larger passes by itself, and would leave the other ranks in the middle of a layer.
-        most = 1 if is_sharded(model) else WINDOWS_AT_ONCE
-        return scoring(model, lambda size: pieces(model, size), most) or ()
+        max_pass_size = 1 if is_sharded(model) else WINDOWS_AT_ONCE
+        scores = scorer(model, lambda size: score_pieces(model, size), max_pass_size)
+        return scores or ()
 
     return score

@@ -1,8 +1,8 @@
 """The built-in trainer's loop without differential privacy: batches, inner steps and progress reports.
 
-`train_on_tokens` sets it up with packed text, the step, the kept state and the held-out loss. A round begins and ends
-inside `optimizer.count_step`, which waits for the next Shared Base. Apart from that, only a loss that is shown waits
-for the device.
+`train_on_tokens` sets up the packed text, the step, the saved optimizer state and the held-out loss, and then calls
+`run_inner_loop`. One round ends and the next begins inside `optimizer.count_step`, which waits for the new Shared Base.
+Apart from that, the loop waits for the device only to read a loss that is shown.
 """
 
 import math
@@ -47,35 +47,38 @@ from swarm.storage import write_budget
 from swarm.vector.grid import Readable
 
 _SHARE_EVERY_S = 5.0
-_LOOKED_EVERY_S = 0.5
-"""Seconds between checks whether the device skipped steps."""
+"""The time between two reports of the share of the first step that is done."""
+_SKIP_CHECK_INTERVAL_S = 0.5
+"""The time between two checks of whether the device skipped steps."""
 
 
 class SkippedSteps:
-    """Reports the first, second, fourth, eighth skipped step and so on, so that reports stay rare."""
+    """Counts skipped steps, and reports the first, second, fourth, eighth and so on, so that reports stay rare."""
 
-    def __init__(self, say: Callable[[int, int], None]) -> None:
-        """`say` is called with the number of skipped steps, and the number in a row."""
-        self._say = say
+    def __init__(self, report: Callable[[int, int], None]) -> None:
+        """`report` is called with the total number of skipped steps, and the number skipped in a row."""
+        self._report = report
         self._total = 0
         self._in_a_row = 0
 
     def observe(self, *, was_made: bool) -> None:
-        """Call it after each inner step."""
+        """Count the outcome of one inner step."""
         if was_made:
             self._in_a_row = 0
             return
+
         self._total += 1
         self._in_a_row += 1
-        if self._total & (self._total - 1) == 0:
-            self._say(self._total, self._in_a_row)
+        is_power_of_two = self._total.bit_count() == 1
+        if is_power_of_two:
+            self._report(self._total, self._in_a_row)
 
 
 class Tokens(Protocol):
-    """The source of tokens for steps."""
+    """A source of tokens for steps."""
 
     def take(self, sequences: int) -> Tensor:
-        """This process's share [b, L+1] of the next `sequences` sequences."""
+        """Return this process's share [b, L+1] of the next `sequences` sequences."""
         ...
 
 
@@ -84,156 +87,205 @@ def run_inner_loop(
     step: InnerStep,
     feed: Tokens,
     end: TrainerEnd,
-    kept: StateKeeper,
+    keeper: StateKeeper,
     at_base: Callable[[], None] = lambda: None,
     between_steps: Callable[[], None] = lambda: None,
 ) -> None:
-    """Makes inner steps until the node has stopped. Calls `at_base` for each new base, before its first step.
+    """Make inner steps until the node has stopped.
+
+    Args:
+        keeper: Saves the inner optimizer's state for a restart.
+        at_base: Called for each new Shared Base, before its first step.
+        between_steps: Called before every step.
 
     Raises:
-        NoMemoryError: no step fits, although the device is all but free.
+        NoMemoryError: No step fits, although the device is almost free.
     """
-    training, tell = step.training, step.report
+    training = step.training
     optimizer.least_tokens = training.sequence_length
+    progress_hooks = _report_first_step_progress(step, end)
+    skipped = SkippedSteps(lambda steps, in_a_row: end.send(Skipped(optimizer.round, steps, in_a_row)))
+    waiter = MemoryWaiter(step.device, step.options.ranks, lambda text: end.send(Warned(text, holds_up=True)))
 
-    def look() -> None:
+    def count_skipped_steps() -> None:
         for was_made in step.updater.were_made():
             skipped.observe(was_made=was_made)
 
-    def keep() -> None:
-        look()
-        if cause := kept.keep(optimizer.round, optimizer.steps):
-            tell(cause)
+    def save_state() -> None:
+        count_skipped_steps()
+        failure = keeper.keep(optimizer.round, optimizer.steps)
+        if failure:
+            step.report(failure)
 
     def make_step(tokens_BL: Tensor) -> Tensor:
         set_rate(optimizer, training)
         return step(tokens_BL)
 
-    hooks = _report_gradients(step, end)
-    skipped = SkippedSteps(lambda steps, in_a_row: end.send(Skipped(optimizer.round, steps, in_a_row)))
-    waiting = MemoryWaiter(step.device, step.options.ranks, lambda text: end.send(Warned(text, holds_up=True)))
-    optimizer.handed_over = keep
-    tell("; ".join(filter(None, ("as this machine was found", kept.start_message))))
-    round_number, looked_s = 0, process_s()
+    optimizer.handed_over = save_state
+    reason = "as this machine was found"
+    if keeper.start_message:
+        reason += f"; {keeper.start_message}"
+    step.report(reason)
+
+    round_number = 0
+    skips_checked_s = process_s()
     while not optimizer.is_finished:
         if optimizer.round != round_number:
             round_number = optimizer.round
             at_base()
         between_steps()
-        tokens_BL = feed.take(_sequences_left(optimizer.tokens_left, training))
-        if (nats := waiting.retry_until_fits(partial(make_step, tokens_BL), optimizer.idle)) is None:
+
+        tokens_BL = feed.take(_next_batch_size(optimizer.tokens_left, training))
+        loss = waiter.retry_until_fits(partial(make_step, tokens_BL), optimizer.idle)
+        if loss is None:
             return
-        waiting.has_stepped = True
-        while hooks:
-            hooks.pop().remove()
-        optimizer.report(tokens=tokens_BL.shape[0] * (tokens_BL.shape[1] - 1), loss=nats)
+        waiter.has_stepped = True
+        while progress_hooks:
+            progress_hooks.pop().remove()
+
+        optimizer.report(tokens=tokens_BL.shape[0] * (tokens_BL.shape[1] - 1), loss=loss)
         optimizer.count_step()
-        if process_s() - looked_s > _LOOKED_EVERY_S:
-            look()
-            looked_s = process_s()
-    if waiting.has_stepped:
-        kept.keep(optimizer.round, optimizer.steps, is_last=True)  # the node is gone, and hears of no failure
+        if process_s() - skips_checked_s > _SKIP_CHECK_INTERVAL_S:
+            count_skipped_steps()
+            skips_checked_s = process_s()
+
+    if waiter.has_stepped:
+        keeper.keep(optimizer.round, optimizer.steps, is_last=True)  # the node is gone, so a failure is not reported
 
 
-def _report_gradients(step: InnerStep, end: TrainerEnd) -> list[RemovableHandle]:
-    """Reports how far a CPU's first step is, which may take minutes. An accelerator lags behind such hooks."""
-    weights = [each for each in step.model.parameters() if each.requires_grad and step.device.kind == "cpu"]
-    done, told_s = 0.0, process_s()
+def _report_first_step_progress(step: InnerStep, end: TrainerEnd) -> list[RemovableHandle]:
+    """Install hooks that report the progress of a CPU's first step, which may take minutes, and return them."""
+    # An accelerator lags behind such hooks, so it gets none.
+    is_on_cpu = step.device.kind == "cpu"
+    weights = [parameter for parameter in step.model.parameters() if parameter.requires_grad and is_on_cpu]
+    share_done = 0.0
+    reported_s = process_s()
 
-    def count(_: Tensor) -> None:
-        nonlocal done, told_s
-        done = min(0.99, done + 1 / len(weights) / math.ceil(step.rows / step.accumulator.micro_batch))
-        if process_s() - told_s > _SHARE_EVERY_S:
-            told_s = process_s()
-            with suppress(NetworkError):  # a node may have said `Stop` and ended
-                end.send(Busy(f"training: the first step has {done:.0%} of its gradients", done))
+    def count_gradient(_: Tensor) -> None:
+        nonlocal share_done, reported_s
+        passes = math.ceil(step.rows / step.accumulator.micro_batch)
+        share_done = min(0.99, share_done + 1 / len(weights) / passes)
+        if process_s() - reported_s > _SHARE_EVERY_S:
+            reported_s = process_s()
+            with suppress(NetworkError):  # the node may have sent `Stop` and ended
+                end.send(Busy(f"training: the first step has {share_done:.0%} of its gradients", share_done))
 
-    return [each.register_post_accumulate_grad_hook(count) for each in weights]
+    return [weight.register_post_accumulate_grad_hook(count_gradient) for weight in weights]
 
 
-def _sequences_left(tokens_left: int | None, training: Training) -> int:
-    """Sequences in the next batch: fewer than the charter's only if the round has no time for more."""
+def _next_batch_size(tokens_left: int | None, training: Training) -> int:
+    """Return the sequences of the next batch, which are fewer than the charter's only if the round lacks the time."""
     if tokens_left is None:
         return training.batch_size
     return max(1, min(training.batch_size, tokens_left // training.sequence_length))
 
 
 def train_on_tokens(run: TrainerContext, packed_folder: Path) -> Readable:
-    """Trains until the node stops, and returns the Shared Base."""
-    device, training, ranks, seed = run.device, run.charter.training, run.ranks, run.options.seed
-    packed = run.packed or _pack(run, packed_folder)
+    """Train on packed tokens until the node stops, and return the Shared Base."""
+    training = run.charter.training
+    ranks = run.ranks
+    seed = run.options.seed
+
+    packed = run.packed
+    if packed is None:
+        packed = _pack_text(run, packed_folder)
     if run.provided is None:
-        place = CorpusPosition(run.scratch, training, seed, packed.digest)
-        sampler = PackedSampler(packed.shards, training.batch_size, training.sequence_length, seed, place.load())
+        position = CorpusPosition(run.scratch, training, seed, packed.digest)
+        sampler = PackedSampler(packed.shards, training.batch_size, training.sequence_length, seed, position.load())
     else:
-        place = sampler = run.provided
-    warn_once = cache(run.warn)
-    step = _step(run, packed)
-    kept = _kept(run, step)
-    shared = ranks.broadcast_bytes(lambda: b"" if run.provided is None else run.provided.shared_held_out().tobytes())
-    scored = np.frombuffer(shared or ranks.broadcast_bytes(lambda: sampler.held_out().tobytes()), np.int64).copy()
-    held_out = HeldOutText(scored.reshape(-1, training.sequence_length + 1), step, run.warn)
-    if device.kind != "cpu" and step.may_compile:
+        # The mixture of the run's text both draws sequences and saves its position.
+        position = run.provided
+        sampler = run.provided
+
+    step = _make_step(run, packed)
+    keeper = _load_optimizer_state(run, step)
+    held_out_HL, is_held_out_shared = _broadcast_held_out(run, lambda: sampler.held_out().tobytes())
+    held_out = HeldOutText(held_out_HL, step, run.warn)
+    if run.device.kind != "cpu" and step.may_compile:
         step.report(run.run_when_memory_allows(lambda: _compile(run, step)))  # while the node fetches the state
     optimizer = run.join(step.inner, training)
+
+    warn_once = cache(run.warn)
+    final_round = 0
+
+    def report_held_out_loss() -> None:
+        nats = optimizer.of_base(held_out.loss_of)
+        if nats is not None:
+            loss = float(nats) if math.isfinite(nats) else None
+            run.end.send(HeldOut(optimizer.round - 1, loss, is_shared=is_held_out_shared))
+
+    def at_final_base() -> None:
+        nonlocal final_round
+        final_round = optimizer.round
+        report_held_out_loss()
+
+    def at_base() -> None:
+        for sentence in sampler.sentences:  # the run's shards are opened one by one, in the feed's thread
+            warn_once(sentence)
+        if step.may_compile and ranks.broadcast(step.compiler.is_due):
+            with suppress(NoMemoryError):  # the next step waits for memory
+                step.report(_compile(run, step))
+        if optimizer.round != final_round:
+            report_held_out_loss()
+
+    optimizer.at_final_base = at_final_base
     with ExitStack() as stack:
-        feed, auditing, source = None, None, "the disk" if run.provided is None else "other peers"
+        # Only the first rank draws tokens and takes part in spot checks.
+        feed = None
+        checker = None
         if ranks.is_first:
-            starved = partial(run.end.send, Busy(f"the trainer waits for more text from {source}"))
-            feed = own = stack.enter_context(Feed(sampler.batches(), device, sampler.drawn, starved))
-            if run.provided is not None and run.charter.admits_volunteers:  # an amendment may bring audits
-                auditing = SpotChecker(Run(run.charter), step, SpotCheckFiles(run.scratch), run.provided.starts)
+            source = "the disk" if run.provided is None else "other peers"
+            report_wait = partial(run.end.send, Busy(f"the trainer waits for more text from {source}"))
+            own_feed = stack.enter_context(Feed(sampler.batches(), run.device, sampler.drawn, report_wait))
+            feed = own_feed
+            if run.provided is not None and run.charter.admits_volunteers:  # an amendment may turn spot checks on
+                checker = SpotChecker(Run(run.charter), step, SpotCheckFiles(run.scratch), run.provided.starts)
 
             def before_update() -> None:
-                save_position(place.keep, own.taken, run.charter)
-                if auditing is not None:
-                    auditing.claim(optimizer.round, own.taken)
+                save_position(position.keep, own_feed.taken, run.charter)
+                if checker is not None:
+                    checker.claim(optimizer.round, own_feed.taken)
 
             optimizer.before_update = before_update
 
-        def score() -> None:
-            if (nats := optimizer.of_base(held_out.loss_of)) is not None:
-                loss = float(nats) if math.isfinite(nats) else None
-                run.end.send(HeldOut(optimizer.round - 1, loss, is_shared=bool(shared)))
-
-        def score_final() -> None:
-            nonlocal final_round
-            final_round = optimizer.round
-            score()
-
-        final_round, optimizer.at_final_base = 0, score_final
-
-        def at_base() -> None:
-            for sentence in sampler.sentences:  # the run's shards are opened one by one, in the feed's thread
-                warn_once(sentence)
-            if step.may_compile and ranks.broadcast(step.compiler.is_due):
-                with suppress(NoMemoryError):  # the next step waits for memory
-                    step.report(_compile(run, step))
-            if optimizer.round != final_round:
-                score()
-
-        drawn = feed if feed is not None and ranks.count == 1 else RankedFeed(feed, ranks, training)
-        run_inner_loop(optimizer, step, drawn, run.end, kept, at_base, auditing.advance if auditing else lambda: None)
+        tokens = feed if feed is not None and ranks.count == 1 else RankedFeed(feed, ranks, training)
+        between_steps = checker.advance if checker else lambda: None
+        run_inner_loop(optimizer, step, tokens, run.end, keeper, at_base, between_steps)
         if feed is not None:
             with suppress(StateError):  # no update has left with the steps since the last save
-                place.keep(feed.taken)
+                position.keep(feed.taken)
     return optimizer.stored_base_N
 
 
 def save_position(save: Callable[[int], None], sequences: int, charter: Charter) -> None:
-    """Saves the position in the text before an update leaves. Only under secure sums, a failure raises StateError."""
+    """Save the position in the text before an update leaves. A failure raises StateError only under secure sums."""
     try:
         save(sequences)
     except StateError as error:
         # The same update in two secure sums would cancel out of their difference, and hide no other.
         if isinstance(charter.aggregation, SecureSum):
-            why = "Under secure sums, no update leaves before the position in the text is saved"
-            raise StateError(f"{error}. {why}: repair the disk or make room, and start again") from error
+            rule = "Under secure sums, no update leaves before the position in the text is saved"
+            raise StateError(f"{error}. {rule}: repair the disk or make room, and start again") from error
 
 
 def broadcast_path(ranks: Ranks, find: Callable[[], Path]) -> Path:
-    """The path that the first rank finds, for all ranks."""
-    return Path(os.fsdecode(ranks.broadcast_bytes(lambda: os.fsencode(find()))))
+    """Call `find` on the first rank, and return its path on all ranks."""
+    encoded_path = ranks.broadcast_bytes(lambda: os.fsencode(find()))
+    return Path(os.fsdecode(encoded_path))
+
+
+def _broadcast_held_out(run: TrainerContext, read_own: Callable[[], bytes]) -> tuple[np.ndarray, bool]:
+    """Return the held-out tokens [H, L+1] on all ranks, and whether they are those that the whole run shares."""
+
+    def read_shared() -> bytes:
+        return b"" if run.provided is None else run.provided.shared_held_out().tobytes()
+
+    data = run.ranks.broadcast_bytes(read_shared)
+    is_shared = bool(data)
+    if not is_shared:
+        data = run.ranks.broadcast_bytes(read_own)
+    tokens = np.frombuffer(data, np.int64).copy()
+    return tokens.reshape(-1, run.charter.training.sequence_length + 1), is_shared
 
 
 def _compile(run: TrainerContext, step: InnerStep) -> str:
@@ -241,29 +293,51 @@ def _compile(run: TrainerContext, step: InnerStep) -> str:
     return step.compile()
 
 
-def _pack(run: TrainerContext, folder: Path) -> PackedText:
+def _pack_text(run: TrainerContext, folder: Path) -> PackedText:
+    """Tokenize the peer's text into `folder` on the first rank, and open the result on all ranks."""
     run.end.send(Busy("the trainer packs your text into tokens"))
-    tokenizer, so_far, read_bytes = run.charter.model.tokenizer_digest, ReadProgress(run.scratch), 0
+    tokenizer_digest = run.charter.model.tokenizer_digest
+    progress = ReadProgress(run.scratch)
+    read_bytes = 0
 
-    def tell(count: int) -> None:
+    def on_read(size_bytes: int) -> None:
         nonlocal read_bytes
-        read_bytes += count
-        so_far.report(read_bytes)
+        read_bytes += size_bytes
+        progress.report(read_bytes)
 
     def pack() -> Path:
-        reading, to_owner = run.reading, partial(leave_remarks, run.scratch)
-        return packed_text(run.data, folder, reading.encoding, tokenizer, tell, run.warn, reading.folder, to_owner)
+        reading = run.reading
+        on_remarks = partial(leave_remarks, run.scratch)
+        return packed_text(
+            run.data, folder, reading.encoding, tokenizer_digest, on_read, run.warn, reading.folder, on_remarks
+        )
 
     return PackedText(broadcast_path(run.ranks, pack))
 
 
-def _step(run: TrainerContext, packed: PackedText) -> InnerStep:
-    training, count = run.charter.training, run.ranks.count
-    shares = "" if count == 1 else f", each of {count} ranks with {'a part' if run.is_sharded else 'all'} of the model"
-    if resting := rank_and_world_size()[1] - count:
-        uneven = f"a batch of {training.batch_size} cannot be shared evenly with them"
-        why = "mode `gradient` uses one" if training.mode == "gradient" else uneven
-        shares += f"; {resting} more devices rest: {why}"
+def _describe_ranks(run: TrainerContext) -> str:
+    """Return the end of a report that says how the devices are used. It is empty if there is only one."""
+    training = run.charter.training
+    count = run.ranks.count
+    text = ""
+    if count != 1:
+        portion = "a part" if run.is_sharded else "all"
+        text = f", each of {count} ranks with {portion} of the model"
+
+    _, world_size = rank_and_world_size()
+    idle_devices = world_size - count
+    if idle_devices:
+        if training.mode == "gradient":
+            reason = "mode `gradient` uses one"
+        else:
+            reason = f"a batch of {training.batch_size} cannot be shared evenly with them"
+        text += f"; {idle_devices} more devices rest: {reason}"
+    return text
+
+
+def _make_step(run: TrainerContext, packed: PackedText) -> InnerStep:
+    """Put the model on its device and return its step, waiting for memory if necessary."""
+    ranks_note = _describe_ranks(run)
     options = StepOptions(
         ranks=run.ranks,
         is_sharded=run.is_sharded,
@@ -276,25 +350,31 @@ def _step(run: TrainerContext, packed: PackedText) -> InnerStep:
     )
 
     def on_change(micro_batch: int, reason: str) -> None:
-        run.report_set_up((run.frozen or run.device).precision, micro_batch, reason + shares)
+        precision = run.device.precision if run.frozen is None else run.frozen.precision
+        run.report_set_up(precision, micro_batch, reason + ranks_note)
 
     if run.frozen is not None and run.frozen.form == "nf4":
         run.end.send(Busy("the trainer quantises the frozen weights, which takes a CPU minutes"))
+    training = run.charter.training
     return run.run_when_memory_allows(lambda: InnerStep(run.model, training, run.device, options, on_change))
 
 
-def _kept(run: TrainerContext, step: InnerStep) -> StateKeeper:
-    """Loads the inner optimizer's state of an earlier trainer, into memory that is allocated first."""
+def _load_optimizer_state(run: TrainerContext, step: InnerStep) -> StateKeeper:
+    """Allocate the inner optimizer's state, load what an earlier trainer saved into it, and return its keeper."""
     run.run_when_memory_allows(step.make_states)
-    files, states = [file.path for file in run.data.trained], run.options.inner_state
-    mark = setup_digest(run.charter, files, states)
-    alike = [setup_digest(run.charter, files, "8bit" if states == "full" else "full")]
-    size_bytes = inner_state_bytes(run.charter, run.options, step.memory_mode)
-    pause_s = write_budget.pause_s(run.charter, size_bytes * run.charter.model.parameters)
-    if not run.is_sharded:
-        return InnerState(run.scratch, run.model, step.inner, mark, run.ranks, pause_s, alike=alike)
-    from peers.training.state.sharded import (
-        ShardedInnerState,  # torch's distributed checkpoints take a second to import
-    )
 
-    return ShardedInnerState(run.scratch, run.model, step.inner, mark, run.ranks, pause_s, alike=alike)
+    files = [file.path for file in run.data.trained]
+    states = run.options.inner_state
+    other_states = "8bit" if states == "full" else "full"
+    digest = setup_digest(run.charter, files, states)
+    convertible = [setup_digest(run.charter, files, other_states)]
+
+    bytes_per_parameter = inner_state_bytes(run.charter, run.options, step.memory_mode)
+    pause_s = write_budget.pause_s(run.charter, bytes_per_parameter * run.charter.model.parameters)
+    if not run.is_sharded:
+        return InnerState(run.scratch, run.model, step.inner, digest, run.ranks, pause_s, alike=convertible)
+
+    # Torch's distributed checkpoints take a second to import.
+    from peers.training.state.sharded import ShardedInnerState
+
+    return ShardedInnerState(run.scratch, run.model, step.inner, digest, run.ranks, pause_s, alike=convertible)

@@ -2,9 +2,11 @@
 
     python -m peers.training.launcher LAUNCH_JSON COMMAND...
 
-The ranks get torch's usual variables, so `init_process_group()` finds the others. They end together: when a rank dies
-or hangs, this process reports which one and why, and ends the others. The supervisor watches a whole trainer with
-the same means: its last error output, and whether it still makes progress. Imports nothing slow.
+The ranks get torch's usual environment variables, so `init_process_group()` finds the others. They end together: when a
+rank dies or hangs, this process reports which one and why, and ends the others.
+
+The supervisor watches a whole trainer with the same tools, `StderrTail` and `ProgressMonitor`, so this module must
+import quickly.
 """
 
 import os
@@ -31,20 +33,22 @@ from swarm.node.lifecycle.driver_errors import reset_remedy
 from swarm.node.lifecycle.spawn import describe_exit, make_shared_fd, read_cause, write_cause
 from swarm.sandbox.start import CONTROL_VARIABLE, SHARED_VARIABLE
 
-_DYING_LIMIT_S, _DYING_LOOK_S = 10.0, 0.02
+_KILL_TIMEOUT_S = 10.0
+_KILL_POLL_S = 0.02
 _READ_BYTES = 65_536
 _LISTS_CHILDREN = os.access("/proc/thread-self/children", os.R_OK)
+"""Whether the kernel lists each thread's child processes."""
 MAX_STDERR_BYTES = 65_536
 NODE_GONE = 3
-"""Exit code of a trainer whose node process ended first. The node reports the cause; the trainer has nothing to add."""
+"""The exit code of a trainer whose node ended first. The node reports the cause, and the trainer has nothing to add."""
 HANGS_AFTER_S = 120.0
-"""Seconds without any work, while the rank waits neither for another rank nor for a round."""
+"""A rank hangs if it does no work for this long, while it waits neither for another rank nor for a round."""
 _NCCL_BYTES = 2**29
-_LOOK_EVERY_S = 1.0
-_STOPPED_S = 5.0
-"""If a look comes so late, all processes were stopped with their terminal."""
+_POLL_INTERVAL_S = 1.0
+_SUSPENDED_AFTER_S = 5.0
+"""A poll that comes this late means that all processes were suspended together with their terminal."""
 _SETTLE_S = 1.0
-"""Time in which other ranks may end because of the first one. They may even be seen first."""
+"""The time in which other ranks may end because of the first one. They may even be seen first."""
 
 
 class StderrTail:
@@ -52,71 +56,75 @@ class StderrTail:
 
     def __init__(self, pipe: IO[bytes]) -> None:
         self._pipe = pipe
-        self._kept = bytearray()
-        self._reading = threading.Thread(target=self._read, daemon=True)
-        self._reading.start()
+        self._tail = bytearray()
+        self._reader = threading.Thread(target=self._read, daemon=True)
+        self._reader.start()
 
     def after_end(self, limit_s: float = 1.0) -> bytes:
-        """The last output, after the process has ended. Waits a limited time: child processes may hold the pipe."""
-        self._reading.join(limit_s)
-        return bytes(self._kept)
+        """Return the last output of a process that has ended. The wait is limited, as a child may hold the pipe."""
+        self._reader.join(limit_s)
+        return bytes(self._tail)
 
     def _read(self) -> None:
         with self._pipe:
             while data := os.read(self._pipe.fileno(), _READ_BYTES):
-                self._kept = (self._kept + data)[-MAX_STDERR_BYTES:]
+                self._tail = (self._tail + data)[-MAX_STDERR_BYTES:]
 
 
 class ProgressMonitor:
-    """Notes when a trainer last made progress: it used a processor, or wrote into its scratch folder."""
+    """Notes when a trainer last made progress, by using a processor or by writing into its scratch folder."""
 
     def __init__(self, pid: int, scratch: Path, ignored: str) -> None:
-        """`ignored` is a file in the scratch folder that does not count: the trainer's output."""
+        """`ignored` names the file in the scratch folder that takes the trainer's output, which is not progress."""
         self._pid = pid
         self._scratch = scratch
         self._ignored = scratch / ignored
-        self._seen: tuple[float, int] | None = None
-        self._moved_s = process_s()
+        self._last_reading: tuple[float, int] | None = None
+        self._progress_at_s = process_s()
 
     def quiet_s(self, *, counts_work: bool) -> float:
-        """Seconds without progress. `counts_work`: whether processor time counts, or only files."""
-        seen = cpu_s(self._pid) if counts_work else 0, self._written_bytes()
-        if seen != self._seen:
-            self._seen, self._moved_s = seen, process_s()
-        return process_s() - self._moved_s
+        """Return the seconds since the last progress. Unless `counts_work` is set, only files count as progress."""
+        used_cpu_s = cpu_s(self._pid) if counts_work else 0
+        reading = (used_cpu_s, self._written_bytes())
+        if reading != self._last_reading:
+            self._last_reading = reading
+            self._progress_at_s = process_s()
+        return process_s() - self._progress_at_s
 
     def _written_bytes(self) -> int:
         total = 0
         for folder, _, names in os.walk(self._scratch):
             for name in names:
                 path = Path(folder, name)
-                with suppress(OSError):  # removed meanwhile
-                    total += 0 if path == self._ignored else path.lstat().st_size
+                if path != self._ignored:
+                    with suppress(OSError):  # removed meanwhile
+                        total += path.lstat().st_size
         return total
 
 
 def cpu_s(pid: int) -> float:
-    """Processor time of a process and all its descendants; 0 where the system does not tell."""
+    """Return the processor time of a process and all its descendants, or 0 where the system does not reveal it."""
     used_s = 0.0
-    for member in _family(pid):
+    for process_id in _process_tree(pid):
         with suppress(psutil.Error, OSError):
-            used_s += sum(psutil.Process(member).cpu_times()[:2])  # user and system
+            used_s += sum(psutil.Process(process_id).cpu_times()[:2])  # user and system
     return used_s
 
 
 def kill_sandboxed(launcher: subprocess.Popen[bytes]) -> bool:
-    """Kills a sandbox, and waits a limited time until its memory is free.
+    """Kill a sandbox, and wait a limited time until its memory is free.
 
-    Returns whether all its processes have ended. One that is stuck in a driver survives SIGKILL.
+    Returns:
+        Whether all its processes have ended. One that is stuck in a driver survives SIGKILL.
     """
     # The program inside dies only after its launcher, so it is watched too.
-    descendants = _family(launcher.pid)[1:] if launcher.poll() is None else []
-    until_s = process_s() + _DYING_LIMIT_S
+    descendants = _process_tree(launcher.pid)[1:] if launcher.poll() is None else []
+    deadline_s = process_s() + _KILL_TIMEOUT_S
     launcher.kill()
     while launcher.poll() is None or any(_is_alive(pid) for pid in descendants):
-        if process_s() >= until_s:
+        if process_s() >= deadline_s:
             return False
-        pause_s(_DYING_LOOK_S)
+        pause_s(_KILL_POLL_S)
     return True
 
 
@@ -138,27 +146,29 @@ def _children(pid: int) -> set[int]:
     return children
 
 
-def _family(pid: int) -> list[int]:
-    family = [pid]
-    if _LISTS_CHILDREN:  # a look at all of a large host's processes, for each rank and second, would take a core
-        for member in family:
-            family += _children(member).difference(family)
-        return family
+def _process_tree(pid: int) -> list[int]:
+    """Return `pid` followed by its descendants. Both loops search breadth first, by extending the list they walk."""
+    tree = [pid]
+    if _LISTS_CHILDREN:  # scanning all of a large host's processes, for each rank and second, would take a core
+        for parent in tree:
+            tree += _children(parent).difference(tree)
+        return tree
+
     with suppress(OSError):
-        # Not `Process.children`: it fails as a whole where /proc hides other users' processes (hidepid=1).
-        parents = {each.pid: each.info["ppid"] for each in psutil.process_iter(["ppid"])}
-        for member in family:
-            parents.pop(member, None)
-            family += [child for child, parent in parents.items() if parent == member]
-    return family
+        # `Process.children` would fail as a whole where /proc hides other users' processes (hidepid=1).
+        parent_of = {process.pid: process.info["ppid"] for process in psutil.process_iter(["ppid"])}
+        for parent in tree:
+            parent_of.pop(parent, None)
+            tree += [child for child in parent_of if parent_of[child] == parent]
+    return tree
 
 
 class Launch(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Passed as one JSON argument."""
+    """The launcher's settings, passed as one JSON argument."""
 
     ranks: int
     threads: int
-    """Processor threads of each rank."""
+    """The processor threads of each rank."""
     control_fd: int
     """The first rank's socket to the node."""
     shared_fd: int
@@ -167,12 +177,13 @@ class Launch(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
 @dataclass
 class _Rank:
+    """The process of one rank, and when it last worked."""
+
     number: int
     process: subprocess.Popen[bytes]
-    words: StderrTail
-    worked: float = 0.0
-    """The last value of `cpu_s`."""
-    worked_s: float = field(default_factory=process_s)
+    stderr: StderrTail
+    last_cpu_s: float = 0.0
+    worked_at_s: float = field(default_factory=process_s)
 
     @property
     def is_stopped(self) -> bool:
@@ -183,6 +194,7 @@ class _Rank:
 
 
 def main() -> None:
+    """Run the launcher with the arguments of this process."""
     ignore_stop_signals()
     launch = msgspec.json.decode(sys.argv[1], type=Launch)
     try:
@@ -194,55 +206,64 @@ def main() -> None:
 
 
 def run_ranks(launch: Launch, command: Sequence[str]) -> int:
-    """Runs the ranks to their end, and returns the trainer's exit code.
+    """Run `command` once for each rank until the trainer ends, and return the trainer's exit code.
 
     Raises:
-        DeviceError: a rank died or hangs.
+        DeviceError: A rank died or hangs.
     """
+    # The board has one byte for each rank, in which the rank shows whether it is waiting.
     board_fd = make_shared_fd()
     os.ftruncate(board_fd, launch.ranks)
-    ended: queue.Queue[_Rank] = queue.Queue()
     port = _free_port()
-    ranks = [_start(launch, number, command, port, board_fd) for number in range(launch.ranks)]
+    ranks = [_start_rank(launch, number, command, port, board_fd) for number in range(launch.ranks)]
+
+    ended: queue.Queue[_Rank] = queue.Queue()
     for rank in ranks:
-        threading.Thread(target=_see_end, args=(rank, ended), daemon=True).start()
+        threading.Thread(target=_queue_when_ended, args=(rank, ended), daemon=True).start()
     try:
-        left = len(ranks)
-        looked_s = process_s()
-        while left:
-            with suppress(queue.Empty):
-                rank = ended.get(timeout=_LOOK_EVERY_S)
-                left -= 1
-                if rank.process.returncode != 0:
-                    return _failed([rank, *_soon(ended)], launch.ranks)
-                if rank.number == 0:
-                    return 0  # rank 0 writes the model for all ranks: the others are not needed any more
-            now_s = process_s()
-            if now_s - looked_s > _STOPPED_S:
-                for rank in ranks:
-                    rank.worked_s = now_s
-            looked_s = now_s
-            if hanging := _hanging(ranks, os.pread(board_fd, launch.ranks, 0)):
-                names = " and ".join(str(rank.number) for rank in hanging)
-                raise DeviceError(
-                    f"rank {names} of the trainer's {launch.ranks} hangs: it has done nothing for "
-                    f"{HANGS_AFTER_S:.0f} s. Type the same command, and if it hangs again, {reset_remedy()}"
-                )
-        return 0
+        return _watch_ranks(ranks, ended, board_fd)
     finally:
         for rank in ranks:
             rank.process.kill()
 
 
-def _see_end(rank: _Rank, ended: "queue.Queue[_Rank]") -> None:
+def _watch_ranks(ranks: Sequence[_Rank], ended: "queue.Queue[_Rank]", board_fd: int) -> int:
+    """Wait until the first rank has finished or any rank has failed, and return the trainer's exit code."""
+    running = len(ranks)
+    polled_at_s = process_s()
+    while running:
+        with suppress(queue.Empty):
+            rank = ended.get(timeout=_POLL_INTERVAL_S)
+            running -= 1
+            if rank.process.returncode != 0:
+                return _explain_failure([rank, *_collect_further_ends(ended)], len(ranks))
+            if rank.number == 0:
+                return 0  # rank 0 writes the model for all ranks, so the others are no longer needed
+
+        now_s = process_s()
+        if now_s - polled_at_s > _SUSPENDED_AFTER_S:
+            for rank in ranks:
+                rank.worked_at_s = now_s
+        polled_at_s = now_s
+
+        hanging = _find_hanging(ranks, os.pread(board_fd, len(ranks), 0))
+        if hanging:
+            names = " and ".join(str(rank.number) for rank in hanging)
+            raise DeviceError(
+                f"rank {names} of the trainer's {len(ranks)} hangs: it has done nothing for "
+                f"{HANGS_AFTER_S:.0f} s. Type the same command, and if it hangs again, {reset_remedy()}"
+            )
+    return 0
+
+
+def _queue_when_ended(rank: _Rank, ended: "queue.Queue[_Rank]") -> None:
     rank.process.wait()
     ended.put(rank)
 
 
-def _start(launch: Launch, number: int, command: Sequence[str], port: int, board_fd: int) -> _Rank:
-    is_first = number == 0
+def _start_rank(launch: Launch, number: int, command: Sequence[str], port: int, board_fd: int) -> _Rank:
     environment = {
-        "NCCL_SHM_DISABLE": str(int(not _has_shared_memory())),
+        "NCCL_SHM_DISABLE": "0" if _has_shared_memory() else "1",
         **os.environ,
         SHARED_VARIABLE: str(launch.shared_fd),
         BOARD_VARIABLE: str(board_fd),
@@ -257,60 +278,74 @@ def _start(launch: Launch, number: int, command: Sequence[str], port: int, board
         "GLOO_SOCKET_IFNAME": "lo" if sys.platform == "linux" else "lo0",
         "NCCL_SOCKET_IFNAME": "lo",
     }
+    inherited_fds = [launch.shared_fd, launch.file_fd, board_fd]
+    # Only the first rank talks to the node.
     environment.pop(CONTROL_VARIABLE, None)
-    if is_first:
+    if number == 0:
         environment[CONTROL_VARIABLE] = str(launch.control_fd)
-    inherited = (launch.shared_fd, launch.file_fd, board_fd, launch.control_fd if is_first else -1)
+        inherited_fds.append(launch.control_fd)
+
     process = subprocess.Popen(
         command,
         env=environment,
         stdin=subprocess.DEVNULL,
         stderr=subprocess.PIPE,
-        pass_fds=[each for each in inherited if each >= 0],
+        pass_fds=[fd for fd in inherited_fds if fd >= 0],
     )
     assert process.stderr is not None
     return _Rank(number, process, StderrTail(process.stderr))
 
 
 def _has_shared_memory() -> bool:
-    """Whether /dev/shm has room for NCCL, which else must use sockets. A container has only 64 MB by default."""
+    """Return whether /dev/shm is large enough for NCCL, which otherwise uses sockets. Containers default to 64 MB."""
     try:
         return shutil.disk_usage("/dev/shm").free >= _NCCL_BYTES
     except OSError:
         return False
 
 
-def _soon(ended: "queue.Queue[_Rank]") -> list[_Rank]:
-    found: list[_Rank] = []
-    until_s = process_s() + _SETTLE_S
+def _collect_further_ends(ended: "queue.Queue[_Rank]") -> list[_Rank]:
+    """Return the ranks that end within the next `_SETTLE_S` seconds."""
+    ranks: list[_Rank] = []
+    deadline_s = process_s() + _SETTLE_S
     with suppress(queue.Empty):
-        while (left_s := until_s - process_s()) > 0:
-            found.append(ended.get(timeout=left_s))
-    return found
+        left_s = deadline_s - process_s()
+        while left_s > 0:
+            ranks.append(ended.get(timeout=left_s))
+            left_s = deadline_s - process_s()
+    return ranks
 
 
-def _failed(ended: Sequence[_Rank], count: int) -> int:
-    """The exit code for ranks that failed: NODE_GONE if the node has ended. Raises DeviceError otherwise."""
-    causes = {rank.number: read_cause(rank.words.after_end(), rank.process.returncode) for rank in ended}
+def _explain_failure(ended: Sequence[_Rank], count: int) -> int:
+    """Return `NODE_GONE` if the ranks failed because the node ended. Otherwise raise a DeviceError with the cause."""
+    causes = {rank.number: read_cause(rank.stderr.after_end(), rank.process.returncode) for rank in ended}
     # A rank that was killed, or knows its cause, comes before ranks that only miss another rank.
-    rank = min(ended, key=lambda rank: (rank.process.returncode > 0, rank.process.returncode == 1, rank.number))
-    if rank.process.returncode == NODE_GONE:
+    culprit = min(ended, key=lambda rank: (rank.process.returncode > 0, rank.process.returncode == 1, rank.number))
+    if culprit.process.returncode == NODE_GONE:
         return NODE_GONE
-    what = f"rank {rank.number} of the trainer's {count}"
-    cause = causes[rank.number]
-    raise DeviceError(f"{what}: {cause}" if cause else f"{what} {describe_exit(rank.process.returncode)}")
+
+    name = f"rank {culprit.number} of the trainer's {count}"
+    cause = causes[culprit.number]
+    if cause:
+        raise DeviceError(f"{name}: {cause}")
+    raise DeviceError(f"{name} {describe_exit(culprit.process.returncode)}")
 
 
-def _hanging(ranks: Sequence[_Rank], board: bytes) -> list[_Rank]:
-    """Ranks that do nothing and wait for nobody. If some of them are stopped, only those."""
-    now_s, idle = process_s(), list[_Rank]()
+def _find_hanging(ranks: Sequence[_Rank], board: bytes) -> list[_Rank]:
+    """Return the ranks that do nothing and wait for nobody. If some of them are stopped, return only those."""
+    now_s = process_s()
+    idle: list[_Rank] = []
     for rank in ranks:
-        worked = cpu_s(rank.process.pid)
-        if worked != rank.worked or board[rank.number] == WAITS or rank.process.returncode is not None:
-            rank.worked, rank.worked_s = worked, now_s
-        elif now_s - rank.worked_s > HANGS_AFTER_S:
+        used_cpu_s = cpu_s(rank.process.pid)
+        has_worked = used_cpu_s != rank.last_cpu_s
+        if has_worked or board[rank.number] == WAITS or rank.process.returncode is not None:
+            rank.last_cpu_s = used_cpu_s
+            rank.worked_at_s = now_s
+        elif now_s - rank.worked_at_s > HANGS_AFTER_S:
             idle.append(rank)
-    return [rank for rank in idle if rank.is_stopped] or idle
+
+    stopped = [rank for rank in idle if rank.is_stopped]
+    return stopped or idle
 
 
 def _free_port() -> int:

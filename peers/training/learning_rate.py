@@ -1,6 +1,6 @@
 """Computes the learning rate of an inner step, as a share of the charter's `inner_lr`.
 
-The rate follows the commit records and the inner steps since. So a newcomer has the rate of all other peers.
+The rate depends only on the commit records and the inner steps since, so a newcomer has the same rate as other peers.
 
     share = warm-up x decay      each rises or falls in a straight line, and is 1 where the charter has none
 """
@@ -10,13 +10,13 @@ from swarm.diloco.optimizer import SwarmOptimizer
 
 
 def set_rate(optimizer: SwarmOptimizer, training: Training | None = None) -> None:
-    """Gives the optimizer the run's learning rate for its next step, with the run's warm-up and decay.
+    """Give the optimizer the run's learning rate for its next step, with the run's warm-up and decay.
 
-    The parameter group that began with the highest rate gets the run's, and all others keep their ratios to it. As for
-    torch's schedulers, a group's first rate is kept as its `initial_lr`.
+    The parameter group that began with the highest rate gets the run's rate, and all others keep their ratios to it.
+    As in torch's schedulers, a group's first rate is kept as its `initial_lr`.
 
     Args:
-        training: by default the charter's.
+        training: The training settings, by default the charter's.
     """
     rate = scheduled_rate(optimizer, training or optimizer.training)
     groups = optimizer.param_groups
@@ -27,7 +27,7 @@ def set_rate(optimizer: SwarmOptimizer, training: Training | None = None) -> Non
 
 
 def scheduled_rate(optimizer: SwarmOptimizer, training: Training) -> float:
-    """Returns the run's learning rate for the optimizer's next step."""
+    """Return the run's learning rate for the optimizer's next step."""
     if training.due == "seconds":
         share = share_by_tokens(training, optimizer.lr_decay, optimizer.round, optimizer.tokens_of_run)
     else:
@@ -36,30 +36,34 @@ def scheduled_rate(optimizer: SwarmOptimizer, training: Training) -> float:
 
 
 def share_by_tokens(training: Training, decay: RateDecay, round_number: int, tokens: int) -> float:
-    """The share of `inner_lr` after so many tokens of all peers, where rounds are due after seconds.
+    """Return the share of `inner_lr` after all peers have trained on `tokens`, in a run whose rounds are timed.
 
     Such a round holds any number of steps, or none. Its number matters only if members name a round for the decay.
     """
     step_tokens = training.batch_size * training.sequence_length
-    rising = training.recipe.warmup_steps * step_tokens
+    warm_up_tokens = training.recipe.warmup_steps * step_tokens
     if decay.tokens:
-        rising = min(rising, WARM_UP_SHARE * decay.tokens)
-    return min(1.0, (tokens + step_tokens) / max(1, rising)) * decay.share(round_number, tokens)
+        warm_up_tokens = min(warm_up_tokens, WARM_UP_SHARE * decay.tokens)
+
+    warm_up = min(1.0, (tokens + step_tokens) / max(1, warm_up_tokens))
+    return warm_up * decay.share(round_number, tokens)
 
 
 def share_at(training: Training, decay: RateDecay, round_number: int, step: int, tokens: int = 0) -> float:
-    """The share of `inner_lr` in a step, where rounds are due after steps or tokens: above 0, and at most 1.
+    """Return the share of `inner_lr`, in (0, 1], for a step of a run whose rounds are due after steps or tokens.
 
     Args:
-        round_number: the round that is being trained for, 1 for the first.
-        step: inner steps made for that round so far.
-        tokens: of all peers, in the rounds before it.
+        round_number: The round that is being trained for, 1 for the first.
+        step: The inner steps made for that round so far.
+        tokens: The tokens of all peers in the rounds before it.
     """
-    # A round by tokens may have more steps than the charter says. They count as its last step.
+    # A round that is due after tokens may have more steps than the charter says. They count as its last step.
     step = min(step, training.round_steps - 1)
-    made = (round_number - 1) * training.round_steps + step + 1
-    risen = made / training.recipe.warmup_steps if made < training.recipe.warmup_steps else 1.0
+    step_of_run = (round_number - 1) * training.round_steps + step + 1
     tokens += step * training.batch_size * training.sequence_length
+
+    warmup_steps = training.recipe.warmup_steps
+    warm_up = step_of_run / warmup_steps if step_of_run < warmup_steps else 1.0
     if decay.tokens:
-        risen = min(1.0, max(risen, tokens / decay.tokens / WARM_UP_SHARE))
-    return risen * decay.share(round_number + step / training.round_steps, tokens)
+        warm_up = min(1.0, max(warm_up, tokens / decay.tokens / WARM_UP_SHARE))
+    return warm_up * decay.share(round_number + step / training.round_steps, tokens)

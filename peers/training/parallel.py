@@ -1,8 +1,8 @@
 """Connects the ranks of the built-in trainer, and shares batches among them.
 
-The first rank gets the charter from the node, and tells the others. As many ranks work as can share a batch evenly. If
-model and training state fit one device, every rank has the whole model, and gradients are added up after each batch.
-Otherwise each rank has a part of the model (sharding.py), and no device ever holds all of it.
+The first rank gets the charter from the node and passes it on. Only as many ranks work as can share a batch evenly. If
+the model and its training state fit one device, every rank has the whole model, and gradients are summed after each
+batch. Otherwise each rank has a part of the model (`sharding.py`), and no device ever holds all of it.
 """
 
 import os
@@ -24,95 +24,112 @@ from peers.training.feed import Feed
 from swarm.charter.manifest import Training
 from swarm.diloco.ranks import ALONE, Ranks, create_ranks, report_waiting
 
-_MEET = timedelta(days=30)
-"""Long, since the node may look for its run for days."""
-_STUCK = timedelta(minutes=30)
-"""For a collective on accelerators, which all ranks reach at about the same time."""
+_RENDEZVOUS_TIMEOUT = timedelta(days=30)
+"""The time that ranks wait for each other. It is long, since the node may look for its run for days."""
+_COLLECTIVE_TIMEOUT = timedelta(minutes=30)
+"""The limit for a collective on accelerators, which all ranks reach at about the same time."""
 
 
 class StartupData(msgspec.Struct, frozen=True, kw_only=True):
-    """The charter and the data that all ranks begin with."""
+    """The charter and the list of data files that all ranks begin with."""
 
     charter: str
-    given: TrainerData
+    data: TrainerData
 
 
 def rank_and_world_size() -> tuple[int, int]:
-    """This process's rank, and the number of ranks."""
+    """Return this process's rank, and the number of ranks that the launcher started."""
     return int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
 
 
 def meet(
-    kind: str, hear: Callable[[], StartupData], batch_size: Callable[[StartupData], int]
+    kind: str, receive: Callable[[], StartupData], batch_size: Callable[[StartupData], int]
 ) -> tuple[StartupData, Ranks]:
-    """Connects this rank with the others. A rank without work in a batch ends here.
+    """Connect this rank with the others, and share the startup data. A rank that a batch has no work for exits here.
 
     Args:
-        kind: of device.
-        hear: called by the first rank, for the data that all ranks need.
+        kind: The kind of device.
+        receive: Called on the first rank to get the startup data.
+        batch_size: Returns the number of sequences that the ranks share in a step.
     """
-    number, started = rank_and_world_size()
-    if started == 1:
-        return hear(), ALONE
-    with report_waiting(number):
-        store = _store(number)
-        if number == 0:
-            store.set("begun", msgspec.json.encode(hear()).decode())
-        begun = msgspec.json.decode(store.get("begun"), type=StartupData)
-    count = devices_for(batch_size(begun), started)
-    if number >= count:
+    rank, world_size = rank_and_world_size()
+    if world_size == 1:
+        return receive(), ALONE
+
+    with report_waiting(rank):
+        store = _open_store(rank)
+        if rank == 0:
+            store.set("begun", msgspec.json.encode(receive()).decode())
+        startup = msgspec.json.decode(store.get("begun"), type=StartupData)
+
+    count = devices_for(batch_size(startup), world_size)
+    if rank >= count:
         sys.exit(0)
-    return begun, _connect(kind, number, count, store)
+    return startup, _init_process_group(kind, rank, count, store)
 
 
 def connect_ranks(kind: str, number: int, count: int) -> Ranks:
-    """Gives this rank its device, and connects it with the other ranks."""
-    if count > 1 and kind != "cpu":
+    """Give rank `number` of `count` its device, and connect it with the other ranks."""
+    if count <= 1:
+        return ALONE
+    if kind != "cpu":
         torch.accelerator.set_device_index(number)
-    return _connect(kind, number, count, _store(number)) if count > 1 else ALONE
+    return _init_process_group(kind, number, count, _open_store(number))
 
 
-def _store(number: int) -> Any:
-    """The key-value store through which ranks find each other. The first rank serves it."""
+def _open_store(rank: int) -> Any:
+    """Open the key-value store through which ranks find each other. The first rank serves it."""
     port = int(os.environ["MASTER_PORT"])
     # By itself the store listens on all interfaces, and without a sandbox those are the machine's.
-    listener = socket.create_server(("127.0.0.1", port)).detach() if number == 0 else None
+    listener_fd = socket.create_server(("127.0.0.1", port)).detach() if rank == 0 else None
     return cast(Any, dist).TCPStore(
-        "127.0.0.1", port, is_master=number == 0, wait_for_workers=False, timeout=_MEET, master_listen_fd=listener
+        "127.0.0.1",
+        port,
+        is_master=rank == 0,
+        wait_for_workers=False,
+        timeout=_RENDEZVOUS_TIMEOUT,
+        master_listen_fd=listener_fd,
     )
 
 
-def _connect(kind: str, number: int, count: int, store: Any) -> Ranks:
-    """Makes torch's default process group, for this kind of device."""
+def _init_process_group(kind: str, rank: int, count: int, store: Any) -> Ranks:
+    """Create torch's default process group for this kind of device."""
     if count == 1:
         return ALONE
-    backend = "gloo" if kind == "cpu" else f"cpu:gloo,{kind}:{dist.get_default_backend_for_device(kind)}"
-    limit = _MEET if kind == "cpu" else _STUCK
-    with report_waiting(number):
-        dist.init_process_group(backend, store=store, rank=number, world_size=count, timeout=limit)
-        return create_ranks(number, count)
+
+    if kind == "cpu":
+        backend = "gloo"
+        timeout = _RENDEZVOUS_TIMEOUT
+    else:
+        backend = f"cpu:gloo,{kind}:{dist.get_default_backend_for_device(kind)}"
+        timeout = _COLLECTIVE_TIMEOUT
+    with report_waiting(rank):
+        dist.init_process_group(backend, store=store, rank=rank, world_size=count, timeout=timeout)
+        return create_ranks(rank, count)
 
 
 def start_devices(kind: str, ranks: Ranks) -> Device | None:
-    """Starts this rank's device, and returns what the devices of all ranks have; None while one of them is full.
+    """Start this rank's device. Return what the devices of all ranks have in common, or None while one is full.
 
-    Unequal cards must compute in one precision: fp16's gradients are scaled, and bf16's are not.
+    Unequal cards must compute in one precision, because fp16's gradients are scaled and bf16's are not.
 
     Raises:
-        DeviceError: the device does not start for another cause.
+        DeviceError: The device does not start for another reason.
     """
-    own = b""
+    own_card = b""
     with suppress(NoMemoryError):
-        own = msgspec.json.encode(probe(kind, ranks.number))
-    if not all(cards := ranks.gather(own)):
+        own_card = msgspec.json.encode(probe(kind, ranks.number))
+    cards = ranks.gather(own_card)
+    if not all(cards):
         return None
+
     device = together([msgspec.json.decode(card, type=Device) for card in cards])
     ranks.add_up([torch.zeros(1, device=device.kind)])  # NCCL takes its buffers now, before the model fills the card
     return device
 
 
 class RankedFeed:
-    """Tokens for all ranks: the first rank draws them, and each rank takes its own rows."""
+    """A source of tokens for several ranks: the first rank draws each batch, and every rank takes its own rows."""
 
     def __init__(self, feed: Feed | None, ranks: Ranks, training: Training) -> None:
         self._feed = feed
@@ -120,7 +137,7 @@ class RankedFeed:
         self._length = training.sequence_length + 1
 
     def take(self, sequences: int) -> Any:
-        """This rank's rows [b, L+1] of the next `sequences` sequences, or of fewer that the ranks can share evenly."""
+        """Return this rank's rows [b, L+1] of the next `sequences` sequences, rounded so that ranks share evenly."""
         count = self._ranks.count
         sequences = max(count, sequences // count * count)
         if self._feed is not None:

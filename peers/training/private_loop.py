@@ -1,17 +1,17 @@
-"""The built-in trainer's inner steps under differential privacy: charge, draw, clip, add noise, step; repeat.
+"""The built-in trainer's loop under differential privacy (DP-SGD).
 
     while the budget affords one more:  charge the account (on disk) -> Poisson batch -> noisy gradient -> step
     afterwards:                         no more steps; the peer only follows the rounds
 
-No loss is computed, and reports of a step contain only the charter's numbers, which are the same for every step. The
-duration of a step does depend on the drawn records: that is not hidden.
+No loss is reported, and the report of a step contains only the charter's numbers, which are the same for every step.
+The duration of a step does depend on the drawn examples, and is not hidden.
 
 The charter's optimizer sees only noisy gradients, so AdamW and Muon have the same guarantee. Its state is not kept for
 a restart. Whole gradients are not clipped, since most of their norm is noise.
 
-A made-up record of full length shows whether a pass fits into memory, so that no real one decides that. If other
-programs take memory later, the step is repeated on the same records, with activations computed twice. No report tells
-of that.
+A made-up example of full length shows whether a pass fits into memory, so that no real one decides that. If other
+programs take memory later, the step is repeated on the same examples with activation checkpointing, and nothing about
+that is reported.
 """
 
 from bisect import bisect_left
@@ -48,30 +48,32 @@ from swarm.vector.grid import Readable
 
 
 def private_hyperparameters(training: Training, batch_size: int = 0) -> tuple[Training, str]:
-    """The charter's inner steps as far as they work on private gradients, and the missing parts in words.
+    """Return the charter's training settings as far as they work on private gradients, and a phrase on what is off.
 
     Args:
-        batch_size: the policy's records a step; 0 for the charter's.
+        batch_size: The policy's number of examples in a step, or 0 for the charter's.
     """
-    recipe = training.recipe
-    off: list[str] = []
-    if recipe.max_grad_norm:
-        off.append("clipping of whole gradients (each record's is clipped)")
+    disabled: list[str] = []
+    if training.recipe.max_grad_norm:
+        disabled.append("clipping of whole gradients (each example's is clipped)")
     if training.router_loss:
-        off.append("the routers' load balancing")
-    recipe = msgspec.structs.replace(recipe, max_grad_norm=0.0)
-    told = f", without {' and '.join(off)}" if off else ""
-    training = msgspec.structs.replace(training, recipe=recipe, batch_size=batch_size or training.batch_size)
-    return training, f"under differential privacy{told}"
+        disabled.append("the routers' load balancing")
+    description = "under differential privacy"
+    if disabled:
+        description += f", without {' and '.join(disabled)}"
+
+    unclipped = msgspec.structs.replace(training.recipe, max_grad_norm=0.0)
+    training = msgspec.structs.replace(training, recipe=unclipped, batch_size=batch_size or training.batch_size)
+    return training, description
 
 
 class PrivateSteps:
-    """One run's private steps on one model, which is on its device."""
+    """Computes private gradients for a model on its device, and charges each one to the privacy account."""
 
     def __init__(
         self,
         model: Any,
-        records: Examples,
+        examples: Examples,
         training: Training,
         budget: Budget,
         account: Account,
@@ -79,18 +81,19 @@ class PrivateSteps:
         *,
         in_bf16: bool = False,
     ) -> None:
-        """
+        """Check that the budget suits the examples, and prepare the sampler.
+
         Args:
-            in_bf16: whether passes take bf16. None takes fp16, whose loss scale would follow the records.
+            in_bf16: Whether passes use bf16. They never use fp16, whose loss scale would depend on the examples.
 
         Raises:
-            DataError: there is nothing to train on.
-            PolicyError: delta is not below one over the number of records, or the account is in another unit.
+            DataError: There is nothing to train on.
+            PolicyError: Delta is not below one over the number of examples, or the account counts in another unit.
         """
         require_opacus()
-        if not len(records):
+        if not len(examples):
             raise DataError("no text to train on: every file is empty")
-        if budget.delta * len(records) >= 1:
+        if budget.delta * len(examples) >= 1:
             raise PolicyError(
                 f"the charter's delta ({budget.delta:g}) is not below 1 over the number of {budget.unit}s here: a "
                 "guarantee with it would allow to publish one of them"
@@ -102,10 +105,10 @@ class PrivateSteps:
         self._account = account
         self._accountant = accountant_name()
         self._stream = Keystream()
-        self._rate = sample_rate(len(records), training.batch_size)
-        self.drawn = self._rate * len(records)
-        """Records in a step, on average. It tells their number, so it is private."""
-        self._sampler = PoissonSampler(records, self._rate, self._stream)
+        self._rate = sample_rate(len(examples), training.batch_size)
+        self.drawn = self._rate * len(examples)
+        """The average number of examples in a step. It is private, because it can reveal how many there are."""
+        self._sampler = PoissonSampler(examples, self._rate, self._stream)
         self._device = device or cpu()
         autocast = torch.autocast(self._device.kind, torch.bfloat16, enabled=in_bf16, cache_enabled=False)
         self._per_sample = PerSample(model, autocast(loss_of_one(model)))
@@ -115,7 +118,7 @@ class PrivateSteps:
 
     @property
     def computes_twice(self) -> bool:
-        """Whether activations are computed twice instead of kept."""
+        """Whether activation checkpointing is on."""
         return getattr(self._model, "is_activation_checkpointing", False)
 
     @property
@@ -125,7 +128,8 @@ class PrivateSteps:
 
     @property
     def steps_left(self) -> int:
-        """The steps that the budget still allows; at most `MAX_STEPS`."""
+        """The number of steps that the budget still allows, at most `MAX_STEPS`."""
+        # The index of the first unaffordable count in 1, 2, 3, ... equals the last affordable count.
         return bisect_left(range(1, MAX_STEPS + 1), True, key=lambda steps: not self._affords(steps))
 
     def _affords(self, steps: int) -> bool:
@@ -133,21 +137,21 @@ class PrivateSteps:
         return epsilon_of(charges, self._budget.delta) <= self._budget.epsilon
 
     def rehearse(self) -> None:
-        """Tries the longest possible record, with made-up tokens. That costs none of the budget.
+        """Try a pass on a made-up example of the greatest length. That costs none of the budget.
 
         Raises:
-            NoMemoryError: it does not fit.
-            ModelError: the model keeps something of a record besides its gradient.
+            NoMemoryError: The pass does not fit.
+            ModelError: The model keeps something of an example besides its gradient.
         """
         longest_T = np.zeros(self._training.sequence_length + 1, np.int64)
         self._fit(self._per_sample.require_no_memory_of_records)
         self._fit(lambda: self._per_sample.clipped_sum([longest_T], self._budget.max_grad_norm))
 
     def gradient(self) -> None:
-        """Makes the next private gradient and stores it in the model's parameters. The step is charged first.
+        """Charge one step, then compute its private gradient and store it in the model's parameters.
 
         Raises:
-            NoMemoryError: not even one record fits. A step that was charged stays charged.
+            NoMemoryError: Not even one example fits. A step that was charged stays charged.
         """
         if self._shortage.has_eased():
             self._shortage.note()
@@ -155,6 +159,8 @@ class PrivateSteps:
         self._model.zero_grad(set_to_none=True)
         if not self._fits:
             self.rehearse()
+
+        # The charge is on disk before any example is drawn, so a crash cannot leave a step uncounted.
         self._account.charge(self._budget.noise_multiplier, self._rate)
         batch = self._sampler.draw()
 
@@ -172,17 +178,18 @@ class PrivateSteps:
         self._fit(compute)
 
     def _fit(self, work: Callable[[], object]) -> None:
+        """Run `work`, and repeat it with activation checkpointing if memory runs out. Raises NoMemoryError."""
         self._fits = False
-        while attempt(work, ALONE):
+        while attempt(work, ALONE) is not None:
             clean_up(self._model)
             self._shortage.note()
             if self.computes_twice or not enable_activation_checkpointing(self._model):
-                # without torch's words, whose sizes tell of the drawn records
-                raise NoMemoryError("a private step", self._device, "even with one record at a time")
+                # Torch's own message is left out, because its sizes reveal something about the drawn examples.
+                raise NoMemoryError("a private step", self._device, "even with one example at a time")
         self._fits = True
 
     def receipt(self, update_steps: int) -> Receipt:
-        """The account's present figures, for an update of so many steps."""
+        """Return the account's current figures, as the receipt for an update of `update_steps` steps."""
         budget = self._budget
         spent = Spent(
             unit=budget.unit,
@@ -197,31 +204,31 @@ class PrivateSteps:
 
 
 def train_privately(
-    optimizer: SwarmOptimizer, steps: PrivateSteps, updater: Updater, waiting: MemoryWaiter, training: Training
+    optimizer: SwarmOptimizer, steps: PrivateSteps, updater: Updater, waiter: MemoryWaiter, training: Training
 ) -> None:
-    """Trains until the node stops. Once the budget is spent, the peer only follows the rounds.
+    """Make private steps until the node stops. Once the budget is spent, the peer only follows the rounds.
 
     Args:
-        training: the charter's. Every step reports its batch as tokens, whatever was drawn.
+        training: The charter's settings. Every step reports their batch as its tokens, whatever was drawn.
 
     Raises:
-        NoMemoryError: a step does not fit, and no other program holds the memory.
+        NoMemoryError: A step does not fit, and no other program holds the memory.
     """
 
-    def make_step() -> bool:
+    def step_if_affordable() -> bool:
         if not steps.can_afford_one:
             return False
         updater.make_states()
         steps.gradient()
         set_rate(optimizer, training)
         updater.step()
-        updater.were_made()  # a noisy gradient is always finite
+        updater.were_made()  # only empties the list, since a noisy gradient is always finite
         return True
 
     optimizer.receipt = steps.receipt
     while not optimizer.is_finished:
-        if waiting.retry_until_fits(make_step, optimizer.idle):
-            waiting.has_stepped = True
+        if waiter.retry_until_fits(step_if_affordable, optimizer.idle):
+            waiter.has_stepped = True
             optimizer.report(tokens=training.batch_size * training.sequence_length, loss=float("nan"))
             optimizer.count_step()
         elif not optimizer.is_finished:
@@ -229,53 +236,71 @@ def train_privately(
 
 
 def train_on_examples(run: TrainerContext, rules: DpRules) -> Readable:
-    """Trains until the node stops, and returns the Shared Base. Raises PolicyError if the unit does not fit."""
-    model, frozen, device, ranks = run.model, run.frozen, run.device, run.ranks
-    run.end.send(Busy("the trainer reads your records"))
+    """Train under differential privacy until the node stops, and return the Shared Base.
+
+    Raises:
+        PolicyError: The privacy unit does not fit the data or the account.
+    """
+    model = run.model
+    frozen = run.frozen
+    device = run.device
+
+    run.end.send(Busy("the trainer reads your examples"))
+    encoding = run.reading.encoding
     reader = ExampleReader(
         sequence_length=run.charter.training.sequence_length,
         tokenizer=run.reading.folder,
-        words=encoding if isinstance(encoding := run.reading.encoding, TokenizerEncoding) else None,
+        words=encoding if isinstance(encoding, TokenizerEncoding) else None,
         scratch=run.scratch,
         progress=ReadProgress(run.scratch).report,
     )
-    records = reader.read(run.data.trained, rules.unit, run.data.held_out)
-    remove_saved_state(run.scratch)  # states of plain training may hold records that are private now
-    training, told = private_hyperparameters(run.charter.training, rules.batch_size)
+    examples = reader.read(run.data.trained, rules.unit, run.data.held_out)
+    remove_saved_state(run.scratch)  # the states of plain training may reveal examples that are private now
+    training, description = private_hyperparameters(run.charter.training, rules.batch_size)
     precision = "fp32" if frozen is None else frozen.precision
 
-    def place() -> None:
-        require("the model", lambda: model.to(device.kind), device, ranks) if frozen is None else frozen.place()
-
-    def rehearse() -> None:
-        place()
-        try:
-            updater.make_states()
-            steps.rehearse()
-            return
-        except NoMemoryError:
-            # Only made-up tokens may decide the form: it changes the gradients of all records.
-            if frozen is None or not frozen.step_down():
-                raise
-        rehearse()
+    def place_model() -> None:
+        if frozen is None:
+            require("the model", lambda: model.to(device.kind), device, run.ranks)
+        else:
+            frozen.place()
 
     keep_within_free(device)
-    run.run_when_memory_allows(place)
+    run.run_when_memory_allows(place_model)
     if frozen is not None and frozen.computes_twice:
         enable_activation_checkpointing(model)
         if device.kind == "cpu":
             return_freed_between_layers(model)
+
     inner = inner_optimizer(model.train(), training, run.options.inner_state)
     updater = Updater(model, inner, training, device)
-    budget, account = budget_of(rules, run.charter.privacy.delta), Account(run.scratch / ACCOUNT)
-    steps = PrivateSteps(model, records, training, budget, account, device, in_bf16=precision == "bf16")
+    budget = budget_of(rules, run.charter.privacy.delta)
+    account = Account(run.scratch / ACCOUNT)
+    steps = PrivateSteps(model, examples, training, budget, account, device, in_bf16=precision == "bf16")
     plan = (
-        f"differential privacy: a step draws about {steps.drawn:,.0f} of {len(records):,} "
+        f"differential privacy: a step draws about {steps.drawn:,.0f} of {len(examples):,} "
         f"{rules.unit}s, and epsilon {rules.epsilon:g} allows {steps.steps_left:,} more steps"
     )
     leave_remarks(run.scratch, [*reader.remarks.lines, *reader.tally.lines, plan])
+
+    def rehearse() -> None:
+        # Only made-up tokens may decide the form of the frozen weights, since it changes every example's gradient.
+        while True:
+            place_model()
+            try:
+                updater.make_states()
+                steps.rehearse()
+                return
+            except NoMemoryError:
+                if frozen is None or not frozen.step_down():
+                    raise
+
     run.run_when_memory_allows(rehearse)
-    run.report_set_up(precision, 1, told + (", and activations are computed twice" if steps.computes_twice else ""))
+    if steps.computes_twice:
+        description += ", and activations are computed twice"
+    run.report_set_up(precision, 1, description)
+
     optimizer = run.join(inner, run.charter.training)
-    train_privately(optimizer, steps, updater, MemoryWaiter(device, ranks, run.warn_of_wait), run.charter.training)
+    waiter = MemoryWaiter(device, run.ranks, run.warn_of_wait)
+    train_privately(optimizer, steps, updater, waiter, run.charter.training)
     return optimizer.stored_base_N

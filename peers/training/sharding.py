@@ -19,52 +19,57 @@ from swarm.diloco.ranks import Ranks
 
 
 def is_sharded(model: nn.Module) -> bool:
+    """Return whether FSDP has divided a model among the ranks."""
     return hasattr(model, "reshard")
 
 
 def is_shard(tensor: Tensor) -> bool:
+    """Return whether a tensor is a `DTensor`, of which this rank has only a shard."""
     return hasattr(tensor, "to_local")
 
 
 def local(tensor: Any) -> Tensor:
-    """This rank's shard of a tensor, or all of a plain one."""
+    """Return this rank's shard of a tensor. A plain tensor is returned as it is."""
     return tensor.to_local() if is_shard(tensor) else tensor
 
 
 def whole(tensor: Any) -> Tensor:
-    """All ranks' shards of a tensor, gathered, or a plain one."""
+    """Gather all ranks' shards of a tensor. A plain tensor is returned as it is."""
     return tensor.full_tensor() if is_shard(tensor) else tensor
 
 
 def own_part(tensor: Tensor, like: Any) -> Tensor:
-    """The rows of a whole tensor that this rank has of `like`. FSDP deals rows as `torch.chunk` does."""
+    """Return those rows of a whole tensor that this rank has of `like`. FSDP deals rows as `torch.chunk` does."""
     if not is_shard(like):
         return tensor
-    rows = -(-len(tensor) // like.device_mesh.size())
-    return tensor[rows * like.device_mesh.get_local_rank() :][:rows]
+    rows_per_rank = math.ceil(len(tensor) / like.device_mesh.size())
+    first_row = rows_per_rank * like.device_mesh.get_local_rank()
+    return tensor[first_row : first_row + rows_per_rank]
 
 
 def first_element(tensor: Any) -> int:
-    """The place of this rank's shard in the flattened whole tensor; 0 for a plain one."""
+    """Return the offset of this rank's shard in the flattened whole tensor, or 0 for a plain tensor."""
     if not is_shard(tensor):
         return 0
-    rows = -(-len(tensor) // tensor.device_mesh.size())
-    return rows * tensor.device_mesh.get_local_rank() * math.prod(tensor.shape[1:])
+    rows_per_rank = math.ceil(len(tensor) / tensor.device_mesh.size())
+    first_row = rows_per_rank * tensor.device_mesh.get_local_rank()
+    return first_row * math.prod(tensor.shape[1:])
 
 
 def shard(model: Any, kind: str, precision: Precision, ranks: Ranks) -> None:
-    """Gives this rank its part of every parameter. It may be called again after memory ran out.
+    """Give this rank its part of every parameter. If memory runs out, it may be called again.
 
     Args:
-        model: made `weightless`, so that no rank ever holds all of it. Its weights become zeros.
+        model: A model built under `weightless`, so that no rank ever holds all of it. Its weights become zeros.
     """
     from torch.distributed.device_mesh import DeviceMesh
     from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
-    # Before `fully_shard`, which would move them itself, and cannot be repeated.
+    # Move the buffers first. `fully_shard` would move them itself, but cannot be repeated if that fails.
     for module in model.modules():
         for name, buffer in list(module.named_buffers(recurse=False)):
             setattr(module, name, buffer.to(kind))
+
     if not is_sharded(model):
         mesh = DeviceMesh.from_group(dist.distributed_c10d._get_default_group(), kind)  # pyright: ignore
         policy = MixedPrecisionPolicy(param_dtype=DTYPES[precision], reduce_dtype=torch.float32)
@@ -81,13 +86,18 @@ def shard(model: Any, kind: str, precision: Precision, ranks: Ranks) -> None:
 
 
 def _units(model: Any) -> list[nn.Module]:
-    """The modules that are gathered one by one. The rest stays gathered during a pass."""
-    names: set[str] = set(getattr(model, "_no_split_modules", None) or ())
-    units = [module for module in model.modules() if type(module).__name__ in names]
+    """Return the modules that are gathered one by one. The rest of the model stays gathered during a pass."""
+    layer_classes: set[str] = set(getattr(model, "_no_split_modules", None) or ())
+    units = [module for module in model.modules() if type(module).__name__ in layer_classes]
+    units.reverse()  # FSDP wants inner modules first
+
     embedding = model.get_input_embeddings()
-    is_tied = sum(each is embedding.weight for _, each in model.named_parameters(remove_duplicate=False)) > 1
-    # Together with the head, its gradient would be the largest buffer of a step. FSDP wants inner modules first.
-    return units[::-1] if is_tied or embedding in units else [embedding, *units[::-1]]
+    uses = [name for name, weight in model.named_parameters(remove_duplicate=False) if weight is embedding.weight]
+    is_tied = len(uses) > 1
+    if is_tied or embedding in units:
+        return units
+    # The embedding is a unit of its own. Together with the head, its gradient would be the largest buffer of a step.
+    return [embedding, *units]
 
 
 class _Collective:

@@ -1,11 +1,13 @@
-"""The built-in trainer's part in audits: it lists the sequences that it has read, and computes gradients for others.
+"""The built-in trainer's part in spot checks: it lists the sequences that it has read, and checks other peers' lists.
 
-The gradients are of the trainer's present weights, so no base is loaded (`swarm.node.spot_checks`).
+A peer's update should point in the direction of the gradients of the sequences that it claims to have read. The checker
+computes those gradients at its own current weights, so it loads no Shared Base, and reports their cosines with the
+updates to its node (`swarm.node.spot_checks`).
 
-A few directions dominate the gradients of any text, and would hide one sequence in an update. So gradients are
+A few directions dominate the gradients of any text, and would hide one sequence in an update. Gradients are therefore
 whitened by the covariances of their rows and columns, in tiles as in Shampoo, and updates are orthogonalised.
 
-Shapes: P audited peers, n elements of their parts, L tokens, T tiles of R rows and C columns.
+Shapes: P checked peers, n elements of their parts, L tokens, T tiles of R rows and C columns.
 """
 
 import math
@@ -31,102 +33,148 @@ from swarm.node.spot_checks.trainer_side import MAX_CLAIMED, SpotCheck, SpotChec
 from swarm.vector.flatten import TensorSpan, places
 from swarm.vector.grid import Vector
 
-_TILE, _DAMPING = 128, 0.01
+_MAX_TILE_SIDE = 128
+_DAMPING = 0.01
 _COVARIANCE_PASSES = 16
-"""So many of an audit's sequences are passed twice, since keeping their gradients would take 270 MB."""
+"""The sequences that estimate the covariances. They are passed twice, since their gradients would take 270 MB."""
 
 
 class SpotChecker:
-    """Of the first rank."""
+    """Writes this trainer's claims, and computes spot checks between its steps. Only the first rank has one."""
 
     def __init__(self, run: Run, step: InnerStep, files: SpotCheckFiles, starts: deque[SequenceStart | None]) -> None:
-        """`starts` gets the place of every sequence that is drawn."""
-        self._run, self._step, self._files, self._starts = run, step, files, starts
+        """`starts` is the queue to which the sampler appends the position of every sequence that it draws."""
+        self._run = run
+        self._step = step
+        self._files = files
+        self._starts = starts
         self._claimed = 0
         self._work: Iterator[None] = iter(())
 
     def claim(self, round_number: int, taken: int) -> None:
-        """Call it before each update, with the number of all sequences that steps have taken."""
-        starts = [self._starts.popleft() for _ in range(min(len(self._starts), taken - self._claimed))]
-        self._claimed, by_shard = taken, defaultdict[tuple[str, int, wire.TokenBytes], list[int]](list)
-        for shard, token_bytes, at in islice(filter(None, starts), MAX_CLAIMED):
-            by_shard[*shard, token_bytes].append(at)
-        read = tuple(wire.Sequences(*shard, tuple(found)) for shard, found in by_shard.items())
-        self._files.keep_claim(round_number, wire.Claim(read, self._can_audit))
+        """Write the list of the sequences read since the last claim. Call it before each update.
+
+        Args:
+            taken: The number of all sequences that steps have taken so far.
+        """
+        count = min(len(self._starts), taken - self._claimed)
+        starts = [self._starts.popleft() for _ in range(count)]
+        self._claimed = taken
+
+        offsets_by_shard = defaultdict[tuple[str, int, wire.TokenBytes], list[int]](list)
+        for shard, token_bytes, offset in islice(filter(None, starts), MAX_CLAIMED):
+            offsets_by_shard[*shard, token_bytes].append(offset)
+        sequences = tuple(wire.Sequences(*shard, tuple(offsets)) for shard, offsets in offsets_by_shard.items())
+        self._files.keep_claim(round_number, wire.Claim(sequences, self._can_check))
 
     @property
-    def _can_audit(self) -> bool:
-        """Ranks would have to pass single sequences together, and streamed layers would travel for each of them."""
+    def _can_check(self) -> bool:
+        # Ranks would have to pass single sequences together, and streamed layers would travel for each of them.
         return self._step.options.ranks.count == 1 and self._step.memory_mode != "streamed"
 
     def advance(self) -> None:
-        """Call it between steps. It passes half a batch, so that the trainer's own update stays on time."""
-        if not self._can_audit:
+        """Work on the current spot check between two steps: half a batch, so that the trainer's update is on time."""
+        if not self._can_check:
             return
-        if (audit := self._files.take()) is not None:
-            self._work = self._passes(audit)
+        request = self._files.take()
+        if request is not None:
+            self._work = self._check(request)
+
         try:
-            deque(islice(self._work, -(-self._step.rows // 2)), maxlen=0)
-        except (NoMemoryError, RuntimeError) as error:  # without memory here, the examiner asks another peer
+            for _ in islice(self._work, math.ceil(self._step.rows / 2)):
+                pass
+        except (NoMemoryError, RuntimeError) as error:
+            # A lack of memory only drops this check, and another peer is asked instead.
             if not (isinstance(error, NoMemoryError) or is_out_of_memory(error)):
                 raise
 
-    def _passes(self, audit: SpotCheck) -> Iterator[None]:
-        step, rows, began_s = self._step, list[tuple[float, ...]](), process_s()
-        spans = places(vector_by_config(step.model, self._run.charter.model)[0])
-        pieces = [
-            _Piece(span, start - span.start, stop - span.start)
-            for place in audit.places(self._run)
-            for span in spans
-            if (start := max(span.start, place.start)) < (stop := min(span.stop, place.stop))
-        ]
-        directions_Pn = torch.stack([_direction(pieces, update_n) for update_n in audit.updates(self._run)])
-        whitenings, first = [_Whitening() for _ in pieces], audit.sequences[:_COVARIANCE_PASSES]
-        vocabulary, seconds = step.model.get_input_embeddings().num_embeddings, process_s() - began_s
-        for number, data in enumerate(first + audit.sequences):
+    def _check(self, request: SpotCheck) -> Iterator[None]:
+        """Compute and write the cosines of one spot check. This generator pauses before each sequence."""
+        step = self._step
+        began_s = process_s()
+        pieces = self._find_pieces(request)
+        directions_Pn = torch.stack([_direction(pieces, update_n) for update_n in request.updates(self._run)])
+        whitenings = [_Whitening() for _ in pieces]
+        covariance_sequences = request.sequences[:_COVARIANCE_PASSES]
+        vocabulary_size = step.model.get_input_embeddings().num_embeddings
+        work_s = process_s() - began_s
+
+        cosines: list[tuple[float, ...]] = []
+        for index, data in enumerate(covariance_sequences + request.sequences):
             yield
-            torch.zeros((), device=step.device.kind).item()  # the device may still be at the last step
+            torch.zeros((), device=step.device.kind).item()  # wait for the last step, which must not be timed
             began_s = process_s()
-            tokens_L = np.frombuffer(data, f"<u{len(data) // (step.training.sequence_length + 1)}").astype(np.int64)
+
+            token_bytes = len(data) // (step.training.sequence_length + 1)
+            tokens_L = np.frombuffer(data, f"<u{token_bytes}").astype(np.int64)
             # A false claim can name bytes that are no tokens.
-            step.accumulator.backward(torch.from_numpy(tokens_L % vocabulary)[None])
+            step.accumulator.backward(torch.from_numpy(tokens_L % vocabulary_size)[None])
+
             pairs = zip(whitenings, map(_Piece.gradient, pieces), strict=True)
-            if number < len(first):
+            if index < len(covariance_sequences):
                 for whitening, gradient_TRC in pairs:
                     whitening.add(gradient_TRC)
             else:
                 gradient_n = _unit_vector(whiten(gradient_TRC) for whiten, gradient_TRC in pairs).cpu()
-                rows.append(tuple((directions_Pn @ gradient_n).clamp(-1, 1).tolist()))
-            seconds += process_s() - began_s
-        self._files.keep_cosines(wire.Cosines(audit.opened.id, tuple(rows), seconds))
+                cosines_P = (directions_Pn @ gradient_n).clamp(-1, 1)
+                cosines.append(tuple(cosines_P.tolist()))
+            work_s += process_s() - began_s
+
+        self._files.keep_cosines(wire.Cosines(request.opened.id, tuple(cosines), work_s))
+
+    def _find_pieces(self, request: SpotCheck) -> "list[_Piece]":
+        """Return the parts of the model's tensors that fall into the checked chunks."""
+        named, _ = vector_by_config(self._step.model, self._run.charter.model)
+        spans = places(named)
+        pieces: list[_Piece] = []
+        for chunk in request.places(self._run):
+            for span in spans:
+                start = max(span.start, chunk.start)
+                stop = min(span.stop, chunk.stop)
+                if start < stop:
+                    pieces.append(_Piece(span, start - span.start, stop - span.start))
+        return pieces
 
 
 class _Piece(NamedTuple):
-    """The elements of a flattened tensor that lie in one chunk."""
+    """The elements of a flattened tensor that belong to one chunk."""
 
     span: TensorSpan
     start: int
     stop: int
 
     def tiles(self, values_n: Tensor) -> Tensor:
-        """With zeros around the values."""
+        """Lay values out like this piece of the tensor, pad them with zeros, and cut them into tiles [T, R, C]."""
         width = self.span.whole.shape[-1] if self.span.whole.ndim else 1
         matrix = pad(values_n, (self.start % width, -self.stop % width)).view(-1, width)
-        rows, columns = (math.ceil(size / math.ceil(size / _TILE)) for size in matrix.shape)
+        rows = _tile_side(len(matrix))
+        columns = _tile_side(width)
         matrix = pad(matrix, (0, -width % columns, 0, -len(matrix) % rows))
         return matrix.unfold(0, rows, rows).unfold(1, columns, columns).flatten(0, 1)
 
     def gradient(self) -> Tensor:
-        if (whole := self.span.whole.grad) is None:
+        """Return the tiles of this piece's gradient, which are zeros if it has none."""
+        gradient = self.span.whole.grad
+        if gradient is None:
             return self.tiles(torch.zeros(self.stop - self.start, device=self.span.whole.device))
-        return self.tiles(whole.reshape(-1)[self.start : self.stop].float())
+        return self.tiles(gradient.reshape(-1)[self.start : self.stop].float())
+
+
+def _tile_side(length: int) -> int:
+    """Return the side of the fewest equal tiles that cover `length`."""
+    tiles = math.ceil(length / _MAX_TILE_SIDE)
+    return math.ceil(length / tiles)
 
 
 class _Whitening:
-    """Of one piece's gradients, on their device: a core would take longer than a GPU's pass. Call `add` first."""
+    """Whitens one piece's gradients by the covariances of those that were first given to `add`.
+
+    It works on the gradients' device, because a CPU core would take longer than a GPU's pass.
+    """
 
     def __init__(self) -> None:
-        self._rows_TRR = self._columns_TCC = torch.zeros(())
+        self._rows_TRR = torch.zeros(())
+        self._columns_TCC = torch.zeros(())
 
     def add(self, gradient_TRC: Tensor) -> None:
         unit_TRC = _unit(gradient_TRC)
@@ -138,28 +186,33 @@ class _Whitening:
         return _inverse_root(self._rows_TRR), _inverse_root(self._columns_TCC)
 
     def __call__(self, gradient_TRC: Tensor) -> Tensor:
-        return self._factors[0] @ gradient_TRC @ self._factors[1]
+        left_TRR, right_TCC = self._factors
+        return left_TRR @ gradient_TRC @ right_TCC
 
 
 def _direction(pieces: Sequence[_Piece], update_n: Vector) -> Tensor:
+    """Return an update as a unit vector whose tiles are orthogonalised."""
     values = torch.from_numpy(update_n).split([piece.stop - piece.start for piece in pieces])
-    tiles = map(_unit, map(_Piece.tiles, pieces, values))
+    tiles = (_unit(piece.tiles(values_n)) for piece, values_n in zip(pieces, values, strict=True))
     return _unit_vector(_inverse_root(x_TRC @ x_TRC.mT) @ x_TRC for x_TRC in tiles)
 
 
 def _unit(x_TRC: Tensor) -> Tensor:
-    """Each tile at length 1; zeros for one that has overflowed."""
+    """Scale each tile to length 1. A tile that has overflowed becomes zeros."""
     return normalize(x_TRC.flatten(1)).nan_to_num_().view(x_TRC.shape)
 
 
 def _inverse_root(covariance_TCC: Tensor) -> Tensor:
-    """Up to a factor. Unused embeddings make the covariance singular, so this needs float64, which a GPU may lack."""
+    """Return the damped inverse square root of each covariance, up to a factor."""
+    # Unused embeddings make the covariance singular, so this needs float64, which a GPU may lack.
     values_TC, vectors_TCC = torch.linalg.eigh(covariance_TCC.cpu().double())
-    scales_TC = (normalize(values_TC.clamp(min=0), p=1) * values_TC.shape[1] + _DAMPING).rsqrt()
-    return ((vectors_TCC * scales_TC[:, None]).float() @ vectors_TCC.mT.float()).to(covariance_TCC.device)
+    relative_TC = normalize(values_TC.clamp(min=0), p=1) * values_TC.shape[1]  # their mean is 1
+    scales_TC = (relative_TC + _DAMPING).rsqrt()
+    root_TCC = (vectors_TCC * scales_TC[:, None]).float() @ vectors_TCC.mT.float()
+    return root_TCC.to(covariance_TCC.device)
 
 
 def _unit_vector(tiles: Iterable[Tensor]) -> Tensor:
-    """Each tile weighs by its number of elements."""
+    """Join tiles into one vector of length 1, in which each tile is weighted by its number of elements."""
     whole_n = torch.cat([_unit(x_TRC).mul_(x_TRC[0].numel() ** 0.5).flatten() for x_TRC in tiles])
     return normalize(whole_n, dim=0, out=whole_n)

@@ -1,14 +1,16 @@
-"""The built-in trainer's inner step, without a node. The trainer, the benchmarks and the checks of memory all run it.
+"""The built-in trainer's inner step, which needs no node. The trainer, the benchmarks and the memory checks all run it.
 
     step = InnerStep(model_for(config_json), training, probe())
     step.compile()
     loss = step(tokens_BL)
 
-On fake tensors, pass a device of the kind "cpu" with a card's memory, a `precision`, and `Ranks(0, count)` over torch's
-`fake` process group. `step.accumulator.setting = (1, True)` is the setting that needs least.
+When memory runs out, the accumulator first shrinks the passes, down to `step.accumulator.setting = (1, True)`: one
+sequence, with activation checkpointing. If not even that fits, the weights take a smaller form where they may, which
+is a lower memory mode, or NF4 for frozen ones. Parameters stay the same objects, and so do the optimizer's `state` and
+`param_groups`.
 
-When not even that fits, the weights take a smaller form if they may: a lower mode, or NF4 for frozen ones. Parameters
-stay the same objects, and so do the optimizer's `state` and `param_groups`.
+To run on fake tensors, pass a device of the kind "cpu" with a card's memory, a `precision`, and `Ranks(0, count)` over
+torch's `fake` process group.
 
 Shapes: B sequences of L tokens each, plus the token to predict.
 """
@@ -52,42 +54,54 @@ from peers.training.streamed.passage import make_gradients
 from swarm.charter.manifest import Training
 from swarm.diloco.ranks import ALONE, Ranks
 
-_PROBES_BYTES = 2**17
-"""For the trial steps by which `inner_optimizer` chooses its kernels: all ranks must choose alike."""
+_TRIAL_STEP_BYTES = 2**17
+"""Reserved for the trial steps by which `inner_optimizer` chooses its kernels, because all ranks must choose alike."""
+_NARROW_WIDTH = 1024
+"""A narrower model gets twice the tokens in a pass, or its kernels would be shorter than their launches."""
 T = TypeVar("T")
 
 
 def model_for(config_json: str, *, is_sharded: bool = False, memory_mode: MemoryMode = "float32") -> Any:
-    """A model to give to `InnerStep`; without weights unless all of it is to be float32. Raises ModelError."""
-    with weightless() if is_sharded or memory_mode != "float32" else nullcontext():
+    """Build a model for `InnerStep`. It has no weights yet unless all of it is to be float32. Raises ModelError."""
+    is_weightless = is_sharded or memory_mode != "float32"
+    with weightless() if is_weightless else nullcontext():
         return build_to_train(config_json)
 
 
 @dataclass(frozen=True, kw_only=True)
 class StepOptions:
-    """All that decides a step, besides the charter and the device."""
+    """Everything that decides a step, besides the charter and the device."""
 
     ranks: Ranks = ALONE
     is_sharded: bool = False
     """Whether each rank gets a part of the model (FSDP) instead of all of it."""
     memory_mode: MemoryMode = "float32"
     mode_selector: MemoryModeSelector | None = None
-    """Names the memory mode instead, and lets the step go to a lower one when memory runs out."""
+    """Overrides `memory_mode`, and lets the step fall back to a lower mode when memory runs out."""
     host_bytes: int = 0
-    """In streamed mode: host memory for the layers' inputs that the device has no room for."""
+    """The host memory that streamed mode may use for layer inputs that do not fit on the device."""
     trainer_options: TrainerOptions = field(default_factory=TrainerOptions)
+    """The user's options."""
     precision: Precision | None = None
-    """By default the device's own choice."""
+    """The precision of the passes, by default the device's own choice."""
     boundary: int | None = None
     """The token that ends a document, if attention stays inside documents."""
     bos: int | None = None
     """The token that begins every sequence, if any."""
     frozen: FrozenWeights | None = None
-    """Of an adapter run."""
+    """The frozen weights, in an adapter run."""
 
 
 class InnerStep:
-    """A model on its device, with its loss and its inner optimizer. All ranks make the same calls."""
+    """A model on its device, with its loss and its inner optimizer. All ranks make the same calls.
+
+    Attributes:
+        inner: The inner optimizer.
+        accumulator: Computes a batch's gradients.
+        updater: Applies them to the weights.
+        compiler: Decides whether the passes are compiled.
+        loss_of_text: The loss without a router's term, for scoring.
+    """
 
     def __init__(
         self,
@@ -97,71 +111,79 @@ class InnerStep:
         options: StepOptions = StepOptions(),
         on_change: Callable[[int, str], None] = lambda micro_batch, reason: None,
     ) -> None:
-        """Moves the model to the device.
+        """Move the model to the device, and build its optimizer and its loss.
 
         Args:
-            on_change: called with the micro-batch and the cause whenever the passes change.
+            on_change: Called with the micro-batch and the reason whenever the passes change.
 
         Raises:
-            NoMemoryError: the model does not fit. The same model may be given again.
+            NoMemoryError: The model does not fit. The same model may be passed again.
             DeviceError: 8-bit states do not work on this device.
-            NotStreamableError: in streamed mode, the model's layers cannot run one after the other.
+            NotStreamableError: In streamed mode, the model's layers cannot run one after the other.
         """
-        frozen = options.frozen
-        self.model, self.training, self.device, self.options = model, training, device, options
+        self.model = model
+        self.training = training
+        self.device = device
+        self.options = options
         self.rows = training.batch_size // options.ranks.count
-        """This rank's sequences of each batch."""
-        self._precision: Precision = options.precision or (device.precision if frozen is None else frozen.precision)
+        """This rank's number of sequences in each batch."""
+        default_precision = device.precision if options.frozen is None else options.frozen.precision
+        self._precision: Precision = options.precision or default_precision
         self._on_change = on_change
-        self._set_up_for: MemoryMode | None = None
-        self._closed: Any = None
-        """A hook that keeps scorers from a model which is between two memory modes."""
+        self._prepared_mode: MemoryMode | None = None
+        """The memory mode for which the model and the passes are set up."""
+        self._refusing_hook: Any = None
+        """A hook that keeps scorers from calling a model that is between two memory modes."""
+
         keep_within_free(device)
-        self._or_in_less(lambda: None)
+        self._run_with_fallback(lambda: None)  # places the weights
 
     @property
     def memory_mode(self) -> MemoryMode:
-        return (
-            self.options.memory_mode if self.options.mode_selector is None else self.options.mode_selector.memory_mode
-        )
+        """The memory mode in which the next step runs."""
+        selector = self.options.mode_selector
+        return self.options.memory_mode if selector is None else selector.memory_mode
 
     @property
     def may_compile(self) -> bool:
+        """Whether the passes can be compiled, which sharded and streamed ones cannot."""
         return not self.options.is_sharded and self.memory_mode != "streamed"
 
     def __call__(self, tokens_BL: Tensor) -> Tensor:
-        """Makes one step on this rank's sequences, and returns the loss [] of all ranks. The device may still compute.
+        """Make one step on this rank's sequences, and return the loss [] of all ranks. The device may still compute.
 
         Raises:
-            NoMemoryError: no way to make the step fits at present. It may be called again.
+            NoMemoryError: No way to make the step fits at present. It may be called again.
         """
 
         def step() -> Tensor:
             self._make_states()
-            while not self.updater.step(loss := self.accumulator.backward(tokens_BL)):
-                pass  # fp16 overflowed, and the scale is smaller now
-            return loss
+            # If fp16 overflows, the batch is repeated with a smaller scale.
+            while True:
+                loss = self.accumulator.backward(tokens_BL)
+                if self.updater.step(loss):
+                    return loss
 
-        return self._or_in_less(step)
+        return self._run_with_fallback(step)
 
     def compile(self) -> str:
-        """Compiles the passes if that makes them faster, and returns the outcome in words. Raises NoMemoryError."""
+        """Compile the passes if that makes them faster, and return a sentence on the outcome. Raises NoMemoryError."""
 
         def compile_if_possible() -> str:
             if not self.may_compile:
-                why = "each rank has a part of the model" if self.options.is_sharded else "the layers are streamed"
-                return f"steps are not compiled, since {why}"
+                reason = "each rank has a part of the model" if self.options.is_sharded else "the layers are streamed"
+                return f"steps are not compiled, since {reason}"
             self._make_states()
             return self.compiler.attempt()
 
-        return self._or_in_less(compile_if_possible)
+        return self._run_with_fallback(compile_if_possible)
 
     def make_states(self) -> None:
-        """Allocates the optimizer's states if it has none. Raises NoMemoryError."""
-        self._or_in_less(self._make_states)
+        """Allocate the optimizer's states if it has none. Raises NoMemoryError."""
+        self._run_with_fallback(self._make_states)
 
     def report(self, reason: str) -> None:
-        """Reports the micro-batch, with a reason."""
+        """Report the current micro-batch, with a reason."""
         self.accumulator.report(reason)
 
     def _make_states(self) -> None:
@@ -171,161 +193,211 @@ class InnerStep:
 
     # --- smaller forms of the weights ---------------------------------------------------------------------------------
 
-    def _or_in_less(self, work: Callable[[], T]) -> T:
-        """Does some work. If memory runs out and the weights may take a smaller form, the work is repeated in that."""
+    def _run_with_fallback(self, work: Callable[[], T]) -> T:
+        """Run `work`. If memory runs out and the weights may take a smaller form, convert them and repeat it."""
         while True:
             try:
-                self._place()  # an earlier change of form may be half done
+                self._place_weights()  # an earlier change of form may be half done
                 return work()
             except NoMemoryError as error:
                 if not self._step_down(error.what):
                     raise
 
     def _step_down(self, what: str) -> bool:
-        """Chooses the form for the next `_place`; False if there is no smaller one."""
-        frozen, mode_selector = self.options.frozen, self.options.mode_selector
-        if frozen is not None and self._set_up_for is not None and frozen.step_down():
+        """Choose a smaller form for the next `_place_weights`. Return False if there is none."""
+        frozen = self.options.frozen
+        if frozen is not None and self._prepared_mode is not None and frozen.step_down():
             self.accumulator.compiled = None
             self.accumulator.restart_search("memory ran out with the smallest step")
             return True
-        if mode_selector is None or (lower := mode_selector.lower()) is None:
+
+        selector = self.options.mode_selector
+        if selector is None:
             return False
-        if (
-            lower == "streamed" and self._set_up_for == self.memory_mode
-        ):  # else a refusal would end a trainer that can wait
+        lower_mode = selector.lower()
+        if lower_mode is None:
+            return False
+
+        # Check the model before it is converted. A refusal afterwards would end a trainer that could have waited.
+        if lower_mode == "streamed" and self._prepared_mode == self.memory_mode:
             try:
-                if attempt(self._try_streaming, self.options.ranks) is not None:
+                if attempt(self._check_streamable, self.options.ranks) is not None:
                     return False
             except NotStreamableError as refusal:
-                mode_selector.rule_out(lower, refusal.why)
+                selector.rule_out(lower_mode, refusal.why)
                 self.report("memory has run out")
                 return False
-        mode_selector.step_down(lower, what)
+
+        selector.step_down(lower_mode, what)
         return True
 
-    def _try_streaming(self) -> None:
+    def _check_streamable(self) -> None:
+        loss = self._make_loss(router=self.training.router_loss)
+
         def loss_of(tokens_BL: Tensor) -> Tensor:
             with self.accumulator.autocast():
                 return loss(self.model, tokens_BL)
 
-        loss = self._loss(router=self.training.router_loss)
         check_chain(split_model(self.model), loss_of, self.device.kind, self.training.sequence_length)
 
-    def _place(self) -> None:
-        """Puts the weights into their present form, unless they have it. Raises NoMemoryError; it may be repeated."""
+    def _place_weights(self) -> None:
+        """Put the weights into the chosen form, unless they have it. After a NoMemoryError, it may be called again."""
         if self.options.frozen is not None:
             self.options.frozen.place()
-        if self._set_up_for is None:
+
+        if self._prepared_mode is None:
             self._move_model()
-            self._set_up()
-        elif self._set_up_for != self.memory_mode:
-            if self._closed is not None:
-                self._closed.remove()
+            self._set_up_passes()
+        elif self._prepared_mode != self.memory_mode:
+            if self._refusing_hook is not None:
+                self._refusing_hook.remove()
             try:
                 self._move_model_and_states()
-                self._set_up()
+                self._set_up_passes()
             except NoMemoryError:
-                self._closed = self.model.register_forward_pre_hook(_refuse, prepend=True)
+                self._refusing_hook = self.model.register_forward_pre_hook(_refuse_pass, prepend=True)
                 raise
             self.accumulator.restart_search("weights and optimizer state are kept")
 
     @property
-    def _home(self) -> str:
-        """The kind of device that holds the weights."""
+    def _storage_kind(self) -> str:
+        """The kind of device that stores the weights."""
         return "cpu" if self.memory_mode == "streamed" else self.device.kind
 
     def _move_model(self) -> None:
-        model, options = self.model, self.options
+        """Place the model for the first time, and build its optimizer."""
+        options = self.options
 
         def move() -> None:
             if options.is_sharded:
-                shard(model, self.device.kind, self._precision, options.ranks)
+                shard(self.model, self.device.kind, self._precision, options.ranks)
             elif self.memory_mode == "float32":
-                model.to(self.device.kind)
+                self.model.to(self.device.kind)
             else:
-                make_lean(model, self._home)
+                make_lean(self.model, self._storage_kind)
 
         if options.frozen is None:
             require("the model", move, self.device, options.ranks)
-        reserve_memory("the model", _PROBES_BYTES, self.device, options.ranks)
-        self.inner = self._optimizer()
+        reserve_memory("the model", _TRIAL_STEP_BYTES, self.device, options.ranks)
+        self.inner = self._make_optimizer()
 
     def _move_model_and_states(self) -> None:
+        """Convert a model that has already been placed, and its optimizer's states, to a lower memory mode."""
+
         def move() -> None:
-            self.inner = step_down(self.model, self.inner, self._optimizer, self._home)
+            self.inner = step_down(self.model, self.inner, self._make_optimizer, self._storage_kind)
 
         self.accumulator.compiled = None
         clean_up(self.model)
         require("the model", move, self.device, self.options.ranks)
 
-    def _optimizer(self) -> torch.optim.Optimizer:
-        options = self.options
-        return inner_optimizer(
-            self.model, self.training, options.trainer_options.inner_state, self.device, options.ranks
-        )
+    def _make_optimizer(self) -> torch.optim.Optimizer:
+        states = self.options.trainer_options.inner_state
+        return inner_optimizer(self.model, self.training, states, self.device, self.options.ranks)
 
     # --- passes -------------------------------------------------------------------------------------------------------
 
-    def _set_up(self) -> None:
-        """Makes all that depends on the memory mode, for weights that are in their place."""
-        model, training, device = self.model, self.training, self.device
+    def _set_up_passes(self) -> None:
+        """Build everything that depends on the memory mode, once the weights are in place."""
+        model = self.model
+        training = self.training
         model.train()
         if self.options.mode_selector is not None and getattr(model, "is_activation_checkpointing", False):
             model.activation_checkpointing_disable()  # a higher mode needed it
-        loss = self._loss(router=training.router_loss)
-        self.loss_of_text = self._loss(router=False) if training.router_loss else loss
-        """Without a router's term."""
-        self.accumulator = self._streamed(loss) if self.memory_mode == "streamed" else self._resident(loss)
-        self.updater = Updater(model, self.inner, training, device, self.accumulator.scaler, self.options.ranks)
-        shape = self.rows, training.sequence_length + 1
-        self.compiler = StepCompiler(self.accumulator, self._compiled_loss, model, device, shape)
-        self._set_up_for = self.memory_mode
 
-    def _resident(self, loss: Loss) -> Accumulator:
-        options, is_on_cpu, is_lean = self.options, self.device.kind == "cpu", self.memory_mode == "lean"
-        is_short = options.frozen is not None and options.frozen.computes_twice and is_on_cpu
+        loss = self._make_loss(router=training.router_loss)
+        self.loss_of_text = self._make_loss(router=False) if training.router_loss else loss
+        if self.memory_mode == "streamed":
+            self.accumulator = self._make_streamed_accumulator(loss)
+        else:
+            self.accumulator = self._make_resident_accumulator(loss)
+        self.updater = Updater(model, self.inner, training, self.device, self.accumulator.scaler, self.options.ranks)
+        shape = (self.rows, training.sequence_length + 1)
+        self.compiler = StepCompiler(self.accumulator, self._compiled_loss, model, self.device, shape)
+        self._prepared_mode = self.memory_mode
+
+    def _make_resident_accumulator(self, loss: Loss) -> Accumulator:
+        """Return the accumulator for a model that stays on its device."""
+        options = self.options
+        is_on_cpu = self.device.kind == "cpu"
+        is_lean = self.memory_mode == "lean"
+        is_tight_adapter = options.frozen is not None and options.frozen.computes_twice and is_on_cpu
         is_widened = is_lean and self._precision == "fp32"  # autograd would keep a float32 copy of the model
-        # Under FSDP each micro-batch gathers the model, so few large ones are faster.
-        if options.is_sharded or is_short or is_widened:
-            enable_activation_checkpointing(self.model)
-        if is_on_cpu and (is_short or is_widened):
-            return_freed_between_layers(self.model)
-        on_cpu = 1 if is_short or is_lean else cpu_micro_batch(self.training, is_adapter=options.frozen is not None)
-        # A narrow model gets twice the tokens, or its kernels would be shorter than their launches.
-        tokens = MAX_TOKENS * (2 if self.model.get_input_embeddings().weight.shape[1] < 1024 else 1)
-        passes = 1 if options.is_sharded else math.ceil(self.rows * self.training.sequence_length / tokens)
-        most = min(self.rows, on_cpu) if is_on_cpu else math.ceil(self.rows / passes)
-        return Accumulator(self.model, loss, self.device, most, self._on_change, self._precision, options.ranks)
 
-    def _streamed(self, loss: Loss) -> Accumulator:
-        shape, host_bytes = (self.rows, self.training.sequence_length), self.options.host_bytes
+        # Under FSDP each micro-batch gathers the model, so a few large ones with checkpointing are faster.
+        if options.is_sharded or is_tight_adapter or is_widened:
+            enable_activation_checkpointing(self.model)
+        if is_on_cpu and (is_tight_adapter or is_widened):
+            return_freed_between_layers(self.model)
+
+        if not is_on_cpu:
+            micro_batch = self._accelerator_micro_batch()
+        elif is_tight_adapter or is_lean:
+            micro_batch = min(self.rows, 1)
+        else:
+            micro_batch = min(self.rows, cpu_micro_batch(self.training, is_adapter=options.frozen is not None))
+        return Accumulator(self.model, loss, self.device, micro_batch, self._on_change, self._precision, options.ranks)
+
+    def _accelerator_micro_batch(self) -> int:
+        """Return the micro-batch that divides a batch into the fewest equal passes of a worthwhile size."""
+        if self.options.is_sharded:
+            return self.rows
+
+        width = self.model.get_input_embeddings().weight.shape[1]
+        pass_tokens = 2 * MAX_TOKENS if width < _NARROW_WIDTH else MAX_TOKENS
+        passes = math.ceil(self.rows * self.training.sequence_length / pass_tokens)
+        return math.ceil(self.rows / passes)
+
+    def _make_streamed_accumulator(self, loss: Loss) -> Accumulator:
+        shape = (self.rows, self.training.sequence_length)
+        host_bytes = self.options.host_bytes
         return StreamedAccumulator(self.model, loss, self.device, shape, self._on_change, self._precision, host_bytes)
 
     def _compiled_loss(self) -> Loss:
-        micro_batch, computes_twice = self.accumulator.setting
-        is_roomy = not computes_twice and self._precision != "fp32" and self.options.frozen is None
+        """Return a compiled loss for the accumulator's current setting."""
+        micro_batch, is_checkpointing = self.accumulator.setting
+        has_spare_memory = not is_checkpointing and self._precision != "fp32" and self.options.frozen is None
         # Whole logits save a product. Fused and in 16 bits, they take a third of the memory of plain ones.
-        loss = self._loss(router=self.training.router_loss, rows=micro_batch / 3 if is_roomy and micro_batch > 1 else 0)
-        is_plain = self.device.kind == "cpu" and self.memory_mode == "float32" and self.options.frozen is None
-        if is_plain and self.rows <= micro_batch and self.model.num_parameters() < TINY_PARAMETERS:
-            return compile_as_one_graph(loss)
-        has_cublas = self.device.kind == "cuda" and not torch.version.hip and self._precision == "bf16"
-        adds_plainly = self.memory_mode == "float32" or self.rows <= PLAIN_TERMS * micro_batch
-        modules = *self.model.get_decoder().modules(), self.model.get_output_embeddings()
-        linear = [each for each in modules if type(each) in (torch.nn.Linear, Bf16Head)]
-        linear = [each for each in linear if each.weight not in self.compiler.unused]
-        return compile_by_layer(loss, self.model, linear if is_roomy and has_cublas and adds_plainly else ())
+        logit_rows = micro_batch / 3 if has_spare_memory and micro_batch > 1 else 0
+        loss = self._make_loss(router=self.training.router_loss, rows=logit_rows)
 
-    def _loss(self, *, router: bool, rows: float = 0) -> Loss:
-        options, tokens = self.options, round((rows or self.rows) * self.training.sequence_length)
-        # A model is cut because memory is short, so none of it is spent on whole logits.
-        # Beside frozen or lean weights it is short too, unless several `rows` fit.
-        is_short = options.is_sharded or options.frozen is not None or (self.memory_mode != "float32" and not rows)
-        loss = loss_for(self.model, tokens, 0 if is_short else self.device.memory_bytes, router=router)
+        is_plain_cpu = self.device.kind == "cpu" and self.memory_mode == "float32" and self.options.frozen is None
+        if is_plain_cpu and self.rows <= micro_batch and self.model.num_parameters() < TINY_PARAMETERS:
+            return compile_as_one_graph(loss)
+
+        modules = (*self.model.get_decoder().modules(), self.model.get_output_embeddings())
+        linear_layers = [
+            module
+            for module in modules
+            if type(module) in (torch.nn.Linear, Bf16Head) and module.weight not in self.compiler.unused
+        ]
+        has_cublas = self.device.kind == "cuda" and not torch.version.hip and self._precision == "bf16"
+        # Long sums of lean gradients need stochastic rounding, which the summing layers cannot do.
+        adds_plainly = self.memory_mode == "float32" or self.rows <= PLAIN_TERMS * micro_batch
+        may_sum_in_place = has_spare_memory and has_cublas and adds_plainly
+        return compile_by_layer(loss, self.model, linear_layers if may_sum_in_place else ())
+
+    def _make_loss(self, *, router: bool, rows: float = 0) -> Loss:
+        """Return the loss function.
+
+        Args:
+            router: Whether the loss includes the routers' load balancing.
+            rows: The number of sequences whose logits are budgeted for, or 0 for this rank's whole batch.
+        """
+        options = self.options
+        tokens = round((rows or self.rows) * self.training.sequence_length)
+        # A model is sharded because memory is short, so none is spent on whole logits. Beside frozen weights it is
+        # short too, and beside lean ones unless the caller has found that several `rows` fit.
+        is_lean_and_tight = self.memory_mode != "float32" and not rows
+        is_memory_short = options.is_sharded or options.frozen is not None or is_lean_and_tight
+        loss = loss_for(self.model, tokens, 0 if is_memory_short else self.device.memory_bytes, router=router)
+
         if options.boundary is not None:
             loss = within_documents(self.model, loss, options.boundary, options.bos)
-        return loss if options.bos is None else after_bos(loss, options.bos)
+        if options.bos is not None:
+            loss = after_bos(loss, options.bos)
+        return loss
 
 
-def _refuse(*_: object) -> NoReturn:
+def _refuse_pass(*_: object) -> NoReturn:
     raise torch.OutOfMemoryError("the weights wait for memory on their way to a lower mode")

@@ -123,7 +123,7 @@ def test_peers_on_all_memory_modes_commit_one_base_and_one_restarts_on_another(t
         again = start("cy", "float32")
         await_round_of_all([ada, bo, again], cy.round + 1)
         (set_up,) = again.happened(events.TrainerSetUp)
-        assert set_up.rung == "float32" and "the inner optimizer goes on from round" in set_up.reason
+        assert set_up.rung == "float32" and "the inner optimizer resumes from round" in set_up.reason
         untrained = min((peer.happened(events.UpdateReady)[0] for peer in peers), key=lambda made: made.round)
         assert again.happened(events.UpdateReady)[-1].loss < untrained.loss
         assert all(len(each) == 1 for each in digests_of(*peers, again).values())

@@ -1,4 +1,4 @@
-"""The lean mode: all weights of a model in 7 bytes a parameter with AdamW, and in 6 with Muon.
+"""The lean memory mode, which trains all weights of a model in 7 bytes a parameter with AdamW, and in 6 with Muon.
 
     weights      bfloat16 and a correction byte     3 bytes     weights.py
     gradients    bfloat16                           2 bytes     stepping.py

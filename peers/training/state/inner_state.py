@@ -1,11 +1,11 @@
 """Keeps the inner optimizer's state over restarts, in one file in the trainer's scratch folder.
 
-The trainer writes the file after it has handed an update over, or at its end, if `Saves` says so. The format is
-safetensors, so nothing in the file is ever executed. Under differential privacy no state is kept, and we remove
-an old one.
+The trainer writes the file after it has handed an update over, or at its end, if `SaveSchedule` finds that due. The
+format is safetensors, so nothing in the file is ever executed. Under differential privacy no state is kept, and an old
+one is removed.
 
-A state is used only with the model, the recipe and the data files that it was made with. Otherwise a data set that was
-withdrawn would live on in the state. A state of another memory mode is converted as it is read.
+A state is used only with the model, the hyperparameters and the data files that it was made with. Otherwise a data set
+that was withdrawn would live on in the state. A state from another memory mode is converted as it is read.
 """
 
 import shutil
@@ -34,62 +34,66 @@ from swarm.versioning import serialization
 
 
 class InnerState(StateKeeper):
-    """For ranks that each have the whole model. The first one writes."""
+    """Keeps the state for ranks that each have the whole model. Only the first rank writes it."""
 
-    def _take_up(self) -> str:
+    def _restore(self) -> str:
+        # The first rank loads before the others, so that it has removed an unusable state before they look.
         if not self._ranks.is_first:
-            self._ranks.wait()  # until the first rank has removed an unusable state
-        begins = self._load()
+            self._ranks.wait()
+        message = self._load()
         if self._ranks.is_first:
             self._ranks.wait()
-        return begins
+        return message
 
     def _load(self) -> str:
         try:
-            if not self._whole.exists() and not self._parts.exists():
+            if not self._file.exists() and not self._shards.exists():
                 return ""
             if not self._inner.state:
                 make_states(self._inner)
-            if self._whole.exists():
-                round_number = load_whole(self._whole, self._named, self._inner, self._marks)
+            if self._file.exists():
+                round_number = load_whole(self._file, self._named, self._inner, self._usable_digests)
             else:
                 from peers.training.state.sharded import load_from_parts
 
-                round_number = load_from_parts(self._parts, self._named, self._inner, self._marks)
+                round_number = load_from_parts(self._shards, self._named, self._inner, self._usable_digests)
         except UnusableError as cause:
             self._inner.state.clear()
             remove_saved_state(self._folder)
             return f"the inner optimizer begins anew, since its state on disk {cause}"
-        return f"the inner optimizer goes on from round {round_number}"
+        return f"the inner optimizer resumes from round {round_number}"
 
     def keep(self, round_number: int, steps: int, *, is_last: bool = False) -> str:
         began_s = process_s()
-        if not (self._ranks.is_first and self._saves.is_due(began_s, is_last=is_last)):
+        if not (self._ranks.is_first and self._schedule.is_due(began_s, is_last=is_last)):
             return ""
-        held = self._held()
-        tensors = {key: value for key, value in held.items() if isinstance(value, Tensor)}
-        numbers = {key: value for key, value in held.items() if isinstance(value, int | float)}
+
+        states = self._flat_states()
+        tensors = {key: value for key, value in states.items() if isinstance(value, Tensor)}
+        numbers = {key: value for key, value in states.items() if isinstance(value, int | float)}
         if not tensors:
             return ""  # in mode `gradient` the inner optimizer never steps
         size_bytes = sum(tensor.nbytes for tensor in tensors.values())
-        mark = self._made_with + LEAN_SUFFIX * is_lean_state(tensors)
-        about = StateMetadata(made_with=mark, round=round_number, steps=steps, numbers=numbers)
+        digest = self._digest + LEAN_SUFFIX if is_lean_state(tensors) else self._digest
+        metadata = StateMetadata(made_with=digest, round=round_number, steps=steps, numbers=numbers)
+
         try:
             for half_written in self._folder.glob(f"{STATE_FILE}.*.new"):
                 half_written.unlink()
             if shutil.disk_usage(self._folder).free < MIN_FREE * size_bytes:
                 raise StateError(f"the disk has no room for {MIN_FREE:g} times {size_bytes:,} bytes")
-            replace_file(self._whole, encode_state(tensors, about), mode=0o600)
-            shutil.rmtree(self._parts, ignore_errors=True)
+            replace_file(self._file, encode_state(tensors, metadata), mode=0o600)
+            shutil.rmtree(self._shards, ignore_errors=True)
         except (StateError, OSError) as error:
-            self._saves.note_failed(process_s())
+            self._schedule.note_failed(process_s())
             return f"the inner optimizer's state was not kept for a restart: {error}"
-        self._saves.note_saved(began_s, process_s())
+        self._schedule.note_saved(began_s, process_s())
         return ""
 
 
 def setup_digest(charter: Charter, files: Sequence[bytes], states: States) -> str:
-    """A digest of the model, the recipe, the data files and the kind of states that the float32 mode has."""
-    recipe = serialization.to_canonical(charter.training.recipe)
-    parts = (charter.model.schema_digest.encode(), charter.model.state_digest.encode(), recipe, states.encode())
+    """Return a digest of the model, the hyperparameters, the data files and the precision of float32 mode's states."""
+    hyperparameters = serialization.to_canonical(charter.training.recipe)
+    model = charter.model
+    parts = (model.schema_digest.encode(), model.state_digest.encode(), hyperparameters, states.encode())
     return sha256(b"\0".join((*parts, *sorted(files)))).hexdigest()

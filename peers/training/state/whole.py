@@ -1,6 +1,7 @@
-"""Reads and writes a file with the inner optimizer's whole state, piece by piece. Its format is safetensors.
+"""Reads and writes the safetensors file with the inner optimizer's whole state, piece by piece.
 
-Both kinds of `StateKeeper`, for whole models and for shards, can go on from such a file.
+This module also defines `StateKeeper`, because both of its kinds, for whole and for sharded models, can resume from
+such a file.
 """
 
 import json
@@ -32,13 +33,19 @@ from peers.training.state.forms import Source, fill
 from swarm.clock import process_s
 from swarm.diloco.ranks import ALONE, Ranks
 
-_LENGTH = struct.Struct("<Q")
+_HEADER_LENGTH = struct.Struct("<Q")
 _ELEMENTS_AT_ONCE = 2**22
 
 
-def encode_state(tensors: dict[str, Tensor], about: StateMetadata) -> Iterator[memoryview]:
-    """The file in pieces, so that no second copy of the state is made."""
-    header, starts = header_of(tensors, {"about": msgspec.json.encode(about).decode()})
+def split_key(key: str) -> tuple[str, str]:
+    """Split a stored key such as "lm_head.weight/exp_avg" into the parameter's name and the state's name."""
+    parameter_name, _, state_name = key.rpartition("/")
+    return parameter_name, state_name
+
+
+def encode_state(tensors: dict[str, Tensor], metadata: StateMetadata) -> Iterator[memoryview]:
+    """Yield the file's bytes in pieces, so that no second copy of the state is made."""
+    header, starts = header_of(tensors, {"about": msgspec.json.encode(metadata).decode()})
     yield memoryview(header)
     for key in starts:
         for piece in tensors[key].detach().reshape(-1).split(_ELEMENTS_AT_ONCE):
@@ -46,98 +53,109 @@ def encode_state(tensors: dict[str, Tensor], about: StateMetadata) -> Iterator[m
 
 
 def load_whole(
-    path: Path, named: Mapping[str, nn.Parameter], inner: torch.optim.Optimizer, marks: Collection[str]
+    path: Path, named: Mapping[str, nn.Parameter], inner: torch.optim.Optimizer, digests: Collection[str]
 ) -> int:
-    """Fills an optimizer's allocated states from a file of any mode. Returns the last round that the state has seen.
+    """Fill an optimizer's allocated states from a file of any mode, and return the last round that it has seen.
 
     Args:
-        marks: digests of the function `made_with` that fit.
+        digests: The values of `setup_digest` whose states may be used.
 
     Raises:
-        UnusableError: some states may be overwritten.
+        UnusableError: The file is damaged or does not fit. Some states may already be overwritten.
     """
     try:
-        with safe_open(path, "pt", backend="pread") as checked, path.open("rb") as file:
-            about = msgspec.json.decode(checked.metadata()["about"], type=StateMetadata)
-            if about.made_with.removesuffix(LEAN_SUFFIX) not in marks:
-                raise UnusableError("was made with another model, recipe or data")
+        # `safe_open` validates the header, on which `_file_sources` relies.
+        with safe_open(path, "pt", backend="pread") as validated, path.open("rb") as file:
+            metadata = msgspec.json.decode(validated.metadata()["about"], type=StateMetadata)
+            if metadata.made_with.removesuffix(LEAN_SUFFIX) not in digests:
+                raise UnusableError("was made with another model, other hyperparameters or other data")
+
             states: dict[str, dict[str, Any]] = {}
-            for key, value in (_sources(file.fileno()) | about.numbers).items():
-                name, _, part = key.rpartition("/")
-                states.setdefault(name, {})[part] = value
+            for key, value in (_file_sources(file.fileno()) | metadata.numbers).items():
+                parameter_name, state_name = split_key(key)
+                states.setdefault(parameter_name, {})[state_name] = value
+
             noise = Noise("cpu")
             for name, sources in states.items():
                 fill(inner.state[named[name]], sources, named[name], noise)
     except (SafetensorError, OSError, msgspec.DecodeError, KeyError, TypeError, ValueError, IndexError, RuntimeError):
         raise UnusableError("is damaged") from None
-    return about.round
+    return metadata.round
 
 
-def _sources(fd: int) -> dict[str, Source]:
-    """The tensors of a checked file. Reading one raises UnusableError for a NaN."""
-    (length,) = _LENGTH.unpack(os.pread(fd, _LENGTH.size, 0))
-    header = json.loads(os.pread(fd, length, _LENGTH.size))
-    dtypes = {name: each for each, name in DTYPE_NAMES.items()}
+def _file_sources(fd: int) -> dict[str, Source]:
+    """Return a source for each tensor of a validated file. Reading a NaN or an infinity raises UnusableError."""
+    (header_bytes,) = _HEADER_LENGTH.unpack(os.pread(fd, _HEADER_LENGTH.size, 0))
+    header = json.loads(os.pread(fd, header_bytes, _HEADER_LENGTH.size))
     del header["__metadata__"]
+    data_offset = _HEADER_LENGTH.size + header_bytes
+    dtypes = {name: dtype for dtype, name in DTYPE_NAMES.items()}
 
-    def source(shape: list[int], dtype: torch.dtype, begin: int) -> Source:
+    def source(entry: dict[str, Any]) -> Source:
+        shape = tuple(entry["shape"])
+        dtype = dtypes[entry["dtype"]]
+        tensor_offset = data_offset + entry["data_offsets"][0]
+
         def read(first: int, stop: int) -> Tensor:
             values = torch.empty(min(stop, math.prod(shape)) - first, dtype=dtype)
-            os.preadv(
-                fd, [values.view(torch.uint8).numpy().data], _LENGTH.size + length + begin + first * dtype.itemsize
-            )
+            os.preadv(fd, [values.view(torch.uint8).numpy().data], tensor_offset + first * dtype.itemsize)
             if values.is_floating_point() and not bool(values.isfinite().all()):
                 raise UnusableError("holds a NaN or an infinity")
             return values
 
-        return Source(tuple(shape), dtype, read)
+        return Source(shape, dtype, read)
 
-    return {key: source(each["shape"], dtypes[each["dtype"]], each["data_offsets"][0]) for key, each in header.items()}
+    return {key: source(entry) for key, entry in header.items()}
 
 
 class StateKeeper(ABC):
-    """Keeps one optimizer's state on disk over restarts."""
+    """Keeps one optimizer's state on disk over restarts. All ranks make the same calls."""
 
     def __init__(
         self,
         folder: Path,
         model: nn.Module,
         inner: torch.optim.Optimizer,
-        made_with: str,
+        digest: str,
         ranks: Ranks = ALONE,
         pause_s: float = 0.0,
         alike: Sequence[str] = (),
     ) -> None:
-        """Loads the state that an earlier trainer left, if it fits.
+        """Load the state that an earlier trainer left, if it fits.
 
         Args:
-            folder: the trainer's scratch folder.
-            made_with: the digest that the function `made_with` returns.
-            ranks: all of them make the same calls.
-            pause_s: the least time between two saves.
-            alike: the digests for other kinds of states, which are converted.
+            folder: The trainer's scratch folder.
+            digest: This trainer's `setup_digest`.
+            pause_s: The minimum time between two saves.
+            alike: The digests of the same set-up with other kinds of states, which are converted.
 
         Raises:
-            StateError: the disk refuses.
+            StateError: An unusable state cannot be removed.
         """
-        self._folder, self._whole, self._parts = folder, folder / STATE_FILE, folder / SHARDS_FOLDER
+        self._folder = folder
+        self._file = folder / STATE_FILE
+        self._shards = folder / SHARDS_FOLDER
         self._named = dict(model.named_parameters())
         self._inner = inner
-        self._made_with = made_with
-        self._marks = (made_with, *alike)
+        self._digest = digest
+        self._usable_digests = (digest, *alike)
         self._ranks = ranks
-        self.start_message = self._take_up()
-        """The optimizer's first state, in words; empty if new."""
-        self._saves = SaveSchedule(pause_s, process_s(), age_s(folder))
+        self.start_message = self._restore()
+        """A sentence on what became of the saved state. It is empty if there was none."""
+        self._schedule = SaveSchedule(pause_s, process_s(), age_s(folder))
 
-    def _held(self) -> dict[str, Any]:
-        """All states by "parameter/state"."""
-        states = ((name, self._inner.state.get(parameter, {})) for name, parameter in self._named.items())
-        return {f"{name}/{key}": value for name, state in states for key, value in state.items()}
+    def _flat_states(self) -> dict[str, Any]:
+        """Return all of the optimizer's states, with keys of the form "parameter/state"."""
+        states: dict[str, Any] = {}
+        for parameter_name, parameter in self._named.items():
+            for state_name, value in self._inner.state.get(parameter, {}).items():
+                states[f"{parameter_name}/{state_name}"] = value
+        return states
 
     @abstractmethod
-    def _take_up(self) -> str: ...
+    def _restore(self) -> str:
+        """Load the saved state or remove an unusable one, and return the `start_message`."""
 
     @abstractmethod
     def keep(self, round_number: int, steps: int, *, is_last: bool = False) -> str:
-        """Writes the state if it is due. Returns the reason if that failed, and "" otherwise."""
+        """Save the state if that is due. Return a sentence on the failure if it failed, and "" otherwise."""

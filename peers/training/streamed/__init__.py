@@ -1,11 +1,12 @@
-"""The streamed mode: weights, gradients and optimizer state lie in host memory, and layers pass through the device.
+"""The streamed memory mode: weights, gradients and optimizer state stay in host memory, and layers visit the device.
 
-parts        a model as embedding, layers, head and the rest, and a trial whether the layers can run one by one
-passage      takes several micro-batches through the model, layer by layer, and their gradients to the host
-accumulator  the gradient of a batch, in as few passages as fit
+parts        divides a model into embedding, layers, head and the rest, and checks that the layers can run one by one
+passage      takes several micro-batches through the model layer by layer, and sends their gradients to the host
+accumulator  computes the gradient of a batch, in as few passages as fit
 
-Tensors move by `peers.training.copies`, as they do in the optimizer's step.
+`peers.training.copies` moves the tensors, as it does in the optimizer's step.
 
-FSDP's CPU offload (torch 2.13) gathers each layer again for every micro-batch, adds gradients on the CPU, and pins all
-weights or none. It also replaces the parameters, so a trainer could not step down to it within a round.
+FSDP's CPU offload (torch 2.13) is not used, because it gathers each layer again for every micro-batch, adds gradients
+on the CPU, and pins all weights or none. It also replaces the parameters, so a trainer could not fall back to it within
+a round.
 """

@@ -121,7 +121,7 @@ def _compile(step: InnerStep) -> None:
 
     with (
         patch.object(step.accumulator, "backward", plain_pass),
-        patch.object(step.compiler, "_timed", return_value=None),
+        patch.object(step.compiler, "_time_ratio", return_value=None),
         patch("torch.compiler.reset"),
         torch._dynamo.config.patch(recompile_limit=256),
     ):

@@ -232,7 +232,7 @@ def summing_step(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[Any], In
         return step
 
     monkeypatch.setattr("torch.compile", lambda function, **_: function)
-    monkeypatch.setattr("peers.training.compiling.StepCompiler._timed", lambda *_: None)
+    monkeypatch.setattr("peers.training.compiling.StepCompiler._time_ratio", lambda *_: None)
     monkeypatch.setattr("peers.training.attempts.release_memory", lambda: None)
     with _scoped_library("aten", "IMPL") as library:
         library.impl("addmm.dtype_out", as_cublas, "CPU")

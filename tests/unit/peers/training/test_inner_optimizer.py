@@ -137,7 +137,7 @@ def test_a_state_of_torchs_muon_goes_on(tmp_path: Path) -> None:
     assert not InnerState(tmp_path, old, released, "these").keep(7, 5)
     new.load_state_dict(old.state_dict())
     inner = inner_optimizer(new, MUON)
-    assert InnerState(tmp_path, new, inner, "these").start_message == "the inner optimizer goes on from round 7"
+    assert InnerState(tmp_path, new, inner, "these").start_message == "the inner optimizer resumes from round 7"
     name = "model.layers.0.mlp.up_proj.weight"
     before = old.get_parameter(name).detach().clone()
     step(old, released, 5)
@@ -176,7 +176,7 @@ def test_a_released_state_of_8_bits_for_embeddings_goes_on(tmp_path: Path) -> No
     assert not InnerState(tmp_path, old, released, "these").keep(7, 1)
     new.load_state_dict(old.state_dict())
     inner = inner_optimizer(new, PLAIN, "8bit")
-    assert InnerState(tmp_path, new, inner, "these").start_message == "the inner optimizer goes on from round 7"
+    assert InnerState(tmp_path, new, inner, "these").start_message == "the inner optimizer resumes from round 7"
     step(old, released, 2)
     step(new, inner, 2)
     assert all(map(torch.equal, old.parameters(), new.parameters()))
@@ -196,7 +196,7 @@ def test_a_restart_goes_on_with_the_state(training: Training, states: States, tm
     restarted = llama()
     restarted.load_state_dict(whole.state_dict())
     again = inner_optimizer(restarted, training, states)
-    assert InnerState(tmp_path, restarted, again, "these").start_message == "the inner optimizer goes on from round 7"
+    assert InnerState(tmp_path, restarted, again, "these").start_message == "the inner optimizer resumes from round 7"
     for number in range(3, 6):
         step(whole, inner, number)
         step(restarted, again, number)
@@ -220,7 +220,7 @@ def test_a_state_that_does_not_fit_is_dropped_and_said(tmp_path: Path) -> None:
         return begins
 
     left()
-    assert "another model, recipe or data" in found("others")
+    assert "another model, other hyperparameters or other data" in found("others")
     left()
     path.write_bytes(path.read_bytes()[:-100])
     assert "is damaged" in found()

@@ -138,7 +138,7 @@ def test_what_two_ranks_leave_goes_on_on_one_device(tmp_path: Path, split: Split
     assert first.tokens == alone[0].tokens and alike(first.updates, alone[0].updates)
     assert any(f"2 ranks with {'all' if split == 'whole' else 'a part'} of the model" in said for said in first.said)
     then = train(tmp_path, 1)
-    assert any("goes on from round 1" in said for said in then.said)
+    assert any("resumes from round 1" in said for said in then.said)
     assert alike(then.updates, alone[1].updates)
 
 
@@ -146,7 +146,7 @@ def test_what_two_ranks_leave_goes_on_on_one_device(tmp_path: Path, split: Split
 def test_a_restart_goes_on_on_more_devices(tmp_path: Path, alone: list[Trained]) -> None:
     train(tmp_path, 1)
     then = train(tmp_path, 2, "parts")
-    assert any("goes on from round 1" in said for said in then.said)
+    assert any("resumes from round 1" in said for said in then.said)
     assert alike(then.updates, alone[1].updates)
 
 

@@ -199,5 +199,5 @@ def test_many_steps_in_a_row_are_said_with_what_to_do() -> None:
 def test_a_restarted_trainer_goes_on_with_its_moments(shard: Path, tmp_path: Path) -> None:
     first, _ = trained(NEW, shard, tmp_path)
     again, said = trained(NEW, shard, tmp_path)
-    assert said[0].startswith("as this machine was found; the inner optimizer goes on from round ")
+    assert said[0].startswith("as this machine was found; the inner optimizer resumes from round ")
     assert not np.array_equal(first[0], again[0])

@@ -151,7 +151,7 @@ OUTLIVES_ITS_LAUNCHER = ("sh", "-c", "exec 3<&0; cat <&3 & echo started; wait")
 def test_a_trainer_that_survives_sigkill_is_given_up_with_the_remedy(
     launcher_survives: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(launcher, "_DYING_LIMIT_S", 0.05)
+    monkeypatch.setattr(launcher, "_KILL_TIMEOUT_S", 0.05)
     seen: list[events.Stamped] = []
     training = TrainerLaunch(given=TrainerData(trained=()), data=tmp_path)
     peer = Peer(NodeConfig(join=(), state=str(tmp_path)), training, seen.append)

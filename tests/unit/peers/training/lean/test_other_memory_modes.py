@@ -39,7 +39,7 @@ def test_a_restart_in_another_form_goes_on(old: str, new: str, optimizer: str, t
     for seed in range(4):
         step_randomly(*first, seed)
     assert not InnerState(tmp_path, *first, old).keep(7, 4)
-    assert InnerState(tmp_path, *second, new, alike=[old]).start_message == "the inner optimizer goes on from round 7"
+    assert InnerState(tmp_path, *second, new, alike=[old]).start_message == "the inner optimizer resumes from round 7"
     assert distance(next_move(*second), next_move(*first)) < 0.05
 
 
@@ -54,7 +54,7 @@ def test_a_lean_restart_goes_on_with_the_same_bits(optimizer: str, tmp_path: Pat
     assert not InnerState(tmp_path, *first, "these").keep(7, 1)
     with safe_open(tmp_path / STATE_FILE, "pt") as file:
         assert json.loads(file.metadata()["about"])["made_with"] != "these", "a release must not take it for its own"
-    assert "goes on" in InnerState(tmp_path, *second, "these").start_message
+    assert "resumes" in InnerState(tmp_path, *second, "these").start_message
     assert torch.equal(next_move(*second), next_move(*first))
 
 

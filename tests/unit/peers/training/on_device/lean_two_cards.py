@@ -54,11 +54,11 @@ def test_states_go_from_lean_replicas_to_parts_and_back(tmp_path: Path) -> None:
     assert not InnerState(folder, lean.model, lean.inner, "these", RANKS).keep(3, 1)
     RANKS.wait()
     parts = ShardedInnerState(folder, cut.model, cut.inner, "these", RANKS)
-    assert "goes on from round 3" in parts.start_message
+    assert "resumes from round 3" in parts.start_message
     assert distance(flat(cut.inner.state[each]["exp_avg"] for each in cut.model.parameters()), right) == 0
     assert not parts.keep(4, 1)
     RANKS.wait()
-    assert "goes on from round 4" in InnerState(folder, again.model, again.inner, "these", RANKS).start_message
+    assert "resumes from round 4" in InnerState(folder, again.model, again.inner, "these", RANKS).start_message
     assert distance(first_moments_of(again.model, again.inner), right) < 0.02 and is_same_on_both(again)
     assert {int(state["step"]) for state in again.inner.state.values()} == {1}
 

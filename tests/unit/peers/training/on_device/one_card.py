@@ -165,7 +165,7 @@ def test_a_trainer_waits_while_a_game_fills_the_card_and_follows_its_node(tmp_pa
         assert isinstance(node.hear(), Released)
         node.give_base(3, BASE_N)
         leave(None)
-        assert node.hear() == Warned("Simulated GPU has memory again: the trainer goes on", holds_up=True)
+        assert node.hear() == Warned("Simulated GPU has memory again: the trainer continues", holds_up=True)
         assert node.hear_update().any() and node.heard[-1].round == 3 and step.accumulator.setting == (4, False)
         fill_the_card(4)
         node.stop(2 * BASE_N, 3)
@@ -212,7 +212,7 @@ def test_a_kept_state_is_loaded_without_any_free_memory(tmp_path: Path) -> None:
     assert not InnerState(tmp_path, step.model, step.inner, "").keep(1, 1)
     again.updater.make_states()
     leave(0)
-    assert "goes on from round 1" in InnerState(tmp_path, again.model, again.inner, "").start_message
+    assert "resumes from round 1" in InnerState(tmp_path, again.model, again.inner, "").start_message
     ours, right = (flat(state["exp_avg"] for state in each.inner.state.values()) for each in (again, step))
     assert torch.equal(ours, right)
 

@@ -185,7 +185,7 @@ def test_all_ranks_wait_for_one_full_card_and_grow_again() -> None:
         lambda: step(OURS_BL), lambda _: leave(None) or True
     )
     assert loss is not None and loss.isfinite() and step.accumulator.micro_batch == 2
-    assert "other programs hold" in said[0] and "goes on" in said[1]
+    assert "other programs hold" in said[0] and "continues" in said[1]
 
 
 def test_shards_are_scored_with_less_or_not_at_all() -> None:
@@ -228,7 +228,7 @@ def test_shards_of_a_kept_state_are_loaded_without_a_second_copy(tmp_path: Path)
     assert not ShardedInnerState(folder, step.model, step.inner, "", RANKS).keep(1, 1)
     again.updater.make_states()
     leave(1000)
-    assert "goes on from round 1" in ShardedInnerState(folder, again.model, again.inner, "", RANKS).start_message
+    assert "resumes from round 1" in ShardedInnerState(folder, again.model, again.inner, "", RANKS).start_message
     leave(None)
     ours, right = (flat(state["exp_avg"] for state in each.inner.state.values()) for each in (again, step))
     assert torch.equal(ours, right)
