@@ -66,7 +66,7 @@ def frozen_folder(run: Swarm) -> Path:
     search = FrozenSearch(run.state, model, None, needs_frozen=True) if run.has_own_node else None
 
     def is_here() -> bool:
-        for note in search.news() if search else ():
+        for note in search.take_notes() if search else ():
             log_note(note)
         return mailbox.has_frozen(run.state / SCRATCH_NAME)
 

@@ -35,7 +35,7 @@ from peers.data.batches import own_seed
 from peers.data.tokens import TextTokenizer, boundary_of, read_tokenizer
 from peers.demo.text.debian import unpack
 from peers.founding.corpora import REPLAY_SHARE
-from peers.models.weights import flat, load_model
+from peers.models.weights import flatten_parameters, load_model
 from swarm.errors import DataError, UsageError
 
 _HELD_OUT_FORTUNES = 600
@@ -115,7 +115,7 @@ def adopted_task(folder: Path, language: str, work: Work, device: str, say: Prog
         tokens = write_tokens(documents, words, boundary_of(whole.config), work, cache_folder())
     except OSError as error:
         raise DataError(f"the cache {cache_folder()} cannot be used: {error.strerror or error}") from None
-    digest = hashlib.sha256(flat(whole).data).hexdigest()
+    digest = hashlib.sha256(flatten_parameters(whole).data).hexdigest()
     return AdoptedTask(folder=str(folder), weights_digest=digest, tokens=str(tokens), work=work, device=device), corpus
 
 

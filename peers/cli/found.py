@@ -280,7 +280,7 @@ def _of_founder(charter: Charter, key: Path) -> tuple[dict[str, object], list[st
 
 
 def _of_draft(charter: Charter, countries: dict[str, str]) -> tuple[dict[str, object], list[str]]:
-    from peers.privacy.demanded import PLANNED_RECORDS
+    from peers.privacy.demanded import PLANNED_EXAMPLES
     from swarm.governance.wording import some
 
     is_secure, privacy = isinstance(charter.aggregation, SecureSum), charter.privacy
@@ -296,17 +296,17 @@ def _of_draft(charter: Charter, countries: dict[str, str]) -> tuple[dict[str, ob
     if privacy.epsilon:
         lines.append(
             f"differential privacy with noise multiplier {privacy.noise_multiplier:g}: epsilon {privacy.epsilon:g} "
-            f"lasts the planned rounds for a member with at least {PLANNED_RECORDS:,} records"
+            f"lasts the planned rounds for a member with at least {PLANNED_EXAMPLES:,} records"
         )
     return {"draft": True, "members": countries, "secure": is_secure, "epsilon": privacy.epsilon or None}, lines
 
 
 def _frozen_line(charter: Charter, adopt: Path | None) -> list[str]:
-    from peers.models.hub import pinned
+    from peers.models.hub import pinned_id
 
     if not charter.model.is_adapter:
         return []
     weights = f"the frozen weights, {format_size(charter.model.adapter.frozen_bytes)},"
-    if pinned(charter.model.origin):
+    if pinned_id(charter.model.origin):
         return [f"peers take {weights} from Hugging Face, or else from a peer or bootstrap node that has them"]
     return [f"peers take {weights} from the server: if it is another machine, copy {adopt} there and give --adopt"]

@@ -31,7 +31,7 @@ class Batches(Generic[T]):
         """The number of streams, and the most tokens that were read of any."""
         return [self._streams, max([-(-self._turn // self._streams) * self._batch_tokens, *self.read_tokens.values()])]
 
-    def go_past(self, position: Sequence[int]) -> None:
+    def skip_past(self, position: Sequence[int]) -> None:
         """Leaves out all text before an earlier `position`. Raises ValueError for that of another kind of job."""
         if len(position) != 2 or position[0] < 1:
             raise ValueError(

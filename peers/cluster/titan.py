@@ -182,7 +182,7 @@ def train_in_run(trainer: Any, train_alone: Callable[[], None], folder: Path) ->
             passes.clear()
         goes_on = has_steps_left() and gateway.next_step()
         if gateway.position:
-            batches.go_past(gateway.position)
+            batches.skip_past(gateway.position)
         return goes_on
 
     trainer.forward_backward_step, trainer.should_continue_training = recorded_pass, should_continue

@@ -37,7 +37,7 @@ from peers.machine.device import probe
 from peers.models.model import build, load_vector
 from peers.models.packing import PackedText
 from peers.models.reading import Reading, read_as
-from peers.models.weights import flat, load_model
+from peers.models.weights import flatten_parameters, load_model
 from peers.training.learning_rate import share_at
 from peers.training.step import InnerStep, StepOptions
 from swarm import events
@@ -74,13 +74,13 @@ class Replay:
     def together(self, rounds: Mapping[int, Sequence[str]]) -> Any:
         """Each round's peers train from the same base, and the charter's outer step takes their mean."""
         trainers = {peer: (self._new_step(), batches()) for peer, batches in self.batches.items()}
-        base_N, rule = flat(self.untrained), outer_rule(self.charter.outer)
+        base_N, rule = flatten_parameters(self.untrained), outer_rule(self.charter.outer)
         state_VN = rule.zero_state(base_N.size)
         for number, peers in rounds.items():
             for step, batches in (trainers[peer] for peer in peers):
                 load_vector(step.model, base_N)
                 self._train(step, batches, number, self.charter.training.inner_steps)
-            mean_N = np.mean([base_N - flat(trainers[peer][0].model) for peer in peers], axis=0)
+            mean_N = np.mean([base_N - flatten_parameters(trainers[peer][0].model) for peer in peers], axis=0)
             rule.step(base_N, state_VN, mean_N, number, peers=len(peers))
         model = deepcopy(self.untrained)
         load_vector(model, base_N)

@@ -19,7 +19,7 @@ from peers.founding.corpora import with_shares
 from peers.founding.hyperparameters import DAY_S, usual_decay, usual_optimizer_settings, with_spare_days
 from peers.founding.options import RunOptions
 from peers.founding.presets import Preset
-from peers.models.lora.options import wished
+from peers.models.lora.options import parse_lora_options
 from peers.terminal.option_names import name_options_in_errors
 from swarm.charter import files, manifest
 from swarm.charter.model import with_tokens
@@ -107,7 +107,7 @@ def write_charter(out: Path, options: RunOptions, preset: Preset, report: "Say")
         TapestryError: The options break a rule, the model cannot be made or trained, or a file cannot be written.
     """
     drafted = draft_charter(options)
-    lora = wished(options.lora, options.lora_targets, options.adopt, options.seed)
+    lora = parse_lora_options(options.lora, options.lora_targets, options.adopt, options.seed)
 
     from peers.founding.initial_weights import create_initial_weights  # imports numpy
     from peers.models.initial_state_file import create_initial_state_file

@@ -26,7 +26,7 @@ from peers.data.gather import DataFile, Parts, parts_in
 from peers.data.shards.chat_files import ConversationsError, Row, has_conversations_in, rows_in
 from peers.data.shards.pieces import OnProgress, TextFile
 from peers.models.hub import MAIN, is_commit
-from peers.models.hub_download import ANSWER_S, HTTP_ERROR, quietly
+from peers.models.hub_download import ANSWER_S, HTTP_ERROR, silence_hub_warnings
 from swarm.errors import DataError, UsageError
 from swarm.sovereignty.files.data_folder import (
     ABOUT_DATA,
@@ -189,7 +189,7 @@ class HubDataset:
     def explain_errors(self) -> Generator[None]:
         """Turn every failed request in the block into a `UsageError` or `DataError` that gives a remedy."""
         try:
-            with quietly():
+            with silence_hub_warnings():
                 yield
         except errors.GatedRepoError:
             raise DataError(

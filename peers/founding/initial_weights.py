@@ -31,7 +31,7 @@ from swarm.text.escaping import printable, shell_word
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from peers.models.model import InitialState, Room, Say
+    from peers.models.model import AllocateBase, InitialState, Say
 
 
 @dataclass(frozen=True)
@@ -61,7 +61,7 @@ class InitialWeights:
 
 
 def create_initial_weights(
-    draft: Charter, options: RunOptions, lora: Lora | None, allocate: "Room", report: "Say"
+    draft: Charter, options: RunOptions, lora: Lora | None, allocate: "AllocateBase", report: "Say"
 ) -> tuple[Charter, InitialWeights]:
     """Return the draft with the model's facts, and the weights: seeded ones, or those that `--adopt` names.
 
@@ -88,7 +88,7 @@ def create_initial_weights(
 
 
 def _from_config(
-    draft: Charter, options: RunOptions, allocate: "Room", report: "Say", *, shares_bias: bool
+    draft: Charter, options: RunOptions, allocate: "AllocateBase", report: "Say", *, shares_bias: bool
 ) -> tuple[Charter, InitialWeights]:
     """Create seeded weights for the draft's config."""
     from peers.models.model import initial_state  # imports torch
@@ -107,7 +107,7 @@ def _from_checkpoint(
     options: RunOptions,
     source: Path,
     lora: Lora | None,
-    allocate: "Room",
+    allocate: "AllocateBase",
     report: "Say",
     *,
     shares_bias: bool,
@@ -172,7 +172,7 @@ def _has_router_bias(config_json: str) -> bool:
         return bool(router_biases(build(config_json)))
 
 
-def _from_file(draft: Charter, path: Path, allocate: "Room", report: "Say") -> tuple[Charter, InitialWeights]:
+def _from_file(draft: Charter, path: Path, allocate: "AllocateBase", report: "Say") -> tuple[Charter, InitialWeights]:
     """Read the weights of any model from a safetensors file.
 
     A file with buffers, such as running statistics or masks, always gets named tensors. For other files the preset

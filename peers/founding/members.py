@@ -14,7 +14,7 @@ from peers.founding.hyperparameters import usual_decay
 from peers.founding.options import RunOptions
 from peers.founding.pacing import LONG_RUN_OUTER, usual_fragments, usual_outer, with_codec
 from peers.founding.presets import Preset, with_secure_sum_ranges
-from peers.privacy.demanded import BATCH_RECORDS, PLANNED_RECORDS
+from peers.privacy.demanded import BATCH_EXAMPLES, PLANNED_EXAMPLES
 from swarm.charter.countries import named
 from swarm.charter.manifest import WARM_UP_SHARE, Charter, RateDecay, Region
 from swarm.charter.needs import stated
@@ -142,7 +142,7 @@ def _with_noise(charter: Charter, options: RunOptions) -> Charter:
     from peers.privacy.examples import sample_rate
 
     require_opacus()
-    rate = sample_rate(PLANNED_RECORDS, BATCH_RECORDS)
+    rate = sample_rate(PLANNED_EXAMPLES, BATCH_EXAMPLES)
     steps = (options.rounds or 0) * charter.training.inner_steps
 
     # Bisect on a logarithmic scale, to within one per cent.

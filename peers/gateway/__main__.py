@@ -23,7 +23,7 @@ def serve(config: TrainerConfig) -> None:
     from peers.gateway.contract import VERSION, write_json
     from peers.gateway.probe import Probe
     from peers.gateway.rounds import Gateway
-    from peers.gateway.tensors import Tensors
+    from peers.gateway.tensors import CheckpointTensors
     from peers.models.files import await_files, put_files
     from peers.models.hub import CONFIG_NAME
     from peers.models.model import build
@@ -47,12 +47,12 @@ def serve(config: TrainerConfig) -> None:
         model_files = await_files(end, Path(config.state), model)
     if model.named_tensors and model_files is not None:
         layout = Layout.read(model_files, model)
-        tensors, probe, names = Tensors.of_layout(layout), None, layout.schema
+        tensors, probe, names = CheckpointTensors.of_layout(layout), None, layout.schema
     else:
         with weightless():
             made = build(model.config_json)
         made.load_state_dict(adopted_buffers(model, model_files), strict=False)
-        tensors, names = Tensors.of_model(made), schema(named_parameters(made).items())
+        tensors, names = CheckpointTensors.of_model(made), schema(named_parameters(made).items())
         probe = Probe(made, training.sequence_length)
 
     usual_umask = os.umask(_FOR_THE_GROUP)

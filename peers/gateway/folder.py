@@ -101,7 +101,7 @@ class Job:
                     shutil.rmtree(path) if path.is_dir() else path.unlink()
 
 
-class Folder:
+class SharedFolder:
     """`rest` waits for at most so many seconds, and `warn` tells the peer's user."""
 
     def __init__(self, path: Path, run_id: str, rest: Callable[[float], None], warn: Callable[[str], None]) -> None:
@@ -140,7 +140,7 @@ class Folder:
         except StateError as error:
             raise HandOverError(str(error)) from None
 
-    def look(self) -> None:
+    def poll(self) -> None:
         """Reads the heartbeats. Raises JobGoneError or RefusedError for the chosen job, and OSError."""
         if process_s() - self._looked_s >= _LOOK_EVERY_S:
             self._looked_s = process_s()
@@ -224,7 +224,7 @@ class Folder:
     def _wait(self, find: Callable[[], T], limit_s: float) -> T:
         began_s = process_s()
         while not (found := find()) and (waited_s := process_s() - began_s) < limit_s:
-            self.look()
+            self.poll()
             self._rest(min(_LOOK_EVERY_S, _SHORTEST_POLL_S + waited_s / 10))
         return found
 

@@ -1,7 +1,7 @@
 """Checks that a job computes the run's model, by its loss on each token of a fixed sequence.
 
 Names and shapes do not show another row order, activation or RoPE. The mean loss of an untrained model hardly does.
-Its attention is so even that bfloat16 hides a wrong row order in every token, so `Sharpened` weights are scored too.
+Its attention is so even that bfloat16 hides a wrong row order in every token, so `SharpenedBase` weights are scored too.
 """
 
 import math
@@ -66,7 +66,7 @@ class Probe:
             )
 
 
-class Sharpened:
+class SharpenedBase:
     """A base whose last attention has random weights that choose few tokens. No later layer amplifies rounding."""
 
     def __init__(self, base_N: Readable, tensors: Sequence[Rows]) -> None:

@@ -12,9 +12,9 @@ from pathlib import Path
 import numpy as np
 
 from peers.gateway.contract import Counts, DivergedError, HandOverError, RefusedError
-from peers.gateway.folder import Folder, Job, JobGoneError
-from peers.gateway.probe import Probe, Sharpened
-from peers.gateway.tensors import Tensors
+from peers.gateway.folder import Job, JobGoneError, SharedFolder
+from peers.gateway.probe import Probe, SharpenedBase
+from peers.gateway.tensors import CheckpointTensors
 from peers.gateway.weights import JobWeights
 from peers.training.learning_rate import share_at, share_by_tokens
 from swarm.charter.manifest import Charter
@@ -55,16 +55,16 @@ class Gateway:
         shared: SharedVectors,
         path: Path,
         scratch: Path,
-        tensors: Tensors,
+        tensors: CheckpointTensors,
         probe: Probe | None,
     ) -> None:
-        """Raises like `Folder`."""
+        """Raises like `SharedFolder`."""
         self._training, self._fragments = charter.training, fragments_of(charter)
         self._end, self._shared, self._tensors, self._probe = end, shared, tensors, probe
         self._scratch = scratch
         self._inbox = deque[messages.FromNode]()
         self._said_s = self._reported_s = self._began_s = self._retry_at_s = 0.0
-        self.folder = Folder(path, run_id(charter), self._rest, self._warn)
+        self.folder = SharedFolder(path, run_id(charter), self._rest, self._warn)
         self._weights: JobWeights | None = None
         """None until a job holds the base."""
         self._base = messages.Base(round=0)
@@ -115,12 +115,12 @@ class Gateway:
         """Takes a new job on, keeps it supplied with rates, and hands its update over when that is due."""
         if not self._base.round or process_s() < self._retry_at_s:
             return
-        if self._is_awaited and self._base.seconds == 0.0 and not (self._weights and self._weights.made.steps):
+        if self._is_awaited and self._base.seconds == 0.0 and not (self._weights and self._weights.new_work.steps):
             # The node wants to offer what it has carried over, and does not wait for a step.
             for _, here in self._fragments.places(self._fragments.of_round(self._base.round)):
                 self._shared.update_F[here] = np.zeros(here.stop - here.start, np.float32)
             self._hand_over(Counts())
-        self.folder.look()
+        self.folder.poll()
         if (weights := self._weights) is None:
             if self.folder.job is not None:
                 self._is_admitting = True
@@ -129,7 +129,7 @@ class Gateway:
                 finally:
                     self._is_admitting = False
             return
-        made = weights.made
+        made = weights.new_work
         if self._is_awaited and made.steps and (process_s() >= self._due_s or self._steps_left(made) <= 0):
             if self._training.waits:
                 weights.pause()
@@ -177,7 +177,7 @@ class Gateway:
         if is_time and (weights.job.status.has_held_out or self._is_probe_due(weights.job)):
             with weights.holding(self._base_N):
                 self._score(weights)
-        if self._training.waits and not weights.made.steps:
+        if self._training.waits and not weights.new_work.steps:
             self._began_s = process_s()
         self._give_rates(weights)
 
@@ -187,7 +187,7 @@ class Gateway:
         if self._probe is not None and self._is_probe_due(job):
             self._probe.check(self._base_N, weights.losses(self._probe.tokens), job.status.precision)
             if job is not self._probed and job.status.precision != "float32":
-                sharp_N = Sharpened(self._base_N, self._tensors.shared)
+                sharp_N = SharpenedBase(self._base_N, self._tensors.shared)
                 weights.set_rows(sharp_N, sharp_N.changed)
                 self._probe.check(sharp_N, weights.losses(self._probe.tokens), job.status.precision)
                 weights.set_rows(self._base_N, sharp_N.changed)
@@ -200,7 +200,7 @@ class Gateway:
         return self._probe is not None and (job is not self._probed or self._base.round >= 2 * self._probed_round)
 
     def _give_rates(self, weights: JobWeights) -> None:
-        training, base, made, status = self._training, self._base, weights.made, weights.job.status
+        training, base, made, status = self._training, self._base, weights.new_work, weights.job.status
         step_tokens = status.tokens // status.steps if status.steps else training.batch_size * training.sequence_length
 
         def share(ahead: int) -> float:

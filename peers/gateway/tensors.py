@@ -56,7 +56,7 @@ class Piece(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Tensors:
+class CheckpointTensors:
     """All tensors that a job must hold."""
 
     shared: list[Rows]

@@ -29,8 +29,8 @@ import torch
 from torch import Tensor
 
 from peers.gateway.contract import Answer, Counts, HandOverError, RefusedError, read_rows, write_rows
-from peers.gateway.folder import Folder, Job
-from peers.gateway.tensors import Piece, Rows, Tensors
+from peers.gateway.folder import Job, SharedFolder
+from peers.gateway.tensors import CheckpointTensors, Piece, Rows
 from swarm.diloco.layout import from_vector_form, is_statistic, to_vector_form
 from swarm.net.wire import MAX_ROUND
 from swarm.vector.chunk_store import write_all
@@ -61,9 +61,9 @@ class JobWeights:
 
     def __init__(
         self,
-        folder: Folder,
+        folder: SharedFolder,
         job: Job,
-        tensors: Tensors,
+        tensors: CheckpointTensors,
         fragments: Fragments,
         scratch: Path,
         on_load: Callable[[float], None],
@@ -84,17 +84,17 @@ class JobWeights:
         """The job's counts at its last update."""
 
     @property
-    def made(self) -> Counts:
+    def new_work(self) -> Counts:
         """The work since the last update, by the last heartbeat."""
         return self._since(self.job.status)
 
     @property
     def rates_left(self) -> int:
-        return self._rates_end - self._given.steps - self.made.steps
+        return self._rates_end - self._given.steps - self.new_work.steps
 
     def train(self, rates: Sequence[float], weight_decay_share: float = 1.0, most_lag: float | None = None) -> None:
         """Lets the job make a step at each rate, counted from `made`."""
-        first = self._given.steps + self.made.steps
+        first = self._given.steps + self.new_work.steps
         self.job.order("train", first_step=first, rates=rates, weight_decay_share=weight_decay_share, most_lag=most_lag)
         self._rates_end, self.had_rates = first + len(rates), True
 

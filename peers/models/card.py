@@ -22,7 +22,7 @@ _REPOSITORY = re.compile(r"\w[\w.-]*(/\w[\w.-]*)?", re.ASCII)
 _HUB_LICENCE = re.compile(r"[a-z0-9][a-z0-9.+_-]*")
 
 
-class Place(msgspec.Struct, frozen=True):
+class CardPosition(msgspec.Struct, frozen=True):
     """The point of a run that a card names. It is a claim until records prove it."""
 
     run_id: str
@@ -41,7 +41,7 @@ def as_code(text: str) -> str:
     return "`" + printable(text).translate(str.maketrans("`<>", "'()")) + "`"
 
 
-def origin_matter(origin: str) -> list[str]:
+def origin_front_matter(origin: str) -> list[str]:
     """The line of front matter that names an adopted model; none unless the hub knows the model."""
     repository = hub_repository(origin)
     return [f"base_model: {json.dumps(repository)}"] if repository else []
@@ -65,7 +65,7 @@ def model_card(run: Run, mark: ChainPosition, dtype: str, *, is_adapter: bool = 
     lines = [
         "---",
         *([f"library_name: {library}", "pipeline_tag: text-generation"] if model.config_json else []),
-        *origin_matter(model.origin),
+        *origin_front_matter(model.origin),
         *([f"base_model_relation: {relation}"] if model.is_adapter and hub_repository(model.origin) else []),
         *([f"license: {json.dumps(licence)}"] if model.licence else []),
         "tags:",
@@ -105,10 +105,10 @@ def model_card(run: Run, mark: ChainPosition, dtype: str, *, is_adapter: bool = 
     return "\n".join(lines)
 
 
-def read_place(folder: Path) -> Place | None:
+def read_card_position(folder: Path) -> CardPosition | None:
     """Run and round by a folder's card; None if the folder has no card of an export."""
     try:
-        place = msgspec.convert(front_matter((folder / CARD_NAME).read_bytes()).get("tapestry"), Place)
+        place = msgspec.convert(front_matter((folder / CARD_NAME).read_bytes()).get("tapestry"), CardPosition)
     except (OSError, msgspec.ValidationError):
         return None
     return place if place.round >= 0 else None

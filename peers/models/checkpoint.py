@@ -37,8 +37,8 @@ from peers.models.model import (
     BYTE_VALUES,
     IN_MEMORY,
     PIECE_ELEMENTS,
+    AllocateBase,
     InitialState,
-    Room,
     Say,
     new_base,
     quiet,
@@ -92,7 +92,7 @@ def adopt(
     outer: Outer,
     reduce: Reduce,
     lora: Lora | None = None,
-    room: Room = IN_MEMORY,
+    allocate: AllocateBase = IN_MEMORY,
     say: Say = quiet,
     *,
     shares_bias: bool = False,
@@ -123,13 +123,13 @@ def adopt(
         shares_bias = shares_bias and bool(router_biases(outline_of(folder, shares_bias=False).model))
         outline = outline_of(folder, shares_bias=shares_bias)
         fields |= {SHARES_BIAS: True} if shares_bias else {}
-        base_N, take = new_base(outline.parameters, room, say)
+        base_N, take = new_base(outline.parameters, allocate, say)
         model, adapter = load_each(folder, outline, take), Adapter()
         state = state_from(base_N, outline.parameters, outer, reduce, say)
         files |= _beside_parameters(model, dtype)
     else:
         model, adapter, about_frozen = _with_new_adapter(folder, lora)
-        state = state_of(vector_parameters(model), outer, reduce, room)
+        state = state_of(vector_parameters(model), outer, reduce, allocate)
         files |= about_frozen
     require_size(sum(map(len, files.values())), folder)
     warnings: list[str] = []

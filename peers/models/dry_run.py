@@ -14,7 +14,7 @@ from peers.models.files import BUFFERS_NAME
 from peers.models.loss import plain_loss
 from peers.models.model import PIECE_ELEMENTS
 from peers.models.packing import within_documents
-from peers.models.weights import around
+from peers.models.weights import model_from_base
 from swarm.charter.manifest import Charter
 from swarm.charter.model import context_of
 from swarm.errors import ModelError, first_line
@@ -43,7 +43,9 @@ def try_model(charter: Charter, base_N: np.ndarray, files: Mapping[str, bytes], 
         adopted_LV: `logits_of` the adopted checkpoint, which a peer's model must reproduce.
     """
     try:
-        model = around(charter.model.config_json, base_N, load(files[BUFFERS_NAME]) if BUFFERS_NAME in files else {})
+        model = model_from_base(
+            charter.model.config_json, base_N, load(files[BUFFERS_NAME]) if BUFFERS_NAME in files else {}
+        )
     except (ValueError, RuntimeError) as error:
         raise _refusal(f"its config does not give its weights' shapes ({first_line(error)})") from None
     if schema_digest(schema(named_parameters(model).items())) != charter.model.schema_digest:

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from peers.data.tokenizer import TOKENIZER_FILES, TOKENIZER_FOLDER, find_tokenizer, read_json_object
-from peers.models.lora.frozen_sources import only_listed
+from peers.models.lora.frozen_sources import require_only_listed
 from swarm.charter.model import Model, text_config
 from swarm.charter.rules import MAX_ORIGIN_CHARACTERS
 from swarm.corpora import frozen, mailbox, model_files
@@ -104,7 +104,7 @@ def await_frozen(node: "TrainerEnd", state: Path, model: Model) -> Path:
     """
     _await(node, mailbox.has_frozen, state, "the frozen weights")
     folder = frozen.folder_in(state, model.adapter)
-    return only_listed(folder.path, folder)
+    return require_only_listed(folder.path, folder)
 
 
 def _await(node: "TrainerEnd", are_here: Callable[[Path], bool], state: Path, what: str) -> None:

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from peers.models.lora.frozen_layers import FrozenLinear
-from peers.models.torch_modes import outside_of_modes, standing_in, wide_product_dtype
+from peers.models.torch_modes import outside_of_modes, replaced_forwards, wide_product_dtype
 
 _TINY, _HUGE = 2.0**-20, 2.0**60
 """A soft cap leaves the first product as it is, and turns the second into the cap."""
@@ -22,7 +22,7 @@ _WORDS_AT_ONCE = 4096
 
 
 @dataclass(frozen=True)
-class Logits:
+class LogitTransform:
     """Says how a model scales and soft-caps the products of its head. A cap of 0 is none."""
 
     scale: float
@@ -50,7 +50,7 @@ class Bf16Head(nn.Linear):
 def has_plain_head(model: Any) -> bool:
     """Whether the logits are the products of one linear layer, at most scaled and soft-capped.
 
-    No weight is read, so the model may be sharded, fake or on the meta device. The head keeps its `Logits`.
+    No weight is read, so the model may be sharded, fake or on the meta device. The head keeps its `LogitTransform`.
     """
     head: Any = getattr(model, "get_output_embeddings", lambda: None)()
     if type(head) not in (nn.Linear, FrozenLinear, Bf16Head):
@@ -62,11 +62,11 @@ def has_plain_head(model: Any) -> bool:
     return head.logits is not None
 
 
-Finish = Callable[[Any, Tensor, nn.Linear, Logits], Tensor]
+Finish = Callable[[Any, Tensor, nn.Linear, LogitTransform], Tensor]
 """Makes a loss from the model's output, the head's input [B, L, D], the head, and what follows the head."""
 
 
-def without_head(model: Any, arguments: dict[str, Any], finish: Finish) -> Tensor:
+def call_without_head(model: Any, arguments: dict[str, Any], finish: Finish) -> Tensor:
     """Calls a model with `has_plain_head`, skips the head, and returns the result of `finish`."""
     head, inputs = model.get_output_embeddings(), list[Tensor]()
     if getattr(head, "logits", None) is None and not has_plain_head(model):
@@ -80,12 +80,12 @@ def without_head(model: Any, arguments: dict[str, Any], finish: Finish) -> Tenso
         return finish(output, inputs.pop(), head, head.logits)
 
     # The hook runs before FSDP's, which may free the weights.
-    with standing_in({head: instead}), model.register_forward_hook(after, prepend=True):
+    with replaced_forwards({head: instead}), model.register_forward_hook(after, prepend=True):
         return model(**arguments)
 
 
-def _measure(model: Any, head: nn.Linear) -> Logits | None:
-    """Runs the model's `forward` with stand-ins for its layers and its head, and fits `Logits` to the outcome."""
+def _measure(model: Any, head: nn.Linear) -> LogitTransform | None:
+    """Runs the model's `forward` with stand-ins for its layers and its head, and fits `LogitTransform` to the outcome."""
     words = head.out_features
     products_BLV = torch.stack(
         [torch.full([words], _TINY), torch.full([words], _HUGE), torch.linspace(-100, 100, words)]
@@ -95,10 +95,10 @@ def _measure(model: Any, head: nn.Linear) -> Logits | None:
     if not layers:
         return None
     forwards: Any = dict.fromkeys(layers, lambda *_, **__: hidden)  # pyright: ignore[reportUnknownLambdaType]
-    with standing_in(forwards | {head: lambda _: products_BLV.clone()}):  # pyright: ignore[reportUnknownLambdaType]
+    with replaced_forwards(forwards | {head: lambda _: products_BLV.clone()}):  # pyright: ignore[reportUnknownLambdaType]
         logits_BLV = model.forward(input_ids=torch.zeros(1, 3, dtype=torch.int64)).logits  # without FSDP's hooks
     scale, most = float(logits_BLV[0, 0, 0]) / _TINY, float(logits_BLV[0, 1, 0])
-    fitted = Logits(scale, cap=most if most < scale * _HUGE / 2 else 0.0)
+    fitted = LogitTransform(scale, cap=most if most < scale * _HUGE / 2 else 0.0)
     is_right = logits_BLV.shape == products_BLV.shape and torch.allclose(fitted.of(products_BLV), logits_BLV.float())
     return fitted if is_right else None
 

@@ -43,19 +43,19 @@ class HubId:
         return Path(constants.HF_HUB_CACHE).expanduser() / f"models--{self.repo.replace('/', '--')}"
 
 
-def cached(origin: str) -> Path | None:
+def find_cached_snapshot(origin: str) -> Path | None:
     """The snapshot of `owner/name@commit`, if this machine has it with all weights. Never uses the network.
 
     The origin may be a stranger's text: no text leads out of the cache.
     """
-    named = parse(origin)
+    named = parse_hub_id(origin)
     folder = snapshot_in(named.cache, named.revision) if named else None
     return folder if folder and has_weights(folder) else None
 
 
-def pinned(origin: str) -> HubId | None:
+def pinned_id(origin: str) -> HubId | None:
     """The model and commit of a charter's origin; None if the model came from a folder."""
-    named = parse(origin)
+    named = parse_hub_id(origin)
     return named if named and is_commit(named.revision) else None
 
 
@@ -111,7 +111,7 @@ def refuse_only_pickles(model: str, names: Iterable[str]) -> None:
         )
 
 
-def parse(text: str) -> HubId | None:
+def parse_hub_id(text: str) -> HubId | None:
     if url := _URL.fullmatch(text):
         text = f"{url['repo']}@{unquote(url['revision'] or MAIN)}"
     found = _ID.fullmatch(text)

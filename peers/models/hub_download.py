@@ -88,7 +88,7 @@ def _listing(named: HubId, retries: int) -> tuple[str, dict[str, RepoSibling]]:
     ask = partial(http_backoff, max_retries=retries, retry_on_exceptions=(), retry_on_status_codes=429)
     try:
         answer = ask("GET", url, headers=build_hf_headers(), timeout=ANSWER_S)  # it says how long it waits
-        with quietly():
+        with silence_hub_warnings():
             hf_raise_for_status(answer)
             info = ModelInfo(**answer.json())
     except (HTTP_ERROR, OSError) as error:
@@ -111,7 +111,7 @@ def _fetch(named: HubId, folder: Path, files: Sequence[RepoSibling]) -> None:
         if needed_bytes > free_bytes:
             raise _no_room(named, f"{format_size(needed_bytes)} are needed, and {format_size(free_bytes)} free")
         for file in lacking:
-            with quietly():
+            with silence_hub_warnings():
                 hf_hub_download(named.repo, file.rfilename, revision=folder.name)
             _verify(named, folder / file.rfilename, file)
     except (HTTP_ERROR, OSError, RuntimeError, errors.XetDownloadError) as error:  # hf_xet raises RuntimeError
@@ -131,7 +131,7 @@ def _verify(named: HubId, path: Path, file: RepoSibling) -> None:
 
 
 @contextmanager
-def quietly() -> Generator[None]:
+def silence_hub_warnings() -> Generator[None]:
     """Silences the library's warnings, which would stand above our own sentence on the same failure."""
     level = hub_logging.get_verbosity()
     hub_logging.set_verbosity_error()

@@ -112,7 +112,7 @@ def main(weights: Path, out: Path, *, shares_bias: bool) -> None:
     try:
         with create_initial_state_file(out) as file:
             # The outer rule and the chunks only change digests, which are not used.
-            checkpoint = adopt(weights, Nesterov(momentum=0.0), Reduce(), room=file.room, shares_bias=shares_bias)
+            checkpoint = adopt(weights, Nesterov(momentum=0.0), Reduce(), allocate=file.room, shares_bias=shares_bias)
             file.finish(checkpoint.files)
     except TapestryError as error:
         sys.exit(str(error))

@@ -4,12 +4,12 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 
-from peers.models.hub import CONFIG_NAME, MAIN, SNAPSHOT, has_weights, parse, refuse_only_pickles, snapshot_in
+from peers.models.hub import CONFIG_NAME, MAIN, SNAPSHOT, has_weights, parse_hub_id, refuse_only_pickles, snapshot_in
 from swarm.errors import UsageError
 
 
 @dataclass(frozen=True)
-class Located:
+class LocatedModel:
     """A model on this machine."""
 
     folder: Path
@@ -17,7 +17,7 @@ class Located:
     """`owner/name@commit` for a model of the hub, else empty. Never a path, so it may be published."""
 
 
-def resolve(model: str | Path, *, weights: bool = True) -> Located:
+def resolve(model: str | Path, *, weights: bool = True) -> LocatedModel:
     """The model's folder, downloaded if need be. A folder goes before an id of the same name.
 
     Args:
@@ -36,15 +36,15 @@ def resolve(model: str | Path, *, weights: bool = True) -> Located:
             refuse_only_pickles(str(folder), (path.name for path in folder.glob("*")))
     elif os.path.exists(model):  # noqa: PTH110
         raise UsageError(f"{model} is a file: give the model's whole folder, or its Hugging Face id")
-    elif named := parse(text):
+    elif named := parse_hub_id(text):
         from peers.models.hub_download import download
 
         folder = download(named, weights=weights)
-        return Located(folder, f"{named.repo}@{folder.name}")
+        return LocatedModel(folder, f"{named.repo}@{folder.name}")
     else:
         raise UsageError(f"{text or repr(text)} does not exist: give a folder, or a Hugging Face id as owner/name")
     found = SNAPSHOT.fullmatch(folder.resolve().as_posix())
-    return Located(folder, "{}/{}@{}".format(*found.groups()) if found else "")
+    return LocatedModel(folder, "{}/{}@{}".format(*found.groups()) if found else "")
 
 
 def _model_in(folder: Path, needed: str) -> Path:

@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from peers.data.masks import count_targets, ids_of, is_target
-from peers.models.head import Logits, has_plain_head, without_head
+from peers.models.head import LogitTransform, call_without_head, has_plain_head
 from peers.models.torch_modes import wide_product_dtype
 
 Loss = Callable[..., Any]
@@ -28,7 +28,7 @@ _LOGITS_SHARE = 0.1
 """Share of a device's memory: logits that would take more are never held at once."""
 _COPIES = 3
 """Logits, their gradient, and the float32 copy of either."""
-WORDS_AT_ONCE = 4096
+VOCABULARY_PIECE = 4096
 """Words of one piece. It holds two float32 values for each word and token: 32 KiB a token."""
 IGNORED = -100
 """In place of a target: the token has no loss."""
@@ -73,18 +73,18 @@ def loss_for(model: Any, tokens: int, memory_bytes: int, *, router: bool = True)
     return routed_loss_in_pieces if plain is routed_loss else causal_loss_in_pieces
 
 
-def loss_of_one(model: Any) -> Loss:
+def single_sequence_loss(model: Any) -> Loss:
     """The loss function for single sequences of any length, without a router's term. Only targets get logits."""
     if not has_plain_head(model):
         return causal_loss
 
     def at_targets(model: Any, tokens_BL: Tensor) -> Tensor:
-        def finish(_: Any, hidden_BLD: Tensor, head: nn.Linear, logits: Logits) -> Tensor:
+        def finish(_: Any, hidden_BLD: Tensor, head: nn.Linear, logits: LogitTransform) -> Tensor:
             targets_T = _targets(tokens_BL)
             counts_T = targets_T != IGNORED
             return _mean_in_pieces(model, hidden_BLD.flatten(0, 1)[counts_T], head, logits, targets_T[counts_T])
 
-        return without_head(model, _inputs(tokens_BL, None), finish)
+        return call_without_head(model, _inputs(tokens_BL, None), finish)
 
     return at_targets
 
@@ -110,10 +110,10 @@ def _in_pieces(
 ) -> Tensor:
     """The cross-entropy, plus a term of the model's output."""
 
-    def finish(output: Any, hidden_BLD: Tensor, head: nn.Linear, logits: Logits) -> Tensor:
+    def finish(output: Any, hidden_BLD: Tensor, head: nn.Linear, logits: LogitTransform) -> Tensor:
         return _mean_in_pieces(model, hidden_BLD.flatten(0, 1), head, logits, _targets(tokens_BL)) + term(output)
 
-    return without_head(model, _inputs(tokens_BL, positions_BL), finish)
+    return call_without_head(model, _inputs(tokens_BL, positions_BL), finish)
 
 
 def _router_term(model: Any, output: Any) -> Tensor | float:
@@ -134,7 +134,9 @@ def _inputs(tokens_BL: Tensor, positions_BL: Tensor | None) -> dict[str, Any]:
     return {"input_ids": ids_of(tokens_BL[:, :-1]), "use_cache": False} | places
 
 
-def _mean_in_pieces(model: Any, hidden_TD: Tensor, head: nn.Linear, logits: Logits, targets_T: Tensor) -> Tensor:
+def _mean_in_pieces(
+    model: Any, hidden_TD: Tensor, head: nn.Linear, logits: LogitTransform, targets_T: Tensor
+) -> Tensor:
     """The mean loss [] of the targets, in nats; 0 if all are `IGNORED`."""
     hidden_TD = hidden_TD.to(wide_product_dtype(hidden_TD))
     losses_T: Any = _Pieces.apply(hidden_TD, head.weight, head.bias, targets_T, logits, _compiler(model))
@@ -180,7 +182,7 @@ class _Piece(NamedTuple):
     bias_v: Tensor | None
     targets_T1: Tensor
     """Counted from the piece's first word, so that all pieces share compiled code."""
-    logits: Logits
+    logits: LogitTransform
 
     def added_to(self, total_T: Tensor, wanted_T: Tensor) -> tuple[Tensor, Tensor]:
         """Each token's log-sum-exp and its target's logit, from those of the earlier pieces."""
@@ -211,9 +213,9 @@ class _Piece(NamedTuple):
 
 
 def _pieces(
-    hidden_TD: Tensor, weight_VD: Tensor, bias_V: Tensor | None, targets_T: Tensor, logits: Logits
+    hidden_TD: Tensor, weight_VD: Tensor, bias_V: Tensor | None, targets_T: Tensor, logits: LogitTransform
 ) -> Iterator[tuple[slice, _Piece]]:
-    for first in range(0, len(weight_VD), WORDS_AT_ONCE):
-        words, dtype = slice(first, first + WORDS_AT_ONCE), hidden_TD.dtype
+    for first in range(0, len(weight_VD), VOCABULARY_PIECE):
+        words, dtype = slice(first, first + VOCABULARY_PIECE), hidden_TD.dtype
         head = weight_VD.detach()[words].to(dtype), None if bias_V is None else bias_V.detach()[words].to(dtype)
         yield words, _Piece(hidden_TD.detach(), *head, targets_T[:, None] - first, logits)

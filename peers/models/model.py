@@ -41,9 +41,9 @@ _QUICK_ELEMENTS = 2**26
 
 Say = Callable[[str], None]
 """Gets the current work."""
-Room = Callable[[int], Vector]
+AllocateBase = Callable[[int], Vector]
 """Gives room for a base of so many elements, such as `InitialStateWriter.room`."""
-IN_MEMORY: Room = partial(np.empty, dtype=np.float32)
+IN_MEMORY: AllocateBase = partial(np.empty, dtype=np.float32)
 _EXPERTS_NAME = "tapestry"
 _MATRICES = ("gate_up_proj", "up_proj", "down_proj")
 _ROW_BYTES = 16
@@ -111,30 +111,34 @@ def build_to_train(config_json: str, seed: int = 0) -> PreTrainedModel:
 
 
 def initial_state(
-    config_json: str, seed: int, outer: Outer, reduce: Reduce, room: Room = IN_MEMORY, say: Say = quiet
+    config_json: str, seed: int, outer: Outer, reduce: Reduce, allocate: AllocateBase = IN_MEMORY, say: Say = quiet
 ) -> InitialState:
     """State 0 of a new run: the weights of `build`. Raises ModelError, or as `room`."""
     outline = Outline(weightless()(partial(build, config_json)))
-    base_N, take = new_base(outline.parameters, room, say)
+    base_N, take = new_base(outline.parameters, allocate, say)
     outline.fill(partial(build, config_json, seed), take)
     return state_from(base_N, outline.parameters, outer, reduce, say)
 
 
 def state_of(
-    named: Mapping[str, torch.Tensor], outer: Outer, reduce: Reduce, room: Room = IN_MEMORY, say: Say = quiet
+    named: Mapping[str, torch.Tensor],
+    outer: Outer,
+    reduce: Reduce,
+    allocate: AllocateBase = IN_MEMORY,
+    say: Say = quiet,
 ) -> InitialState:
     """State 0 from a copy of some tensors. Raises ModelError, or as `room`."""
-    base_N, take = new_base(named, room, say)
+    base_N, take = new_base(named, allocate, say)
     for name, tensor in named.items():
         take(name, tensor.detach())
     return state_from(base_N, named, outer, reduce, say)
 
 
-def new_base(named: Mapping[str, torch.Tensor], room: Room, say: Say) -> tuple[Vector, Take]:
+def new_base(named: Mapping[str, torch.Tensor], room: AllocateBase, say: Say) -> tuple[Vector, Take]:
     """A base for tensors of these names and shapes, and a function that moves each to its place in there."""
     base_N = room(elements(schema(named.items())))
     at = {place.name: slice(place.start, place.stop) for place in places(named)}
-    done = progress(say, "making the first weights", base_N.size)
+    done = progress_reporter(say, "making the first weights", base_N.size)
 
     def take(name: str, tensor: torch.Tensor) -> torch.Tensor:
         done(tensor.numel())
@@ -162,7 +166,7 @@ def load_vector(model: PreTrainedModel, vector_N: Readable) -> None:
     scatter(vector_N, vector_parameters(model))
 
 
-def progress(say: Say, work: str, total_elements: int) -> Callable[[int], None]:
+def progress_reporter(say: Say, work: str, total_elements: int) -> Callable[[int], None]:
     """A function that counts the elements that are done, and says their share."""
     count = 0
 
@@ -183,7 +187,7 @@ def initial_state_digest(base_N: Readable, outer: Outer, reduce: Reduce, say: Sa
     """
     grid = Grid(base_N.size, reduce.chunk_elements)
     zeros = [StoredVector.zeros(grid, dtype=dtype) for dtype in outer_rule(outer).dtypes[1:]]
-    return state_digest(grid, _Checked(base_N, progress(say, "hashing state 0", base_N.size)), zeros).hex()
+    return state_digest(grid, _Checked(base_N, progress_reporter(say, "hashing state 0", base_N.size)), zeros).hex()
 
 
 @dataclass(frozen=True)

@@ -57,7 +57,7 @@ def find(places: Iterable[Place], check: Callable[[Place], Found], report: Calla
     return None
 
 
-def whole(folder: CorpusFolder, place: Path) -> Path:
+def require_whole(folder: CorpusFolder, place: Path) -> Path:
     """A check for `find`: the place has all files of the folder's contents. Raises ModelError."""
     if fault := next(filter(None, (fault_of(place / file.name, file) for file in folder.files)), ""):
         raise ModelError(fault)
@@ -133,7 +133,7 @@ def link_to(source: Path, numbers: Sequence[int], count: Count, folder: CorpusFo
     return _each(source, folder, numbers, count, _point)
 
 
-def not_from(source: Path, folder: CorpusFolder) -> list[int]:
+def files_to_relink(source: Path, folder: CorpusFolder) -> list[int]:
     """The places of the files that are missing, or are links to another folder than `source`."""
     return [
         number
@@ -196,7 +196,7 @@ class Hub:
     """
 
     def __init__(self, origin: str) -> None:
-        self.named = hub.pinned(origin)
+        self.named = hub.pinned_id(origin)
         """The model to ask for. None if it came from a folder, under HF_HUB_OFFLINE, or if the hub has other files."""
         if self.named is not None:
             from huggingface_hub import constants

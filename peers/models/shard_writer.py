@@ -19,7 +19,7 @@ from transformers.core_model_loading import revert_weight_conversion
 
 from peers.models.hub import INDEX_NAME, WEIGHTS_NAME
 from peers.models.mapped import header_of
-from peers.models.model import Say, progress
+from peers.models.model import Say, progress_reporter
 from peers.models.original_layout import OriginalLayout
 from swarm.node.lifecycle.heap import return_freed
 from swarm.storage.disk import write_at
@@ -122,7 +122,7 @@ def _write(folder: Path, planned: Mapping[str, Tensor], tensors: Iterable[tuple[
         (path := folder / name).write_bytes(b"")
         headers[path], starts = header_of({key: planned[key] for key in keys}, {"format": "pt"})
         left |= {key: (path, len(headers[path]) + start) for key, start in starts.items()}
-    done = progress(say, "writing the weights", sum(each.numel() for each in planned.values()))
+    done = progress_reporter(say, "writing the weights", sum(each.numel() for each in planned.values()))
     for key, tensor in tensors:
         assert (tensor.shape, tensor.dtype) == (planned[key].shape, planned[key].dtype), key
         path, start = left.pop(key)

@@ -38,7 +38,7 @@ def autograd_in_operator() -> Generator[None]:
 
 
 @contextmanager
-def standing_in(forwards: Mapping[nn.Module, Callable[..., Any]]) -> Generator[None]:
+def replaced_forwards(forwards: Mapping[nn.Module, Callable[..., Any]]) -> Generator[None]:
     """Replaces the `forward` of some modules. Their hooks still run."""
     before = {module: vars(module).get("forward") for module in forwards}
     try:

@@ -135,7 +135,7 @@ def _checked(folder: Path, load: Callable[[], tuple[Any, dict[str, Any]]]) -> An
     return model
 
 
-def flat(model: nn.Module) -> np.ndarray:
+def flatten_parameters(model: nn.Module) -> np.ndarray:
     """A copy of the model's parameters as a base, float32 [N]."""
     named = named_parameters(model)
     base_N = np.empty(sum(tensor.numel() for tensor in named.values()), np.float32)
@@ -156,7 +156,7 @@ def adopted_buffers(model: Model, files: Path | None) -> dict[str, Tensor]:
     return load_file(files / BUFFERS_NAME)
 
 
-def around(config_json: str, base_N: Readable, buffers: Mapping[str, Tensor]) -> Any:
+def model_from_base(config_json: str, base_N: Readable, buffers: Mapping[str, Tensor]) -> Any:
     """A model in evaluation mode. Its parameters are views of an array, and a copy of any other base.
 
     Raises:

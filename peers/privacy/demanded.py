@@ -15,9 +15,9 @@ from swarm.sovereignty.uses import Privacy
 from swarm.storage.disk import replace_file
 from swarm.versioning import serialization
 
-BATCH_RECORDS = 64
+BATCH_EXAMPLES = 64
 """A smaller batch would drown in noise."""
-PLANNED_RECORDS = 3072
+PLANNED_EXAMPLES = 3072
 """`found` chooses the noise for a member with so many. With fewer, the budget ends before the run."""
 
 
@@ -30,7 +30,7 @@ def write_policy(path: Path, choice: DataSelection, charter: manifest.Charter) -
         noise_multiplier=privacy.noise_multiplier,
         max_grad_norm=1.0,
         unit="document" if has_rows else "sequence",
-        batch_size=BATCH_RECORDS,
+        batch_size=BATCH_EXAMPLES,
     )
     dp = replace(dp, epsilon=min(dp.epsilon, privacy.epsilon))
     trained = {file.dataset for file in choice.trained}

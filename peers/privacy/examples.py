@@ -45,7 +45,7 @@ from swarm.sovereignty.policy import Unit
 
 Tokens = NDArray[np.int64]
 """With the bits of `peers.data.masks`."""
-BYTES_A_TOKEN = 4
+BYTES_PER_TOKEN = 4
 """With a tokenizer, a piece has so many bytes for each token of a sequence. English text then about fills it."""
 _SHORTEST_BYTES = 2
 """One byte to predict, and one to predict it from."""
@@ -61,7 +61,7 @@ class Examples(Protocol):
 
 
 @dataclass(frozen=True)
-class TextRecords:
+class TextExamples:
     """Where each record lies in a text: first byte and length, int64 [R] each."""
 
     text: Text
@@ -91,12 +91,12 @@ class TextRecords:
         return np.array(first + ids[start : start + room], np.int64)
 
 
-def find_records(
+def find_examples(
     texts: Text | Sequence[Path],
     unit: Literal["sequence", "document"],
     sequence_length: int,
     words: TokenizerEncoding | None = None,
-) -> TextRecords:
+) -> TextExamples:
     """The records in texts. The texts are not read into memory. Each of several files is one document.
 
     Raises:
@@ -112,11 +112,11 @@ def find_records(
         start_R, end_R = _sequences(ends, _piece_bytes(sequence_length + 1, words))
     is_long_enough = end_R - start_R >= _SHORTEST_BYTES
     start_R, end_R = start_R[is_long_enough], end_R[is_long_enough]
-    return TextRecords(text, start_R, end_R - start_R, sequence_length + 1, words)
+    return TextExamples(text, start_R, end_R - start_R, sequence_length + 1, words)
 
 
 @dataclass(frozen=True)
-class Both:
+class ChainedExamples:
     """Two kinds of records as one."""
 
     first: Examples
@@ -133,10 +133,10 @@ class Both:
 
 def sample_rate(records: int, expected_batch: int) -> float:
     """The probability that a record is in a step's batch; at most 1."""
-    return min(1.0, expected_batch / rounded_down(records))
+    return min(1.0, expected_batch / round_down_count(records))
 
 
-def rounded_down(count: int) -> int:
+def round_down_count(count: int) -> int:
     """The count with its two highest binary digits, and zeros for the rest."""
     shift = max(0, count.bit_length() - 2)
     return count >> shift << shift
@@ -162,7 +162,7 @@ class PoissonSampler:
 
 
 def _piece_bytes(tokens: int, words: TokenizerEncoding | None) -> int:
-    return tokens if words is None else BYTES_A_TOKEN * tokens
+    return tokens if words is None else BYTES_PER_TOKEN * tokens
 
 
 def _sequences(ends_F: NDArray[np.int64], row_bytes: int) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
@@ -223,8 +223,8 @@ class ExampleReader:
         if chats and unit == "sequence":
             raise _misfit(unit, chats[0], "conversations", "document" if texts else "conversation")
         text = gather(texts, self.scratch, self.progress, duplicates.parts)
-        of_text = find_records(text, unit, self.sequence_length, self.words)
-        return Both(of_text, self._conversations(chats, duplicates)) if chats else of_text
+        of_text = find_examples(text, unit, self.sequence_length, self.words)
+        return ChainedExamples(of_text, self._conversations(chats, duplicates)) if chats else of_text
 
     def _conversations(self, files: Sequence[DataFile], duplicates: Duplicates) -> Examples:
         template, bounds = ChatTemplate(self.tokenizer), array("q", [0])

@@ -42,16 +42,16 @@ class PerSample:
         self._parameters = [parameter for parameter in model.parameters() if parameter.requires_grad]
         self.elements = sum(parameter.numel() for parameter in self._parameters)
 
-    def require_no_memory_of_records(self) -> None:
+    def require_stateless_passes(self) -> None:
         """Raises ModelError if a pass changes a buffer, as batch norm does: it would carry a record to the next one."""
-        self.of_one(np.arange(_CHECKED_TOKENS))  # LongRoPE sets its buffer anew for each length
+        self.example_gradient(np.arange(_CHECKED_TOKENS))  # LongRoPE sets its buffer anew for each length
         before = {name: buffer.clone() for name, buffer in self._model.named_buffers()}
-        self.of_one(np.arange(_CHECKED_TOKENS) + _CHECKED_TOKENS)
+        self.example_gradient(np.arange(_CHECKED_TOKENS) + _CHECKED_TOKENS)
         for name, buffer in self._model.named_buffers():
             if name not in before or not torch.equal(buffer, before[name]):
                 raise ModelError(f'privacy = "dp" cannot train this model: no noise protects its buffer {name}')
 
-    def of_one(self, tokens_T: Tokens) -> Tensor:
+    def example_gradient(self, tokens_T: Tokens) -> Tensor:
         """The gradient of one record's mean loss, float32 [N]."""
         # From one known seed, a record would shift the dropout of all later ones, and so move the sum beyond the bound.
         torch.manual_seed(secrets.randbits(_SEED_BITS))
@@ -67,7 +67,7 @@ class PerSample:
         total_N = torch.zeros(self.elements, device=self._parameters[0].device)
         for tokens_T in batch:
             if len(tokens_T) > 1:
-                _add_clipped(total_N, self.of_one(tokens_T), max_norm * _ROUNDING)
+                _add_clipped(total_N, self.example_gradient(tokens_T), max_norm * _ROUNDING)
         return total_N.cpu().numpy()
 
     def set_gradient(self, gradient_N: NDArray[np.float32]) -> None:

@@ -13,7 +13,7 @@ from peers.machine.accelerator import CPU_TFLOPS, GPU_TFLOPS, Device
 from peers.machine.daily import PeerInRun, RunPeers
 from peers.machine.fit import Planned, check_fit, frozen_in_words
 from peers.machine.wear import HOME_BPS
-from peers.models.hub import cached
+from peers.models.hub import find_cached_snapshot
 from peers.models.initial_state_file import write_initial_state_from_weights
 from peers.models.resolver import Hub
 from peers.running import cluster, consent, jurisdiction, messages
@@ -242,7 +242,9 @@ def enter(
     # Weights in the Hugging Face cache help only while peers still have the results that lead on from them.
     is_young = found.round <= Run(charter).kept_rounds
     if charter.model.origin and options.adopt is None and is_young:
-        write_initial_state_from_weights(cached(charter.model.origin), charter.model, options.folder, screen.say)
+        write_initial_state_from_weights(
+            find_cached_snapshot(charter.model.origin), charter.model, options.folder, screen.say
+        )
     return node
 
 

@@ -25,7 +25,7 @@ from peers.machine.sandbox_level import HIGHEST, Allowed, choose_level
 from peers.machine.trainer_memory import Choices
 from peers.machine.trainer_options import TrainerOptions
 from peers.models.locate import resolve
-from peers.models.lora.frozen_sources import here_bytes
+from peers.models.lora.frozen_sources import estimate_local_bytes
 from peers.running import cluster
 from peers.running.checks import parse_trainer_command
 from peers.running.options import PeerOptions, checkpoint_bytes, memory_limit_bytes, monthly_bytes, parse_sandbox_level
@@ -176,7 +176,7 @@ def trainer_config(
         sandbox=sandbox,
         cluster=folder,
     )
-    here = partial(here_bytes, options.folder, adopted)
+    here = partial(estimate_local_bytes, options.folder, adopted)
     planned = Planned(
         room=room, choices=choices, upload_bps=options.upload_bps, anyway=options.anyway, frozen_here=here
     )

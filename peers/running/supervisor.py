@@ -256,7 +256,7 @@ class Peer:
             if self._scratch is not None:
                 for line in take_remarks(self._scratch.path):
                     self._on_event(events.Stamped(at=unix_s(), event=events.Note(text=line)))
-            for note in () if self._search is None else self._search.news():
+            for note in () if self._search is None else self._search.take_notes():
                 self._on_event(events.Stamped(at=unix_s(), event=note))
             if self._output_fd is not None:
                 trim(self._output_fd, MAX_OUTPUT_BYTES)

@@ -22,7 +22,7 @@ from torch.utils.checkpoint import CheckpointPolicy
 from peers.machine.accelerator import Device
 from peers.machine.device import wait_for
 from peers.models.loss import Loss
-from peers.models.torch_modes import standing_in
+from peers.models.torch_modes import replaced_forwards
 from peers.training.accumulation import Accumulator, Setting
 from peers.training.attempts import Failed, clean_up
 from peers.training.summing import bf16_embeddings, summing_forward
@@ -199,7 +199,7 @@ def compile_by_layer(loss: Loss, model: Any, summing: Sequence[nn.Module] = ()) 
         forwards = {module: compiler(module.forward) for module in modules}
         summing_forwards = {linear: summing_forward(linear) for linear in summing}
         with (
-            standing_in(forwards | summing_forwards),
+            replaced_forwards(forwards | summing_forwards),
             model.get_input_embeddings().register_forward_hook(bf16_embeddings) if summing else nullcontext(),
         ):
             model.compiler = compiler  # the loss uses it for its work on logits

@@ -25,7 +25,7 @@ class FrozenWeights:
         """Remember the model, without moving it yet.
 
         Args:
-            model: A model from `peers.models.lora.frozen.mapped`.
+            model: A model from `peers.models.lora.frozen.map_adapted`.
             holding: The form and the precision to begin with.
             is_auto: Whether the form was predicted, and not chosen by the user. Only then may it change.
         """

@@ -26,7 +26,7 @@ from peers.data.handover import ReadProgress, leave_remarks
 from peers.data.shards.encoding import TokenizerEncoding
 from peers.machine.accelerator import Device, cpu
 from peers.machine.device import NoMemoryError, Shortage, keep_within_free
-from peers.models.loss import loss_of_one
+from peers.models.loss import single_sequence_loss
 from peers.privacy.account import ACCOUNT, Account, Charge, accountant_name, epsilon_of, require_opacus
 from peers.privacy.examples import ExampleReader, Examples, PoissonSampler, sample_rate
 from peers.privacy.gradients import PerSample, noisy_mean
@@ -111,7 +111,7 @@ class PrivateSteps:
         self._sampler = PoissonSampler(examples, self._rate, self._stream)
         self._device = device or cpu()
         autocast = torch.autocast(self._device.kind, torch.bfloat16, enabled=in_bf16, cache_enabled=False)
-        self._per_sample = PerSample(model, autocast(loss_of_one(model)))
+        self._per_sample = PerSample(model, autocast(single_sequence_loss(model)))
         self._shortage = Shortage(self._device)
         self._fits = False
         """Whether the last pass has fitted into memory."""
@@ -144,7 +144,7 @@ class PrivateSteps:
             ModelError: The model keeps something of an example besides its gradient.
         """
         longest_T = np.zeros(self._training.sequence_length + 1, np.int64)
-        self._fit(self._per_sample.require_no_memory_of_records)
+        self._fit(self._per_sample.require_stateless_passes)
         self._fit(lambda: self._per_sample.clipped_sum([longest_T], self._budget.max_grad_norm))
 
     def gradient(self) -> None:

@@ -77,7 +77,7 @@ def train(config: TrainerConfig) -> None:
     from peers.machine import needs
     from peers.models.files import await_files, await_frozen
     from peers.models.lora.adapter_folder import save_adapter
-    from peers.models.lora.frozen import mapped
+    from peers.models.lora.frozen import map_adapted
     from peers.models.packing import PackedText, packed_among
     from peers.models.reading import read_as
     from peers.models.scoring import MAX_SCORED_BYTES
@@ -120,7 +120,7 @@ def train(config: TrainerConfig) -> None:
         end.send(Busy("the trainer waits for the frozen weights"))
         frozen_folder = broadcast_path(ranks, lambda: await_frozen(link, Path(config.state), charter.model))
         end.send(Busy("the trainer loads the frozen weights"))
-        model = mapped(frozen_folder, charter.model.adapter)
+        model = map_adapted(frozen_folder, charter.model.adapter)
         holding = needs.holding_of(charter, choices)
         frozen = FrozenWeights(model, holding, device, ranks, is_auto=options.frozen == "auto")
     else:

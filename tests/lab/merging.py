@@ -27,11 +27,11 @@ from peers.founding.hyperparameters import peak_learning_rate
 from peers.models.checkpoint import adopt
 from peers.models.locate import resolve
 from peers.models.lora.adapter import add_adapter, targets_in
-from peers.models.lora.adapter_folder import hollow
+from peers.models.lora.adapter_folder import build_hollow_model
 from peers.models.lora.frozen import load_frozen
 from peers.models.lora.merge import save_merged
 from peers.models.lora.options import Lora
-from peers.models.loss import loss_of_one
+from peers.models.loss import single_sequence_loss
 from peers.models.model import vector_parameters
 from swarm.charter.manifest import Nesterov, Reduce
 from swarm.charter.model import Adapter, Model
@@ -57,7 +57,7 @@ def _write_zeros(layers: int, folder: Path) -> Model:
     """A checkpoint in one sparse file."""
     config = json.dumps(LLAMA_8B | {"num_hidden_layers": layers})
     model = Model(config_json=config, parameters=0, schema_digest="", state_digest="", dtype="bfloat16")
-    made, header, end = hollow(model), dict[str, object](), 0
+    made, header, end = build_hollow_model(model), dict[str, object](), 0
     for name, each in made.state_dict().items():
         header[name] = {"dtype": "BF16", "shape": each.shape, "data_offsets": [end, end := end + 2 * each.numel()]}
     text = json.dumps(header).encode()
@@ -98,7 +98,7 @@ def _rows(files: list[Path], template: ChatTemplate, count: int) -> list[torch.T
 
 @torch.no_grad()
 def _loss(model: Any, rows: list[torch.Tensor]) -> float:
-    loss = loss_of_one(model.eval())
+    loss = single_sequence_loss(model.eval())
     weights = [int(count_targets(row)) for row in rows]
     return float(np.average([float(loss(model, row)) for row in rows], weights=weights))
 
@@ -110,7 +110,7 @@ def _rounding(scratch: Path, text: Path) -> dict[str, Any]:
     rows = _rows(sorted(text.glob("*/*.jsonl")), template, BATCH * STEPS[-1])
     held = _rows(sorted(text.glob("held-out/*/*.jsonl")), template, HELD_OUT)
     optimizer = torch.optim.AdamW(vector_parameters(trained).values(), lr=peak_learning_rate(model), weight_decay=0)
-    loss, before, points = loss_of_one(trained), _loss(trained, held), list[dict[str, Any]]()
+    loss, before, points = single_sequence_loss(trained), _loss(trained, held), list[dict[str, Any]]()
     for step in range(1, STEPS[-1] + 1):
         for row in rows[(step - 1) * BATCH : step * BATCH]:
             (loss(trained.train(), row) / BATCH).backward()

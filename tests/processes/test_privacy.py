@@ -16,7 +16,7 @@ from dp_accounting.rdp import RdpAccountant
 
 from peers.demo.peer import masked_wire, peer_privacy
 from peers.privacy.account import Charge, epsilon_of
-from peers.privacy.examples import find_records, sample_rate
+from peers.privacy.examples import find_examples, sample_rate
 from swarm import events
 from swarm.charter import manifest
 from swarm.charter import passport as passports
@@ -70,7 +70,7 @@ def demand(credentials: Credentials, name: str, privacy: str, table: str = "") -
 def sampling_rate(credentials_of_four: Credentials) -> float:
     """The rate for ada's text. The policy written here has a budget for so many steps, and not one more."""
     text = credentials_of_four.of("ada").data / "text.txt"
-    rate = sample_rate(len(find_records([text], "sequence", TRAINING.sequence_length)), TRAINING.batch_size)
+    rate = sample_rate(len(find_examples([text], "sequence", TRAINING.sequence_length)), TRAINING.batch_size)
     delta = credentials_of_four.charter.privacy.delta
     least, too_much = (epsilon_of([Charge(NOISE, rate, AFFORDED_STEPS + more)], delta) for more in (0, 1))
     budget = (least + too_much) / 2

@@ -16,7 +16,7 @@ from torch import Tensor, nn
 from peers.models.card import hub_repository
 from peers.models.files import ADAPTER_CONFIG_NAME, ADAPTER_NAME, put_files, put_stop_tokens
 from peers.models.lora.adapter import add_adapter
-from peers.models.lora.frozen import adapted
+from peers.models.lora.frozen import load_adapted
 from peers.models.model import build, load_vector, vector_parameters
 from peers.models.outline import weightless
 from peers.models.weights import save_tensors, with_settings, without_memory
@@ -32,7 +32,7 @@ _STATED = ("peft_type", "r", "lora_alpha", "lora_dropout", "bias")
 _WHEREABOUTS = ("base_model_name_or_path", "revision")
 
 
-def hollow(model: Model) -> Any:
+def build_hollow_model(model: Model) -> Any:
     """A run's model without an adapter, whose weights are zeros that take no memory."""
     with weightless():
         made: Any = build(model.config_json)
@@ -52,9 +52,9 @@ def put_adapter(made: Any, model: Model, base_N: Readable) -> Any:
     return made
 
 
-def on_frozen(model: Model, base_N: Readable, frozen: Path, files: Path | None) -> Any:
+def load_adapted_base(model: Model, base_N: Readable, frozen: Path, files: Path | None) -> Any:
     """A run's model as a trainer holds it, in evaluation mode, with the generation settings among its files."""
-    made = adapted(frozen, model.adapter)
+    made = load_adapted(frozen, model.adapter)
     load_vector(made, base_N)
     return with_settings(made, files).eval()
 
@@ -117,7 +117,7 @@ def _config_in(folder: Path) -> dict[str, Any]:
 
 def _in_peft_terms(model: Model, base_N: Readable) -> tuple[dict[str, Any], dict[str, Tensor]]:
     """Config and tensors as peft saves them. Unused settings are left out, since older readers refuse them."""
-    made = put_adapter(hollow(model), model, base_N)
+    made = put_adapter(build_hollow_model(model), model, base_N)
 
     from peft import LoraConfig, get_peft_model_state_dict  # after `add_adapter`, which imports peft quietly
 

@@ -3,7 +3,7 @@
     model = mapped(folder, adapter)    # the weights are still the files' pages
     place(model, "cuda", "nf4")        # piece by piece
 
-`adapted` does both. A float16 checkpoint keeps its own 16 bits; all others get bf16. `frozen_layers.py` has the passes.
+`load_adapted` does both. A float16 checkpoint keeps its own 16 bits; all others get bf16. `frozen_layers.py` has the passes.
 """
 
 from collections import defaultdict
@@ -20,21 +20,21 @@ from peers.machine.step_memory import MOVED_AT_ONCE, NF4_BLOCK
 from peers.models.attention import attend_without_mask
 from peers.models.lora.adapter import ROUTERS, add_adapter
 from peers.models.lora.frozen_layers import FrozenConv1D, FrozenLinear, convert_by_layer, has_large_weights
-from peers.models.lora.nf4 import quantised
+from peers.models.lora.nf4 import quantise_nf4
 from peers.models.mapped import forget_pages
 from peers.models.model import cast_experts
 from peers.models.weights import load_mapped
 from swarm.charter.model import Adapter
 
 
-def adapted(folder: Path, adapter: Adapter, form: Form = "bf16", kind: Kind = "cpu") -> Any:
+def load_adapted(folder: Path, adapter: Adapter, form: Form = "bf16", kind: Kind = "cpu") -> Any:
     """The model of verified frozen weights, with an adapter that awaits the Shared Base. Raises ModelError."""
-    model = mapped(folder, adapter)
+    model = map_adapted(folder, adapter)
     place(model, kind, form)
     return model
 
 
-def mapped(folder: Path, adapter: Adapter) -> Any:
+def map_adapted(folder: Path, adapter: Adapter) -> Any:
     """The same model before `place`. Raises ModelError."""
     model = load_frozen(folder)
     add_adapter(model, adapter)
@@ -149,6 +149,6 @@ def _quantise(layer: Any, kind: Kind) -> None:
     scales = torch.empty(count // NF4_BLOCK, dtype=torch.float32, device=kind)
     for where, piece in _pieces(layer.weight):
         first, last = where.start, where.stop
-        codes[first // 2 : last // 2], scales[first // NF4_BLOCK : last // NF4_BLOCK] = quantised(piece.to(kind))
+        codes[first // 2 : last // 2], scales[first // NF4_BLOCK : last // NF4_BLOCK] = quantise_nf4(piece.to(kind))
     _replace([(layer, "weight")], codes.view(len(layer.weight), -1))
     layer.scales = scales

@@ -18,7 +18,7 @@ from torch.utils.checkpoint import checkpoint
 from transformers.pytorch_utils import Conv1D
 
 from peers.machine.step_memory import CONVERTED_AT_ONCE
-from peers.models.lora.nf4 import dequantised
+from peers.models.lora.nf4 import dequantise_nf4
 from peers.models.torch_modes import float32_output, wide_product_dtype
 
 
@@ -86,7 +86,7 @@ def _product(inputs: Tensor, stored: Tensor, scales: Tensor | None, is_transpose
     """The inputs times a stored matrix, or times its transpose, in the inputs' type."""
     dtype = inputs.dtype
     if scales is not None:
-        weight_OI = dequantised(stored, scales, dtype).view(len(stored), -1)
+        weight_OI = dequantise_nf4(stored, scales, dtype).view(len(stored), -1)
     elif stored.dtype == dtype or stored.numel() <= CONVERTED_AT_ONCE:
         weight_OI = stored.to(dtype)
     else:  # a large vocabulary's head would take gigabytes

@@ -68,27 +68,27 @@ def frozen_of(state: Path | None, model: Model) -> Path:
     faults: list[str] = []
     if state is None:
         places = list(filter(hub.has_weights, filter(None, (_downloaded(model), _in_cache(model)))))
-        if not places and hub.pinned(model.origin):
+        if not places and hub.pinned_id(model.origin):
             places = [resolve(model.origin).folder]
         if found := find(places, partial(require_frozen, model=model), faults.append):
             return found
         raise ModelError(faults[0] if faults else f"{printable(model.origin)} is not on the hub")
     folder = frozen.folder_in(state, model.adapter)
-    if found := find(_places(state, model), partial(resolver.whole, folder), faults.append):
-        return only_listed(found, folder)
+    if found := find(_places(state, model), partial(resolver.require_whole, folder), faults.append):
+        return require_only_listed(found, folder)
     if changed := [fault for fault in faults if not fault.endswith(MISSING)]:
         raise ModelError(f"other frozen weights than the charter's: {changed[0]}. Delete that file, and try again")
     raise ModelError(f"the frozen weights are not here, since {faults[0]}: start the peer, which fetches them")
 
 
-def only_listed(place: Path, folder: CorpusFolder) -> Path:
+def require_only_listed(place: Path, folder: CorpusFolder) -> Path:
     """The place, unless transformers would load a file there that the charter does not name. Raises ModelError."""
     if other := {hub.CONFIG_NAME, *hub.weight_names(place)} - {file.name for file in folder.files}:
         raise ModelError(f"{place / min(other)} would be loaded, and is not among the charter's frozen weights")
     return place
 
 
-def here_bytes(state: Path, adopted: Path | None, model: Model) -> tuple[int, int]:
+def estimate_local_bytes(state: Path, adopted: Path | None, model: Model) -> tuple[int, int]:
     """Bytes of the weights that seem to be on this machine, and those of them on the state folder's disk.
 
     This only looks at sizes, for estimates: the contents may not be here yet.
@@ -171,13 +171,13 @@ def point_to_frozen(charter: Path, model: Model, typed: Path | None, state: Path
 
     if typed is not None:  # it replaces an earlier folder, whose files may have changed
         adopted = resolve(typed).folder
-        _refuse_adopted(linked(adopted, resolver.not_from(adopted, folder)), model)
+        _refuse_adopted(linked(adopted, resolver.files_to_relink(adopted, folder)), model)
     paths = filter(None, (find_location(charter, folder.digest), _in_cache(model)))
     sources: Iterator[Source] = (lambda folder, path=path: linked(path, folder.lacking()) for path in paths)
     if fill(folder, sources, lambda fault: say(f"frozen weights: {fault}")):
         return True
-    effect = "peers depend on Hugging Face" if hub.pinned(model.origin) else "peers may wait for them"
-    wanted = shell_word(model.origin) if hub.pinned(model.origin) else f"with the folder of {model.origin}"
+    effect = "peers depend on Hugging Face" if hub.pinned_id(model.origin) else "peers may wait for them"
+    wanted = shell_word(model.origin) if hub.pinned_id(model.origin) else f"with the folder of {model.origin}"
     say(f"the frozen weights are not here, so {effect}: give --adopt {wanted}")
     return False
 
@@ -203,7 +203,7 @@ class FrozenSearch:
         self._ended = threading.Event()
         threading.Thread(target=self._run, daemon=True).start()
 
-    def news(self) -> Iterator[events.Note]:
+    def take_notes(self) -> Iterator[events.Note]:
         """The notes since the last call. Raises the TapestryError that has ended the search."""
         while not self._news.empty():
             if isinstance(item := self._news.get(), Exception):
@@ -293,7 +293,7 @@ def _refuse_adopted(faults: Sequence[str], model: Model) -> None:
 
 def _in_cache(model: Model) -> Path | None:
     """The snapshot of the charter's commit in the Hugging Face cache, whole or not."""
-    named = hub.pinned(model.origin)
+    named = hub.pinned_id(model.origin)
     return named and hub.snapshot_in(named.cache, named.revision)
 
 

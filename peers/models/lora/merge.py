@@ -16,7 +16,7 @@ import transformers.core_model_loading as loading
 from torch import Tensor
 
 from peers.models.files import put_files, put_stop_tokens
-from peers.models.lora.adapter_folder import hollow, put_adapter
+from peers.models.lora.adapter_folder import build_hollow_model, put_adapter
 from peers.models.original_layout import match_stored_names
 from peers.models.tensor_files import Read, tensor_readers, write_shards
 from peers.models.weights import write_config
@@ -54,7 +54,9 @@ def save_merged(
         say(f"merging the adapter into the frozen weights: {min(elements / model.adapter.frozen_parameters, 1):.0%}")
 
     write_shards(_merged(model, base_N, frozen, least), folder, report)
-    write_config({"architectures": [type(hollow(model)).__name__]} | json.loads(model.config_json), folder, dtype)
+    write_config(
+        {"architectures": [type(build_hollow_model(model)).__name__]} | json.loads(model.config_json), folder, dtype
+    )
     if files is not None:
         put_files(files, folder)
         put_stop_tokens(folder, model.config_json)
@@ -83,7 +85,7 @@ def _is_rounded(found: Tensor, exact: Tensor) -> bool:
 
 def _merged(model: Model, base_N: Readable, frozen: Path, dtype: torch.dtype | None) -> Iterator[tuple[str, Tensor]]:
     """The merged tensors under their names in files, in `dtype` or else each in its own."""
-    made, stored = hollow(model), tensor_readers(frozen)
+    made, stored = build_hollow_model(model), tensor_readers(frozen)
     groups = match_stored_names(made, stored)
     rules = made._weight_conversions
     changes = _changes(put_adapter(made, model, base_N))

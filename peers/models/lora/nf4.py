@@ -34,13 +34,13 @@ def import_bitsandbytes() -> None:
         modules.update(before)
 
 
-def quantised(weights_N: Tensor) -> tuple[Tensor, Tensor]:
+def quantise_nf4(weights_N: Tensor) -> tuple[Tensor, Tensor]:
     """Codes [N / 2] and scales [N / 64], on the weights' device. N is a multiple of 64."""
     import_bitsandbytes()
     codes, scales = _OPERATORS.quantize_4bit(weights_N, NF4_BLOCK, "nf4", torch.uint8)
     return codes.flatten(), scales
 
 
-def dequantised(codes: Tensor, scales: Tensor, dtype: torch.dtype) -> Tensor:
+def dequantise_nf4(codes: Tensor, scales: Tensor, dtype: torch.dtype) -> Tensor:
     """Weights [N / 64, 64]."""
     return _OPERATORS.dequantize_4bit(codes.view(-1, 1), scales, NF4_BLOCK, "nf4", (len(scales), NF4_BLOCK), dtype)

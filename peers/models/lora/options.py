@@ -24,7 +24,9 @@ class Lora:
         return _SCALE * self.rank
 
 
-def wished(rank: int | None, targets: Sequence[str] | None, adopt: Path | None, seed: int = 0) -> Lora | None:
+def parse_lora_options(
+    rank: int | None, targets: Sequence[str] | None, adopt: Path | None, seed: int = 0
+) -> Lora | None:
     """The adapter of the options `--lora` and `--lora-targets`; None without them. Raises UsageError."""
     if rank is None:
         if targets:

@@ -5,7 +5,7 @@ The card leaves out the names of data sets that are not open, so that publishing
 
 from collections.abc import Sequence
 
-from peers.models.card import origin_line, origin_matter
+from peers.models.card import origin_front_matter, origin_line
 from peers.tools.build.manifest import BuildManifest, Stage, TaskScore, format_trained
 from peers.tools.build.quality_check import worst_retention
 from swarm.sovereignty.artefacts import DataUsed
@@ -30,7 +30,7 @@ def model_card(record: BuildManifest, name: str) -> str:
         "---",
         "library_name: transformers",
         "pipeline_tag: text-generation",
-        *origin_matter(record.base.origin),
+        *origin_front_matter(record.base.origin),
         f"language: [{', '.join(languages)}]",
         "tags: [tapestry, sovereign-model]",
         "---",

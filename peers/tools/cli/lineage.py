@@ -45,7 +45,7 @@ def sign(
 
     Names and digests of data sets never appear: a data set is known by a salted commitment.
     """
-    from peers.models.card import read_place
+    from peers.models.card import read_card_position
     from peers.tools.build.lineage import sign_build
     from peers.tools.lineage.measures import find_held_out_files, score_held_out
     from peers.tools.lineage.sign import sign_export, sign_state
@@ -55,7 +55,7 @@ def sign(
         arguments.require_existing(state, "--state")
     if build is not None:
         arguments.require_existing(build, "BUILD")
-    exported = None if build is None else read_place(build)
+    exported = None if build is None else read_card_position(build)
     if exported is not None and state is None:
         raise UsageError(f"give --state, the state folder whose records prove the export {build}")
     if data is not None:

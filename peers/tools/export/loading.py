@@ -19,16 +19,16 @@ from transformers.utils import logging as transformers_logging
 
 from peers.data.tokenizer import tokenizer_files
 from peers.models import hub, locate, resolver
-from peers.models.card import CHARTER_COPY, hub_repository, read_place
+from peers.models.card import CHARTER_COPY, hub_repository, read_card_position
 from peers.models.files import ADAPTER_CONFIG_NAME, files_of
 from peers.models.initial_state_file import create_initial_state_file
 from peers.models.locate import resolve
-from peers.models.lora.adapter_folder import frozen_named_in, on_frozen, read_adapter
+from peers.models.lora.adapter_folder import frozen_named_in, load_adapted_base, read_adapter
 from peers.models.lora.frozen import load_frozen
 from peers.models.lora.frozen_sources import frozen_of, require_frozen
 from peers.models.model import initial_state, load_vector, new_base
 from peers.models.reading import write_tokenizer
-from peers.models.weights import adopted_buffers, around, load_each, load_model, outline_of, with_settings
+from peers.models.weights import adopted_buffers, load_each, load_model, model_from_base, outline_of, with_settings
 from peers.tools.export.source import BaseFetcher, read_source
 from peers.tools.lineage.history import read_run, read_run_from_charter
 from swarm.chain.run import Run
@@ -79,10 +79,12 @@ def open_model(text: str, round_number: int | None, fetcher: BaseFetcher) -> Loa
         if run.charter.model.is_adapter:
             fetcher.frozen(source, verified)
             fetcher.say("loading the frozen weights")
-            model = on_frozen(run.charter.model, verified.base_N, frozen_of(verified.state, run.charter.model), files)
+            model = load_adapted_base(
+                run.charter.model, verified.base_N, frozen_of(verified.state, run.charter.model), files
+            )
         else:
             buffers = adopted_buffers(run.charter.model, files)
-            model = with_settings(around(run.charter.model.config_json, verified.base_N, buffers), files)
+            model = with_settings(model_from_base(run.charter.model.config_json, verified.base_N, buffers), files)
         opened = LoadedModel(model, files or fetcher.scratch, run, verified.mark.round, source)
     elif round_number is not None:
         raise UsageError(f"--round is for a state folder or an invite, and {text} is neither: leave it out")
@@ -110,7 +112,7 @@ def open_folder(text: str) -> LoadedModel:
         return LoadedModel(_load(folder, run.charter.model, state), folder, run, None, state)
     if not (folder / CHARTER_COPY).is_file():
         return LoadedModel(load_model(folder), folder)
-    place = read_place(folder)
+    place = read_card_position(folder)
     run = read_run_from_charter(folder / CHARTER_COPY, None if place is None else place.run_id)
     if run.charter.model.named_tensors and not (folder / hub.CONFIG_NAME).exists():
         raise ModelError(f"{text} holds its members' own model: load it with safetensors.torch.load_model")
@@ -126,7 +128,7 @@ def _load(folder: Path, model: Model, state: Path | None) -> Any:
     base_N = read_adapter(folder, model)
     if base_N is None:
         raise ModelError(f"the adapter in {folder} is damaged, or not that of the charter beside it: export it again")
-    return on_frozen(model, base_N, _frozen_for(folder, model, state), folder)
+    return load_adapted_base(model, base_N, _frozen_for(folder, model, state), folder)
 
 
 def _frozen_for(folder: Path, model: Model, state: Path | None) -> Path:
@@ -202,7 +204,7 @@ def _way_to_frozen(opened: LoadedModel, run: Run, given: str | None, fetcher: Ba
         frozen = frozen_of(verified.state, model)
 
     def load() -> None:
-        opened.model = on_frozen(model, zero_N, frozen, opened.tokenizer)
+        opened.model = load_adapted_base(model, zero_N, frozen, opened.tokenizer)
 
     return load
 
@@ -245,7 +247,7 @@ def _places(
     if not (model.origin or model.checkpoint_digest):
         yield "the usual seed", lambda: _seeded(run, fetcher)
     is_on_hub = bool(hub_repository(model.origin))
-    cached = hub.cached(model.origin) if is_on_hub else None
+    cached = hub.find_cached_snapshot(model.origin) if is_on_hub else None
     if cached is not None:
         yield model.origin, lambda: _adopted(run, cached, fetcher)
     if isinstance(source, Invite):

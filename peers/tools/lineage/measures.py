@@ -87,18 +87,18 @@ def score_held_out(
     """
     from peers.data.shards.chat_files import has_conversations
     from peers.models.chat_scoring import bits_per_answer_byte, first_answers
-    from peers.models.lora.adapter_folder import on_frozen
+    from peers.models.lora.adapter_folder import load_adapted_base
     from peers.models.lora.frozen_sources import frozen_of
     from peers.models.reading import read_as
-    from peers.models.weights import around, buffers_in
+    from peers.models.weights import buffers_in, model_from_base
 
     if not run.charter.model.config_json:
         raise UsageError("this run's members bring the model themselves: nobody here can score it")
     if run.charter.model.is_adapter:
-        model = on_frozen(run.charter.model, base_N, frozen_of(state, run.charter.model), folder)
+        model = load_adapted_base(run.charter.model, base_N, frozen_of(state, run.charter.model), folder)
     else:
         buffers = buffers_in(folder) if run.charter.model.files_digest else {}
-        model = around(run.charter.model.config_json, base_N, buffers)
+        model = model_from_base(run.charter.model.config_json, base_N, buffers)
     tokenizer = str(folder) if run.charter.model.tokenizer_digest else ""
     reading = read_as(run.charter.model, model.config, tokenizer, bos=run.charter.training.bos)
     length, bits = run.charter.training.sequence_length, dict[str, float]()

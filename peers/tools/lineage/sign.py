@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 
 from peers.data.tokenizer import has_tokenizer
-from peers.models.card import Place
+from peers.models.card import CardPosition
 from peers.privacy.account import ACCOUNT, accountant_name, epsilon_of, read_charges
 from peers.provenance import dsse, statement
 from peers.provenance.statement import (
@@ -102,7 +102,14 @@ def sign_state(
 
 
 def sign_export(
-    folder: Path, place: Place, state: Path, identity: Identity, *, tier: Tier, at: float, measure: Measuring | None
+    folder: Path,
+    place: CardPosition,
+    state: Path,
+    identity: Identity,
+    *,
+    tier: Tier,
+    at: float,
+    measure: Measuring | None,
 ) -> SignedStatement:
     """Signs a folder of `tapestry export`, in any dtype. `place` is from its card. Raises as `sign_state`."""
     if not any(folder.glob("*.safetensors")):

@@ -22,7 +22,7 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 from transformers.utils.output_capturing import _active_collector  # pyright: ignore[reportPrivateUsage]
 
 from peers.machine.device import cause_of, is_out_of_memory
-from peers.models.torch_modes import standing_in
+from peers.models.torch_modes import replaced_forwards
 from swarm.errors import ModelError
 
 _HIDDEN_STATES = "hidden_states"
@@ -222,7 +222,7 @@ def check_chain(parts: Parts, loss_of: Callable[[Tensor], Tensor], kind: str, se
     table = model.get_input_embeddings()
     forwards = {module: partial(layer, index, module.forward) for index, module in enumerate(parts.layer_modules)}
     try:
-        with standing_in(forwards | {table: partial(embedding, table.forward)}), torch.enable_grad():
+        with replaced_forwards(forwards | {table: partial(embedding, table.forward)}), torch.enable_grad():
             loss = loss_of(torch.zeros(1, length + 1, dtype=torch.int64, device=kind))
     except (RuntimeError, LookupError, TypeError, ValueError, AttributeError) as error:
         if is_out_of_memory(error):

@@ -20,7 +20,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from peers.models.torch_modes import standing_in
+from peers.models.torch_modes import replaced_forwards
 from peers.training.copies import DeviceCopier, Prefetcher, Upload
 from peers.training.lean.stepping import GradientSums
 from peers.training.streamed.parts import (
@@ -182,7 +182,7 @@ class Passage:
 
         batch.rng_states.append(_get_rng_states(self.copies.kind))
         forwards = {module: partial(layer, index) for index, module in enumerate(modules)}
-        with standing_in(forwards | {table: partial(embedding, table.forward)}), suppress(StopForwardError):
+        with replaced_forwards(forwards | {table: partial(embedding, table.forward)}), suppress(StopForwardError):
             self.loss_of(batch.tokens_bL)
         if len(batch.calls) < len(modules):
             raise NotStreamableError(model, "it leaves layers out at random")
@@ -227,7 +227,7 @@ class Passage:
             return as_output(output_bLD, self.chain.others[index])
 
         forwards = {module: partial(layer, index) for index, module in enumerate(self.parts.layer_modules)}
-        with standing_in(forwards | {self.parts.model.get_input_embeddings(): embedding}):
+        with replaced_forwards(forwards | {self.parts.model.get_input_embeddings(): embedding}):
             loss = self.loss_of(batch.tokens_bL)
         batch.weigh(loss).backward()
         batch.carried_bLD = _gradient_of(leaf_bLD)
@@ -268,7 +268,7 @@ class Passage:
             raise StopForwardError
 
         on_device = DevicePart(self.copies.upload(part.parameters).wait())
-        with part.using(on_device.weights), standing_in({self.parts.layer_modules[0]: first_layer}):
+        with part.using(on_device.weights), replaced_forwards({self.parts.layer_modules[0]: first_layer}):
             for batch in batches:
                 with _replay_rng(batch.rng_states.pop(), self.copies.kind), suppress(StopForwardError):
                     self.loss_of(batch.tokens_bL)

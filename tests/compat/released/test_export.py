@@ -4,7 +4,7 @@ from pathlib import Path
 
 import numpy as np
 
-from peers.models.weights import flat, load_model
+from peers.models.weights import flatten_parameters, load_model
 from swarm.storage.shared_base import EXPORT
 from tests.compat.released.stored import PEERS, Stored
 from tests.unit.peers.leaving.test_bundle import tapestry
@@ -13,4 +13,6 @@ from tests.unit.peers.leaving.test_bundle import tapestry
 def test_an_export_has_the_weights_that_the_release_wrote(stored: Stored, tmp_path: Path) -> None:
     state = stored.folder / min(PEERS)
     tapestry("export", state, "--out", tmp_path / "model")
-    assert np.array_equal(flat(load_model(tmp_path / "model")), flat(load_model(state / EXPORT)))
+    assert np.array_equal(
+        flatten_parameters(load_model(tmp_path / "model")), flatten_parameters(load_model(state / EXPORT))
+    )

@@ -20,7 +20,7 @@ from transformers import PreTrainedTokenizerFast
 
 from benchmarks.device.measure import BOUNDARY, documents
 from peers.machine.accelerator import cpu
-from peers.models.lora.frozen import mapped
+from peers.models.lora.frozen import map_adapted
 from peers.training.frozen_weights import FrozenWeights
 from peers.training.step import InnerStep, StepOptions, model_for
 from tests.lab.adapter_memory.cases import RANK, Case
@@ -91,7 +91,7 @@ def _watch(command: list[object], mark: Path) -> tuple[Peak, Peak]:
 
 def _train(checkpoint: Path, case: Case) -> None:
     charter, device = case.charter, cpu()
-    model = mapped(checkpoint, charter.model.adapter)
+    model = map_adapted(checkpoint, charter.model.adapter)
     options = StepOptions(boundary=BOUNDARY, frozen=FrozenWeights(model, case.holding, device))
     step = InnerStep(model, charter.training, device, options)
     (checkpoint / _LOADED).touch()

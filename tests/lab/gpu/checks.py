@@ -171,7 +171,7 @@ def rungs(found: Device) -> dict[str, Any]:
 def adapter(found: Device) -> dict[str, Any]:
     """An adapter's step on frozen weights in bf16 and in NF4: its loss, and its peak beside the prediction."""
     from benchmarks.device.stepping import BOUNDARY, documents, reset_peak
-    from peers.models.lora.frozen import mapped
+    from peers.models.lora.frozen import map_adapted
     from peers.training.frozen_weights import FrozenWeights
     from peers.training.step import InnerStep, StepOptions
     from tests.lab.adapter_memory.cases import SMALL, Case
@@ -185,7 +185,7 @@ def adapter(found: Device) -> dict[str, Any]:
         write_checkpoint(row, checkpoint := Path(folder, "model"), torch.bfloat16)
         for form in ("bf16", "nf4"):
             case = Case(row, form, "bf16" if "bf16" in found.precisions else "fp32", length)
-            model = mapped(checkpoint, case.charter.model.adapter)
+            model = map_adapted(checkpoint, case.charter.model.adapter)
             options = StepOptions(boundary=BOUNDARY, frozen=FrozenWeights(model, case.holding, found))
             reset_peak(found)
             step = InnerStep(model, case.charter.training, found, options)

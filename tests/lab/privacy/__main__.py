@@ -23,7 +23,7 @@ from benchmarks.harness import current_commit, fingerprint
 from peers.data.gather import DataFile
 from peers.founding.options import RunOptions
 from peers.founding.pacing import usual_outer
-from peers.models.lora.frozen import adapted
+from peers.models.lora.frozen import load_adapted
 from peers.models.model import vector_parameters
 from peers.privacy.examples import ExampleReader, Examples
 from swarm.charter import files
@@ -71,7 +71,7 @@ def checked(spent: Spent, rate: float) -> dict[str, float]:
 def measured(folder: Path, given: argparse.Namespace) -> dict[str, Any]:
     texts, frozen = fetch_conversations(), founded(folder, given)
     charter = files.read(folder / "charter.toml").charter
-    model, first_N = adapted(frozen, charter.model.adapter).train(), np.empty(charter.model.parameters, np.float32)
+    model, first_N = load_adapted(frozen, charter.model.adapter).train(), np.empty(charter.model.parameters, np.float32)
     gather(vector_parameters(model), first_N)
     members = [records_of(frozen, each, texts[each.name].train[: given.most]) for each in MEMBERS]
     held_out = [records_of(frozen, each, texts[each.name].held_out[: min(given.most, HELD_OUT)]) for each in MEMBERS]

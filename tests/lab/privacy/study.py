@@ -19,7 +19,7 @@ import torch
 
 from peers.data.masks import count_targets
 from peers.machine.accelerator import cpu
-from peers.models.loss import loss_of_one
+from peers.models.loss import single_sequence_loss
 from peers.models.model import load_vector, vector_parameters
 from peers.privacy.account import ACCOUNT, Account, Charge, epsilon_of
 from peers.privacy.examples import Examples, PoissonSampler, sample_rate
@@ -72,7 +72,7 @@ class Study:
         return Budget("conversation", epsilon, delta, noise, MAX_GRAD_NORM)
 
     def without_privacy(self) -> Tuned:
-        per_sample, training = PerSample(self.model, loss_of_one(self.model)), self.charter.training
+        per_sample, training = PerSample(self.model, single_sequence_loss(self.model)), self.charter.training
 
         def gradient_of(records: Examples, rate: float) -> Callable[[], None]:
             draw = PoissonSampler(records, rate, Keystream()).draw
@@ -93,7 +93,7 @@ class Study:
     def loss(self, base_N: Vector, held_out: Sequence[Examples]) -> dict[str, Any]:
         """Nats for each token of the answers: of all members together, and of each."""
         load_vector(self.model, base_N)
-        loss, sums_P2 = loss_of_one(self.model), np.zeros((len(held_out), 2))
+        loss, sums_P2 = single_sequence_loss(self.model), np.zeros((len(held_out), 2))
         with torch.no_grad():
             for records, sums_2 in zip(held_out, sums_P2, strict=True):
                 for number in range(len(records)):

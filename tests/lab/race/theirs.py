@@ -22,7 +22,7 @@ from hivemind.optim.power_sgd_averager import PowerSGDGradientAverager
 from msgspec.structs import replace
 from torch import nn
 
-from peers.models.weights import flat
+from peers.models.weights import flatten_parameters
 from peers.training.inner_optimizer import inner_optimizer
 from peers.training.learning_rate import share_by_tokens
 from swarm.vector.grid import Vector
@@ -105,7 +105,7 @@ class Theirs:
         self._optimizer.step()
 
     def weights(self) -> Vector:
-        return flat(self._model)
+        return flatten_parameters(self._model)
 
     def figures(self) -> dict[str, Any]:
         sizes = self._groups.sizes

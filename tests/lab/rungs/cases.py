@@ -17,7 +17,7 @@ from torch import Tensor
 from peers.founding.pacing import PRETRAINED_OUTER, SHORT_RUN_OUTER
 from peers.models.locate import resolve
 from peers.models.model import build
-from peers.models.weights import flat, load_model
+from peers.models.weights import flatten_parameters, load_model
 from swarm.charter.manifest import Nesterov, Recipe, Training
 from swarm.vector.grid import Vector
 
@@ -83,7 +83,9 @@ def cases(texts: Mapping[str, Sequence[str]]) -> dict[str, Callable[[], Case]]:
         return Case(
             name=name,
             model="llama",
-            start=_start(config_json, flat(build(config_json)), texts["english"], lambda text: [*text.encode(), 0]),
+            start=_start(
+                config_json, flatten_parameters(build(config_json)), texts["english"], lambda text: [*text.encode(), 0]
+            ),
             training=training,
             outer=SHORT_RUN_OUTER,
             rounds=6,
@@ -107,7 +109,7 @@ def cases(texts: Mapping[str, Sequence[str]]) -> dict[str, Callable[[], Case]]:
 def _from_open_weights(name: str, model: str, documents: Sequence[str], rounds: int) -> Case:
     folder = resolve(model).folder
     tokenizer = Tokenizer.from_file(str(folder / "tokenizer.json"))
-    config_json, base_N = (folder / "config.json").read_text(encoding="utf-8"), flat(load_model(folder))
+    config_json, base_N = (folder / "config.json").read_text(encoding="utf-8"), flatten_parameters(load_model(folder))
     recipe = replace(_RECIPE, warmup_steps=4)
     return Case(
         name=name,

@@ -10,7 +10,7 @@ import torch
 from peers.founding.hyperparameters import usual_decay
 from peers.machine.accelerator import Device, MemoryMode
 from peers.models.model import build
-from peers.models.weights import around
+from peers.models.weights import model_from_base
 from peers.training.learning_rate import share_at
 from peers.training.step import InnerStep, StepOptions, model_for
 from peers.training.summing import bf16_embeddings
@@ -64,7 +64,7 @@ def idle_updates(case: Case, way: Way, base_N: Vector) -> dict[str, float]:
 @torch.no_grad()
 def held_out_loss(case: Case, base_N: Vector) -> float:
     """Nats a token, with float32 weights and passes."""
-    model = around(case.start.config_json, base_N, {})
+    model = model_from_base(case.start.config_json, base_N, {})
     pieces = case.held_out_BL.split(_SCORED_TOKENS // case.training.sequence_length)
     return float(np.mean([float(_loss(model(each[:, :-1]).logits, each[:, 1:])) for each in pieces]))
 

@@ -12,7 +12,7 @@ from transformers import AutoModelForCausalLM, BitsAndBytesConfig, GPT2Config
 
 from peers.models.checkpoint import adopt
 from peers.models.lora.adapter import lora_config
-from peers.models.lora.frozen import adapted
+from peers.models.lora.frozen import load_adapted
 from peers.models.lora.options import Lora
 from peers.models.model import vector_parameters
 from swarm.charter.model import Model
@@ -69,7 +69,7 @@ def charter_of(named: Mapping[str, torch.Tensor]) -> Model:
         lambda run: run.with_peft(),
         lambda run: run.with_peft(run.base(nf4=True), "mine"),
         lambda run: nn.DataParallel(run.with_peft()),
-        lambda run: adapted(run.folder, run.model.adapter, "nf4"),
+        lambda run: load_adapted(run.folder, run.model.adapter, "nf4"),
         pytest.param(lambda run: torch.compile(run.with_peft(), backend="eager"), marks=LAB),
     ],
     ids=["peft", "named, on NF4", "parallel", "built-in NF4", "compiled"],
@@ -77,7 +77,7 @@ def charter_of(named: Mapping[str, torch.Tensor]) -> Model:
 def test_a_peft_model_has_the_vector_of_the_built_in_trainer(run: Founded, make: Callable[[Founded], Any]) -> None:
     model = make(run)
     named = run.check(model)
-    assert schema(named.items()) == schema(vector_parameters(adapted(run.folder, run.model.adapter)).items())
+    assert schema(named.items()) == schema(vector_parameters(load_adapted(run.folder, run.model.adapter)).items())
     assert {*map(id, named.values())} == {id(each) for each in model.parameters() if each.requires_grad}
 
 

@@ -11,7 +11,7 @@ import torch
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from peers.data.tokens import read_tokenizer
-from peers.models.loss import loss_for, loss_of_one
+from peers.models.loss import loss_for, single_sequence_loss
 from peers.models.model import build
 from peers.models.packing import within_documents
 from peers.models.scoring import bits_per_byte_of_tokens
@@ -37,7 +37,9 @@ def figures(job: TrainStage, kind: str) -> dict[str, Any]:
         "canary": done.evaluation.canaries[0].rank,
         "tokens": bits_per_byte_of_tokens(load(job.base, kind), read_tokenizer(Path(job.base)), 0, b"a river", 4),
         "private": float(
-            np.abs(PerSample(private, loss_of_one(private)).clipped_sum(np.arange(18).reshape(2, 9), 0.1)).sum()
+            np.abs(
+                PerSample(private, single_sequence_loss(private)).clipped_sum(np.arange(18).reshape(2, 9), 0.1)
+            ).sum()
         ),
         "packed": packed_step(kind),
     }

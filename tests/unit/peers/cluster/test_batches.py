@@ -25,7 +25,7 @@ def test_no_token_is_read_twice_and_few_are_left_out(jobs: list[tuple[int, int, 
         job = [Batches(partial(loader, tokens, resumed), rank, ranks, tokens) for rank in range(ranks)]
         for _ in range(steps):
             for batches in job:
-                batches.go_past([streams, before])
+                batches.skip_past([streams, before])
                 read += next(batches)
         position = job[0].position
         assert position[1] < max(before, resumed) + tokens * (steps * ranks / streams + 2)
@@ -35,4 +35,4 @@ def test_no_token_is_read_twice_and_few_are_left_out(jobs: list[tuple[int, int, 
 @pytest.mark.parametrize("position", [[7], [0, 7], [1, 2, 3]])
 def test_the_position_of_another_kind_of_job_is_refused(position: list[int]) -> None:
     with pytest.raises(ValueError, match="remove position-"):
-        Batches(partial(loader, 1, 0), 0, 1, 1).go_past(position)
+        Batches(partial(loader, 1, 0), 0, 1, 1).skip_past(position)

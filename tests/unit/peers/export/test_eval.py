@@ -47,7 +47,7 @@ def plain_loss(folder: Path) -> float:
 def test_an_export_is_scored_beside_its_origin(
     exported: Path, checkpoint: Path, text: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(hub, "cached", {ORIGIN: checkpoint}.get)
+    monkeypatch.setattr(hub, "find_cached_snapshot", {ORIGIN: checkpoint}.get)
     found = told("eval", exported, "--text", text)
     assert found["loss"] == pytest.approx(plain_loss(exported), abs=1e-5)
     assert found["round0"]["loss"] == pytest.approx(plain_loss(checkpoint), abs=1e-5)

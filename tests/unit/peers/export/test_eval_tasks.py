@@ -86,7 +86,7 @@ def plain_losses(folder: Path, prompt: str = "{} ") -> list[list[float]]:
 def test_questions_and_yaml_get_the_scores_of_plain_transformers(
     exported: Path, checkpoint: Path, exam: Path, cache: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(hub, "cached", {ORIGIN: checkpoint}.get)
+    monkeypatch.setattr(hub, "find_cached_snapshot", {ORIGIN: checkpoint}.get)
     monkeypatch.setattr(socket.socket, "connect", lambda *_: pytest.fail("a local task has used the network"))
     found = told("eval", exported, "--tasks", f"{exam}, {described(exam, LIKELIHOOD)}")
     by_name = {(each["task"], each["metric"]): each for each in found["tasks"]}

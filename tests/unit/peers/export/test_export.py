@@ -23,7 +23,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from peers.cli.long_work import interrupt_on_signals
 from peers.machine import scratch as temporary
 from peers.models.card import model_card
-from peers.models.weights import flat, load_model
+from peers.models.weights import flatten_parameters, load_model
 from peers.running.visiting import run_until_signal
 from peers.tools.build.begin import write_build_base
 from peers.tools.build.card import model_card as build_card
@@ -45,7 +45,7 @@ from tests.unit.peers.lineage.folders import ME
 def test_an_export_is_the_base_in_its_original_dtype(adopted: Path, exported: Path, checkpoint: Path) -> None:
     assert AutoModelForCausalLM.from_pretrained(exported).dtype == torch.bfloat16
     verified = verify_base(adopted, None)
-    assert np.array_equal(flat(load_model(exported)), torch.tensor(verified.base_N[:]).bfloat16().float())
+    assert np.array_equal(flatten_parameters(load_model(exported)), torch.tensor(verified.base_N[:]).bfloat16().float())
     for name in ("LICENSE", "chat_template.jinja", "tokenizer.json"):
         assert (exported / name).read_bytes() == (checkpoint / name).read_bytes()
     settings = json.loads((exported / "generation_config.json").read_bytes())
@@ -59,7 +59,7 @@ def test_an_export_is_the_base_in_its_original_dtype(adopted: Path, exported: Pa
 def test_an_earlier_round_in_float32_leaves_the_state_folder_alone(adopted: Path, tmp_path: Path) -> None:
     before = {path: path.stat().st_mtime_ns for path in (adopted, *adopted.rglob("*"))}
     assert told("export", adopted, "--out", tmp_path / "m", "--round", 1, "--dtype", "float32")["round"] == 1
-    assert np.array_equal(flat(load_model(tmp_path / "m")), verify_base(adopted, 1).base_N[:])
+    assert np.array_equal(flatten_parameters(load_model(tmp_path / "m")), verify_base(adopted, 1).base_N[:])
     assert before == {path: path.stat().st_mtime_ns for path in (adopted, *adopted.rglob("*"))}
 
 

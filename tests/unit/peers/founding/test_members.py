@@ -10,7 +10,7 @@ from peers.data.choice import select_data
 from peers.founding.pacing import ADAPTER_OUTER, PRETRAINED_OUTER, SHORT_RUN_OUTER
 from peers.founding.presets import FROM_SCRATCH_OUTER
 from peers.privacy.account import Charge, epsilon_of
-from peers.privacy.demanded import BATCH_RECORDS, PLANNED_RECORDS, write_policy
+from peers.privacy.demanded import BATCH_EXAMPLES, PLANNED_EXAMPLES, write_policy
 from peers.privacy.examples import sample_rate
 from swarm.chain.run import Run
 from swarm.charter import files
@@ -63,7 +63,7 @@ def test_members_of_one_region_go_by_the_clock_under_a_cap() -> None:
 
 def test_the_noise_lets_the_budget_last_the_planned_rounds() -> None:
     charter = drafted(f"{THREE} --secure --epsilon 3 --rounds 20 --inner-steps 5")
-    rate = sample_rate(PLANNED_RECORDS, BATCH_RECORDS)
+    rate = sample_rate(PLANNED_EXAMPLES, BATCH_EXAMPLES)
     assert 2.85 < epsilon_of([Charge(charter.privacy.noise_multiplier, rate, 100)], 1e-6) <= 3
     assert not charter.quorum.island and charter.outer == SHORT_RUN_OUTER
 

@@ -18,7 +18,7 @@ from peers.cluster import job
 from peers.gateway.contract import VERSION, write_json
 from peers.gateway.probe import Probe
 from peers.gateway.rounds import Gateway
-from peers.gateway.tensors import Tensors
+from peers.gateway.tensors import CheckpointTensors
 from swarm.charter.manifest import Training
 from swarm.charter.signing import run_id
 from swarm.charter.sizes import fragments_of
@@ -34,13 +34,13 @@ from tests.unit.charter import samples
 LIMIT_S = 60.0
 
 
-def tensors_of(shapes: dict[str, tuple[int, ...]], **fixed: torch.Tensor) -> Tensors:
-    return Tensors.of_layout(Layout({name: Entry("float32", shape) for name, shape in shapes.items()}, fixed))
+def tensors_of(shapes: dict[str, tuple[int, ...]], **fixed: torch.Tensor) -> CheckpointTensors:
+    return CheckpointTensors.of_layout(Layout({name: Entry("float32", shape) for name, shape in shapes.items()}, fixed))
 
 
 class Site(ExitStack):
     def __init__(
-        self, path: Path, tensors: Tensors, training: Training, chunk: int, probe: Probe | None = None
+        self, path: Path, tensors: CheckpointTensors, training: Training, chunk: int, probe: Probe | None = None
     ) -> None:
         super().__init__()
         charter, elements = samples.charter(), tensors.shared[-1].there.stop

@@ -14,10 +14,10 @@ from safetensors.torch import load_file, save_file
 from peers.gateway.contract import Answer, HandOverError, RefusedError, read_json, read_rows
 from peers.gateway.folder import Job
 from peers.gateway.probe import Probe
-from peers.gateway.tensors import Rows, Tensors
+from peers.gateway.tensors import CheckpointTensors, Rows
 from peers.models.model import build
 from peers.models.outline import weightless
-from peers.models.weights import flat
+from peers.models.weights import flatten_parameters
 from swarm.charter.manifest import Deadlines
 from tests.processes.credentials import MODEL
 
@@ -31,7 +31,11 @@ def test_names_places_and_losses_are_those_of_transformers(tmp_path: Path, chang
     model.save_pretrained(tmp_path)
     with weightless():
         made = build(config)
-    tensors, base_N, saved = Tensors.of_model(made), flat(model), load_file(tmp_path / "model.safetensors")
+    tensors, base_N, saved = (
+        CheckpointTensors.of_model(made),
+        flatten_parameters(model),
+        load_file(tmp_path / "model.safetensors"),
+    )
     assert {each.name for each in tensors.shared} == saved.keys()
     batches = [[saved[each.name][each.start : each.stop].flatten() for each in one] for one in tensors.in_batches(999)]
     assert np.array_equal(torch.cat([torch.cat(each) for each in batches]), base_N)

@@ -19,10 +19,10 @@ from torch import nn
 from peers.cluster import job as job_side
 from peers.gateway import folder, rounds, weights
 from peers.gateway.probe import Probe
-from peers.gateway.tensors import Tensors
+from peers.gateway.tensors import CheckpointTensors
 from peers.models.model import build
 from peers.models.outline import weightless
-from peers.models.weights import flat
+from peers.models.weights import flatten_parameters
 from swarm.charter.manifest import Recipe, Training
 from swarm.clock import process_s
 from swarm.errors import UsageError
@@ -133,13 +133,13 @@ def test_a_rollback_sets_the_weights_and_resets_the_optimizer(site: Site, job: C
     job.optimizer.state[job.model.bias] = {"momentum_buffer": None}
     site.base_N[:], site.round = 7, 0
     assert a_round(site, keeps=False, is_fresh=True) == {2}
-    assert set(flat(job.model)) == {5} and not job.optimizer.state
+    assert set(flatten_parameters(job.model)) == {5} and not job.optimizer.state
 
 
 def test_a_candidate_is_scored_and_the_weights_stay(site: Site, job: Counting) -> None:
     site.tell(Score(1, site.table(site.base_N + 3)))
     assert site.hear(Scored) == Scored(1, 3.0, pieces=(3.0,))
-    assert set(flat(job.model)) == {-2}
+    assert set(flatten_parameters(job.model)) == {-2}
 
 
 def test_steps_made_while_cut_off_go_into_the_next_update(site: Site, job: Counting) -> None:
@@ -183,7 +183,7 @@ def test_a_full_disk_is_named_and_waited_out(site: Site, job: Counting, module: 
         patch.setattr(module, name, fail)
         site.begin()
         assert "No space left" in site.hear(Warned | UpdateMade).text
-    assert set(site.update()) == {2} and set(flat(job.model)) == {3}
+    assert set(site.update()) == {2} and set(flatten_parameters(job.model)) == {3}
 
 
 def test_late_files_are_awaited_up_to_a_limit(site: Site, job: Counting, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -238,7 +238,7 @@ def test_one_folder_has_one_job_and_one_gateway(site: Site, job: Counting, tmp_p
         wait_for("a refusal", lambda: bool(second.error or job.error))
         assert "uses this folder" in second.error + job.error and a_round(site) == {2}
     with pytest.raises(UsageError, match="another gateway uses"):
-        folder.Folder(tmp_path, "", time.sleep, print)
+        folder.SharedFolder(tmp_path, "", time.sleep, print)
 
 
 def test_a_job_outlives_its_gateway(tmp_path: Path) -> None:
@@ -246,7 +246,7 @@ def test_a_job_outlives_its_gateway(tmp_path: Path) -> None:
         for value in (10, 20):
             with Site(tmp_path, TENSORS, TRAINING, 16) as site:
                 site.base_N[:] = value
-                assert a_round(site) == {2} and set(flat(job.model)) == {value - 2}
+                assert a_round(site) == {2} and set(flatten_parameters(job.model)) == {value - 2}
 
 
 def test_a_job_learns_where_the_last_update_has_ended(tmp_path: Path) -> None:
@@ -316,7 +316,7 @@ def test_a_long_load_outlasts_a_round_but_not_a_stop(site: Site, tmp_path: Path,
             return
         site.begin(keeps=False)
         may_end.set()
-        assert set(site.update()) == {2} and set(flat(job.model)) == {3}
+        assert set(site.update()) == {2} and set(flatten_parameters(job.model)) == {3}
     assert sum(isinstance(each, HeldOut) for each in site.heard) == 1, "it has loaded only once"
 
 
@@ -372,10 +372,10 @@ def test_another_row_order_is_refused_even_in_an_untrained_model(
             logits = model(row[None, :-1]).logits[0]
         return nn.functional.cross_entropy(logits.float(), row[1:], reduction="none")
 
-    with Site(tmp_path, Tensors.of_model(made), TRAINING, 1024, Probe(made, 32)) as site:
-        site.base_N[:] = flat(model)
+    with Site(tmp_path, CheckpointTensors.of_model(made), TRAINING, 1024, Probe(made, 32)) as site:
+        site.base_N[:] = flatten_parameters(model)
         with Job(model, list, token_losses=losses, precision=precision).on(tmp_path):
             site.begin()
             site.hear(Warned | UpdateMade)
     assert ("computes another model" in warnings(site)) == is_reordered
-    assert is_reordered or np.array_equal(flat(model), site.base_N)
+    assert is_reordered or np.array_equal(flatten_parameters(model), site.base_N)

@@ -11,11 +11,11 @@ from safetensors.torch import load_file
 from transformers import AutoModelForCausalLM
 
 from peers.cluster.engine import Layer
-from peers.gateway.tensors import Tensors
+from peers.gateway.tensors import CheckpointTensors
 from peers.models.initial_state_file import write_initial_state_from_weights
 from peers.models.model import build
 from peers.models.outline import weightless
-from peers.models.weights import flat, load_model, save_model
+from peers.models.weights import flatten_parameters, load_model, save_model
 from peers.tools.lineage.weights import is_base
 from peers.training.step import model_for
 from swarm.charter import files
@@ -47,7 +47,7 @@ def test_the_bias_that_a_job_moves_reaches_other_trainers_and_the_export(tmp_pat
     first = load_file(tmp_path / "model/model.safetensors")[BIAS] if is_adopted else 0
 
     with weightless():
-        tensors = Tensors.of_model(build(model.config_json))
+        tensors = CheckpointTensors.of_model(build(model.config_json))
     held = {each.name: torch.zeros(each.shape) for each in tensors.shared}
     job = Job(torch.nn.Linear(1, 1), lambda: held[BIAS].add_(CHANGE))
     job._engine.layers = lambda: {"": Layer(held.copy, held.keys() - {BIAS})}
@@ -67,7 +67,7 @@ def test_the_bias_that_a_job_moves_reaches_other_trainers_and_the_export(tmp_pat
     save_model(model, base_N, None, out := tmp_path / "out")
     for each in (trained, AutoModelForCausalLM.from_pretrained(out)):
         torch.testing.assert_close(each.get_buffer(BIAS), first + 2 * CHANGE)
-    assert is_base(out, base_N) and np.array_equal(flat(load_model(out)), base_N)
+    assert is_base(out, base_N) and np.array_equal(flatten_parameters(load_model(out)), base_N)
 
 
 @LONG

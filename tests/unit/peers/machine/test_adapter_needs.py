@@ -14,7 +14,7 @@ from peers.machine.needs import holding_of, is_sharded, needs_of
 from peers.machine.resources import Room
 from peers.machine.step_memory import frozen_bytes, shape_of
 from peers.machine.trainer_memory import Choices, Holding
-from peers.models.lora.frozen import adapted
+from peers.models.lora.frozen import load_adapted
 from peers.tools.doctor.needs import plan_here
 from peers.tools.doctor.needs import run_findings as doctor_needs
 from swarm.charter import files
@@ -101,7 +101,7 @@ def test_the_doctor_names_the_form(checked: Path, tmp_path: Path) -> None:
 @pytest.mark.parametrize("form", ["bf16", "nf4"])
 def test_stacked_experts_stay_in_16_bits(form: Form, tmp_path: Path) -> None:
     adapter = Adapter(rank=1, alpha=1, targets=("q_proj",))
-    model = adapted(make_model("mixtral", tmp_path), adapter, form)
+    model = load_adapted(make_model("mixtral", tmp_path), adapter, form)
     held = [each for each in (*model.parameters(), *model.buffers()) if not each.requires_grad]
     count = sum(
         each.numel() * (2 if each.itemsize == 1 else 1) for each in model.parameters() if not each.requires_grad

@@ -10,7 +10,7 @@ from safetensors.torch import load_file
 
 from peers.founding.hyperparameters import peak_learning_rate, with_adapter_batch
 from peers.founding.options import RunOptions
-from peers.models.lora.frozen import adapted
+from peers.models.lora.frozen import load_adapted
 from peers.models.model import load_vector, vector_parameters
 from swarm.charter import files
 from swarm.charter.manifest import Charter
@@ -36,7 +36,7 @@ def charter(model: Path) -> Charter:
 
 def test_state_0_is_an_adapter_that_changes_nothing(model: Path, charter: Charter) -> None:
     base_N = load_file(model.with_name("run") / "charter.state0.safetensors")["base"].numpy()
-    peers = adapted(model, charter.model.adapter)
+    peers = load_adapted(model, charter.model.adapter)
     load_vector(peers, base_N)
     named = vector_parameters(peers)
     assert schema_digest(schema(named.items())) == charter.model.schema_digest

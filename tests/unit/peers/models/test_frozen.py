@@ -17,8 +17,8 @@ from peers.machine.trainer_memory import Holding
 from peers.models.dry_run import try_step
 from peers.models.lora import frozen, frozen_layers
 from peers.models.lora.adapter import add_adapter, targets_in
-from peers.models.lora.frozen import adapted, load_frozen, place
-from peers.models.lora.nf4 import dequantised
+from peers.models.lora.frozen import load_adapted, load_frozen, place
+from peers.models.lora.nf4 import dequantise_nf4
 from peers.models.loss import loss_for
 from peers.models.weights import load_model
 from peers.training.accumulation import enable_activation_checkpointing
@@ -57,7 +57,7 @@ def in_float32(folder: Path, adapter: Adapter, like: Any) -> Any:
     for name, layer in like.named_modules():
         if getattr(layer, "scales", None) is not None:
             weight = model.get_submodule(name).weight
-            rounded = dequantised(layer.weight, layer.scales, torch.float32).view_as(weight)
+            rounded = dequantise_nf4(layer.weight, layer.scales, torch.float32).view_as(weight)
             assert 0 < (rounded - weight).norm() < 0.12 * weight.norm()
             weight.data = rounded
     return model
@@ -67,7 +67,7 @@ def in_float32(folder: Path, adapter: Adapter, like: Any) -> Any:
 @pytest.mark.parametrize("name", [each if each in _IN_CI else pytest.param(each, marks=LAB) for each in CONFIGS])
 def test_loss_and_gradients_are_those_of_peft_in_float32(name: str, form: Form, tmp_path: Path) -> None:
     adapter = adapter_for(make_model(name, tmp_path))
-    model = adapted(tmp_path, adapter, form)
+    model = load_adapted(tmp_path, adapter, form)
     assert any(each.dtype == torch.uint8 for each in model.parameters()) == (form == "nf4")
     wanted_loss, wanted_N = gradients_of(in_float32(tmp_path, adapter, model))
     # Gemma scales its embeddings in their own type, and Mamba rounds to the head's.
@@ -83,13 +83,13 @@ def test_loss_and_gradients_are_those_of_peft_in_float32(name: str, form: Form, 
         loss = loss_for(model, TOKENS_BL.numel(), 1)(model, TOKENS_BL)
     loss.backward()
     assert abs(loss - wanted_loss) < 0.02 * wanted_loss
-    try_step(adapted(tmp_path, adapter, form).eval(), 8)
+    try_step(load_adapted(tmp_path, adapter, form).eval(), 8)
 
 
 def test_falcon_s_own_linear_layers_take_nf4(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(CONFIGS, "falcon", CONFIGS["gpt_neox"] | {"bias": True})
     adapter = adapter_for(make_model("falcon", tmp_path))
-    model = adapted(tmp_path, adapter, "nf4")
+    model = load_adapted(tmp_path, adapter, "nf4")
     assert sum(each.dtype == torch.uint8 for each in model.parameters()) == 8
     torch.testing.assert_close(gradients_of(model), gradients_of(in_float32(tmp_path, adapter, model)))
 
@@ -99,7 +99,7 @@ def test_falcon_s_own_linear_layers_take_nf4(tmp_path: Path, monkeypatch: pytest
 def test_autograd_keeps_no_converted_weights(name: str, form: Form, tmp_path: Path) -> None:
     adapter = adapter_for(make_model(name, tmp_path))
     shapes = {each.shape for key, each in load_model(tmp_path).named_parameters() if "proj" in key or "embed" in key}
-    model, kept = adapted(tmp_path, adapter, form), list[torch.Tensor]()
+    model, kept = load_adapted(tmp_path, adapter, form), list[torch.Tensor]()
     with torch.autograd.graph.saved_tensors_hooks(lambda each: kept.append(each) or each, lambda each: each):
         loss_for(model, 1, 1)(model, TOKENS_BL[:1, :8])
     sizes = {shape.numel() for shape in shapes}
@@ -126,14 +126,16 @@ def test_matrices_have_16_bits_whatever_the_files_have(
 
 def test_pieces_change_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     adapter = adapter_for(make_model("llama", tmp_path))
-    wanted = gradients_of(adapted(tmp_path, adapter, "nf4"))
+    wanted = gradients_of(load_adapted(tmp_path, adapter, "nf4"))
     monkeypatch.setattr(frozen, "MOVED_AT_ONCE", 192)
     monkeypatch.setattr(frozen_layers, "CONVERTED_AT_ONCE", 1000)
-    torch.testing.assert_close(gradients_of(copy.deepcopy(adapted(tmp_path, adapter, "nf4"))), wanted)
+    torch.testing.assert_close(gradients_of(copy.deepcopy(load_adapted(tmp_path, adapter, "nf4"))), wanted)
 
 
 def test_a_compiled_pass_has_the_same_gradients_and_keeps_no_converted_weights(tmp_path: Path) -> None:
-    layer = adapted(tmp_path, adapter_for(make_model("llama", tmp_path)), "nf4").model.layers[0].mlp.up_proj.base_layer
+    layer = (
+        load_adapted(tmp_path, adapter_for(make_model("llama", tmp_path)), "nf4").model.layers[0].mlp.up_proj.base_layer
+    )
     inputs, kept = torch.randn(5, 32, requires_grad=True), list[int]()
     with torch.autograd.graph.saved_tensors_hooks(lambda each: kept.append(each.numel()) or each, lambda each: each):
         outputs = torch.compile(layer, backend="aot_eager", fullgraph=True)(inputs)
@@ -162,7 +164,7 @@ def test_a_device_without_nf4_gets_a_remedy(tmp_path: Path, monkeypatch: pytest.
 @pytest.mark.parametrize("name", ["llama", "mixtral"])
 def test_a_step_goes_on_after_compiling(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch, "compile", partial(torch.compile, backend="aot_eager"))
-    model = frozen.mapped(tmp_path, adapter_for(make_model(name, tmp_path)))
+    model = frozen.map_adapted(tmp_path, adapter_for(make_model(name, tmp_path)))
     weights = FrozenWeights(model, Holding("nf4", "fp32", computes_twice=False), cpu())
     step = InnerStep(model, Training(batch_size=2, sequence_length=12), cpu(), StepOptions(frozen=weights))
     outcome = step.compile()
@@ -183,7 +185,7 @@ def test_a_cpu_that_is_short_of_memory_returns_what_layers_free(
     computes_twice: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("peers.training.accumulation.return_freed", returned := Mock(return_value=None))
-    model = frozen.mapped(tmp_path, adapter_for(make_model("llama", tmp_path)))
+    model = frozen.map_adapted(tmp_path, adapter_for(make_model("llama", tmp_path)))
     weights = FrozenWeights(model, Holding("bf16", "fp32", computes_twice), cpu())
     step = InnerStep(model, Training(batch_size=1, sequence_length=12), cpu(), StepOptions(frozen=weights))
     returned.reset_mock()

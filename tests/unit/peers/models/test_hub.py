@@ -13,8 +13,8 @@ from unittest.mock import Mock
 import pytest
 
 from peers.models import hub_download
-from peers.models.hub import INDEX_NAME, WEIGHTS_NAME, cached
-from peers.models.locate import Located, resolve
+from peers.models.hub import INDEX_NAME, WEIGHTS_NAME, find_cached_snapshot
+from peers.models.locate import LocatedModel, resolve
 from swarm.errors import ModelError, UsageError
 from tests.unit.peers.models.stand_in_hub import COMMIT, REPO, Hub, stand_in_hub
 
@@ -42,11 +42,11 @@ def in_shards(hub: Hub, *names: str) -> None:
 
 def test_only_needed_files_come_and_only_once(hub: Hub, capfd: pytest.CaptureFixture[str]) -> None:
     found = resolve(REPO, weights=False)
-    assert sorted(hub.downloaded) == sorted(SMALL) and cached(ORIGIN) is None
-    assert resolve(REPO) == resolve(ORIGIN) == found == Located(found.folder, ORIGIN)
+    assert sorted(hub.downloaded) == sorted(SMALL) and find_cached_snapshot(ORIGIN) is None
+    assert resolve(REPO) == resolve(ORIGIN) == found == LocatedModel(found.folder, ORIGIN)
     assert hub.downloaded[len(SMALL) :] == [WEIGHTS_NAME]
     hub.requests = 0
-    assert cached(ORIGIN) == found.folder
+    assert find_cached_snapshot(ORIGIN) == found.folder
     assert resolve(found.folder) == resolve(found.folder.parent.parent) == found
     assert hub.requests == 0 and capfd.readouterr() == ("", "")
 
@@ -62,7 +62,7 @@ def test_only_needed_files_come_and_only_once(hub: Hub, capfd: pytest.CaptureFix
 )
 def test_spellings_of_an_id(typed: str | Path, revision: str) -> None:
     found = resolve(typed)
-    assert found.origin == ORIGIN and cached(f"{REPO}@{revision}") == found.folder
+    assert found.origin == ORIGIN and find_cached_snapshot(f"{REPO}@{revision}") == found.folder
 
 
 def test_shards_come_by_their_index(hub: Hub) -> None:
@@ -70,7 +70,7 @@ def test_shards_come_by_their_index(hub: Hub) -> None:
     folder = resolve(REPO).folder
     assert hub.downloaded[len(SMALL) :] == [INDEX_NAME, "a.safetensors", "b.safetensors"]
     (folder / "b.safetensors").unlink()
-    assert cached(ORIGIN) is None
+    assert find_cached_snapshot(ORIGIN) is None
 
 
 @pytest.mark.parametrize("name", ["../a.safetensors", "pytorch_model.bin"])
@@ -111,7 +111,7 @@ def test_mistyped_ids(typed: str, said: str) -> None:
 def test_the_hub_hears_of_no_path(hub: Hub, typed: str) -> None:
     with pytest.raises(UsageError, match="Hugging Face id"):
         resolve(typed)
-    assert cached(typed) is None and hub.requests == 0
+    assert find_cached_snapshot(typed) is None and hub.requests == 0
 
 
 @pytest.mark.parametrize(
@@ -128,7 +128,7 @@ def test_a_fault_leaves_nothing_in_the_way(hub: Hub, fault: str, said: str) -> N
     hub.fault = fault
     with pytest.raises(ModelError, match=said):
         resolve(REPO)
-    assert cached(ORIGIN) is None
+    assert find_cached_snapshot(ORIGIN) is None
     hub.fault = ""
     assert (resolve(REPO).folder / WEIGHTS_NAME).read_bytes() == hub.files[WEIGHTS_NAME]
 
@@ -156,11 +156,11 @@ def test_a_trainers_folder_gives_its_final_model_or_else_its_newest(tmp_path: Pa
     for name in ("checkpoint-900", "checkpoint-1000", "checkpoint-best"):
         (tmp_path / name).mkdir()
         (tmp_path / name / "config.json").touch()
-    assert resolve(tmp_path) == Located(tmp_path / "checkpoint-1000", "")
+    assert resolve(tmp_path) == LocatedModel(tmp_path / "checkpoint-1000", "")
     (tmp_path / "config.json").touch()
     assert resolve(tmp_path).folder == tmp_path / "checkpoint-1000", "a config alone is no model"
     (tmp_path / "model.safetensors").touch()
-    assert resolve(tmp_path) == Located(tmp_path, "")
+    assert resolve(tmp_path) == LocatedModel(tmp_path, "")
 
 
 def test_a_look_into_the_cache_loads_nothing_slow() -> None:

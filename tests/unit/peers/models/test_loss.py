@@ -36,7 +36,7 @@ def model_of(kind: str, **changes: Any) -> Any:
 
 @pytest.fixture(autouse=True)
 def _three_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("peers.models.loss.WORDS_AT_ONCE", 256)
+    monkeypatch.setattr("peers.models.loss.VOCABULARY_PIECE", 256)
 
 
 @pytest.mark.parametrize("kind", KINDS)

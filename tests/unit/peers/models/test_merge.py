@@ -15,7 +15,7 @@ from peers.models.dry_run import logits_of
 from peers.models.hub import weight_names
 from peers.models.lora.adapter import add_adapter
 from peers.models.lora.adapter_folder import is_adapter_of, save_adapter
-from peers.models.lora.frozen import adapted
+from peers.models.lora.frozen import load_adapted
 from peers.models.lora.merge import is_merge_of, save_merged
 from peers.models.lora.options import Lora
 from peers.models.model import load_vector
@@ -51,7 +51,7 @@ def _off(model: Any, wanted_LV: torch.Tensor) -> float:
 def test_merged_and_peft_compute_what_the_trainer_does(name: str, tmp_path: Path) -> None:
     frozen = make_model(name, tmp_path / "frozen")
     model, base_N = _trained(frozen)
-    exact, trainers = load_model(frozen), adapted(frozen, model.adapter)
+    exact, trainers = load_model(frozen), load_adapted(frozen, model.adapter)
     add_adapter(exact, model.adapter)
     load_vector(exact, base_N)
     load_vector(trainers, base_N)

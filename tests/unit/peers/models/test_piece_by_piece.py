@@ -18,7 +18,7 @@ from peers.models.checkpoint import adopt
 from peers.models.initial_state_file import create_initial_state_file
 from peers.models.model import build, initial_state
 from peers.models.outline import Outline, weightless
-from peers.models.weights import flat, load_model, save_model
+from peers.models.weights import flatten_parameters, load_model, save_model
 from peers.tools.lineage.weights import is_base
 from swarm.charter.manifest import Nesterov, Reduce
 from swarm.charter.model import Model
@@ -50,7 +50,7 @@ def test_a_seed_gives_the_weights_of_transformers_and_an_export_its_bytes(kind: 
     config = config_of(kind)
     whole: Any = build(config, 3)
     base_N = initial_state(config, 3, OUTER, REDUCE).base
-    assert np.array_equal(base_N, flat(whole))
+    assert np.array_equal(base_N, flatten_parameters(whole))
     whole.save_pretrained(tmp_path / "theirs")
     save_model(model_of(config), base_N, None, tmp_path / "ours")
     for name in ("model.safetensors", "generation_config.json"):
@@ -65,7 +65,7 @@ def test_shards_with_stacked_experts_are_loaded_adopted_and_verified(
     made = initial_state(config, 0, OUTER, REDUCE)
     save_model(model_of(config), made.base, None, tmp_path)
     assert len(list(tmp_path.glob("model-*.safetensors"))) > 4
-    assert np.array_equal(flat(load_model(tmp_path)), made.base)
+    assert np.array_equal(flatten_parameters(load_model(tmp_path)), made.base)
     assert adopt(tmp_path, OUTER, REDUCE).state.state_digest == made.state_digest
     assert is_base(tmp_path, made.base)
     made.base[made.base.size // 2] += 1
@@ -114,7 +114,7 @@ def test_data_that_a_model_replaces_or_swaps_still_reaches_its_place() -> None:
     outline = Outline(weightless()(make))
     base_N, take = model.new_base(outline.parameters, model.IN_MEMORY, model.quiet)
     outline.fill(make, take)
-    assert np.array_equal(base_N, flat(make()))
+    assert np.array_equal(base_N, flatten_parameters(make()))
 
 
 def test_a_disk_without_room_is_refused_before_any_weight_is_made(

@@ -20,10 +20,10 @@ from peers.machine.accelerator import cpu
 from peers.models import checkpoint
 from peers.models.dry_run import logits_of
 from peers.models.files import files_of
-from peers.models.lora.adapter_folder import on_frozen
+from peers.models.lora.adapter_folder import load_adapted_base
 from peers.models.lora.merge import save_merged
 from peers.models.vision_tower import loads_without_tower
-from peers.models.weights import around, load_model, save_model
+from peers.models.weights import load_model, model_from_base, save_model
 from peers.tools.cli.export import final_model
 from peers.training.step import InnerStep
 from swarm.chain.run import Run
@@ -89,12 +89,12 @@ def test_exports_have_the_original_layout(name: str, tmp_path: Path) -> None:
     torch.testing.assert_close(load_file(tmp_path / "export" / WEIGHTS), load_file(original / WEIGHTS), rtol=0, atol=0)
 
     trained_N = base_N[:].copy()
-    trained = around(charter.model.config_json, trained_N, {})  # its parameters are views of the base
+    trained = model_from_base(charter.model.config_json, trained_N, {})  # its parameters are views of the base
     InnerStep(trained, replace(charter.training, batch_size=2, sequence_length=8), cpu())(torch.randint(256, (2, 9)))
     trained_N *= 1.1
     save_model(charter.model, trained_N, files_of(state, charter.model), tmp_path / "trained")
     assert_same_layout(tmp_path / "trained", original)
-    wanted_LV = logits_of(around(charter.model.config_json, trained_N, {}))
+    wanted_LV = logits_of(model_from_base(charter.model.config_json, trained_N, {}))
     torch.testing.assert_close(logits_of(whole_model(tmp_path / "trained")), wanted_LV)
     torch.testing.assert_close(logits_of(load_model(tmp_path / "trained")), wanted_LV)
 
@@ -106,7 +106,7 @@ def test_merged_adapters_have_the_original_layout(name: str, tmp_path: Path) -> 
     trained_N = torch.randn(base_N.size).mul(0.05).numpy()
     save_merged(charter.model, trained_N, original, files_of(state, charter.model), tmp_path / "export", "float32")
     assert_same_layout(tmp_path / "export", original)
-    wanted_LV = logits_of(on_frozen(charter.model, trained_N, original, None)).float()
+    wanted_LV = logits_of(load_adapted_base(charter.model, trained_N, original, None)).float()
     merged_LV, frozen_LV = (logits_of(whole_model(folder)) for folder in (tmp_path / "export", original))
     assert (merged_LV - wanted_LV).norm() < 0.1 * (frozen_LV - wanted_LV).norm()
 

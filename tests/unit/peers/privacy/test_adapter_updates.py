@@ -10,8 +10,8 @@ import pytest
 import torch
 from numpy.typing import NDArray
 
-from peers.models.lora.frozen import adapted
-from peers.models.loss import loss_of_one
+from peers.models.lora.frozen import load_adapted
+from peers.models.loss import single_sequence_loss
 from peers.models.model import load_vector, vector_parameters
 from peers.privacy.gradients import PerSample
 from peers.privacy.keystream import Keystream
@@ -53,8 +53,8 @@ def founded(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Charter, st
 def updates_RPN(founded: tuple[Path, Charter, str]) -> NDArray[np.float32]:
     """Each member has tokens of its own, as in another language."""
     folder, charter, _ = founded
-    model, training = adapted(folder / "model", charter.model.adapter).train(), charter.training
-    per_sample, random = PerSample(model, loss_of_one(model)), np.random.default_rng(0)
+    model, training = load_adapted(folder / "model", charter.model.adapter).train(), charter.training
+    per_sample, random = PerSample(model, single_sequence_loss(model)), np.random.default_rng(0)
     inners, stream = [inner_optimizer(model, training) for _ in range(4)], Keystream(fixed_entropy("updates"))
     found_RPN = np.empty((ROUNDS, len(inners), charter.model.parameters), np.float32)
     base_N = np.empty(charter.model.parameters, np.float32)

@@ -11,11 +11,11 @@ from torch import nn
 
 from peers.data.masks import NO_TARGET, ids_of, is_target
 from peers.machine.accelerator import Form
-from peers.models.lora.frozen import adapted
-from peers.models.loss import causal_loss, loss_of_one
+from peers.models.lora.frozen import load_adapted
+from peers.models.loss import causal_loss, single_sequence_loss
 from peers.models.model import build
 from peers.privacy.account import ACCOUNT, Account
-from peers.privacy.examples import find_records
+from peers.privacy.examples import find_examples
 from peers.privacy.gradients import PerSample, noisy_mean
 from peers.privacy.keystream import Keystream
 from peers.training.accumulation import enable_activation_checkpointing, return_freed_between_layers
@@ -58,7 +58,7 @@ def model() -> nn.Module:
 
 @pytest.fixture
 def per_sample(model: nn.Module) -> PerSample:
-    return PerSample(model, loss_of_one(model))
+    return PerSample(model, single_sequence_loss(model))
 
 
 def batch(rows: int, length: int = 12) -> np.ndarray:
@@ -81,7 +81,7 @@ def test_the_clipped_sum_is_that_of_samples_clipped_one_by_one(config: dict[str,
     each = [alone(model, row_L) for row_L in rows]
     norm = float(np.median([gradient.norm() for gradient in each]))  # some are clipped, some are not
     expected = sum(gradient * min(1.0, norm / float(gradient.norm())) for gradient in each)
-    found = PerSample(model, loss_of_one(model)).clipped_sum([*rows, rows[0][:1]], norm)
+    found = PerSample(model, single_sequence_loss(model)).clipped_sum([*rows, rows[0][:1]], norm)
     np.testing.assert_allclose(found, expected.numpy(), rtol=2e-3, atol=2e-5)
 
 
@@ -97,7 +97,7 @@ def test_no_single_sample_moves_the_sum_by_more_than_the_bound(per_sample: PerSa
 
 def test_no_record_changes_the_dropout_of_another(monkeypatch: pytest.MonkeyPatch) -> None:
     model = model_of(GPT2 | {"resid_pdrop": 0.5})
-    per_sample, rows = PerSample(model, loss_of_one(model)), batch(12)
+    per_sample, rows = PerSample(model, single_sequence_loss(model)), batch(12)
 
     def sum_from(first: int) -> np.ndarray:
         torch.manual_seed(0)  # as in a trainer that has just built its model
@@ -114,7 +114,7 @@ def test_no_record_changes_the_dropout_of_another(monkeypatch: pytest.MonkeyPatc
 
 def test_the_bound_holds_for_millions_of_equal_values(per_sample: PerSample, monkeypatch: pytest.MonkeyPatch) -> None:
     """The sum of so many squares needs more than float32."""
-    monkeypatch.setattr(per_sample, "of_one", lambda _: torch.full((2**23 + 5,), 0.3))
+    monkeypatch.setattr(per_sample, "example_gradient", lambda _: torch.full((2**23 + 5,), 0.3))
     monkeypatch.setattr(per_sample, "elements", 2**23 + 5)
     assert 0.9999 < np.linalg.norm(per_sample.clipped_sum(batch(1), 1.0).astype(np.float64)) <= 1.0
 
@@ -124,9 +124,9 @@ def test_a_sample_whose_gradient_is_not_finite_counts_as_zero(
     per_sample: PerSample, monkeypatch: pytest.MonkeyPatch, value: float
 ) -> None:
     good = per_sample.clipped_sum(batch(3)[:2], 0.5)
-    gradients = list(map(per_sample.of_one, batch(3)))
+    gradients = list(map(per_sample.example_gradient, batch(3)))
     gradients[2][7] = value
-    monkeypatch.setattr(per_sample, "of_one", lambda _: gradients.pop(0))
+    monkeypatch.setattr(per_sample, "example_gradient", lambda _: gradients.pop(0))
     np.testing.assert_array_equal(per_sample.clipped_sum(batch(3), 0.5), good)
 
 
@@ -156,25 +156,25 @@ class Normed(nn.Module):
 
 def test_a_model_that_keeps_statistics_of_records_is_refused() -> None:
     with pytest.raises(ModelError, match=r"no noise protects its buffer norm\.running_mean"):
-        PerSample(Normed(nn.BatchNorm1d(4)), causal_loss).require_no_memory_of_records()
-    PerSample(Normed(nn.Identity()), causal_loss).require_no_memory_of_records()
+        PerSample(Normed(nn.BatchNorm1d(4)), causal_loss).require_stateless_passes()
+    PerSample(Normed(nn.Identity()), causal_loss).require_stateless_passes()
 
 
 def test_frequencies_that_follow_the_length_are_no_statistics() -> None:
     factors = {"short_factor": [1.0] * 4, "long_factor": [2.0] * 4, "original_max_position_embeddings": 12}
     model = model_of(LLAMA | {"rope_parameters": {"rope_type": "longrope", "factor": 2.0, **factors}})
-    per_sample = PerSample(model, loss_of_one(model))
+    per_sample = PerSample(model, single_sequence_loss(model))
     short = model.get_buffer("model.rotary_emb.inv_freq").clone()
-    per_sample.of_one(np.arange(20))
+    per_sample.example_gradient(np.arange(20))
     assert not torch.equal(model.get_buffer("model.rotary_emb.inv_freq"), short)
-    per_sample.require_no_memory_of_records()
+    per_sample.require_stateless_passes()
 
 
 def steps_on(folder: Path, model: nn.Module, text: bytes, **changes: object) -> PrivateSteps:
     (folder / "a.txt").write_bytes(text)
     wanted: dict[str, object] = {"epsilon": 8.0, "delta": 1e-6, "noise_multiplier": 1.0, "max_grad_norm": 1.0}
     budget = Budget(unit="sequence", **(wanted | changes))  # pyright: ignore[reportArgumentType]
-    records = find_records([folder / "a.txt"], "sequence", TRAINING.sequence_length)
+    records = find_examples([folder / "a.txt"], "sequence", TRAINING.sequence_length)
     return PrivateSteps(model, records, TRAINING, budget, Account(folder / ACCOUNT))
 
 
@@ -241,13 +241,13 @@ def test_steps_on_sequences_are_never_stated_as_steps_on_documents(tmp_path: Pat
 @pytest.mark.parametrize("form", ["bf16", "nf4"])
 def test_an_adapters_records_get_gradients_of_its_factors_also_with_checkpointing(tmp_path: Path, form: Form) -> None:
     folder = make_model("llama", tmp_path)
-    model = adapted(folder, Adapter(rank=2, alpha=4, targets=("q_proj", "down_proj")), form).train()
+    model = load_adapted(folder, Adapter(rank=2, alpha=4, targets=("q_proj", "down_proj")), form).train()
     factors = list(trained_parameters(model).values())
     for each in factors:
         nn.init.normal_(each, std=0.1)
     frozen = {name: each.dtype for name, each in model.named_parameters() if not each.requires_grad}
     expected = sum(0.01 * nn.functional.normalize(alone(model, row_L), dim=0) for row_L in batch(3))
-    per_sample = PerSample(model, loss_of_one(model))
+    per_sample = PerSample(model, single_sequence_loss(model))
     kept_N = per_sample.clipped_sum(batch(3), 0.01)
     assert per_sample.elements == sum(each.numel() for each in factors)
     np.testing.assert_allclose(kept_N, expected.numpy(), rtol=2e-3, atol=1e-7)
@@ -256,7 +256,7 @@ def test_an_adapters_records_get_gradients_of_its_factors_also_with_checkpointin
     np.testing.assert_array_equal(per_sample.clipped_sum(batch(3), 0.01), kept_N)
     budget = Budget("sequence", 8.0, 1e-6, 1e-9, 0.01)
     (tmp_path / "a.txt").write_bytes(batch(3).astype(np.uint8).tobytes())
-    records, training = find_records([tmp_path / "a.txt"], "sequence", 12), Training(batch_size=3, sequence_length=12)
+    records, training = find_examples([tmp_path / "a.txt"], "sequence", 12), Training(batch_size=3, sequence_length=12)
     PrivateSteps(model, records, training, budget, Account(tmp_path / ACCOUNT), in_bf16=True).gradient()
     rounded_N = 3 * torch.cat([each.grad.flatten() for each in model.parameters() if each.grad is not None])
     assert 1e-4 < (rounded_N - expected).norm() / expected.norm() < 0.05

@@ -12,13 +12,13 @@ from peers.data.handover import leave_remarks, take_remarks
 from peers.data.masks import ids_of, is_target
 from peers.data.shards.encoding import TokenizerEncoding
 from peers.data.tokens import read_tokenizer
-from peers.privacy.examples import BYTES_A_TOKEN, ExampleReader, Examples
+from peers.privacy.examples import BYTES_PER_TOKEN, ExampleReader, Examples
 from swarm.errors import DataError, ModelError, PolicyError
 from swarm.sovereignty.policy import Unit
 from tests.unit.peers.models.chat import chat_tokenizer
 
 L, END, BOS = 40, 0, 1
-PIECE_BYTES = BYTES_A_TOKEN * (L + 1)
+PIECE_BYTES = BYTES_PER_TOKEN * (L + 1)
 
 
 def chat(question: str, *answers: str) -> object:

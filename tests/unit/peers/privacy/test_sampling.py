@@ -7,7 +7,7 @@ import numpy as np
 import pytest
 
 from peers.data.gather import DataFile, gather
-from peers.privacy.examples import PoissonSampler, find_records, rounded_down, sample_rate
+from peers.privacy.examples import PoissonSampler, find_examples, round_down_count, sample_rate
 from peers.privacy.keystream import KEY_BYTES, NONCE_BYTES, Keystream
 from swarm.errors import DataError
 from tests.unit.peers.privacy.fixed import fixed_entropy
@@ -19,7 +19,7 @@ def test_sequences_hold_every_byte_exactly_once(tmp_path: Path) -> None:
     (tmp_path / "a.txt").write_bytes(bytes(range(8 * 5 + 3)))
     (tmp_path / "b.txt").write_bytes(b"x")  # one byte predicts nothing
     (tmp_path / "c.txt").write_bytes(b"xy")
-    records = find_records([tmp_path / name for name in ("a.txt", "b.txt", "c.txt")], "sequence", L)
+    records = find_examples([tmp_path / name for name in ("a.txt", "b.txt", "c.txt")], "sequence", L)
     assert list(records.length_R) == [8, 8, 8, 8, 8, 3, 2]
     assert list(records.start_R) == [0, 8, 16, 24, 32, 40, 44]
     covered = [
@@ -34,7 +34,7 @@ def test_documents_are_files_and_the_texts_of_rows_and_give_one_piece_each(tmp_p
     (tmp_path / "a.txt").write_bytes(bytes(range(1, 101)))
     (tmp_path / "b.jsonl").write_text('{"body": "one", "from": "me@example.org"}\n\n{"body": ""}\n{"body": "two more"}')
     files = [DataFile(path=os.fsencode(tmp_path / name), field="body") for name in ("a.txt", "b.jsonl")]
-    records = find_records(gather(files, tmp_path), "document", L)
+    records = find_examples(gather(files, tmp_path), "document", L)
     assert list(records.length_R) == [101, 4, 9]
     batch = PoissonSampler(records, 1.0, Keystream(fixed_entropy("documents"))).draw()
     assert list(map(len, batch)) == [L + 1, 4, L + 1]
@@ -44,22 +44,22 @@ def test_documents_are_files_and_the_texts_of_rows_and_give_one_piece_each(tmp_p
 
 def test_windows_of_a_document_begin_everywhere(tmp_path: Path) -> None:
     (tmp_path / "a.txt").write_bytes(bytes(range(L + 4)))
-    records = find_records([tmp_path / "a.txt"], "document", L)
+    records = find_examples([tmp_path / "a.txt"], "document", L)
     sampler = PoissonSampler(records, 1.0, Keystream(fixed_entropy("windows")))
     assert {int(sampler.draw()[0][0]) for _ in range(60)} == {0, 1, 2, 3}
 
 
 def test_an_empty_file_has_no_record_and_a_missing_one_is_refused(tmp_path: Path) -> None:
     (tmp_path / "a.txt").touch()
-    assert not len(find_records([tmp_path / "a.txt"], "sequence", L))
+    assert not len(find_examples([tmp_path / "a.txt"], "sequence", L))
     with pytest.raises(DataError, match="read"):
-        find_records([tmp_path / "none.txt"], "sequence", L)
+        find_examples([tmp_path / "none.txt"], "sequence", L)
 
 
 def test_every_record_is_drawn_with_the_rate_whatever_the_others_do(tmp_path: Path) -> None:
     records, steps, rate = 40, 6000, 0.05
     (tmp_path / "a.txt").write_bytes(b"".join(bytes([n]) * (L + 1) for n in range(records)))
-    found = find_records([tmp_path / "a.txt"], "sequence", L)
+    found = find_examples([tmp_path / "a.txt"], "sequence", L)
     sampler = PoissonSampler(found, rate, Keystream(fixed_entropy("poisson")))
     drawn = np.zeros((steps, records))
     for step in range(steps):
@@ -76,10 +76,10 @@ def test_every_record_is_drawn_with_the_rate_whatever_the_others_do(tmp_path: Pa
 
 
 def test_the_rate_hides_the_exact_count() -> None:
-    assert [rounded_down(count) for count in (1, 2, 3, 5, 7, 8, 11, 1000, 1025)] == [1, 2, 3, 4, 6, 8, 8, 768, 1024]
+    assert [round_down_count(count) for count in (1, 2, 3, 5, 7, 8, 11, 1000, 1025)] == [1, 2, 3, 4, 6, 8, 8, 768, 1024]
     assert sample_rate(1000, 4) == sample_rate(800, 4) == 4 / 768
     assert sample_rate(3, 4) == 1.0
-    assert all(rounded_down(count) <= count < 1.5 * rounded_down(count) + 1 for count in range(1, 5000))
+    assert all(round_down_count(count) <= count < 1.5 * round_down_count(count) + 1 for count in range(1, 5000))
 
 
 def test_noise_is_gaussian_of_the_asked_deviation() -> None:

@@ -12,7 +12,7 @@ import pytest
 from huggingface_hub import constants
 
 from peers.models import resolver
-from peers.models.lora.frozen_sources import FrozenSearch, frozen_of, here_bytes, point_to_frozen, provide
+from peers.models.lora.frozen_sources import FrozenSearch, estimate_local_bytes, frozen_of, point_to_frozen, provide
 from swarm.corpora import frozen, mailbox, model_files
 from swarm.corpora.contents import PIECE_BYTES
 from swarm.corpora.folder import CorpusFolder
@@ -44,9 +44,9 @@ class Machine:
         notes, until_s = [], time.monotonic() + 60
         while not is_done():
             assert time.monotonic() < until_s
-            notes += self.searches[-1].news()
+            notes += self.searches[-1].take_notes()
             time.sleep(0.005)
-        return "\n".join(note.text for note in (*notes, *self.searches[-1].news()) if note.is_warning)
+        return "\n".join(note.text for note in (*notes, *self.searches[-1].take_notes()) if note.is_warning)
 
     def end(self) -> None:
         for search in self.searches:
@@ -220,9 +220,9 @@ def test_a_command_waits_out_the_hubs_rate_limit_after_asking_peers(machine: Mac
 
 
 def test_estimates_leave_out_what_the_machine_has(machine: Machine) -> None:
-    assert here_bytes(machine.state, None, machine.model) == (0, 0)
+    assert estimate_local_bytes(machine.state, None, machine.model) == (0, 0)
     machine.fill_cache()
-    assert here_bytes(machine.state, None, machine.model) == (machine.model.adapter.frozen_bytes,) * 2
+    assert estimate_local_bytes(machine.state, None, machine.model) == (machine.model.adapter.frozen_bytes,) * 2
 
 
 def test_a_model_folder_in_place_of_the_peers_own_is_left_as_it_is(machine: Machine) -> None:

@@ -25,7 +25,7 @@ from peers.machine.trainer_memory import Holding
 from peers.models.model import build
 from peers.models.reading import Reading
 from peers.privacy.account import ACCOUNT, Account
-from peers.privacy.examples import find_records
+from peers.privacy.examples import find_examples
 from peers.training.attempts import MemoryWaiter
 from peers.training.held_out import HeldOutText, make_vote_scorer
 from peers.training.inner_loop import run_inner_loop
@@ -260,7 +260,7 @@ def test_private_steps_take_less_memory_and_waiting_costs_no_budget(tmp_path: Pa
     model: Any = build(json.dumps(MODEL)).to("sim").train()
     budget = Budget(unit="sequence", epsilon=8.0, delta=1e-6, noise_multiplier=1e-6, max_grad_norm=1.0)
     account = Account(tmp_path / ACCOUNT)
-    records = find_records([tmp_path / "a.txt"], "sequence", 64)
+    records = find_examples([tmp_path / "a.txt"], "sequence", 64)
     steps = PrivateSteps(model, records, Training(batch_size=4, sequence_length=64), budget, account, CARD)
     steps._sampler.draw = TOKENS_BL.numpy
     steps.rehearse()
