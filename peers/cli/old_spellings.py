@@ -9,9 +9,9 @@ from typing import Any
 
 OLD_SPELLINGS = {
     "--days": "--valid-days",
-    "--island": "--train-partitioned",
+    "--island": "--train-alone",
     "--link": "--link-mbit",
-    "--no-island": "--no-train-partitioned",
+    "--no-island": "--no-train-alone",
     "--round0": "--initial-weights",
     "--memory-mode": "--memory-mode",
     "--state0": "--initial-weights",

@@ -73,7 +73,7 @@ def with_members(options: RunOptions, countries: Mapping[str, str], regions: Seq
         quorum="majority",
         aggregation="secure_sum" if is_secure else "mean",
         mask_across_regions=is_secure,
-        train_partitioned=not options.epsilon,  # Steps without a quorum would spend the privacy budget for nothing.
+        train_alone=not options.epsilon,  # Steps without a quorum would spend the privacy budget for nothing.
         rounds=options.rounds or default_rounds,
     )
 

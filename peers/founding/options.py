@@ -96,11 +96,15 @@ class RunOptions:
 
     quorum: Annotated[
         Literal["majority", "committee", "available"] | None,
-        _quorum("RULE", "majority of the last round; committee of three; or available (deprecated: may fork)."),
+        _quorum(
+            "RULE",
+            "majority of the last round; committee of three (one member, --round-seconds); "
+            "available (deprecated): may fork.",
+        ),
     ] = None
-    train_partitioned: Annotated[
+    train_alone: Annotated[
         bool,
-        _quorum(None, "Keep training while cut off from the quorum.", "--train-partitioned/--no-train-partitioned"),
+        _quorum(None, "Keep training while cut off from the quorum.", "--train-alone/--no-train-alone"),
     ] = True
 
     mode: Annotated[

@@ -1,1 +1,1 @@
-"""Runs a peer for `tapestry join` and `tapestry peer`: its checks, its processes and its screen."""
+"""Runs a peer for `tapestry join`: its checks, its processes and its screen. Start with `run.py`."""

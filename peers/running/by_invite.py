@@ -1,4 +1,8 @@
-"""Starts by an invite: shows the run and its cost, and asks for consent and a jurisdiction or a passport."""
+"""Starts a peer from an invite: shows the run and its cost, asks for consent, and obtains a jurisdiction or passport.
+
+A preflight process first fetches the charter, counts the peers and measures the link, without downloading the model.
+`enter` turns its findings into a short summary for the user. If the user agrees, that process becomes the node.
+"""
 
 import asyncio
 from collections.abc import Sequence
@@ -42,169 +46,89 @@ from swarm.sovereignty.policy import POLICY_NAME, read_policy
 from swarm.storage.disk import replace_file
 from swarm.storage.store import DiskStore, snapshot_rounds
 
-_FAST_BPS = 1e9
+_MAX_MEASURABLE_BPS = 1e9
 """A short trial cannot measure links faster than this."""
 _MIN_BPS = 8_000.0
-"""Assumed speed of a link that carried nothing in the trial."""
-_KEPT = "jurisdiction"
+"""The speed that is assumed for a link that carried nothing in the trial."""
+_JURISDICTION_FILE = "jurisdiction"
 """The file in the state folder that remembers a volunteer's answer."""
-_MAX_LISTED = 12
-"""Most jurisdictions that an error message lists."""
-
-
-def summarise_run(options: PeerOptions, charter: Charter, found: Found, planned: Planned) -> tuple[list[str], bool]:
-    """The run, this machine's use, its text and a month's cost, each within 80 columns; and whether it can help."""
-    model, needs, (place, round_s) = charter.model, planned.needs(charter), _place(charter, found, planned)
-    what = f" {'adapts' if model.is_adapter else 'trains'} a model of {format_large_number(model.all_parameters)} parameters"
-    if download_bytes := _download_bytes(model, planned):
-        what += f" from {'Hugging Face' if Hub(model.origin).named else 'other peers'}"
-    elif found.peers:
-        what += f", on {format_count(found.peers, 'machine')}"
-    verdict, is_fast_enough = _verdict(charter, found, planned)
-    use = f"Your {'GPU' if planned.choices.on_accelerator else 'CPU'} {verdict}"
-    text = "Your text stays here. Updates leave, and can reveal something about it."
-    if options.takes_corpora:
-        text = "It trains on text that the run brings, and on none of yours."
-    elif options.no_trainer:
-        use, text = "This machine can help as an auxiliary peer", "It averages, may vote and keeps the model."
-    elif options.cluster:
-        use = "This machine is your cluster's gateway"
-        text = text if options.data else "Without --data, the job's text counts as open. Updates can reveal some of it."
-    text_bytes = min(sum(each.bytes for each in charter.data.corpora), options.data_disk * 1e9) * options.takes_corpora
-    disk_bytes, once_bytes = needs.disk_bytes + text_bytes, download_bytes + text_bytes
-    cost = f"The pace is not known yet: {format_size(sum(place.round_bytes))} of traffic a round"
-    if round_s:
-        day, days = place.daily(round_s), 30 * (parse_hours(options.hours).share_of_day if options.hours else 1)
-        if cap_bytes := monthly_bytes(options.monthly_gb):
-            once_bytes = min(once_bytes, cap_bytes)
-            days = min(days, (cap_bytes - once_bytes) / day.traffic_bytes)
-        traffic, writes = (format_size(once_bytes + days * each) for each in (day.traffic_bytes, day.written_bytes))
-        cost = f"A month: electricity, {traffic} of traffic, {writes} of writes"
-        disk_bytes += days * day.growth_bytes
-    use += f". It takes {format_size(needs.memory_bytes)} of memory."
-    run = f'"{clip_to_width(charter.run.name, 76 - len(what))}"{what}.'
-    is_of_use = is_fast_enough or options.no_trainer or options.cluster is not None
-    return [run, use, text, f"{cost}, {format_size(disk_bytes)} of disk."], is_of_use
-
-
-def _verdict(charter: Charter, found: Found, planned: Planned) -> tuple[str, bool]:
-    """In words, and whether the machine is fast enough. It has not trained yet, so `found`'s speeds are assumed."""
-    training, choices = charter.training, planned.choices
-    tflops = choices.ranks * (GPU_TFLOPS if choices.on_accelerator else CPU_TFLOPS * choices.threads_of_rank)
-    tokens = training.batch_size * training.sequence_length
-    step_s = 6 * charter.model.all_parameters * tokens / (tflops * 1e12)
-    if 0 < (max_missed_rounds(Run(charter)) - 1) * training.round_seconds < step_s:
-        return "is probably too slow for this run", False
-    if choices.on_accelerator:
-        return "can help", True
-    is_behind = 0 < 2 * training.round_seconds < step_s * training.round_steps
-    is_behind |= step_s * found.tokens_per_s > 10 * tokens
-    return (
-        f"{'adds little' if is_behind else 'can help'}, at {format_percent(tflops / GPU_TFLOPS)} of a GPU's speed",
-        True,
-    )
-
-
-def estimate_lines(
-    options: PeerOptions, charter: Charter, found: Found, device: Device, planned: Planned
-) -> Sequence[str]:
-    """The details behind the summary."""
-    needs = planned.needs(charter)
-    several = "" if planned.choices.ranks == 1 else f"{planned.choices.ranks} x "
-    gpu = f", {format_size(needs.accelerator_bytes)} of a GPU's memory" if needs.accelerator_bytes else ""
-    link = f"the link carries {_carried(found.up_bps)} up and {_carried(found.down_bps)} down"
-    return (
-        f"{charter.run.name}: {format_large_number(needs.parameters)} shared parameters; {_others(found)}",
-        f"it works with {several}{device.name}{gpu}, and {format_size(needs.disk_bytes)} of disk in {options.folder}",
-        *([] if needs.frozen is None else [frozen_in_words(needs.frozen)]),
-        *_frozen(charter.model, found, planned),
-        *([] if found.reachable is None else [messages.describe_reachability(found.reachable)[0]]),
-        *_use(*_place(charter, found, planned)),
-        *([link] if found.up_bps else []),
-    )
-
-
-def _download_bytes(model: Model, planned: Planned) -> int:
-    is_needed = model.is_adapter and planned.choices.has_trainer
-    return model.adapter.frozen_bytes - planned.frozen_here(model)[0] if is_needed else 0
-
-
-def _frozen(model: Model, found: Found, planned: Planned) -> list[str]:
-    """The download of an adapter run's frozen weights, and who will hear of it."""
-    if not (size_bytes := _download_bytes(model, planned)):
-        return []
-    source = "other peers"
-    if Hub(model.origin).named:
-        source = "Hugging Face, or else from other peers (HF_HUB_OFFLINE=1 asks only peers)"
-    minutes = 8 * size_bytes / max(found.down_bps, _MIN_BPS) / 60 if found.down_bps else 0.0
-    lasting = f"; this link needs at least {minutes:,.0f} minutes" if minutes >= 2 else ""
-    return [f"it downloads {format_size(size_bytes)} of {model.origin} once, from {source}{lasting}"]
-
-
-def _others(found: Found) -> str:
-    if not found.peers and found.clock is not None:  # other peers' announcements look expired, or not yet valid
-        return "with its wrong clock, this machine cannot tell who trains"
-    if not found.peers:
-        return "nobody trains at the moment" + (f"; the run is at round {found.round}" if found.round > 1 else "")
-    trains = "1 peer trains" if found.peers == 1 else f"{found.peers} peers train"
-    return f"{trains} it, at round {found.round}"
-
-
-def _place(charter: Charter, found: Found, planned: Planned) -> tuple[PeerInRun, float]:
-    """This peer among today's peers, and the seconds of a round: 0 if neither the charter nor their pace tells."""
-    is_dialable = found.reachable is None or found.reachable.how not in ("behind NAT", "through a proxy")
-    others = RunPeers(trainers=found.peers, auxiliary=found.auxiliary, dialable=found.dialable)
-    company = others.joined(trains=planned.choices.has_trainer, is_dialable=is_dialable)
-    link_bps = max(planned.room.link_bps or HOME_BPS, _MIN_BPS)
-    place = PeerInRun(
-        charter=charter, company=company, is_dialable=is_dialable, choices=planned.choices, link_bps=link_bps
-    )
-    training, transfer_s = charter.training, 8 * max(place.round_bytes) / link_bps if planned.room.link_bps else 0.0
-    if training.round_seconds:
-        return place, max(training.round_seconds, transfer_s)
-    by_steps = training.inner_steps * training.batch_size * training.sequence_length
-    tokens = training.target_tokens / max(1, found.peers) or by_steps
-    return place, tokens / found.tokens_per_s + transfer_s if found.tokens_per_s else 0.0
-
-
-def _use(place: PeerInRun, round_s: float) -> list[str]:
-    """The bytes of a round; and those of a day, if the pace is known."""
-    sent, received = place.round_bytes
-    said = [f"{place.among}, it sends {format_size(sent)} and receives {format_size(received)} a round"]
-    if round_s:
-        day, voting = place.daily(round_s), replace(place, votes=True).daily(round_s)
-        more = f"; if it comes to vote, the disk grows by {format_size(voting.growth_bytes)}" if voting != day else ""
-        said.append(day.sentence + place.once + more)
-    if not place.is_dialable:
-        return [*said, "it owns no chunks of the all-reduce, since nobody can dial it"]
-    percent = max(1, round(100 * place.owned))
-    share = f"these figures are for {percent} % of them" if place.owned else "faster peers own them today"
-    return [*said, f"it may own chunks of the all-reduce: {share}, and it carries more as peers behind NAT join"]
-
-
-def _carried(rate_bps: float) -> str:
-    return "more than 1 Gbit/s" if rate_bps >= _FAST_BPS else format_mbit_s(rate_bps)
+_MAX_LISTED_JURISDICTIONS = 12
+_DAYS_PER_MONTH = 30
 
 
 def start_preflight(options: PeerOptions, node: NodeConfig) -> PreflightProcess:
-    """Starts the process that looks at the run, and later becomes this node."""
+    """Start the process that examines the run and later becomes the node. Like a node, it cannot read the text."""
     assert node.run_id is not None, "an invite names its run"
-    text = () if options.data is None else (options.data, *copy_locations(options.folder))
-    return PreflightProcess(node, (*text, *filter(None, [options.cluster])))
+    hidden: list[Path] = []
+    if options.data is not None:
+        hidden += [options.data, *copy_locations(options.folder)]
+    if options.cluster is not None:
+        hidden.append(options.cluster)
+    return PreflightProcess(node, tuple(hidden))
 
 
 def enter(
-    options: PeerOptions, node: NodeConfig, scout: PreflightProcess, device: Device, plan: Planned, screen: Screen
+    options: PeerOptions, node: NodeConfig, preflight: PreflightProcess, device: Device, plan: Planned, screen: Screen
 ) -> NodeConfig:
-    """The node's settings with its jurisdiction or passport. Ends the command if the user declines.
+    """Ask the user to take part, and return the node's settings with its jurisdiction or passport.
+
+    The command ends if the user declines.
 
     Raises:
-        TapestryError: the peer cannot work here; nothing of the model was downloaded.
+        TapestryError: The peer cannot work here. Nothing of the model has been downloaded.
     """
+    state = options.folder
     with screen.console.status("looking for the run, and trying this machine's link"):
-        found = scout.found()
-    founding = Run(files.read(options.folder / CHARTER_NAME).charter)
-    charter = asyncio.run(governed(founding, (), DiskStore(options.folder))).charter  # members may have closed the run
+        findings = preflight.found()
+    founded_run = Run(files.read(state / CHARTER_NAME).charter)
+    # Apply the amendments, since members may have closed the run to volunteers.
+    charter = asyncio.run(governed(founded_run, (), DiskStore(state))).charter
+    _check_options_suit_run(options, charter)
+
+    known_rates_bps = [rate for rate in (findings.up_bps, findings.down_bps, node.upload_bps) if rate]
+    if known_rates_bps:
+        plan = replace(plan, room=replace(plan.room, link_bps=min(known_rates_bps)))
+    plan = replace(plan, is_returning=(state / INVITE_NAME).exists() or bool(snapshot_rounds(state)))
+    screen.warn(check_fit(state / CHARTER_NAME, plan))
+    screen.warn(findings.notes)
+    if findings.clock:
+        screen.warn(text for text, _ in describe_event(findings.clock))
+
+    is_volunteer = options.passport is None and charter.admits_volunteers
+    country = _jurisdiction(options, charter, screen) if is_volunteer else ""
+
+    for line in estimate_lines(options, charter, findings, device, plan):
+        screen.detail(line)
+    consent.report_disk_wear(charter, plan, screen)
+    lines, is_useful = summarise_run(options, charter, findings, plan)
+    lines.append(consent.describe_public_data(options, findings.peer_id, country))
+    if consent.agreement_file(options, screen).exists() and not (screen.is_detailed or options.name):
+        lines = lines[:1]  # The user has read the rest before.
+    for line in lines:
+        screen.say(line)
+
+    if findings.reachable is not None:
+        screen.reach = findings.reachable.how
+        if findings.reachable.how == "direct":
+            node = msgspec.structs.replace(node, seen_host=findings.reachable.host)
+    consent.ask_for_consent(options, charter, plan, screen, is_useful=is_useful)
+
+    replace_file(state / INVITE_NAME, [_encode_invite(options).encode()])
+    if country:
+        (state / _JURISDICTION_FILE).write_text(f"{country}\n")
+        node = msgspec.structs.replace(node, jurisdiction=country)
+    elif options.passport is None:
+        passport = _passport(options, charter, findings.peer_id, preflight, screen)
+        node = msgspec.structs.replace(node, jurisdiction=None, passport=str(passport.absolute()))
+
+    # Weights in the Hugging Face cache help only while peers still have the results that lead on from them.
+    is_young = findings.round <= Run(charter).kept_rounds
+    if charter.model.origin and options.adopt is None and is_young:
+        write_initial_state_from_weights(find_cached_snapshot(charter.model.origin), charter.model, state, screen.say)
+    return node
+
+
+def _check_options_suit_run(options: PeerOptions, charter: Charter) -> None:
     cluster.check_run(options, charter)
     if charter.model.named_tensors and not (options.no_trainer or options.trainer or options.cluster):
         raise UsageError(
@@ -213,113 +137,309 @@ def enter(
         )
     if options.takes_corpora and not charter.data.corpora:
         raise UsageError(f"the run {charter.run.name} brings no text of its own: give --data, a folder with your text")
-    if measured := [rate for rate in (found.up_bps, found.down_bps, node.upload_bps) if rate]:
-        plan = replace(plan, room=replace(plan.room, link_bps=min(measured)))
-    plan = replace(plan, is_returning=(options.folder / INVITE_NAME).exists() or bool(snapshot_rounds(options.folder)))
-    screen.warn(check_fit(options.folder / CHARTER_NAME, plan))
-    screen.warn((*found.notes, *(text for text, _ in (describe_event(found.clock) if found.clock else ()))))
-    country = _jurisdiction(options, charter, screen) if options.passport is None and charter.admits_volunteers else ""
-    for line in estimate_lines(options, charter, found, device, plan):
-        screen.detail(line)
-    consent.report_disk_wear(charter, plan, screen)
-    lines, is_of_use = summarise_run(options, charter, found, plan)
-    lines.append(consent.describe_public_data(options, found.peer_id, country))
-    is_known = consent.agreement_file(options, screen).exists() and not (screen.is_detailed or options.name)
-    for line in lines[:1] if is_known else lines:
-        screen.say(line)
-    if found.reachable is not None:
-        screen.reach = found.reachable.how
-        if found.reachable.how == "direct":
-            node = msgspec.structs.replace(node, seen_host=found.reachable.host)
-    consent.ask_for_consent(options, charter, plan, screen, is_of_use=is_of_use)
-    replace_file(options.folder / INVITE_NAME, [_invite(options).encode()])
-    if country:
-        (options.folder / _KEPT).write_text(f"{country}\n")
-        node = msgspec.structs.replace(node, jurisdiction=country)
-    elif options.passport is None:
-        passport = _passport(options, charter, found.peer_id, scout, screen)
-        node = msgspec.structs.replace(node, jurisdiction=None, passport=str(passport.absolute()))
-    # Weights in the Hugging Face cache help only while peers still have the results that lead on from them.
-    is_young = found.round <= Run(charter).kept_rounds
-    if charter.model.origin and options.adopt is None and is_young:
-        write_initial_state_from_weights(
-            find_cached_snapshot(charter.model.origin), charter.model, options.folder, screen.say
-        )
-    return node
 
 
-def _invite(options: PeerOptions) -> str:
+def summarise_run(options: PeerOptions, charter: Charter, findings: Found, planned: Planned) -> tuple[list[str], bool]:
+    """Return the summary that a user agrees to, and whether this machine would be useful to the run.
+
+    Its four lines each fit into 80 columns. They describe the run, this machine's role, its text and a month's cost.
+    """
+    model = charter.model
+    needs = planned.needs(charter)
+    peer, round_s = _predict_peer(charter, findings, planned)
+    download_bytes = _frozen_download_bytes(model, planned)
+
+    verb = "adapts" if model.is_adapter else "trains"
+    activity = f" {verb} a model of {format_large_number(model.all_parameters)} parameters"
+    if download_bytes:
+        activity += f" from {'Hugging Face' if Hub(model.origin).named else 'other peers'}"
+    elif findings.peers:
+        activity += f", on {format_count(findings.peers, 'machine')}"
+    run_line = f'"{clip_to_width(charter.run.name, 76 - len(activity))}"{activity}.'
+
+    verdict, is_fast_enough = _judge_speed(charter, findings, planned)
+    role = f"Your {'GPU' if planned.choices.on_accelerator else 'CPU'} {verdict}"
+    text_line = "Your text stays here. Updates leave, and can reveal something about it."
+    if options.takes_corpora:
+        text_line = "It trains on text that the run brings, and on none of yours."
+    elif options.no_trainer:
+        role = "This machine can help as an auxiliary peer"
+        text_line = "It averages, may vote and keeps the model."
+    elif options.cluster:
+        role = "This machine is your cluster's gateway"
+        if not options.data:
+            text_line = "Without --data, the job's text counts as open. Updates can reveal some of it."
+    role_line = f"{role}. It takes {format_size(needs.memory_bytes)} of memory."
+
+    text_bytes = 0
+    if options.takes_corpora:
+        text_bytes = min(sum(corpus.bytes for corpus in charter.data.corpora), options.data_disk * 1e9)
+    cost_line = _format_monthly_cost(
+        options, peer, round_s, one_time_bytes=download_bytes + text_bytes, disk_bytes=needs.disk_bytes + text_bytes
+    )
+
+    is_useful = is_fast_enough or options.no_trainer or options.cluster is not None
+    return [run_line, role_line, text_line, cost_line], is_useful
+
+
+def _format_monthly_cost(
+    options: PeerOptions, peer: PeerInRun, round_s: float, *, one_time_bytes: float, disk_bytes: float
+) -> str:
+    """Return a month's traffic, writes and disk space, including what is downloaded and stored only once."""
+    if not round_s:
+        traffic = format_size(sum(peer.round_bytes))
+        return f"The pace is not known yet: {traffic} of traffic a round, {format_size(disk_bytes)} of disk."
+
+    day = peer.daily(round_s)
+    active_days = _DAYS_PER_MONTH * (parse_hours(options.hours).share_of_day if options.hours else 1)
+    cap_bytes = monthly_bytes(options.monthly_gb)
+    if cap_bytes:
+        one_time_bytes = min(one_time_bytes, cap_bytes)
+        active_days = min(active_days, (cap_bytes - one_time_bytes) / day.traffic_bytes)
+
+    traffic = format_size(one_time_bytes + active_days * day.traffic_bytes)
+    writes = format_size(one_time_bytes + active_days * day.written_bytes)
+    disk = format_size(disk_bytes + active_days * day.growth_bytes)
+    return f"A month: electricity, {traffic} of traffic, {writes} of writes, {disk} of disk."
+
+
+def _judge_speed(charter: Charter, findings: Found, planned: Planned) -> tuple[str, bool]:
+    """Return a verdict on this machine's speed, and whether it is fast enough for its updates to count.
+
+    The machine has not trained yet, so it is assumed to have the speeds with which `tapestry found` plans.
+    """
+    training = charter.training
+    choices = planned.choices
+    rank_tflops = GPU_TFLOPS if choices.on_accelerator else CPU_TFLOPS * choices.threads_of_rank
+    tflops = choices.ranks * rank_tflops
+    step_tokens = training.batch_size * training.sequence_length
+    step_s = 6 * charter.model.all_parameters * step_tokens / (tflops * 1e12)
+
+    max_step_s = (max_missed_rounds(Run(charter)) - 1) * training.round_seconds
+    if 0 < max_step_s < step_s:
+        return "is probably too slow for this run", False
+    if choices.on_accelerator:
+        return "can help", True
+
+    misses_rounds = 0 < 2 * training.round_seconds < step_s * training.round_steps
+    is_much_slower_than_peers = step_s * findings.tokens_per_s > 10 * step_tokens
+    verdict = "adds little" if misses_rounds or is_much_slower_than_peers else "can help"
+    return f"{verdict}, at {format_percent(tflops / GPU_TFLOPS)} of a GPU's speed", True
+
+
+def estimate_lines(
+    options: PeerOptions, charter: Charter, findings: Found, device: Device, planned: Planned
+) -> Sequence[str]:
+    """Return the details behind the summary, which `--verbose` shows."""
+    needs = planned.needs(charter)
+    count = "" if planned.choices.ranks == 1 else f"{planned.choices.ranks} x "
+    gpu = f", {format_size(needs.accelerator_bytes)} of a GPU's memory" if needs.accelerator_bytes else ""
+    lines = [
+        f"{charter.run.name}: {format_large_number(needs.parameters)} shared parameters; {_describe_peers(findings)}",
+        f"it works with {count}{device.name}{gpu}, and {format_size(needs.disk_bytes)} of disk in {options.folder}",
+    ]
+
+    if needs.frozen is not None:
+        lines.append(frozen_in_words(needs.frozen))
+    lines += _describe_frozen_download(charter.model, findings, planned)
+    if findings.reachable is not None:
+        reachability, _ = messages.describe_reachability(findings.reachable)
+        lines.append(reachability)
+    lines += _describe_traffic(*_predict_peer(charter, findings, planned))
+    if findings.up_bps:
+        lines.append(f"the link carries {_format_rate(findings.up_bps)} up and {_format_rate(findings.down_bps)} down")
+    return tuple(lines)
+
+
+def _frozen_download_bytes(model: Model, planned: Planned) -> int:
+    """Return how much of an adapter run's frozen weights this peer still has to download."""
+    if not (model.is_adapter and planned.choices.has_trainer):
+        return 0
+    local_bytes = planned.frozen_here(model)[0]
+    return model.adapter.frozen_bytes - local_bytes
+
+
+def _describe_frozen_download(model: Model, findings: Found, planned: Planned) -> list[str]:
+    """Return a line on the download of an adapter run's frozen weights, which also says who will be asked for them."""
+    size_bytes = _frozen_download_bytes(model, planned)
+    if not size_bytes:
+        return []
+
+    source = "other peers"
+    if Hub(model.origin).named:
+        source = "Hugging Face, or else from other peers (HF_HUB_OFFLINE=1 asks only peers)"
+    minutes = 8 * size_bytes / max(findings.down_bps, _MIN_BPS) / 60 if findings.down_bps else 0.0
+    duration = f"; this link needs at least {minutes:,.0f} minutes" if minutes >= 2 else ""
+    return [f"it downloads {format_size(size_bytes)} of {model.origin} once, from {source}{duration}"]
+
+
+def _describe_peers(findings: Found) -> str:
+    if findings.peers:
+        who = "1 peer trains" if findings.peers == 1 else f"{findings.peers} peers train"
+        return f"{who} it, at round {findings.round}"
+    if findings.clock is not None:  # Other peers' announcements look expired, or not yet valid.
+        return "with its wrong clock, this machine cannot tell who trains"
+    progress = f"; the run is at round {findings.round}" if findings.round > 1 else ""
+    return f"nobody trains at the moment{progress}"
+
+
+def _predict_peer(charter: Charter, findings: Found, planned: Planned) -> tuple[PeerInRun, float]:
+    """Return a model of this peer among today's peers, and the length of a round in seconds.
+
+    The length is 0 if neither the charter nor the pace of the other peers reveals it.
+    """
+    is_dialable = findings.reachable is None or findings.reachable.how not in ("behind NAT", "through a proxy")
+    others = RunPeers(trainers=findings.peers, auxiliary=findings.auxiliary, dialable=findings.dialable)
+    company = others.joined(trains=planned.choices.has_trainer, is_dialable=is_dialable)
+    link_bps = max(planned.room.link_bps or HOME_BPS, _MIN_BPS)
+    peer = PeerInRun(
+        charter=charter, company=company, is_dialable=is_dialable, choices=planned.choices, link_bps=link_bps
+    )
+
+    training = charter.training
+    transfer_s = 8 * max(peer.round_bytes) / link_bps if planned.room.link_bps else 0.0
+    if training.round_seconds:
+        return peer, max(training.round_seconds, transfer_s)
+    if not findings.tokens_per_s:
+        return peer, 0.0
+
+    if training.target_tokens:
+        tokens = training.target_tokens / max(1, findings.peers)
+    else:
+        tokens = training.inner_steps * training.batch_size * training.sequence_length
+    return peer, tokens / findings.tokens_per_s + transfer_s
+
+
+def _describe_traffic(peer: PeerInRun, round_s: float) -> list[str]:
+    """Return lines on the bytes of a round, those of a day if the pace is known, and the chunks that the peer owns."""
+    sent, received = peer.round_bytes
+    lines = [f"{peer.among}, it sends {format_size(sent)} and receives {format_size(received)} a round"]
+
+    if round_s:
+        day = peer.daily(round_s)
+        voting_day = replace(peer, votes=True).daily(round_s)
+        line = day.sentence + peer.once
+        if voting_day != day:
+            line += f"; if it comes to vote, the disk grows by {format_size(voting_day.growth_bytes)}"
+        lines.append(line)
+
+    if not peer.is_dialable:
+        return [*lines, "it owns no chunks of the all-reduce, since nobody can dial it"]
+    percent = max(1, round(100 * peer.owned))
+    share = f"these figures are for {percent} % of them" if peer.owned else "faster peers own them today"
+    return [*lines, f"it may own chunks of the all-reduce: {share}, and it carries more as peers behind NAT join"]
+
+
+def _format_rate(rate_bps: float) -> str:
+    return "more than 1 Gbit/s" if rate_bps >= _MAX_MEASURABLE_BPS else format_mbit_s(rate_bps)
+
+
+def _encode_invite(options: PeerOptions) -> str:
     assert options.invited is not None
     return encode(Invite(options.invited.run_id, options.invited.addresses[:MAX_ADDRESSES]))
 
 
 def _jurisdiction(options: PeerOptions, charter: Charter, screen: Screen) -> str:
-    """A volunteer's jurisdiction: stated, or else guessed. Reports it. Raises UsageError if the run has no such one."""
-    code, because = _stated(options, charter, screen), ""
+    """Return and report a volunteer's jurisdiction, as the user has stated it or else as guessed.
+
+    Raises:
+        UsageError: It cannot be guessed, or the run does not have it.
+    """
+    code = _stated_jurisdiction(options, charter, screen)
+    reason = ""
     if code is None:
-        if (guess := _guess(options, charter)) is None:
-            raise UsageError(f"say whose law applies to this machine: give --jurisdiction as {_choice(charter)}")
-        code, because = guess.code, f": {guess.because}"
-    screen.detail(f"the law of {named(code)} applies here{because} (--jurisdiction says another)")
+        guess = _guess_jurisdiction(options, charter)
+        if guess is None:
+            raise UsageError(f"say whose law applies to this machine: give --jurisdiction as {_valid_answers(charter)}")
+        code = guess.code
+        reason = f": {guess.because}"
+    screen.detail(f"the law of {named(code)} applies here{reason} (--jurisdiction says another)")
     return code
 
 
-def _stated(options: PeerOptions, charter: Charter, screen: Screen) -> str | None:
-    """The jurisdiction that is typed, remembered, or answered in a terminal. Raises UsageError as `_jurisdiction`."""
-    kept, has_text = options.folder / _KEPT, options.data or options.cluster
-    # Without text a guess is only shown in the summary, so it is no answer for text that comes later.
-    is_kept = kept.exists() and not (
-        has_text and screen.can_ask and not consent.agreement_file(options, screen).exists()
-    )
-    code = options.country(charter.jurisdictions) or (kept.read_text().strip() if is_kept else "")
+def _stated_jurisdiction(options: PeerOptions, charter: Charter, screen: Screen) -> str | None:
+    """Return the jurisdiction that is typed, remembered, or answered in a terminal, or None if a guess has to do."""
+    saved_file = options.folder / _JURISDICTION_FILE
+    has_text = options.data or options.cluster
+    # For a peer without text, the saved code may be a mere guess. That is no answer for text that is added later.
+    must_ask_again = has_text and screen.can_ask and not consent.agreement_file(options, screen).exists()
+
+    code = options.country(charter.jurisdictions)
+    if not code and saved_file.exists() and not must_ask_again:
+        code = saved_file.read_text().strip()
     if code:
-        return _of_run(code, "--jurisdiction", charter)
-    guess = _guess(options, charter)
-    if not screen.can_ask or (guess and charter.admits_volunteers and not has_text):
+        return _require_jurisdiction_of_run(code, "--jurisdiction", charter)
+
+    guess = _guess_jurisdiction(options, charter)
+    is_guess_enough = guess and charter.admits_volunteers and not has_text
+    if not screen.can_ask or is_guess_enough:
         return None
+
     default = None if guess is None else guess.code
     if default == UNNAMED_JURISDICTION:
         screen.say(f"{default} means that you name no country; text that must stay in a country cannot be used then")
-    question = "whose law applies here? Type a country" + (f" [{named(default)}]" if default else "")
+    question = "whose law applies here? Type a country"
+    if default:
+        question += f" [{named(default)}]"
     while True:
         answer = str(typer.prompt(question, default=default, show_default=False, err=options.as_json))
         try:
-            return _of_run(code_of(answer, "country", charter.jurisdictions), "your country", charter)
+            code = code_of(answer, "country", charter.jurisdictions)
+            return _require_jurisdiction_of_run(code, "your country", charter)
         except UsageError as error:
             screen.warn([str(error)])
 
 
-def _guess(options: PeerOptions, charter: Charter) -> jurisdiction.JurisdictionGuess | None:
-    sets = read_policy(options.policy or options.data / POLICY_NAME).datasets if options.data else ()
-    return jurisdiction.guess_jurisdiction(
-        charter, [each.residency for each in sets if each.residency != UNNAMED_JURISDICTION]
-    )
+def _guess_jurisdiction(options: PeerOptions, charter: Charter) -> jurisdiction.JurisdictionGuess | None:
+    datasets = read_policy(options.policy or options.data / POLICY_NAME).datasets if options.data else ()
+    residencies = [dataset.residency for dataset in datasets if dataset.residency != UNNAMED_JURISDICTION]
+    return jurisdiction.guess_jurisdiction(charter, residencies)
 
 
-def _of_run(code: str, option: str, charter: Charter) -> str:
+def _require_jurisdiction_of_run(code: str, option: str, charter: Charter) -> str:
     if code not in charter.jurisdictions:
-        raise UsageError(f"{named(code)} is none of the run's jurisdictions: give {option} as {_choice(charter)}")
+        raise UsageError(
+            f"{named(code)} is none of the run's jurisdictions: give {option} as {_valid_answers(charter)}"
+        )
     return code
 
 
-def _choice(charter: Charter) -> str:
+def _valid_answers(charter: Charter) -> str:
     codes = sorted(charter.jurisdictions)
-    return f"one of {listed(codes)}" if len(codes) <= _MAX_LISTED else "a country's name or ISO 3166 code"
+    if len(codes) <= _MAX_LISTED_JURISDICTIONS:
+        return f"one of {listed(codes)}"
+    return "a country's name or ISO 3166 code"
 
 
-def _passport(options: PeerOptions, charter: Charter, me: str, scout: PreflightProcess, screen: Screen) -> Path:
-    """The passport that a member has signed for this peer. Waits until there is one."""
-    path, codes = options.folder / PASSPORT_NAME, charter.jurisdictions
-    if not path.exists() or (kept := passports.read(path).payload).peer_id != me or unix_s() >= kept.expires:
-        invite = _invite(options)
-        code = codes[0] if len(codes) == 1 and options.jurisdiction is None else _stated(options, charter, screen)
-        rest = " and your country for COUNTRY" if code is None else f"; it puts this machine in {named(code)}"
-        screen.say(f"members let peers into this run: send one this line. They type their key file for KEY{rest}")
-        screen.say(f"tapestry admit {me} --invite {invite} --identity KEY --jurisdiction {code or 'COUNTRY'}")
+def _passport(
+    options: PeerOptions, charter: Charter, peer_id: str, preflight: PreflightProcess, screen: Screen
+) -> Path:
+    """Return the file of the passport that a member has signed for this peer, and wait for one if there is none."""
+    path = options.folder / PASSPORT_NAME
+    codes = charter.jurisdictions
+    if not _is_valid_passport(path, peer_id):
+        invite = _encode_invite(options)
+        if len(codes) == 1 and options.jurisdiction is None:
+            code = codes[0]
+        else:
+            code = _stated_jurisdiction(options, charter, screen)
+        hint = " and your country for COUNTRY" if code is None else f"; it puts this machine in {named(code)}"
+        screen.say(f"members let peers into this run: send one this line. They type their key file for KEY{hint}")
+        screen.say(f"tapestry admit {peer_id} --invite {invite} --identity KEY --jurisdiction {code or 'COUNTRY'}")
         screen.say("waiting until a member has typed it; Ctrl+C stops, and the same line waits on")
-        scout.wait_for_passport()
-    signed = passports.read(path).payload.jurisdiction
-    screen.say(f"the law of {named(signed)} applies here, as the member's passport says")
-    if (typed := options.country(codes)) not in (None, signed):
-        screen.warn([f"--jurisdiction {typed} has no effect: the member's passport says {signed}"])
+        preflight.wait_for_passport()
+
+    signed_code = passports.read(path).payload.jurisdiction
+    screen.say(f"the law of {named(signed_code)} applies here, as the member's passport says")
+    typed_code = options.country(codes)
+    if typed_code not in (None, signed_code):
+        screen.warn([f"--jurisdiction {typed_code} has no effect: the member's passport says {signed_code}"])
     return path
+
+
+def _is_valid_passport(path: Path, peer_id: str) -> bool:
+    """Return whether the file holds an unexpired passport for this peer. Its signature is left to the node."""
+    if not path.exists():
+        return False
+    passport = passports.read(path).payload
+    return passport.peer_id == peer_id and unix_s() < passport.expires

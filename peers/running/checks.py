@@ -1,6 +1,6 @@
 """Finds everything that is missing before a peer starts, and reports it in one message, with text to paste.
 
-Checks only options and small files, and loads nothing slow. The node later checks what depends on the run's charter.
+This checks only options and small files, and loads nothing slow. The node later checks what depends on the charter.
 """
 
 import shlex
@@ -33,195 +33,257 @@ from swarm.net.addresses import parse_join_address, parse_listen_address
 from swarm.net.offered import parse_announced
 from swarm.sovereignty.policy import POLICY_NAME
 
-_OF_TRAINERS = ("data", "policy", "data_disk", "sink", "trainer", "device", "devices", *TRAINER_OPTIONS, "sandbox")
-_NOT_OF_GATEWAYS = ("trainer", "no_trainer", "data_disk", "hours", "monthly_gb", "device", "devices", *TRAINER_OPTIONS)
+_TRAINING_OPTIONS = ("data", "policy", "data_disk", "sink", "trainer", "device", "devices", *TRAINER_OPTIONS, "sandbox")
+"""The options that make no sense with `--no-trainer`."""
+_NON_GATEWAY_OPTIONS = (
+    "trainer",
+    "no_trainer",
+    "data_disk",
+    "hours",
+    "monthly_gb",
+    "device",
+    "devices",
+    *TRAINER_OPTIONS,
+)
+"""The options that make no sense with `--cluster`, apart from the exceptions in `_check_role`."""
 
 
-def check_ready(typed: PeerOptions) -> list[str]:
-    """Refuses options with which no peer can start. Returns warnings.
+def check_ready(options: PeerOptions) -> list[str]:
+    """Refuse options with which no peer can start, and return warnings about those that have no effect.
 
     Raises:
-        TapestryError: the first cause's type, with all causes in the message. Text to paste is in the notes.
+        TapestryError: It has the type of the first cause, and all causes in its message. Its notes hold text to paste.
     """
-    of_gateway = ("threads", "device") if typed.device == "cpu" else ("threads",)
-    if typed.cluster and (given := _given(typed, (name for name in _NOT_OF_GATEWAYS if name not in of_gateway))):
-        raise UsageError(f"with --cluster your job decides how and when it trains: leave out {', '.join(given)}")
-    if typed.no_trainer and (given := _given(typed, _OF_TRAINERS)):
-        raise UsageError(f"--no-trainer trains nothing: leave out {', '.join(given)}")
-    if checkpoint_bytes(typed.checkpoint_disk) is not None and not typed.no_trainer:
-        raise UsageError("--checkpoint-disk is for an auxiliary peer: add --no-trainer, or keep more --checkpoints")
-    if typed.machine == "shared" and (given := _given(typed, ("trainer", "cluster", "no_trainer"))):
-        raise UsageError(f"--machine shared is for the built-in trainer: leave it out, or {given[0]}")
-    parse_display_name(typed.name)
-    memory_limit_bytes(typed.memory_gb)
-    monthly_bytes(typed.monthly_gb)
-    _check_memory_mode(typed)
-    causes = [*_addresses(typed), *_credentials(typed), *_data(typed), *folder_errors(typed)]
-    if not causes:
-        parse_trainer_command(typed.trainer)
-        parse_sandbox_level(typed.sandbox)
-        if typed.restart is not None:
-            restart.decode(read_document(typed.restart, restart.MAX_RESTART_BYTES, CharterError))
-        return _check_together(typed)
-    if not typed.invited and (len(causes) > 1 or typed.data is None):
-        causes += _likely_next(typed)
-    first, notes = causes[0], [note for cause in causes for note in getattr(cause, "__notes__", ())]
-    if len(causes) > 1:
-        numbered = (f"({number}) {cause}" for number, cause in enumerate(causes, 1))
-        first.args = (f"{len(causes)} things are missing or wrong: {'; '.join(numbered)}",)
+    _check_role(options)
+    # These parsers are called only for their errors.
+    parse_display_name(options.name)
+    memory_limit_bytes(options.memory_gb)
+    monthly_bytes(options.monthly_gb)
+    _check_memory_mode(options)
+
+    errors = [*_address_errors(options), *_credential_errors(options), *_data_errors(options), *folder_errors(options)]
+    if errors:
+        if not options.invited and (len(errors) > 1 or options.data is None):
+            errors += _likely_next_errors(options)
+        raise _merge_errors(errors)
+
+    parse_trainer_command(options.trainer)
+    parse_sandbox_level(options.sandbox)
+    if options.restart is not None:
+        restart.decode(read_document(options.restart, restart.MAX_RESTART_BYTES, CharterError))
+    return _check_combinations(options)
+
+
+def _merge_errors(errors: list[TapestryError]) -> TapestryError:
+    """Return the first error, changed to carry the messages and notes of all of them."""
+    first = errors[0]
+    notes = [note for error in errors for note in getattr(error, "__notes__", ())]
+    if len(errors) > 1:
+        numbered = "; ".join(f"({number}) {error}" for number, error in enumerate(errors, 1))
+        first.args = (f"{len(errors)} things are missing or wrong: {numbered}",)
     first.__notes__ = notes
-    raise first
+    return first
 
 
-def _given(typed: PeerOptions, names: Iterable[str]) -> list[str]:
-    """The flags of those options that differ from their defaults."""
-    names = (name for name in names if (name, typed.threads) != ("threads", 1))  # releases took that anywhere
-    return [
-        f"--{name.replace('_', '-')}" for name in names if getattr(typed, name) not in (getattr(PeerOptions, name), [])
-    ]
+def _changed_flags(options: PeerOptions, names: Iterable[str]) -> list[str]:
+    """Return the flags, such as `--data-disk`, of those named options that differ from their defaults."""
+    flags: list[str] = []
+    for name in names:
+        if name == "threads" and options.threads == 1:  # Earlier releases accepted this in any role.
+            continue
+        default = getattr(PeerOptions, name)
+        if getattr(options, name) not in (default, []):
+            flags.append(f"--{name.replace('_', '-')}")
+    return flags
 
 
-def _check_memory_mode(typed: PeerOptions) -> None:
-    if typed.memory_mode == "auto":
+def _check_role(options: PeerOptions) -> None:
+    """Refuse options that do not apply to the peer's role: gateway, auxiliary peer or trainer."""
+    if options.cluster:
+        allowed = ("threads", "device") if options.device == "cpu" else ("threads",)
+        flags = _changed_flags(options, [name for name in _NON_GATEWAY_OPTIONS if name not in allowed])
+        if flags:
+            raise UsageError(f"with --cluster your job decides how and when it trains: leave out {', '.join(flags)}")
+
+    if options.no_trainer:
+        flags = _changed_flags(options, _TRAINING_OPTIONS)
+        if flags:
+            raise UsageError(f"--no-trainer trains nothing: leave out {', '.join(flags)}")
+
+    if checkpoint_bytes(options.checkpoint_disk) is not None and not options.no_trainer:
+        raise UsageError("--checkpoint-disk is for an auxiliary peer: add --no-trainer, or keep more --checkpoints")
+
+    if options.machine == "shared":
+        flags = _changed_flags(options, ("trainer", "cluster", "no_trainer"))
+        if flags:
+            raise UsageError(f"--machine shared is for the built-in trainer: leave it out, or {flags[0]}")
+
+
+def _check_memory_mode(options: PeerOptions) -> None:
+    mode = options.memory_mode
+    if mode == "auto":
         return
-    if typed.trainer:
+    if options.trainer:
         raise UsageError("--memory-mode is for the built-in trainer: your script holds its model as it likes")
-    if typed.memory_mode != "float32" and typed.split == "parts":
-        raise UsageError(f"--split parts shards float32 weights: leave it out, or --memory-mode {typed.memory_mode}")
-    if typed.memory_mode == "streamed" and typed.device == "cpu":
+    if mode != "float32" and options.split == "parts":
+        raise UsageError(f"--split parts shards float32 weights: leave it out, or --memory-mode {mode}")
+    if mode == "streamed" and options.device == "cpu":
         raise UsageError(
             "--memory-mode streamed passes layers through an accelerator: on a CPU, lean takes least memory"
         )
-    if typed.memory_mode == "streamed" and (typed.devices or 1) > 1:
+    if mode == "streamed" and (options.devices or 1) > 1:
         raise UsageError("--memory-mode streamed uses one accelerator: leave out --devices")
 
 
-def _check_together(typed: PeerOptions) -> list[str]:
-    """Refuses options that make no sense with others, or returns warnings about them."""
-    for option, value in (("--trainer", typed.trainer), ("--policy", typed.policy), ("--sink", typed.sink)):
-        if value and typed.data is None:
-            raise UsageError(f"{option} is for text of your own, with a policy: give --data as well")
-    built_in = (name for name in TRAINER_OPTIONS if name != "threads" or typed.devices in (None, 1))  # ranks share them
-    idle = [f"{option} has no effect with --trainer" for option in _given(typed, built_in) if typed.trainer]
-    if typed.data is not None and typed.data_disk != PeerOptions.data_disk:
-        idle.append("--data-disk has no effect with --data: it limits the run's own text")
-    if idle and typed.invited:
-        raise UsageError("; ".join(idle))
-    return idle  # releases took these lines without an invite, so they must still start
+def _check_combinations(options: PeerOptions) -> list[str]:
+    """Refuse options that make no sense together, or return warnings about them."""
+    for flag, value in (("--trainer", options.trainer), ("--policy", options.policy), ("--sink", options.sink)):
+        if value and options.data is None:
+            raise UsageError(f"{flag} is for text of your own, with a policy: give --data as well")
+
+    warnings: list[str] = []
+    if options.trainer:
+        # With several devices, --threads does apply to a script, because its ranks share them.
+        has_several_devices = options.devices not in (None, 1)
+        built_in_only = [name for name in TRAINER_OPTIONS if not (name == "threads" and has_several_devices)]
+        warnings += [f"{flag} has no effect with --trainer" for flag in _changed_flags(options, built_in_only)]
+    if options.data is not None and options.data_disk != PeerOptions.data_disk:
+        warnings.append("--data-disk has no effect with --data: it limits the run's own text")
+
+    # Earlier releases accepted these combinations without an invite, so such command lines must still start.
+    if warnings and options.invited:
+        raise UsageError("; ".join(warnings))
+    return warnings
 
 
-def _likely_next(typed: PeerOptions) -> Iterator[TapestryError]:
-    """Hints for beginners about options that depend on the run's charter or on a data folder."""
-    if typed.passport is None and typed.jurisdiction is None:
+def _likely_next_errors(options: PeerOptions) -> Iterator[TapestryError]:
+    """Yield hints for beginners about the options that the run's charter will probably demand next."""
+    if options.passport is None and options.jurisdiction is None:
         yield UsageError(
             "a members' run wants --passport as well, and an open one of several jurisdictions --jurisdiction"
         )
-    if typed.takes_corpora:
+    if options.takes_corpora:
         error = UsageError(
             f"a run that provides no text wants --data, a folder of text with a {POLICY_NAME}: that above is one to "
             "begin with"
         )
-        error.add_note(policy_text(["**/*"], _jurisdiction(typed)))
+        error.add_note(policy_text(["**/*"], _known_jurisdiction(options)))
         yield error
 
 
-def _addresses(typed: PeerOptions) -> Iterator[TapestryError]:
-    if not typed.addresses:
+def _address_errors(options: PeerOptions) -> Iterator[TapestryError]:
+    if not options.addresses:
         yield UsageError("give an invite, or --join with the address that the run's bootstrap node or any peer printed")
-    if typed.invited and typed.run_id not in (None, typed.invited.run_id):
-        yield UsageError(f"--run-id {typed.run_id} is not the run of the invite, {typed.invited.run_id}")
-    checks: list[Callable[[], object]] = [partial(parse_join_address, text) for text in typed.addresses]
-    checks += [partial(parse_listen_address, text) for text in typed.listen or ()]
-    for check in (*checks, partial(parse_announced, typed.announce or ())):
+    if options.invited and options.run_id not in (None, options.invited.run_id):
+        yield UsageError(f"--run-id {options.run_id} is not the run of the invite, {options.invited.run_id}")
+
+    checks: list[Callable[[], object]] = [partial(parse_join_address, text) for text in options.addresses]
+    checks += [partial(parse_listen_address, text) for text in options.listen or ()]
+    checks.append(partial(parse_announced, options.announce or ()))
+    for check in checks:
         try:
             check()
         except UsageError as error:
             yield error
 
 
-def _credentials(typed: PeerOptions) -> Iterator[TapestryError]:
+def _credential_errors(options: PeerOptions) -> Iterator[TapestryError]:
+    """Yield what is wrong with the typed country, the key and the passport."""
+    country = None
     try:
-        country = typed.country()
+        country = options.country()
     except UsageError as error:
-        country = None
         yield error
-    key: PeerId | None = None
+
+    peer_id: PeerId | None = None
     try:
-        if typed.identity is not None or typed.key_file.exists():
-            key = Identity.load(typed.key_file).peer_id
+        if options.identity is not None or options.key_file.exists():
+            peer_id = Identity.load(options.key_file).peer_id
     except (IdentityError, UsageError) as error:
         yield error
-    if typed.passport is None:
-        return
-    if not typed.passport.exists():
-        yield UsageError(f"{typed.passport} does not exist")
+
+    if options.passport is not None:
+        yield from _passport_errors(options, options.passport, country, peer_id)
+
+
+def _passport_errors(
+    options: PeerOptions, path: Path, country: str | None, peer_id: PeerId | None
+) -> Iterator[TapestryError]:
+    if not path.exists():
+        yield UsageError(f"{path} does not exist")
         return
     try:
-        passport = passports.read(typed.passport).payload
+        passport = passports.read(path).payload
     except PassportError as error:
-        yield PassportError(f"{typed.passport}: {error}")
+        yield PassportError(f"{path}: {error}")
         return
+
     if passport.role != "peer":
-        yield PassportError(
-            f"{typed.passport} is an observer's passport: it is for `tapestry watch` and `dashboard` only"
-        )
+        yield PassportError(f"{path} is an observer's passport: it is for `tapestry watch` and `dashboard` only")
     if unix_s() >= passport.expires:
-        yield PassportError(f"{typed.passport} has expired: ask the member {passport.member} for a new one")
-    if country is not None and typed.country([says := passport.jurisdiction]) != says:
-        yield PassportError(f"the passport says jurisdiction {named(says)}, not {named(country)}")
-    if key is None and typed.identity is None:
+        yield PassportError(f"{path} has expired: ask the member {passport.member} for a new one")
+    if country is not None and options.country([passport.jurisdiction]) != passport.jurisdiction:
+        yield PassportError(f"the passport says jurisdiction {named(passport.jurisdiction)}, not {named(country)}")
+
+    if peer_id is None and options.identity is None:
         yield PassportError(
-            f"{typed.passport} was issued to {passport.peer_id}, and this peer would get a new key: give --identity, "
+            f"{path} was issued to {passport.peer_id}, and this peer would get a new key: give --identity, "
             "the key file of that peer"
         )
-    elif key not in (None, passport.peer_id):
+    elif peer_id not in (None, passport.peer_id):
         yield PassportError(
-            f"{typed.passport} is for the wrong peer: it was issued to {passport.peer_id}, and this peer's key is {key}"
+            f"{path} is for the wrong peer: it was issued to {passport.peer_id}, and this peer's key is {peer_id}"
         )
 
 
-def _data(typed: PeerOptions) -> Iterator[TapestryError]:
-    if typed.adopt is not None and not typed.adopt.is_dir():
-        yield UsageError(f"--adopt: {typed.adopt} is not a folder, or does not exist")
-    if typed.data is None:
-        return  # the run may provide the text, as its charter says
-    if not typed.data.exists():
-        yield UsageError(f"data folder {typed.data} does not exist")
-    path = typed.policy or typed.data / POLICY_NAME
-    if path.exists():
-        yield from policy_errors(path, _jurisdiction(typed))
-    elif typed.policy is not None:
-        yield UsageError(f"policy file {typed.policy} does not exist")
-    elif typed.cluster and typed.data.is_dir():  # the text may be on other hosts
-        yield missing_policy_error(typed.data, policy_text(["**/*"], _jurisdiction(typed)))
-    elif typed.data.is_dir():
-        yield unlabelled_error(typed.data, _jurisdiction(typed), shows_all=bool(typed.trainer))
+def _data_errors(options: PeerOptions) -> Iterator[TapestryError]:
+    """Yield what is wrong with `--adopt`, the data folder and its policy."""
+    if options.adopt is not None and not options.adopt.is_dir():
+        yield UsageError(f"--adopt: {options.adopt} is not a folder, or does not exist")
+    if options.data is None:
+        return  # The run may provide the text, which only its charter can tell.
+    if not options.data.exists():
+        yield UsageError(f"data folder {options.data} does not exist")
+
+    policy_file = options.policy or options.data / POLICY_NAME
+    if policy_file.exists():
+        yield from policy_errors(policy_file, _known_jurisdiction(options))
+    elif options.policy is not None:
+        yield UsageError(f"policy file {options.policy} does not exist")
+    elif options.cluster and options.data.is_dir():  # The text may be on other hosts, so no files are suggested.
+        yield missing_policy_error(options.data, policy_text(["**/*"], _known_jurisdiction(options)))
+    elif options.data.is_dir():
+        yield unlabelled_error(options.data, _known_jurisdiction(options), shows_all=bool(options.trainer))
 
 
-def _jurisdiction(typed: PeerOptions) -> str | None:
-    """The typed jurisdiction, else the passport's."""
+def _known_jurisdiction(options: PeerOptions) -> str | None:
+    """Return the typed jurisdiction, or else the passport's, or None if neither can be read."""
     try:
-        if typed.jurisdiction is not None or typed.passport is None:
-            return typed.country()
-        return passports.read(typed.passport).payload.jurisdiction
+        if options.jurisdiction is not None or options.passport is None:
+            return options.country()
+        return passports.read(options.passport).payload.jurisdiction
     except (PassportError, UsageError):
         return None
 
 
 def parse_trainer_command(text: str | None) -> tuple[str, ...]:
-    """A typed command as the path of its program, and its arguments; empty for None. Raises UsageError.
+    """Split `--trainer` into the absolute path of its program and its arguments. Without it, the result is empty.
 
-    A bare `python` is the interpreter that runs Tapestry: another one on the path has no `swarm` to import.
+    A bare `python` is the interpreter that runs Tapestry, because another one on the path has no `swarm` to import.
+
+    Raises:
+        UsageError: The text is not a command, or the program does not exist.
     """
     if text is None:
         return ()
     try:
-        words = shlex.split(text)
+        argv = shlex.split(text)
     except ValueError as error:
         raise UsageError(f"--trainer {text!r} is no command: {error}") from None
-    if words and words[0] in ("python", "python3"):
-        return (sys.executable, *words[1:])
-    found = shutil.which(words[0]) if words else None
-    if found is None:
+
+    if argv and argv[0] in ("python", "python3"):
+        return (sys.executable, *argv[1:])
+    program = shutil.which(argv[0]) if argv else None
+    if program is None:
         raise UsageError(f"--trainer {text!r}: no such program")
-    return (str(Path(found).absolute()), *words[1:])
+    return (str(Path(program).absolute()), *argv[1:])

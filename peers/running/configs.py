@@ -1,4 +1,8 @@
-"""Turns a peer's options and its data into the settings of its node and of its trainer. Sends nothing."""
+"""Turns a peer's options and its data into the settings of its node and of its trainer. Nothing is sent from here.
+
+`node_config` and `trainer_config` need only the options and the machine. The settings are then completed in two steps:
+`OwnText.add_to` or `JobText.add_to` adds what the data policy demands, and `adapt_to_charter` what the run demands.
+"""
 
 import os
 from collections.abc import Collection
@@ -50,32 +54,35 @@ from swarm.storage.policies import keep_policy
 
 _WANDB_ADDRESS = "WANDB_BASE_URL"
 _WANDB_DEFAULT = "https://api.wandb.ai"
-_KINDS: dict[str, Literal["wandb", "trackio"]] = {"wandb": "wandb", "trackio": "trackio"}
+_SINK_KINDS: dict[str, Literal["wandb", "trackio"]] = {"wandb": "wandb", "trackio": "trackio"}
 _MAX_PROJECT_CHARACTERS = 128
 
 
-def parse_sink(text: str, named: Collection[str]) -> Service:
-    """Parses `wandb:PROJECT` or `trackio:PROJECT`. Addresses and keys are in the environment, as for the services'
-    libraries.
+def parse_sink(text: str, allowed_origins: Collection[str]) -> Service:
+    """Parse `wandb:PROJECT` or `trackio:PROJECT`.
+
+    The address and the key come from the same environment variables that the service's own library reads.
 
     Args:
-        named: addresses to which the policy lets figures go.
+        allowed_origins: The addresses to which the policy lets figures go.
 
     Raises:
-        UsageError: the text has another form, or the environment lacks an address or a key.
-        PolicyError: the policy does not name the address.
+        UsageError: The text has another form, or the environment lacks an address or a key.
+        PolicyError: The policy does not name the address.
     """
-    word, _, project = text.partition(":")
-    kind = _KINDS.get(word)
+    prefix, _, project = text.partition(":")
+    kind = _SINK_KINDS.get(prefix)
     if kind is None or not project.strip() or not project.isprintable():
-        raise UsageError(f"--sink: {text!r} is not of the form {' or '.join(f'{kind}:PROJECT' for kind in _KINDS)}")
+        forms = " or ".join(f"{name}:PROJECT" for name in _SINK_KINDS)
+        raise UsageError(f"--sink: {text!r} is not of the form {forms}")
     if len(project) > _MAX_PROJECT_CHARACTERS:
         raise UsageError(f"--sink: a project's name has at most {_MAX_PROJECT_CHARACTERS} characters")
-    address = _address(kind)
+
+    address = _sink_address(kind)
     origin = parse_address(address).origin
     if kind == "wandb" and not key_of(kind, os.environ):
         raise UsageError(f"--sink {text}: {WANDB_KEY} is not in the environment")
-    if origin not in named:
+    if origin not in allowed_origins:
         raise PolicyError(
             f'no figures may go to {origin}: the policy does not say so; add figures_to = ["{origin}"] beside version',
             Reason.SERVICE_NOT_NAMED,
@@ -83,7 +90,8 @@ def parse_sink(text: str, named: Collection[str]) -> Service:
     return Service(kind=kind, project=project, address=address)
 
 
-def _address(kind: str) -> str:
+def _sink_address(kind: str) -> str:
+    """Return a service's address from the environment. That of Trackio loses its query and fragment."""
     if kind == "wandb":
         return os.environ.get(_WANDB_ADDRESS) or _WANDB_DEFAULT
     text = os.environ.get(TRACKIO_ADDRESS, "")
@@ -93,14 +101,18 @@ def _address(kind: str) -> str:
     return urlunsplit((parts.scheme, parts.netloc, parts.path, "", ""))
 
 
+def _absolute(path: Path | None) -> str | None:
+    return None if path is None else str(path.absolute())
+
+
 def node_config(options: PeerOptions, lock_fd: int) -> NodeConfig:
-    """`lock_fd` is the descriptor of the state folder's lock."""
+    """Return the node's settings. `lock_fd` is the descriptor of the state folder's lock."""
     return NodeConfig(
         join=options.addresses,
         state=str(options.folder.absolute()),
-        identity=options.identity and str(options.identity.absolute()),
-        passport=options.passport and str(options.passport.absolute()),
-        restart=options.restart and str(options.restart.absolute()),
+        identity=_absolute(options.identity),
+        passport=_absolute(options.passport),
+        restart=_absolute(options.restart),
         jurisdiction=options.jurisdiction,
         run_id=options.invited.run_id if options.invited else options.run_id,
         began_s=process_began_s(),
@@ -123,42 +135,49 @@ def node_config(options: PeerOptions, lock_fd: int) -> NodeConfig:
 
 
 def trainer_config(
-    options: PeerOptions, me: PeerId, text: "OwnText | JobText | None"
+    options: PeerOptions, peer_id: PeerId, text: "OwnText | JobText | None"
 ) -> tuple[TrainerLaunch, Device, Planned]:
-    """The trainer's settings, its device, and the machine's room.
+    """Try out this machine, and return the trainer's settings, its device, and the plan for the machine's resources.
 
     Raises:
-        TapestryError: the device does not start, or only in a sandbox that the text does not allow.
+        TapestryError: The device does not start, or starts only in a sandbox that is too weak for the text.
     """
     command = parse_trainer_command(options.trainer)
-    adopted = options.adopt and resolve(options.adopt, weights=False).folder.absolute()
-    # The trials see folders of the same file systems as the trainer: some of them allow no overlay.
-    shown = [
-        *filter(None, (None if options.cluster else options.data, adopted)),
-        options.folder,
-        *map(Path, program_paths(command)),
-    ]
-    device = find("cpu" if options.no_trainer or options.cluster else options.device, shown)
-    ranks = devices_to_use(
-        device, 1 if options.memory_mode == "streamed" else options.devices, is_own_script=bool(command)
-    )
+    adopted = None if options.adopt is None else resolve(options.adopt, weights=False).folder.absolute()
+
+    # Trials of the sandbox must see the same file systems as the trainer will, because some allow no overlay.
+    visible: list[Path] = []
+    if options.data and not options.cluster:
+        visible.append(options.data)
+    if adopted:
+        visible.append(adopted)
+    visible += [options.folder, *map(Path, program_paths(command))]
+
+    device = find("cpu" if options.no_trainer or options.cluster else options.device, visible)
+    wanted_devices = 1 if options.memory_mode == "streamed" else options.devices
+    ranks = devices_to_use(device, wanted_devices, is_own_script=bool(command))
+
     is_private = text is not None and text.dp is not None
     sandbox = HIGHEST
     if not options.no_trainer:
-        allowed = replace(text.allowed if text else Allowed(is_open=True), typed=parse_sandbox_level(options.sandbox))
-        sandbox = choose_level(device, 1 if is_private else ranks, allowed, shown, needs_all=bool(options.devices))
+        allowed = text.allowed if text else Allowed(is_open=True)
+        allowed = replace(allowed, typed=parse_sandbox_level(options.sandbox))
+        sandbox = choose_level(device, 1 if is_private else ranks, allowed, visible, needs_all=bool(options.devices))
     if is_private and ranks > 1:
         sandbox = replace(sandbox, fewer=f"differential privacy trains on one device, not on {ranks}")
-    room = room_here(options.folder, device, memory_limit_bytes(options.memory_gb))
-    threads = options.threads or (spare_cores() if options.is_shared and device.kind == "cpu" else 1)
-    settled = replace(options, seed=own_seed(options.seed, me), devices=sandbox.ranks, threads=threads)
+
+    resources = room_here(options.folder, device, memory_limit_bytes(options.memory_gb))
+    threads = options.threads
+    if not threads:
+        threads = spare_cores() if options.is_shared and device.kind == "cpu" else 1
+    resolved = replace(options, seed=own_seed(options.seed, peer_id), devices=sandbox.ranks, threads=threads)
     choices = Choices(
-        **{field.name: getattr(settled, field.name) for field in fields(TrainerOptions)},
+        **{field.name: getattr(resolved, field.name) for field in fields(TrainerOptions)},
         found_kind=device.kind,
         on_accelerator=device.kind != "cpu",
         device_bytes=device.memory_bytes,
         has_bf16="bf16" in device.precisions,
-        memory_bytes=room.planned_bytes or cpu().memory_bytes,
+        memory_bytes=resources.planned_bytes or cpu().memory_bytes,
         has_trainer=not options.no_trainer,
         own_trainer=bool(command),
         is_gateway=options.cluster is not None,
@@ -166,19 +185,22 @@ def trainer_config(
         is_private=is_private,
         dp=None if text is None else text.dp,
     )
-    data, folder = options.data and options.data.absolute(), options.cluster and options.cluster.resolve()
+
     training = TrainerLaunch(
-        TrainerData(trained=()),
-        data,
+        given=TrainerData(trained=()),
+        data=None if options.data is None else options.data.absolute(),
         options=choices,
         adopted=adopted,
         command=command,
         sandbox=sandbox,
-        cluster=folder,
+        cluster=None if options.cluster is None else options.cluster.resolve(),
     )
-    here = partial(estimate_local_bytes, options.folder, adopted)
     planned = Planned(
-        room=room, choices=choices, upload_bps=options.upload_bps, anyway=options.anyway, frozen_here=here
+        room=resources,
+        choices=choices,
+        upload_bps=options.upload_bps,
+        anyway=options.anyway,
+        frozen_here=partial(estimate_local_bytes, options.folder, adopted),
     )
     return training, device, planned
 
@@ -186,7 +208,7 @@ def trainer_config(
 def adapt_to_charter(
     node: NodeConfig, training: TrainerLaunch, planned: Planned, charter: Charter
 ) -> tuple[NodeConfig, TrainerLaunch]:
-    """Both settings with the placement and the ranks that suit this charter."""
+    """Return both settings with the placement of vectors and the number of devices that suit this charter."""
     needs = planned.needs(charter)
     if needs.memory_mode == "streamed" and training.options.ranks > 1:
         training = replace(training, options=replace(training.options, devices=1, memory_mode="streamed"))
@@ -194,88 +216,115 @@ def adapt_to_charter(
 
 
 def read_local_text(options: PeerOptions) -> "OwnText | JobText | None":
-    """None if the peer has no text of its own. Writes nothing. Raises TapestryError if the text cannot be used."""
+    """Read the policy of the peer's text, or return None if it has no text of its own. This writes nothing.
+
+    Raises:
+        TapestryError: The text cannot be used.
+    """
     if options.cluster is not None:
         return JobText(options)
-    return None if options.data is None else OwnText(options, options.data)
+    if options.data is None:
+        return None
+    return OwnText(options, options.data)
 
 
-def _allowed(rules: Policy, bound: Restrictions) -> Allowed:
-    """Raises PolicyError if the text demands an enclave."""
-    if Privacy.ENCLAVE in bound.privacy and isinstance(answer := attest(None, None, unix_s()), Refused):
-        raise PolicyError(answer.reason, Reason.PRIVACY_MISSING)
-    # Every data set counts, whatever its use: the trainer can read the whole folder.
-    is_open = all(dataset.label is Label.OPEN for dataset in rules.datasets) and not bound.privacy
-    return Allowed(is_open=is_open, required=rules.isolation)
+def _allowed_sandboxes(policy: Policy, restrictions: Restrictions) -> Allowed:
+    """Return which sandbox levels the text allows, or raise a `PolicyError` if it demands an enclave."""
+    if Privacy.ENCLAVE in restrictions.privacy:
+        answer = attest(None, None, unix_s())
+        if isinstance(answer, Refused):
+            raise PolicyError(answer.reason, Reason.PRIVACY_MISSING)
+
+    # Every data set counts, whatever its use, because the trainer can read the whole folder.
+    is_open = all(dataset.label is Label.OPEN for dataset in policy.datasets) and not restrictions.privacy
+    return Allowed(is_open=is_open, required=policy.isolation)
 
 
 class JobText:
     """The text of a cluster's job, of which this peer knows only the policy."""
 
     dp = None
+    """A job cannot train with differential privacy."""
 
     def __init__(self, options: PeerOptions) -> None:
-        self._state, self._rules = options.folder, cluster.read_job_policy(options)
-        self._bound, self._held_out = cluster.job_restrictions(self._rules)
-        self._services = tuple(parse_sink(text, self._rules.figures_to) for text in options.sink or ())
-        self.allowed = _allowed(self._rules, self._bound)
+        self._state = options.folder
+        self._policy = cluster.read_job_policy(options)
+        self._restrictions, self._held_out_restrictions = cluster.job_restrictions(self._policy)
+        self._services = tuple(parse_sink(text, self._policy.figures_to) for text in options.sink or ())
+        self.allowed = _allowed_sandboxes(self._policy, self._restrictions)
 
     def add_to(self, node: NodeConfig, training: TrainerLaunch, screen: Screen) -> tuple[NodeConfig, TrainerLaunch]:
-        """The data sets go on record by their names, without digests or sizes."""
-        rules = self._rules
-        keep_policy(self._state, rules)
-        if names := ", ".join(dataset.name for dataset in rules.datasets):
-            screen.say(f"the job's text counts as {self._bound.label}, since all of these data sets bind it: {names}")
+        """Return both settings with the policy's demands. Data sets are logged by name, without digests or sizes."""
+        policy = self._policy
+        keep_policy(self._state, policy)
+
+        names = ", ".join(dataset.name for dataset in policy.datasets)
+        if names:
+            label = self._restrictions.label
+            screen.say(f"the job's text counts as {label}, since all of these data sets bind it: {names}")
         else:
             screen.warn(["no policy: the job's text counts as open data (--data labels it)"])
+
         node = msgspec.structs.replace(
             node,
-            policy=rules.digest,
-            restrictions=self._bound,
-            held_out=self._held_out,
-            data=tuple(DataUsed.of(dataset) for dataset in rules.datasets if Use.SHARED_BASE in dataset.uses),
+            policy=policy.digest,
+            restrictions=self._restrictions,
+            held_out=self._held_out_restrictions,
+            data=tuple(DataUsed.of(dataset) for dataset in policy.datasets if Use.SHARED_BASE in dataset.uses),
             services=self._services,
-            figures_to=rules.figures_to,
+            figures_to=policy.figures_to,
         )
-        return node, replace(training, required=rules.isolation)
+        return node, replace(training, required=policy.isolation)
 
 
 class OwnText:
     """The text in a data folder that its policy lets this peer train on."""
 
     def __init__(self, options: PeerOptions, data: Path) -> None:
-        self._data, self._state = data, options.folder
-        require_state_outside(self._state, data, options.policy, shows_all=options.trainer is not None)
+        self._data = data
+        self._state = options.folder
+
         # A user's own script sees the whole folder, so all of it must be for training.
-        choice = self.choice = select_data(data, options.policy, shows_all=options.trainer is not None)
-        self._services = tuple(parse_sink(text, choice.rules.figures_to) for text in options.sink or ())
-        self._bound = join_all(restrictions_of(file.dataset, choice.rules.isolation) for file in choice.trained)
-        rules = choice.rules
+        has_own_script = options.trainer is not None
+        require_state_outside(self._state, data, options.policy, shows_all=has_own_script)
+        self.choice = select_data(data, options.policy, shows_all=has_own_script)
+
+        policy = self.choice.rules
+        self._services = tuple(parse_sink(text, policy.figures_to) for text in options.sink or ())
+        self._restrictions = join_all(restrictions_of(file.dataset, policy.isolation) for file in self.choice.trained)
         # A user's own script makes no receipts for differential privacy, so its data must not demand it.
-        self.dp = rules.dp if Privacy.DP in self._bound.privacy and options.trainer is None else None
-        self.allowed = _allowed(rules, self._bound)
+        self.dp = policy.dp if Privacy.DP in self._restrictions.privacy and not has_own_script else None
+        self.allowed = _allowed_sandboxes(policy, self._restrictions)
 
     def add_to(self, node: NodeConfig, training: TrainerLaunch, screen: Screen) -> tuple[NodeConfig, TrainerLaunch]:
-        """Reads all of the text. The node gets its restrictions, and the trainer its files."""
-        choice, rules, dp = self.choice, self.choice.rules, self.dp
-        keep_policy(self._state, rules)
-        screen.show_data_selection(choice)
-        with show_progress(screen.console, "reading the data", choice.size_bytes) as progress:
-            used = data_used(self._data, choice.trained, self._state, progress)
-        for name in choice.silent:
+        """Hash all of the text, and add its restrictions to the node's settings and its files to the trainer's."""
+        selection = self.choice
+        policy = selection.rules
+        keep_policy(self._state, policy)
+        screen.show_data_selection(selection)
+        with show_progress(screen.console, "reading the data", selection.size_bytes) as progress:
+            used = data_used(self._data, selection.trained, self._state, progress)
+        for name in selection.silent:
             screen.say(f"no quality votes rest on {name}: it is private or under a privacy tier")
-        held_out = [restrictions_of(file.dataset, rules.isolation) for file in choice.held_out]
+
+        held_out = [restrictions_of(file.dataset, policy.isolation) for file in selection.held_out]
         node = msgspec.structs.replace(
             node,
-            policy=rules.digest,
-            restrictions=self._bound,
+            policy=policy.digest,
+            restrictions=self._restrictions,
             held_out=join_all(held_out) if held_out else None,
-            dp=dp,
+            dp=self.dp,
             data=used,
             services=self._services,
-            figures_to=rules.figures_to,
+            figures_to=policy.figures_to,
         )
-        trained, scored = (tuple(map(DataFile.of, files)) for files in (choice.trained, choice.held_out))
-        given = TrainerData(trained=trained, held_out=scored, rules=rules, digest=digest_of(used))
-        packed = create_copy_folder(self._state, self._data) if dp is None and not training.command else None
-        return node, replace(training, given=given, packed=packed, required=rules.isolation)
+
+        trainer_data = TrainerData(
+            trained=tuple(map(DataFile.of, selection.trained)),
+            held_out=tuple(map(DataFile.of, selection.held_out)),
+            rules=policy,
+            digest=digest_of(used),
+        )
+        needs_packed_copy = self.dp is None and not training.command
+        packed = create_copy_folder(self._state, self._data) if needs_packed_copy else None
+        return node, replace(training, given=trainer_data, packed=packed, required=policy.isolation)

@@ -1,6 +1,7 @@
-"""Asks before a peer takes part, and remembers the answer, so that the same line asks only once.
+"""Asks for the user's consent before a peer takes part, and remembers it, so that the same command asks only once.
 
-Only a terminal is asked. `--yes`, a service and a script get the same lines, and the peer goes on.
+The question is asked only in a terminal. With `--yes`, in a service or in a script, the same information is printed and
+the peer continues.
 """
 
 import hashlib
@@ -21,50 +22,79 @@ from swarm.text import display_names
 
 
 def report_disk_wear(charter: Charter, planned: Planned, screen: Screen) -> None:
+    """Show how much the run will write to this disk, and tell the screen which memory mode is expected."""
     needs = planned.needs(charter)
     screen.memory_mode = needs.memory_mode or ""
     for text, style in wear.lines(needs, wear.least_round_s(charter, needs, planned.room.link_bps)):
-        (screen.say if style else screen.detail)(text, style)
+        if style:  # Only warnings have a style.
+            screen.say(text, style)
+        else:
+            screen.detail(text, style)
 
 
 def agreement_file(options: PeerOptions, screen: Screen) -> Path:
-    """This file exists once the user has agreed. Other work, other text or another sandbox needs a new answer."""
-    places = [str(path and path.resolve()) for path in (options.data, options.policy, options.cluster)]
-    terms = ascii((options.no_trainer, places, options.data and screen.sandbox))
+    """Return the file that exists once the user has agreed.
+
+    Its name is a hash of the terms, so another role, other text or another sandbox needs a new answer.
+    """
+    paths = [str(path and path.resolve()) for path in (options.data, options.policy, options.cluster)]
+    terms = ascii((options.no_trainer, paths, options.data and screen.sandbox))
     return options.folder / f"agreed-{hashlib.sha256(terms.encode()).hexdigest()[:16]}"
 
 
 def ask_for_consent(
-    options: PeerOptions, charter: Charter, planned: Planned, screen: Screen, *, is_of_use: bool = True
+    options: PeerOptions, charter: Charter, planned: Planned, screen: Screen, *, is_useful: bool = True
 ) -> None:
-    """Ends the command if the user declines. Without an invite, only heavy writes are worth a question."""
+    """Ask whether to take part, unless the user has agreed before, and end the command if the user declines.
+
+    A start without an invite asks only if the run would write heavily to the disk.
+    """
     needs = planned.needs(charter)
     round_s = wear.least_round_s(charter, needs, planned.room.link_bps)
-    is_heavy = wear.is_heavy(needs, round_s)
-    needed = [agreement_file(options, screen)] * bool(options.invited) + [options.folder / "agreed-writes"] * is_heavy
-    missing = [path for path in needed if not path.exists()]
-    cost = (
-        f", and write up to {format_size(wear.file_bytes_a_day(needs, round_s))} a day to this disk" if is_heavy else ""
-    )
-    question = f"Take part{cost or ' (--verbose tells more)' * (not screen.is_detailed)}?"
-    if (
-        missing
-        and screen.can_ask
-        and not typer.confirm(question, default=is_of_use and not is_heavy, err=options.as_json)
-    ):
+    wears_disk = wear.is_heavy(needs, round_s)
+
+    agreements: list[Path] = []
+    if options.invited:
+        agreements.append(agreement_file(options, screen))
+    if wears_disk:
+        agreements.append(options.folder / "agreed-writes")
+    missing = [path for path in agreements if not path.exists()]
+
+    if wears_disk:
+        question = (
+            f"Take part, and write up to {format_size(wear.file_bytes_a_day(needs, round_s))} a day to this disk?"
+        )
+    elif screen.is_detailed:
+        question = "Take part?"
+    else:
+        question = "Take part (--verbose tells more)?"
+    default = is_useful and not wears_disk
+    if missing and screen.can_ask and not typer.confirm(question, default=default, err=options.as_json):
         raise typer.Exit
+
     for path in missing:
         replace_file(path, [])
 
 
 def remember_name(state: Path, text: str | None) -> None:
-    """Keeps the name of `join --name` for this start and all later ones. Raises StateError."""
-    if (name := parse_display_name(text)) is not None:
+    """Save the name of `join --name` for this start and all later ones.
+
+    Raises:
+        StateError: The file cannot be written.
+    """
+    name = parse_display_name(text)
+    if name is not None:
         replace_file(state / display_names.NAME_FILE, [name.encode()])
 
 
-def describe_public_data(options: PeerOptions, me: str, country: str) -> str:
-    name = display_names.read_stored_name(options.folder) if options.name is None else parse_display_name(options.name)
-    who = f'name "{clip_to_width(name, 16)}"' if name else f"id {me[-display_names.SHORT_ID_LENGTH :]}"
-    country = "none" if country == UNNAMED_JURISDICTION else country
-    return f"Public: your IP address, country{country and f' ({country})'}, work done and {who}."
+def describe_public_data(options: PeerOptions, peer_id: str, country: str) -> str:
+    """Return the line that tells the user what others will see of this peer."""
+    name = parse_display_name(options.name)
+    if name is None:
+        name = display_names.read_stored_name(options.folder)
+    who = f'name "{clip_to_width(name, 16)}"' if name else f"id {peer_id[-display_names.SHORT_ID_LENGTH :]}"
+
+    if country == UNNAMED_JURISDICTION:
+        country = "none"
+    which_country = f" ({country})" if country else ""
+    return f"Public: your IP address, country{which_country}, work done and {who}."

@@ -1,4 +1,4 @@
-"""Guesses the jurisdiction of this machine from signs that can be reported."""
+"""Guesses whose law applies to this machine, from signs that can be explained to the user."""
 
 import os
 from collections.abc import Mapping, Sequence
@@ -22,25 +22,29 @@ class JurisdictionGuess:
 def guess_jurisdiction(
     charter: Charter, residency: Sequence[str], root: Path = Path("/"), env: Mapping[str, str] = os.environ
 ) -> JurisdictionGuess | None:
-    """The most likely jurisdiction among those of the run; None without any sign.
+    """Return the most likely of the run's jurisdictions, or None if no sign points to one of them.
 
     Args:
-        residency: jurisdictions in which the data has to stay, by its policy.
+        residency: The jurisdictions in which the data has to stay, according to its policy.
     """
     codes = charter.jurisdictions
     if len(codes) == 1:
         return JurisdictionGuess(codes[0], "the run has no other one")
-    signs = (
+
+    signs_by_strength = (
         (residency[0] if len(set(residency)) == 1 else "", "the data has to stay there"),
         (_time_zone_country(root), "so says this machine's time zone"),
         (_locale_country(env), "so says this machine's language"),
         (UNNAMED_JURISDICTION, "nothing on this machine tells its country, and this run takes such peers"),
     )
-    return next((JurisdictionGuess(code, because) for code, because in signs if code in codes), None)
+    for code, because in signs_by_strength:
+        if code in codes:
+            return JurisdictionGuess(code, because)
+    return None
 
 
 def _time_zone_country(root: Path) -> str:
-    """The country of a time zone such as Europe/Berlin; empty for a zone without a country, such as UTC."""
+    """Return the country of a time zone such as Europe/Berlin, or "" for a zone without one, such as UTC."""
     zones = root / _ZONES
     try:
         link = (root / "etc/localtime").resolve()
@@ -48,11 +52,16 @@ def _time_zone_country(root: Path) -> str:
         lines = (zones / "zone.tab").read_text().splitlines()
     except (OSError, ValueError):
         return ""
-    found = (line.split("\t") for line in lines if not line.startswith("#"))
-    return next((fields[0] for fields in found if fields[2:3] == [zone]), "")
+
+    for line in lines:
+        columns = line.split("\t")  # country, coordinates, zone
+        if not line.startswith("#") and len(columns) > 2 and columns[2] == zone:
+            return columns[0]
+    return ""
 
 
 def _locale_country(env: Mapping[str, str]) -> str:
-    """The country in a locale: DE for de_DE.UTF-8."""
-    text = env.get("LC_ALL") or env.get("LANG") or ""
-    return text.partition(".")[0].partition("@")[0].partition("_")[2]
+    """Return the country in a locale, such as DE for de_DE.UTF-8."""
+    locale = env.get("LC_ALL") or env.get("LANG") or ""
+    language_and_country = locale.partition(".")[0].partition("@")[0]
+    return language_and_country.partition("_")[2]

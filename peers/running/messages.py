@@ -1,5 +1,10 @@
-"""Puts a peer's events into words. `screen.py` decides which of them are shown."""
+"""Puts a peer's events into words. `screen.py` decides which of them are shown.
 
+`describe_event` gives the lines for the log, and `activity_after` the status line that a terminal keeps in place. Each
+line has a style of the library rich, and a brief screen shows only those in yellow or red.
+"""
+
+import math
 from pathlib import Path
 
 from peers.running import pausing
@@ -7,13 +12,18 @@ from peers.terminal.figures import format_count, format_size
 from swarm import events
 from swarm.telemetry import warnings
 
-_VOTERS_THAT_SURVIVE_NO_DEATH = 2
+_MAX_FRAGILE_VOTERS = 2
+"""With this many voters or fewer, rounds stop if any one of them fails."""
 MANY_SKIPPED = 10
-"""Inner steps skipped in a row: too many for chance."""
+"""This many skipped inner steps in a row are too many to be chance."""
+_CROSSED_BORDERS = {"single": ", single updates crossed borders", "few": ", sums of two members crossed borders"}
+
+StyledLine = tuple[str, str]
+"""A text and its style."""
 
 
-def describe_reachability(event: events.Reachable) -> tuple[str, str]:
-    """The text and its style."""
+def describe_reachability(event: events.Reachable) -> StyledLine:
+    """Return a line on whether other peers can dial this one."""
     where = f" at {event.host}" if event.host else ""
     match event.how:
         case "unknown":
@@ -31,15 +41,15 @@ def describe_reachability(event: events.Reachable) -> tuple[str, str]:
 
 
 def how_to_stop(state: Path | None) -> str:
-    """`state` is None for a default state folder."""
+    """Return the hint on stopping and pausing. `state` is None for a default state folder."""
     return f"Ctrl+C stops it; `{pausing.format_command('pause', state)}` frees the machine for a while"
 
 
-def describe_event(event: events.AnyEvent) -> list[tuple[str, str]]:
-    """An event in words, each line with its style; no lines for events that the live line shows."""
+def describe_event(event: events.AnyEvent) -> list[StyledLine]:
+    """Return the lines that describe an event. Events that only change the status line have none."""
     match event:
         case events.NodeStarted():
-            return _introduction(event)
+            return _describe_start(event)
         case events.CharterReady():
             how = {
                 "pinned": "as the invite or --run-id asked",
@@ -56,17 +66,15 @@ def describe_event(event: events.AnyEvent) -> list[tuple[str, str]]:
         case events.TrainerReady():
             return [(f"trainer isolation: {event.isolation} ({event.detail})", "")]
         case events.RoundCommitted():
+            crossed = _CROSSED_BORDERS.get(event.crossed, "")
             text = (
                 f"round {event.round} committed by {len(event.peers)} peers, {len(event.trained)} contributed, "
-                f"{event.seconds:.1f} s, base {event.state_digest[:16]}"
-                + {"single": ", single updates crossed borders", "few": ", sums of two members crossed borders"}.get(
-                    event.crossed, ""
-                )
+                f"{event.seconds:.1f} s, base {event.state_digest[:16]}{crossed}"
             )
             return [(text, "")]
         case events.RoundRejected():
             text = (
-                f"round {event.round} rejected: of the members' voices {event.rejecting:.3g} found the new base worse, "
+                f"round {event.round} rejected: of the members' votes, {event.rejecting:.3g} found the new base worse, "
                 f"{event.accepting:.3g} did not, {event.silent} said nothing; the base stays {event.state_digest[:16]}"
             )
             return [(text, "yellow")]
@@ -75,8 +83,8 @@ def describe_event(event: events.AnyEvent) -> list[tuple[str, str]]:
         case events.VotersChanged(voters=(voter,)):
             return [(warnings.one_voter(voter), "yellow")]
         case events.VotersChanged():
-            named = ", ".join(f"…{voter[-8:]}" for voter in event.voters)
-            return [(f"from round {event.round} on, {len(event.voters)} peers vote: {named}", "")]
+            voters = ", ".join(map(short_id, event.voters))
+            return [(f"from round {event.round} on, {len(event.voters)} peers vote: {voters}", "")]
         case events.HardwareFault():
             text = warnings.hardware_fault(event.peer, event.reason, event.round, event.is_repaired)
             return [(text, "yellow" if event.is_repaired else "red")]
@@ -85,7 +93,8 @@ def describe_event(event: events.AnyEvent) -> list[tuple[str, str]]:
         case events.OwnerBarred():
             return [(f"after round {event.round}: {warnings.owner_barred(event.peer)}", "yellow")]
         case events.AuditVerdict(has_passed=True):
-            return [(f"after round {event.round}: …{event.peer[-8:]} has passed its audits, and counts in full", "")]
+            text = f"after round {event.round}: {short_id(event.peer)} has passed its spot checks, and counts in full"
+            return [(text, "")]
         case events.AuditVerdict():
             return [(warnings.failed_spot_checks(event.peer), "bold red")]
         case events.TooSlow():
@@ -97,9 +106,8 @@ def describe_event(event: events.AnyEvent) -> list[tuple[str, str]]:
             )
             return [(text, "yellow")]
         case events.LastSaveBegan():
-            return [
-                ("this peer saves its checkpoint: a second Ctrl+C cuts that off, and slows the next start", "yellow")
-            ]
+            text = "this peer saves its checkpoint: a second Ctrl+C cuts that off, and slows the next start"
+            return [(text, "yellow")]
         case events.HeldOutLoss():
             return [(f"base of round {event.round}: loss {event.loss:.3f} on text that is held out", "dim")]
         case events.LossJumped():
@@ -107,28 +115,25 @@ def describe_event(event: events.AnyEvent) -> list[tuple[str, str]]:
         case events.LossStalled():
             return [(warnings.loss_stalled(event.good_round, event.good_loss, event.round, event.loss), "bold red")]
         case events.FinalLoss():
-            whose = "the final model's" if event.is_final else "no trainer has scored the final model; the last"
-            told = [(f"{whose} held-out loss is {event.loss:.3f}, after round {event.round}", "bold yellow")]
-            told += [] if event.is_final else [(warnings.HOW_TO_SCORE, "yellow")]
-            return told + ([(warnings.earlier_was_better(*event.better), "bold red")] if event.better else [])
+            return _describe_final_loss(event)
         case events.LossRecovered():
             return [(f"the alarm is over: at round {event.round} the held-out loss is usual again", "yellow")]
         case events.QuorumMissing():
             text = (
-                f"round {event.round}: {event.present:.3g} of {event.electors} voices are here (members count, not "
+                f"round {event.round}: {event.present:.3g} of {event.electors} votes are here (members count, not "
                 f"peers), more than {event.needed:g} are needed; rounds pause until enough of these are back: "
-                + ", ".join(event.missing)
-                + ". If this machine was off, the run may have finished meanwhile: ask the others for its final-model"
+                f"{', '.join(event.missing)}. "
+                "If this machine was off, the run may have finished meanwhile: ask the others for its final-model"
             )
             return [(text, "yellow")]
         case events.FirstCounted():
-            return [(_startup(event), "")]
+            return [(_format_startup_times(event), "")]
         case events.IslandBegan():
-            return _island(event)
+            return _describe_partition(event)
         case events.IslandEnded():
             times = "once" if event.updates == 1 else f"{event.updates} times"
-            how = f"; this peer trained on {times} meanwhile" if event.updates else ""
-            return [(f"no longer cut off, at round {event.round}{how}", "")]
+            work = f"; this peer trained on {times} meanwhile" if event.updates else ""
+            return [(f"no longer cut off, at round {event.round}{work}", "")]
         case events.Restarted():
             part = "this peer votes" if event.is_elector else "this peer does not vote until it was in a round"
             text = (
@@ -137,22 +142,18 @@ def describe_event(event: events.AnyEvent) -> list[tuple[str, str]]:
             )
             return [(text, "bold")]
         case events.RolledBack():
-            founders = " and ".join(f"founder …{key[-8:]}" for key in event.founders)
+            founders = " and ".join(f"founder {short_id(key)}" for key in event.founders)
             text = (
-                f"the run went back to round {event.round}, by the word of {founders} (term {event.term}): at least "
+                f"the run went back to round {event.round}, on the order of {founders} (term {event.term}): at least "
                 f"{format_count(event.undone, 'later round')} given up"
             )
             return [(text, "bold yellow")]
         case events.CheckpointBudget():
-            kept = f"keeps up to {format_count(event.checkpoints, 'older checkpoint')} in {format_size(event.bytes)}"
-            if event.days:
-                reach = f"hourly ones for {format_count(event.hours, 'hour')}, daily ones for {format_count(event.days, 'day')}"
-                return [(f"{kept} for rollbacks: {reach}", "")]
-            more = f"Each takes {format_size(event.checkpoint_bytes)}: give more with --checkpoint-disk"
-            return [(f"{kept}, so a rollback may reach back less than a day. {more}", "yellow")]
+            return [_describe_checkpoint_budget(event)]
         case events.CheckpointsGivenUp():
+            checkpoints = format_count(len(event.rounds), "older checkpoint")
             text = (
-                f"the disk is nearly full: {format_count(len(event.rounds), 'older checkpoint')} given up, the oldest of "
+                f"the disk is nearly full: {checkpoints} given up, the oldest of "
                 f"round {event.rounds[0]}. This peer has {event.left} left for rollbacks: make room"
             )
             return [(text, "yellow")]
@@ -166,20 +167,20 @@ def describe_event(event: events.AnyEvent) -> list[tuple[str, str]]:
             signers = ", ".join(event.signers) or "members whose first signatures are not at hand"
             return [(f"{event.reason}; {signers} signed both", "bold red")]
         case events.RulesInForce():
-            listed = f"{event.revocations} revocations" if event.revocations else "nothing revoked"
-            return [(f"from round {event.round} on: charter of epoch {event.epoch}, {listed}", "bold")]
+            revoked = f"{event.revocations} revocations" if event.revocations else "nothing revoked"
+            return [(f"from round {event.round} on: charter of epoch {event.epoch}, {revoked}", "bold")]
         case events.RunFinishing(last_round=0):
-            return [("the run goes on: its members have called the end off", "bold yellow")]
+            return [("the run continues: its members have called the end off", "bold yellow")]
         case events.RunFinishing():
-            return [
-                (f"the run finishes with round {event.last_round}, and its peers then export the model", "bold yellow")
-            ]
+            text = f"the run finishes with round {event.last_round}, and its peers then export the model"
+            return [(text, "bold yellow")]
         case events.RunEnded():
             return [(f"round {event.round}: {event.reason}", "bold yellow")]
         case events.ChainSwitched():
             text = f"this peer now follows {event.reason}, at round {event.to_round}"
-            lost = f": its rounds {event.fork_round + 1} to {event.from_round} are given up"
-            return [(text + lost, "yellow") if event.rounds_lost else (text, "")]
+            if event.rounds_lost:
+                return [(f"{text}: its rounds {event.fork_round + 1} to {event.from_round} are given up", "yellow")]
+            return [(text, "")]
         case events.ChainsApart():
             return [(event.reason, "red")]
         case events.PrivacySpent():
@@ -200,36 +201,35 @@ def describe_event(event: events.AnyEvent) -> list[tuple[str, str]]:
             return [(f"the gate kept this round's update here: {event.reason}", "yellow")]
         case events.UpdateLate():
             fate = "go into the next round" if event.kept else "are dropped"
-            return [
-                (
-                    f"round {event.round}: an update of {event.tokens:,} tokens is late ({event.reason}): they {fate}",
-                    "yellow",
-                )
-            ]
+            text = f"round {event.round}: an update of {event.tokens:,} tokens is late ({event.reason}): they {fate}"
+            return [(text, "yellow")]
         case events.TrainerSetUp():
-            steps = f"batches of {event.batch} as {-(-event.batch // event.micro_batch)} x {event.micro_batch}"
+            micro_batches = math.ceil(event.batch / event.micro_batch)
+            steps = f"batches of {event.batch} as {micro_batches} x {event.micro_batch}"
             memory = f"{event.name}, {event.memory_bytes / 2**30:.1f} GiB"
             return [(f"trains on {event.device} ({memory}) in {event.precision}, {steps}: {event.reason}", "")]
         case events.StepsSkipped():
-            return [_skipped(event)]
+            return [_describe_skipped_steps(event)]
         case events.PeerLost(role="expected"):
-            return [(f"round {event.round}: without …{event.peer[-8:]}: {event.reason}", "dim")]
+            return [(f"round {event.round}: without {short_id(event.peer)}: {event.reason}", "dim")]
         case events.PeerLost():
-            return [(f"round {event.round}: lost …{event.peer[-8:]} as {event.role}: {event.reason}", "dim")]
+            return [(f"round {event.round}: lost {short_id(event.peer)} as {event.role}: {event.reason}", "dim")]
         case events.RoundAborted():
             return [(f"round {event.round}, attempt {event.attempt}: {event.reason}", "dim")]
         case events.CaughtUp():
             return [(f"caught up from round {event.from_round} to {event.to_round}", "")]
         case events.ClockWrong():
-            return [(_clock(event), "yellow")]
+            return [(_format_clock_warning(event), "yellow")]
         case events.CheckpointFailed():
             kept = f"that of round {event.newest} stays"
             return [(f"the checkpoint of round {event.round} was not saved, {kept}: {event.reason}", "yellow")]
         case events.LedgerForked():
-            text = f"the ledger of …{event.peer[-8:]} is not the one it signed ({event.reason}): both heads are kept"
+            text = (
+                f"the ledger of {short_id(event.peer)} is not the one it signed ({event.reason}): both heads are kept"
+            )
             return [(text, "bold red")]
         case events.FrameRefused():
-            return [(f"refused a frame of …{event.peer[-8:]}: {event.reason}", "yellow")]
+            return [(f"refused a frame of {short_id(event.peer)}: {event.reason}", "yellow")]
         case events.ShardReady():
             size = f"{event.bytes / 1e6:,.1f} MB in {event.seconds:.1f} s"
             return [(f"text to train on is here: shard {event.shard} of {event.corpus}, {size}", "dim")]
@@ -246,70 +246,98 @@ def describe_event(event: events.AnyEvent) -> list[tuple[str, str]]:
 
 
 def describe_awaited_members(event: events.MembersAwaited) -> list[str]:
+    """Return lines on the absent members, open invitations and proposals that the run is waiting for."""
     from swarm.governance.wording import some
 
-    absent = [f"members without a running peer: {some(event.absent)}"] if event.absent else []
-    pause = ["rounds wait until three members are here, which a secure sum needs"] if event.pauses else []
-    return [*absent, *pause, *event.invited, *event.proposals]
+    lines: list[str] = []
+    if event.absent:
+        lines.append(f"members without a running peer: {some(event.absent)}")
+    if event.pauses:
+        lines.append("rounds wait until three members are here, which a secure sum needs")
+    return [*lines, *event.invited, *event.proposals]
+
+
+def short_id(peer: str) -> str:
+    """Return the end of a peer id, by which messages name the peer."""
+    return f"…{peer[-8:]}"
 
 
 def replace_own_id(peer: str | None, text: str) -> str:
-    """A sentence for a peer's own screen: few people know their peer id."""
-    return text if peer is None else text.replace(f"…{peer[-8:]}", "this machine")
+    """Replace a peer's id with "this machine" for its own screen, because few people know their peer id."""
+    return text if peer is None else text.replace(short_id(peer), "this machine")
 
 
-def _skipped(event: events.StepsSkipped) -> tuple[str, str]:
-    """Adds a remedy if there are too many for chance."""
+def _describe_final_loss(event: events.FinalLoss) -> list[StyledLine]:
+    whose = "the final model's" if event.is_final else "no trainer has scored the final model; the last"
+    lines = [(f"{whose} held-out loss is {event.loss:.3f}, after round {event.round}", "bold yellow")]
+    if not event.is_final:
+        lines.append((warnings.HOW_TO_SCORE, "yellow"))
+    if event.better:
+        lines.append((warnings.earlier_was_better(*event.better), "bold red"))
+    return lines
+
+
+def _describe_checkpoint_budget(event: events.CheckpointBudget) -> StyledLine:
+    budget = f"keeps up to {format_count(event.checkpoints, 'older checkpoint')} in {format_size(event.bytes)}"
+    if event.days:
+        hours = format_count(event.hours, "hour")
+        days = format_count(event.days, "day")
+        return f"{budget} for rollbacks: hourly ones for {hours}, daily ones for {days}", ""
+    remedy = f"Each takes {format_size(event.checkpoint_bytes)}: give more with --checkpoint-disk"
+    return f"{budget}, so a rollback may reach back less than a day. {remedy}", "yellow"
+
+
+def _describe_skipped_steps(event: events.StepsSkipped) -> StyledLine:
+    """Return a line on the skipped steps, with a remedy if there are too many to be chance."""
     if event.in_a_row < MANY_SKIPPED:
-        return (f"{event.steps} inner steps left out so far: their loss or gradient was no finite number", "yellow")
+        return f"{event.steps} inner steps left out so far: their loss or gradient was no finite number", "yellow"
     text = (
         f"{event.in_a_row} inner steps in a row had a loss or gradient that is no finite number, so nothing is learnt "
-        "here: start this peer again; if it goes on, the charter's inner_lr is too high for this model, or the device "
-        "is broken (try --device cpu)"
+        "here: start this peer again; if that does not help, the charter's inner_lr is too high for this model, or the "
+        "device is broken (try --device cpu)"
     )
-    return (text, "bold yellow")
+    return text, "bold yellow"
 
 
-def _island(event: events.IslandBegan) -> list[tuple[str, str]]:
-    """The missing electors, the work that goes on, and the remedy if they never come back."""
+def _describe_partition(event: events.IslandBegan) -> list[StyledLine]:
+    """Return lines on the missing voters, what the peer does meanwhile, and the remedy if they never come back."""
     work = "it trains on locally until then" if event.trains else "it waits until then"
-    return [
-        (
-            f"cut off: electors with {event.present:.3g} voices answer (members count, not peers) and more than "
-            f"{event.needed:g} are needed, so nothing is committed here; "
-            f"{work}. Missing: {', '.join(event.missing)}",
-            "yellow",
-        ),
-        (
-            "If they are gone for good, the founder types `tapestry run recover INVITE --identity KEY`. Where several "
-            "founders must sign, the others type `tapestry run sign`",
-            "yellow",
-        ),
-    ]
+    situation = (
+        f"cut off: peers with {event.present:.3g} votes answer (members count, not peers) and more than "
+        f"{event.needed:g} are needed, so nothing is committed here; "
+        f"{work}. Missing: {', '.join(event.missing)}"
+    )
+    remedy = (
+        "If they are gone for good, the founder types `tapestry run recover INVITE --identity KEY`. Where several "
+        "founders must sign, the others type `tapestry run sign`"
+    )
+    return [(situation, "yellow"), (remedy, "yellow")]
 
 
-def _introduction(event: events.NodeStarted) -> list[tuple[str, str]]:
+def _describe_start(event: events.NodeStarted) -> list[StyledLine]:
+    """Return lines that introduce the peer, and warn of the run's weak points."""
     lines = [(f"peer {event.peer} of {event.member}, region {event.region}", "")]
     if event.address:  # a peer that cannot be dialled has none
         lines.append((f"join through this peer: {event.address}", "bold"))
+
     if event.admission == "open":
         lines.append(("open run: anyone may take part, passports are self-signed", "yellow"))
     elif event.admission == "mixed":
-        lines.append(
-            ("mixed run: anyone may take part, as one member together; members' peers have passports", "yellow")
-        )
+        text = "mixed run: anyone may take part, as one member together; members' peers have passports"
+        lines.append((text, "yellow"))
     if event.min_contributors == 1:
         lines.append(("single updates may cross borders in this run, as its charter lets them", "yellow"))
+
     voters = event.electors + event.witnesses
-    if voters <= _VOTERS_THAT_SURVIVE_NO_DEATH:
-        named = "1 voter: rounds need it" if voters == 1 else f"{voters} voters: rounds need both"
-        text = f"the run began with {named} until others have joined; of three, any one may fail"
+    if voters <= _MAX_FRAGILE_VOTERS:
+        dependence = "1 voter: rounds need it" if voters == 1 else f"{voters} voters: rounds need both"
+        text = f"the run began with {dependence} until others have joined; of three, any one may fail"
         lines.append((text, "yellow"))
     return lines
 
 
-def _startup(event: events.FirstCounted) -> str:
-    """The time until the first counted contribution, split into its parts."""
+def _format_startup_times(event: events.FirstCounted) -> str:
+    """Return the time until the first counted contribution, split into its parts."""
     trainer = f", the trainer's beside it {event.trainer_imports_s:.1f}" if event.trainer_imports_s else ""
     return (
         f"first contribution counted in round {event.round}, {event.seconds:.1f} s after the start: imports "
@@ -319,7 +347,7 @@ def _startup(event: events.FirstCounted) -> str:
     )
 
 
-def _clock(event: events.ClockWrong) -> str:
+def _format_clock_warning(event: events.ClockWrong) -> str:
     whose = f"the median of {event.peers} peers'" if event.peers > 1 else "the one peer's that was asked"
     return (
         f"{warnings.clock_error(event.ahead_s, whose)}: {warnings.SET_CLOCK}; until then peers may not find each "
@@ -328,9 +356,14 @@ def _clock(event: events.ClockWrong) -> str:
 
 
 def activity_after(event: events.AnyEvent, *, has_trainer: bool = True, is_gateway: bool = False) -> str | None:
-    """The peer's work after an event; None if the event does not change it."""
-    work = "training" if has_trainer else "keeping the model until updates are due"
-    who, work = ("gateway", "the gateway is ready") if is_gateway else ("trainer", work)  # it may have no job
+    """Return what the peer is doing after an event, or None if the event does not change that."""
+    if is_gateway:
+        work = "the gateway is ready"  # It may have no job, so it does not claim to train.
+    elif has_trainer:
+        work = "training"
+    else:
+        work = "keeping the model until updates are due"
+
     match event:
         case events.CharterReady():
             return "looking for the Shared Base"
@@ -340,7 +373,9 @@ def activity_after(event: events.AnyEvent, *, has_trainer: bool = True, is_gatew
             rate = f"{event.bytes_per_s / 1e6:.1f} MB/s from {format_count(event.donors, 'peer')}"
             return f"downloading the Shared Base of round {event.round}: {done}, {rate}"
         case events.StateReady():
-            return f"has the Shared Base of round {event.round}; {f'the {who} starts' if has_trainer else work}"
+            process = "gateway" if is_gateway else "trainer"
+            next_step = f"the {process} starts" if has_trainer else work
+            return f"has the Shared Base of round {event.round}; {next_step}"
         case events.TrainerReady() | events.CaughtUp():
             return work
         case events.TrainingProgress():

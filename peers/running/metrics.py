@@ -18,7 +18,7 @@ from swarm.telemetry.facts import Facts, apply
 from swarm.telemetry.seen import Seen
 from swarm.telemetry.view import view
 
-_OF_A_PEER = (
+_PEER_METRICS = (
     (GaugeMetricFamily, "tapestry_round", "round", "The last committed round."),
     (GaugeMetricFamily, "tapestry_tokens_per_second", "tokens_per_s", "How fast this peer trains."),
     (GaugeMetricFamily, "tapestry_loss", "loss", "The trainer's last loss."),
@@ -39,19 +39,20 @@ _OF_A_PEER = (
 
 
 def parse_endpoint(text: str) -> tuple[str, int]:
-    """Host and port from `HOST:PORT`, or from a port alone, which means loopback. Raises UsageError."""
-    if (address := host_and_port(text)) is None or not address[1]:
+    """Parse `HOST:PORT`, or a port alone, which means loopback. Anything else raises a `UsageError`."""
+    address = host_and_port(text)
+    if address is None or not address[1]:
         raise UsageError(f"--metrics: {text!r} is not of the form 127.0.0.1:9100")
     return address
 
 
 class Metrics(Collector, AbstractContextManager["Metrics"]):
-    """Serves one peer's figures while it is open. Pass every event to `see`. Use as a context manager."""
+    """A context manager that serves one peer's figures while it is open. Pass every event to `see`."""
 
     def __init__(self, endpoint: tuple[str, int]) -> None:
-        """Raises NetworkError if the port cannot be opened."""
+        """Start the server, or raise a `NetworkError` if the port cannot be opened."""
         self._facts = Facts()
-        self.see = PeerEvents(self._take).see
+        self.see = PeerEvents(self._apply).see
         registry = CollectorRegistry()
         registry.register(self)
         host, port = endpoint
@@ -60,7 +61,7 @@ class Metrics(Collector, AbstractContextManager["Metrics"]):
         except OSError as error:
             raise NetworkError(f"cannot serve metrics on {host}:{port}: {error.strerror}") from None
 
-    def _take(self, seen: Seen) -> None:
+    def _apply(self, seen: Seen) -> None:
         self._facts = apply(self._facts, seen)
 
     def __exit__(self, *_: object) -> None:
@@ -69,23 +70,28 @@ class Metrics(Collector, AbstractContextManager["Metrics"]):
         self._thread.join()
 
     def collect(self) -> Iterator[Metric]:
-        now = view(self._facts, unix_s())
-        for family, name, field, text in _OF_A_PEER:
-            metric = family(name, text, labels=["peer", "region", "member"])
-            for row in now.peers:
-                if (value := getattr(row, field)) is not None:
+        """Yield the current metrics. prometheus_client calls this for each request."""
+        current = view(self._facts, unix_s())
+        for family, name, field, help_text in _PEER_METRICS:
+            metric = family(name, help_text, labels=["peer", "region", "member"])
+            for row in current.peers:
+                value = getattr(row, field)
+                if value is not None:
                     metric.add_metric([row.peer, row.region, row.member], value)
             yield metric
+
         sent = CounterMetricFamily("tapestry_sent_bytes", "Payload bytes that left, by kind.", labels=["kind"])
-        for kind, count in now.totals.by_kind.items():
+        for kind, count in current.totals.by_kind.items():
             sent.add_metric([kind], count)
         yield sent
+
         border = CounterMetricFamily("tapestry_border_bytes", "Payload bytes by where they went.", labels=["where"])
-        border.add_metric(["inside"], now.totals.inside_bytes)
-        border.add_metric(["across"], now.totals.across_bytes)
+        border.add_metric(["inside"], current.totals.inside_bytes)
+        border.add_metric(["across"], current.totals.across_bytes)
         yield border
-        committed = [row.seconds for row in now.rounds if row.committed and row.seconds is not None]
+
+        durations_s = [row.seconds for row in current.rounds if row.committed and row.seconds is not None]
         seconds = GaugeMetricFamily("tapestry_round_seconds", "From an update to the new base, in the last round.")
-        if committed:
-            seconds.add_metric([], committed[-1])
+        if durations_s:
+            seconds.add_metric([], durations_s[-1])
         yield seconds

@@ -1,4 +1,4 @@
-"""The options of `tapestry join` and `tapestry peer`, with their help. Each field is an option of both commands."""
+"""The options of `tapestry join`, with their help texts. Each field of `PeerOptions` is one option."""
 
 import os
 import sys
@@ -24,38 +24,47 @@ if TYPE_CHECKING:
 
 ANNOUNCE_HELP = "Name, address or multiaddr for others to dial, such as a router's that forwards the port. Repeatable."
 CHECKPOINT_DISK_HELP = "An auxiliary peer's disk space for older checkpoints; a third of the free space if left out."
-_MAX_DISK_GB = _MAX_MEMORY_GB = 1e6
+_MAX_DISK_GB = 1e6
 _MIN_MEMORY_GB = 0.1
-_MIN_MONTHLY_GB, _MAX_MONTHLY_GB = 0.001, 1e6
-_MONTHLY_HELP = "The most traffic in any 31 days, both ways together. The peer rests while that is used up."
-MEMORY_HELP = "The most memory to take; what is free if left out. Vectors that do not fit lie in files."
+_MAX_MEMORY_GB = 1e6
+_MIN_MONTHLY_GB = 0.001
+_MAX_MONTHLY_GB = 1e6
+_MONTHLY_HELP = "The most traffic in any 31 days, both ways together. The peer pauses while that is used up."
+MEMORY_HELP = "The most memory to take; what is free if left out. Vectors that do not fit are kept in files."
 FORWARD_HELP = "Ask the router to forward the port to this machine while it runs, by NAT-PMP or UPnP."
 _CLUSTER_HELP = "Be the gateway of a cluster's job that shares this folder. States that the job has no internet."
-_MACHINE_HELP = "shared: low priority, and rests for games and on battery; auto: shared without --data or a passport."
+_MACHINE_HELP = "shared: low priority, and pauses for games and on battery; auto: shared without --data or a passport."
 _LEVELS = ", ".join(map(levels.format_option, levels.LADDER))
 SANDBOX_HELP = f"Level of the trainer's sandbox: {_LEVELS}. The highest that works if left out."
 
 
 def parse_sandbox_level(text: str | None) -> str | None:
-    """The level that --sandbox names. Raises UsageError."""
-    level = None if text is None else levels.parse_level(text)
-    if text is not None and level is None:
+    """Return the level that `--sandbox` names, or None without that option. An unknown one is a `UsageError`."""
+    if text is None:
+        return None
+    level = levels.parse_level(text)
+    if level is None:
         raise UsageError(f"--sandbox {text!r} is no level: say one of {_LEVELS}")
     return level
 
 
-def _option(group: str, text: str, *names: str, **more: Any) -> Any:
-    return typer.Option(*names, help=text, rich_help_panel=group, **more)
+def _option(panel: str, text: str, *names: str, **settings: Any) -> Any:
+    return typer.Option(*names, help=text, rich_help_panel=panel, **settings)
 
 
-_run, _data, _trainer, _limits, _network, _disk, _output = (
-    partial(_option, group) for group in ("Run", "Data", "Trainer", "Limits", "Network", "Disk", "Output")
-)
+# Each of these declares an option in one panel of `--help`.
+_run = partial(_option, "Run")
+_data = partial(_option, "Data")
+_trainer = partial(_option, "Trainer")
+_limits = partial(_option, "Limits")
+_network = partial(_option, "Network")
+_disk = partial(_option, "Disk")
+_output = partial(_option, "Output")
 
 
 @dataclass(frozen=True, kw_only=True)
 class _FirstOptions:
-    """Those that `--help` lists before `TrainerOptions`: a dataclass begins with the fields of its last base."""
+    """The options that `--help` lists before `TrainerOptions`. A dataclass begins with the fields of its last base."""
 
     invite: Annotated[str | None, typer.Argument(help="As `tapestry bootstrap` or `tapestry invite` printed it.")] = (
         None
@@ -90,7 +99,7 @@ class _FirstOptions:
 
 @dataclass(frozen=True, kw_only=True)
 class PeerOptions(TrainerOptions, _FirstOptions):
-    """A peer's options as typed. The properties fill in those that follow from others."""
+    """A peer's options as they were typed. The properties derive the values that follow from them."""
 
     trainer: Annotated[str | None, _trainer("Command of your own script that calls swarm.join(); sandboxed.")] = None
     cluster: Annotated[Path | None, _trainer(_CLUSTER_HELP, metavar="DIR")] = None
@@ -114,7 +123,9 @@ class PeerOptions(TrainerOptions, _FirstOptions):
     state: Annotated[Path | None, _disk("State folder, one per peer; in ~/.local/state/tapestry if left out.")] = None
     data_disk: Annotated[float, _disk("Disk space for the run's text.", metavar="GB", min=0.001)] = DEFAULT_DISK_GB
     checkpoint_disk: Annotated[float | None, _disk(CHECKPOINT_DISK_HELP, metavar="GB")] = None
-    archive: Annotated[bool, _disk("Keep all rounds' results and state 0, to replay the run.", "--archive")] = False
+    archive: Annotated[
+        bool, _disk("Keep the initial weights and all rounds' results, to replay the run.", "--archive")
+    ] = False
 
     metrics: Annotated[str | None, _output("Serve metrics for Prometheus, such as at 127.0.0.1:9100.")] = None
     sink: Annotated[
@@ -126,25 +137,26 @@ class PeerOptions(TrainerOptions, _FirstOptions):
 
     @cached_property
     def invited(self) -> "Invite | None":
-        """The run and the addresses of all typed invites. Raises UsageError."""
-        from swarm.net.invite import (  # every command loads this file, and multiaddr is slow
-            Invite,
-            expand_invites,
-            is_invite,
-        )
+        """The run and the addresses of all typed invites, or None without any. A bad invite raises a `UsageError`."""
+        # Every command loads this file, and multiaddr is slow to import.
+        from swarm.net.invite import Invite, expand_invites, is_invite
 
-        ways = expand_invites(filter(is_invite, self.join or ()), invite=self.invite)
-        return None if ways.run_id is None else Invite(ways.run_id, ways.addresses)
+        expanded = expand_invites(filter(is_invite, self.join or ()), invite=self.invite)
+        return None if expanded.run_id is None else Invite(expanded.run_id, expanded.addresses)
 
     @property
     def addresses(self) -> tuple[str, ...]:
+        """All addresses through which to enter the run, whether they were typed or come from invites."""
         from swarm.net.invite import expand_invites
 
         return expand_invites(self.join or (), invite=self.invite).addresses
 
     @property
     def folder(self) -> Path:
-        return self.state or (place_of(self.invited.run_id) if self.invited else default_state())
+        """The state folder. A run that is joined by an invite has a default folder of its own."""
+        if self.state:
+            return self.state
+        return place_of(self.invited.run_id) if self.invited else default_state()
 
     @property
     def key_file(self) -> Path:
@@ -152,53 +164,67 @@ class PeerOptions(TrainerOptions, _FirstOptions):
 
     @property
     def takes_corpora(self) -> bool:
-        """Whether it trains on the run's own text."""
+        """Whether the peer trains on text that the run provides."""
         return not (self.data or self.no_trainer or self.cluster)
 
     @property
     def is_shared(self) -> bool:
-        is_volunteer = self.takes_corpora and not self.passport and os.environ.get("TAPESTRY_DEDICATED") != "1"
-        return is_volunteer if self.machine == "auto" else self.machine == "shared"
+        """Whether the machine's owner also uses it, so that the peer has to give way. Volunteers are assumed to."""
+        if self.machine != "auto":
+            return self.machine == "shared"
+        return self.takes_corpora and not self.passport and os.environ.get("TAPESTRY_DEDICATED") != "1"
 
     @property
     def unlabelled_data(self) -> Path | None:
-        """The data folder, if a person can be asked for its missing labels."""
-        is_asked = not (self.policy or self.yes or self.cluster) and sys.stdin and sys.stdin.isatty()
-        return self.data if self.data and is_asked and not os.path.lexists(self.data / POLICY_NAME) else None
+        """The data folder if it has no policy and a person can be asked for its labels, and otherwise None."""
+        can_ask = not (self.policy or self.yes or self.cluster) and sys.stdin and sys.stdin.isatty()
+        if self.data and can_ask and not os.path.lexists(self.data / POLICY_NAME):
+            return self.data
+        return None
 
     def country(self, known: Collection[str] = ()) -> str | None:
-        """The code of the typed country. Takes `known` and raises as `code_of`."""
+        """Return the code of `--jurisdiction`, if it was typed. See `code_of` for `known` and for the errors."""
         return None if self.jurisdiction is None else code_of(self.jurisdiction, "--jurisdiction", known)
 
     @property
     def upload_bps(self) -> int:
+        """The upload limit, or 0 for none."""
         return int(1e6 * (self.upload_limit or 0))
 
 
 def checkpoint_bytes(typed_gb: float | None) -> int | None:
-    """The value of `--checkpoint-disk`. Raises UsageError."""
-    if typed_gb is not None and not 0 <= typed_gb <= _MAX_DISK_GB:
+    """Convert `--checkpoint-disk` to bytes, or raise a `UsageError` if it is out of range."""
+    if typed_gb is None:
+        return None
+    if not 0 <= typed_gb <= _MAX_DISK_GB:
         raise UsageError(f"--checkpoint-disk {typed_gb:g}: give 0 to {_MAX_DISK_GB:,.0f} GB")
-    return None if typed_gb is None else round(typed_gb * 1e9)
+    return round(typed_gb * 1e9)
 
 
 def memory_limit_bytes(typed_gb: float | None) -> int | None:
-    """The value of `--memory-gb`. Raises UsageError."""
-    if typed_gb is not None and not _MIN_MEMORY_GB <= typed_gb <= _MAX_MEMORY_GB:
+    """Convert `--memory-gb` to bytes, or raise a `UsageError` if it is out of range."""
+    if typed_gb is None:
+        return None
+    if not _MIN_MEMORY_GB <= typed_gb <= _MAX_MEMORY_GB:
         raise UsageError(f"--memory-gb {typed_gb:g}: give {_MIN_MEMORY_GB:g} to {_MAX_MEMORY_GB:,.0f} GB")
-    return None if typed_gb is None else round(typed_gb * 1e9)
+    return round(typed_gb * 1e9)
 
 
 def monthly_bytes(typed_gb: float | None) -> int:
-    """The value of `--monthly-gb`; 0 for no cap. Raises UsageError."""
-    if typed_gb is not None and not _MIN_MONTHLY_GB <= typed_gb <= _MAX_MONTHLY_GB:
+    """Convert `--monthly-gb` to bytes, where 0 means no cap, or raise a `UsageError` if it is out of range."""
+    if typed_gb is None:
+        return 0
+    if not _MIN_MONTHLY_GB <= typed_gb <= _MAX_MONTHLY_GB:
         raise UsageError(f"--monthly-gb {typed_gb:g}: give {_MIN_MONTHLY_GB:g} to {_MAX_MONTHLY_GB:,.0f} GB")
-    return round((typed_gb or 0) * 1e9)
+    return round(typed_gb * 1e9)
 
 
 def parse_display_name(text: str | None) -> str | None:
-    """The name that --name gives; empty to withdraw one. Raises UsageError."""
-    name = None if text is None else display_names.normalise_name(text)
-    if name is not None and (fault := display_names.find_name_problem(name)) is not None:
-        raise UsageError(f"--name {fault}: type another name")
+    """Return the normalised `--name`, which is empty to withdraw a name. An unsuitable one raises a `UsageError`."""
+    if text is None:
+        return None
+    name = display_names.normalise_name(text)
+    problem = display_names.find_name_problem(name)
+    if problem is not None:
+        raise UsageError(f"--name {problem}: type another name")
     return name

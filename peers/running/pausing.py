@@ -1,4 +1,8 @@
-"""When a peer rests: outside its `--hours`, or after `tapestry pause`, which leaves a file in its state folder."""
+"""Parses `--hours`, and keeps the small files through which `tapestry pause` and `resume` talk to a running peer.
+
+These commands have no connection to the peer. They create or remove a file in its state folder, which the peer polls,
+and the peer reports back through two other files.
+"""
 
 import re
 import unicodedata
@@ -15,18 +19,18 @@ from swarm.text.escaping import shell_word
 
 _TIME = r"(\d{1,2})(?:[:.h]?(\d\d))?\s*(?:([ap])\.?m\.?|h)?"
 _SPAN = re.compile(rf"{_TIME}\s*(?:[-\u2010-\u2015\u2212~\u301c]|to)\s*{_TIME}")
-"""Word processors turn a hyphen into a dash, and Japanese has a wave for it."""
-_PAUSED = "paused"
+"""Matches a span of the day. Word processors turn a hyphen into a dash, and Japanese uses a wave dash."""
+_PAUSED_FILE = "paused"
 """This file exists while a volunteer needs the machine for something else."""
 IDLE_FILE = "rests"
-"""This file exists while the peer runs without a trainer. The peer writes it, `pause` reads it."""
-_LIMIT = "limit"
+"""This file exists while the peer has no trainer. The peer writes it, and `tapestry pause` reads it."""
+_LIMIT_FILE = "limit"
 """The peer keeps `Schedule.limit` in this file, also while it is paused."""
 
 
 @dataclass(frozen=True)
 class Hours:
-    """Local time from `reset_for_start` to `end`. The end may be on the next day."""
+    """A daily span of local time from `reset_for_start` to `end`. The end may be on the next day."""
 
     begin: time
     end: time
@@ -36,9 +40,11 @@ class Hours:
 
     @property
     def share_of_day(self) -> float:
-        return (self.end.hour - self.begin.hour + (self.end.minute - self.begin.minute) / 60) % 24 / 24
+        hours = self.end.hour - self.begin.hour + (self.end.minute - self.begin.minute) / 60
+        return (hours % 24) / 24
 
     def includes(self, now: datetime) -> bool:
+        """Return whether a moment falls within the span."""
         clock = now.time()
         if self.begin < self.end:
             return self.begin <= clock < self.end
@@ -46,12 +52,16 @@ class Hours:
 
 
 def parse_hours(text: str) -> Hours:
-    """Reads a span such as `22-7`, `22:30 - 06:45` or `10pm-7am`. Raises UsageError."""
-    found = _SPAN.fullmatch(unicodedata.normalize("NFKC", text).strip().lower())
+    """Parse a span such as `22-7`, `22:30 - 06:45` or `10pm-7am`, or raise a `UsageError`."""
+    match = _SPAN.fullmatch(unicodedata.normalize("NFKC", text).strip().lower())
     try:
-        if found is None or (found[3] is None) != (found[6] is None):  # "9-5pm" has two meanings
+        if match is None:
             raise ValueError
-        begin, end = _time(*found.group(1, 2, 3)), _time(*found.group(4, 5, 6))
+        begin_hour, begin_minute, begin_meridiem, end_hour, end_minute, end_meridiem = match.groups()
+        if (begin_meridiem is None) != (end_meridiem is None):  # "9-5pm" has two meanings.
+            raise ValueError
+        begin = _parse_time(begin_hour, begin_minute, begin_meridiem)
+        end = _parse_time(end_hour, end_minute, end_meridiem)
         if begin == end:
             raise ValueError
     except ValueError:
@@ -59,59 +69,73 @@ def parse_hours(text: str) -> Hours:
     return Hours(begin, end)
 
 
-def _time(hour: str, minute: str | None, half: str | None) -> time:
-    """`half` is "a" or "p". Raises ValueError."""
-    if not (1 <= int(hour) <= 12 if half else int(hour) <= 24):
+def _parse_time(hour_text: str, minute_text: str | None, meridiem: str | None) -> time:
+    """Return a time of day, or raise a `ValueError`. `meridiem` is "a", "p", or None for the 24-hour clock."""
+    hour = int(hour_text)
+    minute = int(minute_text or 0)
+    if meridiem is None:
+        if hour > 24:
+            raise ValueError
+        return time(hour % 24, minute)
+
+    if not 1 <= hour <= 12:
         raise ValueError
-    return time(int(hour) % 12 + 12 * (half == "p") if half else int(hour) % 24, int(minute or 0))
+    offset = 12 if meridiem == "p" else 0
+    return time(hour % 12 + offset, minute)
 
 
-def format_command(word: str, state: Path | None) -> str:
-    """The command line that reaches a peer from any folder. `state` is None for a default state folder."""
-    return f"tapestry {word}" + ("" if state is None else f" --state {shell_word(state.absolute())}")
+def format_command(name: str, state: Path | None) -> str:
+    """Return a command line that reaches a peer from any folder. `state` is None for a default state folder."""
+    if state is None:
+        return f"tapestry {name}"
+    return f"tapestry {name} --state {shell_word(state.absolute())}"
 
 
 def pause(state: Path) -> None:
-    """Asks the peer with this state folder to free the machine."""
-    (state / _PAUSED).touch()
+    """Ask the peer with this state folder to free the machine."""
+    (state / _PAUSED_FILE).touch()
 
 
 def resume(state: Path) -> bool:
-    """Lets the peer go on. Returns whether it was paused."""
+    """Let the peer continue, and return whether it was paused."""
     was_paused = is_paused(state)
-    (state / _PAUSED).unlink(missing_ok=True)
+    (state / _PAUSED_FILE).unlink(missing_ok=True)
     return was_paused
 
 
 def is_paused(state: Path) -> bool:
-    return (state / _PAUSED).exists()
+    """Return whether a pause has been requested."""
+    return (state / _PAUSED_FILE).exists()
 
 
 def is_idle(state: Path) -> bool:
-    """Whether the peer has no trainer now."""
+    """Return whether the peer has reported that it has no trainer now."""
     return (state / IDLE_FILE).exists()
 
 
-def read_limit(state: Path) -> tuple[str, str]:
-    with suppress(OSError, msgspec.DecodeError):
-        return msgspec.json.decode((state / _LIMIT).read_bytes(), type=tuple[str, str])
-    return "", ""
-
-
-def save_limit(state: Path, limit: tuple[str, str]) -> None:
-    if limit != read_limit(state):
-        with suppress(StateError):  # a peer may rest with a full disk
-            replace_file(state / _LIMIT, [msgspec.json.encode(limit)])
-
-
-def reset_for_start(state: Path) -> None:
-    """Ends a pause when a peer starts: a volunteer who types the command again wants the machine to work."""
-    resume(state)
-    save_idle(state, idle=True)
-
-
 def save_idle(state: Path, *, idle: bool) -> None:
+    """Report whether the peer has no trainer now."""
     if idle:
         (state / IDLE_FILE).touch()
     else:
         (state / IDLE_FILE).unlink(missing_ok=True)
+
+
+def read_limit(state: Path) -> tuple[str, str]:
+    """Return why the peer would idle even without a pause, and until when. Either may be empty."""
+    with suppress(OSError, msgspec.DecodeError):
+        return msgspec.json.decode((state / _LIMIT_FILE).read_bytes(), type=tuple[str, str])
+    return "", ""
+
+
+def save_limit(state: Path, limit: tuple[str, str]) -> None:
+    """Save what `read_limit` returns, if it has changed."""
+    if limit != read_limit(state):
+        with suppress(StateError):  # A peer may idle with a full disk.
+            replace_file(state / _LIMIT_FILE, [msgspec.json.encode(limit)])
+
+
+def reset_for_start(state: Path) -> None:
+    """End any pause when a peer starts, because a volunteer who types the command again wants the machine to work."""
+    resume(state)
+    save_idle(state, idle=True)

@@ -1,4 +1,9 @@
-"""Runs a peer from its checked options to its end. Read this file first."""
+"""Runs a peer from its checked options to its end. Read this file first.
+
+`run` prepares the settings of the node and the trainer, and asks for the user's consent. It then hands over to
+`Schedule`, which starts a `supervisor.Peer` whenever the machine is free, and stops it whenever the machine is needed
+for something else.
+"""
 
 import threading
 from collections.abc import Callable, Sequence
@@ -8,8 +13,9 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
+from peers.machine.accelerator import Device
 from peers.machine.contention import Contention
-from peers.machine.fit import check_fit
+from peers.machine.fit import Planned, check_fit
 from peers.models.hub import has_weights
 from peers.models.initial_state_file import write_initial_state_from_weights
 from peers.running import by_invite, cluster, configs, consent, pausing, state_folders, status, supervisor
@@ -26,6 +32,7 @@ from swarm.charter.model import Model
 from swarm.clock import pause_s, process_s, unix_s
 from swarm.errors import CharterError, NetworkError, StateError, UsageError
 from swarm.identity.key import Identity
+from swarm.identity.peer_id import PeerId
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.data_cap import DataCap
 from swarm.node.lifecycle.paths import CHARTER_NAME
@@ -35,255 +42,385 @@ from swarm.node.lifecycle.state_lock import StateLock
 from swarm.sandbox.start import TEMPORARY
 
 FREE_WITHIN_S = 3.0
-"""A paused trainer has so long to end its step. Then it is killed, which frees the accelerator's memory."""
+"""A paused trainer has this long to end its step. Then it is killed, which frees the accelerator's memory."""
 _LOOK_EVERY_S = 0.25
-_CUT_OFF_FROM = 0.99
-"""Share of the data cap at which even a hand-over ends."""
+_HARD_STOP_SHARE = 0.99
+"""The share of the data cap at which the peer stops even in the middle of handing its vote over."""
+
+Listener = Callable[[events.Stamped], None]
 
 
-class _PlannedAnewError(Exception):
+class _SettingsOutdatedError(Exception):
     """The charter, which the node has just fetched, calls for other settings than the peer was started with."""
 
 
-def run(options: PeerOptions, screen: Screen, listeners: Sequence[Callable[[events.Stamped], None]]) -> Path | None:
-    """Returns the folder of the exported Shared Base, if any. Raises a TapestryError that names the remedy."""
-    state, charter = options.folder, options.folder / CHARTER_NAME
-    hours = None if options.hours is None else parse_hours(options.hours)
-    cap = None if options.monthly_gb is None else DataCap(state, monthly_bytes(options.monthly_gb))
-    schedule = Schedule(state, hours, screen.show_idle, pausing.format_command("resume", options.state), cap)
-    schedule.power = PowerManager(screen.warn, hours)
-    text = configs.read_local_text(options)  # a refusal leaves no state folder
-    is_compared = False
+def run(options: PeerOptions, screen: Screen, listeners: Sequence[Listener]) -> Path | None:
+    """Take part in a run until it ends or the user stops the peer, and pass every event to the listeners.
 
-    def compare() -> Charter | None:
-        if rules := _rules(charter):
-            cluster.check_run(options, rules)
-            screen.warn(check_fit(charter, planned))
-            consent.report_disk_wear(rules, planned, screen)
-        return rules
+    Returns:
+        The folder of the exported Shared Base, if there is one.
 
-    def see(stamped: events.Stamped) -> None:
-        nonlocal is_compared
+    Raises:
+        TapestryError: The peer cannot start or has failed. The message names the remedy.
+    """
+    return _Session(options, screen, listeners).run()
+
+
+class _Session:
+    """One invocation of `tapestry join`, whose settings are refined as it learns about the machine and the run."""
+
+    # These are set by `run`, once the state folder is locked.
+    _node: NodeConfig
+    _training: supervisor.TrainerLaunch
+    _device: Device
+    _planned: Planned
+
+    def __init__(self, options: PeerOptions, screen: Screen, listeners: Sequence[Listener]) -> None:
+        self._options = options
+        self._screen = screen
+        self._listeners = listeners
+        self._state = options.folder
+        self._charter_file = self._state / CHARTER_NAME
+        self._is_charter_checked = False
+
+        hours = None if options.hours is None else parse_hours(options.hours)
+        self._cap = None if options.monthly_gb is None else DataCap(self._state, monthly_bytes(options.monthly_gb))
+        resume_command = pausing.format_command("resume", options.state)
+        self._schedule = Schedule(self._state, hours, screen.show_idle, resume_command, self._cap)
+        self._schedule.power = PowerManager(screen.warn, hours)
+
+        # This comes before the lock, so that unusable text leaves no state folder behind.
+        self._text = configs.read_local_text(options)
+
+    def run(self) -> Path | None:
+        """Lock the state folder, prepare the peer, and run it on its schedule."""
+        schedule = self._schedule
+        lock = state_folders.lock(self._state) if self._options.invited else StateLock(self._state)
+        with lock, ExitStack() as early_processes:
+            pausing.reset_for_start(self._state)
+            pausing.save_limit(self._state, schedule.limit())
+            status.save_idle_reason(self._state, "")
+
+            first_peer: Peer | None = self._prepare_first_peer(lock, early_processes)
+            stop_on_signals(self._stop)
+            if schedule.reason_to_idle():
+                early_processes.close()  # They hold memory that an idle machine should free.
+                first_peer = None
+            with self._screen, schedule.power.watching(), suppress(_SettingsOutdatedError):
+                return schedule.run(first_peer, self._new_peer)
+
+            # The node has fetched a charter that needs other settings, so start again with those.
+            charter = files.read(self._charter_file).charter
+            self._node, self._training = configs.adapt_to_charter(self._node, self._training, self._planned, charter)
+            consent.ask_for_consent(self._options, charter, self._planned, self._screen)
+            with self._screen, schedule.power.watching():
+                return schedule.run(None, self._new_peer)
+
+    def _prepare_first_peer(self, lock: StateLock, early_processes: ExitStack) -> Peer:
+        """Work out all settings, ask for consent, and return the peer that runs first.
+
+        The preflight process, the accelerator and the trainer each take seconds to start, so they start side by side,
+        before the user has agreed. Closing `early_processes` ends them.
+        """
+        options = self._options
+        peer_id = Identity.load_or_make(options.key_file).peer_id
+        self._node = configs.node_config(options, lock.descriptor)
+        preflight = None
+        if options.invited:
+            preflight = early_processes.enter_context(by_invite.start_preflight(options, self._node))
+
+        self._training, self._device, self._planned = configs.trainer_config(options, peer_id, self._text)
+        _show_sandbox_and_omissions(options, self._training, self._text, self._screen)
+        if options.is_shared:
+            self._watch_for_contention()
+
+        early_peer = None
+        if preflight is not None and self._text is None:
+            early_peer = supervisor.Peer(self._node, self._training, self._on_event, preflight)
+            early_processes.callback(early_peer.abandon)
+            early_peer.begin()
+
+        self._ask_for_consent(preflight, peer_id)
+        self._show_hints()
+        self._is_charter_checked = self._charter_file.exists()
+        self._prepare_local_files()
+
+        devices_before = self._training.options.devices
+        charter = _try_read_charter(self._charter_file)
+        if charter:
+            self._node, self._training = configs.adapt_to_charter(self._node, self._training, self._planned, charter)
+        if early_peer is not None and self._training.options.devices != devices_before:
+            early_processes.close()  # Its trainer has started on all devices, which this charter does not suit.
+            early_peer = None
+            preflight = None
+
+        peer = early_peer or supervisor.Peer(self._node, self._training, self._on_event, preflight)
+        peer.settings = self._node
+        return peer
+
+    def _watch_for_contention(self) -> None:
+        """Start the thread that notices when the owner needs the machine, for example for a game."""
+        choices = self._training.options
+        card_bytes = choices.device_bytes if choices.on_accelerator else 0
+        contention = Contention(card_bytes, self._device.uuids[: choices.ranks], self._schedule.is_off_duty)
+        self._schedule.contention = contention
+        trainer_files = (self._state / TEMPORARY, self._state / pausing.IDLE_FILE)
+        threading.Thread(target=contention.watch, args=trainer_files, daemon=True).start()
+
+    def _ask_for_consent(self, preflight: PreflightProcess | None, peer_id: PeerId) -> None:
+        """Show what the run will cost, as far as it is known, and end the command if the user declines."""
+        options = self._options
+        if preflight is not None:
+            self._node = by_invite.enter(options, self._node, preflight, self._device, self._planned, self._screen)
+            if options.data is not None:
+                self._reread_policy(peer_id)
+        elif self._charter_file.exists():
+            charter = self._check_charter()
+            if charter:
+                consent.ask_for_consent(options, charter, self._planned, self._screen)
+        consent.remember_name(self._state, options.name)  # Only now has the volunteer agreed.
+
+    def _reread_policy(self, peer_id: PeerId) -> None:
+        """Follow changes that were made to the data policy while the peer waited for an answer."""
+        old = self._text
+        new = configs.read_local_text(self._options)
+        self._text = new
+        if old and new and (new.allowed, new.dp) != (old.allowed, old.dp):
+            self._training, self._device, self._planned = configs.trainer_config(self._options, peer_id, new)
+            self._screen.show_sandbox(self._training.sandbox, has_text=True)
+
+    def _show_hints(self) -> None:
+        screen = self._screen
+        if self._cap is not None:
+            used = format_size(self._cap.used_bytes())
+            screen.say(f"traffic in the last 31 days: {used} of {format_size(self._cap.monthly_bytes)}")
+        # With --state the command is long, and the live display would break it into lines.
+        if self._options.state and (self._options.invited or screen.console.is_terminal):
+            screen.say(screen.how_to_stop, "dim")
+
+    def _prepare_local_files(self) -> None:
+        """Read the peer's own text, and take the initial weights from `--adopt` to spare their download."""
+        if self._text is not None:
+            self._node, self._training = self._text.add_to(self._node, self._training, self._screen)
+
+        adopted = self._training.adopted
+        if adopted and has_weights(adopted):
+            model = _look_up_model(self._node, self._training.hidden)
+            if model:
+                write_initial_state_from_weights(adopted, model, self._state, self._screen.say)
+
+    def _check_charter(self) -> Charter | None:
+        """Check that this machine suits the stored charter, and return the charter if it can be read."""
+        charter = _try_read_charter(self._charter_file)
+        if charter:
+            cluster.check_run(self._options, charter)
+            self._screen.warn(check_fit(self._charter_file, self._planned))
+            consent.report_disk_wear(charter, self._planned, self._screen)
+        return charter
+
+    def _on_event(self, stamped: events.Stamped) -> None:
+        """Pass an event on. A newly fetched charter is checked here, before the node downloads the model."""
         is_outdated = False
-        if isinstance(stamped.event, events.CharterReady) and not is_compared:  # before the model is downloaded
-            is_compared = True
-            if rules := compare():
-                is_outdated = configs.adapt_to_charter(node, training, planned, rules) != (node, training)
-        schedule.contention.has_stepped |= isinstance(stamped.event, events.TrainingProgress)
-        for listener in listeners:
+        if isinstance(stamped.event, events.CharterReady) and not self._is_charter_checked:
+            self._is_charter_checked = True
+            charter = self._check_charter()
+            if charter:
+                needed = configs.adapt_to_charter(self._node, self._training, self._planned, charter)
+                is_outdated = needed != (self._node, self._training)
+
+        if isinstance(stamped.event, events.TrainingProgress):
+            self._schedule.contention.has_stepped = True
+        for listener in self._listeners:
             listener(stamped)
         if is_outdated:
-            raise _PlannedAnewError
+            raise _SettingsOutdatedError
 
-    def stop() -> None:
-        screen.show_stopping()
-        schedule.stop()
+    def _stop(self) -> None:
+        self._screen.show_stopping()
+        self._schedule.stop()
 
-    def another() -> supervisor.Peer:
-        return supervisor.Peer(replace(node, began_s=process_s()), training, see)
-
-    with state_folders.lock(state) if options.invited else StateLock(state) as lock, ExitStack() as early:
-        pausing.reset_for_start(state)
-        pausing.save_limit(state, schedule.limit())
-        status.save_idle_reason(state, "")
-        me = Identity.load_or_make(options.key_file).peer_id
-        node = configs.node_config(options, lock.descriptor)
-        # The scout, the accelerator and the trainer each take seconds to start, so they start side by side.
-        scout = early.enter_context(by_invite.start_preflight(options, node)) if options.invited else None
-        training, device, planned = configs.trainer_config(options, me, text)
-        if not options.no_trainer:
-            screen.show_sandbox(training.sandbox, has_text=text is not None)
-        _say_what_is_left_out(text, screen)
-        if options.is_shared:
-            card_bytes = training.options.device_bytes if training.options.on_accelerator else 0
-            schedule.contention = Contention(card_bytes, device.uuids[: training.options.ranks], schedule.is_off_duty)
-            files_of_trainer = state / TEMPORARY, state / pausing.IDLE_FILE
-            threading.Thread(target=schedule.contention.watch, args=files_of_trainer, daemon=True).start()
-        first = None
-        if scout is not None and text is None:
-            first = supervisor.Peer(node, training, see, scout)
-            early.callback(first.abandon)
-            first.begin()
-        if scout is not None:
-            node = by_invite.enter(options, node, scout, device, planned, screen)
-            if options.data is not None:  # the policy may have changed while the peer waited for an answer
-                before, text = text, configs.read_local_text(options)
-                if before and text and (text.allowed, text.dp) != (before.allowed, before.dp):
-                    training, device, planned = configs.trainer_config(options, me, text)
-                    screen.show_sandbox(training.sandbox, has_text=True)
-        elif charter.exists() and (rules := compare()):
-            consent.ask_for_consent(options, rules, planned, screen)
-        consent.remember_name(state, options.name)  # only now has the volunteer agreed
-        if cap is not None:
-            screen.say(
-                f"traffic in the last 31 days: {format_size(cap.used_bytes())} of {format_size(cap.monthly_bytes)}"
-            )
-        if options.state and (options.invited or screen.console.is_terminal):  # live lines break so long a command
-            screen.say(screen.how_to_stop, "dim")
-        is_compared = charter.exists()
-        if text is not None:
-            node, training = text.add_to(node, training, screen)
-        if training.adopted and has_weights(training.adopted) and (model := _model_of(node, training.hidden)):
-            write_initial_state_from_weights(training.adopted, model, state, screen.say)
-        ranks = training.options.devices
-        if rules := _rules(charter):
-            node, training = configs.adapt_to_charter(node, training, planned, rules)
-        if first is not None and training.options.devices != ranks:  # its trainer has begun on all devices
-            early.close()
-            first = scout = None
-        first = first or supervisor.Peer(node, training, see, scout)
-        first.settings = node
-        stop_on_signals(stop)
-        if schedule.reason_to_idle():
-            early.close()  # scout and trainer hold memory that a resting machine should free
-            first = None
-        with screen, schedule.power.watching(), suppress(_PlannedAnewError):
-            return schedule.run(first, another)
-        rules = files.read(charter).charter
-        node, training = configs.adapt_to_charter(node, training, planned, rules)
-        consent.ask_for_consent(options, rules, planned, screen)
-        with screen, schedule.power.watching():
-            return schedule.run(None, another)
+    def _new_peer(self) -> Peer:
+        return supervisor.Peer(replace(self._node, began_s=process_s()), self._training, self._on_event)
 
 
 def ask_to_take_part(options: PeerOptions, screen: Screen) -> None:
-    """Only the checks and questions of a start by invite. The state folder keeps the answers. Raises as `run`."""
+    """Make only the checks and ask only the questions of a start by invite, for `tapestry service install`.
+
+    The state folder keeps the answers. The errors are those of `run`.
+    """
     text = configs.read_local_text(options)
     if options.hours is not None:
         parse_hours(options.hours)
+
     with state_folders.lock(options.folder) as lock:
-        me, node = Identity.load_or_make(options.key_file).peer_id, configs.node_config(options, lock.descriptor)
-        with by_invite.start_preflight(options, node) as scout:
-            training, device, planned = configs.trainer_config(options, me, text)
-            if not options.no_trainer:
-                screen.show_sandbox(training.sandbox, has_text=text is not None)
-            _say_what_is_left_out(text, screen)
-            by_invite.enter(options, node, scout, device, planned, screen)
+        peer_id = Identity.load_or_make(options.key_file).peer_id
+        node = configs.node_config(options, lock.descriptor)
+        with by_invite.start_preflight(options, node) as preflight:
+            training, device, planned = configs.trainer_config(options, peer_id, text)
+            _show_sandbox_and_omissions(options, training, text, screen)
+            by_invite.enter(options, node, preflight, device, planned, screen)
         consent.remember_name(options.folder, options.name)
 
 
-def _say_what_is_left_out(text: configs.OwnText | configs.JobText | None, screen: Screen) -> None:
-    """Comes before any question, because the answer may depend on it."""
+def _show_sandbox_and_omissions(
+    options: PeerOptions,
+    training: supervisor.TrainerLaunch,
+    text: configs.OwnText | configs.JobText | None,
+    screen: Screen,
+) -> None:
+    """Show the sandbox and the omitted files. Call this before any question, as the answer may depend on it."""
+    if not options.no_trainer:
+        screen.show_sandbox(training.sandbox, has_text=text is not None)
     if isinstance(text, configs.OwnText) and text.choice.has_remarks:
         screen.show_data_selection(text.choice)
 
 
-def _rules(path: Path) -> Charter | None:
-    """None if the node has yet to fetch the charter, or will report what is wrong with it."""
+def _try_read_charter(path: Path) -> Charter | None:
+    """Return the stored charter, or None if the node has yet to fetch it or will report what is wrong with it."""
     with suppress(CharterError, UsageError):
         return files.read(path).charter
     return None
 
 
-def _model_of(node: NodeConfig, hidden: Sequence[Path]) -> Model | None:
-    """The run's model, before the node has started. None if the charter cannot be had."""
-    charter = Path(node.state) / CHARTER_NAME
-    with suppress(NetworkError, CharterError, UsageError), ExitStack() as look:  # the node reports these
-        if not charter.exists():
-            look.callback(charter.unlink, missing_ok=True)  # the node must say that it trusts on first use
-            look.enter_context(PreflightProcess(node, hidden)).found()
-        return files.read(charter).charter.model
+def _look_up_model(node: NodeConfig, hidden: Sequence[Path]) -> Model | None:
+    """Return the run's model before the node has started, or None if the charter cannot be obtained."""
+    charter_file = Path(node.state) / CHARTER_NAME
+    with suppress(NetworkError, CharterError, UsageError), ExitStack() as stack:  # The node will report these.
+        if not charter_file.exists():
+            # Remove the fetched charter again, so that the node itself reports that it trusts it on first use.
+            stack.callback(charter_file.unlink, missing_ok=True)
+            stack.enter_context(PreflightProcess(node, hidden)).found()
+        return files.read(charter_file).charter.model
     return None
 
 
 class Schedule:
-    """Runs a peer whenever this machine is free. It leaves for a pause, a game, a suspend, its hours or its cap.
+    """Runs a peer whenever this machine is free.
 
-    `run` blocks until the last round or until `stop`. A signal handler may call `stop`.
+    The peer leaves the run and the machine idles for a pause, a game or a suspend, outside `--hours`, and while the
+    data cap is used up. `run` blocks until the last round or until `stop`, which a signal handler may call.
+
+    Args:
+        show: Displays what the machine does while no peer runs.
+        resume: The command line that ends a pause of this peer.
     """
 
     def __init__(
         self, state: Path, hours: Hours | None, show: Callable[[str], None], resume: str, cap: DataCap | None = None
     ) -> None:
-        """`resume` is the command line that ends a pause of this peer."""
-        self._state, self._hours, self._show, self._resume = state, hours, show, resume
+        self._state = state
+        self._hours = hours
+        self._show = show
+        self._resume = resume
         self._cap = cap
         self.contention = Contention()
         self.power = PowerManager()
         self._peer: Peer | None = None
         self._is_stopped = False
-        self._leaves_to_rest = False
+        self._is_leaving_to_idle = False
 
     def stop(self) -> None:
-        # The peer would take a first Ctrl+C for a second one, and cut its hand-over off.
-        is_leaving = self._leaves_to_rest and not self._is_stopped
+        """Stop the peer for good. A second call stops it at once."""
+        # A peer that is already leaving would take the first Ctrl+C for a second one, and cut its hand-over off.
+        is_already_leaving = self._is_leaving_to_idle and not self._is_stopped
         self._is_stopped = True
-        if self._peer is not None and not is_leaving:
+        if self._peer is not None and not is_already_leaving:
             self._peer.stop(self.power.trainer_limit_on_stop_s)
 
     def reason_to_idle(self) -> str:
-        """Empty if this machine may work now."""
-        pausing.save_limit(self._state, limit := self.limit())
+        """Return why this machine may not work now, or an empty string if it may."""
+        limit = self.limit()
+        pausing.save_limit(self._state, limit)
         if pausing.is_paused(self._state):
-            return f"paused: this machine is free; `{self._resume}` goes on"
-        return self.power.reason or limit[0]
+            return f"paused: this machine is free; `{self._resume}` resumes it"
+        limit_reason, _ = limit
+        return self.power.reason or limit_reason
 
     def limit(self) -> tuple[str, str]:
-        """Any reason to rest besides a pause, and the day or time of its end if that is known."""
-        return self._planned_rest() or (self.contention.reason, "")
+        """Return the reason to idle that the cap, the hours or a game gives, and when it ends. Either may be empty."""
+        return self._planned_limit() or (self.contention.reason, "")
 
     def is_off_duty(self) -> bool:
-        """Whether the peer rests whatever its GPU does: for a pause, a suspend, a shutdown, its hours or its cap."""
-        return pausing.is_paused(self._state) or bool(self.power.reason) or self._planned_rest() is not None
+        """Return whether the peer idles whatever its GPU does: for a pause, a suspend, a shutdown, its hours or cap."""
+        return pausing.is_paused(self._state) or bool(self.power.reason) or self._planned_limit() is not None
 
-    def _planned_rest(self) -> tuple[str, str] | None:
+    def _planned_limit(self) -> tuple[str, str] | None:
         """Return the `limit` that the cap or the hours set now, if any."""
-        try:
-            if self._cap is not None and (day := self._cap.rests_until()):
+        if self._cap is not None:
+            try:
+                day = self._cap.rests_until()
+            except StateError as error:
+                return f"resting: {error}", ""
+            if day:
                 size = format_size(self._cap.monthly_bytes)
                 return f"resting until {day}: the {size} of --monthly-gb are used up", str(day)
-        except StateError as error:
-            return f"resting: {error}", ""
+
         if self._hours is not None and not self._hours.includes(datetime.fromtimestamp(unix_s())):
-            at = f"{self._hours.begin:%H:%M}"
-            return f"resting until {at}: its hours are {self._hours}", at
+            start = f"{self._hours.begin:%H:%M}"
+            return f"resting until {start}: its hours are {self._hours}", start
         return None
 
-    def run(self, first: Peer | None, another: Callable[[], Peer]) -> Path | None:
-        """Runs `first`, and `another` after each rest. Returns the exported Shared Base. Raises as `Peer.run`."""
-        self._peer, exported = first, None
+    def run(self, first: Peer | None, new_peer: Callable[[], Peer]) -> Path | None:
+        """Run `first`, and a new peer after each idle period. Return the folder of the exported Shared Base, if any.
+
+        The errors are those of `Peer.run`.
+        """
+        self._peer = first
+        exported = None
         while not self._is_stopped:
             if self._peer is not None:
                 pausing.save_idle(self._state, idle=False)
-                if not self._ends_for_a_rest(self._peer) or self._is_stopped:
-                    return self._peer.exported
+                has_left_to_idle = self._run_peer(self._peer)
+                exported = self._peer.exported
+                if not has_left_to_idle or self._is_stopped:
+                    return exported
                 pausing.save_idle(self._state, idle=True)
-                self._peer, exported = None, self._peer.exported
-            elif reason := self.reason_to_idle():
+                self._peer = None
+                continue
+
+            reason = self.reason_to_idle()
+            if reason:
                 self._show(reason)
                 status.save_idle_reason(self._state, reason)
                 pause_s(_LOOK_EVERY_S)
             else:
                 self._show("starting")
                 status.save_idle_reason(self._state, "")
-                self._peer = another()
+                self._peer = new_peer()
         return exported
 
-    def _ends_for_a_rest(self, peer: Peer) -> bool:
-        """Runs one peer to its end."""
+    def _run_peer(self, peer: Peer) -> bool:
+        """Run one peer to its end, and return whether it ended only because the machine has to idle."""
         has_ended = threading.Event()
-
-        def watch() -> None:
-            while not self.reason_to_idle() or self._is_stopped:
-                if has_ended.wait(_LOOK_EVERY_S):
-                    return
-            self._leaves_to_rest, is_paused = True, pausing.is_paused(self._state) or self.contention.reason
-            peer.stop(FREE_WITHIN_S if is_paused else None)
-            # A voter's node may hand over for longer. On a busy machine even a killed trainer takes seconds to end.
-            while is_paused and not has_ended.wait(_LOOK_EVERY_S):
-                if peer.is_machine_free:
-                    pausing.save_idle(self._state, idle=True)
-                    break
-            with suppress(StateError):
-                while self._cap is not None and not has_ended.wait(_LOOK_EVERY_S):
-                    if self._cap.used_bytes() >= _CUT_OFF_FROM * self._cap.monthly_bytes:
-                        peer.stop()  # the second call ends it at once
-
-        threading.Thread(target=watch, daemon=True).start()
+        threading.Thread(target=self._stop_when_idle_is_due, args=(peer, has_ended), daemon=True).start()
         try:
             with self.power.attending(peer):
                 peer.run()
         finally:
             has_ended.set()
-        rests, self._leaves_to_rest = self._leaves_to_rest, False
-        return rests
+
+        has_left_to_idle = self._is_leaving_to_idle
+        self._is_leaving_to_idle = False
+        return has_left_to_idle
+
+    def _stop_when_idle_is_due(self, peer: Peer, has_ended: threading.Event) -> None:
+        """Wait in a thread for a reason to idle, then stop the peer and follow it until it has ended."""
+        while not self.reason_to_idle() or self._is_stopped:
+            if has_ended.wait(_LOOK_EVERY_S):
+                return
+
+        is_machine_wanted = pausing.is_paused(self._state) or self.contention.reason
+        self._is_leaving_to_idle = True
+        peer.stop(FREE_WITHIN_S if is_machine_wanted else None)
+
+        # Report the machine as free as soon as the trainer is gone, because a voter's node may hand over for longer.
+        # On a busy machine, even a killed trainer takes seconds to end.
+        while is_machine_wanted and not has_ended.wait(_LOOK_EVERY_S):
+            if peer.is_machine_free:
+                pausing.save_idle(self._state, idle=True)
+                break
+
+        with suppress(StateError):
+            while self._cap is not None and not has_ended.wait(_LOOK_EVERY_S):
+                if self._cap.used_bytes() >= _HARD_STOP_SHARE * self._cap.monthly_bytes:
+                    peer.stop()  # This second call ends it at once.

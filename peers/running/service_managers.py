@@ -1,6 +1,7 @@
 """Keeps a command running for one user, without root: as a systemd user unit, or as a launchd agent on macOS.
 
-The manager's file is the only record of the service. Its working directory is the peer's state folder.
+The manager's file is the only place where the service is recorded. Its working directory is the peer's state folder.
+`Systemd` and `Launchd` have the same methods, which are documented in the first.
 """
 
 import os
@@ -22,10 +23,11 @@ from swarm.text.escaping import shell_word
 
 RESTART_S = 10
 START_AGAIN = os.EX_TEMPFAIL
-"""The exit code of a peer that a signal has stopped. Unless the manager has sent that signal, it starts the peer."""
+"""The exit code of a peer that a signal has stopped. The manager restarts the peer unless it sent the signal itself."""
 _STOP_S = 900
 """A voter needs its libp2p daemon, and up to a round, to hand its vote over. A shutdown allows less: see `power`."""
-_WSL = """Windows ends WSL2 when its last terminal closes. To keep it running, put this into %UserProfile%\\.wslconfig:
+_WSL_ADVICE = """\
+Windows ends WSL2 when its last terminal closes. To keep it running, put this into %UserProfile%\\.wslconfig:
   [general]
   instanceIdleTimeout=-1
 To start it whenever you sign in to Windows, type this in PowerShell:
@@ -33,14 +35,19 @@ To start it whenever you sign in to Windows, type this in PowerShell:
 
 
 class Systemd:
+    """The peer's service as a user unit of systemd."""
+
     log = "`journalctl --user-unit tapestry`"
+    """Where the user finds the service's output."""
 
     def __init__(self) -> None:
         self.file = Unix().user_config_path / "systemd/user/tapestry.service"
         self._is_wsl = is_wsl()
 
     def check(self) -> None:
-        if failure := _failure("systemctl", "--user", "show", "--property=Version"):
+        """Raise a `StateError` with a remedy if the manager is not running for this user."""
+        failure = _try_command("systemctl", "--user", "show", "--property=Version")
+        if failure:
             remedy = "If the machine has systemd, log in as this user, without su or sudo"
             if self._is_wsl:
                 remedy = "Write systemd=true below [boot] in /etc/wsl.conf, and type `wsl --shutdown` in PowerShell"
@@ -50,6 +57,9 @@ class Systemd:
             )
 
     def definition(self, command: Sequence[str], environment: Mapping[str, str], state: Path) -> bytes:
+        """Return the content of the manager's file for a service that runs `command`."""
+        variables = " ".join(_quote_for_systemd(f"{name}={value}") for name, value in environment.items())
+        arguments = " ".join(map(_quote_for_systemd, command[1:])).replace("$", "$$")
         # No Protect* options: in a user unit they would take the namespaces that the trainer's sandbox needs.
         # A nice value counts only within a control group, so the unit itself gets a tenth of a game's weight.
         return f"""[Unit]
@@ -58,8 +68,8 @@ StartLimitIntervalSec=0
 
 [Service]
 WorkingDirectory={str(state).replace("%", "%%")}/
-Environment={" ".join(_quoted(f"{name}={value}") for name, value in environment.items())}
-ExecStart={_quoted(command[0])} {" ".join(map(_quoted, command[1:])).replace("$", "$$")}
+Environment={variables}
+ExecStart={_quote_for_systemd(command[0])} {arguments}
 KillMode=mixed
 TimeoutStopSec={_STOP_S}
 Restart=on-failure
@@ -74,32 +84,41 @@ WantedBy=default.target
 """.encode()
 
     def state(self) -> Path | None:
+        """Return the state folder of the installed service, or None if there is no service."""
         with suppress(FileNotFoundError):
-            if found := re.search(rb"^WorkingDirectory=(/.*)", self.file.read_bytes(), re.MULTILINE):
-                return Path(os.fsdecode(found[1]).replace("%%", "%"))
+            match = re.search(rb"^WorkingDirectory=(/.*)", self.file.read_bytes(), re.MULTILINE)
+            if match:
+                return Path(os.fsdecode(match[1]).replace("%%", "%"))
         return None
 
     def is_active(self) -> bool:
-        return not _failure("systemctl", "--user", "is-active", self.file.name)
+        return not _try_command("systemctl", "--user", "is-active", self.file.name)
 
     def enable(self) -> None:
-        _call("systemctl", "--user", "enable", "--now", str(self.file))
+        """Start the service now and in future."""
+        _run_command("systemctl", "--user", "enable", "--now", str(self.file))
 
     def stop(self) -> None:
-        _call("systemctl", "--user", "stop", self.file.name)
+        """Stop the service, and wait until it has ended."""
+        _run_command("systemctl", "--user", "stop", self.file.name)
 
     def disable(self) -> None:
-        _call("systemctl", "--user", "disable", "--now", self.file.name)
+        """Stop the service before its file is removed."""
+        _run_command("systemctl", "--user", "disable", "--now", self.file.name)
 
     def outlast_logout(self) -> str:
-        """Returns what the user should know, or still has to do."""
-        text = "It goes on when you log out, and starts when the machine boots."
-        if _failure("loginctl", "--no-ask-password", "enable-linger", str(os.getuid())):
+        """Try to keep the service running after a logout. Return what the user should know, or still has to do."""
+        text = "It keeps running when you log out, and starts when the machine boots."
+        if _try_command("loginctl", "--no-ask-password", "enable-linger", str(os.getuid())):
             text = f"It runs only while you are logged in, until you type `sudo loginctl enable-linger {os.getuid()}`."
-        return f"{text}\n{_WSL.format(name=os.environ.get('WSL_DISTRO_NAME', 'Ubuntu'))}" if self._is_wsl else text
+        if self._is_wsl:
+            text += "\n" + _WSL_ADVICE.format(name=os.environ.get("WSL_DISTRO_NAME", "Ubuntu"))
+        return text
 
 
 class Launchd:
+    """The peer's service as an agent of launchd."""
+
     label = "tapestry.peer"
     log = "service.log in its state folder"
 
@@ -108,7 +127,8 @@ class Launchd:
         self._domain = f"gui/{os.getuid()}"
 
     def check(self) -> None:
-        if failure := _failure("launchctl", "print", self._domain):
+        failure = _try_command("launchctl", "print", self._domain)
+        if failure:
             raise StateError(f"launchd has no session for this user ({failure}): log in at the Mac's own screen")
 
     def definition(self, command: Sequence[str], environment: Mapping[str, str], state: Path) -> bytes:
@@ -122,7 +142,8 @@ class Launchd:
             # launchd throttles the CPU and disk of every other type. The trainer lowers its own priority instead.
             "ProcessType": "Interactive",
             "ExitTimeOut": _STOP_S,
-            **dict.fromkeys(("StandardOutPath", "StandardErrorPath"), str(state / "service.log")),
+            "StandardOutPath": str(state / "service.log"),
+            "StandardErrorPath": str(state / "service.log"),
         }
         return plistlib.dumps(agent)
 
@@ -132,15 +153,15 @@ class Launchd:
         return None
 
     def is_active(self) -> bool:
-        return not _failure("launchctl", "print", f"{self._domain}/{self.label}")
+        return not _try_command("launchctl", "print", f"{self._domain}/{self.label}")
 
     def enable(self) -> None:
-        _call("launchctl", "bootstrap", self._domain, str(self.file))
+        _run_command("launchctl", "bootstrap", self._domain, str(self.file))
 
     def stop(self) -> None:
-        _failure("launchctl", "bootout", f"{self._domain}/{self.label}")  # may return before the peer has ended
-        until_s = process_s() + _STOP_S
-        while self.is_active() and process_s() < until_s:
+        _try_command("launchctl", "bootout", f"{self._domain}/{self.label}")  # may return before the peer has ended
+        deadline_s = process_s() + _STOP_S
+        while self.is_active() and process_s() < deadline_s:
             pause_s(0.5)
 
     disable = stop
@@ -150,22 +171,28 @@ class Launchd:
 
 
 def local_service_manager() -> Systemd | Launchd:
+    """Return the service manager of this operating system."""
     return Launchd() if sys.platform == "darwin" else Systemd()
 
 
-def _quoted(word: str) -> str:
-    return '"' + word.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%") + '"'
+def _quote_for_systemd(argument: str) -> str:
+    escaped = argument.replace("\\", "\\\\").replace('"', '\\"').replace("%", "%%")
+    return f'"{escaped}"'
 
 
-def _failure(*command: str) -> str:
-    """Runs a command. Returns why it failed; empty if it did not."""
+def _try_command(*command: str) -> str:
+    """Run a command, and return why it failed, or an empty string if it succeeded."""
     try:
-        done = subprocess.run(command, capture_output=True, errors="replace", check=False)
+        result = subprocess.run(command, capture_output=True, errors="replace", check=False)
     except OSError as error:
         return f"{command[0]}: {error.strerror}"
-    return (done.stderr.strip() or f"exit code {done.returncode}") if done.returncode else ""
+    if result.returncode == 0:
+        return ""
+    return result.stderr.strip() or f"exit code {result.returncode}"
 
 
-def _call(*command: str) -> None:
-    if failure := _failure(*command):
+def _run_command(*command: str) -> None:
+    """Run a command, and raise a `StateError` if it fails."""
+    failure = _try_command(*command)
+    if failure:
         raise StateError(f"`{' '.join(map(shell_word, command))}` has failed: {failure}")

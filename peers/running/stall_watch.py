@@ -51,7 +51,7 @@ class StallWatch:
                 pass
 
     def check(self, now_s: float) -> events.Note | None:
-        """Returns a warning, once for each stall, if the trainer has been silent for too long."""
+        """Return a warning, once for each stall, if the trainer has been silent for too long."""
         if self._checked_s is not None:
             self._silent_s += min(now_s - self._checked_s, _MAX_TICK_S)
         self._checked_s = now_s

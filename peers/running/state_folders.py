@@ -10,22 +10,24 @@ from swarm.node.lifecycle.paths import place_of as place_of
 from swarm.node.lifecycle.state_lock import StateLock
 from swarm.storage.disk import replace_file
 
-_SHARED = "bootstrap"
-_SHARED_UNTIL = "shared-until"
-"""Unix seconds. A run whose charter is younger never had its node in the shared folder."""
+_SHARED_FOLDER = "bootstrap"
+"""The one folder that version 0.1 used for the bootstrap nodes of all runs."""
+_SHARED_UNTIL_FILE = "shared-until"
+"""This file holds a time in Unix seconds. A run whose charter is younger never had its node in the shared folder."""
 
 
 def default_folders() -> list[Path]:
-    """The state folders of all peers that were started without `--state`."""
-    named = f"{RUN_PREFIX}{'[0-9a-f]' * RUN_CHARACTERS}"  # leaves out other files beside them
-    return sorted(folder for folder in (default_state(), *default_state().parent.glob(named)) if folder.is_dir())
+    """Return the state folders of all peers that were started without `--state`."""
+    pattern = RUN_PREFIX + "[0-9a-f]" * RUN_CHARACTERS  # This leaves out other files beside them.
+    candidates = (default_state(), *default_state().parent.glob(pattern))
+    return sorted(folder for folder in candidates if folder.is_dir())
 
 
 def lock(state: Path) -> StateLock:
-    """Locks the folder as long as this machine takes part.
+    """Lock the folder for as long as this machine takes part.
 
     Raises:
-        StateError: another peer holds the lock, or the disk refuses.
+        StateError: Another peer holds the lock, or the folder cannot be written.
     """
     try:
         return StateLock(state)
@@ -39,7 +41,7 @@ def lock(state: Path) -> StateLock:
 
 
 def is_in_use(state: Path) -> bool:
-    """Whether a peer runs with this folder."""
+    """Return whether a peer is running with this folder."""
     try:
         with StateLock(state):
             return False
@@ -48,21 +50,24 @@ def is_in_use(state: Path) -> bool:
 
 
 def bootstrap_folder(charter: Charter) -> Path:
-    """The folder of this run's bootstrap node, which may not exist yet. Raises StateError when the disk refuses.
+    """Return the state folder of this run's bootstrap node, which may not exist yet.
 
     Version 0.1 had one folder for all runs. Runs that may have begun there stay there, and keep their addresses.
+
+    Raises:
+        StateError: The shared folder cannot be written.
     """
-    shared = default_state().with_name(_SHARED)
+    shared = default_state().with_name(_SHARED_FOLDER)
     if (shared / "identity.key").exists() and charter.run.created <= _shared_until(shared):
         return shared
-    return shared.with_name(f"{_SHARED}-{run_id(charter)[:RUN_CHARACTERS]}")
+    return shared.with_name(f"{_SHARED_FOLDER}-{run_id(charter)[:RUN_CHARACTERS]}")
 
 
 def _shared_until(shared: Path) -> int:
-    """The last time that a version with the shared folder wrote there; kept, since later versions write there too."""
-    kept = shared / _SHARED_UNTIL
-    if kept.exists():
-        return int(kept.read_text())
-    last_s = int(max(path.stat().st_mtime for path in shared.iterdir()))
-    replace_file(kept, [f"{last_s}\n".encode()])
-    return last_s
+    """Return when version 0.1 last wrote to the shared folder. This is saved, since later versions write there too."""
+    file = shared / _SHARED_UNTIL_FILE
+    if file.exists():
+        return int(file.read_text())
+    last_write_s = int(max(path.stat().st_mtime for path in shared.iterdir()))
+    replace_file(file, [f"{last_write_s}\n".encode()])
+    return last_write_s

@@ -1,4 +1,4 @@
-"""Reads what a peer does from its state folder, for `tapestry status`. It needs no answer from the peer."""
+"""Reads what a peer is doing from its state folder, so that `tapestry status` needs no answer from the peer."""
 
 import os
 import shutil
@@ -13,47 +13,58 @@ from swarm.errors import StateError
 from swarm.events.tail import LOG_NAME
 from swarm.storage.disk import replace_file
 
-_WHY_IDLE = "why-idle"
-_TAIL_BYTES = _MIN_FREE_BYTES = 1_000_000
+_IDLE_REASON_FILE = "why-idle"
+_TAIL_BYTES = 1_000_000
+"""How much of the end of the event log is read."""
+_MIN_FREE_BYTES = 1_000_000
 
 
 def save_idle_reason(state: Path, reason: str) -> None:
-    """Keeps the reason for which no node runs, since only a node writes events."""
+    """Save why no node is running. The event log cannot say that, since only a node writes it."""
     if reason != read_idle_reason(state):
-        with suppress(StateError):  # a peer may rest with a full disk
-            replace_file(state / _WHY_IDLE, [reason.encode(errors="replace")])
+        with suppress(StateError):  # A peer may idle with a full disk.
+            replace_file(state / _IDLE_REASON_FILE, [reason.encode(errors="replace")])
 
 
 def read_idle_reason(state: Path) -> str:
+    """Return the reason that `save_idle_reason` has saved, or an empty string."""
     with suppress(OSError):
-        return (state / _WHY_IDLE).read_bytes().decode(errors="replace")
+        return (state / _IDLE_REASON_FILE).read_bytes().decode(errors="replace")
     return ""
 
 
 def full_disk_warning(state: Path) -> str:
-    """A peer with a full disk can write neither events nor a reason."""
-    is_full = state.is_dir() and shutil.disk_usage(state).free < _MIN_FREE_BYTES
-    return "its disk is full: make room, for example with `uv cache clean`" * is_full
+    """Return a warning if the disk is full, since the peer can then write neither events nor a reason itself."""
+    if state.is_dir() and shutil.disk_usage(state).free < _MIN_FREE_BYTES:
+        return "its disk is full: make room, for example with `uv cache clean`"
+    return ""
 
 
 def read_activity(state: Path) -> str:
-    """The first line of a running peer's screen."""
-    from peers.running.messages import activity_after  # these two load slowly
+    """Return the first line of a running peer's screen, by replaying the end of its event log."""
+    from peers.running.messages import activity_after  # These two load slowly.
     from peers.running.screen import WaitCauses
 
     if pausing.is_paused(state):
         return read_idle_reason(state) or "paused"
     if pausing.is_idle(state):
         return read_idle_reason(state) or "starting"
-    work, waits, has_trainer = "starting", WaitCauses(), False
+
+    work = "starting"
+    waits = WaitCauses()
+    has_trainer = False
     with suppress(OSError), (state / LOG_NAME).open("rb") as log:
-        log.seek(max(0, log.seek(0, os.SEEK_END) - _TAIL_BYTES))
+        size_bytes = log.seek(0, os.SEEK_END)
+        log.seek(max(0, size_bytes - _TAIL_BYTES))
         for line in log:
-            with suppress(msgspec.DecodeError, UnicodeDecodeError):  # the first and the last line may be cut
+            with suppress(msgspec.DecodeError, UnicodeDecodeError):  # The first and the last line may be cut.
                 event = events.decode_line(line).event
                 if isinstance(event, events.NodeStarted):
-                    work, waits, has_trainer = "starting", WaitCauses(), not event.is_auxiliary
-                has_trainer |= isinstance(event, events.TrainingProgress)
+                    work = "starting"
+                    waits = WaitCauses()
+                    has_trainer = not event.is_auxiliary
+                elif isinstance(event, events.TrainingProgress):  # The start may lie before the part that is read.
+                    has_trainer = True
                 work = activity_after(event, has_trainer=has_trainer) or work
                 waits.see(event)
     return waits.status_line(work)

@@ -47,16 +47,18 @@ from swarm.storage.disk import disk_errors
 from swarm.storage.shared_base import EXPORT, set_aside
 
 NODE_STOP_LIMIT_S = 4.0
-"""A node that was asked to stop and waits for no working trainer is ended after so long. Its state on disk is whole."""
+"""A node that was asked to stop is killed after this time, unless its trainer is working. Its files stay intact."""
 STEP_LIMIT_S = TRAINER_STOP_LIMIT_S + NODE_STOP_LIMIT_S
-"""The same limit, whatever the trainer does."""
+"""The time after which such a node is killed even if its trainer is working."""
 EXPORT_QUIET_S = 60.0
-"""After the last round, a trainer that writes the Shared Base is ended if it makes no progress for so long."""
+"""After the last round, a trainer that writes the Shared Base is killed if it makes no progress for this long."""
 EXPORT_QUIET_ON_STOP_S = 3.0
-"""The same after Ctrl+C: a person should not wait, and the state folder holds the Shared Base anyway."""
+"""The same limit after Ctrl+C, when a person is waiting. The state folder holds the Shared Base anyway."""
 EXPORT_LIMIT_S = 3600.0
-"""For the whole export, even if it makes progress."""
+"""The limit for the whole export, even if it makes progress."""
 _TICK_S = 0.2
+_WRONG_USAGE = 2
+"""The exit code of a node that has refused an option."""
 OUTPUT = "output.log"
 """The output of a user's own script, in its scratch folder."""
 MAX_OUTPUT_BYTES = 16_000_000
@@ -67,7 +69,7 @@ TRAINER_SURVIVES = events.Note(
 
 
 class PeerError(TapestryError):
-    """The node or the trainer ended with a cause that a person must mend."""
+    """The node or the trainer has ended for a reason that a person must fix."""
 
 
 @dataclass(frozen=True)
@@ -75,6 +77,7 @@ class TrainerLaunch:
     """All that the supervisor needs to start a trainer in its sandbox."""
 
     given: TrainerData
+    """The files to train on, with their policy."""
     data: Path | None
     """The folder that the trainer may read and the node may not; None for the run's own corpora."""
     packed: Path | None = None
@@ -92,6 +95,7 @@ class TrainerLaunch:
 
     @property
     def takes_corpora(self) -> bool:
+        """Whether the trainer reads text that the run provides."""
         return self.data is None and self.cluster is None
 
     @property
@@ -105,95 +109,113 @@ class TrainerLaunch:
         return tuple(filter(None, (self.data, self.packed, self.cluster)))
 
     def readable(self, state: Path) -> tuple[Path, ...]:
-        """The paths that the trainer may read: its data or the run's corpora, and the model's files."""
-        data = () if self.cluster else (self.data or state / CORPORA_NAME,)
-        if self.adopted is None:
-            return *data, state / MODEL_FILES, state / FROZEN
-        # The files of a hub snapshot are links that lead out of its folder.
-        linked = (path.resolve() for path in self.adopted.iterdir() if path.is_symlink() and path.is_file())
-        return *data, state / MODEL_FILES, state / FROZEN, self.adopted, *linked
+        """Return the paths that the trainer may read: its data or the run's corpora, and the model's files."""
+        paths: list[Path] = []
+        if not self.cluster:
+            paths.append(self.data or state / CORPORA_NAME)
+        paths += [state / MODEL_FILES, state / FROZEN]
+        if self.adopted is not None:
+            paths.append(self.adopted)
+            # The files of a hub snapshot are links that lead out of its folder.
+            paths += [path.resolve() for path in self.adopted.iterdir() if path.is_symlink() and path.is_file()]
+        return tuple(paths)
 
 
 class Peer:
-    """A running peer. `run` blocks until the peer has ended; `stop` may be called from a signal handler."""
+    """A running peer: one node process and, unless it is auxiliary, one trainer process.
+
+    `run` blocks until the peer has ended. `stop` only sets flags that `run` acts on, so a signal handler may call it.
+    The caller holds the state folder's lock.
+
+    Args:
+        preflight: A process that has examined the run, and now becomes the node.
+    """
 
     def __init__(
         self,
         settings: NodeConfig,
         training: TrainerLaunch,
         on_event: Callable[[events.Stamped], None],
-        scout: PreflightProcess | None = None,
+        preflight: PreflightProcess | None = None,
     ) -> None:
-        """`scout` becomes the node, if given. The caller holds the state folder's lock."""
-        self._scout = scout
         self.settings = settings
         self._training = training
         self._on_event = on_event
+        self._preflight = preflight
+
+        # The state of a stop. All times are those of `process_s`.
         self._stopping = False
-        self._stopped_s = 0.0
+        self._first_stop_s = 0.0
         self._is_hurried = False
         """Whether the user has asked twice, or the node's time is up."""
         self._asked_s: float | None = None
-        self._trainer_until_s = math.inf
-        self._node_until_s = math.inf
-        self._trainer: subprocess.Popen[bytes] | None = None
+        """When the node was asked to stop."""
+        self._trainer_deadline_s = math.inf
+        self._node_deadline_s = math.inf
+
+        # The trainer.
+        self._early_trainer: subprocess.Popen[bytes] | None = None
+        """A trainer that `begin` has started, until `run` takes it over."""
         self._is_trainer_killed = False
         self._scratch: Scratch | None = None
         self._output_fd: int | None = None
-        self._words: StderrTail | None = None
-        self._movement: ProgressMonitor | None = None
-        self._search: FrozenSearch | None = None
+        self._stderr_tail: StderrTail | None = None
+        self._progress: ProgressMonitor | None = None
+        self._frozen_search: FrozenSearch | None = None
+
         self.is_machine_free = False
-        """Whether this peer runs on without a trainer."""
+        """Whether the node is running without a trainer."""
         self.exported: Path | None = None
         """The folder with the exported Shared Base, once the trainer has written it."""
 
     def stop(self, trainer_limit_s: float | None = None) -> None:
-        """Asks for a clean end after the step in progress. A second call asks for an end at once.
+        """Ask for a clean end after the step in progress. A second call asks for an end at once.
 
-        With a limit, the trainer is ended after so many seconds, whatever it does: then its memory and devices are
-        free.
+        With a limit, the trainer is killed after this many seconds, whatever it does, to free its memory and devices.
         """
         self.limit_stop(trainer_limit_s)
         if not self._stopping:
-            self._stopping, self._stopped_s = True, process_s()
-        elif process_s() - self._stopped_s > AGAIN_AFTER_S:
+            self._first_stop_s = process_s()
+            self._stopping = True
+        elif process_s() - self._first_stop_s > AGAIN_AFTER_S:
             self._is_hurried = True
 
     def limit_stop(self, trainer_limit_s: float | None, node_limit_s: float | None = None) -> None:
-        """Sets the seconds from now after which a stop kills the trainer and the node. Earlier limits stay in force.
+        """Set the seconds from now after which a stop kills the trainer and the node. Earlier limits stay in force.
 
         It neither asks for a stop nor counts as a second request, so it also suits a peer that is already stopping.
         """
         if trainer_limit_s is not None:
-            self._trainer_until_s = min(self._trainer_until_s, process_s() + trainer_limit_s)
+            self._trainer_deadline_s = min(self._trainer_deadline_s, process_s() + trainer_limit_s)
         if node_limit_s is not None:
-            self._node_until_s = min(self._node_until_s, process_s() + node_limit_s)
+            self._node_deadline_s = min(self._node_deadline_s, process_s() + node_limit_s)
 
     def begin(self) -> None:
-        """Starts the trainer while the scout still examines the run: imports take seconds, then the trainer waits for a
-        charter.
+        """Start the trainer while the preflight process still examines the run, because its imports take seconds.
 
-        Raises the errors of `run`. Call `run` or `abandon` next; `settings` may change until then.
+        Call `run` or `abandon` next. Until then, `settings` may still change. The errors are those of `run`.
         """
-        assert self._scout is not None, "its sockets are the trainer's too"
+        assert self._preflight is not None, "its sockets are the trainer's too"
         if self.settings.has_trainer:
-            self._trainer = self._start_trainer(self._scout)
+            self._early_trainer = self._start_trainer(self._preflight)
 
     def abandon(self) -> None:
-        """Ends a trainer that `begin` has started, if `run` has not taken it over."""
-        if self._trainer is not None:
-            self._kill_trainer(self._trainer)
-            self._trainer = None
+        """Kill a trainer that `begin` has started, if `run` has not taken it over."""
+        if self._early_trainer is not None:
+            self._kill_trainer(self._early_trainer)
+            self._early_trainer = None
             self._close_output()
 
     def _kill_trainer(self, trainer: subprocess.Popen[bytes]) -> None:
-        """Kills the trainer, and warns if it survives. It is waited for only once."""
+        """Kill the trainer, and warn if it survives. Later calls do nothing, so it is waited for only once."""
         if self._is_trainer_killed:
             return
         self._is_trainer_killed = True
         if not kill_sandboxed(trainer):
-            self._on_event(events.Stamped(at=unix_s(), event=TRAINER_SURVIVES))
+            self._emit(TRAINER_SURVIVES)
+
+    def _emit(self, event: events.AnyEvent) -> None:
+        self._on_event(events.Stamped(at=unix_s(), event=event))
 
     def _close_output(self) -> None:
         if self._output_fd is not None:
@@ -201,140 +223,148 @@ class Peer:
             self._output_fd = None
 
     def run(self) -> None:
-        """Takes part until the last round, until `stop`, or until something breaks.
+        """Take part until the last round, until `stop`, or until something breaks.
 
         Raises:
-            UsageError: the node refused a typed option.
-            PeerError: the node or the trainer failed; the message is its cause.
+            UsageError: The node refused a typed option.
+            PeerError: The node or the trainer failed. The message is its cause.
         """
-        with NodeProcess(self.settings, self._training.hidden, self._training.required, self._scout) as node:
-            trainer, self._trainer = self._trainer, None
+        trainer_failure = ""
+        with NodeProcess(self.settings, self._training.hidden, self._training.required, self._preflight) as node:
+            trainer = self._early_trainer
+            self._early_trainer = None
             if trainer is None and self.settings.has_trainer:
                 trainer = self._start_trainer(node)
             # The trainer holds its end now. Ours must close, so that the node sees the trainer's death.
             node.control.close()
+
             try:
                 self._follow(node, trainer)
-                code, cause = node.outcome()
+                exit_code, cause = node.outcome()
             finally:
-                if self._search is not None:
-                    self._search.end()
+                if self._frozen_search is not None:
+                    self._frozen_search.end()
                 # A node that was asked to stop before it could listen dies of the signal. That is no failure.
-                obeyed = self._asked_s is not None and node.exit_code == -signal.SIGTERM
-                complaint = trainer and self._end_trainer(trainer, failed=node.exit_code != 0 and not obeyed)
+                died_as_asked = self._asked_s is not None and node.exit_code == -signal.SIGTERM
+                if trainer is not None:
+                    trainer_failure = self._end_trainer(trainer, node_failed=node.exit_code != 0 and not died_as_asked)
                 if self._scratch is not None:
                     clear(self._scratch.path)
                 self._close_output()
-        if complaint:
-            raise PeerError(complaint)
-        if code == 0 or (self._stopping and code < 0):
+
+        if trainer_failure:
+            raise PeerError(trainer_failure)
+        was_killed_while_stopping = self._stopping and exit_code < 0
+        if exit_code == 0 or was_killed_while_stopping:
             return
-        raise UsageError(cause) if code == 2 else PeerError(cause)
+        if exit_code == _WRONG_USAGE:
+            raise UsageError(cause)
+        raise PeerError(cause)
 
     def _follow(self, node: NodeProcess, trainer: subprocess.Popen[bytes] | None) -> None:
-        """Passes the node's events on until the node has ended. If the trainer fails, the node is asked to stop."""
-        read = None if self._scratch is None else ReadProgress(self._scratch.path)
+        """Pass the node's events on, watch the trainer and carry out a stop, until the node has ended."""
+        packing = None if self._scratch is None else ReadProgress(self._scratch.path)
         stalls = StallWatch()
         while not node.ended:
             stamped = node.next_event(_TICK_S)
             if stamped is not None:
-                if isinstance(stamped.event, events.CharterReady):
-                    self._take_adopted(files.read(Path(stamped.event.path)).charter.model)
-                if isinstance(stamped.event, events.ChainSwitched) and stamped.event.rounds_lost and self._scratch:
-                    remove_saved_state(
-                        self._scratch.path
-                    )  # a restart must not bring back the optimizer's state of lost rounds
+                self._react_to(stamped.event)
                 stalls.see(stamped.event)
                 self._on_event(stamped)
-            if self._training.is_built_in_on_gpu and (warning := stalls.check(process_s())) is not None:
-                self._on_event(events.Stamped(at=unix_s(), event=warning))
-            if read is not None and (count := read.poll()) is not None:
-                note = events.Note(
-                    text=f"the trainer has packed {format_size(count)} of text so far", holds_up="trainer"
-                )
-                self._on_event(events.Stamped(at=unix_s(), event=note))
-            if self._scratch is not None:
-                for line in take_remarks(self._scratch.path):
-                    self._on_event(events.Stamped(at=unix_s(), event=events.Note(text=line)))
-            for note in () if self._search is None else self._search.take_notes():
-                self._on_event(events.Stamped(at=unix_s(), event=note))
+
+            self._emit_own_notes(stalls, packing)
             if self._output_fd is not None:
                 trim(self._output_fd, MAX_OUTPUT_BYTES)
-            if trainer is not None and self._is_trainer_overdue and trainer.poll() is None:
-                self._kill_trainer(trainer)
-            self.is_machine_free = trainer is None or trainer.poll() is not None
-            has_failed = trainer is not None and trainer.poll() not in (None, 0)
-            if self._asked_s is None and (self._stopping or has_failed):
-                self._asked_s = process_s()
-                node.ask_to_stop()
-            if self._stopping and process_s() >= self._node_until_s:
-                self._is_hurried = True
-            if self._asked_s is None or (node.is_saving and not self._is_hurried):
-                continue
-            if self._is_too_long(process_s() - self._asked_s - node.hand_over_s):
-                node.kill()
+            self._advance_stop(node, trainer)
+
         if self._asked_s is not None and node.is_handing_over:
-            self._on_event(events.Stamped(at=unix_s(), event=CUT_OFF))
+            self._emit(CUT_OFF)
+
+    def _react_to(self, event: events.AnyEvent) -> None:
+        if isinstance(event, events.CharterReady):
+            self._take_adopted(files.read(Path(event.path)).charter.model)
+        if isinstance(event, events.ChainSwitched) and event.rounds_lost and self._scratch:
+            # A restart must not bring back the optimizer's state of lost rounds.
+            remove_saved_state(self._scratch.path)
+
+    def _emit_own_notes(self, stalls: StallWatch, packing: ReadProgress | None) -> None:
+        """Report what the node cannot know: a stalled trainer, its progress on the text, and the search for weights."""
+        if self._training.is_built_in_on_gpu:
+            warning = stalls.check(process_s())
+            if warning is not None:
+                self._emit(warning)
+
+        packed_bytes = None if packing is None else packing.poll()
+        if packed_bytes is not None:
+            text = f"the trainer has packed {format_size(packed_bytes)} of text so far"
+            self._emit(events.Note(text=text, holds_up="trainer"))
+
+        if self._scratch is not None:
+            for line in take_remarks(self._scratch.path):
+                self._emit(events.Note(text=line))
+        if self._frozen_search is not None:
+            for note in self._frozen_search.take_notes():
+                self._emit(note)
+
+    def _advance_stop(self, node: NodeProcess, trainer: subprocess.Popen[bytes] | None) -> None:
+        """Ask the node to stop if the user wants that or the trainer has failed, and kill whatever is overdue."""
+        if trainer is not None and self._is_trainer_overdue and trainer.poll() is None:
+            self._kill_trainer(trainer)
+        self.is_machine_free = trainer is None or trainer.poll() is not None
+
+        has_trainer_failed = trainer is not None and trainer.poll() not in (None, 0)
+        if self._asked_s is None and (self._stopping or has_trainer_failed):
+            self._asked_s = process_s()
+            node.ask_to_stop()
+        if self._stopping and process_s() >= self._node_deadline_s:
+            self._is_hurried = True
+
+        # A node that is saving its checkpoint may finish that, unless the user is in a hurry.
+        if self._asked_s is None or (node.is_saving and not self._is_hurried):
+            return
+        if self._is_too_long(process_s() - self._asked_s - node.hand_over_s):
+            node.kill()
 
     @property
     def _is_trainer_overdue(self) -> bool:
-        return self._stopping and process_s() >= self._trainer_until_s
+        return self._stopping and process_s() >= self._trainer_deadline_s
 
     def _is_too_long(self, since_asked_s: float) -> bool:
-        """Whether to end a node that was asked to stop. It may still wait for its trainer's step."""
+        """Return whether to kill a node that was asked to stop. It may still be waiting for its trainer's step."""
         if self._is_hurried or since_asked_s > STEP_LIMIT_S:
             return True
         if self._training.cluster and not self.is_machine_free:
             return False  # a gateway is idle while its job ends a step on other hosts
-        quiet_s = since_asked_s if self._movement is None else self._movement.quiet_s(counts_work=True)
+        quiet_s = since_asked_s if self._progress is None else self._progress.quiet_s(counts_work=True)
         return min(quiet_s, since_asked_s) > NODE_STOP_LIMIT_S
 
     def _take_adopted(self, model: Model) -> None:
-        """Keeps an adopted tokenizer if it is the run's, and searches frozen weights. Raises StateError."""
-        adopted, node, state = self._training.adopted, self.settings, Path(self.settings.state)
+        """Keep the tokenizer of `--adopt` if it is the run's, and start the search for an adapter's frozen weights.
+
+        Raises:
+            StateError: The state folder cannot be written.
+        """
+        adopted = self._training.adopted
+        settings = self.settings
+        state = Path(settings.state)
         if adopted is not None:
             keep_tokenizer(state, adopted, model.tokenizer_digest)
-        if model.is_adapter and (adopted or node.needs_frozen):
-            if self._search is not None:  # a full disk has made the node start again
-                self._search.end()
-            self._search = FrozenSearch(
-                state, model, adopted, needs_frozen=node.needs_frozen, cap_bytes=node.monthly_bytes
+
+        if model.is_adapter and (adopted or settings.needs_frozen):
+            if self._frozen_search is not None:  # a full disk has made the node start again
+                self._frozen_search.end()
+            self._frozen_search = FrozenSearch(
+                state, model, adopted, needs_frozen=settings.needs_frozen, cap_bytes=settings.monthly_bytes
             )
 
     def _start_trainer(self, node: NodeProcess | PreflightProcess) -> subprocess.Popen[bytes]:
-        """Starts the trainer at once: its imports take seconds. Then it waits until the node has the charter."""
-        training, state = self._training, Path(self.settings.state)
+        """Start the trainer in its sandbox. It does its slow imports, and then waits until the node has the charter."""
+        training = self._training
+        state = Path(self.settings.state)
         fds = {"control_fd": node.control.fileno(), "shared_fd": node.shared_fd, "file_fd": node.file_fd}
-        try:
-            scratch = Scratch(state)
-            # A folder that is missing at the start stays hidden from the trainer.
-            for name in (MODEL_FILES, FROZEN, *([CORPORA_NAME] if training.takes_corpora else [])):
-                (state / name).mkdir(exist_ok=True)
-        except OSError as error:
-            raise StateError(f"cannot use the state folder {self.settings.state}: {error.strerror}") from None
-        if training.cluster is not None:
-            with disk_errors(training.cluster):
-                training.cluster.mkdir(mode=0o770, exist_ok=True)
-        shutil.rmtree(scratch.path / EXPORT, ignore_errors=True)
-        config = TrainerConfig(
-            **fds,
-            data="" if training.command else str(hand_over(training.given, scratch.path.absolute())),
-            packed=str(training.packed or ""),
-            provided=training.takes_corpora,
-            cluster=str(training.cluster or ""),
-            adopted=str(training.adopted or ""),
-            state=self.settings.state,
-            options=training.options,
-            scratch=str(scratch.path.absolute()),
-            export=str(scratch.path.absolute() / EXPORT),
-        )
-        module = "peers.gateway" if training.cluster else "peers.training.trainer"
-        built_in = [sys.executable, "-P", "-m", module, msgspec.json.encode(config).decode()]
-        command = [*training.command] or built_in
-        if training.options.ranks > 1:
-            launch = Launch(ranks=training.options.ranks, threads=training.options.threads_of_rank, **fds)
-            launcher = [sys.executable, "-P", "-m", "peers.training.launcher"]
-            command = [*launcher, msgspec.json.encode(launch).decode(), *command]
+        scratch = self._create_trainer_folders()
+        command = self._trainer_command(scratch, fds)
+
         with (scratch.path / OUTPUT).open("a+b") as output:
             output.truncate(0)
             trainer = start_sandboxed(
@@ -353,55 +383,112 @@ class Peer:
                 nice=10 if training.options.is_shared else 0,
             )
             self._output_fd = os.dup(output.fileno())
+
         assert trainer.stderr is not None
-        self._words = StderrTail(trainer.stderr)
-        self._movement = ProgressMonitor(trainer.pid, scratch.path, OUTPUT)
+        self._stderr_tail = StderrTail(trainer.stderr)
+        self._progress = ProgressMonitor(trainer.pid, scratch.path, OUTPUT)
         self._scratch = scratch
         self._is_trainer_killed = False
         return trainer
 
-    def _end_trainer(self, trainer: subprocess.Popen[bytes], *, failed: bool) -> str:
-        """Waits until the trainer has written the Shared Base. Returns its complaint if it failed by itself."""
-        if not failed:
+    def _create_trainer_folders(self) -> Scratch:
+        """Create the trainer's folders, since one that is missing at its start stays hidden from it."""
+        training = self._training
+        state = Path(self.settings.state)
+        names = [MODEL_FILES, FROZEN]
+        if training.takes_corpora:
+            names.append(CORPORA_NAME)
+        try:
+            scratch = Scratch(state)
+            for name in names:
+                (state / name).mkdir(exist_ok=True)
+        except OSError as error:
+            raise StateError(f"cannot use the state folder {self.settings.state}: {error.strerror}") from None
+
+        if training.cluster is not None:
+            with disk_errors(training.cluster):
+                training.cluster.mkdir(mode=0o770, exist_ok=True)
+        shutil.rmtree(scratch.path / EXPORT, ignore_errors=True)
+        return scratch
+
+    def _trainer_command(self, scratch: Scratch, fds: dict[str, int]) -> list[str]:
+        """Return the command line of the user's script, the gateway or the built-in trainer.
+
+        Unless there is a script, this also writes the list of data files into the scratch folder.
+        """
+        training = self._training
+        scratch_folder = scratch.path.absolute()
+        if training.command:
+            command = list(training.command)
+        else:
+            config = TrainerConfig(
+                **fds,
+                data=str(hand_over(training.given, scratch_folder)),
+                packed=str(training.packed or ""),
+                provided=training.takes_corpora,
+                cluster=str(training.cluster or ""),
+                adopted=str(training.adopted or ""),
+                state=self.settings.state,
+                options=training.options,
+                scratch=str(scratch_folder),
+                export=str(scratch_folder / EXPORT),
+            )
+            module = "peers.gateway" if training.cluster else "peers.training.trainer"
+            command = [sys.executable, "-P", "-m", module, msgspec.json.encode(config).decode()]
+
+        if training.options.ranks > 1:  # A launcher then starts the command once for each device.
+            launch = Launch(ranks=training.options.ranks, threads=training.options.threads_of_rank, **fds)
+            launcher = [sys.executable, "-P", "-m", "peers.training.launcher"]
+            command = [*launcher, msgspec.json.encode(launch).decode(), *command]
+        return command
+
+    def _end_trainer(self, trainer: subprocess.Popen[bytes], *, node_failed: bool) -> str:
+        """Let the trainer write the Shared Base and end. Return the cause if it failed by itself, and otherwise ""."""
+        if not node_failed:
             self._await_export(trainer)
         if trainer.poll() is None or self._is_trainer_overdue:
             self._kill_trainer(trainer)
             return ""
+
         if trainer.returncode == 0:
             assert self._scratch is not None, "there was a trainer"
             self.exported = take_export(self._scratch.path, Path(self.settings.state))
-        if trainer.returncode in (0, NODE_GONE) or (failed and self._training.command):
+        if trainer.returncode in (0, NODE_GONE) or (node_failed and self._training.command):
             return ""
-        cause = "" if self._words is None else read_cause(self._words.after_end(), trainer.returncode)
-        who = "gateway" if self._training.cluster else "trainer"
-        return cause or f"the {who} process {describe_exit(trainer.returncode)}"
+
+        cause = "" if self._stderr_tail is None else read_cause(self._stderr_tail.after_end(), trainer.returncode)
+        process = "gateway" if self._training.cluster else "trainer"
+        return cause or f"the {process} process {describe_exit(trainer.returncode)}"
 
     def _await_export(self, trainer: subprocess.Popen[bytes]) -> None:
-        """Waits until the trainer has ended, or must be killed: it makes no progress, or the user is in a hurry."""
-        assert self._movement is not None, "there was a trainer"
+        """Wait until the trainer has ended, or must be killed because it is stuck or the user is in a hurry."""
+        assert self._progress is not None, "there was a trainer"
         began_s = process_s()
-        most_quiet_s = EXPORT_QUIET_ON_STOP_S if self._asked_s is not None else EXPORT_QUIET_S
-        # A user's own script may compute for ever. Only files show that it is about to end.
+        max_quiet_s = EXPORT_QUIET_ON_STOP_S if self._asked_s is not None else EXPORT_QUIET_S
+        # A user's own script may compute for ever, so for a script only written files count as progress.
         is_built_in = not self._training.command
-        self._movement.quiet_s(counts_work=is_built_in)  # earlier work is no export
+        self._progress.quiet_s(counts_work=is_built_in)  # Earlier work is not part of the export.
+
         while not (self._is_hurried or self._is_trainer_overdue) and process_s() - began_s < EXPORT_LIMIT_S:
             try:
                 trainer.wait(_TICK_S)
                 return
             except subprocess.TimeoutExpired:
-                if min(self._movement.quiet_s(counts_work=is_built_in), process_s() - began_s) > most_quiet_s:
+                quiet_s = min(self._progress.quiet_s(counts_work=is_built_in), process_s() - began_s)
+                if quiet_s > max_quiet_s:
                     return
 
 
 def take_export(scratch: Path, state: Path) -> Path | None:
-    """Moves the Shared Base that a trainer wrote out of its scratch folder; None if it wrote nothing.
+    """Move the Shared Base that a trainer wrote into the state folder. Return its new folder, or None if there is none.
 
     An older Shared Base is removed. A signed one is renamed instead, and keeps its statement.
 
     Raises:
-        StateError: the disk refuses.
+        StateError: The state folder cannot be written.
     """
-    written, folder = scratch / EXPORT, state / EXPORT
+    written = scratch / EXPORT
+    folder = state / EXPORT
     if not written.is_dir() or written.is_symlink():
         return None
     with disk_errors(folder):

@@ -1,4 +1,4 @@
-"""Sums up a peer's events: the state that it has reached, and its work over all its starts."""
+"""Sums up a peer's events: the round that it has reached, and its contribution to the run over all its starts."""
 
 from contextlib import suppress
 from pathlib import Path
@@ -13,11 +13,11 @@ from swarm.storage.disk import replace_file
 from swarm.storage.store import snapshot_rounds
 from swarm.text.escaping import shell_word
 
-_NAME = "given.json"
+_FILE_NAME = "given.json"
 
 
 class Contribution(msgspec.Struct, frozen=True, kw_only=True):
-    """Totals of this machine for one run."""
+    """What this machine has contributed to one run."""
 
     rounds: int = 0
     """Rounds that counted an update of this machine."""
@@ -33,25 +33,34 @@ class Contribution(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Totals:
-    """Adds a peer's events to the totals in its state folder."""
+    """Follows a peer's events, and keeps its `Contribution` up to date in the state folder."""
 
     def __init__(self, state: Path) -> None:
-        self._path = state / _NAME
+        self._path = state / _FILE_NAME
         try:
             self.contribution = msgspec.json.decode(self._path.read_bytes(), type=Contribution)
         except (OSError, msgspec.DecodeError):  # the ledger still has the exact number of bytes
             self.contribution = Contribution()
-        self.fields: dict[str, Any] = dict.fromkeys(("peer_id", "run_id", "base_digest"))
+
+        self.fields: dict[str, Any] = {
+            "peer_id": None,
+            "run_id": None,
+            "base_digest": None,
+            "rounds_committed": 0,
+            "bytes_sent": {},
+        }
         """The fields that `--json` prints."""
-        self.fields.update(rounds_committed=0, bytes_sent={})
         self.ended: events.RunEnded | None = None
-        self._made = 0
-        """Tokens of updates that no round has counted yet."""
+        """The event that ended the run, once there is one."""
+        self._pending_tokens = 0
+        """The tokens of updates that no round has counted yet."""
         self._sent_bytes = 0
-        """Bytes sent since this start, by the node's last report."""
+        """The bytes sent since the node started, according to its last report."""
 
     def see(self, stamped: events.Stamped) -> None:
-        match event := stamped.event:
+        """Update the totals with an event."""
+        event = stamped.event
+        match event:
             case events.NodeStarted():
                 self.fields.update(peer_id=event.peer, run_id=event.run_id)
                 self._sent_bytes = 0
@@ -65,9 +74,9 @@ class Totals:
                 self.ended = event
                 self.fields.update(rounds_committed=event.round)
             case events.UpdateReady():
-                self._made += event.tokens
+                self._pending_tokens += event.tokens
             case events.UpdateLate(kept=False):
-                self._made = 0
+                self._pending_tokens = 0
             case events.BytesOut():
                 self.fields.update(bytes_sent=event.by_kind)
                 total = sum(event.by_kind.values())
@@ -76,24 +85,25 @@ class Totals:
             case events.RoundCommitted() | events.RoundRejected():
                 self.fields.update(rounds_committed=event.round, base_digest=event.state_digest)
                 if isinstance(event, events.RoundCommitted) and self.fields["peer_id"] in event.trained:
-                    self._add(rounds=1, tokens=self._made)
-                    self._made = 0
+                    self._add(rounds=1, tokens=self._pending_tokens)
+                    self._pending_tokens = 0
             case _:
                 pass
 
     def _add(self, *, rounds: int = 0, tokens: int = 0, bytes: int = 0) -> None:
-        now = self.contribution
+        old = self.contribution
         self.contribution = Contribution(
-            rounds=now.rounds + rounds, tokens=now.tokens + tokens, bytes=now.bytes + bytes
+            rounds=old.rounds + rounds, tokens=old.tokens + tokens, bytes=old.bytes + bytes
         )
-        with suppress(OSError, StateError):  # rounds may go on with a full disk
+        with suppress(OSError, StateError):  # Rounds may continue with a full disk.
             replace_file(self._path, [msgspec.json.encode(self.contribution)])
 
 
 def describe_saved_model(state: Path, round_number: int, exported: Path | None) -> str:
-    """The place of the Shared Base after a peer has ended, if the peer had one."""
+    """Return a line that says where the Shared Base is after a peer has ended, or that the peer never had one."""
     if exported is None and not snapshot_rounds(state):
         return f"ended before there was a Shared Base in {state}"
-    round_number = round_number or max(snapshot_rounds(state), default=0)  # a peer that only rested has told no round
+    if not round_number:  # A peer that only idled has reported no round.
+        round_number = max(snapshot_rounds(state), default=0)
     unexported = f"in {state}; `tapestry export {shell_word(state)} --out model` writes it for transformers"
     return f"Shared Base of round {round_number}: {exported or unexported}"

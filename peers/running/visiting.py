@@ -1,7 +1,7 @@
 """Lets a command visit a run without taking part, with a short-lived passport and an interruptible event loop.
 
-`deliver_passport` visits with a throw-away identity to leave a newcomer's passport at the run's nodes, where the newcomer asks
-for it. The nodes need no trust, since only the member's signature counts.
+`deliver_passport` visits with a throw-away identity to leave a newcomer's passport at the run's nodes, where the
+newcomer asks for it. The nodes need not be trusted, since only the member's signature counts.
 """
 
 import asyncio
@@ -28,15 +28,17 @@ from swarm.node.discovery.entry import by_peer, no_way_in, reach
 from swarm.node.discovery.network import Network, fresh_identity, from_outside, strangers_door
 from swarm.sovereignty.ledger import Ledger
 
-_PASSPORT_S = 86_400
+_VISITOR_PASSPORT_S = 86_400
+_ANSWER_LIMIT_S = 5.0
+_STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+
 T = TypeVar("T")
 Sign = Callable[[Run], SignedPassport]
 """Signs a passport for a run under the rules in force."""
-_LIMIT_S = 5.0
 
 
 def run_until_signal(work: Coroutine[Any, Any, T]) -> T:
-    """Runs `work` on uvloop. A signal that would end the command cancels it, and then raises KeyboardInterrupt."""
+    """Run `work` on uvloop. A signal that would end the command cancels it, and then raises `KeyboardInterrupt`."""
     import uvloop
 
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
@@ -44,73 +46,83 @@ def run_until_signal(work: Coroutine[Any, Any, T]) -> T:
         task = loop.create_task(work)
 
         def cancel(*_: object) -> None:
-            # It must not raise: inside a transport's callback, uvloop logs the exception and goes on.
+            # This must not raise, because inside a transport's callback uvloop would log the exception and continue.
             loop.call_soon_threadsafe(task.cancel)
 
-        heard = [each for each in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP) if callable(signal.getsignal(each))]
-        before = {each: signal.signal(each, cancel) for each in heard}
+        handled = [number for number in _STOP_SIGNALS if callable(signal.getsignal(number))]
+        previous_handlers = {number: signal.signal(number, cancel) for number in handled}
         try:
             return loop.run_until_complete(task)
         except asyncio.CancelledError:
             raise KeyboardInterrupt from None
         finally:
-            for each, handler in before.items():
-                signal.signal(each, handler)
+            for number, handler in previous_handlers.items():
+                signal.signal(number, handler)
 
 
 def visitor_passport(run: Run, visitor: Identity, member: Identity | None) -> SignedPassport:
-    charter, now_s = run.charter, unix_s()
+    """Return a passport for one day: signed by `member` if that is a member's key, or else by the visitor itself.
+
+    Raises:
+        PassportError: The run admits no volunteers, and `member` is not one of its members.
+    """
+    charter = run.charter
+    now_s = unix_s()
+    expires_s = now_s + _VISITOR_PASSPORT_S
     # Any jurisdiction will do: a visitor has no data, and asks for nothing that a border stops.
     guess = jurisdiction.guess_jurisdiction(charter, ())
     code = charter.regions[0].jurisdictions[0] if guess is None else guess.code
-    if member is not None and any(each.key == member.peer_id for each in charter.members):
-        return passports.issue(member, charter, visitor.peer_id, code, now_s + _PASSPORT_S, now_s, run=run.id)
+
+    if member is not None and any(entry.key == member.peer_id for entry in charter.members):
+        return passports.issue(member, charter, visitor.peer_id, code, expires_s, now_s, run=run.id)
     if charter.admits_volunteers:
-        return passports.volunteer(visitor, charter, code, now_s + _PASSPORT_S, now_s, run=run.id)
-    other = "" if member is None else f", and {member.peer_id} is none"
+        return passports.volunteer(visitor, charter, code, expires_s, now_s, run=run.id)
+
+    wrong_key = "" if member is None else f", and {member.peer_id} is none"
     raise PassportError(
-        f"run {charter.run.name} gives its model to members only{other}: give --identity with a member's key file, "
+        f"run {charter.run.name} gives its model to members only{wrong_key}: give --identity with a member's key file, "
         "such as the founder's, or get admitted with `tapestry join`"
     )
 
 
 async def deliver_passport(invite: Invite, sign: Sign) -> SignedPassport:
-    """Leaves the passport at the nodes of the invite.
+    """Fetch the run's rules, have `sign` issue a passport under them, and leave it at the nodes of the invite.
 
     Raises:
-        NetworkError: none of the nodes answers.
-        PassportError: the nodes refuse the passport, or the passport's peer does not wait there.
+        NetworkError: None of the nodes answers.
+        PassportError: The nodes refuse the passport, or the passport's peer is not waiting there.
     """
     with fresh_identity() as key:
-        return await from_outside(key, partial(_sign_and_give, invite, sign))
+        return await from_outside(key, partial(_sign_and_deliver, invite, sign))
 
 
-async def _sign_and_give(invite: Invite, sign: Sign, network: Network) -> SignedPassport:
+async def _sign_and_deliver(invite: Invite, sign: Sign, network: Network) -> SignedPassport:
     addresses = [parse_join_address(text) for text in invite.addresses]
     entries = await reach(network.transport, by_peer(addresses))
     if not entries:
         cause = f"nobody answers at {' or '.join(invite.addresses)}"
         raise no_way_in(network.transport, addresses, cause, "is the run's bootstrap node running?")
+
     with Ledger(None, unix_s) as ledger:
         caller = Caller(strangers_door(network.transport, ledger))
-        signed = sign(await ask_run(caller, entries, invite.run_id))
-        answers = await asyncio.gather(*(_give(caller, peer_of(each), signed) for each in entries))
+        passport = sign(await ask_run(caller, entries, invite.run_id))
+        answers = await asyncio.gather(*(_send_passport(caller, peer_of(entry), passport) for entry in entries))
+
     if True in answers:
-        return signed
-    refusal = next((answer for answer in answers if isinstance(answer, str)), None)
-    if refusal is not None:
-        raise PassportError(f"the passport was not taken: {refusal}")
+        return passport
+    refusals = [answer for answer in answers if isinstance(answer, str)]
+    if refusals:
+        raise PassportError(f"the passport was not taken: {refusals[0]}")
     raise PassportError(
-        f"no peer {signed.payload.peer_id} waits for this run: compare the id with what `tapestry join` shows there"
+        f"no peer {passport.payload.peer_id} waits for this run: compare the id with what `tapestry join` shows there"
     )
 
 
-async def _give(caller: Caller, node: PeerId, signed: SignedPassport) -> bool | str:
-    """Whether the passport's peer waits at this node, or the reason why the node refuses the passport."""
+async def _send_passport(caller: Caller, node: PeerId, passport: SignedPassport) -> bool | str:
+    """Return whether the passport's peer is waiting at this node, or the reason why the node refuses the passport."""
     try:
-        answer = await caller.ask(
-            node, wire.GivePassport(passports.encode(signed)), wire.PassportTaken, wire.MAX_REQUEST_BYTES, _LIMIT_S
-        )
+        request = wire.GivePassport(passports.encode(passport))
+        answer = await caller.ask(node, request, wire.PassportTaken, wire.MAX_REQUEST_BYTES, _ANSWER_LIMIT_S)
     except (StreamLostError, ProtocolError) as error:
         return str(error)
     return answer.waits

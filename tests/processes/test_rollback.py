@@ -45,4 +45,4 @@ def test_a_founder_takes_a_run_back_to_an_old_checkpoint(tmp_path: Path) -> None
         server.wait_for(events.RoundCommitted, lambda event: event.state_digest == last.state_digest)
         assert not optimizer_state.exists()
         for screen in (server.stderr, ada.stdout, bo.stdout):
-            assert f"the run went back to round {PAST}, by the word of founder …{founder}" in screen
+            assert f"the run went back to round {PAST}, on the order of founder …{founder}" in screen

@@ -36,12 +36,12 @@ def stated(number: int, name: str = "pc", at: int = 1) -> wire.Sealed:
 
 @pytest.mark.parametrize("name", [*SCRIPTS, *HOSTILE])
 def test_a_name_in_any_script_fits_into_a_statement(name: str) -> None:
-    typed = consent.typed_name(name)
+    typed = consent.parse_display_name(name)
     assert typed and read_name(stated(0, typed, 2**40), RUN).name == typed == display_names.normalise_name(name)
 
 
 def test_a_typed_name_is_composed_and_gets_single_spaces() -> None:
-    assert consent.typed_name(" Cafe\u0301 \n\t\u2028pc ") == "Caf\u00e9 pc"
+    assert consent.parse_display_name(" Cafe\u0301 \n\t\u2028pc ") == "Caf\u00e9 pc"
 
 
 @pytest.mark.parametrize(
@@ -51,7 +51,7 @@ def test_a_typed_name_is_composed_and_gets_single_spaces() -> None:
 )
 def test_a_bad_name_is_refused_when_typed_and_not_shown_when_signed(name: str) -> None:
     with pytest.raises(UsageError, match=r"^--name (has|stacks)"):
-        consent.typed_name(name)
+        consent.parse_display_name(name)
     if name != "\udc80":  # msgpack has no such text
         assert read_name(stated(0, name), RUN).name == ""
 

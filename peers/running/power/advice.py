@@ -12,7 +12,7 @@ def is_wsl() -> bool:
 
 
 def cannot_stay_awake() -> list[str]:
-    """Returns the advice for a peer that could not inhibit idle sleep."""
+    """Return the advice for a peer that could not inhibit idle sleep."""
     remedy = _how_to_disable_sleep()
     if remedy is None:
         return []
@@ -20,7 +20,7 @@ def cannot_stay_awake() -> list[str]:
 
 
 def for_hours(hours: Hours | None) -> list[str]:
-    """Returns the advice for a peer with `--hours`, which lets the machine sleep outside them."""
+    """Return the advice for a peer with `--hours`, which lets the machine sleep outside them."""
     if hours is None:
         return []
     remedy = _how_to_disable_sleep()
@@ -33,7 +33,7 @@ def for_hours(hours: Hours | None) -> list[str]:
 
 
 def for_service(hours: Hours | None) -> list[str]:
-    """Returns what `service install` has to say in advance, because few people read a service's log."""
+    """Return what `service install` has to say in advance, because few people read a service's log."""
     lines = for_hours(hours)
     if is_wsl():
         return lines or cannot_stay_awake()
@@ -46,7 +46,7 @@ def for_service(hours: Hours | None) -> list[str]:
 
 
 def _how_to_disable_sleep() -> str | None:
-    """Returns the remedy, or None if nothing suggests that this machine sleeps when idle."""
+    """Return the remedy, or None if nothing suggests that this machine sleeps when idle."""
     if is_wsl():
         return "turn off sleep in Windows: type `powercfg /change standby-timeout-ac 0` in PowerShell"
     if sys.platform == "darwin":

@@ -29,7 +29,7 @@ _DAEMON = Interface("org.freedesktop.DBus", "/org/freedesktop/DBus", "org.freede
 
 
 class _Connection(DBusConnection):
-    """Adds a time limit to jeepney's greeting, which would otherwise wait for ever."""
+    """Add a time limit to jeepney's greeting, which would otherwise wait for ever."""
 
     def send_and_get_reply(self, message: Message, *, timeout: float | None = None) -> Message:
         try:
@@ -56,7 +56,7 @@ class Bus:
         self._connection.close()
 
     def call(self, interface: Interface, method: str, signature: str | None = None, *arguments: object) -> Any:
-        """Calls a method, and returns the tuple of its results."""
+        """Call a method, and return the tuple of its results."""
         address = DBusAddress(interface.path, interface.service, interface.name)
         with _as_bus_errors():
             reply = self._connection.send_and_get_reply(new_method_call(address, method, signature, arguments))
@@ -68,23 +68,23 @@ class Bus:
         return value
 
     def is_running(self, service: str) -> bool:
-        """Returns whether a service is on the bus. Unlike a call to the service, this never starts it."""
+        """Return whether a service is on the bus. Unlike a call to the service, this never starts it."""
         (has_owner,) = self.call(_DAEMON, "NameHasOwner", "s", service)
         return has_owner
 
     def owner(self, service: str) -> str:
-        """Returns the unique name of a running service, which changes whenever the service restarts."""
+        """Return the unique name of a running service, which changes whenever the service restarts."""
         (unique_name,) = self.call(_DAEMON, "GetNameOwner", "s", service)
         return unique_name
 
     def subscribe(self, interface: Interface, signal: str) -> None:
-        """Makes a signal end `wait_for_signal`."""
+        """Make a signal end `wait_for_signal`."""
         rule = MatchRule(type="signal", path=interface.path, interface=interface.name, member=signal)
         self._connection.filter(rule, queue=self._signals)
         self.call(_DAEMON, "AddMatch", "s", rule.serialise())
 
     def wait_for_signal(self, limit_s: float) -> bool:
-        """Returns whether a subscribed signal has arrived since the last call, or arrives within the limit."""
+        """Return whether a subscribed signal has arrived since the last call, or arrives within the limit."""
         with _as_bus_errors(), suppress(TimeoutError):
             self._connection.recv_until_filtered(self._signals, timeout=limit_s)
             return True

@@ -33,7 +33,7 @@ _POLL_S = 0.5
 
 
 def inhibit_idle_suspend(done: threading.Event, on_failure: Callable[[], None]) -> None:
-    """Blocks until `done` is set. Calls `on_failure` whenever it finds no desktop that grants an inhibitor."""
+    """Block until `done` is set. Call `on_failure` whenever it finds no desktop that grants an inhibitor."""
     while not done.is_set():
         # wakepy raises RuntimeError if the desktop has gone while it held the inhibitor.
         with suppress(BusError, RuntimeError), Bus("SESSION") as bus:
@@ -44,10 +44,11 @@ def inhibit_idle_suspend(done: threading.Event, on_failure: Callable[[], None]) 
 
 
 def _inhibit_this_desktop(bus: Bus, done: threading.Event) -> None:
-    """Returns when `done` is set, or at once if there is no suitable desktop or it refuses."""
-    service = next(filter(bus.is_running, _SERVICES), None)
+    """Return when `done` is set, or at once if there is no suitable desktop or it refuses."""
+    service = _find_desktop_service(bus)
     if service is None or bus.is_running(_XFCE):
         return
+
     while not done.is_set():
         if _is_in_use(bus):
             done.wait(_POLL_S)
@@ -61,8 +62,15 @@ def _inhibit_this_desktop(bus: Bus, done: threading.Event) -> None:
                 done.wait(_POLL_S)
 
 
+def _find_desktop_service(bus: Bus) -> str | None:
+    for service in _SERVICES:
+        if bus.is_running(service):
+            return service
+    return None
+
+
 def _is_in_use(bus: Bus) -> bool:
-    """Returns whether the desktop reports recent input. Desktops other than GNOME and Cinnamon report none."""
+    """Return whether the desktop reports recent input. Desktops other than GNOME and Cinnamon report none."""
     for monitor in _IDLE_MONITORS:
         if bus.is_running(monitor.service):
             (idle_ms,) = bus.call(monitor, "GetIdletime")
@@ -71,7 +79,7 @@ def _is_in_use(bus: Bus) -> bool:
 
 
 def _adapter_for(bus: Bus) -> type[DBusAdapter]:
-    """Makes wakepy use our connection. It would leave its own open after a failure, and with it the inhibitor."""
+    """Make wakepy use our connection. It would leave its own open after a failure, and with it the inhibitor."""
 
     class Adapter(DBusAdapter):
         def process(self, call: DBusMethodCall) -> object:

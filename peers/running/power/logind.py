@@ -23,7 +23,7 @@ Listener = Callable[[Transition | None], None]
 
 
 def watch(listener: Listener, done: threading.Event) -> None:
-    """Reports suspends and shutdowns until `done` is set. Reports nothing on a machine without logind."""
+    """Report suspends and shutdowns until `done` is set. Report nothing on a machine without logind."""
     # At a shutdown, systemd gives a system unit all of its TimeoutStopSec, so that needs no shortcut.
     transitions = (SUSPEND,) if _is_system_service() else (SUSPEND, SHUTDOWN)
     while not done.is_set():
@@ -36,7 +36,7 @@ def watch(listener: Listener, done: threading.Event) -> None:
 
 
 def _follow_next(bus: Bus, transitions: Sequence[Transition], listener: Listener, done: threading.Event) -> None:
-    """Delays the next transition, and returns when it is over.
+    """Delay the next transition, and return when it is over.
 
     Only logind's properties are believed, because any local user can send a signal, and a signal can be missed.
     """
@@ -52,11 +52,11 @@ def _follow_next(bus: Bus, transitions: Sequence[Transition], listener: Listener
         while not done.is_set() and bus.read_property(_MANAGER, current.flag):
             bus.wait_for_signal(_POLL_S)
     finally:
-        listener(None)  # also if logind is lost, or the peer would rest for ever
+        listener(None)  # also if logind is lost, or the peer would idle for ever
 
 
 def _delay_lock(bus: Bus, transitions: Sequence[Transition]) -> AbstractContextManager[object]:
-    """Takes the lock if logind grants it. Without one, the peer can still react to the announcement."""
+    """Take the lock if logind grants it. Without one, the peer can still react to the announcement."""
     what = ":".join(transition.lock for transition in transitions)
     try:
         (descriptor,) = bus.call(_MANAGER, "Inhibit", "ssss", what, "Tapestry", "Stopping the trainer", "delay")
@@ -80,14 +80,14 @@ def _is_system_service() -> bool:
 
 
 def acts_when_idle() -> bool:
-    """Returns whether logind itself is set to suspend or switch off an idle machine."""
+    """Return whether logind itself is set to suspend or switch off an idle machine."""
     with suppress(BusError), Bus("SYSTEM") as bus:
         return bus.read_property(_MANAGER, "IdleAction") not in ("ignore", "lock")
     return False
 
 
 def has_desktop() -> bool:
-    """Returns whether the machine's own screen shows a desktop or a graphical login."""
+    """Return whether the machine's own screen shows a desktop or a graphical login."""
     with suppress(BusError), Bus("SYSTEM") as bus:
         session_id, path = bus.read_property(_SEAT, "ActiveSession")
         if session_id:

@@ -30,7 +30,10 @@ class Stoppable(Protocol):
 
 
 class PowerManager:
-    """Its caller runs each peer inside `attending`, all within `watching`, and rests while there is a `reason`."""
+    """Keep the machine awake for a peer, and tells the peer's schedule when the machine suspends or shuts down.
+
+    The caller runs each peer inside `attending`, does all that inside `watching`, and idles while there is a `reason`.
+    """
 
     def __init__(self, warn: Callable[[Iterable[str]], None] = lambda _: None, hours: Hours | None = None) -> None:
         self._warn = warn
@@ -42,7 +45,7 @@ class PowerManager:
 
     @property
     def reason(self) -> str:
-        """Why the peer must rest; empty unless the machine is suspending or shutting down."""
+        """Why the peer must idle, which is empty unless the machine is suspending or shutting down."""
         transition = self._transition
         return "" if transition is None else transition.reason
 
@@ -57,14 +60,14 @@ class PowerManager:
 
     @contextmanager
     def watching(self) -> Generator[None]:
-        """Follows suspends and shutdowns, also while the peer rests."""
+        """Follow suspends and shutdowns during the block, also while the peer idles."""
         self._warn_once(advice.for_hours(self._hours))
         with _in_thread(self._watch):
             yield
 
     @contextmanager
     def attending(self, peer: Stoppable) -> Generator[None]:
-        """Keeps the machine awake while the body runs the peer, and briefly delays a suspend or shutdown for it."""
+        """Keep the machine awake while the block runs the peer, and briefly delay a suspend or shutdown for it."""
         with _in_thread(self._stay_awake):
             self._set_peer(peer)
             try:
@@ -110,7 +113,7 @@ class PowerManager:
             self._changed.notify_all()
 
     def _set_transition(self, transition: Transition | None) -> None:
-        """Returns once the peer has ended, or has delayed the transition for long enough."""
+        """Note a transition or its end. Block until the peer has ended, or has delayed the transition long enough."""
         with self._changed:
             self._transition = transition
             self._limit_stop()
@@ -118,14 +121,14 @@ class PowerManager:
                 self._changed.wait_for(lambda: self._peer is None, transition.delay_s)
 
     def _limit_stop(self) -> None:
-        # The schedule stops the peer, when it sees the reason to rest. The peer may also be stopping already.
+        # The schedule stops the peer when it sees the reason to idle. The peer may also be stopping already.
         if self._peer is not None and self._transition is not None:
             self._peer.limit_stop(TRAINER_LIMIT_S, self._transition.node_limit_s)
 
 
 @contextmanager
 def _in_thread(work: Callable[[threading.Event], None]) -> Generator[None]:
-    """Runs `work` beside the body. It is given an event that tells it when to return."""
+    """Run `work` in a thread during the block. It receives an event that tells it when to return."""
     done = threading.Event()
     thread = threading.Thread(target=work, args=(done,), daemon=True)
     thread.start()

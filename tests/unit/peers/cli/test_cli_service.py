@@ -58,7 +58,7 @@ def refuse(*_: object, **__: object) -> NoReturn:
 
 
 def test_an_agent_starts_the_peer_with_the_typed_options(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(service, "manager_here", Launchd)
+    monkeypatch.setattr(service, "local_service_manager", Launchd)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "1")
     monkeypatch.setenv("HF_TOKEN", "secret")
     typed("service", "install", f"{INVITE[:70]}\n{INVITE[70:]}", *shlex.split("--hours 22-7 --anyway --state '<a> b'"))
@@ -72,7 +72,7 @@ def test_an_agent_starts_the_peer_with_the_typed_options(monkeypatch: pytest.Mon
 
 
 def test_the_service_inherits_the_settings_but_no_secret(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(service, "manager_here", Launchd)
+    monkeypatch.setattr(service, "local_service_manager", Launchd)
     settings = {
         "CUDA_DEVICE_ORDER": "PCI_BUS_ID",
         "NCCL_P2P_DISABLE": "1",

@@ -65,5 +65,5 @@ def test_bash_completes_commands_options_and_choices() -> None:
 @pytest.mark.parametrize("shell", ["zsh", "fish"])
 def test_zsh_and_fish_get_answers_in_their_own_form(shell: str) -> None:
     said = complete(shell, "tapestry jo", _TYPER_COMPLETE_FISH_ACTION="get-args", _TYPER_COMPLETE_WORD_TO_COMPLETE="jo")
-    assert "join" in said and "Take part in a run" in said and "bench" not in said
+    assert "join" in said and "Train in a run" in said and "bench" not in said
     assert "tapestry" in script(shell) and f"complete_{shell}" in script(shell)

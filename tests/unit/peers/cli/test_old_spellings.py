@@ -13,7 +13,7 @@ from tests.processes.processes import in_process
 def _example(
     valid_days: Annotated[int, typer.Option()],
     notary: Annotated[list[str] | None, typer.Option()] = None,
-    train_partitioned: bool = True,
+    train_alone: bool = True,
     link_mbit: float = 20.0,
     link: str = "",
 ) -> None:
@@ -32,7 +32,7 @@ def _parse(command_line: str) -> dict[str, Any]:
     ("old", "current"),
     [
         ("--days 3", "--valid-days 3"),
-        ("--days=3 --no-island", "--valid-days 3 --no-train-partitioned"),
+        ("--days=3 --no-island", "--valid-days 3 --no-train-alone"),
         ("--days 3 --witness a --notary b", "--valid-days 3 --notary a --notary b"),
     ],
 )

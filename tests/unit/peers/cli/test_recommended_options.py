@@ -19,8 +19,8 @@ _READERS = ("export", "sample", "eval")
 _AMENDING = ("run set", "run ban", "run finish", "run sign", "run invite", "run leave")
 _PEERS = ("join", "peer", "bootstrap")
 NEVER_PRINTED: dict[str, tuple[str, ...]] = {
-    "peers.founding.charter._model": ("found",),  # `found` shares exactly the corpora that it is given
-    "peers.founding.charter._corpora": ("found",),
+    "peers.founding.charter._draft_model": ("found",),  # `found` shares exactly the corpora that it is given
+    "peers.founding.charter._draft_corpora": ("found",),
     "peers.data.shards.chat_files.ConversationsError": ("join", "peer", "demo"),  # caught, or plain text only
     "peers.data.shards.own.packed_text": ("demo",),  # it leaves the remedy out
     "peers.founding.charter._refuse_contradictions": ("found",),  # it has no secure sums
@@ -91,8 +91,8 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     # The demo and `status` show only a few kinds of events.
     "peers.running.messages.describe_reachability": ("demo", "status"),
     # A bootstrap node runs a peer's code, with its papers at hand and without a trainer.
-    "peers.running.messages._skipped": ("bootstrap", "demo", "status"),
-    "peers.running.messages.describe_event": ("bootstrap", "demo", "status"),
+    "peers.running.messages._describe_skipped_steps": ("bootstrap", "demo", "status"),
+    "peers.running.messages._describe_checkpoint_budget": ("bootstrap", "demo", "status"),
     "swarm.corpora.supply.ShardSupply": ("bootstrap",),
     "swarm.node.lifecycle.credentials.Credentials": ("bootstrap",),
     "swarm.node.lifecycle.credentials._only_jurisdiction": ("bootstrap",),

@@ -162,9 +162,9 @@ def test_what_was_given_is_counted_once_and_kept(tmp_path: Path) -> None:
     node_life(Totals(tmp_path), 1)
     again = Totals(tmp_path)
     node_life(again, 5)
-    assert again.given == Totals(tmp_path).given == Contribution(rounds=2, tokens=220, bytes=1400)
+    assert again.contribution == Totals(tmp_path).contribution == Contribution(rounds=2, tokens=220, bytes=1400)
     (tmp_path / "given.json").write_text("torn")
-    assert Totals(tmp_path).given == Contribution()
+    assert Totals(tmp_path).contribution == Contribution()
 
 
 def samples_started() -> events.NodeStarted:

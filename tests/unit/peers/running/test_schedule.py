@@ -94,7 +94,7 @@ def test_a_stop_during_a_rest_names_the_export_of_the_last_peer(tmp_path: Path) 
     shown: list[str] = []
     paused = Schedule(tmp_path, None, lambda text: (shown.append(text), paused.stop()), "tapestry resume --state x")
     assert paused.run(peer, pytest.fail) == peer.exported
-    assert shown == ["paused: this machine is free; `tapestry resume --state x` goes on"]
+    assert shown == ["paused: this machine is free; `tapestry resume --state x` resumes it"]
 
 
 def test_a_game_frees_the_machine_like_a_pause(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

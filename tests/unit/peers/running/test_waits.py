@@ -120,7 +120,7 @@ def test_an_empty_update_is_no_contribution(tmp_path: Path) -> None:
         replace(committed(1, ME, OTHER), empty=(ME,)),
     )
     assert "committed by 2 peers, 1 contributed" in shown.after(*story)
-    assert shown.totals.given == Contribution() and not any(map(startup.see, story))
+    assert shown.totals.contribution == Contribution() and not any(map(startup.see, story))
 
 
 def test_only_the_first_step_has_a_bar(tmp_path: Path) -> None:
