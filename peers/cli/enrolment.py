@@ -18,7 +18,7 @@ from typing import Any, TypeVar
 
 import typer
 
-from peers.cli.charter.text import size_in_words
+from peers.cli.charter.text import format_model_size
 from peers.cli.corpus.source import ask_for_labels, has_terminal
 from peers.cli.long_work import interrupt_on_signals
 from peers.cli.output import print_message
@@ -82,7 +82,7 @@ def enrol(typed: PeerOptions, invitation: Invitation) -> Enrolled:
     participant = hashlib.sha256(invitation.secret).hexdigest()  # several members may try a run out on one machine
     state = typed.state or state_folders.place_of(participant)
     options = replace(typed, invite=encode(invitation.invite), state=state, fingerprint=None, member_key=None)
-    expected = _typed_fingerprint(typed.fingerprint)
+    expected = _parse_fingerprint(typed.fingerprint)
     enrolment, noted = _Enrolment(options, invitation, expected), state / _INVITED_TO_NAME
     if not (noted.exists() and noted.read_text() == participant):
         if (state / PASSPORT_NAME).exists() or (state / CHARTER_NAME).exists():
@@ -92,7 +92,7 @@ def enrol(typed: PeerOptions, invitation: Invitation) -> Enrolled:
         ask_for_labels(unlabelled, options.country() or invitation.country, shows_all=bool(options.trainer))
     check_ready(replace(options, jurisdiction=typed.jurisdiction or invitation.country, member_key=typed.member_key))
     choice, said_choice = _choose_text(options), ""
-    bound = _restrictions(options, choice, invitation)
+    bound = _text_restrictions(options, choice, invitation)
     # The node can read its state folder, and must not be able to sign for the member.
     key_file = typed.member_key or Path(f"{state.resolve()}-member.key")
     with state_folders.lock(state), interrupt_on_signals():
@@ -185,7 +185,7 @@ class _Enrolment:
             raise PolicyError(f"{denied.reason}. Nothing was signed: tell the other members", denied.code)
 
     def _consents(self, rules: Rules, how_to_read: str) -> bool:
-        for line in terms(rules, self._invitation.country):
+        for line in format_terms(rules, self._invitation.country):
             print_message(line)
         print_message(f"all rules: {how_to_read}")
         if self._expected:
@@ -253,7 +253,7 @@ def _choose_text(options: PeerOptions) -> DataSelection | None:
     return select_data(options.data, options.policy, shows_all=shows_all)
 
 
-def _restrictions(options: PeerOptions, choice: DataSelection | None, invitation: Invitation) -> Restrictions:
+def _text_restrictions(options: PeerOptions, choice: DataSelection | None, invitation: Invitation) -> Restrictions:
     """Those of the member's text. Finds an invitation that went to the wrong member, before it is used up."""
     homes, bound = [options.country()], list[Restrictions]()
     if options.cluster is not None:
@@ -269,7 +269,7 @@ def _restrictions(options: PeerOptions, choice: DataSelection | None, invitation
     return join_all(bound)
 
 
-def _typed_fingerprint(text: str | None) -> str:
+def _parse_fingerprint(text: str | None) -> str:
     digits = re.sub(r"[\W_]", "", text or "").lower().removeprefix("fingerprint")  # the summary's whole line
     if text is not None and not re.fullmatch(f"[0-9a-f]{{{FINGERPRINT_DIGITS},64}}", digits):
         raise UsageError(f"--fingerprint takes all {FINGERPRINT_DIGITS} digits that the other members see, 0-9 and a-f")
@@ -293,7 +293,7 @@ def _with_privacy(options: PeerOptions) -> PeerOptions:
     return replace(options, policy=path)
 
 
-def terms(rules: Rules, country: str) -> list[str]:
+def format_terms(rules: Rules, country: str) -> list[str]:
     """At most twelve lines for a member in this country. All come from the charter, which the fingerprint covers."""
     charter, voters = rules.charter, rules.voters
     model, founders, epsilon = charter.model, charter.founders, charter.privacy.epsilon
@@ -306,7 +306,7 @@ def terms(rules: Rules, country: str) -> list[str]:
         "run": f"{charter.run.name}, until {datetime.fromtimestamp(charter.run.expires, UTC):%Y-%m-%d}",
         "members": members + "; anybody may also join as a volunteer" * charter.admits_volunteers,
         "countries": _countries(charter.jurisdictions),
-        "model": size_in_words(model) + (f", from {origin}" if origin else ""),
+        "model": format_model_size(model) + (f", from {origin}" if origin else ""),
         "leaves": f"{update}{votes}, your address, and figures such as speed and loss; never your text or keys",
         "updates": _readers(charter, country),
         "the result": f"goes to all; differential privacy protects your records, with epsilon {epsilon:g}"

@@ -9,7 +9,7 @@ import msgspec
 import typer
 
 from peers.cli import arguments
-from peers.cli.charter.text import size_in_words
+from peers.cli.charter.text import format_model_size
 from peers.cli.long_work import ProgressReporter, interrupt_on_signals
 from peers.cli.output import JsonFlag, print_result
 from peers.founding import corpora, expected_swarm
@@ -236,7 +236,7 @@ def found(
     if why and is_for_cpus(options):
         why = "; the largest that these CPUs can train in time (--tflops)"
     lines = [
-        f"run {name} is in {folder}: {size_in_words(charter.model)}, {sent}{why}",
+        f"run {name} is in {folder}: {format_model_size(charter.model)}, {sent}{why}",
         *recipe_lines,
         *(f"warning: {text}" for text in warnings),
         *people_lines,

@@ -25,7 +25,7 @@ DocumentsOption = Annotated[
 CharterOption = Annotated[Path, typer.Option("--charter", help="The run's founding charter.")]
 
 
-def governed(charter: Path, documents: list[Path] | None) -> Rules:
+def read_rules(charter: Path, documents: list[Path] | None) -> Rules:
     """The rules of a run, with every valid document in force, even those for a later round.
 
     Its expiry is judged by the newest charter: an amendment may have moved it.
@@ -46,7 +46,7 @@ def governed(charter: Path, documents: list[Path] | None) -> Rules:
     return rules
 
 
-def document_in(path: Path) -> SignedDocument:
+def read_governance_document(path: Path) -> SignedDocument:
     """One governance document, without checking it. Raises UsageError or CharterError."""
     return epochs.decode(read_document(path, MAX_DOCUMENT_BYTES, CharterError))
 

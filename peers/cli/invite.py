@@ -37,13 +37,13 @@ def invite(
     found = offer_addresses(
         (str(parse_join_address(text)) for text in expand_invites(address, run).addresses), bridged_hosts()
     )
-    text = invite_to(run, found)
+    text = encode_invite(run, found)
     if found.limits:
         print(f"{found.limits}: others need an --address that they can dial", file=sys.stderr, flush=True)
     print_result({"invite": text, "run_id": run, "addresses": found.addresses}, text, as_json=as_json)
 
 
-def invite_to(run_id: str, found: "OfferedAddresses") -> str:
+def encode_invite(run_id: str, found: "OfferedAddresses") -> str:
     """The invite with the addresses that most machines can use, up to its limit."""
     from swarm.net.invite import MAX_ADDRESSES, Invite, encode
 

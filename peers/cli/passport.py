@@ -8,7 +8,7 @@ import msgspec
 import typer
 
 from peers.cli import arguments
-from peers.cli.governing import CharterOption, DocumentsOption, governed
+from peers.cli.governing import CharterOption, DocumentsOption, read_rules
 from peers.cli.output import JsonFlag, print_message, print_result
 from swarm.charter import countries, epochs, proposal
 from swarm.charter import passport as passports
@@ -61,7 +61,7 @@ def revoke(
     Your own need your signature only. Those of another member, or of a volunteer (its key is its peer id), need as many
     members as an amendment: each signs the same file with this command.
     """
-    rules = governed(charter, documents)
+    rules = read_rules(charter, documents)
     signer = Identity.load(identity)
     if signer.peer_id not in rules.voters:
         raise CharterError(f"{signer.peer_id} is not the key of a member in force")
@@ -137,7 +137,7 @@ def issue(
 ) -> None:
     """Sign a passport with a member's key: this peer is ours, and stands here."""
     arguments.require_new_file(out)
-    rules = governed(charter, documents)
+    rules = read_rules(charter, documents)
     member, peer_id = Identity.load(identity), arguments.parse_peer(peer, "--peer")
     signed = _issued(rules, member, peer_id, jurisdiction, valid_days, observer=observer)
     write_document(out, passports.encode(signed), PassportError)
@@ -161,7 +161,7 @@ def verify(
     json: JsonFlag = False,
 ) -> None:
     """Check a passport against a charter; exit 1 with the cause when the run would refuse it."""
-    rules = governed(charter, documents)
+    rules = read_rules(charter, documents)
     signed = passports.read(file)
     verdict = rules.admit(signed, signed.payload.peer_id, unix_s())
     if isinstance(verdict, Refused):

@@ -10,12 +10,14 @@ from peers.running import pausing, state_folders
 from swarm.clock import pause_s, process_s
 from swarm.errors import StateError, UsageError
 
-State = Annotated[Path | None, typer.Option(help="State folder of one peer; all in their default folders if left out.")]
+StateOption = Annotated[
+    Path | None, typer.Option(help="State folder of one peer; all in their default folders if left out.")
+]
 _LIMIT_S = 10.0
 _LOOK_EVERY_S = 0.1
 
 
-def pause(state: State = None, as_json: JsonFlag = False) -> None:
+def pause(state: StateOption = None, as_json: JsonFlag = False) -> None:
     """Free this machine for a while: training ends within seconds, and the others go on without it.
 
     The peer stays in its terminal and says that it is paused; `tapestry resume` lets it go on.
@@ -38,7 +40,7 @@ def pause(state: State = None, as_json: JsonFlag = False) -> None:
     print_result({"paused": [str(folder) for folder in running]}, text, as_json=as_json)
 
 
-def resume(state: State = None, as_json: JsonFlag = False) -> None:
+def resume(state: StateOption = None, as_json: JsonFlag = False) -> None:
     """Let a paused machine take part again. It rests on for a game, on battery, or by its hours or data cap."""
     running = _running(state, "nothing is paused")
     resumed = [folder for folder in running if pausing.resume(folder)]

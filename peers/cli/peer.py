@@ -51,7 +51,7 @@ def take_part(options: PeerOptions, final_model: FinalModel, *, is_detailed: boo
         raise UsageError(
             "--fingerprint and --member-key are for a member's invitation; an invite pins its run by itself"
         )
-    screen, totals = checked_screen(options, is_detailed=is_detailed)
+    screen, totals = check_and_create_screen(options, is_detailed=is_detailed)
 
     from peers.running.metrics import Metrics, parse_endpoint
     from peers.running.run import run
@@ -75,7 +75,7 @@ def take_part(options: PeerOptions, final_model: FinalModel, *, is_detailed: boo
     return totals
 
 
-def checked_screen(options: PeerOptions, *, is_detailed: bool) -> "tuple[Screen, Totals]":
+def check_and_create_screen(options: PeerOptions, *, is_detailed: bool) -> "tuple[Screen, Totals]":
     """Asks for missing labels, and checks the options. Raises as `check_ready`."""
     from peers.running.checks import check_ready
 

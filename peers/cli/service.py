@@ -18,7 +18,7 @@ from platformdirs.unix import Unix
 from peers.cli import peer
 from peers.cli.long_work import FinalModel, interrupt_on_signals
 from peers.cli.output import JsonFlag, print_message, print_result
-from peers.cli.pause import State
+from peers.cli.pause import StateOption
 from peers.running import state_folders
 from peers.running.options import PeerOptions
 from peers.running.pausing import parse_hours
@@ -77,7 +77,7 @@ def install(**typed: Any) -> None:
             "cores: type `tapestry service remove` first"
         )
     manager.check()
-    screen, _ = peer.checked_screen(options, is_detailed=False)
+    screen, _ = peer.check_and_create_screen(options, is_detailed=False)
     with interrupt_on_signals(), ExitStack() as undo:
         if before is not None:
             print_message("stopping the service; a voter first hands its vote over")
@@ -199,7 +199,7 @@ def remove(
     print_result(found, "\n".join(lines), as_json=as_json)
 
 
-def status(state: State = None, as_json: JsonFlag = False) -> None:
+def status(state: StateOption = None, as_json: JsonFlag = False) -> None:
     """Show what this machine's peers do, and what they have given and sent."""
     from peers.running.status import full_disk_warning, read_activity, read_idle_reason
     from peers.running.totals import Totals

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from msgspec.structs import replace
 
-from peers.cli.invite import invite_to
+from peers.cli.invite import encode_invite
 from peers.cli.long_work import FinalModel, interrupt_on_signals
 from peers.cli.output import JsonFlag, print_result
 from peers.running import options
@@ -114,7 +114,7 @@ def bootstrap(
     from peers.cli.bootstrap.draft import serve_draft
     from peers.cli.bootstrap.hook import Hook, parse_hook
     from peers.cli.bootstrap.notices import Notices
-    from peers.cli.bootstrap.role import StartingNode, has_lost_state, is_auxiliary, limits_of
+    from peers.cli.bootstrap.role import StartingNode, explain_unreachable, has_lost_state, is_auxiliary
     from peers.models.lora.frozen_sources import point_to_frozen
     from peers.running.visiting import run_until_signal
     from swarm.chain.run import Run
@@ -171,7 +171,7 @@ def bootstrap(
     key = identity or (founded if founded.exists() else folder / paths.IDENTITY_NAME)
     me = (Identity.load_or_make(key) if identity is None else Identity.load(key)).peer_id
     run, ended = Run(verify_charter(signed)), list[events.RunEnded]()
-    notices = founder and Notices(run.charter.run.name, founder.tell)
+    notices = founder and Notices(run.charter.run.name, founder.send)
 
     def log(event: events.AnyEvent) -> None:
         if isinstance(event, events.RunEnded):
@@ -208,7 +208,7 @@ def bootstrap(
 
     def open_door(entrance: Entrance) -> None:
         offered = entrance.offered
-        join, invite = offered.addresses[0], invite_to(entrance.run_id, offered)
+        join, invite = offered.addresses[0], encode_invite(entrance.run_id, offered)
         with suppress(StateError):  # only `tapestry page` reads it, and the run must start on a full disk too
             replace_file(folder / paths.INVITE_NAME, [invite.encode()])
         printed.append(invite)
@@ -227,7 +227,7 @@ def bootstrap(
         if entrance.is_witness:
             notes.append("votes as a witness")
         if offered.limits:
-            _say(limits_of(offered, listen))
+            _say(explain_unreachable(offered, listen))
         shown = folder if is_peer else invite  # a plain node may have no records
         way_in = f"tapestry join {invite}" if run.charter.model.config_json else f'swarm.join("{invite}")'
         second = f"a second server joins with: tapestry bootstrap --stay --join {invite}\n" if is_peer else ""

@@ -5,7 +5,7 @@ from contextlib import AbstractAsyncContextManager
 
 from bootstrap.node import offered_by
 from bootstrap.signing import collect_signatures
-from peers.cli.bootstrap.role import limits_of
+from peers.cli.bootstrap.role import explain_unreachable
 from peers.cli.output import print_message, print_result
 from swarm.charter.rules import SECURE_MEMBERS
 from swarm.governance.draft import Draft
@@ -36,7 +36,7 @@ async def serve_draft(
         def report() -> None:
             if not said:
                 if offered.limits:
-                    print_message(limits_of(offered, listen))
+                    print_message(explain_unreachable(offered, listen))
                 document = {"draft": True, "join": offered.addresses[0], "invitations": made}
                 print_result(document, "\n".join(lines), as_json=as_json)
             if [missing := who_is_missing(draft.statuses)] != said:

@@ -77,7 +77,7 @@ class Hook(AbstractContextManager["Hook"]):
         self._waiting.put(None)
         self._thread.join(1.5 * web.ANSWER_LIMIT_S)
 
-    def tell(self, notice: Notice) -> None:
+    def send(self, notice: Notice) -> None:
         """Returns at once."""
         if self._waiting.qsize() >= MAX_WAITING:
             self._warn(f"{MAX_WAITING} notices wait for the hook, so the oldest is dropped")

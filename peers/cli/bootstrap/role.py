@@ -106,7 +106,7 @@ def is_auxiliary(start: StartingNode, warn: Callable[[str], None]) -> bool:
     return True
 
 
-def limits_of(offered: OfferedAddresses, listen: str) -> str:
+def explain_unreachable(offered: OfferedAddresses, listen: str) -> str:
     """For a node whose own addresses do not reach other peers: the cause and a remedy."""
     if offered.scope in (AddressScope.CONTAINERS, AddressScope.MACHINE):
         if listen.startswith(("/ip4/0.0.0.0/", "/ip6/::/")):

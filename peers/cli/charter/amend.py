@@ -6,7 +6,7 @@ from typing import Annotated
 import typer
 
 from peers.cli import arguments
-from peers.cli.governing import CharterOption, DocumentsOption, document_in, governed
+from peers.cli.governing import CharterOption, DocumentsOption, read_governance_document, read_rules
 from peers.cli.output import JsonFlag, print_result
 from swarm.charter import epochs, files, proposal
 from swarm.charter.amendment import SignedAmendment, amendment_digest
@@ -38,7 +38,7 @@ def new(
 ) -> None:
     """Write an unsigned amendment: the next epoch, with its whole charter."""
     arguments.require_new_file(out)
-    rules = governed(charter, documents)
+    rules = read_rules(charter, documents)
     edited = files.read(arguments.require_existing(to, "--to")).charter
     unsigned = proposal.next_epoch(rules, edited, reason, from_round)
     write_document(out, epochs.encode(unsigned), CharterError)
@@ -62,7 +62,7 @@ def sign(
     json: JsonFlag = False,
 ) -> None:
     """Add a member's signature to an amendment."""
-    rules = governed(charter, documents)
+    rules = read_rules(charter, documents)
     signed = proposal.signed(_read(file), rules, Identity.load(identity))
     write_document(file, epochs.encode(signed), CharterError)
     found = _document(signed, rules)
@@ -72,7 +72,7 @@ def sign(
 @app.command("verify")
 def verify(file: File, charter: CharterOption, documents: DocumentsOption = None, json: JsonFlag = False) -> None:
     """Print what a valid amendment is; exit 1 with the cause of an invalid one."""
-    rules = governed(charter, documents)
+    rules = read_rules(charter, documents)
     signed = _read(file)
     epochs.plus(rules, epochs.encode(signed))
     amendment = signed.amendment
@@ -84,7 +84,7 @@ def verify(file: File, charter: CharterOption, documents: DocumentsOption = None
 
 
 def _read(file: Path) -> SignedAmendment:
-    document = document_in(file)
+    document = read_governance_document(file)
     if not isinstance(document, SignedAmendment):
         raise CharterError(f"{file} is a revocation, not an amendment")
     return document

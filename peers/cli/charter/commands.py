@@ -6,7 +6,7 @@ from typing import Annotated
 import typer
 
 from peers.cli.charter import amend, new, restart, text
-from peers.cli.governing import DocumentsOption, governed
+from peers.cli.governing import DocumentsOption, read_rules
 from peers.cli.output import JsonFlag, print_result
 from swarm.charter import files
 from swarm.charter.epochs import Rules
@@ -60,10 +60,10 @@ def show_charter(
     if toml:
         if json:
             raise UsageError("give either --toml or --json")
-        print(files.encode_toml(SignedCharter(charter=governed(file, documents).charter)), end="")
+        print(files.encode_toml(SignedCharter(charter=read_rules(file, documents).charter)), end="")
         return
     if documents:
-        _show_governed(governed(file, documents), as_json=json)
+        _show_governed(read_rules(file, documents), as_json=json)
         return
     signed = files.read(file)
     check_charter(signed.charter)
@@ -74,7 +74,7 @@ def show_charter(
         cause = str(error)
     if json:
         document = {"run_id": run_id(signed.charter), "valid": cause is None, "cause": cause, "charter": signed.charter}
-        print_result(document | {"warnings": text.warnings(signed.charter)}, "", as_json=True)
+        print_result(document | {"warnings": text.charter_warnings(signed.charter)}, "", as_json=True)
     else:
         text.print_charter(signed, cause)
 
@@ -90,7 +90,7 @@ def _show_governed(rules: Rules, *, as_json: bool) -> None:
             "revocations": revocations,
             "charter": rules.charter,
         }
-        print_result(document | {"warnings": text.warnings(rules.charter)}, "", as_json=True)
+        print_result(document | {"warnings": text.charter_warnings(rules.charter)}, "", as_json=True)
         return
     print(f"epoch {rules.epoch} ({rules.digest}) of run {rules.run_id}")
     print(f"{len(revocations)} revocations, list {rules.in_force.revocations.hex() or 'empty'}")

@@ -7,7 +7,7 @@ from typing import Annotated, Any, cast, get_origin
 import typer
 
 from peers.cli import arguments
-from peers.cli.charter.text import quorum_warnings, size_in_words
+from peers.cli.charter.text import format_model_size, quorum_warnings
 from peers.cli.long_work import ProgressReporter, interrupt_on_signals
 from peers.cli.output import JsonFlag, print_result
 from peers.founding.options import PEOPLE_PANEL, RELEASED_DEFAULTS, RunOptions, option
@@ -69,7 +69,7 @@ def new(
     founders, training = charter.founders, charter.training
     size = f"{charter.model.parameters:,} parameters"
     if charter.model.is_adapter:
-        size = size_in_words(charter.model)
+        size = format_model_size(charter.model)
         notes = (
             f"an inner step has {training.batch_size:,} x {training.sequence_length:,} tokens (--batch-size, "
             f"--sequence-length), at a rate of {training.inner_lr:g} (--inner-lr)\n{notes}"

@@ -96,7 +96,7 @@ def new(
         print(f"warning: {doubt}. If no peer has that state, all peers wait for ever", file=sys.stderr)
     needed, founders = rules.founders.threshold, len(rules.founders.keys)
     print_result(
-        {"file": str(out), **fields_of(document)},
+        {"file": str(out), **restart_fields(document)},
         f"restart of term {document.term} after round {number} in {out}\n"
         f"next: {needed} of {founders} founders run `tapestry charter restart sign {shell_word(out)} "
         f"--charter {shell_word(charter)} --identity KEY`, and one surviving peer is started again with "
@@ -129,14 +129,14 @@ def verify(file: File, charter: CharterOption, json: JsonFlag = False) -> None:
     """Print what a valid restart does; exit 1 with the cause of an invalid one."""
     restart = restarts.verify_restart(_read(file), verify_charter(files.read(charter)))
     print_result(
-        {"valid": True, **fields_of(restart), "peers": list(restart.peers), "witnesses": list(restart.witnesses)},
+        {"valid": True, **restart_fields(restart), "peers": list(restart.peers), "witnesses": list(restart.witnesses)},
         f"term {restart.term} of run {restart.run_id}: after round {restart.round}, "
         f"{len(restart.peers)} peers and {len(restart.witnesses)} witnesses vote",
         as_json=json,
     )
 
 
-def fields_of(restart: restarts.Restart) -> dict[str, object]:
+def restart_fields(restart: restarts.Restart) -> dict[str, object]:
     return {"run_id": restart.run_id, "term": restart.term, "round": restart.round, "record": restart.record}
 
 

@@ -14,7 +14,7 @@ _MAX_CODES, _FEW_CODES = 40, 10
 """A region lists all jurisdictions up to the first number; a larger one lists only the second number of them."""
 
 
-def warnings(charter: Charter) -> list[str]:
+def charter_warnings(charter: Charter) -> list[str]:
     """Notes that every reader should know before signing or joining."""
     found: list[str] = []
     if charter.reduce.single_update_may_cross:
@@ -62,7 +62,7 @@ def print_charter(signed: SignedCharter, cause: str | None, run: str | None = No
     console = Console(soft_wrap=True, highlight=False)
     console.print(table)
     console.print(Text(f"run id {run or run_id(signed.charter)}"))  # outside the table, so that it can be copied whole
-    for sentence in warnings(signed.charter):
+    for sentence in charter_warnings(signed.charter):
         print_line(console, f"Note: {sentence}.", "yellow")
 
 
@@ -130,7 +130,7 @@ def _privacy(charter: Charter) -> str:
     return f"delta {delta:g}, for members that train under differential privacy"
 
 
-def size_in_words(model: Model) -> str:
+def format_model_size(model: Model) -> str:
     """The parameters that a run trains, and those that it keeps frozen."""
     if model.is_adapter:
         return f"an adapter of {model.parameters:,} parameters on {model.adapter.frozen_parameters:,} frozen ones"

@@ -16,7 +16,7 @@ from swarm.errors import UsageError
 from swarm.text.escaping import printable
 
 if TYPE_CHECKING:
-    from peers.cli.corpus.source import Source
+    from peers.cli.corpus.source import TextSource
     from peers.data.shards.manifest import Corpus
 
 app = typer.Typer(help="Pack text into token shards, and check and show them.")
@@ -84,8 +84,8 @@ def pack_corpus(
 
     After an interruption, the same command goes on.
     """
-    from peers.cli.corpus.progress import shown
-    from peers.cli.corpus.source import source_of
+    from peers.cli.corpus.progress import show_pack_progress
+    from peers.cli.corpus.source import find_text_source
     from peers.data.shards.manifest import MANIFEST_NAME
     from peers.data.shards.pack import PackOptions, pack
     from peers.data.shards.vocabulary import require_size
@@ -99,13 +99,13 @@ def pack_corpus(
     if chat_template and not tokenizer:
         raise UsageError("--chat-template is for a model's tokens: give --tokenizer too")
     given = None if tokenizer is None else context.with_resource(prepare_tokenizer(tokenizer, chat_template))
-    source = source_of(folder, policy, licence, field)
+    source = find_text_source(folder, policy, licence, field)
     _warn_unless_open(source)
     order = PackOptions(name=name or source.name, tokenizer=given, vocabulary=vocabulary, max_tokens=max_tokens)
     files = source.files
     if drop_duplicates:
         files = [replace(text, file=structs.replace(text.file, drop_duplicates=True)) for text in files]
-    with interrupt_on_signals(), shown() as watcher:
+    with interrupt_on_signals(), show_pack_progress() as watcher:
         packed = pack(files, source.rules, out, replace(order, held_out=source.held_out), watcher)
     for line in (*packed.remarks.lines, *packed.notes):
         print_message(line)
@@ -122,7 +122,7 @@ def pack_corpus(
     _show(out, packed.corpus, as_json=json, more=more)
 
 
-def _warn_unless_open(source: "Source") -> None:
+def _warn_unless_open(source: "TextSource") -> None:
     """Only a warning, because a member may pack its own text for its own peers."""
     from peers.data.shards.sharing import sharing_obstacles
 

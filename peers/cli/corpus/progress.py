@@ -31,7 +31,7 @@ class _Shown:
 
 
 @contextmanager
-def shown() -> Generator[PackReporter]:
+def show_pack_progress() -> Generator[PackReporter]:
     console = Console(stderr=True)
     columns = TextColumn("{task.description}"), BarColumn(), TaskProgressColumn(), TimeRemainingColumn()
     with (

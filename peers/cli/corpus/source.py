@@ -54,7 +54,7 @@ _OF_CARDS = {"odc-by": "ODC-By-1.0", "gfdl": "GFDL"}
 
 
 @dataclass(frozen=True)
-class Source:
+class TextSource:
     name: str
     files: list[TextFile]
     rules: Policy
@@ -64,23 +64,23 @@ class Source:
     held_out: tuple[DataFile, ...] = ()
 
 
-def source_of(typed: Path, policy: Path | None, licence: str | None, field: str | None) -> Source:
+def find_text_source(typed: Path, policy: Path | None, licence: str | None, field: str | None) -> TextSource:
     """The files to pack. `field` goes before the policy's. Raises TapestryError."""
     if _ADDRESS.match(str(typed)) and not os.path.isdir(typed):  # noqa: PTH112
         source = _of_hub(str(typed), policy, licence, field)
     else:
-        choice = choose_labelled(typed, policy, licence)
+        choice = select_labelled_files(typed, policy, licence)
         if field is not None:
             trained = [replace(file, dataset=structs.replace(file.dataset, field=field)) for file in choice.trained]
             choice = replace(choice, trained=tuple(trained))
         files, held_out = files_to_pack(choice), tuple(map(DataFile.of, choice.held_out))
-        source = Source(typed.absolute().name, files, choice.rules, choice.for_corpus(), held_out=held_out)
+        source = TextSource(typed.absolute().name, files, choice.rules, choice.for_corpus(), held_out=held_out)
     for line in source.accounting.lines:
         print_message(line)
     return source
 
 
-def _of_hub(typed: str, policy: Path | None, licence: str | None, field: str | None) -> Source:
+def _of_hub(typed: str, policy: Path | None, licence: str | None, field: str | None) -> TextSource:
     from peers.founding.hub_text import find_dataset
 
     if policy is not None and licence is not None:
@@ -88,18 +88,18 @@ def _of_hub(typed: str, policy: Path | None, licence: str | None, field: str | N
     rules = None if policy is None else read_policy(find_policy(Path(), policy))
     if rules is not None and (len(rules.datasets) != 1 or Use.SHARED_BASE not in rules.datasets[0].uses):
         raise UsageError(f"--policy: to label a data set of the hub, {policy} needs one [[dataset]], for shared-base")
-    licence = None if licence is None else open_licence(licence)
+    licence = None if licence is None else parse_open_licence(licence)
     text = find_dataset(typed)
     rules = rules or Policy(version=POLICY_VERSION, datasets=(_by_card(text, licence),))
     (labels,), origin = rules.datasets, f"{text.dataset.repo}@{text.dataset.revision}"
     print_message(f"streaming {origin}, labelled as {labels.label}, licence {labels.licence}")
     files = text.files(labels if field is None else structs.replace(labels, field=field))
-    return Source(text.dataset.repo.partition("/")[2], files, rules, text.accounting, origin)
+    return TextSource(text.dataset.repo.partition("/")[2], files, rules, text.accounting, origin)
 
 
 def _by_card(text: "HubText", licence: str | None) -> Dataset:
     repo, label = text.dataset.repo, Label.OPEN
-    carded = [_OF_CARDS.get(each.lower()) or spelt_licence(each) for each in text.licences if is_licence(each)]
+    carded = [_OF_CARDS.get(each.lower()) or normalise_licence(each) for each in text.licences if is_licence(each)]
     of_card = " AND ".join(carded)
     if licence is None:
         if not carded:
@@ -125,7 +125,7 @@ def _by_card(text: "HubText", licence: str | None) -> Dataset:
     )
 
 
-def choose_labelled(folder: Path, policy: Path | None, licence: str | None) -> DataSelection:
+def select_labelled_files(folder: Path, policy: Path | None, licence: str | None) -> DataSelection:
     """The files to pack, under the existing policy or else under a new one.
 
     Raises:
@@ -133,7 +133,7 @@ def choose_labelled(folder: Path, policy: Path | None, licence: str | None) -> D
         UnlabelledDataError: there is no policy, no licence, and no terminal to ask in.
         TapestryError: as `select_data`.
     """
-    licence = None if licence is None else open_licence(licence)
+    licence = None if licence is None else parse_open_licence(licence)
     if policy is not None or not folder.is_dir() or os.path.lexists(folder / POLICY_NAME):
         choice = select_data(folder, policy)
         for dataset in (file.dataset for file in choice.trained):
@@ -181,7 +181,7 @@ def _new_dataset(folder: Path, licence: str | None, country: str | None = None, 
     label, residency, language = Label.OPEN, UNNAMED_JURISDICTION, UNNAMED_LANGUAGE  # no country binds open text
     if licence is None:
         print_message(f"{folder} has no {POLICY_NAME} yet. Your answers label all text in it.")
-        licence = _ask("Licence of the text, such as CC0-1.0 or CC-BY-4.0", "unknown", spelt_licence)
+        licence = _ask("Licence of the text, such as CC0-1.0 or CC-BY-4.0", "unknown", normalise_licence)
         typer.echo(_LABELS, err=True)
         label = _ask("Label", Label.OPEN if licence in OPEN_LICENCES else Label.SOVEREIGN, _label)
         if label is not Label.OPEN:
@@ -228,14 +228,14 @@ def _line(text: str, meaning: str) -> str:
     return line
 
 
-def open_licence(typed: str) -> str:
+def parse_open_licence(typed: str) -> str:
     """The value of `--licence`. Raises UsageError if it names no licence."""
-    if not is_licence(licence := spelt_licence(typed)):
+    if not is_licence(licence := normalise_licence(typed)):
         raise UsageError(f"--licence: open text needs a known licence, such as CC0-1.0, and {licence!r} is none")
     return licence
 
 
-def spelt_licence(text: str) -> str:
+def normalise_licence(text: str) -> str:
     line = _line(text, "licence")
     if line == "ID":
         raise UsageError("ID only stands for a licence: write the text's own, such as CC0-1.0")

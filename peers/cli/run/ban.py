@@ -7,8 +7,8 @@ from typing import Annotated
 import typer
 
 from peers.cli.output import JsonFlag
-from peers.cli.run.enacting import enact, steering_of
-from peers.cli.run.visit import InviteArgument, KeyOption, Outcome, Visit, check_member, visit
+from peers.cli.run.enacting import enact, open_steering
+from peers.cli.run.visit import InviteArgument, KeyOption, Outcome, Visit, check_member, visit_run
 from swarm.charter.amendment import check_reason
 from swarm.charter.epochs import Rules
 from swarm.charter.proposal import MAX_DOCUMENTS
@@ -40,15 +40,15 @@ def ban(
     check_reason(reason)
     if len(peers) > MAX_DOCUMENTS:
         raise UsageError(f"at most {MAX_DOCUMENTS} peers at once: name the others in a second command")
-    visit(invite, identity, check_member, partial(ban_peers, peers, reason, anyway=anyway)).show(as_json=as_json)
+    visit_run(invite, identity, check_member, partial(ban_peers, peers, reason, anyway=anyway)).show(as_json=as_json)
 
 
 async def ban_peers(typed: Sequence[str], reason: str, at: Visit, *, anyway: bool = False) -> Outcome:
     """Raises UsageError for a peer that is unknown or ambiguous, and for a server. Nobody is banned then."""
-    steering = await steering_of(at)
+    steering = await open_steering(at)
     known, rules = await steering.peers(), steering.rules
     names, has_all = await steering.names()
-    named = list(dict.fromkeys(_named(normalise_name(text), known, names, has_all) for text in typed))
+    named = list(dict.fromkeys(_resolve_peer(normalise_name(text), known, names, has_all) for text in typed))
     if not anyway and (server := next((peer for peer in at.servers if peer in named), None)):
         raise UsageError(
             f"{server} is a server of the run: with it go its checkpoints and the invites to it, for good. "
@@ -76,7 +76,7 @@ async def ban_peers(typed: Sequence[str], reason: str, at: Visit, *, anyway: boo
     return outcome
 
 
-def _named(text: str, known: Mapping[PeerId, str], names: Mapping[PeerId, str], has_all: bool) -> PeerId:
+def _resolve_peer(text: str, known: Mapping[PeerId, str], names: Mapping[PeerId, str], has_all: bool) -> PeerId:
     """A name may imitate another name or the end of an id, so neither kind wins. A whole id is too long for a name."""
     short, look = text.lstrip("….").rstrip(","), skeleton(text)
     by_id = {peer for peer in {*known, *names} if len(short) >= SHORTEST and peer.endswith(short)}

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from peers.cli.run.visit import Outcome, Visit, sign_here
+from peers.cli.run.visit import Outcome, Visit, sign_or_propose
 from swarm.charter import proposal
 from swarm.charter.amendment import SignedAmendment
 from swarm.charter.epochs import Rules
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from swarm.observer.steering import Steering
 
 
-async def steering_of(at: Visit) -> "Steering":
+async def open_steering(at: Visit) -> "Steering":
     """The run's newest record and rules. Raises StateError if the run has finished."""
     from swarm.observer.steering import Steering
 
@@ -29,7 +29,7 @@ async def steering_of(at: Visit) -> "Steering":
     return steering
 
 
-def described(documents: Sequence[proposal.Document], rules: Rules) -> Outcome:
+def describe_documents(documents: Sequence[proposal.Document], rules: Rules) -> Outcome:
     from swarm.governance.wording import changes_of, effects
 
     outcome = Outcome({"run_id": rules.run_id})
@@ -55,7 +55,7 @@ async def enact(
     """
     from swarm.observer.steering import NoQuorum
 
-    signed = await sign_here(at, documents, steering.rules, file)
+    signed = await sign_or_propose(at, documents, steering.rules, file)
     if isinstance(signed, Outcome):
         outcome.add(*signed.lines, **signed.fields)
         return
@@ -81,7 +81,7 @@ async def _restart(at: Visit, steering: "Steering", voters: int, outcome: Outcom
     if at.key.peer_id not in steering.rules.charter.founders.keys:
         raise CharterError(f"{cause}: a founder must type `tapestry run recover {at.invite} --identity KEY --anyway`")
     recovery, plan = await steering.plan_restart()
-    signed = await sign_here(at, [SignedRestart(restart=plan.restart)], steering.rules)
+    signed = await sign_or_propose(at, [SignedRestart(restart=plan.restart)], steering.rules)
     if isinstance(signed, Outcome):
         outcome.add(f"{cause}. The restart that names other voters is", *signed.lines, **signed.fields)
         return False

@@ -7,8 +7,8 @@ import typer
 from msgspec.structs import replace
 
 from peers.cli.output import JsonFlag
-from peers.cli.run.enacting import described, enact, steering_of
-from peers.cli.run.visit import InviteArgument, KeyOption, Outcome, Visit, check_member, visit
+from peers.cli.run.enacting import describe_documents, enact, open_steering
+from peers.cli.run.visit import InviteArgument, KeyOption, Outcome, Visit, check_member, visit_run
 from peers.terminal.figures import format_count, format_duration
 from swarm.charter import proposal
 from swarm.charter.manifest import Charter
@@ -42,12 +42,12 @@ def finish(
     if (rounds is not None) + now + cancel > 1:
         raise UsageError("give only one of --rounds, --now and --cancel")
     span = 0 if cancel else 1 if now else rounds
-    visit(invite, identity, check_member, partial(finish_run, span)).show(as_json=as_json)
+    visit_run(invite, identity, check_member, partial(finish_run, span)).show(as_json=as_json)
 
 
 async def finish_run(span: int | None, at: Visit) -> Outcome:
     """`span` is the number of rounds that are still to come; None for the usual number, and 0 for no end."""
-    steering = await steering_of(at)
+    steering = await open_steering(at)
     rules, end = steering.rules, steering.end
     charter = rules.charter
     if span is None and charter.run.final_rounds:
@@ -65,7 +65,7 @@ async def finish_run(span: int | None, at: Visit) -> Outcome:
         return Outcome({"run_id": rules.run_id, "changes": {}, "in_force": True}, ["that is in force already"])
     reason = f"the run finishes after {format_count(span, 'more round')}" if span else "the run goes on"
     amendment = proposal.next_epoch(rules, replace(charter, run=run), reason)
-    outcome = described([amendment], rules)
+    outcome = describe_documents([amendment], rules)
     if span > 1:
         least_s = span * charter.training.round_seconds
         takes = f", which take at least {format_duration(least_s)}" if least_s else ""

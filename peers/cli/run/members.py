@@ -8,8 +8,18 @@ import typer
 
 from peers.cli import arguments
 from peers.cli.output import JsonFlag, print_message
-from peers.cli.run.enacting import steering_of
-from peers.cli.run.visit import InviteArgument, KeyOption, Outcome, Visit, YesFlag, asks, board_of, check_member, visit
+from peers.cli.run.enacting import open_steering
+from peers.cli.run.visit import (
+    InviteArgument,
+    KeyOption,
+    Outcome,
+    Visit,
+    YesFlag,
+    check_member,
+    fetch_board,
+    should_ask,
+    visit_run,
+)
 from swarm.charter import proposal
 from swarm.charter.checks import folded
 from swarm.charter.epochs import Rules
@@ -31,7 +41,7 @@ def invite(
     from swarm.net.invite import SECRET_BYTES, Invitation, decode, encode
 
     (name, country), secret = arguments.parse_member_country(member, "the member"), secrets.token_bytes(SECRET_BYTES)
-    outcome = visit(invite, identity, check_member, partial(post_invitation, name, country, secret))
+    outcome = visit_run(invite, identity, check_member, partial(post_invitation, name, country, secret))
     text = encode(Invitation(decode(invite), name, country, secret))
     outcome.add(
         f"send this line in private. It works within {VALID_DAYS} days, as `tapestry join INVITATION --data DIR`",
@@ -47,7 +57,7 @@ async def post_invitation(name: str, country: str, secret: bytes, at: Visit) -> 
     from swarm.governance.invitations import VALID_S, admitting, fingerprint, ticket_of
     from swarm.net import wire
 
-    rules, ticket, entrance = (await steering_of(at)).rules, ticket_of(secret).peer_id, at.entrance
+    rules, ticket, entrance = (await open_steering(at)).rules, ticket_of(secret).peer_id, at.entrance
     charter, rule = rules.charter, rules.charter.aggregation
     if charter.quorum.kind == "committee":
         raise CharterError(
@@ -57,7 +67,7 @@ async def post_invitation(name: str, country: str, secret: bytes, at: Visit) -> 
     admitting(rules, name, country, ticket)  # refuses now what the members could not sign later
     left = next((each.key for each in charter.members if folded(each.name) == folded(name)), "")
     invited = wire.Invited(rules.run_id, name, country, ticket, int(at.wall_clock()) + VALID_S, left)
-    if not await (await board_of(at, rules)).publish(wire.seal(at.key, invited), entrance.caller, entrance.seeds):
+    if not await (await fetch_board(at, rules)).publish(wire.seal(at.key, invited), entrance.caller, entrance.seeds):
         raise NetworkError(
             "the invite's node has not taken the invitation: it needs release 0.10, both clocks must be right, and a "
             f"member may have {MAX_OPEN_A_MEMBER} open proposals and invitations"
@@ -74,19 +84,19 @@ async def post_invitation(name: str, country: str, secret: bytes, at: Visit) -> 
 
 def leave(invite: InviteArgument, identity: KeyOption, yes: YesFlag = False, as_json: JsonFlag = False) -> None:
     """Leave the run as a member. Nobody else has to agree. Your peers write their newest model, and end."""
-    if asks(yes=yes):
-        for line in visit(invite, identity, check_member, cost_of_leaving):
+    if should_ask(yes=yes):
+        for line in visit_run(invite, identity, check_member, cost_of_leaving):
             print_message(line)
         typer.confirm("only a new invitation can bring you back. Leave the run?", abort=True, err=True)
-    visit(invite, identity, check_member, leave_run).show(as_json=as_json)
+    visit_run(invite, identity, check_member, leave_run).show(as_json=as_json)
 
 
 async def cost_of_leaving(at: Visit) -> list[str]:
-    return _costs((await steering_of(at)).rules, at.key.peer_id)
+    return _costs((await open_steering(at)).rules, at.key.peer_id)
 
 
 async def leave_run(at: Visit) -> Outcome:
-    steering, key = await steering_of(at), at.key.peer_id
+    steering, key = await open_steering(at), at.key.peer_id
     rules, voters = steering.rules, steering.end.voter_set
     name = next(each.name for each in rules.charter.members if each.key == key)
     if len(rules.voters) == 1:

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from msgspec.structs import replace
 
-from peers.cli.charter.restart import fields_of
+from peers.cli.charter.restart import restart_fields
 from peers.cli.output import JsonFlag
-from peers.cli.run.set_ import SetOptions, amended
-from peers.cli.run.visit import InviteArgument, KeyOption, Outcome, Visit, check_founder, sign_here, visit
+from peers.cli.run.set_ import SetOptions, amend_charter
+from peers.cli.run.visit import InviteArgument, KeyOption, Outcome, Visit, check_founder, sign_or_propose, visit_run
 from peers.terminal.figures import format_count, format_duration
 from swarm.charter import proposal
 from swarm.charter import restart as restarts
@@ -40,7 +40,7 @@ def recover(
 
     Later rounds are lost, also if their voters return. While the voters have a quorum, nothing is changed.
     """
-    visit(invite, identity, check_founder, partial(_recover, anyway=anyway)).show(as_json=as_json)
+    visit_run(invite, identity, check_founder, partial(_recover, anyway=anyway)).show(as_json=as_json)
 
 
 async def _recover(at: Visit, *, anyway: bool) -> Outcome:
@@ -48,7 +48,7 @@ async def _recover(at: Visit, *, anyway: bool) -> Outcome:
 
     recovery = Recovery(at.entrance, at.say)
     plan = await recovery.plan(anyway=anyway)
-    signed = await sign_here(at, [SignedRestart(restart=plan.restart)], at.entrance.run.rules)
+    signed = await sign_or_propose(at, [SignedRestart(restart=plan.restart)], at.entrance.run.rules)
     if isinstance(signed, Outcome):
         return signed
     restart, following = plan.restart, await recovery.deliver(*signed)
@@ -60,7 +60,7 @@ async def _recover(at: Visit, *, anyway: bool) -> Outcome:
         f"lost voters: {', '.join(plan.lost_voters) or 'none'}",
         f"lost rounds: {plan.lost_rounds} known, and any more that those voters committed after round {restart.round}",
     ]
-    return Outcome(fields_of(restart) | {"voters": list(restart.peers)} | fields, lines)
+    return Outcome(restart_fields(restart) | {"voters": list(restart.peers)} | fields, lines)
 
 
 def rollback(
@@ -88,10 +88,10 @@ def rollback(
         raise UsageError("give --round or --before, not both")
     wanted = round_number if before is None else before - 1
     work = _list if wanted is None else partial(_go_back, wanted, or_earlier=before is not None, keep_rate=keep_rate)
-    visit(invite, identity, check_founder, work).show(as_json=as_json)
+    visit_run(invite, identity, check_founder, work).show(as_json=as_json)
 
 
-async def rollback_of(at: Visit) -> "Rollback":
+async def open_rollback(at: Visit) -> "Rollback":
     from swarm.observer.rollback import Rollback
 
     found = Rollback(at.entrance, at.say)
@@ -100,7 +100,7 @@ async def rollback_of(at: Visit) -> "Rollback":
 
 
 async def _list(at: Visit) -> Outcome:
-    found = await rollback_of(at)
+    found = await open_rollback(at)
     head, states = found.head, await found.states()
     figures = found.figures([past.round for past in states])
     rows = [asdict(past) | asdict(figures[past.round]) for past in states]
@@ -122,7 +122,7 @@ async def _list(at: Visit) -> Outcome:
 async def _go_back(wanted: int, at: Visit, *, or_earlier: bool, keep_rate: bool = False) -> Outcome:
     from swarm.observer.rollback import GoneError
 
-    found, outcome = await rollback_of(at), Outcome()
+    found, outcome = await open_rollback(at), Outcome()
     for tries_left in reversed(range(_TRIES)):
         restart = await found.plan(wanted, or_earlier=or_earlier)
         # The rate comes first: otherwise the first round after the rollback would do the damage again.
@@ -130,7 +130,7 @@ async def _go_back(wanted: int, at: Visit, *, or_earlier: bool, keep_rate: bool 
             epoch = await _lower_rate(at, rate, outcome)
             await found.look()
             restart = replace(restart, epoch=max(restart.epoch, epoch))
-        signed = await sign_here(at, [SignedRestart(restart=restart)], at.entrance.run.rules)
+        signed = await sign_or_propose(at, [SignedRestart(restart=restart)], at.entrance.run.rules)
         if isinstance(signed, Outcome):
             first, *rest = signed.lines
             outcome.add(f"rollback to round {restart.round}: {first}", *rest, round=restart.round, **signed.fields)
@@ -157,8 +157,8 @@ async def _lower_rate(at: Visit, rate: float, outcome: Outcome) -> int:
     if at.key.peer_id not in rules.voters or steering.awaits_amendment or raised <= rate:
         return 0
     change = f"the learning rate goes back from {raised:g} to {rate:g}"
-    amendment = proposal.next_epoch(rules, amended(rules.charter, SetOptions(inner_lr=rate)), change)
-    signed = await sign_here(at, [amendment], rules)
+    amendment = proposal.next_epoch(rules, amend_charter(rules.charter, SetOptions(inner_lr=rate)), change)
+    signed = await sign_or_propose(at, [amendment], rules)
     if isinstance(signed, Outcome):
         line = signed.fields["next"]
         outcome.add(f"{change} if other members sign that, best before the rollback: {line}", rate_next=line)
@@ -190,4 +190,4 @@ async def deliver_rollback(found: "Rollback", document: bytes) -> Outcome:
         lines.append(f"the learning rate had risen from {first:g} to {found.rate:g} before that round: {lower}")
     if silent := sorted(found.witnesses.difference(restart.witnesses, restart.peers)):
         lines.append(f"witnesses that did not answer, and vote no more: {', '.join(silent)}")
-    return Outcome(fields_of(restart) | {"voters": list(restart.peers), "lost_witnesses": silent} | fields, lines)
+    return Outcome(restart_fields(restart) | {"voters": list(restart.peers), "lost_witnesses": silent} | fields, lines)

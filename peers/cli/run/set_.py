@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from peers.cli import arguments
 from peers.cli.output import JsonFlag
-from peers.cli.run.enacting import described, enact, steering_of
-from peers.cli.run.visit import InviteArgument, KeyOption, Outcome, Visit, check_member, visit
+from peers.cli.run.enacting import describe_documents, enact, open_steering
+from peers.cli.run.visit import InviteArgument, KeyOption, Outcome, Visit, check_member, visit_run
 from peers.founding.corpora import parse_corpus_option
 from peers.terminal.figures import format_count, format_size
 from swarm.charter import proposal, rules
@@ -187,14 +187,14 @@ def set_(
     )
     if wanted == SetOptions():
         raise UsageError("say what to change: --inner-lr, --round-seconds, --corpus, --tokens, --days or --closed")
-    visit(invite, identity, check_member, partial(set_values, wanted)).show(as_json=as_json)
+    visit_run(invite, identity, check_member, partial(set_values, wanted)).show(as_json=as_json)
 
 
 async def set_values(wanted: SetOptions, at: Visit) -> Outcome:
     """Raises CharterError for a change that the run's peers would refuse, and UsageError for a harmful one."""
-    steering = await steering_of(at)
+    steering = await open_steering(at)
     before = steering.rules
-    old, charter = before.charter, amended(before.charter, wanted)
+    old, charter = before.charter, amend_charter(before.charter, wanted)
     found = changes(old, charter)
     if not found:
         outcome = Outcome({"run_id": before.run_id, "changes": {}, "in_force": True}, ["that is in force already"])
@@ -208,7 +208,7 @@ async def set_values(wanted: SetOptions, at: Visit) -> Outcome:
             "or end the run with `tapestry run finish`"
         )
     amendment = proposal.next_epoch(before, charter, as_reason(found))
-    outcome = described([amendment], before)
+    outcome = describe_documents([amendment], before)
     if wanted.text is not None:
         await upload_corpus(at, wanted.text, before, amendment, outcome)
     await enact(at, steering, [amendment], outcome)
@@ -223,7 +223,7 @@ async def set_values(wanted: SetOptions, at: Visit) -> Outcome:
     return outcome
 
 
-def amended(charter: Charter, wanted: SetOptions) -> Charter:
+def amend_charter(charter: Charter, wanted: SetOptions) -> Charter:
     """The charter with the wanted values. Raises CharterError if its release cannot take them."""
     if wanted.round_seconds is not None and charter.training.due != "seconds":
         raise CharterError(

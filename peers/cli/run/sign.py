@@ -7,20 +7,20 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from peers.cli.output import JsonFlag, print_message
-from peers.cli.run.enacting import described, enact, steering_of
-from peers.cli.run.restart import deliver_rollback, rollback_of
+from peers.cli.run.enacting import describe_documents, enact, open_steering
+from peers.cli.run.restart import deliver_rollback, open_rollback
 from peers.cli.run.visit import (
     InviteArgument,
     KeyOption,
     Outcome,
     Visit,
     YesFlag,
-    asks,
-    board_of,
     check_founder,
     check_member,
-    sign_here,
-    visit,
+    fetch_board,
+    should_ask,
+    sign_or_propose,
+    visit_run,
 )
 from swarm.charter import proposal
 from swarm.charter.amendment import SignedAmendment
@@ -50,26 +50,28 @@ def sign(
     if file and name:
         raise UsageError("give either a file or --proposal")
     if file is None:
-        documents, shown = visit(invite, identity, _check_signer, partial(find_open, name))
+        documents, shown = visit_run(invite, identity, _check_signer, partial(find_open_proposal, name))
     else:
-        documents = _documents_in(file)
-        shown = visit(invite, identity, _check_signer, partial(_read, documents)) if asks(yes=yes) else Outcome()
-    if asks(yes=yes) or not (file or name):
+        documents = _read_proposal_file(file)
+        shown = (
+            visit_run(invite, identity, _check_signer, partial(_read, documents)) if should_ask(yes=yes) else Outcome()
+        )
+    if should_ask(yes=yes) or not (file or name):
         for line in shown.lines:
             print_message(line)
-        if not asks(yes=yes):
+        if not should_ask(yes=yes):
             raise UsageError(f"nothing is signed yet: to sign the above, add --proposal {shown.fields['proposal']}")
         typer.confirm("sign this?", abort=True, err=True)
     is_restart = isinstance(documents[0], SignedRestart)
     check, work = (check_founder, sign_restart) if is_restart else (check_member, sign_documents)
-    visit(invite, identity, check, partial(work, documents, file)).show(as_json=as_json)
+    visit_run(invite, identity, check, partial(work, documents, file)).show(as_json=as_json)
 
 
 def _check_signer(run: "Run", key: PeerId) -> None:
     (check_founder if key in run.charter.founders.keys else check_member)(run, key)
 
 
-def _documents_in(file: Path) -> list[proposal.Document]:
+def _read_proposal_file(file: Path) -> list[proposal.Document]:
     data = read_document(file, proposal.MAX_PROPOSAL_BYTES, CharterError)
     try:
         documents = proposal.decode(data)
@@ -80,7 +82,7 @@ def _documents_in(file: Path) -> list[proposal.Document]:
     return documents
 
 
-async def find_open(name: str, at: Visit) -> tuple[list[proposal.Document], Outcome]:
+async def find_open_proposal(name: str, at: Visit) -> tuple[list[proposal.Document], Outcome]:
     """The named proposal, or else the only one that waits for this key. Raises UsageError, with a list of all."""
     from swarm.governance import wording
     from swarm.observer.steering import Steering
@@ -88,7 +90,7 @@ async def find_open(name: str, at: Visit) -> tuple[list[proposal.Document], Outc
     steering = Steering(at.entrance, at.say)  # a rollback may follow the end of a run
     await steering.look()
     rules, key = steering.rules, at.key.peer_id
-    board = await board_of(at, rules, steering.next_term)
+    board = await fetch_board(at, rules, steering.next_term)
     listed = board.proposals(steering.end.round)
     found = [each for each in listed if not name or name.lower() in (each.id, each.id[: wording.SHORT_ID])]
     found = [each for each in found if key in proposal.may_sign(each.documents[0], rules)]
@@ -99,7 +101,7 @@ async def find_open(name: str, at: Visit) -> tuple[list[proposal.Document], Outc
         for line in (*wording.open_invitations(board), *(wording.open_proposal(each, rules) for each in listed)):
             error.add_note(line)
         raise error
-    shown = described(found[0].documents, rules)
+    shown = describe_documents(found[0].documents, rules)
     if any(line.startswith("new member") for line in shown.lines):
         shown.add("the new member's screen shows its key fingerprint: compare it, by a channel that you trust")
     shown.add(proposal=found[0].id[: wording.SHORT_ID])
@@ -107,15 +109,15 @@ async def find_open(name: str, at: Visit) -> tuple[list[proposal.Document], Outc
 
 
 async def _read(documents: list[proposal.Document], at: Visit) -> Outcome:
-    return described(documents, at.entrance.run.rules)
+    return describe_documents(documents, at.entrance.run.rules)
 
 
 async def sign_documents(documents: list[proposal.Document], file: Path | None, at: Visit) -> Outcome:
-    steering = await steering_of(at)
+    steering = await open_steering(at)
     for document in documents:
         if isinstance(document, SignedAmendment):
             steering.check(document)
-    outcome = described(documents, steering.rules)
+    outcome = describe_documents(documents, steering.rules)
     await enact(at, steering, documents, outcome, file)
     return outcome
 
@@ -124,12 +126,12 @@ async def sign_restart(documents: list[proposal.Document], file: Path | None, at
     from swarm.observer.recovery import Recovery
 
     entrance = at.entrance
-    outcome = described(documents, entrance.run.rules)
-    signed = await sign_here(at, documents, entrance.run.rules, file)
+    outcome = describe_documents(documents, entrance.run.rules)
+    signed = await sign_or_propose(at, documents, entrance.run.rules, file)
     if isinstance(signed, Outcome):
         outcome.add(*signed.lines, **signed.fields)
     elif any(isinstance(document, SignedRestart) and document.restart.undoes for document in documents):
-        done = await deliver_rollback(await rollback_of(at), *signed)
+        done = await deliver_rollback(await open_rollback(at), *signed)
         outcome.add(*done.lines, in_force=True, **done.fields)
     else:
         following = await Recovery(entrance, at.say).deliver(*signed)

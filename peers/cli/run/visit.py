@@ -85,7 +85,7 @@ class Visit:
         return sorted(peer for peer in auxiliary if self.entrance.member(peer) != OPEN_MEMBER)
 
 
-def visit(
+def visit_run(
     invite: str, identity: Path, check: Callable[["Run", PeerId], None], work: Callable[[Visit], Awaitable[T]]
 ) -> T:
     """Runs `work` in the run of the invite. Before that, `check` raises if the key may not do this work."""
@@ -115,7 +115,7 @@ def visit(
         return run_until_signal(from_outside(visitor, inside))
 
 
-def asks(*, yes: bool) -> bool:
+def should_ask(*, yes: bool) -> bool:
     return not yes and sys.stdin is not None and sys.stdin.isatty()
 
 
@@ -142,7 +142,7 @@ def check_founder(run: "Run", key: PeerId) -> None:
         raise CharterError("peers answer only members, and this founder is none: use `tapestry charter restart new`")
 
 
-async def board_of(at: Visit, rules: Rules, next_term: int = 0) -> "Board":
+async def fetch_board(at: Visit, rules: Rules, next_term: int = 0) -> "Board":
     """The run's open proposals and invitations."""
     from swarm.governance.board import Board
 
@@ -152,7 +152,7 @@ async def board_of(at: Visit, rules: Rules, next_term: int = 0) -> "Board":
     return board
 
 
-async def sign_here(
+async def sign_or_propose(
     at: Visit, documents: Sequence[proposal.Document], rules: Rules, file: Path | None = None
 ) -> list[bytes] | Outcome:
     """The encoded documents, if this key's signature and those in the run complete them.
@@ -169,7 +169,7 @@ async def sign_here(
     signed = [proposal.signed(document, rules, at.key) for document in documents]
     if not proposal.missing(signed, rules):
         return [proposal.encode(document) for document in signed]
-    board, name = await board_of(at, rules), id_of(signed)
+    board, name = await fetch_board(at, rules), id_of(signed)
     is_new = all(each.id != name for each in board.proposals())
     holders = await board.publish(board.statement_for(signed, at.key), at.entrance.caller, at.boards)
     signed = board.with_signatures(signed)  # only now, so that one of two last signers sees the other

@@ -52,7 +52,7 @@ async def until_all_show(sim: Simulation, text: str) -> None:
 
 
 async def signs(at: Visit, name: str = "") -> Outcome:
-    documents, _ = await sign.find_open(name, at)
+    documents, _ = await sign.find_open_proposal(name, at)
     return await (sign.sign_restart if isinstance(documents[0], SignedRestart) else sign.sign_documents)(
         documents, None, at
     )
@@ -181,7 +181,7 @@ def test_a_founder_is_warned_before_it_leaves_and_then_signs_by_file() -> None:
         await command(sim, signs, member=1)
         await until_all_show(sim, "not signed yet: m2 (has left, and signs by file)")
         file = Path(proposed.fields["file"])
-        signed = restarts.sign_restart(*sign._documents_in(file), sim.charter, MEMBER_KEYS[2])
+        signed = restarts.sign_restart(*sign._read_proposal_file(file), sim.charter, MEMBER_KEYS[2])
         assert (await command(sim, partial(sign.sign_restart, [signed], file))).fields["in_force"]
         await more_rounds(sim, 1, 0)
         await end(sim)

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from benchmarks.memory_network import run_virtual
-from peers.cli.enrolment import terms
+from peers.cli.enrolment import format_terms
 from swarm.charter import files, proposal
 from swarm.charter.epochs import Rules
 from swarm.charter.manifest import Charter, SecureSum
@@ -98,7 +98,7 @@ def test_all_members_read_one_short_summary_and_sign(count: int, tmp_path: Path)
     signed = files.read(node.path)
     assert all(member.is_member and member.founding == signed for member in node.members)
     assert valid_signers(signed) == {member.member.peer_id for member in node.members} and not is_draft(node.path)
-    summary = terms(Rules.genesis(signed.charter), "DE")
+    summary = format_terms(Rules.genesis(signed.charter), "DE")
     assert len(summary) <= 12 and max(map(len, summary)) <= 120
     assert f"{2 * count // 3 + 1} of {count} members can change" in "".join(summary)
 
@@ -164,7 +164,7 @@ def test_two_charters_have_two_fingerprints_and_make_no_run(tmp_path: Path) -> N
     node.sign(*honest)
     node.forge = lambda charter: replace(charter, training=replace(charter.training, inner_steps=1))
     (other,) = node.visit(victim)
-    assert real and other and terms(real, "DE")[-1] != terms(other, "DE")[-1]
+    assert real and other and format_terms(real, "DE")[-1] != format_terms(other, "DE")[-1]
     node.sign(victim)
     assert not node.draft.is_signed and not victim.is_member
 

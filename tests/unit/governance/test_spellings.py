@@ -5,8 +5,8 @@ from pathlib import Path
 import pytest
 
 from peers.cli.arguments import parse_member_country
-from peers.cli.enrolment import _typed_fingerprint
-from peers.cli.run.enacting import described
+from peers.cli.enrolment import _parse_fingerprint
+from peers.cli.run.enacting import describe_documents
 from swarm.charter import proposal
 from swarm.charter.epochs import Rules
 from swarm.errors import CharterError, UsageError
@@ -30,15 +30,17 @@ def test_invitations_survive_an_editor_but_no_country_outside_the_charter(tmp_pa
 def test_a_signer_learns_that_a_proposal_was_edited() -> None:
     rules = Rules.genesis(make_charter(3, members=3))
     data = proposal.encode(proposal.signed(admitting(rules, "bern", "CH", STRANGER.peer_id), rules, MEMBER_KEYS[0]))
-    assert "warning" not in str(described(proposal.decode(data), rules).lines)
-    assert "may have been changed" in described(proposal.decode(data.replace(b"bern", b"Bern")), rules).lines[-1]
+    assert "warning" not in str(describe_documents(proposal.decode(data), rules).lines)
+    assert (
+        "may have been changed" in describe_documents(proposal.decode(data.replace(b"bern", b"Bern")), rules).lines[-1]
+    )
     with pytest.raises(CharterError, match=r"run\.expires"):
-        described(proposal.decode(data.replace(b'"expires":', b'"expires":1000')), rules)
+        describe_documents(proposal.decode(data.replace(b'"expires":', b'"expires":1000')), rules)
 
 
 def test_lines_of_our_own_screens_can_be_pasted() -> None:
     assert parse_member_country("berlin = DE (Germany)", "--member") == ("berlin", "DE")
-    assert _typed_fingerprint("  fingerprint " + "-".join(["ab12"] * 10)) == "ab12" * 10
+    assert _parse_fingerprint("  fingerprint " + "-".join(["ab12"] * 10)) == "ab12" * 10
     with pytest.raises(UsageError, match="is no country"):
         parse_member_country("berlin=DE (Denmark)", "--member")
 

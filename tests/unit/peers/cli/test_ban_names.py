@@ -2,7 +2,7 @@
 
 import pytest
 
-from peers.cli.run.ban import _named
+from peers.cli.run.ban import _resolve_peer
 from swarm.errors import UsageError
 from tests.unit.peers.page.made_up import HOSTILE, peer_id
 
@@ -12,21 +12,21 @@ KNOWN = {ONE: "open", OTHER: "open"}
 
 @pytest.mark.parametrize("name", [*HOSTILE, "pc-1", "x", "...pc,"])
 def test_a_name_of_its_own_finds_its_peer(name: str) -> None:
-    assert _named(name, KNOWN, {ONE: name, OTHER: "pc-2", AWAY: ""}, True) == ONE
+    assert _resolve_peer(name, KNOWN, {ONE: name, OTHER: "pc-2", AWAY: ""}, True) == ONE
 
 
 @pytest.mark.parametrize("twin", ["attic", "ATTIC", "at\u200btic", "attic\u3164", "\u0430ttic", "\uff41ttic", "attíc"])
 def test_a_name_that_looks_like_another_finds_nobody(twin: str) -> None:
     for peer, typed in ((OTHER, "attic"), (OTHER, twin), (AWAY, "attic")):
         with pytest.raises(UsageError, match="fits 2 peers"):
-            _named(typed, KNOWN, {ONE: "attic", peer: twin}, True)
+            _resolve_peer(typed, KNOWN, {ONE: "attic", peer: twin}, True)
 
 
 def test_a_name_that_ends_an_id_finds_nobody_and_the_whole_id_always_works() -> None:
     for name in (OTHER[-8:], f"…{OTHER[-8:]}", OTHER[-40:], AWAY[-8:]):
         with pytest.raises(UsageError, match="fits 2 peers"):
-            _named(name, KNOWN, {ONE: name, AWAY: ""}, True)
-        assert _named(OTHER, KNOWN, {ONE: name}, False) == OTHER
+            _resolve_peer(name, KNOWN, {ONE: name, AWAY: ""}, True)
+        assert _resolve_peer(OTHER, KNOWN, {ONE: name}, False) == OTHER
 
 
 @pytest.mark.parametrize(
@@ -35,5 +35,5 @@ def test_a_name_that_ends_an_id_finds_nobody_and_the_whole_id_always_works() -> 
 )
 def test_other_words_are_refused(typed: str, cause: str) -> None:
     with pytest.raises(UsageError, match=cause) as refused:
-        _named(typed, KNOWN, {ONE: "attic", OTHER: "", AWAY: "cellar"}, True)
+        _resolve_peer(typed, KNOWN, {ONE: "attic", OTHER: "", AWAY: "cellar"}, True)
     assert str(refused.value).isprintable()

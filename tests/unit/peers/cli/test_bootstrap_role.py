@@ -63,4 +63,4 @@ def test_a_missing_file_is_named(start: StartingNode, name: str) -> None:
 
 @pytest.mark.parametrize(("host", "remedy"), [("127.0.0.1", "--listen"), ("0.0.0.0", "--announce")])
 def test_an_invite_for_this_machine_alone_names_the_option_that_helps(host: str, remedy: str) -> None:
-    assert remedy in role.limits_of(offer_addresses(["/ip4/127.0.0.1/tcp/31337"]), f"/ip4/{host}/tcp/31337")
+    assert remedy in role.explain_unreachable(offer_addresses(["/ip4/127.0.0.1/tcp/31337"]), f"/ip4/{host}/tcp/31337")

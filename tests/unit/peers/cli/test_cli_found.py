@@ -8,7 +8,7 @@ import pytest
 from typer.testing import CliRunner
 
 from peers.cli.app import app
-from peers.cli.governing import governed
+from peers.cli.governing import read_rules
 from peers.models.model import initial_state
 from swarm.charter import files, passport
 from swarm.charter.admission import Admitted, admit
@@ -115,7 +115,7 @@ def test_the_founder_of_an_open_run_amends_the_clock_and_revokes_a_volunteer(
     ):
         result = CliRunner().invoke(app, line.split())
         assert result.exit_code == 0, result.output
-    rules = governed(Path("run/charter.toml"), [Path("a.json"), Path("r.json")])
+    rules = read_rules(Path("run/charter.toml"), [Path("a.json"), Path("r.json")])
     assert (rules.charter.training.round_seconds, rules.charter.run.contact) == (9, "Bo")
     assert rules.revoked.withdraws(passport.volunteer(volunteer, rules.charter, "DE", 2, 1, run=rules.run_id))
 

@@ -19,7 +19,7 @@ NOTICE = Notice("spring", "alarm", "Frühling: $(exit 1) `false` \"'")
 
 def test_a_command_gets_the_text_as_text(tmp_path: Path) -> None:
     with Hook(parse_hook(f"sh -c '(echo $TAPESTRY_NOTICE; cat) > {tmp_path}/got'"), pytest.fail) as founder:
-        founder.tell(NOTICE)
+        founder.send(NOTICE)
     assert (tmp_path / "got").read_text() == f"alarm\n{NOTICE.text}\n"
 
 
@@ -35,7 +35,7 @@ def test_a_url_gets_json_and_another_try(monkeypatch: pytest.MonkeyPatch) -> Non
     with HTTPServer(("127.0.0.1", 0), Handler) as server:
         server.timeout = 30
         with Hook(parse_hook(f"http://127.0.0.1:{server.server_port}/a?key=secret"), said.append) as founder:
-            founder.tell(NOTICE)
+            founder.send(NOTICE)
             server.handle_request()
             server.handle_request()
     assert got == 2 * [("/a?key=secret", {"run": "spring", "kind": "alarm", "text": NOTICE.text})]
@@ -54,7 +54,7 @@ def test_nobody_waits_for_a_hook_that_hangs_and_its_queue_has_an_end() -> None:
     goes_on, got, said = threading.Event(), list[Notice](), list[str]()
     with Hook(lambda notice: (goes_on.wait(), got.append(notice)), said.append) as founder:
         for number in range(200):
-            founder.tell(Notice("spring", "alarm", str(number)))
+            founder.send(Notice("spring", "alarm", str(number)))
         goes_on.set()
     assert len(got) <= MAX_WAITING + 1 and got[-1].text == "199" and len(got) + len(said) == 200
 

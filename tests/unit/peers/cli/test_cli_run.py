@@ -8,7 +8,7 @@ from typing import Any, cast
 
 import pytest
 
-from peers.cli.run.set_ import SetOptions, amended
+from peers.cli.run.set_ import SetOptions, amend_charter
 from peers.training.learning_rate import set_rate
 from swarm.chain.run import Run
 from swarm.charter import epochs, proposal
@@ -27,7 +27,9 @@ GENESIS, FOUNDER = Rules.genesis(CHARTER), MEMBER_KEYS[:1]
 
 @pytest.mark.parametrize(("bound", "rate", "wanted"), [(10.0, 0.004, 10.0), (0.05, 0.004, 0.1), (0.05, 0.001, 0.05)])
 def test_only_a_tight_norm_bound_rises_with_the_rate(bound: float, rate: float, wanted: float) -> None:
-    assert amended(changed(CHARTER, reduce={"max_rms": bound}), SetOptions(inner_lr=rate)).reduce.max_rms == wanted
+    assert (
+        amend_charter(changed(CHARTER, reduce={"max_rms": bound}), SetOptions(inner_lr=rate)).reduce.max_rms == wanted
+    )
 
 
 def test_the_rate_falls_from_the_record_of_a_finish_to_the_last_round() -> None:

@@ -28,7 +28,7 @@ ROOT = Path(peers.__file__).parents[1]
 READERS: dict[str, Callable[[str], object]] = {
     "--jurisdiction": lambda text: code_of(text, ""),
     "--region": arguments.parse_region,
-    "--licence": labels.open_licence,
+    "--licence": labels.parse_open_licence,
     "--hours": parse_hours,
     "--sandbox": parse_sandbox_level,
     "--invite": decode,

@@ -63,7 +63,7 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
         "run invite",
         "run leave",
     ),  # they replace voters that answer
-    "peers.cli.run.set_.amended": ("run rollback",),  # it changes only the rate
+    "peers.cli.run.set_.amend_charter": ("run rollback",),  # it changes only the rate
     "peers.cli.run.set_.with_corpus": ("run rollback",),
     "swarm.observer.rollback.Rollback": ("run sign",),  # it only delivers
     # At a run's end they print these errors as those of a `tapestry export` line, and write no GGUF.

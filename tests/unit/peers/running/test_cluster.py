@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from typer.testing import CliRunner
 
 from peers.cli.app import app
-from peers.cli.enrolment import _Enrolment, _restrictions
+from peers.cli.enrolment import _Enrolment, _text_restrictions
 from peers.machine.accelerator import cpu
 from peers.machine.sandbox_level import Allowed, choose_level
 from peers.running import supervisor
@@ -144,7 +144,7 @@ def test_a_members_run_needs_a_policy(host: Any, way_in: str) -> None:
 def test_a_member_learns_before_it_signs_whether_its_job_can_train(host: Any) -> None:
     label(table(label="sovereign", residency="FR"))
     options, invitation = PeerOptions(cluster=Path("folder"), data=Path("site/text")), Mock(country="FR")
-    bound, check = _restrictions(options, None, invitation), _Enrolment(options, invitation, "")._check_usable
+    bound, check = _text_restrictions(options, None, invitation), _Enrolment(options, invitation, "")._check_usable
     assert bound.residency == {"FR"}
     check(replace(CHARTER, model=replace(CHARTER.model, config_json="", named_tensors=True)), bound)
     for cause, change in {
