@@ -20,7 +20,7 @@ from benchmarks.device.stepping import BOUNDARY, Link, documents, limit_memory, 
 from benchmarks.harness import Machine, ProgressLog, fingerprint
 from peers.demo.settings import PILOT_MODEL
 from peers.founding.hyperparameters import usual_optimizer_settings
-from peers.machine.accelerator import Choice, Device, MemoryMode, Precision
+from peers.machine.accelerator import Device, DeviceChoice, MemoryMode, Precision
 from peers.machine.device import NoMemoryError, cause_of, is_out_of_memory, peak_bytes, probe, release_memory
 from peers.machine.discovery import find
 from peers.models.weights import weightless
@@ -96,7 +96,11 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def run(
-    charter: Path | None, choice: Choice, largest: int | None, say: ProgressLog, memory_modes: Sequence[MemoryMode] = ()
+    charter: Path | None,
+    choice: DeviceChoice,
+    largest: int | None,
+    say: ProgressLog,
+    memory_modes: Sequence[MemoryMode] = (),
 ) -> Document:
     """Measures one device of this machine with the charter's model, or with `sample_model` and both optimizers.
 

@@ -32,7 +32,7 @@ from benchmarks.workers import process_group
 from peers.machine.accelerator import Device, MemoryMode
 from peers.machine.device import NoMemoryError, peak_bytes, probe
 from peers.machine.needs import Needs, needs_of
-from peers.machine.trainer_memory import DRIVER_BYTES, Choices
+from peers.machine.trainer_memory import DRIVER_BYTES, TrainerSetup
 from peers.models.model import build, quiet
 from peers.models.weights import weightless
 from peers.training.step import InnerStep, StepOptions, model_for
@@ -198,7 +198,7 @@ def _predicted(job: Job, device: Device) -> Needs:
     )
     is_apart = device.kind != "cpu" or job.memory_mode == "streamed"
     return needs_of(
-        charter, Choices(on_accelerator=is_apart, device_bytes=device.memory_bytes, memory_mode=job.memory_mode)
+        charter, TrainerSetup(on_accelerator=is_apart, device_bytes=device.memory_bytes, memory_mode=job.memory_mode)
     )
 
 

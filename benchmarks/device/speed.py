@@ -21,13 +21,13 @@ from peers.founding.default_model import planned_run_for_config
 from peers.founding.hyperparameters import gpu_seconds
 from peers.founding.options import RunOptions
 from peers.founding.presets import with_home_link_settings
-from peers.machine.accelerator import CPU_TFLOPS, GPU_TFLOPS, Choice, Device
+from peers.machine.accelerator import CPU_TFLOPS, GPU_TFLOPS, Device, DeviceChoice
 from peers.machine.device import probe
 from peers.machine.discovery import find
 from peers.machine.drivers import allocator_settings
 from peers.machine.needs import needs_of
 from peers.machine.resources import spare_cores
-from peers.machine.trainer_memory import Choices
+from peers.machine.trainer_memory import TrainerSetup
 from peers.terminal.figures import format_count, format_large_number, format_percent, format_size
 from peers.training.memory_modes import MemoryModeSelector
 from peers.training.step import InnerStep, StepOptions, model_for
@@ -73,7 +73,7 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
     gpu: Gpu
 
 
-def run(model: str | None, choice: Choice, threads: int | None, say: ProgressLog) -> Document:
+def run(model: str | None, choice: DeviceChoice, threads: int | None, say: ProgressLog) -> Document:
     """Measure the training speed of one device.
 
     Args:
@@ -133,7 +133,7 @@ def planned_run(config_json: str, device: Device) -> Charter:
 def _inner_step(name: str, charter: Charter, device: Device) -> InnerStep:
     """Build the model on the memory mode that a peer would choose, unless the machine lacks the memory."""
     free_bytes = available_memory_bytes()
-    choices = Choices(
+    choices = TrainerSetup(
         on_accelerator=device.kind != "cpu",
         device_bytes=device.memory_bytes,
         device_free_bytes=device.free_bytes or 0,

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from benchmarks.home.scale import Scale, pass_s
 from peers.machine.daily import PAGE_BYTES
 from peers.machine.needs import needs_of
-from peers.machine.trainer_memory import Choices, inner_state_bytes
+from peers.machine.trainer_memory import TrainerSetup, inner_state_bytes
 from peers.training.state.files import SaveSchedule
 from swarm.chain.position import last_round
 from swarm.clock import monotonic_s
@@ -21,7 +21,7 @@ from swarm.sync.partial import DownloadStore, PartialState
 from swarm.vector.grid import Buffer, Readable, bytes_of
 
 _SYNC_S = 0.01
-PC = Choices(on_accelerator=True, device_bytes=12 * 2**30, memory_bytes=32 * 2**30)
+PC = TrainerSetup(on_accelerator=True, device_bytes=12 * 2**30, memory_bytes=32 * 2**30)
 """Assumed for every PC. It decides the memory mode, and which vectors lie in files."""
 
 

@@ -22,7 +22,7 @@ from benchmarks.home.charters import of_found
 from benchmarks.report import with_quartiles
 from benchmarks.train.loops import Spent, take_turns
 from peers.founding.options import RunOptions
-from peers.machine.accelerator import Choice, Device
+from peers.machine.accelerator import Device, DeviceChoice
 from peers.machine.device import DTYPES, wait_for
 from peers.machine.discovery import find
 from peers.models.model import build
@@ -78,7 +78,7 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
     """Of each pair."""
 
 
-def run(charter: Path | None, choice: Choice, steps: int, count: int, say: ProgressLog) -> Document:
+def run(charter: Path | None, choice: DeviceChoice, steps: int, count: int, say: ProgressLog) -> Document:
     """Measures with the charter's model and recipe, or with the pilot's model and the recipe of `tapestry found`.
 
     `count` is the number of pairs.

@@ -130,7 +130,7 @@ def found(
     from peers.founding.charter import write_charter
     from peers.founding.default_model import with_assumed_peers
     from peers.founding.presets import HOME_LINKS
-    from peers.machine.fit import traffic
+    from peers.machine.fit import describe_traffic
     from peers.machine.needs import needs_of
     from swarm.governance.draft import Invitee, save_invitees
 
@@ -231,7 +231,7 @@ def found(
         "warnings": [*recipe["warnings"], *warnings],
         "next": following,
     }
-    sent = traffic(needs_of(with_assumed_peers(charter)), link_mbit * 1e6)
+    sent = describe_traffic(needs_of(with_assumed_peers(charter)), link_mbit * 1e6)
     why = "" if config or adopt else f"; the largest that a GPU of {gpu_gb:g} GB holds (--gpu-gb)"
     if why and is_for_cpus(options):
         why = "; the largest that these CPUs can train in time (--tflops)"
@@ -257,10 +257,10 @@ def _sign_alone(folder: Path, charter: Charter, founder: Identity) -> None:
 def _of_founder(charter: Charter, key: Path) -> tuple[dict[str, object], list[str]]:
     from peers.founding import summary
     from peers.machine.needs import needs_of
-    from peers.machine.trainer_memory import Choices
+    from peers.machine.trainer_memory import TrainerSetup
 
     joins = "tapestry join" if charter.model.config_json else "swarm.join"
-    server = needs_of(charter, Choices(has_trainer=False))
+    server = needs_of(charter, TrainerSetup(has_trainer=False))
     return {
         "identity": str(key),
         "run_id": run_id(charter),

@@ -22,7 +22,7 @@ from peers.founding.hyperparameters import (
 )
 from peers.founding.options import RunOptions
 from peers.founding.presets import with_home_link_settings
-from peers.machine.fit import Fit, described
+from peers.machine.fit import Fit, hypothetical_peer
 from swarm.charter.manifest import Charter, Founders, Genesis, RunTable
 from swarm.charter.model import Model, text_config
 from swarm.charter.rules import MAX_PARAMETERS
@@ -118,7 +118,7 @@ def with_default_model(charter: Charter, options: RunOptions) -> Charter:
         trainable = [draft for draft in drafts if _can_train_in_time(draft, options)]
         drafts = trainable or drafts[-1:]
 
-    pc = described(options.gpu_gb, usual_memory_gb(options.gpu_gb) * 5 / 8)
+    pc = hypothetical_peer(options.gpu_gb, usual_memory_gb(options.gpu_gb) * 5 / 8)
     for draft in drafts:
         run = with_home_link_settings(draft, options)
         setups = [pc.on("float32")]

@@ -70,9 +70,9 @@ def ask_for_expected_swarm(options: RunOptions) -> RunOptions:
 
 def has_gpu() -> bool:
     """Return whether this machine has a discrete GPU."""
-    from peers.machine.drivers import builds, present
+    from peers.machine.drivers import builds, detect_accelerator
 
-    gpu = present(Path("/"), builds())
+    gpu = detect_accelerator(Path("/"), builds())
     return gpu is not None and not gpu.is_integrated
 
 

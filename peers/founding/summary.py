@@ -27,9 +27,9 @@ from peers.founding.presets import link_round_seconds
 from peers.founding.useful_size import predict_useful_size
 from peers.machine import wear
 from peers.machine.accelerator import MemoryMode
-from peers.machine.fit import Fit, described
+from peers.machine.fit import Fit, hypothetical_peer
 from peers.machine.needs import Needs, available_memory_modes, needs_of
-from peers.machine.trainer_memory import Choices
+from peers.machine.trainer_memory import TrainerSetup
 from peers.terminal.figures import format_count, format_duration, format_size
 from swarm.chain.run import Run
 from swarm.chain.schedule import MAX_INNER_FACTOR
@@ -329,7 +329,7 @@ def format_memory_modes(charter: Charter, gpu_gb: float) -> list[str]:
     lines: list[str] = []
     for memory_mode, needs in _needs_by_memory_mode(charter).items():
         memory = f"{format_size(needs.without_files_bytes)} of memory"
-        wears_disk = wear.is_heavy(needs, wear.least_round_s(charter, needs))
+        wears_disk = wear.is_heavy(needs, wear.min_round_s(charter, needs))
         if wears_disk and needs.without_files_bytes > 1.25 * needs.memory_bytes:
             memory += f", or {format_size(needs.memory_bytes)} with vectors in files"
         gpu_memory = format_size(needs.accelerator_bytes)
@@ -342,7 +342,7 @@ def format_memory_modes(charter: Charter, gpu_gb: float) -> list[str]:
 def small_pc_warnings(charter: Charter, gpu_gb: float) -> list[str]:
     """Return a warning if the usual PC with the smallest card cannot train the run, or would wear out its disk."""
     memory_gb = usual_memory_gb(gpu_gb)
-    pc = described(gpu_gb, memory_gb)
+    pc = hypothetical_peer(gpu_gb, memory_gb)
     needs = pc.needs(charter)
     hardware = f"--gpu-gb {gpu_gb:g} and the usual {memory_gb} GB of memory"
     if pc.fit(charter) is Fit.TOO_SMALL:
@@ -351,19 +351,23 @@ def small_pc_warnings(charter: Charter, gpu_gb: float) -> list[str]:
             f"memory, too much for {hardware}: take a smaller model, or plan for larger machines"
         ]
 
-    round_s = wear.least_round_s(charter, needs)
+    round_s = wear.min_round_s(charter, needs)
     if wear.is_heavy(needs, round_s):
-        return [f"with {hardware}, {wear.wear(needs, round_s)}: `join` asks its owner; a smaller model needs no files"]
+        return [
+            f"with {hardware}, {wear.describe_wear(needs, round_s)}: `join` asks its owner; a smaller model needs no files"
+        ]
     return []
 
 
 def format_small_server(charter: Charter) -> list[str]:
     """Return a line on a server that keeps its vectors in files, provided that this at least halves its memory."""
-    needs = needs_of(charter, Choices(has_trainer=False, memory_bytes=_NO_MEMORY_BYTES))
+    needs = needs_of(charter, TrainerSetup(has_trainer=False, memory_bytes=_NO_MEMORY_BYTES))
     if 2 * needs.memory_bytes > needs.without_files_bytes:
         return []
     resources = f"{format_size(needs.memory_bytes)} of memory and {format_size(needs.disk_bytes)} of disk"
-    return [f"a smaller server does with {resources}, since {wear.wear(needs, wear.least_round_s(charter, needs))}"]
+    return [
+        f"a smaller server does with {resources}, since {wear.describe_wear(needs, wear.min_round_s(charter, needs))}"
+    ]
 
 
 def _needs_by_memory_mode(charter: Charter) -> dict[MemoryMode, Needs]:
@@ -371,8 +375,8 @@ def _needs_by_memory_mode(charter: Charter) -> dict[MemoryMode, Needs]:
     if charter.model.is_adapter:
         return {}
     return {
-        mode: needs_of(charter, Choices(on_accelerator=True, memory_mode=mode, memory_bytes=_NO_MEMORY_BYTES))
-        for mode in available_memory_modes(charter, Choices(on_accelerator=True))
+        mode: needs_of(charter, TrainerSetup(on_accelerator=True, memory_mode=mode, memory_bytes=_NO_MEMORY_BYTES))
+        for mode in available_memory_modes(charter, TrainerSetup(on_accelerator=True))
     }
 
 

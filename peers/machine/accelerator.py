@@ -12,12 +12,12 @@ from swarm.errors import DeviceError
 
 Kind = str
 """Torch's name, such as "cpu", "cuda" (ROCm's devices too), "mps" or "xpu"."""
-Choice = str
+DeviceChoice = str
 """A kind, or "auto"."""
 Precision = Literal["fp32", "bf16", "fp16"]
 Split = Literal["auto", "whole", "parts"]
 """With several devices: all of the model for each, or a part."""
-Form = Literal["bf16", "nf4"]
+FrozenFormat = Literal["bf16", "nf4"]
 """How a device holds the frozen weights of an adapter run. "bf16" also stands for a float16 checkpoint's own bits."""
 Frozen = Literal["auto", "bf16", "nf4"]
 """A form, or the one that fits."""
@@ -60,7 +60,7 @@ class Device:
         return next(precision for precision in PREFERRED if precision in self.precisions)
 
 
-def together(cards: Sequence[Device]) -> Device:
+def combine_devices(cards: Sequence[Device]) -> Device:
     """Several devices as one: the smallest memory, and the precisions that all of them have."""
     free = [card.free_bytes for card in cards if card.free_bytes is not None]
     return Device(

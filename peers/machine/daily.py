@@ -12,7 +12,7 @@ import msgspec
 
 from peers.machine.accelerator import MemoryMode
 from peers.machine.needs import needs_of, round_traffic
-from peers.machine.trainer_memory import Choices, inner_state_bytes
+from peers.machine.trainer_memory import TrainerSetup, inner_state_bytes
 from peers.machine.wear import HOME_BPS
 from peers.terminal.figures import format_size
 from swarm.chain.committee import LARGE_ROSTER, MAX_VOTERS, VOTERS
@@ -98,7 +98,7 @@ class PeerInRun:
     company: RunPeers
     """This peer included."""
     is_dialable: bool
-    choices: Choices = field(default_factory=Choices)
+    choices: TrainerSetup = field(default_factory=TrainerSetup)
     link_bps: float = HOME_BPS
     votes: bool = False
     """Whether long service has brought it into the committee."""

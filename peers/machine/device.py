@@ -19,7 +19,7 @@ from typing import Any
 import msgspec
 import torch
 
-from peers.machine.accelerator import Choice, Device, Precision, cpu, together
+from peers.machine.accelerator import Device, DeviceChoice, Precision, combine_devices, cpu
 from peers.machine.contention import RESERVED
 from swarm.clock import pause_s
 from swarm.errors import DeviceError
@@ -62,7 +62,9 @@ def main() -> None:
             with suppress(NoMemoryError):  # the driver works, and a trainer waits for memory
                 probe(choice, index)
         device = (
-            cpu() if choice == "cpu" else together([_card(choice, i) for i in range(torch.accelerator.device_count())])
+            cpu()
+            if choice == "cpu"
+            else combine_devices([_card(choice, i) for i in range(torch.accelerator.device_count())])
         )
     except DeviceError as error:
         write_cause(error)
@@ -70,7 +72,7 @@ def main() -> None:
     print(msgspec.json.encode(device).decode())
 
 
-def probe(choice: Choice = "auto", index: int | None = None) -> Device:
+def probe(choice: DeviceChoice = "auto", index: int | None = None) -> Device:
     """Starts the one device that this process computes on; `auto` is the accelerator if torch sees one.
 
     Args:

@@ -15,8 +15,15 @@ from pathlib import Path
 import msgspec
 
 from peers.machine import nvidia
-from peers.machine.accelerator import Choice, Device, cpu
-from peers.machine.drivers import NO_DRIVER_REMEDY, builds, has_nvidia_card, hide_integrated, present, why_not
+from peers.machine.accelerator import Device, DeviceChoice, cpu
+from peers.machine.drivers import (
+    NO_DRIVER_REMEDY,
+    builds,
+    detect_accelerator,
+    explain_start_failure,
+    has_nvidia_card,
+    hide_integrated,
+)
 from peers.machine.sandboxed import SandboxResult, run_inside
 from swarm.sandbox import levels
 
@@ -37,16 +44,16 @@ class StartAttempts:
     """The failure one level higher; None if the host has no higher level."""
 
 
-_started: dict[tuple[Choice, tuple[Path, ...]], StartAttempts] = {}
+_started: dict[tuple[DeviceChoice, tuple[Path, ...]], StartAttempts] = {}
 
 
 def find(
-    choice: Choice = "auto",
+    choice: DeviceChoice = "auto",
     shown: Sequence[Path] = (),
     *,
     root: Path = Path("/"),
     built_for: Set[str] | None = None,
-    attempt: Callable[[Choice], SandboxResult] | None = None,
+    attempt: Callable[[DeviceChoice], SandboxResult] | None = None,
 ) -> Device:
     """The device that a trainer will use: `auto` is the accelerator where there is one, and else the CPU.
 
@@ -60,7 +67,7 @@ def find(
         AcceleratorError: an accelerator is present, or was asked for, and cannot be used.
     """
     builds_here = builds() if built_for is None else built_for
-    here = present(root, builds_here)
+    here = detect_accelerator(root, builds_here)
     if choice == "cpu":
         return cpu()
     if choice == "auto" and here is None:
@@ -71,7 +78,7 @@ def find(
         return _described(came)
     if choice == "auto" and here is not None and here.is_integrated:
         return _cpu_by_default(root, f"the CPU trains, because {here.name} does not start: {here.remedy}")
-    raise why_not(choice, here, builds_here, came, root)
+    raise explain_start_failure(choice, here, builds_here, came, root)
 
 
 def _cpu_by_default(root: Path, warning: str = "") -> Device:
@@ -81,7 +88,7 @@ def _cpu_by_default(root: Path, warning: str = "") -> Device:
     return replace(cpu(), warning=warning)
 
 
-def start(choice: Choice, shown: tuple[Path, ...]) -> StartAttempts:
+def start(choice: DeviceChoice, shown: tuple[Path, ...]) -> StartAttempts:
     """Finds the highest level at which the accelerator starts.
 
     Cached, also under the kind that `auto` has found: an attempt takes seconds, and a command asks several times.
@@ -106,7 +113,7 @@ def _described(came: SandboxResult) -> Device:
     return msgspec.json.decode(came.output.splitlines()[-1], type=Device)
 
 
-def _try_levels(choice: Choice, shown: tuple[Path, ...]) -> StartAttempts:
+def _try_levels(choice: DeviceChoice, shown: tuple[Path, ...]) -> StartAttempts:
     """The attempts read no text, so any level may be tried."""
 
     def attempt(highest: str) -> SandboxResult:
@@ -117,7 +124,7 @@ def _try_levels(choice: Choice, shown: tuple[Path, ...]) -> StartAttempts:
     if refused.code == 0:
         return StartAttempts(refused)
     # After a timeout, another attempt helps if a cold disk was slow, but not if the driver hangs.
-    if refused.timed_out and nvidia.ask(Path("/")).problem == "timeout":
+    if refused.timed_out and nvidia.query_driver(Path("/")).problem == "timeout":
         return StartAttempts(refused)
     # A broken driver fails at all levels, and its user should not wait for each.
     bare = attempt(levels.NONE)

@@ -11,7 +11,7 @@ from importlib.metadata import entry_points
 from pathlib import Path
 
 from peers.machine import nvidia, torch_builds
-from peers.machine.accelerator import Choice
+from peers.machine.accelerator import DeviceChoice
 from peers.machine.nvml import Load
 from peers.machine.sandboxed import SandboxResult
 from swarm.errors import DeviceError
@@ -47,7 +47,7 @@ class AcceleratorError(DeviceError):
 
 
 @dataclass(frozen=True)
-class Present:
+class DetectedAccelerator:
     """An accelerator as the system shows it."""
 
     name: str
@@ -59,38 +59,42 @@ class Present:
     """Whether it is only a processor's graphics unit, which its owner does not expect to train."""
 
 
-def present(root: Path, built_for: Set[str]) -> Present | None:
+def detect_accelerator(root: Path, built_for: Set[str]) -> DetectedAccelerator | None:
     """The accelerator that this machine has, by its driver's files; None if torch could use none."""
     if backend := min(_out_of_tree(), default=None):  # torch prefers it to its own
-        return Present(f"the backend {backend} of torch", backend, "see its maker's instructions")
+        return DetectedAccelerator(f"the backend {backend} of torch", backend, "see its maker's instructions")
     device = root / "dev"
     if files := _nvidia_device_files(root):
-        return Present(f"an NVIDIA GPU (/dev/{files[0].name})", "CUDA", NVIDIA_REMEDY)
+        return DetectedAccelerator(f"an NVIDIA GPU (/dev/{files[0].name})", "CUDA", NVIDIA_REMEDY)
     # Without a display, the device files may appear only when a program first uses the driver. A container also sees
     # its host's kernel module, but has no card unless it was given the files.
     if (root / nvidia.KERNEL_MODULE).exists() and not _is_container(root):
-        return Present("an NVIDIA GPU without device files", "CUDA", NVIDIA_REMEDY)
+        return DetectedAccelerator("an NVIDIA GPU without device files", "CUDA", NVIDIA_REMEDY)
     if (device / "dxg").exists() and any((root / "usr/lib/wsl/lib").glob("libcuda.so*")):
-        return Present("an NVIDIA GPU (/dev/dxg)", "CUDA", "update the NVIDIA driver of Windows, then `wsl --update`")
+        return DetectedAccelerator(
+            "an NVIDIA GPU (/dev/dxg)", "CUDA", "update the NVIDIA driver of Windows, then `wsl --update`"
+        )
     groups = "its user has to be in the groups `render` and `video`"
     if (device / "kfd").exists() and ("ROCm" in built_for or amd_loads(root)):
-        return Present("an AMD GPU (/dev/kfd)", "ROCm", groups)
+        return DetectedAccelerator("an AMD GPU (/dev/kfd)", "ROCm", groups)
     if (device / "dxg").exists() and ("ROCm" in built_for or (root / "opt/rocm/lib/librocdxg.so").exists()):
         bridge = "install AMD's librocdxg for WSL2, then `export HSA_ENABLE_DXG_DETECTION=1`"
-        return Present("an AMD GPU (/dev/dxg)", "ROCm", bridge)
+        return DetectedAccelerator("an AMD GPU (/dev/dxg)", "ROCm", bridge)
     if (device / "dxg").exists() and "XPU" in built_for:
-        return Present("an Intel GPU (/dev/dxg)", "XPU", "install Intel's GPU driver in Windows, and its runtime here")
+        return DetectedAccelerator(
+            "an Intel GPU (/dev/dxg)", "XPU", "install Intel's GPU driver in Windows, and its runtime here"
+        )
     if any((device / "dri").glob("renderD*")):
         runtime = f"install Intel's compute runtime (Level Zero); {groups}"
         # A processor's graphics unit lies on the first PCI bus.
         if any(not address.startswith("0000:00:") for address in _cards_of(_INTEL_VENDOR, root)):
-            return Present("an Intel GPU (/dev/dri)", "XPU", runtime)
+            return DetectedAccelerator("an Intel GPU (/dev/dri)", "XPU", runtime)
         # This build is no sign of the user's wish, because uv chooses it for any Intel graphics.
         if "XPU" in built_for:
             remedy = f"torch does not support UHD or Iris graphics; for an Arc, {runtime}"
-            return Present("an integrated Intel GPU (/dev/dri)", "XPU", remedy, is_integrated=True)
+            return DetectedAccelerator("an integrated Intel GPU (/dev/dri)", "XPU", remedy, is_integrated=True)
     if sys.platform == "darwin" and platform.machine() == "arm64":
-        return Present("an Apple GPU", "MPS", "update macOS")
+        return DetectedAccelerator("an Apple GPU", "MPS", "update macOS")
     return None
 
 
@@ -108,8 +112,8 @@ def builds() -> frozenset[str]:
     return frozenset({*torch_builds.installed(), *_out_of_tree(), *(("MPS",) if sys.platform == "darwin" else ())})
 
 
-def why_not(
-    choice: Choice, here: Present | None, built_for: Set[str], came: SandboxResult, root: Path
+def explain_start_failure(
+    choice: DeviceChoice, here: DetectedAccelerator | None, built_for: Set[str], came: SandboxResult, root: Path
 ) -> AcceleratorError:
     """Return the error, with its remedy, for an attempt in which the accelerator did not start."""
     cause = came.cause
@@ -119,7 +123,7 @@ def why_not(
         )
     cuda = torch_builds.installed().get("CUDA", nvidia.USUAL_CUDA) if "CUDA" in built_for else None
     build = {"ROCm": torch_builds.ROCM, "XPU": torch_builds.XPU}.get(here.build)
-    driver = nvidia.ask(root, came.errors) if here.build == "CUDA" else nvidia.Driver()
+    driver = nvidia.query_driver(root, came.errors) if here.build == "CUDA" else nvidia.Driver()
     if driver.restart_remedy:
         remedy = driver.restart_remedy
     elif here.build == "CUDA" and (mismatch := nvidia.remedy(driver, cuda)):

@@ -6,10 +6,10 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
 
-from peers.machine.accelerator import Form, MemoryMode, MemoryModeChoice
+from peers.machine.accelerator import FrozenFormat, MemoryMode, MemoryModeChoice
 from peers.machine.needs import Needs, available_memory_modes, needs_of
-from peers.machine.resources import Room
-from peers.machine.trainer_memory import DRIVER_BYTES, Choices
+from peers.machine.resources import Resources
+from peers.machine.trainer_memory import DRIVER_BYTES, TrainerSetup
 from peers.terminal.figures import format_mbit_s, format_size
 from swarm.charter import files
 from swarm.charter.manifest import Charter
@@ -56,7 +56,7 @@ class Comparison:
         return f"the run needs {needed} of {self.what}, and {whose} {there}"
 
 
-def compare(needs: Needs, room: Room) -> tuple[Comparison, ...]:
+def compare(needs: Needs, room: Resources) -> tuple[Comparison, ...]:
     """Compares everything that this machine reports."""
     found: list[Comparison] = []
     if room.memory_bytes is not None:
@@ -72,7 +72,7 @@ def compare(needs: Needs, room: Room) -> tuple[Comparison, ...]:
     return tuple(found)
 
 
-def _of_memory(needs: Needs, room: Room, there_bytes: int) -> Comparison:
+def _of_memory(needs: Needs, room: Resources, there_bytes: int) -> Comparison:
     if room.is_granted:  # the user's limit is a promise, so it has no tolerance
         return Comparison(GRANTED, needs.memory_bytes, there_bytes, "raise --memory-gb", least_share=1)
     remedy = (
@@ -97,12 +97,12 @@ def _of_accelerator(needs: Needs, total_bytes: int, free_bytes: int | None) -> C
 
 
 @dataclass(frozen=True, kw_only=True)
-class Planned:
+class PlannedPeer:
     """A peer that is about to start, as far as it decides the run's needs of this machine."""
 
-    room: Room
+    room: Resources
     """Measured before the peer's processes started."""
-    choices: Choices = field(default_factory=Choices)
+    choices: TrainerSetup = field(default_factory=TrainerSetup)
     upload_bps: int = 0
     """The user's limit; 0 for none."""
     anyway: bool = False
@@ -124,21 +124,21 @@ class Planned:
         found = {each.fit for each in compare(self.needs(charter), self.room)}
         return next((fit for fit in (Fit.TOO_SMALL, Fit.TIGHT) if fit in found), Fit.GOOD)
 
-    def on(self, memory_mode: MemoryModeChoice) -> "Planned":
+    def on(self, memory_mode: MemoryModeChoice) -> "PlannedPeer":
         """The same peer with `--memory-mode`."""
         return replace(self, choices=replace(self.choices, memory_mode=memory_mode))
 
 
-def described(gpu_gb: float, memory_gb: float) -> Planned:
+def hypothetical_peer(gpu_gb: float, memory_gb: float) -> PlannedPeer:
     """A peer with one GPU, or none for 0, that may take so much memory. Nothing else is known of its machine."""
     card_bytes, memory_bytes = round(gpu_gb * 1e9), round(memory_gb * 1e9)
-    return Planned(
-        room=Room(memory_bytes=memory_bytes, is_granted=True, accelerator_bytes=card_bytes or None),
-        choices=Choices(on_accelerator=card_bytes > 0, device_bytes=card_bytes, memory_bytes=memory_bytes),
+    return PlannedPeer(
+        room=Resources(memory_bytes=memory_bytes, is_granted=True, accelerator_bytes=card_bytes or None),
+        choices=TrainerSetup(on_accelerator=card_bytes > 0, device_bytes=card_bytes, memory_bytes=memory_bytes),
     )
 
 
-def check_fit(charter: Path, planned: Planned) -> list[str]:
+def check_fit(charter: Path, planned: PlannedPeer) -> list[str]:
     """Refuses a run that cannot work here; returns warnings for one that can.
 
     Raises:
@@ -184,7 +184,7 @@ def check_fit(charter: Path, planned: Planned) -> list[str]:
     return short + said
 
 
-def _check_memory_mode(charter: Charter, choices: Choices) -> None:
+def _check_memory_mode(charter: Charter, choices: TrainerSetup) -> None:
     if choices.memory_mode == "auto" or choices.memory_mode in available_memory_modes(charter, choices):
         return
     why = "passes layers through an accelerator, and the CPU trains here"
@@ -201,18 +201,18 @@ def _check_memory_mode(charter: Charter, choices: Choices) -> None:
     raise UsageError(f"--memory-mode {choices.memory_mode} {why}: leave it out")
 
 
-def frozen_in_words(form: Form) -> str:
+def describe_frozen(form: FrozenFormat) -> str:
     return f"this machine holds the frozen weights in {'NF4' if form == 'nf4' else '16 bits'}"
 
 
-def traffic(needs: Needs, link_bps: float | None) -> str:
+def describe_traffic(needs: Needs, link_bps: float | None) -> str:
     rate_bps = link_bps or REFERENCE_BPS
     size = f"{needs.round_bytes / 1e6:,.0f} MB" if needs.round_bytes >= 10**7 else format_size(needs.round_bytes)
     seconds = f"{round_s:,.0f} s" if (round_s := needs.round_s(rate_bps)) >= 1 else "under 1 s"
     return f"{size} each way a round, {seconds} at {format_mbit_s(rate_bps)}"
 
 
-def largest(runs: Sequence[Charter], planned: Planned) -> dict[MemoryMode, Charter | None]:
+def largest_by_memory_mode(runs: Sequence[Charter], planned: PlannedPeer) -> dict[MemoryMode, Charter | None]:
     """For each memory mode that the machine has, the last of `runs` that fits; they are in the order of their sizes."""
     return {
         memory_mode: last_that_fits(runs, planned.on(memory_mode))
@@ -220,7 +220,7 @@ def largest(runs: Sequence[Charter], planned: Planned) -> dict[MemoryMode, Chart
     }
 
 
-def last_that_fits(runs: Sequence[Charter], planned: Planned) -> Charter | None:
+def last_that_fits(runs: Sequence[Charter], planned: PlannedPeer) -> Charter | None:
     def is_too_large(run: Charter) -> bool:
         return any(each.needed > each.there for each in compare(planned.needs(run), planned.room))
 

@@ -8,9 +8,16 @@ import math
 from dataclasses import dataclass
 
 from peers.machine import trainer_memory
-from peers.machine.accelerator import Form, MemoryMode
+from peers.machine.accelerator import FrozenFormat, MemoryMode
 from peers.machine.step_memory import kept_bytes, shape_of
-from peers.machine.trainer_memory import DRIVER_BYTES, Choices, Holding, Taken, inner_state_bytes, ranks_of
+from peers.machine.trainer_memory import (
+    DRIVER_BYTES,
+    AdapterLayout,
+    PeakMemory,
+    TrainerSetup,
+    inner_state_bytes,
+    ranks_of,
+)
 from swarm.charter.manifest import Charter, SecureSum
 from swarm.charter.sizes import FLOAT_BYTES, part_bytes, result_bytes, state_bytes
 from swarm.storage import write_budget
@@ -33,7 +40,7 @@ _USABLE = 0.9
 """Share of a memory that a peer plans with: an allocator cannot use all of it, and other programs grow."""
 _SCORE_BYTES = 6
 """Kept for each of attention's scores by a layer on MPS, which has no fused kernel for training."""
-_ON_A_CPU = Choices()
+_ON_A_CPU = TrainerSetup()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,7 +62,7 @@ class Needs:
     """Sent in each round among equal genesis peers; about as many are received."""
     least_link_bps: float
     """Rounds do not wait for a peer whose link is slower."""
-    frozen: Form | None = None
+    frozen: FrozenFormat | None = None
     """The form of the frozen weights that these figures are for, if the peer trains an adapter."""
     memory_mode: MemoryMode | None = None
     """The memory mode that they are for, if the built-in trainer trains all weights."""
@@ -75,7 +82,7 @@ class Needs:
         return 8 * self.round_bytes / link_bps
 
 
-def needs_of(charter: Charter, choices: Choices = _ON_A_CPU) -> Needs:
+def needs_of(charter: Charter, choices: TrainerSetup = _ON_A_CPU) -> Needs:
     has_trainer, memory_mode = choices.has_trainer, choose_memory_mode(charter, choices)
     trainer = _trainer(charter, choices, memory_mode)
     placement = choose(charter, _for_vectors(choices, trainer), has_trainer=choices.has_trainer)
@@ -92,7 +99,7 @@ def needs_of(charter: Charter, choices: Choices = _ON_A_CPU) -> Needs:
         disk_bytes=_saved_bytes(charter, choices, memory_mode) + vectors.file_bytes,
         round_bytes=round_bytes,
         least_link_bps=rule.slowest_bps / _PATIENCE or 8 * round_bytes / rule.ceiling_s,
-        frozen=holding_of(charter, choices).form if charter.model.is_adapter and has_trainer else None,
+        frozen=choose_adapter_layout(charter, choices).form if charter.model.is_adapter and has_trainer else None,
         memory_mode=memory_mode if choices.is_built_in and not charter.model.is_adapter else None,
         placement=placement,
         round_written_bytes=vectors.written_bytes,
@@ -100,7 +107,7 @@ def needs_of(charter: Charter, choices: Choices = _ON_A_CPU) -> Needs:
     )
 
 
-def available_memory_modes(charter: Charter, choices: Choices) -> tuple[MemoryMode, ...]:
+def available_memory_modes(charter: Charter, choices: TrainerSetup) -> tuple[MemoryMode, ...]:
     """The memory modes that such a peer has in this run, the fastest first."""
     is_plain = charter.training.mode == "diloco" and not (charter.model.is_adapter or choices.is_private)
     wants_parts = choices.split == "parts" and ranks_of(charter, choices) > 1
@@ -110,7 +117,7 @@ def available_memory_modes(charter: Charter, choices: Choices) -> tuple[MemoryMo
     return ("float32", "lean", "streamed") if streams else ("float32", "lean")
 
 
-def choose_memory_mode(charter: Charter, choices: Choices) -> MemoryMode:
+def choose_memory_mode(charter: Charter, choices: TrainerSetup) -> MemoryMode:
     """The memory mode that was asked for, if the peer has it; else the fastest that fits, or else the nearest miss."""
     memory_modes = available_memory_modes(charter, choices)
     if choices.memory_mode != "auto" and choices.memory_mode in memory_modes:
@@ -139,7 +146,7 @@ def choose_memory_mode(charter: Charter, choices: Choices) -> MemoryMode:
     return min(memory_modes, key=lambda memory_mode: taken[memory_mode].host_bytes)
 
 
-def headroom_bytes(charter: Charter, choices: Choices) -> int:
+def headroom_bytes(charter: Charter, choices: TrainerSetup) -> int:
     """The accelerator's memory to leave free: a tenth on a shared machine, and on a Mac all that the host needs."""
     memory_mode = choose_memory_mode(charter, choices)
     left_bytes = _free_bytes(choices) - _trainer(charter, choices, memory_mode).accelerator_bytes
@@ -148,12 +155,12 @@ def headroom_bytes(charter: Charter, choices: Choices) -> int:
     return max(0, for_host, choices.is_shared * min(choices.device_bytes // 10, left_bytes // 2))
 
 
-def _free_bytes(choices: Choices) -> int:
+def _free_bytes(choices: TrainerSetup) -> int:
     """Of the accelerator, before the driver took its part."""
     return choices.device_free_bytes + DRIVER_BYTES if choices.device_free_bytes else choices.device_bytes
 
 
-def fallback_memory_modes(charter: Charter, choices: Choices) -> tuple[MemoryMode, ...]:
+def fallback_memory_modes(charter: Charter, choices: TrainerSetup) -> tuple[MemoryMode, ...]:
     """The memory modes that a running trainer may step down to: the node's vectors stay where they are."""
     memory_modes, needs = available_memory_modes(charter, choices), needs_of(charter, choices)
     if choices.memory_mode != "auto" or needs.memory_mode is None or is_sharded(charter, choices):
@@ -167,23 +174,23 @@ def fallback_memory_modes(charter: Charter, choices: Choices) -> tuple[MemoryMod
     )
 
 
-def spare_memory_bytes(charter: Charter, choices: Choices, memory_mode: MemoryMode) -> int:
+def spare_memory_bytes(charter: Charter, choices: TrainerSetup, memory_mode: MemoryMode) -> int:
     """The memory that the peer may still take once its trainer is in this memory mode; negative if it lacks some."""
     planned = needs_of(charter, choices)
     beside_bytes = planned.node_bytes + planned.shared_bytes
     return choices.memory_bytes - beside_bytes - _trainer(charter, choices, memory_mode).host_bytes
 
 
-def holding_of(charter: Charter, choices: Choices) -> Holding:
+def choose_adapter_layout(charter: Charter, choices: TrainerSetup) -> AdapterLayout:
     """The best way to hold an adapter run's model that fits, or else the smallest."""
-    forms: tuple[Form, ...] = ("bf16", "nf4") if choices.frozen == "auto" else (choices.frozen,)
+    forms: tuple[FrozenFormat, ...] = ("bf16", "nf4") if choices.frozen == "auto" else (choices.frozen,)
     # On a CPU bf16 only halves the time, which is not worth the loss that it causes in models of another type.
     is_bf16 = choices.has_bf16 and (choices.on_accelerator or charter.model.dtype == "bfloat16")
     passes = (True,) if choices.on_accelerator else (False, True)
-    ways = [Holding(form, "bf16" if is_bf16 else "fp32", twice) for form in forms for twice in passes]
+    ways = [AdapterLayout(form, "bf16" if is_bf16 else "fp32", twice) for form in forms for twice in passes]
 
-    def fits(way: Holding) -> bool:
-        host_bytes, accelerator_bytes = trainer_memory.with_adapter(charter, choices, way)
+    def fits(way: AdapterLayout) -> bool:
+        host_bytes, accelerator_bytes = trainer_memory.adapter_peak(charter, choices, way)
         fits_card = accelerator_bytes <= _USABLE * (choices.device_free_bytes or choices.device_bytes)
         if choices.on_accelerator and choices.found_kind != "mps":
             return fits_card
@@ -193,54 +200,54 @@ def holding_of(charter: Charter, choices: Choices) -> Holding:
     return next(filter(fits, ways), ways[-1])
 
 
-def is_sharded(charter: Charter, choices: Choices) -> bool:
+def is_sharded(charter: Charter, choices: TrainerSetup) -> bool:
     """Whether each rank gets a part of the model (FSDP). By default it does if the whole does not fit one device."""
     return choose_memory_mode(charter, choices) == "float32" and _shards_float32(charter, choices)
 
 
-def _shards_float32(charter: Charter, choices: Choices) -> bool:
+def _shards_float32(charter: Charter, choices: TrainerSetup) -> bool:
     if ranks_of(charter, choices) == 1 or charter.model.is_adapter:
         return False
     if choices.split != "auto":
         return choices.split == "parts"
-    whole_bytes = trainer_memory.in_float32(charter, choices, is_sharded=False).accelerator_bytes
+    whole_bytes = trainer_memory.float32_peak(charter, choices, is_sharded=False).accelerator_bytes
     return whole_bytes > _USABLE * (choices.device_free_bytes or choices.device_bytes)
 
 
-def _scores_bytes(charter: Charter, choices: Choices) -> int:
+def _scores_bytes(charter: Charter, choices: TrainerSetup) -> int:
     scores = shape_of(charter.model).heads * charter.training.sequence_length**2
     return _SCORE_BYTES * scores if choices.found_kind == "mps" and choices.is_built_in else 0
 
 
-def _trainer(charter: Charter, choices: Choices, memory_mode: MemoryMode) -> Taken:
+def _trainer(charter: Charter, choices: TrainerSetup, memory_mode: MemoryMode) -> PeakMemory:
     host_bytes, card_bytes = _in_two_memories(charter, choices, memory_mode)
     card_bytes += 2 * _scores_bytes(charter, choices)  # with their gradient
     is_unified = choices.found_kind == "mps" and card_bytes > 0  # a Mac has one memory, and one allowance for a driver
-    return Taken(host_bytes + is_unified * (card_bytes - DRIVER_BYTES), card_bytes)
+    return PeakMemory(host_bytes + is_unified * (card_bytes - DRIVER_BYTES), card_bytes)
 
 
-def _in_two_memories(charter: Charter, choices: Choices, memory_mode: MemoryMode) -> Taken:
+def _in_two_memories(charter: Charter, choices: TrainerSetup, memory_mode: MemoryMode) -> PeakMemory:
     if not choices.has_trainer:
-        return Taken(0, 0)
+        return PeakMemory(0, 0)
     if choices.is_gateway:
-        return trainer_memory.gateway(charter)
+        return trainer_memory.gateway_peak(charter)
     if charter.model.is_adapter:
-        return trainer_memory.with_adapter(charter, choices, holding_of(charter, choices))
+        return trainer_memory.adapter_peak(charter, choices, choose_adapter_layout(charter, choices))
     match memory_mode:
         case "float32":
-            return trainer_memory.in_float32(charter, choices, is_sharded=_shards_float32(charter, choices))
+            return trainer_memory.float32_peak(charter, choices, is_sharded=_shards_float32(charter, choices))
         case "lean":
-            return trainer_memory.lean(charter, choices)
+            return trainer_memory.lean_peak(charter, choices)
         case "streamed":
-            return trainer_memory.streamed(charter, choices)
+            return trainer_memory.streamed_peak(charter, choices)
 
 
-def _for_vectors(choices: Choices, trainer: Taken) -> int | None:
+def _for_vectors(choices: TrainerSetup, trainer: PeakMemory) -> int | None:
     """The memory that is left for the node's vectors; None if unknown."""
     return round(_USABLE * choices.memory_bytes) - _NODE_BYTES - trainer.host_bytes if choices.memory_bytes else None
 
 
-def _saved_bytes(charter: Charter, choices: Choices, memory_mode: MemoryMode) -> int:
+def _saved_bytes(charter: Charter, choices: TrainerSetup, memory_mode: MemoryMode) -> int:
     """The state folder's files that outlast the peer."""
     parameters, fragments = charter.model.parameters, charter.training.fragments
     state, result = state_bytes(charter.outer), result_bytes(charter.reduce)

@@ -52,7 +52,7 @@ class Driver:
         return _RESTART_REMEDIES.get(self.problem, "")
 
 
-def ask(root: Path, torch_said: str = "") -> Driver:
+def query_driver(root: Path, torch_said: str = "") -> Driver:
     """Return the driver's series and cards. Where NVML is missing or fails, /proc and torch's warnings tell a part."""
     with closing(Nvml(root)) as nvml:
         answer = nvml.cards()

@@ -19,7 +19,7 @@ _STATE_PARTS = ("snapshots", "results", "residual", "shared-base", "download")
 
 
 @dataclass(frozen=True, kw_only=True)
-class Room:
+class Resources:
     """None for a resource that the system does not report."""
 
     memory_bytes: int | None
@@ -46,7 +46,7 @@ class Room:
         return 0 if self.memory_bytes is None else max(1, self.memory_bytes - self.swap_bytes)
 
 
-def room_here(state: Path, device: Device, granted_bytes: int | None = None) -> Room:
+def measure_resources(state: Path, device: Device, granted_bytes: int | None = None) -> Resources:
     """The room for a peer with this state folder that trains on this device, and may take so much memory."""
     return replace(
         _memory(granted_bytes),
@@ -58,14 +58,14 @@ def room_here(state: Path, device: Device, granted_bytes: int | None = None) -> 
     )
 
 
-def _memory(granted_bytes: int | None) -> Room:
+def _memory(granted_bytes: int | None) -> Resources:
     try:
         memory = cgroup.memory()
         free_bytes = memory.free_bytes(psutil.swap_memory().free)
     except OSError:
-        return Room(memory_bytes=granted_bytes, is_granted=granted_bytes is not None)
+        return Resources(memory_bytes=granted_bytes, is_granted=granted_bytes is not None)
     most_bytes = min(free_bytes, granted_bytes or free_bytes)
-    return Room(
+    return Resources(
         memory_bytes=most_bytes,
         is_limited=most_bytes == memory.left_bytes,
         is_granted=most_bytes == granted_bytes,

@@ -26,7 +26,7 @@ server.accept()"""
 
 
 @dataclass(frozen=True, kw_only=True)
-class Allowed:
+class AllowedLevels:
     """The levels that a text and its owner allow."""
 
     is_open: bool
@@ -77,7 +77,7 @@ HIGHEST = SandboxChoice()
 
 
 def choose_level(
-    device: Device, ranks: int, allowed: Allowed, shown: Sequence[Path], *, needs_all: bool = False
+    device: Device, ranks: int, allowed: AllowedLevels, shown: Sequence[Path], *, needs_all: bool = False
 ) -> SandboxChoice:
     """The sandbox for so many ranks on a device that `discovery.find` has returned.
 
@@ -106,7 +106,7 @@ def choose_level(
     return chosen if ranks == 1 else _for_ranks(chosen, ranks, allowed, shown, needs_all=needs_all)
 
 
-def trial(highest: str = CONFINED, shown: Sequence[Path] = ()) -> SandboxResult:
+def probe_level(highest: str = CONFINED, shown: Sequence[Path] = ()) -> SandboxResult:
     """The level that this host reaches, up to `highest`. Raises DeviceError if the launcher fails."""
     came = run_inside((sys.executable, "-I", "-S", "-c", "pass"), _LIMIT_S, data=shown, highest=highest)
     if came.code != 0:
@@ -114,20 +114,20 @@ def trial(highest: str = CONFINED, shown: Sequence[Path] = ()) -> SandboxResult:
     return came
 
 
-def can_meet(highest: str, shown: Sequence[Path], *, has_driver: bool) -> bool:
+def ranks_can_connect(highest: str, shown: Sequence[Path], *, has_driver: bool) -> bool:
     """Whether several ranks can connect to each other in such a sandbox."""
     command = (sys.executable, "-I", "-S", "-c", _MEET)
     return run_inside(command, _LIMIT_S, data=shown, highest=highest, has_driver=has_driver).code == 0
 
 
-def _for_host(allowed: Allowed, shown: Sequence[Path]) -> SandboxChoice:
+def _for_host(allowed: AllowedLevels, shown: Sequence[Path]) -> SandboxChoice:
     highest = allowed.typed or CONFINED
     try:
-        came = trial(highest, shown)
+        came = probe_level(highest, shown)
         level, because = came.isolation, "--sandbox says so" if allowed.typed else came.detail
         cause = "" if level == CONFINED else f'this machine reaches "{level}": {levels.with_remedy(level, came.detail)}'
     except DeviceError as error:  # this Python may need files that no sandbox shows
-        level = highest = trial(NONE, shown).isolation
+        level = highest = probe_level(NONE, shown).isolation
         cause = because = str(error)
     if not is_enough(level, allowed.lowest):
         raise _refusal(allowed, cause, level)
@@ -137,13 +137,13 @@ def _for_host(allowed: Allowed, shown: Sequence[Path]) -> SandboxChoice:
 
 
 def _for_ranks(
-    chosen: SandboxChoice, ranks: int, allowed: Allowed, shown: Sequence[Path], *, needs_all: bool
+    chosen: SandboxChoice, ranks: int, allowed: AllowedLevels, shown: Sequence[Path], *, needs_all: bool
 ) -> SandboxChoice:
     """Only `none` is tried besides the chosen level: no level between them gives more sockets."""
-    if can_meet(chosen.highest, shown, has_driver=chosen.has_driver):
+    if ranks_can_connect(chosen.highest, shown, has_driver=chosen.has_driver):
         return replace(chosen, ranks=ranks)
     cause = f'{ranks} ranks cannot meet at the level "{chosen.level}"'
-    if not can_meet(NONE, shown, has_driver=chosen.has_driver):
+    if not ranks_can_connect(NONE, shown, has_driver=chosen.has_driver):
         raise DeviceError(f"{ranks} ranks need 127.0.0.1, which does not answer here: --devices 1 trains on one device")
     if allowed.lowest == NONE:
         because = f"the text is open, and {cause}; --devices 1 keeps that level"
@@ -154,7 +154,7 @@ def _for_ranks(
     return replace(chosen, fewer=f"only one of {ranks} devices trains: {refusal.args[0]}")
 
 
-def _refusal(allowed: Allowed, cause: str, works: str, *remedies: str) -> PolicyError | UsageError:
+def _refusal(allowed: AllowedLevels, cause: str, works: str, *remedies: str) -> PolicyError | UsageError:
     """The error for a trainer that works only at a level below the allowed ones."""
     if not is_enough(works, allowed.required):
         why = f'the policy demands isolation "{allowed.required}", and {cause}'

@@ -33,7 +33,7 @@ def hidden_beside(out: Path, command: str) -> Generator[Path]:
     folder = hidden_name(out)
     with locked(folder, f"another `{command}` is writing {out}"):
         try:
-            empty(folder)
+            empty_folder(folder)
             yield folder
         finally:
             shutil.rmtree(folder, ignore_errors=True)
@@ -58,7 +58,7 @@ def locked(folder: Path, refusal: str) -> Generator[None]:
         os.close(descriptor)
 
 
-def empty(folder: Path) -> None:
+def empty_folder(folder: Path) -> None:
     """Removes everything in a folder. Raises OSError."""
     for path in folder.iterdir():
         shutil.rmtree(path) if path.is_dir() and not path.is_symlink() else path.unlink()

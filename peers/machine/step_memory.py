@@ -8,7 +8,7 @@ import json
 from dataclasses import dataclass, field
 from typing import Any, cast
 
-from peers.machine.accelerator import Form, Precision
+from peers.machine.accelerator import FrozenFormat, Precision
 from peers.machine.recurrent_layers import RecurrentLayers, recurrent_layers
 from swarm.charter.model import Model, text_config
 
@@ -49,7 +49,7 @@ _NF4_BYTES = 0.5 + FLOAT_BYTES / NF4_BLOCK
 
 
 @dataclass(frozen=True, kw_only=True)
-class Shape:
+class DecoderShape:
     """The sizes of a decoder. They are 0 for a model whose config does not tell."""
 
     parameters: int = 0
@@ -99,13 +99,13 @@ class Shape:
         return _KEPT_WIDTHS * self.width + _KEPT_INNER_WIDTHS * self.inner_width
 
 
-def shape_of(model: Model) -> Shape:
+def shape_of(model: Model) -> DecoderShape:
     try:
         config = cast(object, json.loads(model.config_json or "null"))
     except json.JSONDecodeError:
-        return Shape()
+        return DecoderShape()
     if not isinstance(config, dict):
-        return Shape()
+        return DecoderShape()
     fields = text_config(cast(dict[str, Any], config))
     found = {
         ours: next((fields[name] for name in names if isinstance(fields.get(name), int)), 0)
@@ -114,20 +114,22 @@ def shape_of(model: Model) -> Shape:
     if not found["layers"] and isinstance(layer_types := fields.get("layers_block_type"), list):  # Nemotron H
         found["layers"] = len(layer_types)
     if not found["width"] or not found["layers"]:
-        return Shape(parameters=model.adapter.frozen_parameters)
+        return DecoderShape(parameters=model.adapter.frozen_parameters)
     found["inner_width"] = found["inner_width"] or 4 * found["width"]
     is_tied, is_chain = fields.get("tie_word_embeddings") is not False, not any(map(fields.get, _BESIDE_HIDDEN_STATES))
     recurrent = recurrent_layers(fields, found["layers"], found["width"])
-    return Shape(parameters=model.all_parameters, is_tied=is_tied, is_chain=is_chain, recurrent=recurrent, **found)
+    return DecoderShape(
+        parameters=model.all_parameters, is_tied=is_tied, is_chain=is_chain, recurrent=recurrent, **found
+    )
 
 
-def on_cpu_bytes(shape: Shape, tokens: int) -> int:
+def on_cpu_bytes(shape: DecoderShape, tokens: int) -> int:
     """For a float32 pass that keeps all activations and logits."""
     scans = shape.recurrent.count * _scan_bytes(shape, tokens, FLOAT_BYTES)
     return FLOAT_BYTES * tokens * (shape.layers * shape.kept_by_layer + _KEPT_LOGITS * shape.words) + scans
 
 
-def least_whole_bytes(shape: Shape, length: int) -> int:
+def min_whole_bytes(shape: DecoderShape, length: int) -> int:
     """For one sequence on a device with the whole model, with activation checkpointing and the loss in pieces.
 
     Each new gradient exists beside the sum of earlier micro-batches until it is added.
@@ -137,42 +139,42 @@ def least_whole_bytes(shape: Shape, length: int) -> int:
     # A tied head's gradient waits for the embedding's through the whole backward pass. Their sum is a third tensor.
     waiting, at_end = (of_head, 3 * of_head) if shape.is_tied else (0, of_head)
     in_layer = HALF_BYTES * (length * shape.kept_by_layer + 2 * shape.of_layer) + _scan_bytes(shape, length, HALF_BYTES)
-    return max(inputs + of_head + piece_bytes(shape, length), inputs + waiting + in_layer, at_end)
+    return max(inputs + of_head + loss_piece_bytes(shape, length), inputs + waiting + in_layer, at_end)
 
 
-def kept_bytes(shape: Shape, length: int) -> int:
+def kept_bytes(shape: DecoderShape, length: int) -> int:
     """The further memory of one sequence without checkpointing: activations, and weights in half precision."""
     of_token = HALF_BYTES * shape.kept_by_layer + FLOAT_BYTES * (2 * shape.width + shape.inner_width)
     scans = max(0, shape.recurrent.count - 1) * _scan_bytes(shape, length, HALF_BYTES)
     return max(0, shape.layers - 1) * (length * of_token + HALF_BYTES * shape.of_layer) + scans
 
 
-def least_sharded_bytes(shape: Shape, length: int, ranks: int) -> int:
+def min_sharded_bytes(shape: DecoderShape, length: int, ranks: int) -> int:
     """The same for one rank under FSDP. It gathers weights in half precision, and scatters float32 gradients."""
     inputs = HALF_BYTES * length * shape.layers * shape.width
     gathered = 2 * HALF_BYTES  # a weight and its gradient
     # Beside a layer lie the next one, and the last one's float32 gradient on its way to the other ranks.
     in_layer = HALF_BYTES * length * shape.kept_by_layer + (gathered + HALF_BYTES + FLOAT_BYTES) * shape.of_layer
     in_layer += _scan_bytes(shape, length, HALF_BYTES)
-    in_passes = inputs + gathered * shape.of_embedding + max(in_layer, piece_bytes(shape, length))
+    in_passes = inputs + gathered * shape.of_embedding + max(in_layer, loss_piece_bytes(shape, length))
     # The embedding's gradient is scattered last, beside a head of its own.
     scattered = FLOAT_BYTES + FLOAT_BYTES / ranks
     at_end = (gathered + scattered + HALF_BYTES * (not shape.is_tied)) * shape.of_embedding
     return round(max(in_passes, at_end))
 
 
-def least_lean_bytes(shape: Shape, length: int, precision: Precision) -> int:
+def min_lean_bytes(shape: DecoderShape, length: int, precision: Precision) -> int:
     """The same in lean mode, whose gradients are bf16."""
     inputs, of_head = _inputs_bytes(shape, length), HALF_BYTES * shape.of_embedding
     waiting, at_end = (of_head, 3 * of_head) if shape.is_tied else (0, of_head)
     in_layer = _lean_layer_bytes(shape, length, precision)
-    return max(inputs + of_head + piece_bytes(shape, length), inputs + waiting + in_layer, at_end)
+    return max(inputs + of_head + loss_piece_bytes(shape, length), inputs + waiting + in_layer, at_end)
 
 
-def least_streamed_bytes(shape: Shape, length: int, precision: Precision) -> int:
+def min_streamed_bytes(shape: DecoderShape, length: int, precision: Precision) -> int:
     """All that the device holds in streamed mode, for one sequence in a passage."""
     summed = 2 * HALF_BYTES + FLOAT_BYTES  # a weight, its gradient, and the sum of its gradients
-    at_head = summed * shape.of_embedding + piece_bytes(shape, length)
+    at_head = summed * shape.of_embedding + loss_piece_bytes(shape, length)
     # Beside a layer lie the next one, and a gradient on its way to the host. Activations end before the sum begins.
     in_passes = HALF_BYTES * shape.of_layer + _lean_layer_bytes(shape, length, precision)
     in_layer = 3 * HALF_BYTES * shape.of_layer + max(in_passes, FLOAT_BYTES * shape.of_layer)
@@ -180,19 +182,19 @@ def least_streamed_bytes(shape: Shape, length: int, precision: Precision) -> int
     return _inputs_bytes(shape, length) + carried + max(at_head, in_layer)
 
 
-def _inputs_bytes(shape: Shape, length: int) -> int:
+def _inputs_bytes(shape: DecoderShape, length: int) -> int:
     """Each layer's input, which activation checkpointing keeps."""
     return FLOAT_BYTES * length * shape.layers * shape.width
 
 
-def _lean_layer_bytes(shape: Shape, length: int, precision: Precision) -> int:
+def _lean_layer_bytes(shape: DecoderShape, length: int, precision: Precision) -> int:
     """One layer's activations. Products in another type than bf16 need copies of its weights and their gradients."""
     product_bytes = FLOAT_BYTES if precision == "fp32" else HALF_BYTES
     scan = _scan_bytes(shape, length, product_bytes)
     return product_bytes * (length * shape.kept_by_layer + (precision != "bf16") * 2 * shape.of_layer) + scan
 
 
-def _scan_bytes(shape: Shape, tokens: int, product_bytes: int) -> int:
+def _scan_bytes(shape: DecoderShape, tokens: int, product_bytes: int) -> int:
     """What one recurrent layer keeps beyond an ordinary layer's activations; 0 if the model has none."""
     return tokens * shape.recurrent.token_bytes(product_bytes)
 
@@ -202,17 +204,17 @@ def muon_bytes(largest: int, total: int) -> int:
     return FLOAT_BYTES * _MUON_COPIES * max(largest, min(total, MUON_STACK_ELEMENTS))
 
 
-def piece_bytes(shape: Shape, length: int) -> int:
+def loss_piece_bytes(shape: DecoderShape, length: int) -> int:
     return 2 * FLOAT_BYTES * length * min(shape.words, _PIECE_WORDS)
 
 
-def frozen_bytes(shape: Shape, form: Form) -> int:
+def frozen_bytes(shape: DecoderShape, form: FrozenFormat) -> int:
     """Embedding, head and stacked experts have 16 bits in both forms."""
     linear = max(0, shape.parameters - shape.outside_layers - shape.of_experts) if form == "nf4" and shape.layers else 0
     return round(_NF4_BYTES * linear + HALF_BYTES * (shape.parameters - linear))
 
 
-def adapter_passes_bytes(shape: Shape, tokens: int, product_bytes: int, *, computes_twice: bool) -> int:
+def adapter_passes_bytes(shape: DecoderShape, tokens: int, product_bytes: int, *, computes_twice: bool) -> int:
     """For a forward and a backward pass with the loss in pieces.
 
     Args:
@@ -227,4 +229,4 @@ def adapter_passes_bytes(shape: Shape, tokens: int, product_bytes: int, *, compu
     if not computes_twice:
         kept += shape.recurrent.count * scan
     converted = product_bytes * max(shape.width * shape.inner_width, shape.of_experts // max(1, shape.layers))
-    return kept + max(of_layer + scan + converted, piece_bytes(shape, tokens))
+    return kept + max(of_layer + scan + converted, loss_piece_bytes(shape, tokens))

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from peers.machine import step_memory
-from peers.machine.accelerator import Choice, Form, MemoryMode, Precision, devices_for
+from peers.machine.accelerator import DeviceChoice, FrozenFormat, MemoryMode, Precision, devices_for
 from peers.machine.step_memory import FLOAT_BYTES, HALF_BYTES, shape_of
 from peers.machine.trainer_options import TrainerOptions
 from swarm.charter.manifest import Charter, QualityVotes, Recipe, Training
@@ -35,10 +35,10 @@ _MAX_PINNED_BYTES, _PIECE_PINNED_BYTES = 2**30, 2**27
 
 
 @dataclass(frozen=True, kw_only=True)
-class Choices(TrainerOptions):
+class TrainerSetup(TrainerOptions):
     """A trainer's options, and what follows from its machine and its text. They decide what a run needs here."""
 
-    found_kind: Choice = "auto"
+    found_kind: DeviceChoice = "auto"
     """The kind of device that the supervisor has found for `device`. A plug-in of torch may add kinds."""
     on_accelerator: bool = False
     device_bytes: int = 0
@@ -77,10 +77,10 @@ class Choices(TrainerOptions):
 
 
 @dataclass(frozen=True)
-class Holding:
+class AdapterLayout:
     """How a trainer holds an adapter run's model."""
 
-    form: Form
+    form: FrozenFormat
     precision: Precision
     """Of the products. Never fp16: weights that were trained in bf16 may overflow it."""
     computes_twice: bool
@@ -92,12 +92,12 @@ def shared_sequences(training: Training) -> int:
     return 1 if training.mode == "gradient" else training.batch_size
 
 
-def ranks_of(charter: Charter, choices: Choices) -> int:
+def ranks_of(charter: Charter, choices: TrainerSetup) -> int:
     """The ranks that work."""
     return choices.ranks if choices.own_trainer else devices_for(shared_sequences(charter.training), choices.ranks)
 
 
-class Taken(NamedTuple):
+class PeakMemory(NamedTuple):
     """A trainer's bytes at its peak."""
 
     host_bytes: int
@@ -112,7 +112,7 @@ def cpu_micro_batch(training: Training, *, is_adapter: bool = False) -> int:
     return min(training.batch_size, max(1, tokens // training.sequence_length))
 
 
-def in_float32(charter: Charter, choices: Choices, *, is_sharded: bool) -> Taken:
+def float32_peak(charter: Charter, choices: TrainerSetup, *, is_sharded: bool) -> PeakMemory:
     parameters, training, shape = charter.model.parameters, charter.training, shape_of(charter.model)
     ranks = ranks_of(charter, choices)
     share = 1 / ranks if is_sharded else 1
@@ -121,58 +121,58 @@ def in_float32(charter: Charter, choices: Choices, *, is_sharded: bool) -> Taken
     if not choices.on_accelerator:
         tokens = 0 if choices.own_trainer else training.sequence_length * cpu_micro_batch(training)
         of_rank = _TRAINER_BYTES + round(share * (held + aside) * parameters)
-        return Taken(ranks * of_rank + step_memory.on_cpu_bytes(shape, tokens), 0)
+        return PeakMemory(ranks * of_rank + step_memory.on_cpu_bytes(shape, tokens), 0)
     # Each rank first makes a whole model in the machine's memory. Shards are made on their devices.
     made = 0 if is_sharded else ranks * FLOAT_BYTES
     host = ranks * (_TRAINER_BYTES + _ACCELERATOR_HOST_BYTES) + round((made + aside) * parameters)
     on_device = DRIVER_BYTES + round(share * held * parameters)
     if choices.own_trainer:
-        return Taken(host, on_device)
+        return PeakMemory(host, on_device)
     if is_sharded:
-        passing = step_memory.least_sharded_bytes(shape, training.sequence_length, ranks)
+        passing = step_memory.min_sharded_bytes(shape, training.sequence_length, ranks)
     else:
-        passing = step_memory.least_whole_bytes(shape, training.sequence_length)
+        passing = step_memory.min_whole_bytes(shape, training.sequence_length)
     if (training.mode, training.recipe, choices.inner_state) == ("diloco", Recipe(), "full"):
         passing = max(passing, round(share * FLOAT_BYTES * parameters))  # AdamW is not fused then, and copies a state
     if training.recipe.optimizer == "muon":
         passing = max(passing, step_memory.muon_bytes(shape.width * shape.inner_width, shape.layers * shape.of_layer))
-    return Taken(host, on_device + passing)
+    return PeakMemory(host, on_device + passing)
 
 
-def lean(charter: Charter, choices: Choices) -> Taken:
+def lean_peak(charter: Charter, choices: TrainerSetup) -> PeakMemory:
     """Each rank has the whole model."""
     shape, length, ranks = shape_of(charter.model), charter.training.sequence_length, ranks_of(charter, choices)
     held = lean_bytes(charter)
-    passing = max(step_memory.least_lean_bytes(shape, length, _precision(choices)), _stepping_bytes(charter, choices))
+    passing = max(step_memory.min_lean_bytes(shape, length, _precision(choices)), _stepping_bytes(charter, choices))
     # Weights that lie in the machine's memory make room for a scored base in their own gradients.
     aside = round(_aside_bytes(charter, HALF_BYTES * choices.on_accelerator, HALF_BYTES) * charter.model.parameters)
     if not choices.on_accelerator:
-        return Taken(ranks * (_TRAINER_BYTES + held + aside + passing), 0)
-    return Taken(ranks * (_TRAINER_BYTES + _ACCELERATOR_HOST_BYTES + aside), DRIVER_BYTES + held + passing)
+        return PeakMemory(ranks * (_TRAINER_BYTES + held + aside + passing), 0)
+    return PeakMemory(ranks * (_TRAINER_BYTES + _ACCELERATOR_HOST_BYTES + aside), DRIVER_BYTES + held + passing)
 
 
-def streamed(charter: Charter, choices: Choices) -> Taken:
+def streamed_peak(charter: Charter, choices: TrainerSetup) -> PeakMemory:
     """One accelerator works."""
     shape, length = shape_of(charter.model), charter.training.sequence_length
     aside = round(_aside_bytes(charter, 0, HALF_BYTES) * charter.model.parameters)
     pinned = min(_MAX_PINNED_BYTES, 4 * HALF_BYTES * shape.of_layer)  # a layer each way, in powers of two
     pinned += _PIECE_PINNED_BYTES
-    passing = step_memory.least_streamed_bytes(shape, length, _precision(choices))
+    passing = step_memory.min_streamed_bytes(shape, length, _precision(choices))
     host = _TRAINER_BYTES + _ACCELERATOR_HOST_BYTES + lean_bytes(charter) + aside + pinned
-    return Taken(host, DRIVER_BYTES + max(passing, _stepping_bytes(charter, choices)))
+    return PeakMemory(host, DRIVER_BYTES + max(passing, _stepping_bytes(charter, choices)))
 
 
 def lean_bytes(charter: Charter) -> int:
     """Weights, gradients and optimizer state on the lean and streamed modes."""
-    states = inner_state_bytes(charter, Choices(), "lean")
+    states = inner_state_bytes(charter, TrainerSetup(), "lean")
     return round((_CORRECTED_BYTES + HALF_BYTES + states) * charter.model.parameters)
 
 
-def _precision(choices: Choices) -> Precision:
+def _precision(choices: TrainerSetup) -> Precision:
     return "fp32" if not choices.on_accelerator else "bf16" if choices.has_bf16 else "fp16"
 
 
-def _stepping_bytes(charter: Charter, choices: Choices) -> int:
+def _stepping_bytes(charter: Charter, choices: TrainerSetup) -> int:
     """For the step of a lean optimizer. The passes are over then."""
     shape = shape_of(charter.model)
     largest = shape.width * shape.inner_width
@@ -181,7 +181,7 @@ def _stepping_bytes(charter: Charter, choices: Choices) -> int:
     return max(in_pieces, is_muon * step_memory.muon_bytes(largest, shape.layers * shape.of_layer))
 
 
-def with_adapter(charter: Charter, choices: Choices, holding: Holding) -> Taken:
+def adapter_peak(charter: Charter, choices: TrainerSetup, holding: AdapterLayout) -> PeakMemory:
     """Each rank has the whole model. A peer's own script is taken to be as frugal."""
     parameters, training, shape = charter.model.parameters, charter.training, shape_of(charter.model)
     ranks = ranks_of(charter, choices)
@@ -193,17 +193,17 @@ def with_adapter(charter: Charter, choices: Choices, holding: Holding) -> Taken:
     tokens = rows * training.sequence_length
     passing = step_memory.adapter_passes_bytes(shape, tokens, product_bytes, computes_twice=holding.computes_twice)
     if not choices.on_accelerator:
-        return Taken(ranks * (host + held + round(_ON_HEAP * passing)), 0)
+        return PeakMemory(ranks * (host + held + round(_ON_HEAP * passing)), 0)
     # Experts are stacked in the machine's memory, since checkpoints have them one by one.
     host += _ACCELERATOR_HOST_BYTES + HALF_BYTES * shape.of_experts
-    return Taken(ranks * host, DRIVER_BYTES + held + passing)
+    return PeakMemory(ranks * host, DRIVER_BYTES + held + passing)
 
 
-def gateway(charter: Charter) -> Taken:
+def gateway_peak(charter: Charter) -> PeakMemory:
     """It works on one tensor at a time, and holds up to four copies of it."""
     fragment = charter.model.parameters // charter.training.fragments
     largest = shape_of(charter.model).of_largest or fragment  # a guess, where no config tells
-    return Taken(_TRAINER_BYTES + 4 * FLOAT_BYTES * largest, 0)
+    return PeakMemory(_TRAINER_BYTES + 4 * FLOAT_BYTES * largest, 0)
 
 
 def _aside_bytes(charter: Charter, scoring: int, in_flight: int) -> float:
@@ -217,7 +217,7 @@ def _aside_bytes(charter: Charter, scoring: int, in_flight: int) -> float:
     return scoring * isinstance(charter.quality, QualityVotes) + (not training.waits) * in_flight / training.fragments
 
 
-def inner_state_bytes(charter: Charter, choices: Choices, memory_mode: MemoryMode = "float32") -> float:
+def inner_state_bytes(charter: Charter, choices: TrainerSetup, memory_mode: MemoryMode = "float32") -> float:
     """Bytes a parameter that the built-in trainer's inner steps keep beside weights and gradients."""
     if choices.own_trainer or choices.is_gateway:
         return 0

@@ -9,7 +9,7 @@ from swarm.charter.manifest import Charter
 from swarm.storage.placement import IN_MEMORY
 from swarm.storage.write_budget import DAY_S
 
-MUCH_BYTES_A_DAY = 100e9
+HEAVY_BYTES_PER_DAY = 100e9
 """From here on files wear a home PC's SSD noticeably, so its owner is asked."""
 HOME_BPS = 20e6
 """The uplink that is assumed where none was measured."""
@@ -25,26 +25,26 @@ def describe_memory_mode(memory_mode: MemoryMode) -> str:
     return f"it trains in {memory_mode} mode: {MEMORY_MODE_DESCRIPTIONS[memory_mode]}"
 
 
-def least_round_s(charter: Charter, needs: Needs, link_bps: float | None = None) -> float:
+def min_round_s(charter: Charter, needs: Needs, link_bps: float | None = None) -> float:
     """A round lasts as long as the charter says, or else at least as long as the link needs."""
     return charter.training.round_seconds or needs.round_s(link_bps or HOME_BPS)
 
 
-def file_bytes_a_day(needs: Needs, round_s: float) -> float:
+def file_bytes_per_day(needs: Needs, round_s: float) -> float:
     return needs.round_written_bytes * DAY_S / round_s
 
 
 def is_heavy(needs: Needs, round_s: float) -> bool:
-    return file_bytes_a_day(needs, round_s) > MUCH_BYTES_A_DAY
+    return file_bytes_per_day(needs, round_s) > HEAVY_BYTES_PER_DAY
 
 
-def wear(needs: Needs, round_s: float) -> str:
+def describe_wear(needs: Needs, round_s: float) -> str:
     """The placement, with the writes of its files."""
     if needs.placement == IN_MEMORY:
         return "its vectors lie in memory"
     *others, last = (name for field, name in _NAMES.items() if getattr(needs.placement, field) == "files")
     placed = f"{', '.join(others)} and {last} lie in files" if others else f"{last} lies in a file"
-    a_day = file_bytes_a_day(needs, round_s)
+    a_day = file_bytes_per_day(needs, round_s)
     a_year = f", {format_size(365 * a_day)} a year, which wears an SSD" if is_heavy(needs, round_s) else ""
     return f"{placed}: up to {format_size(a_day)} of writes a day{a_year}"
 
@@ -55,6 +55,6 @@ def remedy(needs: Needs) -> str:
 
 def lines(needs: Needs, round_s: float) -> list[tuple[str, str]]:
     """The memory mode and the placement for the screen, each with its style."""
-    placed = wear(needs, round_s) + ("" if needs.placement == IN_MEMORY else f"; {remedy(needs)}")
+    placed = describe_wear(needs, round_s) + ("" if needs.placement == IN_MEMORY else f"; {remedy(needs)}")
     memory_mode = [] if needs.memory_mode is None else [(describe_memory_mode(needs.memory_mode), "")]
     return [*memory_mode, (placed, "yellow" if is_heavy(needs, round_s) else "")]

@@ -15,7 +15,7 @@ import typer
 from peers.data.shards.own import copy_locations
 from peers.machine.accelerator import CPU_TFLOPS, GPU_TFLOPS, Device
 from peers.machine.daily import PeerInRun, RunPeers
-from peers.machine.fit import Planned, check_fit, frozen_in_words
+from peers.machine.fit import PlannedPeer, check_fit, describe_frozen
 from peers.machine.wear import HOME_BPS
 from peers.models.hub import find_cached_snapshot
 from peers.models.initial_state_file import write_initial_state_from_weights
@@ -68,7 +68,12 @@ def start_preflight(options: PeerOptions, node: NodeConfig) -> PreflightProcess:
 
 
 def enter(
-    options: PeerOptions, node: NodeConfig, preflight: PreflightProcess, device: Device, plan: Planned, screen: Screen
+    options: PeerOptions,
+    node: NodeConfig,
+    preflight: PreflightProcess,
+    device: Device,
+    plan: PlannedPeer,
+    screen: Screen,
 ) -> NodeConfig:
     """Ask the user to take part, and return the node's settings with its jurisdiction or passport.
 
@@ -139,7 +144,9 @@ def _check_options_suit_run(options: PeerOptions, charter: Charter) -> None:
         raise UsageError(f"the run {charter.run.name} brings no text of its own: give --data, a folder with your text")
 
 
-def summarise_run(options: PeerOptions, charter: Charter, findings: Found, planned: Planned) -> tuple[list[str], bool]:
+def summarise_run(
+    options: PeerOptions, charter: Charter, findings: Found, planned: PlannedPeer
+) -> tuple[list[str], bool]:
     """Return the summary that a user agrees to, and whether this machine would be useful to the run.
 
     Its four lines each fit into 80 columns. They describe the run, this machine's role, its text and a month's cost.
@@ -203,7 +210,7 @@ def _format_monthly_cost(
     return f"A month: electricity, {traffic} of traffic, {writes} of writes, {disk} of disk."
 
 
-def _judge_speed(charter: Charter, findings: Found, planned: Planned) -> tuple[str, bool]:
+def _judge_speed(charter: Charter, findings: Found, planned: PlannedPeer) -> tuple[str, bool]:
     """Return a verdict on this machine's speed, and whether it is fast enough for its updates to count.
 
     The machine has not trained yet, so it is assumed to have the speeds with which `tapestry found` plans.
@@ -228,7 +235,7 @@ def _judge_speed(charter: Charter, findings: Found, planned: Planned) -> tuple[s
 
 
 def estimate_lines(
-    options: PeerOptions, charter: Charter, findings: Found, device: Device, planned: Planned
+    options: PeerOptions, charter: Charter, findings: Found, device: Device, planned: PlannedPeer
 ) -> Sequence[str]:
     """Return the details behind the summary, which `--verbose` shows."""
     needs = planned.needs(charter)
@@ -240,7 +247,7 @@ def estimate_lines(
     ]
 
     if needs.frozen is not None:
-        lines.append(frozen_in_words(needs.frozen))
+        lines.append(describe_frozen(needs.frozen))
     lines += _describe_frozen_download(charter.model, findings, planned)
     if findings.reachable is not None:
         reachability, _ = messages.describe_reachability(findings.reachable)
@@ -251,7 +258,7 @@ def estimate_lines(
     return tuple(lines)
 
 
-def _frozen_download_bytes(model: Model, planned: Planned) -> int:
+def _frozen_download_bytes(model: Model, planned: PlannedPeer) -> int:
     """Return how much of an adapter run's frozen weights this peer still has to download."""
     if not (model.is_adapter and planned.choices.has_trainer):
         return 0
@@ -259,7 +266,7 @@ def _frozen_download_bytes(model: Model, planned: Planned) -> int:
     return model.adapter.frozen_bytes - local_bytes
 
 
-def _describe_frozen_download(model: Model, findings: Found, planned: Planned) -> list[str]:
+def _describe_frozen_download(model: Model, findings: Found, planned: PlannedPeer) -> list[str]:
     """Return a line on the download of an adapter run's frozen weights, which also says who will be asked for them."""
     size_bytes = _frozen_download_bytes(model, planned)
     if not size_bytes:
@@ -283,7 +290,7 @@ def _describe_peers(findings: Found) -> str:
     return f"nobody trains at the moment{progress}"
 
 
-def _predict_peer(charter: Charter, findings: Found, planned: Planned) -> tuple[PeerInRun, float]:
+def _predict_peer(charter: Charter, findings: Found, planned: PlannedPeer) -> tuple[PeerInRun, float]:
     """Return a model of this peer among today's peers, and the length of a round in seconds.
 
     The length is 0 if neither the charter nor the pace of the other peers reveals it.

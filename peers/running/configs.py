@@ -23,10 +23,10 @@ from peers.data.progress import show_progress
 from peers.data.shards.own import create_copy_folder
 from peers.machine.accelerator import Device, cpu, devices_to_use
 from peers.machine.discovery import find
-from peers.machine.fit import Planned
-from peers.machine.resources import room_here, spare_cores
-from peers.machine.sandbox_level import HIGHEST, Allowed, choose_level
-from peers.machine.trainer_memory import Choices
+from peers.machine.fit import PlannedPeer
+from peers.machine.resources import measure_resources, spare_cores
+from peers.machine.sandbox_level import HIGHEST, AllowedLevels, choose_level
+from peers.machine.trainer_memory import TrainerSetup
 from peers.machine.trainer_options import TrainerOptions
 from peers.models.locate import resolve
 from peers.models.lora.frozen_sources import estimate_local_bytes
@@ -136,7 +136,7 @@ def node_config(options: PeerOptions, lock_fd: int) -> NodeConfig:
 
 def trainer_config(
     options: PeerOptions, peer_id: PeerId, text: "OwnText | JobText | None"
-) -> tuple[TrainerLaunch, Device, Planned]:
+) -> tuple[TrainerLaunch, Device, PlannedPeer]:
     """Try out this machine, and return the trainer's settings, its device, and the plan for the machine's resources.
 
     Raises:
@@ -160,18 +160,18 @@ def trainer_config(
     is_private = text is not None and text.dp is not None
     sandbox = HIGHEST
     if not options.no_trainer:
-        allowed = text.allowed if text else Allowed(is_open=True)
+        allowed = text.allowed if text else AllowedLevels(is_open=True)
         allowed = replace(allowed, typed=parse_sandbox_level(options.sandbox))
         sandbox = choose_level(device, 1 if is_private else ranks, allowed, visible, needs_all=bool(options.devices))
     if is_private and ranks > 1:
         sandbox = replace(sandbox, fewer=f"differential privacy trains on one device, not on {ranks}")
 
-    resources = room_here(options.folder, device, memory_limit_bytes(options.memory_gb))
+    resources = measure_resources(options.folder, device, memory_limit_bytes(options.memory_gb))
     threads = options.threads
     if not threads:
         threads = spare_cores() if options.is_shared and device.kind == "cpu" else 1
     resolved = replace(options, seed=own_seed(options.seed, peer_id), devices=sandbox.ranks, threads=threads)
-    choices = Choices(
+    choices = TrainerSetup(
         **{field.name: getattr(resolved, field.name) for field in fields(TrainerOptions)},
         found_kind=device.kind,
         on_accelerator=device.kind != "cpu",
@@ -195,7 +195,7 @@ def trainer_config(
         sandbox=sandbox,
         cluster=None if options.cluster is None else options.cluster.resolve(),
     )
-    planned = Planned(
+    planned = PlannedPeer(
         room=resources,
         choices=choices,
         upload_bps=options.upload_bps,
@@ -206,7 +206,7 @@ def trainer_config(
 
 
 def adapt_to_charter(
-    node: NodeConfig, training: TrainerLaunch, planned: Planned, charter: Charter
+    node: NodeConfig, training: TrainerLaunch, planned: PlannedPeer, charter: Charter
 ) -> tuple[NodeConfig, TrainerLaunch]:
     """Return both settings with the placement of vectors and the number of devices that suit this charter."""
     needs = planned.needs(charter)
@@ -228,7 +228,7 @@ def read_local_text(options: PeerOptions) -> "OwnText | JobText | None":
     return OwnText(options, options.data)
 
 
-def _allowed_sandboxes(policy: Policy, restrictions: Restrictions) -> Allowed:
+def _allowed_sandboxes(policy: Policy, restrictions: Restrictions) -> AllowedLevels:
     """Return which sandbox levels the text allows, or raise a `PolicyError` if it demands an enclave."""
     if Privacy.ENCLAVE in restrictions.privacy:
         answer = attest(None, None, unix_s())
@@ -237,7 +237,7 @@ def _allowed_sandboxes(policy: Policy, restrictions: Restrictions) -> Allowed:
 
     # Every data set counts, whatever its use, because the trainer can read the whole folder.
     is_open = all(dataset.label is Label.OPEN for dataset in policy.datasets) and not restrictions.privacy
-    return Allowed(is_open=is_open, required=policy.isolation)
+    return AllowedLevels(is_open=is_open, required=policy.isolation)
 
 
 class JobText:

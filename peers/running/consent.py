@@ -10,7 +10,7 @@ from pathlib import Path
 import typer
 
 from peers.machine import wear
-from peers.machine.fit import Planned
+from peers.machine.fit import PlannedPeer
 from peers.running.options import PeerOptions, parse_display_name
 from peers.running.screen import Screen
 from peers.terminal.figures import format_size
@@ -21,11 +21,11 @@ from swarm.storage.disk import replace_file
 from swarm.text import display_names
 
 
-def report_disk_wear(charter: Charter, planned: Planned, screen: Screen) -> None:
+def report_disk_wear(charter: Charter, planned: PlannedPeer, screen: Screen) -> None:
     """Show how much the run will write to this disk, and tell the screen which memory mode is expected."""
     needs = planned.needs(charter)
     screen.memory_mode = needs.memory_mode or ""
-    for text, style in wear.lines(needs, wear.least_round_s(charter, needs, planned.room.link_bps)):
+    for text, style in wear.lines(needs, wear.min_round_s(charter, needs, planned.room.link_bps)):
         if style:  # Only warnings have a style.
             screen.say(text, style)
         else:
@@ -43,14 +43,14 @@ def agreement_file(options: PeerOptions, screen: Screen) -> Path:
 
 
 def ask_for_consent(
-    options: PeerOptions, charter: Charter, planned: Planned, screen: Screen, *, is_useful: bool = True
+    options: PeerOptions, charter: Charter, planned: PlannedPeer, screen: Screen, *, is_useful: bool = True
 ) -> None:
     """Ask whether to take part, unless the user has agreed before, and end the command if the user declines.
 
     A start without an invite asks only if the run would write heavily to the disk.
     """
     needs = planned.needs(charter)
-    round_s = wear.least_round_s(charter, needs, planned.room.link_bps)
+    round_s = wear.min_round_s(charter, needs, planned.room.link_bps)
     wears_disk = wear.is_heavy(needs, round_s)
 
     agreements: list[Path] = []
@@ -62,7 +62,7 @@ def ask_for_consent(
 
     if wears_disk:
         question = (
-            f"Take part, and write up to {format_size(wear.file_bytes_a_day(needs, round_s))} a day to this disk?"
+            f"Take part, and write up to {format_size(wear.file_bytes_per_day(needs, round_s))} a day to this disk?"
         )
     elif screen.is_detailed:
         question = "Take part?"

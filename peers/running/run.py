@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from peers.machine.accelerator import Device
 from peers.machine.contention import Contention
-from peers.machine.fit import Planned, check_fit
+from peers.machine.fit import PlannedPeer, check_fit
 from peers.models.hub import has_weights
 from peers.models.initial_state_file import write_initial_state_from_weights
 from peers.running import by_invite, cluster, configs, consent, pausing, state_folders, status, supervisor
@@ -73,7 +73,7 @@ class _Session:
     _node: NodeConfig
     _training: supervisor.TrainerLaunch
     _device: Device
-    _planned: Planned
+    _planned: PlannedPeer
 
     def __init__(self, options: PeerOptions, screen: Screen, listeners: Sequence[Listener]) -> None:
         self._options = options

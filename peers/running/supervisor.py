@@ -19,7 +19,7 @@ import msgspec
 from peers.data.handover import ReadProgress, TrainerData, clear, hand_over, take_remarks
 from peers.data.tokenizer import keep_tokenizer
 from peers.machine.sandbox_level import HIGHEST, SandboxChoice
-from peers.machine.trainer_memory import Choices
+from peers.machine.trainer_memory import TrainerSetup
 from peers.models.lora.frozen_sources import FrozenSearch
 from peers.provenance.subjects import STATEMENT_NAME
 from peers.running.stall_watch import StallWatch
@@ -82,7 +82,7 @@ class TrainerLaunch:
     """The folder that the trainer may read and the node may not; None for the run's own corpora."""
     packed: Path | None = None
     """The folder in which the built-in trainer keeps the text as tokens. The node may not open it either."""
-    options: Choices = field(default_factory=Choices)
+    options: TrainerSetup = field(default_factory=TrainerSetup)
     adopted: Path | None = None
     """The checkpoint folder that the run began from. The trainer and the state folder need its tokenizer."""
     required: str = NONE

@@ -2,7 +2,7 @@
 
 import msgspec
 
-from peers.machine.trainer_memory import Choices
+from peers.machine.trainer_memory import TrainerSetup
 
 
 class TrainerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -28,7 +28,7 @@ class TrainerConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """The state folder, of which the trainer may read the model's files."""
     cluster: str = ""
     """The folder that a gateway shares with its cluster's job. A gateway gets no data."""
-    options: Choices
+    options: TrainerSetup
     scratch: str = ""
     """The only other folder that the trainer may write to. It keeps the trainer's state for a restart."""
     export: str

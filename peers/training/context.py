@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 from peers.data.handover import TrainerData
 from peers.data.shards.mixture import Mixture
 from peers.machine.accelerator import Device
-from peers.machine.trainer_memory import Choices
+from peers.machine.trainer_memory import TrainerSetup
 from peers.models.packing import PackedText
 from peers.models.reading import Reading
 from peers.training.attempts import MemoryWaiter
@@ -32,7 +32,7 @@ class TrainerContext:
     """The run, the data, the model and the device of a trainer, with its link to the node."""
 
     charter: Charter
-    options: Choices
+    options: TrainerSetup
     data: TrainerData
     """The peer's own files."""
     packed: PackedText | None

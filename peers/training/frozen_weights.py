@@ -4,9 +4,9 @@ from typing import Any
 
 import torch
 
-from peers.machine.accelerator import Device, Form, Precision
+from peers.machine.accelerator import Device, FrozenFormat, Precision
 from peers.machine.device import NoMemoryError, cause_of, is_out_of_memory, release_memory
-from peers.machine.trainer_memory import Holding
+from peers.machine.trainer_memory import AdapterLayout
 from peers.models.lora.frozen import place
 from peers.training.attempts import require
 from swarm.diloco.ranks import ALONE, Ranks
@@ -20,7 +20,7 @@ class FrozenWeights:
     """Places an adapter run's model on the device, and falls back to NF4. All ranks make the same calls."""
 
     def __init__(
-        self, model: Any, holding: Holding, device: Device, ranks: Ranks = ALONE, *, is_auto: bool = False
+        self, model: Any, holding: AdapterLayout, device: Device, ranks: Ranks = ALONE, *, is_auto: bool = False
     ) -> None:
         """Remember the model, without moving it yet.
 
@@ -29,7 +29,7 @@ class FrozenWeights:
             holding: The form and the precision to begin with.
             is_auto: Whether the form was predicted, and not chosen by the user. Only then may it change.
         """
-        self.form: Form = holding.form
+        self.form: FrozenFormat = holding.form
         self.precision: Precision = holding.precision
         self.computes_twice = holding.computes_twice
         self._model = model

@@ -9,7 +9,7 @@ from dataclasses import replace
 from peers.machine import needs
 from peers.machine.accelerator import Device, MemoryMode
 from peers.machine.device import Shortage, memory_info, release_memory
-from peers.machine.trainer_memory import DRIVER_BYTES, Choices
+from peers.machine.trainer_memory import DRIVER_BYTES, TrainerSetup
 from peers.training.attempts import DRIVER_AND_DESKTOP_SHARE, max_bytes_held_by_others
 from swarm.charter.manifest import Charter
 from swarm.diloco.ranks import ALONE, Ranks
@@ -21,7 +21,7 @@ _LAYER_INPUTS_SHARE = 1 / 2
 class MemoryModeSelector:
     """Holds a trainer's current memory mode and the lower ones that are left. All ranks make the same calls."""
 
-    def __init__(self, charter: Charter, choices: Choices, device: Device, ranks: Ranks = ALONE) -> None:
+    def __init__(self, charter: Charter, choices: TrainerSetup, device: Device, ranks: Ranks = ALONE) -> None:
         self._charter = charter
         self._choices = choices
         self._device = device

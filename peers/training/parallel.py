@@ -18,7 +18,7 @@ import torch
 import torch.distributed as dist
 
 from peers.data.handover import TrainerData
-from peers.machine.accelerator import Device, devices_for, together
+from peers.machine.accelerator import Device, combine_devices, devices_for
 from peers.machine.device import NoMemoryError, probe
 from peers.training.feed import Feed
 from swarm.charter.manifest import Training
@@ -123,7 +123,7 @@ def start_devices(kind: str, ranks: Ranks) -> Device | None:
     if not all(cards):
         return None
 
-    device = together([msgspec.json.decode(card, type=Device) for card in cards])
+    device = combine_devices([msgspec.json.decode(card, type=Device) for card in cards])
     ranks.add_up([torch.zeros(1, device=device.kind)])  # NCCL takes its buffers now, before the model fills the card
     return device
 

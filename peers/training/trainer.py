@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
-from peers.machine.accelerator import Choice
+from peers.machine.accelerator import DeviceChoice
 from peers.machine.drivers import allocator_settings
 from peers.machine.trainer_memory import shared_sequences
 from peers.training.config import TrainerConfig
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from peers.data.formats.remarks import Remarks
     from peers.data.gather import DataFile
     from peers.machine.accelerator import Device
-    from peers.machine.trainer_memory import Choices
+    from peers.machine.trainer_memory import TrainerSetup
     from peers.models.packing import PackedText
     from peers.models.reading import Reading
     from peers.training.parallel import StartupData
@@ -121,7 +121,7 @@ def train(config: TrainerConfig) -> None:
         frozen_folder = broadcast_path(ranks, lambda: await_frozen(link, Path(config.state), charter.model))
         end.send(Busy("the trainer loads the frozen weights"))
         model = map_adapted(frozen_folder, charter.model.adapter)
-        holding = needs.holding_of(charter, choices)
+        holding = needs.choose_adapter_layout(charter, choices)
         frozen = FrozenWeights(model, holding, device, ranks, is_auto=options.frozen == "auto")
     else:
         mode_selector = MemoryModeSelector(charter, choices, device, ranks)
@@ -219,7 +219,7 @@ def _connect(config: TrainerConfig) -> "tuple[TrainerEnd | None, StartupData, Ra
     return node, startup, ranks
 
 
-def _start_device(choice: Choice, ranks: "Ranks", end: "TrainerEnd") -> "Device":
+def _start_device(choice: DeviceChoice, ranks: "Ranks", end: "TrainerEnd") -> "Device":
     """Start each rank's device, waiting while one is so full that its driver cannot start."""
     from peers.training.attempts import POLL_INTERVAL_S
     from peers.training.context import idle_in_set_up
@@ -236,8 +236,8 @@ def _start_device(choice: Choice, ranks: "Ranks", end: "TrainerEnd") -> "Device"
 
 
 def _adapt_to_device(
-    charter: "Charter", options: "Choices", device: "Device", ranks: "Ranks"
-) -> "tuple[Device, Choices]":
+    charter: "Charter", options: "TrainerSetup", device: "Device", ranks: "Ranks"
+) -> "tuple[Device, TrainerSetup]":
     """Return the device with its headroom, and the options completed by what the started device has shown.
 
     On a shared machine, this also starts the thread that reports the accelerator memory that the trainer holds.

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from benchmarks.scaling.report import worth_text
 from benchmarks.scaling.setting import DEFAULTS, PUBLIC
 from peers.founding.default_model import planned_llama_runs
-from peers.machine.fit import described, largest
+from peers.machine.fit import hypothetical_peer, largest_by_memory_mode
 from tests.reference.markdown import anchor, grid
 from tests.reference.results import allreduce, clusters, home, memory, race, worth
 from tests.reference.results.table import Table, matching, read
@@ -54,7 +54,7 @@ def _rows() -> Iterator[tuple[str, str, str]]:
 
     sizes = {
         memory_mode: memory.billions(run)
-        for memory_mode, run in largest(planned_llama_runs(), described(24, 64)).items()
+        for memory_mode, run in largest_by_memory_mode(planned_llama_runs(), hypothetical_peer(24, 64)).items()
     }
     yield (
         "Largest model on a 24 GB card",

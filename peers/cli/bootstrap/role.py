@@ -11,8 +11,8 @@ from peers.machine import wear
 from peers.machine.accelerator import cpu
 from peers.machine.fit import Fit, compare
 from peers.machine.needs import Needs, needs_of
-from peers.machine.resources import Room, room_here
-from peers.machine.trainer_memory import Choices
+from peers.machine.resources import Resources, measure_resources
+from peers.machine.trainer_memory import TrainerSetup
 from swarm.charter.manifest import Charter
 from swarm.compat.charters import auxiliary_server_ids
 from swarm.errors import DeviceError, StateError, UsageError
@@ -50,12 +50,12 @@ class StartingNode:
     """The value of `--memory-gb`."""
 
     @cached_property
-    def room(self) -> Room:
-        return room_here(self.state, cpu(), self.granted_bytes)
+    def room(self) -> Resources:
+        return measure_resources(self.state, cpu(), self.granted_bytes)
 
     @cached_property
     def needs(self) -> Needs:
-        return needs_of(self.charter, Choices(has_trainer=False, memory_bytes=self.room.planned_bytes))
+        return needs_of(self.charter, TrainerSetup(has_trainer=False, memory_bytes=self.room.planned_bytes))
 
 
 def has_lost_state(start: StartingNode) -> bool:
@@ -98,7 +98,9 @@ def is_auxiliary(start: StartingNode, warn: Callable[[str], None]) -> bool:
         if each.fit is not Fit.GOOD:
             warn(f"{each.sentence}, which is {each.fit}")
     if start.needs.placement != IN_MEMORY:  # nobody is asked: a server starts unattended, and the run hangs on it
-        warn(f"{wear.wear(start.needs, wear.least_round_s(start.charter, start.needs))}; {wear.remedy(start.needs)}")
+        warn(
+            f"{wear.describe_wear(start.needs, wear.min_round_s(start.charter, start.needs))}; {wear.remedy(start.needs)}"
+        )
     state0 = [] if has_state or start.joins else [start.path.with_suffix(".state0.safetensors")]
     for path in (start.passport or beside(BOOTSTRAP_PASSPORT_NAME), *state0):
         if not path.exists():

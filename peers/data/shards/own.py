@@ -19,7 +19,7 @@ from peers.data.shards.manifest import Corpus, read_manifest
 from peers.data.shards.pieces import OnProgress
 from peers.data.shards.position import PackPosition
 from peers.data.shards.writing import Packing, sort_by_dataset, write_manifest_and_policy, write_shards
-from peers.machine.scratch import empty, hidden_beside
+from peers.machine.scratch import empty_folder, hidden_beside
 from peers.terminal.figures import format_size
 from swarm.errors import DataError, StateError, UsageError
 
@@ -91,7 +91,7 @@ def packed_text(
     if _is_whole(folder, name):
         return folder
     try:
-        empty(place)
+        empty_folder(place)
         with hidden_beside(folder, "tapestry join") as scratch:
             files = sort_by_dataset([local_file(file) for file in given.trained])
             packing = Packing(files, encoding, tokenizer=tokenizer_folder, held_out=given.held_out)

@@ -30,7 +30,7 @@ from peers.data.shards.position import PackPosition, PackTally
 from peers.data.shards.vocabulary import MAX_VOCABULARY, copy_vocabulary, read_vocabulary, train_vocabulary
 from peers.data.shards.writing import Packing, open_shard_name, sort_by_dataset, write_manifest_and_policy, write_shards
 from peers.data.tokenizer import tokenizer_digest_of
-from peers.machine.scratch import empty, hidden_name, locked
+from peers.machine.scratch import empty_folder, hidden_name, locked
 from peers.terminal.figures import format_count, format_size
 from swarm.errors import DataError, StateError, UsageError
 from swarm.sovereignty.files.formats import FileKind, Format, format_of
@@ -95,7 +95,7 @@ class Journal:
         self._write(_Content(tokenizer, (_Kept(mark, self._read_until(mark)), *earlier[:1])))
 
     def discard(self) -> None:
-        empty(self._path.parent)
+        empty_folder(self._path.parent)
 
     def _write(self, content: _Content) -> None:
         replace_file(self._path, [msgspec.json.encode(content)], mode=0o600)

@@ -15,7 +15,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from peers.machine.accelerator import Form, Kind
+from peers.machine.accelerator import FrozenFormat, Kind
 from peers.machine.step_memory import MOVED_AT_ONCE, NF4_BLOCK
 from peers.models.attention import attend_without_mask
 from peers.models.lora.adapter import ROUTERS, add_adapter
@@ -27,7 +27,7 @@ from peers.models.weights import load_mapped
 from swarm.charter.model import Adapter
 
 
-def load_adapted(folder: Path, adapter: Adapter, form: Form = "bf16", kind: Kind = "cpu") -> Any:
+def load_adapted(folder: Path, adapter: Adapter, form: FrozenFormat = "bf16", kind: Kind = "cpu") -> Any:
     """The model of verified frozen weights, with an adapter that awaits the Shared Base. Raises ModelError."""
     model = map_adapted(folder, adapter)
     place(model, kind, form)
@@ -78,7 +78,7 @@ def freeze(model: Any) -> None:
             setattr(module, name, buffer.float() if buffer.is_floating_point() else buffer)
 
 
-def place(model: Any, kind: Kind, form: Form) -> None:
+def place(model: Any, kind: Kind, form: FrozenFormat) -> None:
     """Moves a frozen model to a device. It may be called again after memory ran out, also with NF4 after bf16."""
     if form == "nf4":
         for layer in _quantisable(model):

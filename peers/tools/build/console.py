@@ -17,7 +17,7 @@ from peers.cli.long_work import interrupt_on_signals
 from peers.cli.output import print_message, print_result
 from peers.machine.accelerator import Device, devices_to_use
 from peers.machine.discovery import find
-from peers.machine.sandbox_level import Allowed, SandboxChoice, choose_level
+from peers.machine.sandbox_level import AllowedLevels, SandboxChoice, choose_level
 from peers.running.options import parse_sandbox_level
 from peers.terminal.wrapping import print_line
 from peers.tools.build.folder import BuildError
@@ -164,7 +164,7 @@ def choose_machine(
     if device == "cpu":
         os.environ["CUDA_VISIBLE_DEVICES"] = ""  # or the worker's checkpoints would start the driver of CUDA or ROCm
     required = read_policy(Path(read_manifest(build).policy)).isolation
-    allowed = Allowed(is_open=False, required=required, typed=parse_sandbox_level(sandbox))
+    allowed = AllowedLevels(is_open=False, required=required, typed=parse_sandbox_level(sandbox))
     found = find(device, [build])
     chosen = choose_level(found, devices_to_use(found, devices), allowed, [build], needs_all=bool(devices))
     if chosen.fewer:

@@ -72,7 +72,7 @@ def doctor(
     from rich.text import Text
 
     from peers.founding.default_model import planned_llama_runs, planned_run_for_config
-    from peers.machine.fit import described
+    from peers.machine.fit import hypothetical_peer
     from peers.tools.doctor import gateway, machine, needs, network, sandbox
     from peers.tools.doctor.finding import Finding, Verdict, good
     from swarm.net.addresses import parse_join_address, parse_listen_address
@@ -83,7 +83,9 @@ def doctor(
     listens = [parse_listen_address(text) for text in listen or ANY_PORT]
     link_bps, optimizer = None if link is None else 1e6 * link, inner_optimizer or "adamw"
     folder = state or default_state()
-    planned = needs.plan_here(folder, device, granted_bytes) if gpu_gb is None else described(gpu_gb, memory_gb or 0)
+    planned = (
+        needs.plan_here(folder, device, granted_bytes) if gpu_gb is None else hypothetical_peer(gpu_gb, memory_gb or 0)
+    )
     planned = needs.with_options(planned, link_bps, checkpoints)
     run = None if charter is None else files.read(charter).charter
     if config is not None:

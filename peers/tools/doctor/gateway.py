@@ -9,7 +9,7 @@ from peers.founding.hyperparameters import NODE_CORES, node_cpu_seconds
 from peers.founding.options import RunOptions
 from peers.founding.presets import with_home_link_settings
 from peers.machine.needs import needs_of
-from peers.machine.trainer_memory import Choices
+from peers.machine.trainer_memory import TrainerSetup
 from peers.terminal.figures import format_count, format_duration, format_mbit_s, format_size
 from peers.tools.doctor.finding import Finding, good
 from swarm.charter.manifest import Charter
@@ -91,8 +91,8 @@ def measure_slowness() -> float:
 
 def compute_needs(run: Charter, options: RunOptions, checkpoints: int, slowness: float) -> GatewayNeeds:
     parameters, fragments = run.model.parameters, run.training.fragments
-    in_memory = needs_of(run, Choices(is_gateway=True, checkpoints=checkpoints))
-    in_files = needs_of(run, Choices(is_gateway=True, checkpoints=checkpoints, memory_bytes=1))
+    in_memory = needs_of(run, TrainerSetup(is_gateway=True, checkpoints=checkpoints))
+    in_files = needs_of(run, TrainerSetup(is_gateway=True, checkpoints=checkpoints, memory_bytes=1))
     buffers_bytes = _BUFFERED_CHUNKS * FLOAT_BYTES * run.reduce.chunk_elements
     cpu_s = slowness * node_cpu_seconds(run, options) / fragments
     return GatewayNeeds(

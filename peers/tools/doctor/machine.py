@@ -14,7 +14,7 @@ from multiaddr import Multiaddr
 
 import swarm
 from peers.machine import nvidia, torch_builds
-from peers.machine.accelerator import Choice
+from peers.machine.accelerator import DeviceChoice
 from peers.machine.discovery import find
 from peers.machine.drivers import NO_DRIVER_REMEDY, NVIDIA_REMEDY, AcceleratorError, has_nvidia_card
 from peers.tools.doctor.finding import Finding, good, note, wrong
@@ -32,7 +32,7 @@ _TIME_ERROR = 5
 """Return value of adjtimex(2) for a clock that is not synchronised."""
 
 
-def check_accelerator(choice: Choice = "auto", root: Path = Path("/")) -> Finding:
+def check_accelerator(choice: DeviceChoice = "auto", root: Path = Path("/")) -> Finding:
     """The device that a trainer would compute on, or the reason why it cannot use an accelerator."""
     try:
         device = find(choice, root=root)
@@ -48,7 +48,7 @@ def check_accelerator(choice: Choice = "auto", root: Path = Path("/")) -> Findin
 
 def _without_device_files(cpu: str, root: Path) -> Finding:
     """The CPU trains. There may be a card all the same, whose driver is missing or broken."""
-    driver, installed = nvidia.ask(root), torch_builds.installed()
+    driver, installed = nvidia.query_driver(root), torch_builds.installed()
     # A container without a GPU sees its host's kernel module, and lacks the library.
     if driver.problem not in (None, "no_library"):
         found = f"torch sees no CUDA device, and NVIDIA's driver fails ({driver.error})"
@@ -69,7 +69,7 @@ def _without_device_files(cpu: str, root: Path) -> Finding:
     return note(_CHECK, found, "; ".join(hints))
 
 
-def all_findings(state: Path, choice: Choice = "auto") -> list[Finding]:
+def all_findings(state: Path, choice: DeviceChoice = "auto") -> list[Finding]:
     """Every check of the machine. Problems appear in the order in which a person would mend them."""
     return [
         check_libraries(),

@@ -6,15 +6,15 @@ from pathlib import Path
 from typing import Any
 
 from peers.machine import wear
-from peers.machine.accelerator import Choice, cpu
+from peers.machine.accelerator import DeviceChoice, cpu
 from peers.machine.daily import PeerInRun, RunPeers
 from peers.machine.discovery import find
 from peers.machine.drivers import AcceleratorError
-from peers.machine.fit import Fit, Planned, compare, frozen_in_words, largest, traffic
+from peers.machine.fit import Fit, PlannedPeer, compare, describe_frozen, describe_traffic, largest_by_memory_mode
 from peers.machine.needs import Needs
-from peers.machine.resources import Room, room_here
-from peers.machine.trainer_memory import Choices
-from peers.machine.wear import HOME_BPS, least_round_s
+from peers.machine.resources import Resources, measure_resources
+from peers.machine.trainer_memory import TrainerSetup
+from peers.machine.wear import HOME_BPS, min_round_s
 from peers.terminal.figures import format_duration, format_large_number, format_size
 from peers.tools.doctor.finding import Finding, good, note, wrong
 from swarm.charter.manifest import Charter
@@ -27,14 +27,14 @@ _JSON_KEYS = {"memory_mode": "rung"}
 """The released JSON keys of those fields of `Needs` that have another name in the code."""
 
 
-def plan_here(state: Path, choice: Choice = "auto", granted_bytes: int | None = None) -> Planned:
+def plan_here(state: Path, choice: DeviceChoice = "auto", granted_bytes: int | None = None) -> PlannedPeer:
     """A peer on this machine with this state folder."""
     try:
         device = find(choice)
     except AcceleratorError:  # the accelerator's own check reports this
         device = cpu()
-    room = room_here(state, device, granted_bytes)
-    choices = Choices(
+    room = measure_resources(state, device, granted_bytes)
+    choices = TrainerSetup(
         devices=device.count,
         found_kind=device.kind,
         on_accelerator=device.kind != "cpu",
@@ -42,21 +42,21 @@ def plan_here(state: Path, choice: Choice = "auto", granted_bytes: int | None = 
         has_bf16="bf16" in device.precisions,
         memory_bytes=room.planned_bytes or cpu().memory_bytes,
     )
-    return Planned(room=room, choices=choices)
+    return PlannedPeer(room=room, choices=choices)
 
 
-def with_options(planned: Planned, link_bps: float | None, checkpoints: int) -> Planned:
+def with_options(planned: PlannedPeer, link_bps: float | None, checkpoints: int) -> PlannedPeer:
     room = replace(planned.room, link_bps=link_bps or planned.room.link_bps)
     return replace(planned, room=room, choices=replace(planned.choices, checkpoints=checkpoints))
 
 
-def run_findings(charter: Charter, planned: Planned) -> list[Finding]:
+def run_findings(charter: Charter, planned: PlannedPeer) -> list[Finding]:
     found, room = planned.needs(charter), planned.room
-    held = [] if found.frozen is None else [good("frozen weights", frozen_in_words(found.frozen))]
+    held = [] if found.frozen is None else [good("frozen weights", describe_frozen(found.frozen))]
     if planned.fit(charter) is not Fit.TOO_SMALL:
         if found.memory_mode is not None:
             held.append(good("memory mode", wear.describe_memory_mode(found.memory_mode)))
-        placed = wear.wear(found, wear.least_round_s(charter, found, room.link_bps))
+        placed = wear.describe_wear(found, wear.min_round_s(charter, found, room.link_bps))
         is_in_memory = found.placement == IN_MEMORY
         held.append(good("placement", placed) if is_in_memory else note("placement", placed, wear.remedy(found)))
     elif found.memory_mode is not None:
@@ -64,10 +64,10 @@ def run_findings(charter: Charter, planned: Planned) -> list[Finding]:
             note("memory mode", f"these needs are those of the {found.memory_mode} mode, which comes nearest", "")
         )
     unknown = [good("disk", f"the run needs {format_size(found.disk_bytes)} of it")] * (room.disk_bytes is None)
-    return [*held, *_compared(found, room), *unknown, good("round", traffic(found, room.link_bps))]
+    return [*held, *_compared(found, room), *unknown, good("round", describe_traffic(found, room.link_bps))]
 
 
-def _compared(found: Needs, room: Room) -> Iterator[Finding]:
+def _compared(found: Needs, room: Resources) -> Iterator[Finding]:
     for each in compare(found, room):
         check = f"{each.what} for the run"
         match each.fit:
@@ -80,7 +80,7 @@ def _compared(found: Needs, room: Room) -> Iterator[Finding]:
 
 
 def daily_findings(
-    charter: Charter, others: RunPeers, choices: Choices, link_bps: float | None = None
+    charter: Charter, others: RunPeers, choices: TrainerSetup, link_bps: float | None = None
 ) -> list[Finding]:
     """Findings for a trainer beside these peers; none if the charter does not say how long rounds take."""
     found, cases = list[Finding](), (("a day behind NAT", False), ("a day if dialable", True))
@@ -93,17 +93,17 @@ def daily_findings(
     return found
 
 
-def written_bytes_a_day(charter: Charter, planned: Planned) -> int:
+def written_bytes_a_day(charter: Charter, planned: PlannedPeer) -> int:
     """All writes of a trainer behind NAT, among the usual peers."""
     company = USUAL_OTHERS.joined(trains=True, is_dialable=False)
     place = PeerInRun(charter=charter, company=company, is_dialable=False, choices=planned.choices)
-    return place.daily(least_round_s(charter, planned.needs(charter), planned.room.link_bps)).written_bytes
+    return place.daily(min_round_s(charter, planned.needs(charter), planned.room.link_bps)).written_bytes
 
 
-def memory_modes(runs: Sequence[Charter], planned: Planned) -> list[Finding]:
+def memory_modes(runs: Sequence[Charter], planned: PlannedPeer) -> list[Finding]:
     """`runs` are in the order of their sizes. The link does not count: a run's founder plans for it."""
     planned, found = replace(planned, room=replace(planned.room, link_bps=None)), list[Finding]()
-    for memory_mode, run in largest(runs, planned).items():
+    for memory_mode, run in largest_by_memory_mode(runs, planned).items():
         check, how = f"{memory_mode} mode", wear.MEMORY_MODE_DESCRIPTIONS[memory_mode]
         if run is None:
             found.append(
@@ -126,7 +126,7 @@ def describe_run(run: Charter) -> str:
     return f"{size} parameters, {optimizer}, {training.sequence_length:,} tokens, {rounds}"
 
 
-def document_of(run: Charter, planned: Planned) -> dict[str, Any]:
+def document_of(run: Charter, planned: PlannedPeer) -> dict[str, Any]:
     """The fields of `--json` that are about a run."""
     needs, fits = planned.needs(run), planned.fit(run) is not Fit.TOO_SMALL
     return {

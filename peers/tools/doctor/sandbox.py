@@ -2,9 +2,9 @@
 
 from collections.abc import Iterator
 
-from peers.machine.accelerator import Choice
+from peers.machine.accelerator import DeviceChoice
 from peers.machine.discovery import find, start
-from peers.machine.sandbox_level import can_meet, trial
+from peers.machine.sandbox_level import probe_level, ranks_can_connect
 from peers.tools.doctor.finding import Finding, good, note
 from swarm.errors import DeviceError
 from swarm.sandbox import landlock, levels
@@ -13,7 +13,7 @@ from swarm.sandbox import landlock, levels
 def check_trainer() -> Finding:
     """The isolation level that a trainer reaches here, found by a trial."""
     try:
-        came = trial()
+        came = probe_level()
     except DeviceError as error:
         return note(
             "trainer", str(error), "open text trains without one; other text needs `tapestry join --sandbox none`"
@@ -29,7 +29,7 @@ def judge_level(level: str, detail: str) -> Finding:
     return note("trainer", f'only "{level}", which is enough for {enough}', levels.with_remedy(level, detail))
 
 
-def check_accelerator_isolation(choice: Choice) -> Iterator[Finding]:
+def check_accelerator_isolation(choice: DeviceChoice) -> Iterator[Finding]:
     """Notes if the accelerator, or the number of its devices, needs a lower level than this host gives."""
     try:
         device = find(choice)
@@ -43,7 +43,7 @@ def check_accelerator_isolation(choice: Choice) -> Iterator[Finding]:
     if started.refused is not None:
         found = f'{device.name} starts only at "{level}" ({started.refused.cause})'
         yield note("trainer's device", found, consent if level == levels.NONE else "")
-    if device.count > 1 and not can_meet(level, (), has_driver=True):
+    if device.count > 1 and not ranks_can_connect(level, (), has_driver=True):
         found = f'{device.count} devices train together only at "{levels.NONE}"'
         yield note("trainer's ranks", found, f"{consent}, and else trains on one device")
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 
 from peers.data.tokenizer import TOKENIZER_FOLDER, has_tokenizer
-from peers.machine.scratch import empty, hidden_beside
+from peers.machine.scratch import empty_folder, hidden_beside
 from peers.models.card import as_code
 from peers.provenance.dsse import read_statement, seal
 from peers.provenance.statement import Base, code
@@ -193,7 +193,7 @@ def _as_it_lies(state: Path) -> set[tuple[str, int]]:
 def _written(
     state: Path, scratch: Path, out: Path, identity: Identity, extras: Extras, at: float, say: Callable[[str], None]
 ) -> BundleReport:
-    empty(scratch)  # remove files of an earlier try
+    empty_folder(scratch)  # remove files of an earlier try
     bundle, into = scratch / "bundle", scratch / "check"
     model = read_run(state, None).charter.model
     say("copying the state folder")

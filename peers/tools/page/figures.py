@@ -7,7 +7,7 @@ from typing import Literal
 import msgspec
 
 from peers.machine.needs import needs_of
-from peers.machine.trainer_memory import Choices
+from peers.machine.trainer_memory import TrainerSetup
 from peers.tools.page.sums import Credit, Point, Sums
 from swarm.chain.held_out import Curve, Jump
 from swarm.chain.participant import Standing
@@ -148,7 +148,7 @@ def figures_of(
     # A score is due in each pass over the fragments, and a slow trainer states it up to a pass later.
     usual_age = 0 if is_over else 2 * charter.training.fragments
     better = (Loss(*point) for point in sums.points if is_over and (point.round, point.loss) == curve.better)
-    needs = needs_of(charter, Choices(on_accelerator=True, memory_mode="lean"))
+    needs = needs_of(charter, TrainerSetup(on_accelerator=True, memory_mode="lean"))
     text_bytes = min(sum(each.bytes for each in charter.data.corpora), round(DEFAULT_DISK_GB * 1e9))
     machine = Machine(needs.accelerator_bytes, needs.memory_bytes, needs.disk_bytes + text_bytes, needs.least_link_bps)
     return Figures(

@@ -5,9 +5,9 @@ from dataclasses import replace as changed
 
 from msgspec.structs import replace
 
-from peers.machine.accelerator import Form, Precision
+from peers.machine.accelerator import FrozenFormat, Precision
 from peers.machine.needs import Needs, needs_of
-from peers.machine.trainer_memory import DRIVER_BYTES, Choices, Holding
+from peers.machine.trainer_memory import DRIVER_BYTES, AdapterLayout, TrainerSetup
 from swarm.charter.manifest import Charter
 from swarm.charter.model import Adapter
 from tests.lab.sizes.rows import LENGTH, ROWS, Row
@@ -21,7 +21,7 @@ _TARGETS = ("down_proj", "gate_proj", "k_proj", "o_proj", "q_proj", "up_proj", "
 @dataclass(frozen=True)
 class Case:
     row: Row
-    form: Form
+    form: FrozenFormat
     precision: Precision = "bf16"
     length: int = LENGTH
 
@@ -34,12 +34,12 @@ class Case:
         return replace(charter, model=model, training=replace(charter.training, sequence_length=self.length))
 
     @property
-    def holding(self) -> Holding:
+    def holding(self) -> AdapterLayout:
         """The way that needs least."""
-        return Holding(self.form, self.precision, computes_twice=True)
+        return AdapterLayout(self.form, self.precision, computes_twice=True)
 
     def needs(self, *, on_accelerator: bool = True) -> Needs:
-        choices = Choices(on_accelerator=on_accelerator, frozen=self.form, has_bf16=self.precision == "bf16")
+        choices = TrainerSetup(on_accelerator=on_accelerator, frozen=self.form, has_bf16=self.precision == "bf16")
         return needs_of(self.charter, choices)
 
     @property

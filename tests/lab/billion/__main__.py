@@ -27,7 +27,7 @@ import msgspec
 
 from benchmarks.harness import available_memory_bytes, current_commit, fingerprint, say, to_json
 from peers.machine.needs import needs_of
-from peers.machine.trainer_memory import Choices
+from peers.machine.trainer_memory import TrainerSetup
 from swarm import events
 from swarm.charter import files
 from swarm.charter.manifest import Charter
@@ -183,7 +183,7 @@ def _trained(peer: Peer) -> list[events.RoundCommitted]:
 
 
 def _predicted(charter: Charter, command: str) -> dict[str, object]:
-    needs = needs_of(charter, Choices(has_trainer=command == "join", memory_bytes=BARS_GB[command] * 10**9))
+    needs = needs_of(charter, TrainerSetup(has_trainer=command == "join", memory_bytes=BARS_GB[command] * 10**9))
     return {"bar_bytes": BARS_GB[command] * 10**9, "predicted_bytes": needs.memory_bytes, "placement": needs.placement}
 
 

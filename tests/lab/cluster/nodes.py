@@ -102,7 +102,7 @@ def measure(folder: Path, parameters: float, count: int) -> dict[str, Any]:
         rounds = whole_rounds()
     assert all(len(each) == 1 for each in digests_of(*peers).values())
     needs = gateway.compute_needs(charter, RunOptions(peers=count), 2, slowness := median(trials))
-    each, beside_bytes = charter.model.parameters / fragments, trainer_memory.gateway(charter).host_bytes
+    each, beside_bytes = charter.model.parameters / fragments, trainer_memory.gateway_peak(charter).host_bytes
 
     def of(number: int) -> dict[str, Any]:
         timed = [*pairwise(clock[number] for clock in clocks[fragments - 1 :])]

@@ -10,7 +10,7 @@ from unittest.mock import patch
 from peers.machine import needs
 from peers.machine.accelerator import MemoryMode
 from peers.machine.step_memory import shape_of
-from peers.machine.trainer_memory import DRIVER_BYTES, Choices
+from peers.machine.trainer_memory import DRIVER_BYTES, TrainerSetup
 from peers.training import compiling
 from tests.lab.cuda.cards import CACHE_SPEEDUP, RUNS, Card, operations_per_token
 from tests.lab.cuda.steps import Case, Counts, count, step_of
@@ -32,10 +32,10 @@ def peak_bytes(case: Case) -> float:
     return _at_full_depth(case, lambda counts: {"peak": counts.peak_bytes})["peak"]
 
 
-def choices_of(card: Card) -> Choices:
+def choices_of(card: Card) -> TrainerSetup:
     """A volunteer's PC whose card is empty."""
     host_bytes = int(0.8 * card.host_gib * 2**30)
-    return Choices(on_accelerator=True, device_bytes=card.memory_bytes, memory_bytes=host_bytes, is_shared=True)
+    return TrainerSetup(on_accelerator=True, device_bytes=card.memory_bytes, memory_bytes=host_bytes, is_shared=True)
 
 
 def _on_card(case: Case, card: Card) -> Case:

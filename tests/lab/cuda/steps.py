@@ -14,8 +14,8 @@ from msgspec.structs import replace
 from torch._dynamo.eval_frame import _debug_get_cache_entry_list
 from torch._subclasses.fake_tensor import FakeTensorMode
 
-from peers.machine.accelerator import Device, Form, MemoryMode, Precision
-from peers.machine.trainer_memory import Holding
+from peers.machine.accelerator import Device, FrozenFormat, MemoryMode, Precision
+from peers.machine.trainer_memory import AdapterLayout
 from peers.models.lora import frozen
 from peers.models.lora.adapter import add_adapter
 from peers.training.accumulation import Setting
@@ -36,7 +36,7 @@ class Case:
     run: str = "default"
     layers: int = 3
     memory_mode: MemoryMode = "float32"
-    frozen: Form | None = None
+    frozen: FrozenFormat | None = None
     """With a form, an adapter is trained."""
     optimizer: str = ""
     """By default the run's."""
@@ -67,7 +67,7 @@ def step_of(case: Case) -> Generator[InnerStep]:
     if case.frozen:
         frozen.freeze(model)
         add_adapter(model, TRACKED[0].charter.model.adapter)
-        weights = FrozenWeights(model, Holding(case.frozen, case.precision, computes_twice=True), card)
+        weights = FrozenWeights(model, AdapterLayout(case.frozen, case.precision, computes_twice=True), card)
     with _FAKE, METER, patch.object(frozen, "MOVED_AT_ONCE", 2**40), patch.object(frozen, "forget_pages"):
         if case.memory_mode == "float32":
             with torch.device("cuda"):

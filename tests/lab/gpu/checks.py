@@ -58,10 +58,10 @@ def device(found: Device) -> dict[str, Any]:
 
 def sandbox(found: Device) -> dict[str, Any]:
     """Whether the device computes in the sandbox that a peer chooses for open text."""
-    from peers.machine.sandbox_level import Allowed, choose_level
+    from peers.machine.sandbox_level import AllowedLevels, choose_level
     from peers.machine.sandboxed import run_inside
 
-    chosen = choose_level(found, 1, Allowed(is_open=True), ())
+    chosen = choose_level(found, 1, AllowedLevels(is_open=True), ())
     command = (sys.executable, "-P", "-c", _INSIDE, found.kind)
     came = run_inside(command, LIMIT_S, highest=chosen.highest, has_driver=chosen.has_driver)
     assert came.code == 0, came.errors[-500:]
@@ -107,7 +107,7 @@ def memory(found: Device) -> dict[str, Any]:
     """The peak of the step that needs least, and of scoring after it, beside the prediction. A CPU counts no peak."""
     from benchmarks.device.stepping import BOUNDARY, documents, reset_peak
     from peers.machine.needs import needs_of
-    from peers.machine.trainer_memory import DRIVER_BYTES, Choices
+    from peers.machine.trainer_memory import DRIVER_BYTES, TrainerSetup
     from peers.training.held_out import HeldOutText
     from peers.training.step import InnerStep, StepOptions
     from tests.lab.sizes.rows import ROWS, TOLERANCE
@@ -116,7 +116,7 @@ def memory(found: Device) -> dict[str, Any]:
     model = _model(_sizes(found)[-1], found, training.sequence_length)
     parameters, charter = sum(each.numel() for each in model.parameters()), ROWS[0].charter
     described = replace(charter.model, parameters=parameters, config_json=json.dumps(model.config.to_dict()))
-    needs = needs_of(replace(charter, model=described, training=training), Choices(on_accelerator=True))
+    needs = needs_of(replace(charter, model=described, training=training), TrainerSetup(on_accelerator=True))
     predicted = needs.accelerator_bytes - DRIVER_BYTES
     # The trainer chooses its loss by the card, and the prediction is for a card that is just large enough.
     card = dataclasses.replace(found, memory_bytes=min(found.memory_bytes, predicted))

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 
 from peers.founding.default_model import Optimizer, planned_run
 from peers.machine.accelerator import MemoryMode
-from peers.machine.fit import Planned, described
+from peers.machine.fit import PlannedPeer, hypothetical_peer
 from peers.machine.needs import Needs
 from peers.machine.trainer_memory import DRIVER_BYTES, lean_bytes
 from swarm.charter.manifest import Charter
@@ -29,8 +29,8 @@ class Case:
         return planned_run(row.config_json, row.parameters, self.optimizer)
 
     @property
-    def planned(self) -> Planned:
-        return described(self.gpu_gb, self.memory_gb)
+    def planned(self) -> PlannedPeer:
+        return hypothetical_peer(self.gpu_gb, self.memory_gb)
 
     @property
     def needs(self) -> Needs:

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from peers.founding.hyperparameters import usual_optimizer_settings
 from peers.founding.pacing import OVERLAPPED_OUTER
 from peers.machine.needs import Needs, needs_of
-from peers.machine.trainer_memory import DRIVER_BYTES, Choices
+from peers.machine.trainer_memory import DRIVER_BYTES, TrainerSetup
 from swarm.charter.manifest import BLOCK_ELEMENTS, RESULT_CODECS, Charter, Reduce, Training
 from tests.unit.charter import samples
 
@@ -76,7 +76,7 @@ class Row:
 
     @property
     def needs(self) -> Needs:
-        return needs_of(self.charter, Choices(devices=self.devices, on_accelerator=True, split="parts"))
+        return needs_of(self.charter, TrainerSetup(devices=self.devices, on_accelerator=True, split="parts"))
 
     @property
     def tensor_bytes(self) -> int:

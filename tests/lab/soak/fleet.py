@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from peers.data.handover import hand_over
-from peers.machine.trainer_memory import Choices
+from peers.machine.trainer_memory import TrainerSetup
 from peers.training.config import TrainerConfig
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.sovereignty.lattice import Restrictions
@@ -88,7 +88,7 @@ class Fleet:
             shared_fd=-1,
             data=str(hand_over(credentials.given(name), handed)),
             packed=str(packed),
-            options=Choices(seed=self._draw.getrandbits(31)),
+            options=TrainerSetup(seed=self._draw.getrandbits(31)),
             export=str(state / "shared-base"),
         )
         self.known.add(name)

@@ -3,7 +3,7 @@
 from statistics import mean
 
 from peers.machine.needs import needs_of
-from peers.machine.trainer_memory import DRIVER_BYTES, Choices
+from peers.machine.trainer_memory import DRIVER_BYTES, TrainerSetup
 from peers.terminal.figures import format_size
 from tests.lab.adapter_memory import cases as adapter_cases
 from tests.reference.results.table import Rows, Source, read, table, verdict
@@ -103,7 +103,7 @@ def adapter_cards() -> Rows:
     """
     yield "card", *(row.like for row in adapter_cases.HELD)
     for size_gb in (8, 12, 16, 24, 48):
-        card = Choices(on_accelerator=True, device_bytes=size_gb * 10**9)
+        card = TrainerSetup(on_accelerator=True, device_bytes=size_gb * 10**9)
         found = (needs_of(adapter_cases.Case(row, "bf16").charter, card) for row in adapter_cases.HELD)
         forms = (_FORMS[str(each.frozen)] if each.accelerator_bytes <= card.device_bytes else "no" for each in found)
         yield f"{size_gb} GB", *forms

@@ -5,9 +5,9 @@ from typing import get_args
 from peers.founding.default_model import planned_llama_runs
 from peers.machine.accelerator import MemoryMode
 from peers.machine.daily import PeerInRun
-from peers.machine.fit import Fit, described, largest
+from peers.machine.fit import Fit, hypothetical_peer, largest_by_memory_mode
 from peers.machine.needs import needs_of
-from peers.machine.trainer_memory import DRIVER_BYTES, Choices
+from peers.machine.trainer_memory import DRIVER_BYTES, TrainerSetup
 from peers.terminal.figures import format_size
 from peers.tools.doctor.needs import USUAL_OTHERS, written_bytes_a_day
 from swarm.charter.manifest import Charter
@@ -34,8 +34,8 @@ def machines() -> Rows:
     """
     yield "GPU", "memory", *get_args(MemoryMode)
     for gpu_gb, memory_gb in _PCS:
-        pc, cells = described(gpu_gb, memory_gb), dict.fromkeys(get_args(MemoryMode), "")
-        for memory_mode, run in largest(planned_llama_runs(), pc).items():
+        pc, cells = hypothetical_peer(gpu_gb, memory_gb), dict.fromkeys(get_args(MemoryMode), "")
+        for memory_mode, run in largest_by_memory_mode(planned_llama_runs(), pc).items():
             assert run is not None
             files = "" if pc.on(memory_mode).needs(run).placement == IN_MEMORY else " with files"
             written_gb = round(written_bytes_a_day(run, pc.on(memory_mode)), -10) // 10**9
@@ -52,8 +52,8 @@ def servers() -> Rows:
     company = USUAL_OTHERS.joined(trains=False, is_dialable=True)
     for like in ("a plain 1.0 B", "Llama-2-7B"):
         run = Case(like, 0, 0, "lean").charter
-        for memory_bytes in (needs_of(run, Choices(has_trainer=False)).without_files_bytes, _SMALL_SERVER_BYTES):
-            choices = Choices(has_trainer=False, memory_bytes=memory_bytes)
+        for memory_bytes in (needs_of(run, TrainerSetup(has_trainer=False)).without_files_bytes, _SMALL_SERVER_BYTES):
+            choices = TrainerSetup(has_trainer=False, memory_bytes=memory_bytes)
             needs, place = (
                 needs_of(run, choices),
                 PeerInRun(charter=run, company=company, is_dialable=True, choices=choices),

@@ -8,7 +8,7 @@ import pytest
 from peers.founding.default_model import SHAPES, llama_config, usual_memory_gb, with_default_model
 from peers.founding.options import RunOptions
 from peers.founding.presets import with_home_link_settings
-from peers.machine.fit import described
+from peers.machine.fit import hypothetical_peer
 from peers.models import model
 from swarm.charter.countries import all_codes
 from swarm.charter.manifest import MEASURED_DEADLINES, Charter
@@ -30,7 +30,7 @@ def test_it_fills_the_card_of_a_gaming_pc(words: int, gpu_gb: int, least: float)
     charter = with_home_link_settings(with_default_model(_draft(words), RunOptions(gpu_gb=gpu_gb)), RunOptions())
     config = json.loads(charter.model.config_json)
     assert (config["vocab_size"], config["bos_token_id"]) == (words, 3)
-    needed = described(gpu_gb, usual_memory_gb(gpu_gb) * 5 / 8).needs(charter)
+    needed = hypothetical_peer(gpu_gb, usual_memory_gb(gpu_gb) * 5 / 8).needs(charter)
     assert needed.accelerator_bytes < gpu_gb * 1e9 and needed.parameters > least
     assert needed.memory_mode != "streamed" and needed.placement == IN_MEMORY
 

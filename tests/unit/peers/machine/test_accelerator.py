@@ -7,11 +7,11 @@ import msgspec
 import pytest
 
 from peers.machine import discovery
-from peers.machine.accelerator import Choice, Device
+from peers.machine.accelerator import Device, DeviceChoice
 from peers.machine.discovery import find
-from peers.machine.drivers import AcceleratorError, allocator_settings, builds, present
-from peers.machine.fit import Planned, check_fit
-from peers.machine.resources import room_here
+from peers.machine.drivers import AcceleratorError, allocator_settings, builds, detect_accelerator
+from peers.machine.fit import PlannedPeer, check_fit
+from peers.machine.resources import measure_resources
 from peers.machine.sandboxed import SandboxResult
 from swarm.sandbox import levels
 from tests.long import LONG
@@ -35,7 +35,7 @@ def machine(root: Path, *names: str) -> Path:
     return root
 
 
-def never(choice: Choice) -> SandboxResult:
+def never(choice: DeviceChoice) -> SandboxResult:
     pytest.fail("an accelerator was tried")
 
 
@@ -63,7 +63,7 @@ def on_linux(nvml: SimulatedNvml, monkeypatch: pytest.MonkeyPatch) -> None:
     ],
 )
 def test_what_device_files_say(tmp_path: Path, files: tuple[str, ...], built_for: frozenset[str], name: str) -> None:
-    found = present(machine(tmp_path, *files), built_for)
+    found = detect_accelerator(machine(tmp_path, *files), built_for)
     assert (name in found.name) if found is not None and name else found is None and not name
 
 
@@ -71,7 +71,7 @@ def test_an_amd_card_counts_though_torch_is_built_for_others(tmp_path: Path) -> 
     memory = "sys/class/drm/card0/device/mem_info_vram_total"
     machine(tmp_path, "dev/kfd", memory)
     (tmp_path / memory).write_text(f"{2**29}\n")
-    assert present(tmp_path, CUDA) is None
+    assert detect_accelerator(tmp_path, CUDA) is None
     (tmp_path / memory).write_text(f"{2**34}\n")
     with pytest.raises(AcceleratorError, match="install the ROCm build"):
         find(root=tmp_path, built_for=CUDA, attempt=lambda choice: refused())
@@ -102,7 +102,7 @@ def test_a_peer_warns_if_only_the_pci_bus_shows_a_card(tmp_path: Path) -> None:
     root = with_pci_graphics(tmp_path, "0000:01:00.0", "0x10de")
     device = find(root=root, built_for=CUDA, attempt=never)
     assert device.kind == "cpu" and "NVIDIA card has no device file: install NVIDIA's driver" in device.warning
-    planned = Planned(room=room_here(tmp_path, device), anyway=True)
+    planned = PlannedPeer(room=measure_resources(tmp_path, device), anyway=True)
     assert device.warning in check_fit(Credentials(tmp_path / "papers").charter_path, planned)
     assert not find("cpu", root=root, built_for=CUDA, attempt=never).warning
 
@@ -150,7 +150,7 @@ def test_one_that_is_asked_for_and_not_there_is_an_error(tmp_path: Path) -> None
 
 @LONG
 def test_the_attempt_is_made_with_this_machines_torch(tmp_path: Path) -> None:
-    if sys.platform != "linux" or present(Path("/"), builds()) is not None:
+    if sys.platform != "linux" or detect_accelerator(Path("/"), builds()) is not None:
         pytest.skip("a machine without an accelerator shows what a refusal looks like")
     with pytest.raises(AcceleratorError, match=r"torch is built for the CPU only|NVIDIA|CUDA"):
         find("cuda", [tmp_path])

@@ -8,12 +8,12 @@ import msgspec
 import pytest
 
 from peers.founding import summary
-from peers.machine.accelerator import Form
-from peers.machine.fit import Planned, check_fit
-from peers.machine.needs import holding_of, is_sharded, needs_of
-from peers.machine.resources import Room
+from peers.machine.accelerator import FrozenFormat
+from peers.machine.fit import PlannedPeer, check_fit
+from peers.machine.needs import choose_adapter_layout, is_sharded, needs_of
+from peers.machine.resources import Resources
 from peers.machine.step_memory import frozen_bytes, shape_of
-from peers.machine.trainer_memory import Choices, Holding
+from peers.machine.trainer_memory import AdapterLayout, TrainerSetup
 from peers.models.lora.frozen import load_adapted
 from peers.tools.doctor.needs import plan_here
 from peers.tools.doctor.needs import run_findings as doctor_needs
@@ -32,8 +32,8 @@ GB = 10**9
 CHARTER = Case(LARGE, "nf4").charter
 
 
-def card(size_gb: int) -> Choices:
-    return Choices(on_accelerator=True, device_bytes=size_gb * GB)
+def card(size_gb: int) -> TrainerSetup:
+    return TrainerSetup(on_accelerator=True, device_bytes=size_gb * GB)
 
 
 @pytest.fixture
@@ -60,27 +60,27 @@ def test_an_8_b_llama_fits_a_gaming_pc(has_bf16: bool) -> None:
 @pytest.mark.parametrize(
     ("choices", "wanted"),
     [
-        (card(24), Holding("bf16", "bf16", computes_twice=True)),
-        (replace(card(24), frozen="nf4", has_bf16=False), Holding("nf4", "fp32", computes_twice=True)),
-        (replace(card(16), devices=4, split="parts"), Holding("nf4", "bf16", computes_twice=True)),
-        (Choices(memory_bytes=128 * GB), Holding("bf16", "bf16", computes_twice=False)),
-        (Choices(memory_bytes=28 * GB, has_bf16=False), Holding("bf16", "fp32", computes_twice=True)),
-        (Choices(memory_bytes=16 * GB), Holding("nf4", "bf16", computes_twice=True)),
+        (card(24), AdapterLayout("bf16", "bf16", computes_twice=True)),
+        (replace(card(24), frozen="nf4", has_bf16=False), AdapterLayout("nf4", "fp32", computes_twice=True)),
+        (replace(card(16), devices=4, split="parts"), AdapterLayout("nf4", "bf16", computes_twice=True)),
+        (TrainerSetup(memory_bytes=128 * GB), AdapterLayout("bf16", "bf16", computes_twice=False)),
+        (TrainerSetup(memory_bytes=28 * GB, has_bf16=False), AdapterLayout("bf16", "fp32", computes_twice=True)),
+        (TrainerSetup(memory_bytes=16 * GB), AdapterLayout("nf4", "bf16", computes_twice=True)),
     ],
 )
-def test_a_peer_takes_the_best_way_that_fits(choices: Choices, wanted: Holding) -> None:
-    assert holding_of(CHARTER, choices) == wanted and not is_sharded(CHARTER, choices)
+def test_a_peer_takes_the_best_way_that_fits(choices: TrainerSetup, wanted: AdapterLayout) -> None:
+    assert choose_adapter_layout(CHARTER, choices) == wanted and not is_sharded(CHARTER, choices)
 
 
 def test_a_cpu_multiplies_other_checkpoints_in_float32() -> None:
     charter: Charter = msgspec.structs.replace(CHARTER, model=msgspec.structs.replace(CHARTER.model, dtype="float16"))
-    assert holding_of(charter, Choices()).precision == "fp32"
+    assert choose_adapter_layout(charter, TrainerSetup()).precision == "fp32"
 
 
 def test_a_refusal_names_what_would_fit(checked: Path) -> None:
-    def check(size_gb: int, choices: Choices) -> list[str]:
+    def check(size_gb: int, choices: TrainerSetup) -> list[str]:
         return check_fit(
-            checked, Planned(room=Room(memory_bytes=16 * GB, accelerator_bytes=size_gb * GB), choices=choices)
+            checked, PlannedPeer(room=Resources(memory_bytes=16 * GB, accelerator_bytes=size_gb * GB), choices=choices)
         )
 
     assert check(12, card(12)) == []
@@ -99,7 +99,7 @@ def test_the_doctor_names_the_form(checked: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("form", ["bf16", "nf4"])
-def test_stacked_experts_stay_in_16_bits(form: Form, tmp_path: Path) -> None:
+def test_stacked_experts_stay_in_16_bits(form: FrozenFormat, tmp_path: Path) -> None:
     adapter = Adapter(rank=1, alpha=1, targets=("q_proj",))
     model = load_adapted(make_model("mixtral", tmp_path), adapter, form)
     held = [each for each in (*model.parameters(), *model.buffers()) if not each.requires_grad]

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from benchmarks.home import charters
 from peers.machine.daily import PeerInRun, RunPeers
-from peers.machine.trainer_memory import Choices
+from peers.machine.trainer_memory import TrainerSetup
 from peers.tools.doctor.needs import USUAL_OTHERS, daily_findings
 from tests.lab.disk.steady import TOLERANCE, ratios, usual
 from tests.long import LAB, LONG
@@ -55,6 +55,8 @@ def test_among_a_thousand_a_pc_owns_only_what_servers_leave_and_its_link_carries
 
 
 def test_the_doctor_states_both_kinds_of_day_where_rounds_have_a_length() -> None:
-    hidden, dialable = daily_findings(PUBLIC, USUAL_OTHERS, Choices())
+    hidden, dialable = daily_findings(PUBLIC, USUAL_OTHERS, TrainerSetup())
     assert "among 51 peers, 10 of them dialable" in hidden.found and "11 of them" in dialable.found
-    assert "of writes" in hidden.found and not daily_findings(charters.of_release_0_8(10**9), USUAL_OTHERS, Choices())
+    assert "of writes" in hidden.found and not daily_findings(
+        charters.of_release_0_8(10**9), USUAL_OTHERS, TrainerSetup()
+    )

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from peers.machine import device as device_file
-from peers.machine.accelerator import Device, Precision, cpu_precisions, together
+from peers.machine.accelerator import Device, Precision, combine_devices, cpu_precisions
 from peers.machine.device import probe
 from swarm.errors import DeviceError
 
@@ -72,12 +72,12 @@ def test_a_process_describes_its_own_card(
 def test_unequal_cards_count_as_the_least_of_them() -> None:
     new = Device("cuda", "New", 2**33, ("fp32", "bf16", "fp16"), free_bytes=2**32)
     old = Device("cuda", "Old", 2**34, ("fp32", "fp16"), free_bytes=2**31)
-    assert together([new, old, new]) == Device("cuda", "New / Old", 2**33, ("fp32", "fp16"), 3, 2**31)
+    assert combine_devices([new, old, new]) == Device("cuda", "New / Old", 2**33, ("fp32", "fp16"), 3, 2**31)
 
 
 def test_uuids_keep_the_order_of_the_ranks() -> None:
     cards = [Device("cuda", "Card", 2**33, ("fp32",), uuids=(uuid,)) for uuid in ("fast", "slow")]
-    assert together(cards).uuids == ("fast", "slow")
+    assert combine_devices(cards).uuids == ("fast", "slow")
 
 
 def test_an_accelerator_that_is_not_there(monkeypatch: pytest.MonkeyPatch) -> None:

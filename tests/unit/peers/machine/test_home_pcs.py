@@ -12,7 +12,7 @@ from peers.founding.default_model import Shape, llama_config, planned_run
 from peers.machine import drivers
 from peers.machine.device import is_out_of_memory
 from peers.machine.discovery import find
-from peers.machine.fit import Fit, described
+from peers.machine.fit import Fit, hypothetical_peer
 from peers.machine.needs import available_memory_modes, choose_memory_mode, headroom_bytes
 from peers.machine.resources import spare_cores
 from peers.machine.sandboxed import SandboxResult
@@ -28,19 +28,20 @@ RX_7900, RX_6700, OF_RYZEN, RADEON_780M = (192, 110000), (80, 100301), (4, 10030
 )
 def test_float32_is_taken_only_without_checkpointing(gpu_gb: float, free_gb: int, memory_mode: str) -> None:
     assert (
-        choose_memory_mode(RUN, replace(described(gpu_gb, 32).choices, device_free_bytes=free_gb * GB)) == memory_mode
+        choose_memory_mode(RUN, replace(hypothetical_peer(gpu_gb, 32).choices, device_free_bytes=free_gb * GB))
+        == memory_mode
     )
 
 
 def test_headroom_is_for_shared_cards_and_never_keeps_a_step_out() -> None:
-    large, small = described(24, 32), described(5, 32)
+    large, small = hypothetical_peer(24, 32), hypothetical_peer(5, 32)
     assert headroom_bytes(RUN, large.choices) == 0
     assert headroom_bytes(RUN, replace(large.choices, is_shared=True)) == 2.4 * GB
     assert headroom_bytes(RUN, replace(small.choices, is_shared=True)) < 5 * GB - small.needs(RUN).accelerator_bytes
 
 
 def test_a_macs_memory_counts_once() -> None:
-    pc = described(12.7, 12.9)
+    pc = hypothetical_peer(12.7, 12.9)
     mac = replace(pc, choices=replace(pc.choices, found_kind="mps"))
     assert pc.on("float32").fit(RUN) is Fit.GOOD and mac.on("float32").fit(RUN) is not Fit.GOOD
     needs = mac.needs(RUN)

@@ -12,10 +12,10 @@ from peers.founding.default_model import planned_llama_runs
 from peers.machine import wear
 from peers.machine.accelerator import cpu
 from peers.machine.daily import PeerInRun, RunPeers
-from peers.machine.fit import Fit, check_fit, described, largest
+from peers.machine.fit import Fit, check_fit, hypothetical_peer, largest_by_memory_mode
 from peers.machine.needs import choose_memory_mode, fallback_memory_modes, is_sharded, needs_of
-from peers.machine.resources import room_here
-from peers.machine.trainer_memory import Choices
+from peers.machine.resources import measure_resources
+from peers.machine.trainer_memory import TrainerSetup
 from swarm import events
 from swarm.charter.manifest import Charter
 from swarm.errors import DeviceError, UsageError
@@ -50,7 +50,7 @@ def test_gaming_pcs_take_open_models(case: Case) -> None:
     ],
 )
 def test_the_fastest_memory_mode_that_fits(gpu_gb: int, memory_gb: int, memory_mode: str, has_files: bool) -> None:
-    pc = described(gpu_gb, memory_gb)
+    pc = hypothetical_peer(gpu_gb, memory_gb)
     needs = pc.needs(BILLION)
     assert (needs.memory_mode, needs.placement != IN_MEMORY) == (memory_mode, has_files) and pc.fit(
         BILLION
@@ -59,7 +59,7 @@ def test_the_fastest_memory_mode_that_fits(gpu_gb: int, memory_gb: int, memory_m
 
 def test_several_cards_replicate_then_shard_then_go_lean_then_stream() -> None:
     def way(gpu_gb: float) -> tuple[str, bool]:
-        cards = replace(described(gpu_gb, 128).choices, devices=2)
+        cards = replace(hypothetical_peer(gpu_gb, 128).choices, devices=2)
         return choose_memory_mode(BILLION, cards), is_sharded(BILLION, cards)
 
     ways = [way(gpu_gb) for gpu_gb in (32, 12, 9.5, 6)]
@@ -67,40 +67,42 @@ def test_several_cards_replicate_then_shard_then_go_lean_then_stream() -> None:
 
 
 def test_vectors_go_to_files_one_after_another_and_the_disk_counts_them() -> None:
-    found = [described(12, tenths / 10).needs(BILLION) for tenths in range(160, 35, -1)]
+    found = [hypothetical_peer(12, tenths / 10).needs(BILLION) for tenths in range(160, 35, -1)]
     assert tuple(dict.fromkeys(each.placement for each in found)) == PLACEMENTS
     roomy, tight = found[0], found[-1]
     assert tight.disk_bytes - roomy.disk_bytes > 6 * roomy.parameters and not roomy.round_written_bytes
-    enough = Choices(on_accelerator=True, memory_mode="lean", memory_bytes=tight.without_files_bytes)
+    enough = TrainerSetup(on_accelerator=True, memory_mode="lean", memory_bytes=tight.without_files_bytes)
     assert needs_of(BILLION, enough).placement == IN_MEMORY
     assert needs_of(BILLION, replace(enough, memory_bytes=enough.memory_bytes - 10)).placement != IN_MEMORY
 
 
 def test_a_small_server_keeps_a_large_model() -> None:
     for charter in (BILLION, SEVEN):
-        needs = needs_of(charter, Choices(has_trainer=False, memory_bytes=2 * GB))
+        needs = needs_of(charter, TrainerSetup(has_trainer=False, memory_bytes=2 * GB))
         assert needs.memory_bytes < 2 * GB and needs.placement.state == "files" and needs.memory_mode is None
 
 
 def test_a_days_writes_count_the_files() -> None:
     def a_day(memory_gb: int) -> int:
-        choices, company = described(16, memory_gb).choices, RunPeers(trainers=8, auxiliary=1, dialable=2)
+        choices, company = hypothetical_peer(16, memory_gb).choices, RunPeers(trainers=8, auxiliary=1, dialable=2)
         place = PeerInRun(charter=SEVEN, company=company, is_dialable=False, choices=choices)
         return place.daily(SEVEN.training.round_seconds).written_bytes
 
-    needs, round_s = described(16, 64).needs(SEVEN), SEVEN.training.round_seconds
-    assert a_day(64) - a_day(256) == pytest.approx(wear.file_bytes_a_day(needs, round_s))
-    assert wear.is_heavy(needs, round_s) and not wear.is_heavy(described(16, 256).needs(SEVEN), round_s)
+    needs, round_s = hypothetical_peer(16, 64).needs(SEVEN), SEVEN.training.round_seconds
+    assert a_day(64) - a_day(256) == pytest.approx(wear.file_bytes_per_day(needs, round_s))
+    assert wear.is_heavy(needs, round_s) and not wear.is_heavy(hypothetical_peer(16, 256).needs(SEVEN), round_s)
 
 
 def test_a_trainer_steps_down_only_where_memory_is_left() -> None:
-    assert fallback_memory_modes(BILLION, described(32, 32).choices) == ("lean", "streamed")
-    assert fallback_memory_modes(BILLION, described(32, 20.3).choices) == ("lean",), "the node's vectors stay in memory"
-    assert fallback_memory_modes(BILLION, described(32, 32).on("float32").choices) == ()
+    assert fallback_memory_modes(BILLION, hypothetical_peer(32, 32).choices) == ("lean", "streamed")
+    assert fallback_memory_modes(BILLION, hypothetical_peer(32, 20.3).choices) == ("lean",), (
+        "the node's vectors stay in memory"
+    )
+    assert fallback_memory_modes(BILLION, hypothetical_peer(32, 32).on("float32").choices) == ()
 
 
 def test_other_trainers_stay_in_float32() -> None:
-    small = described(8, 64).choices
+    small = hypothetical_peer(8, 64).choices
     summed = msgspec.structs.replace(BILLION, training=msgspec.structs.replace(BILLION.training, mode="gradient"))
     assert (
         choose_memory_mode(summed, small) == choose_memory_mode(BILLION, replace(small, is_private=True)) == "float32"
@@ -111,20 +113,20 @@ def test_other_trainers_stay_in_float32() -> None:
 def test_a_typed_memory_mode_or_limit_that_cannot_work_is_refused_with_what_would(tmp_path: Path) -> None:
     path = written(tmp_path, large())
     with pytest.raises(DeviceError, match="it fits in lean mode: leave out --memory-mode"):
-        check_fit(path, described(12, 64).on("float32"))
+        check_fit(path, hypothetical_peer(12, 64).on("float32"))
     with pytest.raises(UsageError, match="the CPU trains here"):
-        check_fit(path, described(0, 64).on("streamed"))
-    pc = described(0, 64).on("lean")
+        check_fit(path, hypothetical_peer(0, 64).on("streamed"))
+    pc = hypothetical_peer(0, 64).on("lean")
     with pytest.raises(UsageError, match="differential privacy"):
         check_fit(path, replace(pc, choices=replace(pc.choices, is_private=True)))
     with pytest.raises(DeviceError, match=r"--memory-gb allows 7\.0 GB: raise --memory-gb"):
-        check_fit(path, described(0, 7))
+        check_fit(path, hypothetical_peer(0, 7))
 
 
 def test_the_tightest_limit_decides_and_swap_holds_no_vectors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def room(left_bytes: int | None, granted_bytes: int | None) -> tuple[int | None, int, bool, bool]:
         monkeypatch.setattr(cgroup, "memory", lambda: cgroup.Memory(8 * GB, 16 * GB, left_bytes))
-        found = room_here(tmp_path, cpu(), granted_bytes)
+        found = measure_resources(tmp_path, cpu(), granted_bytes)
         return found.memory_bytes, found.planned_bytes, found.is_limited, found.is_granted
 
     monkeypatch.setattr("psutil.swap_memory", lambda: type("Swap", (), {"free": 4 * GB}))
@@ -144,13 +146,15 @@ def test_the_node_of_a_loop_places_its_vectors_once_it_has_the_charter() -> None
 
 
 def test_the_largest_model_of_a_memory_mode_is_the_last_that_fits() -> None:
-    runs, pc = planned_llama_runs(), described(16, 64)
-    found = largest(runs, pc)
-    assert list(found) == ["float32", "lean", "streamed"] and "streamed" not in largest(runs, described(0, 64))
+    runs, pc = planned_llama_runs(), hypothetical_peer(16, 64)
+    found = largest_by_memory_mode(runs, pc)
+    assert list(found) == ["float32", "lean", "streamed"] and "streamed" not in largest_by_memory_mode(
+        runs, hypothetical_peer(0, 64)
+    )
     for memory_mode, run in found.items():
         assert run is not None and pc.on(memory_mode).fit(run) is not Fit.TOO_SMALL
         assert pc.on(memory_mode).fit(runs[runs.index(run) + 1]) is Fit.TOO_SMALL
-    assert not any(largest(runs, described(0.5, 64)).values())
+    assert not any(largest_by_memory_mode(runs, hypothetical_peer(0.5, 64)).values())
 
 
 def test_a_founder_reads_which_cards_train_the_model() -> None:
@@ -171,8 +175,8 @@ def test_a_model_whose_layers_are_no_chain_is_refused_before_its_download(field:
         )
         return msgspec.structs.replace(BILLION, model=msgspec.structs.replace(BILLION.model, config_json=config_json))
 
-    small = described(6, 32)
+    small = hypothetical_peer(6, 32)
     assert small.fit(gemma(0)) is Fit.GOOD and small.fit(gemma(8)) is Fit.TOO_SMALL
-    assert fallback_memory_modes(gemma(8), described(32, 32).choices) == ("lean",)
+    assert fallback_memory_modes(gemma(8), hypothetical_peer(32, 32).choices) == ("lean",)
     with pytest.raises(UsageError, match="layers of this model take more"):
         check_fit(written(tmp_path, msgspec.structs.replace(large(), model=gemma(8).model)), small.on("streamed"))

@@ -10,10 +10,10 @@ from typer.testing import CliRunner
 
 from peers.cli.app import app
 from peers.machine.accelerator import cpu
-from peers.machine.fit import Fit, Planned, check_fit, compare
+from peers.machine.fit import Fit, PlannedPeer, check_fit, compare
 from peers.machine.needs import is_sharded, needs_of
-from peers.machine.resources import Room, room_here
-from peers.machine.trainer_memory import Choices
+from peers.machine.resources import Resources, measure_resources
+from peers.machine.trainer_memory import TrainerSetup
 from peers.tools.doctor.finding import Verdict
 from peers.tools.doctor.needs import plan_here, with_options
 from peers.tools.doctor.needs import run_findings as doctor_needs
@@ -70,13 +70,13 @@ def test_activations_grow_with_the_batch_and_an_accelerator_can_do_with_one_sequ
     )
     none = needs_of(large())
     assert eight.trainer_bytes - none.trainer_bytes == 8 * (one.trainer_bytes - none.trainer_bytes) > 0
-    beside = needs_of(large(config_json=config), Choices(on_accelerator=True))
+    beside = needs_of(large(config_json=config), TrainerSetup(on_accelerator=True))
     assert beside.accelerator_bytes > 16 * BILLION and beside.trainer_bytes < one.trainer_bytes
 
 
 def test_needs_are_of_each_device_and_count_only_ranks_that_work() -> None:
     charter = ROWS[-1].charter
-    cards = Choices(devices=8, on_accelerator=True, device_bytes=24 * 2**30, memory_mode="float32")
+    cards = TrainerSetup(devices=8, on_accelerator=True, device_bytes=24 * 2**30, memory_mode="float32")
     parts, whole = needs_of(charter, cards), needs_of(charter, replace(cards, device_bytes=200 * 2**30))
     assert is_sharded(charter, cards) and parts.accelerator_bytes < 24e9 < 130e9 < whole.accelerator_bytes
     assert whole.trainer_bytes - parts.trainer_bytes == 8 * 4 * parts.parameters, "each rank builds its replica"
@@ -89,19 +89,19 @@ def test_needs_are_of_each_device_and_count_only_ranks_that_work() -> None:
 
 
 def test_embeddings_keep_full_states() -> None:
-    charter, card = ROWS[1].charter, Choices(on_accelerator=True)
+    charter, card = ROWS[1].charter, TrainerSetup(on_accelerator=True)
     saved = needs_of(charter, card).accelerator_bytes
     saved -= needs_of(charter, replace(card, inner_state="8bit")).accelerator_bytes
     assert saved == pytest.approx(6 * (charter.model.parameters - 128_256 * 2048))
 
 
 def test_a_card_below_the_least_need_is_refused_and_one_that_a_game_fills_is_waited_for(tmp_path: Path) -> None:
-    charter, card = written(tmp_path, large()), Choices(on_accelerator=True)
+    charter, card = written(tmp_path, large()), TrainerSetup(on_accelerator=True)
     needed = needs_of(large(), card).accelerator_bytes
 
     def check(total: float, free: float) -> list[str]:
-        room = Room(memory_bytes=None, accelerator_bytes=round(total), accelerator_free_bytes=round(free))
-        return check_fit(charter, Planned(room=room, choices=card))
+        room = Resources(memory_bytes=None, accelerator_bytes=round(total), accelerator_free_bytes=round(free))
+        return check_fit(charter, PlannedPeer(room=room, choices=card))
 
     with pytest.raises(DeviceError, match="take a larger accelerator"):
         check(0.95 * needed, 0.9 * needed)
@@ -114,7 +114,7 @@ def test_a_machine_is_too_small_tight_or_large_enough() -> None:
     needs = needs_of(large())
 
     def fit(part: float) -> Fit:
-        (found,) = compare(needs, Room(memory_bytes=round(part * needs.memory_bytes)))
+        (found,) = compare(needs, Resources(memory_bytes=round(part * needs.memory_bytes)))
         return found.fit
 
     assert (fit(0.8), fit(1.0), fit(1.2)) == (Fit.TOO_SMALL, Fit.TIGHT, Fit.GOOD)
@@ -125,7 +125,7 @@ def test_a_link_that_no_round_waits_for_is_too_slow() -> None:
     waits = msgspec.structs.replace(fixed, deadlines=MEASURED_DEADLINES)
 
     def fit(charter: Charter, link_bps: float) -> Fit:
-        (found,) = compare(needs_of(charter), Room(memory_bytes=None, link_bps=link_bps))
+        (found,) = compare(needs_of(charter), Resources(memory_bytes=None, link_bps=link_bps))
         return found.fit
 
     assert fit(fixed, 100e6) is Fit.TOO_SMALL and fit(fixed, 1e9) is Fit.GOOD
@@ -136,7 +136,7 @@ def test_votes_on_quality_and_eight_bits_count() -> None:
     charter = large()
     voting = msgspec.structs.replace(charter, quality=QualityVotes())
     assert needs_of(voting).trainer_bytes - needs_of(charter).trainer_bytes == 4 * BILLION
-    small = needs_of(charter, Choices(inner_state="8bit"))
+    small = needs_of(charter, TrainerSetup(inner_state="8bit"))
     assert needs_of(charter).trainer_bytes - small.trainer_bytes == 6 * BILLION
 
 
@@ -151,14 +151,14 @@ def test_the_doctor_says_what_a_run_needs(tmp_path: Path) -> None:
 
 def test_a_run_that_cannot_work_is_refused_with_what_would(tmp_path: Path) -> None:
     charter = written(tmp_path, large())
-    small = Room(memory_bytes=8 * 10**9, disk_bytes=10**12)
+    small = Resources(memory_bytes=8 * 10**9, disk_bytes=10**12)
     with pytest.raises(
         DeviceError, match=r"needs 3\d\.\d GB of free memory, and this machine has 8\.0 GB: .*more memo"
     ):
-        check_fit(charter, Planned(room=small))
-    (told,) = check_fit(charter, Planned(room=small, anyway=True))
+        check_fit(charter, PlannedPeer(room=small))
+    (told,) = check_fit(charter, PlannedPeer(room=small, anyway=True))
     assert "8.0 GB" in told
-    assert check_fit(charter, Planned(room=Room(memory_bytes=10**11, disk_bytes=10**12))) == []
+    assert check_fit(charter, PlannedPeer(room=Resources(memory_bytes=10**11, disk_bytes=10**12))) == []
 
 
 def test_a_peer_that_knows_its_run_is_refused_before_torch_is_imported(
@@ -181,11 +181,11 @@ def test_what_a_peer_has_on_its_disk_already_counts_as_room(tmp_path: Path, monk
     monkeypatch.setattr("shutil.disk_usage", lambda path: SimpleNamespace(free=10**9))
     (tmp_path / "snapshots").mkdir()
     (tmp_path / "snapshots" / "000000001").write_bytes(bytes(10**6))
-    assert room_here(tmp_path, cpu()).disk_bytes == 10**9 + 10**6
-    assert room_here(tmp_path / "not yet" / "made", cpu()).disk_bytes == 10**9
+    assert measure_resources(tmp_path, cpu()).disk_bytes == 10**9 + 10**6
+    assert measure_resources(tmp_path / "not yet" / "made", cpu()).disk_bytes == 10**9
 
 
 def test_only_an_accelerators_own_memory_counts_beside_the_machines(tmp_path: Path) -> None:
     card = replace(cpu(), kind="cuda", memory_bytes=10**10)
-    assert room_here(tmp_path, cpu()).accelerator_bytes is None
-    assert room_here(tmp_path, card).accelerator_bytes == 10**10
+    assert measure_resources(tmp_path, cpu()).accelerator_bytes is None
+    assert measure_resources(tmp_path, card).accelerator_bytes == 10**10

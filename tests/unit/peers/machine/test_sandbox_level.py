@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from peers.machine.accelerator import cpu
-from peers.machine.sandbox_level import Allowed, choose_level
+from peers.machine.sandbox_level import AllowedLevels, choose_level
 from peers.machine.sandboxed import SandboxResult
 from peers.tools.doctor import sandbox as doctor
 from swarm.errors import PolicyError
@@ -23,7 +23,7 @@ _CHOOSE = """
 import dataclasses, json
 from pathlib import Path
 from peers.tools.doctor import sandbox
-from peers.machine.sandbox_level import Allowed, choose_level
+from peers.machine.sandbox_level import AllowedLevels, choose_level
 from swarm.errors import TapestryError
 
 def outcome(ranks=1, kind="auto", needs_all=False, shown=(), doctor=False, **allowed):
@@ -31,7 +31,7 @@ def outcome(ranks=1, kind="auto", needs_all=False, shown=(), doctor=False, **all
         return [f"{each.verdict}: {each.found}: {each.remedy}" for each in (sandbox.trainer(), *sandbox.lowered(kind))]
     shown = [Path(path) for path in shown]
     try:
-        chosen = choose_level(discovery.find(kind, shown), ranks, Allowed(**allowed), shown, needs_all=needs_all)
+        chosen = choose_level(discovery.find(kind, shown), ranks, AllowedLevels(**allowed), shown, needs_all=needs_all)
     except TapestryError as error:
         return f"{type(error).__name__}: {error}"
     return dataclasses.asdict(chosen) | {"sentence": chosen.sentence}
@@ -150,7 +150,7 @@ def test_a_sandbox_in_which_nothing_starts_is_named_with_its_cause(monkeypatch: 
 
     monkeypatch.setattr("peers.machine.sandbox_level.run_inside", run_inside)
     assert "no libpython" in doctor.check_trainer().found
-    chosen = choose_level(cpu(), 1, Allowed(is_open=True), ())
+    chosen = choose_level(cpu(), 1, AllowedLevels(is_open=True), ())
     assert chosen.highest == NONE and "no libpython" in chosen.sentence
     with pytest.raises(PolicyError, match=r"no libpython.*--sandbox none"):
-        choose_level(cpu(), 1, Allowed(is_open=False), ())
+        choose_level(cpu(), 1, AllowedLevels(is_open=False), ())

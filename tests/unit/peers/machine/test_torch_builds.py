@@ -247,7 +247,7 @@ def test_a_loaded_driver_without_device_files_is_a_problem_if_it_does_not_start(
 def test_a_card_that_torch_sees_is_named_without_asking_the_driver(monkeypatch: pytest.MonkeyPatch) -> None:
     card = Device("cuda", "NVIDIA H200", 150 * 10**9, ("fp32", "bf16"))
     monkeypatch.setattr(doctor, "find", lambda choice, root: card)
-    monkeypatch.setattr(nvidia, "ask", lambda root: pytest.fail("the driver was asked"))
+    monkeypatch.setattr(nvidia, "query_driver", lambda root: pytest.fail("the driver was asked"))
     found = doctor.check_accelerator()
     assert (found.verdict, found.found) == (Verdict.GOOD, "NVIDIA H200, 150 GB, bf16")
 

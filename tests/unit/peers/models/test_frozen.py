@@ -12,8 +12,8 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from peers.machine.accelerator import Form, cpu
-from peers.machine.trainer_memory import Holding
+from peers.machine.accelerator import FrozenFormat, cpu
+from peers.machine.trainer_memory import AdapterLayout
 from peers.models.dry_run import try_step
 from peers.models.lora import frozen, frozen_layers
 from peers.models.lora.adapter import add_adapter, targets_in
@@ -65,7 +65,7 @@ def in_float32(folder: Path, adapter: Adapter, like: Any) -> Any:
 
 @pytest.mark.parametrize("form", ["bf16", "nf4"])
 @pytest.mark.parametrize("name", [each if each in _IN_CI else pytest.param(each, marks=LAB) for each in CONFIGS])
-def test_loss_and_gradients_are_those_of_peft_in_float32(name: str, form: Form, tmp_path: Path) -> None:
+def test_loss_and_gradients_are_those_of_peft_in_float32(name: str, form: FrozenFormat, tmp_path: Path) -> None:
     adapter = adapter_for(make_model(name, tmp_path))
     model = load_adapted(tmp_path, adapter, form)
     assert any(each.dtype == torch.uint8 for each in model.parameters()) == (form == "nf4")
@@ -96,7 +96,7 @@ def test_falcon_s_own_linear_layers_take_nf4(tmp_path: Path, monkeypatch: pytest
 
 @pytest.mark.parametrize("form", ["bf16", "nf4"])
 @pytest.mark.parametrize("name", ["llama", "mixtral"])
-def test_autograd_keeps_no_converted_weights(name: str, form: Form, tmp_path: Path) -> None:
+def test_autograd_keeps_no_converted_weights(name: str, form: FrozenFormat, tmp_path: Path) -> None:
     adapter = adapter_for(make_model(name, tmp_path))
     shapes = {each.shape for key, each in load_model(tmp_path).named_parameters() if "proj" in key or "embed" in key}
     model, kept = load_adapted(tmp_path, adapter, form), list[torch.Tensor]()
@@ -156,7 +156,7 @@ def test_a_device_without_nf4_gets_a_remedy(tmp_path: Path, monkeypatch: pytest.
     )
     with pytest.raises(DeviceError, match=r"\(no kernel\): give --frozen bf16"):
         FrozenWeights(
-            load_frozen(make_checkpoint(tmp_path)), Holding("nf4", "fp32", computes_twice=False), cpu()
+            load_frozen(make_checkpoint(tmp_path)), AdapterLayout("nf4", "fp32", computes_twice=False), cpu()
         ).place()
 
 
@@ -165,7 +165,7 @@ def test_a_device_without_nf4_gets_a_remedy(tmp_path: Path, monkeypatch: pytest.
 def test_a_step_goes_on_after_compiling(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch, "compile", partial(torch.compile, backend="aot_eager"))
     model = frozen.map_adapted(tmp_path, adapter_for(make_model(name, tmp_path)))
-    weights = FrozenWeights(model, Holding("nf4", "fp32", computes_twice=False), cpu())
+    weights = FrozenWeights(model, AdapterLayout("nf4", "fp32", computes_twice=False), cpu())
     step = InnerStep(model, Training(batch_size=2, sequence_length=12), cpu(), StepOptions(frozen=weights))
     outcome = step.compile()
     assert name != "llama" or "cannot" not in outcome, outcome
@@ -186,7 +186,7 @@ def test_a_cpu_that_is_short_of_memory_returns_what_layers_free(
 ) -> None:
     monkeypatch.setattr("peers.training.accumulation.return_freed", returned := Mock(return_value=None))
     model = frozen.map_adapted(tmp_path, adapter_for(make_model("llama", tmp_path)))
-    weights = FrozenWeights(model, Holding("bf16", "fp32", computes_twice), cpu())
+    weights = FrozenWeights(model, AdapterLayout("bf16", "fp32", computes_twice), cpu())
     step = InnerStep(model, Training(batch_size=1, sequence_length=12), cpu(), StepOptions(frozen=weights))
     returned.reset_mock()
     assert step(TOKENS_BL[:1]).isfinite()

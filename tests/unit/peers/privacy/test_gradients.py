@@ -10,7 +10,7 @@ import torch
 from torch import nn
 
 from peers.data.masks import NO_TARGET, ids_of, is_target
-from peers.machine.accelerator import Form
+from peers.machine.accelerator import FrozenFormat
 from peers.models.lora.frozen import load_adapted
 from peers.models.loss import causal_loss, single_sequence_loss
 from peers.models.model import build
@@ -239,7 +239,9 @@ def test_steps_on_sequences_are_never_stated_as_steps_on_documents(tmp_path: Pat
 
 @LONG
 @pytest.mark.parametrize("form", ["bf16", "nf4"])
-def test_an_adapters_records_get_gradients_of_its_factors_also_with_checkpointing(tmp_path: Path, form: Form) -> None:
+def test_an_adapters_records_get_gradients_of_its_factors_also_with_checkpointing(
+    tmp_path: Path, form: FrozenFormat
+) -> None:
     folder = make_model("llama", tmp_path)
     model = load_adapted(folder, Adapter(rank=2, alpha=4, targets=("q_proj", "down_proj")), form).train()
     factors = list(trained_parameters(model).values())

@@ -15,7 +15,7 @@ from typer.testing import CliRunner
 from peers.cli.app import app
 from peers.cli.enrolment import _Enrolment, _text_restrictions
 from peers.machine.accelerator import cpu
-from peers.machine.sandbox_level import Allowed, choose_level
+from peers.machine.sandbox_level import AllowedLevels, choose_level
 from peers.running import supervisor
 from peers.running.options import PeerOptions
 from swarm import events
@@ -184,6 +184,6 @@ def test_a_gateways_sandbox_counts_for_site_at_most(reached: str, demanded: str,
 
 
 def test_any_sandbox_meets_a_policy_that_says_site() -> None:
-    assert choose_level(cpu(), 1, Allowed(is_open=True, required="site"), ()).level not in ("none", "site")
+    assert choose_level(cpu(), 1, AllowedLevels(is_open=True, required="site"), ()).level not in ("none", "site")
     with pytest.raises(UsageError, match='demands isolation "site"'):
-        choose_level(cpu(), 1, Allowed(is_open=True, required="site", typed="none"), ())
+        choose_level(cpu(), 1, AllowedLevels(is_open=True, required="site", typed="none"), ())

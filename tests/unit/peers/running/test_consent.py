@@ -17,8 +17,8 @@ from typer.testing import CliRunner
 
 from peers.cli.app import app
 from peers.machine.accelerator import Device
-from peers.machine.fit import described
-from peers.machine.resources import Room
+from peers.machine.fit import hypothetical_peer
+from peers.machine.resources import Resources
 from peers.machine.sandbox_level import HIGHEST
 from peers.running.by_invite import summarise_run
 from peers.running.options import PeerOptions
@@ -76,8 +76,8 @@ def pc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
         made.can_ask = may_ask and seen.is_terminal
         return made
 
-    def room(_: Path, device: Device, granted_bytes: int) -> Room:
-        return Room(memory_bytes=granted_bytes, is_granted=True, accelerator_bytes=device.memory_bytes)
+    def room(_: Path, device: Device, granted_bytes: int) -> Resources:
+        return Resources(memory_bytes=granted_bytes, is_granted=True, accelerator_bytes=device.memory_bytes)
 
     for name, stand_in in {
         "by_invite.PreflightProcess": scout,
@@ -172,7 +172,7 @@ def test_the_summary_judges_the_machine_and_follows_its_limits(gpu_gb: int, batc
     training = change(CHARTER.training, batch_size=batch, sequence_length=2048)
     charter = change(CHARTER, training=training, run=change(CHARTER.run, name="長" * 60))
     (always, is_of_use), (night, _), (capped, _), (_, helps_as_auxiliary) = (
-        summarise_run(options, charter, found, described(gpu_gb, 64))
+        summarise_run(options, charter, found, hypothetical_peer(gpu_gb, 64))
         for options in (
             PeerOptions(),
             PeerOptions(hours="22-7"),

@@ -11,9 +11,9 @@ from typer.testing import CliRunner
 
 from peers.cli.app import app
 from peers.machine.accelerator import Device
-from peers.machine.fit import Planned, check_fit
-from peers.machine.resources import Room
-from peers.machine.trainer_memory import Choices
+from peers.machine.fit import PlannedPeer, check_fit
+from peers.machine.resources import Resources
+from peers.machine.trainer_memory import TrainerSetup
 from peers.running import by_invite, jurisdiction, pausing, state_folders
 from peers.running.options import PeerOptions
 from peers.running.screen import Screen
@@ -73,31 +73,34 @@ def test_a_run_for_the_whole_world_takes_a_machine_that_tells_no_country(tmp_pat
 
 
 def estimated(found: Found) -> str:
-    device, planned = Device("cpu", "AVX2, 2 cores", 10**10, ("fp32",)), Planned(room=Room(memory_bytes=10**11))
+    device, planned = (
+        Device("cpu", "AVX2, 2 cores", 10**10, ("fp32",)),
+        PlannedPeer(room=Resources(memory_bytes=10**11)),
+    )
     return "\n".join(by_invite.estimate_lines(PeerOptions(state=Path("/state")), CHARTER, found, device, planned))
 
 
 def test_a_machine_that_is_too_small_is_told_what_would_do(tmp_path: Path) -> None:
-    plenty = Room(memory_bytes=10**11, disk_bytes=10**11, link_bps=1e9)
+    plenty = Resources(memory_bytes=10**11, disk_bytes=10**11, link_bps=1e9)
     charter = written(tmp_path, CHARTER)
-    assert check_fit(charter, Planned(room=plenty)) == []
+    assert check_fit(charter, PlannedPeer(room=plenty)) == []
     with pytest.raises(UsageError, match="--upload-limit"):
-        check_fit(charter, Planned(room=plenty, upload_bps=10))
+        check_fit(charter, PlannedPeer(room=plenty, upload_bps=10))
     for small, cause in (
         (replace(plenty, memory_bytes=10**8), "end other programs"),
         (replace(plenty, disk_bytes=1000), "--state on a larger disk"),
         (replace(plenty, link_bps=10.0), "link"),
     ):
         with pytest.raises(DeviceError, match=cause):
-            check_fit(charter, Planned(room=small))
+            check_fit(charter, PlannedPeer(room=small))
 
 
 def test_a_returning_machine_is_only_warned_of_its_link(tmp_path: Path) -> None:
-    charter, slow = written(tmp_path, CHARTER), Room(memory_bytes=10**11, link_bps=10.0)
-    (warning,) = check_fit(charter, Planned(room=slow, is_returning=True))
+    charter, slow = written(tmp_path, CHARTER), Resources(memory_bytes=10**11, link_bps=10.0)
+    (warning,) = check_fit(charter, PlannedPeer(room=slow, is_returning=True))
     assert "link speed" in warning and "has taken part before" in warning
     with pytest.raises(DeviceError, match="memory"):
-        check_fit(charter, Planned(room=replace(slow, memory_bytes=10**8), is_returning=True))
+        check_fit(charter, PlannedPeer(room=replace(slow, memory_bytes=10**8), is_returning=True))
 
 
 def test_a_person_reads_what_it_takes() -> None:
@@ -130,7 +133,7 @@ def test_the_traffic_follows_from_role_peers_and_clock(
     found = Found(peer_id=ME, peers=9, auxiliary=1, dialable=1, reachable=reachable)
     device, planned = (
         Device("cpu", "", 10**10, ("fp32",)),
-        Planned(room=Room(memory_bytes=10**11), choices=Choices(has_trainer=not no_trainer)),
+        PlannedPeer(room=Resources(memory_bytes=10**11), choices=TrainerSetup(has_trainer=not no_trainer)),
     )
     text = " ".join(by_invite.estimate_lines(PeerOptions(no_trainer=no_trainer), charter, found, device, planned))
     assert f"sends {format_size(sent * 1e7)} and receives {format_size(received * 1e7)} a round" in text

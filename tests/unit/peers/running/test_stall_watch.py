@@ -8,7 +8,7 @@ from unittest.mock import Mock
 import pytest
 
 from peers.data.handover import TrainerData
-from peers.machine.trainer_memory import Choices
+from peers.machine.trainer_memory import TrainerSetup
 from peers.running import supervisor
 from peers.running.stall_watch import StallWatch
 from peers.running.supervisor import Peer, TrainerLaunch
@@ -72,7 +72,7 @@ def test_a_peer_warns_of_its_own_trainer_on_a_gpu(
 ) -> None:
     monkeypatch.setattr(supervisor, "process_s", itertools.count().__next__)
     seen: list[events.Stamped] = []
-    options = Choices(on_accelerator=on_gpu)
+    options = TrainerSetup(on_accelerator=on_gpu)
     training = TrainerLaunch(given=TrainerData(trained=()), data=tmp_path, options=options, command=command)
     peer = Peer(NodeConfig(join=(), state=str(tmp_path)), training, seen.append)
     peer._follow(cast(NodeProcess, SilentNode()), None)

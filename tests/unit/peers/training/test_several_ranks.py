@@ -14,7 +14,7 @@ import pytest
 
 from peers.data.handover import hand_over
 from peers.machine.accelerator import Device, Split, devices_for, devices_to_use
-from peers.machine.trainer_memory import Choices
+from peers.machine.trainer_memory import TrainerSetup
 from peers.models.model import build, initial_state
 from peers.training.config import TrainerConfig
 from peers.training.launcher import Launch
@@ -86,7 +86,7 @@ def train(folder: Path, ranks: int, split: Split = "auto", count: int = 1) -> Tr
         shared_fd=shared_fd,
         data=str(hand_over(given(data, scratch), scratch)),
         packed=str(folder / "packed"),
-        options=Choices(seed=1, found_kind="cpu", split=split),
+        options=TrainerSetup(seed=1, found_kind="cpu", split=split),
         scratch=str(scratch),
         export=str(folder / f"export-{ranks}-{split}"),
     )

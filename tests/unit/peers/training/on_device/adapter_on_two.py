@@ -6,7 +6,7 @@ import torch
 from simulated_device import kernels
 
 from peers.machine.accelerator import cpu
-from peers.machine.trainer_memory import Holding
+from peers.machine.trainer_memory import AdapterLayout
 from peers.training.parallel import connect_ranks, rank_and_world_size, start_devices
 from tests.unit.peers.training.on_device.common import TOKENS_BL, adapter_step_on, distance, flat
 
@@ -15,7 +15,7 @@ CARDS: Any = start_devices("sim", RANKS)
 
 
 def test_ranks_train_one_adapter_in_float32() -> None:
-    holding, tokens_BL = Holding("bf16", "fp32", computes_twice=False), TOKENS_BL[:, :9]
+    holding, tokens_BL = AdapterLayout("bf16", "fp32", computes_twice=False), TOKENS_BL[:, :9]
     alone, step = adapter_step_on(cpu(), holding), adapter_step_on(CARDS, holding, RANKS)
     kernels.PRODUCTS.clear()
     alone(tokens_BL)

@@ -14,7 +14,7 @@ from simulated_device.driver import DRIVER
 
 from peers.machine.accelerator import Device
 from peers.machine.device import release_memory
-from peers.machine.trainer_memory import Holding
+from peers.machine.trainer_memory import AdapterLayout
 from peers.models.lora.adapter import add_adapter
 from peers.models.lora.frozen import freeze
 from peers.models.model import build
@@ -56,7 +56,9 @@ def step_on(
     return step
 
 
-def adapter_step_on(device: Device, holding: Holding, ranks: Ranks = ALONE, said: list[str] | None = None) -> InnerStep:
+def adapter_step_on(
+    device: Device, holding: AdapterLayout, ranks: Ranks = ALONE, said: list[str] | None = None
+) -> InnerStep:
     """A step whose frozen weights outweigh its passes. They may go to NF4."""
     model, told = (
         build(json.dumps(MODEL | {"hidden_size": 128, "intermediate_size": 512, "num_hidden_layers": 6})),

@@ -21,7 +21,7 @@ from benchmarks.home.charters import draft
 from benchmarks.scaling.training import Swarm, train_data_parallel, train_swarm
 from peers.machine.accelerator import Precision, cpu
 from peers.machine.device import NoMemoryError, keep_within_free, probe
-from peers.machine.trainer_memory import Holding
+from peers.machine.trainer_memory import AdapterLayout
 from peers.models.model import build
 from peers.models.reading import Reading
 from peers.privacy.account import ACCOUNT, Account
@@ -335,9 +335,9 @@ def test_bench_scaling_trains_on_a_card_as_on_the_processor(monkeypatch: pytest.
 def test_frozen_weights_go_to_nf4_if_16_bits_do_not_fit(when: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("peers.models.lora.frozen.MOVED_AT_ONCE", 2**13)
     tokens_BL, said = TOKENS_BL[:1], list[str]()
-    wanted = float(adapter_step_on(cpu(), Holding("nf4", "bf16", computes_twice=True))(tokens_BL))
+    wanted = float(adapter_step_on(cpu(), AdapterLayout("nf4", "bf16", computes_twice=True))(tokens_BL))
     leave(3_200_000 if when == "at the start" else None)
-    step = adapter_step_on(CARD, Holding("bf16", "bf16", computes_twice=True), said=said)
+    step = adapter_step_on(CARD, AdapterLayout("bf16", "bf16", computes_twice=True), said=said)
     if when == "in a step":
         assert step.options.frozen is not None and step.options.frozen.form == "bf16"
         step.make_states()

@@ -19,7 +19,7 @@ from simulated_device.driver import DRIVER
 from benchmarks.home.charters import draft
 from peers.machine.accelerator import cpu
 from peers.machine.device import NoMemoryError, probe
-from peers.machine.trainer_memory import DRIVER_BYTES, Choices
+from peers.machine.trainer_memory import DRIVER_BYTES, TrainerSetup
 from peers.models.model import build
 from peers.models.reading import Reading
 from peers.training.copies import DeviceCopier
@@ -166,7 +166,7 @@ def available_memory_modes(config: dict[str, Any], **choices: Any) -> MemoryMode
     parameters = sum(each.numel() for each in build(json.dumps(config)).parameters())
     charter = draft(parameters)
     model = msgspec.structs.replace(charter.model, config_json=json.dumps(config))
-    on_card = Choices(on_accelerator=True, device_bytes=2 * DRIVER_BYTES, **choices)
+    on_card = TrainerSetup(on_accelerator=True, device_bytes=2 * DRIVER_BYTES, **choices)
     return MemoryModeSelector(msgspec.structs.replace(charter, model=model, training=SHORT), on_card, CARD)
 
 
