@@ -94,10 +94,10 @@ def train(setup: Setup, texts: Texts, variant: Variant, *, seed: int, rounds: in
     batches = [lru_cache(1)(sampler.batches) for sampler in peers.samplers]  # one iterator for all steps of a round
 
     class Varied(DiLoCo):
-        def offer(self, number: int, replica: Replica, where_F: np.ndarray) -> Vector:
+        def offer(self, number: int, replica: Replica, indices_F: np.ndarray) -> Vector:
             if not variant.has_feedback:
                 replica.residual_N[:] = 0
-            x_F = super().offer(number, replica, where_F)
+            x_F = super().offer(number, replica, indices_F)
             if variant.is_nudged and number == 1 and replica is peers.replicas[0]:
                 x_F = np.nextafter(x_F, np.float32(np.inf))
             match variant.fault if replica is peers.replicas[-1] else "":

@@ -36,36 +36,41 @@ from swarm.vector.weights import effective_peers
 
 
 class Replica:
-    """One peer's copy of the model."""
+    """One peer's copy of the model.
+
+    Args:
+        name: The peer's name.
+        weights_N: The memory of the model's parameters, which holds the initial weights.
+        speed: The peer's relative speed. At speed 1, it makes the charter's `round_steps` in each round.
+    """
 
     def __init__(self, name: str, weights_N: torch.Tensor, speed: Fraction = Fraction(1)) -> None:
-        """`weights_N` is the memory of the model's parameters, and holds the first base.
-
-        A peer of speed 1 makes the charter's `round_steps` in a round.
-        """
-        self.name, self.speed, self._weights_N = PeerId(name), speed, weights_N
+        self.name = PeerId(name)
+        self.speed = speed
+        self._weights_N = weights_N
         self.progress = Fraction(0)
         """The share of its next inner step that this peer has computed."""
         self.tokens = 0
-        """Of the inner steps since its last offer."""
+        """The tokens of the inner steps since its last offer."""
         self.scale = 1.0
-        """The factor for its pseudo-gradients: above 1 if it makes far fewer steps than others."""
+        """The factor for its pseudo-gradients, which is above 1 if it makes far fewer steps than other peers."""
         self.start_N = self.weights()
         """The weights from which the next pseudo-gradient is measured."""
         self.residual_N = np.zeros_like(self.start_N)
         self.judge = Judge()
 
     def weights(self) -> Vector:
-        """A copy of the model's weights, [N]."""
+        """Return a copy of the model's weights."""
         return self._weights_N.detach().to("cpu", copy=True).numpy()
 
     def load(self, weights_N: Vector) -> None:
+        """Overwrite the model's weights."""
         self._weights_N.detach().copy_(torch.from_numpy(weights_N))
 
 
 @dataclass(kw_only=True)
 class DiLoCo:
-    """A run. Call `round` for every round, and `outer_step` at the end for a mean that is still on its way."""
+    """A whole run. Call `round` for every round, and `outer_step` at the end to apply a mean still in flight."""
 
     run: Run
     """The charter, with its fragments, weights, codecs, guards and outer rule. The papers' H is its `inner_steps`."""
@@ -73,99 +78,114 @@ class DiLoCo:
     """The Shared Base, which the papers call the global parameters. It changes in place."""
     replicas: Sequence[Replica]
     inner_step: Callable[[int, Sequence[Replica]], None]
-    """Gets the round and some peers. Each makes one optimizer step on its own data. Moments are never reset."""
+    """Given the round and some peers, makes one optimizer step for each on its own data. Moments are never reset."""
     delay_steps: int = 0
-    """Inner steps that are made while a mean travels, at most `round_steps`; 0 if trainers wait."""
+    """The inner steps that are made while a mean is in flight: 0 if trainers wait, and at most `round_steps`."""
 
     def __post_init__(self) -> None:
         self._momentum_VN = self.run.rule.zero_state(self.base_N.size)
-        self._on_its_way: tuple[int, Reduced, list[int]] | None = None
+        self._in_flight: tuple[int, Reduced, list[int]] | None = None
+        """The round, the all-reduce and the contributors' tokens of a mean that has not been applied yet."""
         self.step: OuterStep | None = None
-        """The latest one of an adaptive schedule. Inner optimizers follow it (diloco/hyperparameters.py)."""
+        """The latest settings of an adaptive schedule, which inner optimizers follow (diloco/hyperparameters.py)."""
 
     def round(self, number: int, present: Sequence[Replica]) -> None:
-        """One round of the peers that are present. Rounds count from 1."""
+        """Play one round with the peers that are present. Rounds count from 1."""
         run = self.run
-        # A peer that is away loses the steps that it has not offered yet. It comes back on the current base.
+        # An absent peer loses the steps that it has not offered yet, and comes back on the current base.
         for replica in self.replicas:
             if replica not in present:
                 replica.start_N[:] = self.base_N
                 replica.load(self.base_N)
 
-        # 1. Inner steps, with no communication (diloco/optimizer.py). The last round's mean arrives among them.
+        # 1. Inner steps, with no communication (diloco/optimizer.py). The last round's mean arrives during them.
         for step in range(1, run.charter.training.round_steps + 1):
             self._train(number, present)
             if step == self.delay_steps:
                 self.outer_step()
 
-        # 2. Each peer that has ended a step in this round offers its pseudo-gradient of the round's fragment.
-        givers, where_F = [replica for replica in present if replica.tokens], self._elements(number)
-        if not givers:
+        # 2. Each peer that has finished a step in this round offers its pseudo-gradient of the round's fragment.
+        contributors = [replica for replica in present if replica.tokens]
+        if not contributors:
             return
-        x_MF = [self.offer(number, replica, where_F) for replica in givers]
+        indices_F = self._fragment_indices(number)
+        x_MF = [self.offer(number, replica, indices_F) for replica in contributors]
 
-        # 3. The roster weighs an offer by the peer's tokens of this one round (chain/roster.py).
-        tokens = [replica.tokens for replica in givers]
-        weights = run.weights(tokens, [replica.name for replica in givers])
+        # 3. The roster weights each offer by the peer's tokens in this round (chain/roster.py).
+        tokens = [replica.tokens for replica in contributors]
+        weights = run.weights(tokens, [replica.name for replica in contributors])
 
         # 4. The all-reduce gives every peer the same weighted mean (reduce/reduction.py).
-        judges = {replica.name: replica.judge for replica in givers} if run.is_guarded else None
-        grid, sweep_rounds = run.of_round(number).grid, run.fragments.sweep_rounds
+        judges = {replica.name: replica.judge for replica in contributors} if run.is_guarded else None
+        grid = run.of_round(number).grid
+        sweep_rounds = run.fragments.sweep_rounds
         reduced = all_reduce(grid, run.codec, x_MF, number, judges, run.result_codec, weights, sweep_rounds)
 
         # 5. Real peers now vote (round/round.py). Only a committed round changes residuals (round/aggregation.py).
-        for replica, residual_F in zip(givers, reduced.residuals_MF, strict=True):
+        for replica, residual_F in zip(contributors, reduced.residuals_MF, strict=True):
             replica.scale = run.update_scale(replica.tokens, max(tokens))
-            replica.residual_N[where_F], replica.tokens = residual_F, 0
+            replica.residual_N[indices_F] = residual_F
+            replica.tokens = 0
 
-        # 6. The outer step: at once, or among the next inner steps.
-        self._on_its_way = number, reduced, tokens
+        # 6. The outer step happens at once, or during the next round's inner steps.
+        self._in_flight = number, reduced, tokens
         if not self.delay_steps:
             self.outer_step()
 
     def _train(self, number: int, present: Sequence[Replica]) -> None:
-        """The time of one step at speed 1. A step that does not end in a round counts in the next one."""
+        """Let the time of one step at speed 1 pass. A step that does not finish in a round counts in the next one."""
         training = self.run.charter.training
         for replica in present:
             replica.progress += replica.speed
-        while ending := [replica for replica in present if replica.progress >= 1]:
-            self.inner_step(number, ending)
-            for replica in ending:
+
+        while True:
+            finishing = [replica for replica in present if replica.progress >= 1]
+            if not finishing:
+                return
+            self.inner_step(number, finishing)
+            for replica in finishing:
                 replica.progress -= 1
                 replica.tokens += training.batch_size * training.sequence_length
 
-    def offer(self, number: int, replica: Replica, where_F: np.ndarray) -> Vector:
-        """A peer's pseudo-gradient (diloco/inner_steps.py) with error feedback (node/training/updates.py), [F]."""
-        weights_F = replica.weights()[where_F]
-        pseudo_gradient_F = replica.start_N[where_F] - weights_F
-        replica.start_N[where_F] = weights_F  # so that no inner step counts twice
-        return np.float32(replica.scale) * pseudo_gradient_F + replica.residual_N[where_F]
+    def offer(self, number: int, replica: Replica, indices_F: np.ndarray) -> Vector:
+        """Return a peer's pseudo-gradient (diloco/inner_steps.py) plus its residual (node/training/updates.py)."""
+        weights_F = replica.weights()[indices_F]
+        pseudo_gradient_F = replica.start_N[indices_F] - weights_F
+        replica.start_N[indices_F] = weights_F  # so that no inner step counts twice
+        return np.float32(replica.scale) * pseudo_gradient_F + replica.residual_N[indices_F]
 
     def outer_step(self) -> None:
-        """Takes the mean as a gradient g of the Shared Base (storage/head.py), and puts every peer on the new base."""
-        if self._on_its_way is None:
+        """Apply the mean in flight as a gradient g of the Shared Base (storage/head.py), and rebase every peer."""
+        if self._in_flight is None:
             return
-        (number, reduced, tokens), self._on_its_way = self._on_its_way, None
+        number, reduced, tokens = self._in_flight
+        self._in_flight = None
         if self.run.is_adaptive:  # more peers and a longer run get more momentum (chain/schedule.py)
             self.step = next_step(self.run, self.step, number, max(reduced.peers), tokens)
-        rule, fragments = self.run.rule, self.run.fragments
-        count = (number - 1) // fragments.count + 1
-        for (there, here), peers in zip(fragments.places(fragments.of_round(number)), reduced.peers, strict=True):
-            # Nesterov (vector/outer.py):  m = momentum * m + g;  base -= lr * (g + fade * weight * m)
-            momentum_Vn = tuple(m_N[there] for m_N in self._momentum_VN)
-            rule.step(self.base_N[there], momentum_Vn, reduced.mean_F[here], count, peers=peers, scheduled=self.step)
-        where_F = self._elements(number)
+
+        # Nesterov momentum (vector/outer.py):  m = momentum * m + g;  base -= lr * (g + fade * weight * m)
+        fragments = self.run.fragments
+        step_count = (number - 1) // fragments.count + 1
+        chunk_slices = fragments.places(fragments.of_round(number))
+        for (in_model, in_fragment), peers in zip(chunk_slices, reduced.peers, strict=True):
+            base_n = self.base_N[in_model]
+            momentum_Vn = tuple(m_N[in_model] for m_N in self._momentum_VN)
+            mean_n = reduced.mean_F[in_fragment]
+            self.run.rule.step(base_n, momentum_Vn, mean_n, step_count, peers=peers, scheduled=self.step)
+
+        # Each peer's steps since its offer stay on top of the new base. There are none if it has waited.
+        indices_F = self._fragment_indices(number)
         for replica in self.replicas:
             weights_N = replica.weights()
-            meanwhile_F = weights_N[where_F] - replica.start_N[where_F]  # zero if the peer has waited
-            weights_N[where_F] = self.base_N[where_F] + meanwhile_F
-            replica.start_N[where_F] = self.base_N[where_F]
+            newer_steps_F = weights_N[indices_F] - replica.start_N[indices_F]
+            weights_N[indices_F] = self.base_N[indices_F] + newer_steps_F
+            replica.start_N[indices_F] = self.base_N[indices_F]
             replica.load(weights_N)
 
-    def _elements(self, number: int) -> np.ndarray:
-        """Indices of the elements that a round averages, [F]."""
-        chunks = self.run.fragments.places(self.run.fragments.of_round(number))
-        return np.concatenate([np.arange(there.start, there.stop) for there, _ in chunks])
+    def _fragment_indices(self, number: int) -> np.ndarray:
+        """Return the indices of the model's elements that a round averages."""
+        chunk_slices = self.run.fragments.places(self.run.fragments.of_round(number))
+        return np.concatenate([np.arange(in_model.start, in_model.stop) for in_model, _ in chunk_slices])
 
 
 @dataclass(frozen=True)
@@ -175,7 +195,7 @@ class Reduced:
     mean_F: Vector
     """The result, as every peer decodes it."""
     residuals_MF: tuple[Vector, ...]
-    """The error of quantising that each peer carries into its next offer."""
+    """The quantisation error that each peer carries into its next offer."""
     peers: tuple[float, ...]
     """The effective number of peers in each chunk's mean."""
 
@@ -190,62 +210,84 @@ def all_reduce(
     weights: Sequence[int] | None = None,
     sweep_rounds: int = 1,
 ) -> Reduced:
-    """The weighted mean of the updates: through `codec` to a chunk's owner, through `result_codec` on the way back.
+    """Compute the weighted mean of the updates, with the same quantisation as a real all-reduce.
 
-    Without `result_codec`, results have the codec of updates. Without `weights`, all updates weigh the same.
+    Each chunk has an owner, which averages it. Its own part counts exactly, because it is not sent, and its residual
+    takes the error of quantising the mean.
 
-    `judges` are the guards' memories of the peers, in the order of `x_MF`; None: owners have no guards.
-
-    An owner's own part is counted exactly, since it is not sent. The owner's residual takes the error of quantising the
-    mean. Ownership moves on by one peer with every chunk and with every round.
+    Args:
+        grid: The division of the updates into chunks.
+        codec: The encoding on the way to the owners.
+        x_MF: Each peer's update, including its residual.
+        round_number: The round. Ownership moves to the next peer with every chunk and with every round.
+        judges: Each peer's evidence for the guards, in the order of `x_MF`, or None for a mean without guards.
+        result_codec: The encoding on the way back, by default `codec`.
+        weights: The weights of the updates, by default all equal.
+        sweep_rounds: The run's `Fragments.sweep_rounds`, by which the judges measure time.
     """
-    peers, of_results = len(x_MF), result_codec or codec
-    weights = weights or [1] * peers
+    peer_count = len(x_MF)
+    if result_codec is None:
+        result_codec = codec
+    if not weights:
+        weights = [1] * peer_count
+    if judges is not None:
+        for judge in judges.values():
+            judge.begin(round_number // sweep_rounds, Training())
+
     mean_F = np.empty_like(x_MF[0])
     residuals_MF = tuple(np.zeros_like(x_F) for x_F in x_MF)
-    in_means: list[float] = []
-    for judge in (judges or {}).values():
-        judge.begin(round_number // sweep_rounds, Training())
+    peers_by_chunk: list[float] = []
     for chunk in range(grid.chunks):
-        bounds, length = grid.bounds(chunk), grid.length(chunk)
-        owner = (chunk + round_number) % peers
+        bounds = grid.bounds(chunk)
+        owner = (chunk + round_number) % peer_count
+
         # Reduce-scatter: the owner gets the quantised parts of its chunk, and averages in float32 (reduce/owner.py).
-        parts = [
-            b"" if peer == owner else codec.encode(x_F[bounds], residuals_MF[peer][bounds])
+        parts = {
+            peer: codec.encode(x_F[bounds], residuals_MF[peer][bounds])
             for peer, x_F in enumerate(x_MF)
-        ]
+            if peer != owner
+        }
+        own_n = x_MF[owner][bounds]
         if judges is None:
-            sum_n, share = np.float32(weights[owner]) * x_MF[owner][bounds], sum(weights) / weights[owner]
-            counted = weights
-            for data, weight in zip(parts, weights, strict=True):
-                if data:
-                    codec.accumulate(data, length, weight, sum_n)
-            np.divide(sum_n, np.float32(sum(weights)), out=sum_n)
+            mean_n = _plain_mean(codec, parts, owner, own_n, weights)
+            error_factor = sum(weights) / weights[owner]
+            counted_weights = weights
         else:
-            sum_n, share, counted = _guarded(codec, parts, x_MF[owner][bounds], judges, weights)
-        in_means.append(effective_peers(counted))
-        # All-gather: the mean is quantised one time, so all peers decode the same bits.
-        lost_n = residuals_MF[owner][bounds]
-        of_results.decode_into(of_results.encode(sum_n, lost_n), mean_F[bounds])
-        scale_error(lost_n, share)
-    return Reduced(mean_F, residuals_MF, tuple(in_means))
+            mean_n, error_factor, counted_weights = _guarded_mean(codec, parts, owner, own_n, weights, judges)
+        peers_by_chunk.append(effective_peers(counted_weights))
+
+        # All-gather: the mean is quantised only once, so all peers decode the same bits.
+        error_n = residuals_MF[owner][bounds]
+        result = result_codec.encode(mean_n, error_n)
+        result_codec.decode_into(result, mean_F[bounds])
+        scale_error(error_n, error_factor)
+    return Reduced(mean_F, residuals_MF, tuple(peers_by_chunk))
 
 
-def _guarded(
-    codec: Codec, parts: Sequence[Buffer], own_n: Vector, judges: Mapping[PeerId, Judge], weights: Sequence[int]
+def _plain_mean(codec: Codec, parts: Mapping[int, Buffer], owner: int, own_n: Vector, weights: Sequence[int]) -> Vector:
+    """Return the weighted mean of an owner's own part and the other peers' encoded parts."""
+    sum_n = np.float32(weights[owner]) * own_n
+    for peer, data in parts.items():
+        codec.accumulate(data, own_n.size, weights[peer], sum_n)
+    return np.divide(sum_n, np.float32(sum(weights)), out=sum_n)
+
+
+def _guarded_mean(
+    codec: Codec,
+    parts: Mapping[int, Buffer],
+    owner: int,
+    own_n: Vector,
+    weights: Sequence[int],
+    judges: Mapping[PeerId, Judge],
 ) -> tuple[Vector, float, Sequence[int]]:
-    """The mean of an owner with guards, the factor by which its residual takes the mean's error, and the weights in it.
+    """Return an owner's guarded mean, the factor for that mean's error in its residual, and the weights that count."""
+    names = list(judges)
+    updates = GuardedSum(codec, judges[names[owner]], sum(weights), np.empty_like(own_n))
+    updates.add_own(names[owner], own_n, weights[owner])
+    for peer, data in parts.items():
+        updates.add_part(names[peer], data, weights[peer])
 
-    The owner's own part is the empty one.
-    """
-    weight_of = dict(zip(judges, weights, strict=True))
-    owner = list(judges)[parts.index(b"")]
-    updates = GuardedSum(codec, judges[owner], sum(weights), np.empty_like(own_n))
-    updates.add_own(owner, own_n, weight_of[owner])
-    for name, data in zip(judges, parts, strict=True):
-        if name != owner:
-            updates.add_part(name, data, weight_of[name])
     merged = updates.merge()
-    counted = [weight for name, weight in weight_of.items() if name not in merged.left_out]
-    share = sum(counted) / (weight_of[owner] * merged.own_factor) if merged.own_factor else 0.0
-    return merged.values_n, share, counted
+    counted_weights = [weight for name, weight in zip(names, weights, strict=True) if name not in merged.left_out]
+    error_factor = sum(counted_weights) / (weights[owner] * merged.own_factor) if merged.own_factor else 0.0
+    return merged.values_n, error_factor, counted_weights

@@ -1,7 +1,8 @@
-"""Takes the buffers of a loop's model through the rounds.
+"""Lets the buffers of a loop's model, such as running statistics, be averaged like its parameters.
 
-The vector is read from and written to a copy of each buffer. Statistics have another form there (`layout.py`), and a
-module may replace its buffer with a new tensor in any step.
+The run's vector includes a stable copy of each shared buffer, and `SwarmOptimizer` synchronises the copies with the
+model around each update and base. Copies are needed because a module may replace its buffer with a new tensor in any
+step, and because statistics have a different form in the vector (`layout.py`).
 """
 
 import logging
@@ -20,11 +21,13 @@ from swarm.text.escaping import printable
 
 _log = logging.getLogger("tapestry")
 _ROUTER_BIASES = ("e_score_correction_bias", "expert_bias")
-"""Their names in `transformers`. Runs have them in their schema, so a new name needs a new key in the config."""
+"""The names of these buffers in `transformers`. They are in runs' schemas, so a new one needs a new config key."""
 _REMEDY = "build the model whose file the founder has adopted"
 
 
 class _Slot(NamedTuple):
+    """The attribute of a module that holds a tensor. It stays valid when the module replaces that tensor."""
+
     module: nn.Module
     attribute: str
 
@@ -33,53 +36,61 @@ class _Slot(NamedTuple):
         return getattr(self.module, self.attribute)
 
     def checksum(self) -> float | None:
-        """None unless this is a plain floating-point buffer of the `state_dict`."""
-        held = getattr(self.module, self.attribute, None)
-        if type(held) is not Tensor or self.attribute in self.module._non_persistent_buffers_set:  # pyright: ignore[reportPrivateUsage]
+        """Return a checksum if this is a dense floating-point buffer of the `state_dict`, and None otherwise."""
+        tensor = getattr(self.module, self.attribute, None)
+        if type(tensor) is not Tensor or self.attribute in self.module._non_persistent_buffers_set:  # pyright: ignore[reportPrivateUsage]
             return None
-        if not held.is_floating_point() or held.is_meta or held.layout != torch.strided:
+        if not tensor.is_floating_point() or tensor.is_meta or tensor.layout != torch.strided:
             return None
-        return float(held.detach().float().nan_to_num(0.0, 0.0, 0.0).square().sum())
+        return float(tensor.detach().float().nan_to_num(0.0, 0.0, 0.0).square().sum())
 
 
 class Buffers:
-    """A model's buffers. Those that are `shared` are a part of the vector, under the names of the founder's file."""
+    """Keeps the copies of a model's shared buffers, and watches the other buffers for changes.
+
+    `shared` holds the buffers that are part of the vector, under their names in the founder's file.
+    """
 
     def __init__(self, model: nn.Module | None = None, shared: Mapping[str, _Slot] | None = None) -> None:
         self._shared = shared or {}
-        self.copies = {
-            schema_key(name): to_vector_form(name, slot.tensor.detach()).clone(memory_format=torch.contiguous_format)
-            for name, slot in self._shared.items()
-        }
-        slots, taken = {} if model is None else _slots(model), set(self._shared.values())
-        self._watched = {name: (slot, slot.checksum()) for name, slot in slots.items() if slot not in taken}
+        self.copies: dict[str, Tensor] = {}
+        """The tensors that stand for the shared buffers in the vector, by schema key."""
+        for name, slot in self._shared.items():
+            values = to_vector_form(name, slot.tensor.detach())
+            self.copies[schema_key(name)] = values.clone(memory_format=torch.contiguous_format)
+
+        all_slots = {} if model is None else _find_slots(model)
+        shared_slots = set(self._shared.values())
+        self._watched = {name: (slot, slot.checksum()) for name, slot in all_slots.items() if slot not in shared_slots}
 
     def read(self) -> None:
-        """Brings the copies up to date."""
+        """Update the copies from the model."""
         for name, slot in self._shared.items():
             self.copies[schema_key(name)].copy_(to_vector_form(name, slot.tensor.detach()))
 
     def write(self, *, statistics: bool = True) -> None:
-        """Gives the model the values of the copies."""
+        """Update the model from the copies, leaving out the running statistics if `statistics` is false."""
         for name, slot in self._shared.items():
             if statistics or not is_statistic(name):
                 slot.tensor.detach().copy_(from_vector_form(name, self.copies[schema_key(name)]))
 
     @contextmanager
-    def written(self) -> Generator[None]:
-        """As `write`, and restores the model's own values on exit."""
-        before = [(slot, slot.tensor.detach().clone()) for slot in self._shared.values()]
+    def temporarily_written(self) -> Generator[None]:
+        """Give the model the values of the copies for the duration of a `with` block."""
+        backups = [(slot, slot.tensor.detach().clone()) for slot in self._shared.values()]
         try:
             self.write()
             yield
         finally:
-            for slot, values in before:
-                slot.tensor.detach().copy_(values)
+            for slot, backup in backups:
+                slot.tensor.detach().copy_(backup)
 
     def warn_of_unshared(self) -> None:
-        """On its first call, names a buffer that the steps so far have changed and the run does not share."""
-        watched, self._watched = self._watched, {}
-        if changed := [name for name, (slot, before) in watched.items() if slot.checksum() != before]:
+        """Warn if training has changed a buffer that the run does not share. Only the first call checks this."""
+        watched = self._watched
+        self._watched = {}
+        changed = [name for name, (slot, checksum) in watched.items() if slot.checksum() != checksum]
+        if changed:
             _log.warning(
                 "training changes %s, which this run neither averages nor exports (%d such buffers). A run that does "
                 "begins with `tapestry found --adopt FILE`, where FILE has the model's whole state_dict",
@@ -89,16 +100,20 @@ class Buffers:
 
 
 def router_biases(model: nn.Module) -> dict[str, _Slot]:
-    """The buffers by which routers such as DeepSeek's balance their experts."""
+    """Return the buffers with which mixture-of-experts routers, such as DeepSeek's, balance their experts."""
     return {
         saved_name(name): slot
-        for name, slot in _slots(model).items()
+        for name, slot in _find_slots(model).items()
         if slot.attribute in _ROUTER_BIASES and not isinstance(slot.tensor, nn.Parameter)
     }
 
 
 def vector_by_config(model: nn.Module, charter: Model) -> tuple[dict[str, Tensor], Buffers]:
-    """The vector of a run without named tensors, with the copies of its buffers. Raises like `find_vector`."""
+    """Return the tensors of the vector and the model's buffers, for a run that has no layout of named tensors.
+
+    Raises:
+        ModelError: The model does not match the charter (see `find_vector`).
+    """
     if not charter.shares_bias:
         return find_vector(model, charter), Buffers(model)
     buffers = Buffers(model, router_biases(model))
@@ -106,49 +121,67 @@ def vector_by_config(model: nn.Module, charter: Model) -> tuple[dict[str, Tensor
 
 
 def vector_by_layout(model: nn.Module, layout: Layout) -> tuple[dict[str, Tensor], Buffers]:
-    """The run's vector in a model, with the copies of its buffers. Also loads the founder's constants.
+    """Return the tensors of the vector and the model's buffers, and load the founder's constants into the model.
 
     Raises:
-        ModelError: the model lacks a tensor of the run, has it in another shape or twice, or trains another one.
+        ModelError: The model lacks a tensor of the run, has it in another shape, ties two of them, or trains a
+            parameter that the run does not share.
     """
-    slots = _slots(model)
+    slots = _find_slots(model)
     slots |= {saved_name(name): slot for name, slot in slots.items()}
+    shared = {name: _match_slot(slots, name, entry.shape) for name, entry in layout.shared.items()}
+    _check_shared_tensors(model, shared)
 
-    def slot_of(name: str, shape: tuple[int, ...]) -> _Slot:
-        if (slot := slots.get(name) or slots.get(saved_name(name))) is None:
-            raise ModelError(f"the run has the tensor {printable(name)}, and this model does not: {_REMEDY}")
-        if (own := tuple(slot.tensor.shape)) != shape:
-            raise ModelError(f"{name} has the shape {own} in this model, and {shape} in the run: {_REMEDY}")
-        return slot
-
-    shared = {name: slot_of(name, entry.shape) for name, entry in layout.shared.items()}
-    names: dict[int, str] = {}
-    for name, slot in shared.items():
-        if (first := names.setdefault(id(slot.tensor), name)) != name:
-            raise ModelError(
-                f"this model ties {name} to {first}, and the run has both: untie them, or found the run with a file "
-                "from safetensors.torch.save_model, which writes a tied tensor once"
-            )
-    for name, parameter in unwrap_model(model).named_parameters():
-        if parameter.requires_grad and id(parameter) not in names:
-            raise ModelError(f"this model trains {name}, which the run does not share: freeze it, or {_REMEDY}")
     for name, values in layout.constants.items():
         if saved_name(name) in slots:  # a state_dict may also have a module's extra state
-            slot_of(name, tuple(values.shape)).tensor.detach().copy_(values)
-    direct = {
+            _match_slot(slots, name, tuple(values.shape)).tensor.detach().copy_(values)
+
+    # Ordinary parameters are in the vector directly. Everything else goes through a copy.
+    parameters = {
         name: slot.tensor
         for name, slot in shared.items()
         if isinstance(slot.tensor, nn.Parameter) and not is_statistic(name)
     }
-    buffers = Buffers(model, {name: slot for name, slot in shared.items() if name not in direct})
-    return direct | buffers.copies, buffers
+    buffers = Buffers(model, {name: slot for name, slot in shared.items() if name not in parameters})
+    return parameters | buffers.copies, buffers
 
 
-def _slots(model: nn.Module) -> dict[str, _Slot]:
-    """Parameters and buffers; a tied one under each of its names."""
-    return {
-        name: _Slot(module, name.rpartition(".")[2])
-        for path, module in unwrap_model(model).named_modules(remove_duplicate=False)
-        for named in (module.named_parameters, module.named_buffers)
-        for name, _ in named(path, recurse=False, remove_duplicate=False)
-    }
+def _match_slot(slots: Mapping[str, _Slot], name: str, shape: tuple[int, ...]) -> _Slot:
+    """Return the model's slot for a tensor of the founder's file, or raise ModelError if it has no matching one."""
+    slot = slots.get(name)
+    if slot is None:
+        slot = slots.get(saved_name(name))
+    if slot is None:
+        raise ModelError(f"the run has the tensor {printable(name)}, and this model does not: {_REMEDY}")
+
+    own_shape = tuple(slot.tensor.shape)
+    if own_shape != shape:
+        raise ModelError(f"{name} has the shape {own_shape} in this model, and {shape} in the run: {_REMEDY}")
+    return slot
+
+
+def _check_shared_tensors(model: nn.Module, shared: Mapping[str, _Slot]) -> None:
+    """Check that the shared tensors are all distinct, and that they include every trainable parameter."""
+    names_by_id: dict[int, str] = {}
+    for name, slot in shared.items():
+        first_name = names_by_id.setdefault(id(slot.tensor), name)
+        if first_name != name:
+            raise ModelError(
+                f"this model ties {name} to {first_name}, and the run has both: untie them, or found the run with a "
+                "file from safetensors.torch.save_model, which writes a tied tensor once"
+            )
+
+    for name, parameter in unwrap_model(model).named_parameters():
+        if parameter.requires_grad and id(parameter) not in names_by_id:
+            raise ModelError(f"this model trains {name}, which the run does not share: freeze it, or {_REMEDY}")
+
+
+def _find_slots(model: nn.Module) -> dict[str, _Slot]:
+    """Return the slots of all parameters and buffers by name. A tied tensor appears under each of its names."""
+    slots: dict[str, _Slot] = {}
+    for path, module in unwrap_model(model).named_modules(remove_duplicate=False):
+        parameters = module.named_parameters(path, recurse=False, remove_duplicate=False)
+        buffers = module.named_buffers(path, recurse=False, remove_duplicate=False)
+        for name, _ in (*parameters, *buffers):
+            slots[name] = _Slot(module, name.rpartition(".")[2])
+    return slots

@@ -1,7 +1,7 @@
 """Keeps a restarted `Trainer` from training on the batches of its earlier updates, as secure aggregation requires.
 
-A repeated update could cancel out between two sums, and so expose another member's. A Trainer's order of batches
-follows from its seed, so after a restart it would repeat all batches since its last checkpoint.
+A repeated update could cancel out between two sums, and so expose another member's. The order of a Hugging Face
+`Trainer`'s batches follows from its seed, so after a restart it would repeat all batches since its last checkpoint.
 """
 
 import logging
@@ -19,10 +19,18 @@ _SEED_BITS = 62
 
 
 class FreshBatches:
-    """Gives a shuffled data set a new order. For any other, tells which steps an earlier start has already shared."""
+    """Gives a shuffled data set a new order. If the order is fixed, tracks the steps that were shared before instead.
+
+    Args:
+        loader: The Trainer's data loader.
+        folder: Where the number of the last shared step is kept.
+        first_step: The Trainer's `global_step` at its start.
+
+    Raises:
+        StateError: The file with that number is damaged.
+    """
 
     def __init__(self, loader: Any, folder: Path, first_step: int) -> None:
-        """`first_step` is the Trainer's `global_step` at its start. Raises StateError if `folder` is damaged."""
         self._path = folder / _POSITION_FILE
         self._is_reshuffled = _reshuffle(loader)
         self._shared_steps = 0 if self._is_reshuffled else self._read_position()
@@ -37,11 +45,15 @@ class FreshBatches:
             )
 
     def is_repeat(self, step: int) -> bool:
-        """Whether the batch of a step, counted from 1, may be in an earlier update."""
+        """Return whether the batch of a step, counted from 1, may be in an earlier update."""
         return step <= self._shared_steps
 
     def save_position(self, step: int) -> None:
-        """Call it before an update leaves. Raises StateError if the disk refuses."""
+        """Save that the steps up to this one are shared. Call this before their update leaves.
+
+        Raises:
+            StateError: The file cannot be written.
+        """
         if not self._is_reshuffled and step > self._shared_steps:
             self._path.parent.mkdir(parents=True, exist_ok=True)
             replace_file(self._path, [str(step).encode()])
@@ -55,7 +67,7 @@ class FreshBatches:
 
 
 def _reshuffle(loader: Any) -> bool:
-    """Gives Accelerate's random sampler a seed that no earlier start had. Returns False if the loader has another."""
+    """Give Accelerate's random sampler a new seed. Return False if the loader does not use that sampler."""
     sampler: Any = getattr(getattr(loader, "batch_sampler", None), "sampler", None)
     if not hasattr(sampler, "initial_seed"):
         return False

@@ -1,4 +1,9 @@
-"""`Swarm`, the handle that `swarm.join` returns, and the stand-ins for a node that another process has started."""
+"""Defines `Swarm`, the handle to a run that `swarm.join` returns to a training script.
+
+A `Swarm` wraps the script's optimizer, and leaves the run cleanly at the end. It reaches its node in one of three ways.
+Normally the script has started the node itself (`NodeProcess`). Under `tapestry join --trainer`, the supervisor has
+started both (`SupervisedNode`). In a script with several ranks, the later ranks use the first one's (`FirstRanksNode`).
+"""
 
 import atexit
 import json
@@ -33,30 +38,32 @@ if TYPE_CHECKING:
     from swarm.node.training.link import TrainerEnd
 
 _log = logging.getLogger("tapestry")
-_LOOK_EVERY_S = 0.2
+_POLL_S = 0.2
 _LEAVING = b"\nleaving the run after this step; Ctrl+C again interrupts at once\n"
-_TORCHRUN = "TORCHELASTIC_RUN_ID"
+_TORCHRUN_VARIABLE = "TORCHELASTIC_RUN_ID"
 """`torchrun` sets this variable for the processes that it starts."""
 
 
 class SupervisedNode:
-    """The node of the peer that this script trains for.
+    """A node that `tapestry join --trainer` has started beside this script.
 
-    `tapestry join --trainer` starts a script beside its node, and gives the script a socket to it. Of a script's ranks,
-    only the first has a node of its own, given or started.
+    The supervisor passes the shared vectors, and for the first rank a socket to the node, as file descriptors whose
+    numbers are in environment variables.
+
+    Raises:
+        UsageError: The descriptors are missing or unusable.
     """
 
     def __init__(self) -> None:
-        """Takes the descriptors named in the environment. Raises UsageError when they are missing or cannot be used."""
         try:
             self.shared_fd = int(os.environ.pop(SHARED_VARIABLE))
             self.file_fd = int(os.environ.pop(FILE_VARIABLE, "-1"))
             control_fd = os.environ.pop(CONTROL_VARIABLE, "")
             self.control = socket.socket(fileno=int(control_fd)) if control_fd else None
-            """The first rank's socket to the node; None for the other ranks."""
+            """The first rank's socket to the node, or None on the other ranks."""
             self.state = Path(os.environ.get(SCRATCH_VARIABLE, "")).parent
         except (KeyError, ValueError, OSError):
-            if _TORCHRUN in os.environ:
+            if _TORCHRUN_VARIABLE in os.environ:
                 raise UsageError(
                     "torchrun closes what a peer gives its script: leave it out, and say `tapestry join --devices N`"
                 ) from None
@@ -65,33 +72,40 @@ class SupervisedNode:
             ) from None
 
     def close(self) -> None:
+        """Close the socket to the node, if this rank has it."""
         if self.control is not None:
             self.control.close()
 
 
 class FirstRanksNode:
-    """The node that the first rank of this loop has started."""
+    """The node that this script's first rank has started, as another rank sees it: shared vectors, but no socket.
+
+    The arguments are the first rank's process id, and the numbers that the descriptors have in that process.
+
+    Raises:
+        NetworkError: The first rank has ended.
+    """
 
     control = None
 
-    def __init__(self, process: int, shared_fd: int, file_fd: int) -> None:
-        """Opens the vectors that a process shares with its node. Raises NetworkError if the process has ended."""
+    def __init__(self, pid: int, shared_fd: int, file_fd: int) -> None:
         try:
-            self.shared_fd = os.open(f"/proc/{process}/fd/{shared_fd}", os.O_RDWR)
-            self.file_fd = os.open(f"/proc/{process}/fd/{file_fd}", os.O_RDWR) if file_fd >= 0 else -1
+            self.shared_fd = os.open(f"/proc/{pid}/fd/{shared_fd}", os.O_RDWR)
+            self.file_fd = os.open(f"/proc/{pid}/fd/{file_fd}", os.O_RDWR) if file_fd >= 0 else -1
         except OSError as error:
             raise NetworkError(f"the first rank's vectors cannot be opened: {error.strerror}") from None
 
     def close(self) -> None:
-        """Does nothing: the first rank ends the node."""
+        """Do nothing, because the first rank ends the node."""
 
 
 def log_note(note: Note) -> None:
+    """Write a note from the node to the `tapestry` logger."""
     _log.log(logging.WARNING if note.is_warning else logging.INFO, "%s", note.text)
 
 
 def log_event(event: AnyEvent) -> None:
-    """Says why a loop waits or its steps do not count: it has no peer's screen."""
+    """Log the events that explain why a loop waits or its steps do not count, since a script has no status screen."""
     match event:
         case Note():
             log_note(event)
@@ -128,8 +142,8 @@ class Swarm:
         self._score: Callable[[torch.nn.Module], float] | None = None
         self._optimizer: SwarmOptimizer | None = None
         self._has_left = False
-        self._happened: list[AnyEvent] = []
-        """Events that were read at the end, for the next call of `events`."""
+        self._unread_events: list[AnyEvent] = []
+        """The events that `__exit__` has collected, which the next call of `events` returns."""
         self._handles_ctrl_c = False
 
     @property
@@ -142,26 +156,26 @@ class Swarm:
     def wrap(
         self, model: "torch.nn.Module", optimizer: "torch.optim.Optimizer | Sequence[torch.optim.Optimizer]"
     ) -> "SwarmOptimizer":
-        """Returns an optimizer that also takes part in rounds; `model` holds the Shared Base when this returns.
+        """Return an optimizer that also takes part in rounds. When this returns, `model` holds the Shared Base.
 
-        Load no weights afterwards: the next step refuses them. The optimizer's own state may be loaded.
+        Load no weights afterwards, because the next step would refuse them. You may load the optimizer's own state.
         Buffers and frozen parameters stay out of the rounds, unless the charter was made with them.
 
         Args:
-            optimizer: one optimizer, or a list of all that train the model. The returned optimizer steps them in
+            optimizer: One optimizer, or a list of all that train the model. The returned optimizer steps them in
                 order. A loop that steps them itself calls `count_step` instead.
 
         Raises:
-            UsageError: this run has wrapped a model already.
-            NetworkError: the node process has ended, for example because this model is not the charter's.
-            ModelError: nothing keeps the models of several ranks together; or the model's adapter, frozen weights or
+            UsageError: This run has already wrapped a model.
+            NetworkError: The node process has ended, for example because this model is not the charter's.
+            ModelError: Nothing keeps the models of several ranks in sync, or the model's adapter, frozen weights or
                 trainable parameters are not the charter's.
         """
         from swarm.diloco.buffers import vector_by_config, vector_by_layout
         from swarm.diloco.layout import Layout
         from swarm.diloco.optimizer import SwarmOptimizer
-        from swarm.diloco.optimizer_list import as_one
-        from swarm.diloco.parameters import is_kept_together, unwrap_model
+        from swarm.diloco.optimizer_list import combine_optimizers
+        from swarm.diloco.parameters import is_synchronised, unwrap_model
         from swarm.diloco.ranked_end import RankedEnd
         from swarm.diloco.sketch import SKETCH_NAME, check_frozen
         from swarm.node.training.shared_vectors import SharedVectors
@@ -174,23 +188,28 @@ class Swarm:
                 "run.wrap(model, [first, second]), and put several networks into one nn.ModuleDict. TapestryCallback "
                 "calls run.wrap itself"
             )
-        inner = as_one(optimizer)
-        if self._ranks.count > 1 and not is_kept_together(model):
+        inner = combine_optimizers(optimizer)
+        if self._ranks.count > 1 and not is_synchronised(model):
             raise ModelError(
                 f"{self._ranks.count} ranks would train {self._ranks.count} models: put the model into "
                 "DistributedDataParallel, or fully_shard it, before run.wrap"
             )
-        charter, first = self.charter, self._link
+
+        charter = self.charter
+        link = self._link
         if charter.model.named_tensors:
             named, buffers = vector_by_layout(model, Layout.read(self.model_files(), charter.model))
         else:
             named, buffers = vector_by_config(model, charter.model)
         if charter.model.is_adapter:
-            check_frozen(unwrap_model(model), read_file(self.model_files() / SKETCH_NAME) or b"", charter.model.origin)
+            sketch = read_file(self.model_files() / SKETCH_NAME) or b""
+            check_frozen(unwrap_model(model), sketch, charter.model.origin)
+
         shared = SharedVectors(self._node.shared_fd, self._node.file_fd, self.state)
-        end = RankedEnd(first, self._ranks) if first is None or self._ranks.count > 1 else first
+        if link is None or self._ranks.count > 1:
+            link = RankedEnd(link, self._ranks)
         self._optimizer = SwarmOptimizer(
-            model, inner, end, shared, charter.training, charter.reduce.chunk_elements, self._ranks, named, buffers
+            model, inner, link, shared, charter.training, charter.reduce.chunk_elements, self._ranks, named, buffers
         )
         self._optimizer.score_with = self._score
         self._optimizer.watch_loop()
@@ -198,15 +217,15 @@ class Swarm:
         return self._optimizer
 
     def model_files(self) -> Path:
-        """Waits for the tokenizer, chat template and licence of the run's adopted model. Returns their verified folder.
+        """Wait for the tokenizer, chat template and licence of the run's adopted model, and return their folder.
 
-        Every rank calls this, before `wrap`.
+        The files have been verified. Every rank calls this, before `wrap`.
 
         Raises:
-            UsageError: the run has adopted no model folder.
-            NetworkError: the node process has ended.
+            UsageError: The run has adopted no model folder.
+            NetworkError: The node process has ended.
         """
-        from swarm.corpora import mailbox, model_files  # numpy
+        from swarm.corpora import mailbox, model_files  # these import numpy, which is slow
 
         if not self.charter.model.files_digest:
             raise UsageError("this run has adopted no model folder, so it has no such files: bring your own")
@@ -214,57 +233,66 @@ class Swarm:
         return self.state / model_files.FOLDER_NAME
 
     def wait_until(self, is_here: Callable[[], bool]) -> None:
-        """Waits for files that the node fetches. Raises NetworkError if it ends first."""
+        """Wait until `is_here` reports that the node has fetched some files. Every rank calls this.
 
-        def wait() -> bytes:
+        Raises:
+            NetworkError: The node process has ended.
+        """
+
+        def wait_on_first_rank() -> bytes:
             assert self._link is not None, "only rank 0 has a link to the node"
             while not is_here():
-                if self._link.has_message(_LOOK_EVERY_S):
+                if self._link.has_message(_POLL_S):
                     raise NetworkError("the node ended before the model's files were here")
             return b""
 
-        self._ranks.broadcast_bytes(wait)
+        self._ranks.broadcast_bytes(wait_on_first_rank)
 
     @property
     def has_own_node(self) -> bool:
-        """Whether this process has started the node. Otherwise a peer or the first rank has."""
+        """Whether this process has started the node. Otherwise `tapestry join` or the first rank has."""
         return isinstance(self._node, NodeProcess)
 
     @cached_property
     def _link(self) -> "TrainerEnd | None":
-        """The first rank's end of the socket to the node, behind the node's first message."""
+        """The first rank's link to the node, from which the initial message has been read. None on other ranks."""
         from swarm.node.training.link import TrainerEnd
 
-        link = None if self._node.control is None else TrainerEnd(self._node.control)
-        if link is not None and self.has_own_node:
+        if self._node.control is None:
+            return None
+        link = TrainerEnd(self._node.control)
+        if self.has_own_node:  # under a supervisor, `join` has already read the charter
             link.await_charter()
         return link
 
     def score_with(self, score: "Callable[[torch.nn.Module], float]") -> None:
-        """Lets this peer vote on new bases, in runs whose charter asks members for it (`[quality]`).
+        """Let this peer vote on new bases, in runs whose charter asks its members to (`[quality]`).
 
         Args:
-            score: the model's loss on this peer's own held-out data, the lower the better. It is called with the
-                wrapped model, which holds a candidate base meanwhile, while the loop waits in `optimizer.step()`.
+            score: Returns the model's loss on this peer's own held-out data. It is called while the loop waits in
+                `optimizer.step()`, with the wrapped model, which temporarily holds a candidate base.
         """
         self._score = score
         if self._optimizer is not None:
             self._optimizer.score_with = score
 
     def events(self) -> list[AnyEvent]:
-        """Events since the last call, in order. Only the process that has started the node gets any."""
-        happened, self._happened = self._happened, []
-        while isinstance(self._node, NodeProcess) and (stamped := self._node.next_event(0.0)) is not None:
-            happened.append(stamped.event)
-        return happened
+        """Return the events since the last call, in order. Only the process that has started the node gets any."""
+        new_events = self._unread_events
+        self._unread_events = []
+        if isinstance(self._node, NodeProcess):
+            while stamped := self._node.next_event(0.0):
+                new_events.append(stamped.event)
+        return new_events
 
     def where(self) -> bytes:
-        """The process id, descriptors, state folder and charter with which other ranks find this one's node."""
-        node, charter = self._node, files.encode_toml(self._signed)
-        return json.dumps((os.getpid(), node.shared_fd, node.file_fd, str(self.state), charter)).encode()
+        """Return the process id, descriptors, state folder and charter with which other ranks find this one's node."""
+        charter_toml = files.encode_toml(self._signed)
+        location = (os.getpid(), self._node.shared_fd, self._node.file_fd, str(self.state), charter_toml)
+        return json.dumps(location).encode()
 
     def close(self) -> None:
-        """Leaves the run; the node saves its state first. The end of a `with` block does the same.
+        """Leave the run, after the node has saved its state. The end of a `with` block does the same.
 
         If the loop has ended by itself, this first hands over its last steps, waits for the round that takes them, and
         loads the Shared Base into the model. The wait is limited, and Ctrl+C ends it. A warning says if the base lacks
@@ -279,7 +307,8 @@ class Swarm:
         self._leave(error)
 
     def _leave(self, error: BaseException | None) -> None:
-        optimizer = None if self._has_left else self._optimizer
+        """Finish the optimizer unless the loop has ended with `error`, and close the node."""
+        optimizer = None if self._has_left else self._optimizer  # only the first call may finish it
         self._has_left = True
         is_clean_end = error is None or (isinstance(error, SystemExit) and not error.code)
         try:
@@ -303,13 +332,10 @@ class Swarm:
             )
 
     def __enter__(self) -> Self:
-        # Only the main thread gets signals. A program's own handler stays, and a peer handles Ctrl+C for its script.
-        is_free = signal.getsignal(signal.SIGINT) is signal.default_int_handler
-        if (
-            is_free
-            and threading.current_thread() is threading.main_thread()
-            and not isinstance(self._node, SupervisedNode)
-        ):
+        # Only the main thread gets signals. A script's own handler stays, and a supervisor handles Ctrl+C itself.
+        has_default_handler = signal.getsignal(signal.SIGINT) is signal.default_int_handler
+        is_main_thread = threading.current_thread() is threading.main_thread()
+        if has_default_handler and is_main_thread and not isinstance(self._node, SupervisedNode):
             signal.signal(signal.SIGINT, self._end_after_the_step)
             self._handles_ctrl_c = True
         return self
@@ -317,12 +343,14 @@ class Swarm:
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self._leave(error)
         if isinstance(self._node, NodeProcess):
-            self._node.outcome()  # waits until its last events are here
-        self._happened = self.events()
-        saved = [event.saved for event in self._happened if isinstance(event, NodeStopped)]
-        was_cut_short = error is not None or (self._optimizer is not None and self._optimizer.is_interrupted)
+            self._node.outcome()  # waits until its last events have arrived
+        self._unread_events = self.events()
+
+        saved = [event.saved for event in self._unread_events if isinstance(event, NodeStopped)]
+        was_interrupted = self._optimizer is not None and self._optimizer.is_interrupted
         if saved:
-            _log.log(logging.WARNING if was_cut_short else logging.INFO, "left the run; saved: %s", saved[-1])
+            level = logging.WARNING if error is not None or was_interrupted else logging.INFO
+            _log.log(level, "left the run; saved: %s", saved[-1])
 
     def _release_ctrl_c(self) -> None:
         if self._handles_ctrl_c:
@@ -330,12 +358,12 @@ class Swarm:
             self._handles_ctrl_c = False
 
     def _end_after_the_step(self, number: int, frame: FrameType | None) -> None:
-        """Handles the first Ctrl+C. It interrupts at once only if no loop would notice a clean end."""
+        """Handle the first Ctrl+C by ending the run after this step, or at once if no loop is training."""
         self._release_ctrl_c()
         if self._optimizer is None or self._optimizer.is_finished:
             raise KeyboardInterrupt
         self._optimizer.is_interrupted = True
-        if isinstance(self._node, NodeProcess):  # else the first rank is interrupted as well, and asks its node
+        if isinstance(self._node, NodeProcess):  # otherwise the first rank gets the signal too, and asks its node
             self._node.ask_to_stop()
             with suppress(OSError):  # not through `print`, which the signal may have interrupted
                 os.write(2, _LEAVING)

@@ -1,16 +1,17 @@
-"""Separates the changes that a loop's own inner steps make to a model's weights from all other changes.
+"""Turns a loop's inner steps into updates, and keeps the steps that are not sent yet on top of each new Shared Base.
 
-    z   the weights now
-    y   the weights when the last update was made, or the base, if that came later
+Both rely on the *anchor*, the point from which the current steps began. It is the base, or the weights at the time of
+the last update if that came later:
 
-    an update       y - z, and y becomes z: every step is in one update at most
-    a new base B    z becomes B + (z - y), and y becomes B: steps since the last update stay on top of it
+    making an update    update = anchor - weights, and then anchor = weights, so no step is in two updates
+    a new base arrives  weights = base + (weights - anchor), and then anchor = base
 
-Where a round averages one fragment of the model, this happens to that fragment alone. y takes memory only where it is
-not the base. Weights in bfloat16, with or without a correction, hold the base rounded. The loop did not make that
-rounding, so y has it too: weights that no step has moved give an update of exactly zero.
+If a round averages only one fragment of the model, this happens to that fragment alone. A fragment's anchor takes
+memory only while it differs from the base. Weights in bfloat16, with or without a correction byte, hold a rounded base.
+The loop did not cause that rounding, so the anchor is rounded too, and unchanged weights give an update of exactly 0.
 
-Where several ranks train the model, each does this for its own part of the weights. All goes piece by piece.
+If several ranks train the model, each does this for its own part of the weights. Everything proceeds in small pieces,
+each within one tensor and one chunk, so that no second copy of the model is needed.
 
 Shapes: N elements of all parameters, F of a fragment, n of a piece.
 """
@@ -28,153 +29,200 @@ from swarm.vector.halved import Halves, halved, widened
 
 
 @dataclass(frozen=True)
-class _Moved:
-    """y of a fragment as base - y, in half the memory. Its rounding stays in z - y, and goes into the next update."""
+class _OffsetAnchor:
+    """A fragment's anchor, stored in half the memory as `base - anchor` in bfloat16.
 
-    by_F: Halves
+    Its rounding error is not lost, because it remains in `anchor - weights` and so enters the next update.
+    """
+
+    offset_F: Halves
 
 
-_Begun = Vector | _Moved | None
-"""y of a fragment: its values [F], its distance from the base, or None if it is the base."""
+_Anchor = Vector | _OffsetAnchor | None
+"""A fragment's anchor: its values, its offset from the base, or None if it equals the base."""
 
 
 class InnerSteps:
-    """The weights of one model, or of a part of it, between two updates."""
+    """Tracks the steps that a model, or one rank's part of it, has made since its last update.
+
+    A base is only borrowed. It must stay unchanged until the call that passes the next one has returned.
+
+    Raises:
+        ModelError: A parameter is not contiguous, and so cannot be cut into fragments.
+    """
 
     def __init__(self, weights: Sequence[TensorSpan], base_N: Readable, fragments: Fragments | None = None) -> None:
-        """Each base stays as it is until the call that takes the next one has returned.
-
-        Raises:
-            ModelError: a parameter's memory cannot be cut into fragments.
-        """
         self._weights = weights
         self._base_N = base_N
-        self._fragments = fragments or Fragments(Grid(base_N.size, base_N.size))
-        self._begun: dict[int, _Begun] = {}
-        self._at_rest: int | None = None
-        """The fragment of the last update, until another step follows: its y is z."""
-        self._spare: _Begun = None
-        """Memory of a discarded y, to be used again."""
-        scattered = [place.name for place in weights if not place.tensor.is_contiguous()]
+        self._fragments = Fragments(Grid(base_N.size, base_N.size)) if fragments is None else fragments
+        self._anchors: dict[int, _Anchor] = {}
+        self._paused_fragment: int | None = None
+        """The last update's fragment, while training is paused. Its anchor equals its weights, so it is not stored."""
+        self._spare: _Anchor = None
+        """The memory of a discarded anchor, for reuse."""
+
+        scattered = [span.name for span in weights if not span.tensor.is_contiguous()]
         if scattered and self._fragments.count > 1:
             raise ModelError(f"{scattered[0]} does not lie in one piece: call .contiguous() on it before run.wrap")
 
     def begin(self, base_N: Readable) -> None:
-        """Loads a base into the model: z and y become the base."""
+        """Load a base into the model, discarding all steps."""
         put(base_N, self._weights)
-        self._base_N, self._at_rest = base_N, None
-        self._begun.clear()
-
-    def follow(self, base_N: Readable, changed: Iterable[int]) -> None:
-        """Takes a new base, in which some fragments have changed. Steps since their last updates stay on top of it."""
-        # Plain 16-bit weights would lose steps in their rounding, so their y keeps the difference.
-        is_coarse = any(place.tensor.itemsize < 4 and not place.is_corrected for place in self._weights)
-        # A failed secure sum asks again on the same base. Spent steps must go, or the next update would repeat them.
-        for fragment in sorted({*changed} if self._at_rest is None else {*changed, self._at_rest}):
-            begun = self._begun.pop(fragment, None)
-            if fragment == self._at_rest:
-                write_pieces((piece, base_N[piece.there]) for piece in self._pieces(fragment))
-                continue
-            next_F = self._memory(begun) if is_coarse else None
-            write_pieces(self._on_top(base_N, fragment, begun, next_F))
-            if next_F is not None:
-                self._begun[fragment] = next_F
-            elif begun is not None:
-                self._spare = begun
-        self._base_N, self._at_rest = base_N, None
-
-    def _on_top(
-        self, base_N: Readable, fragment: int, y: _Begun, next_y: _Begun
-    ) -> Iterator[tuple[TensorPiece, Vector]]:
-        """The next z of each piece."""
-        for piece, z_n in read_pieces(self._pieces(fragment)):
-            made_n = self._y(y, piece) - z_n
-            next_n = np.subtract(piece.place.as_held(base_N[piece.there]), made_n, dtype=np.float32)
-            if isinstance(next_y, np.ndarray):
-                next_n = piece.place.as_held(next_n)
-                np.add(next_n, made_n, out=next_y[self._here(piece)])
-            yield piece, next_n
-
-    def resume(self) -> None:
-        """Prepares for more steps after an update, without another base."""
-        if self._at_rest is not None:
-            fragment, self._at_rest = self._at_rest, None
-            y = self._begun[fragment] = self._memory(None)
-            for piece, z_n in read_pieces(self._pieces(fragment)):
-                self._set_y(y, piece, z_n)
+        self._base_N = base_N
+        self._paused_fragment = None
+        self._anchors.clear()
 
     def take_update(self, fragment: int, out_F: Writable, *, keeps_training: bool) -> None:
-        """Writes y - z into the first elements of `out_F`. If more steps follow at once, y becomes z."""
-        y = self._begun.pop(fragment, None)
-        next_y = self._memory(y) if keeps_training else None
-        for piece, z_n in read_pieces(self._pieces(fragment)):
-            y_n = self._y(y, piece)
-            if next_y is y and isinstance(y, np.ndarray):
-                y_n = y_n.copy()  # the next line writes over it
-            out_F[self._here(piece)] = y_n - self._set_y(next_y, piece, z_n)
+        """Write a fragment's update into the first elements of `out_F`.
+
+        Unless `keeps_training` is set, the loop must make no step until the next call of `begin`, `follow` or `resume`.
+        """
+        anchor = self._anchors.pop(fragment, None)
+        next_anchor = self._allocate_anchor(anchor) if keeps_training else None
+        for piece, weights_n in read_pieces(self._pieces(fragment)):
+            anchor_n = self._read_anchor(anchor, piece)
+            if next_anchor is anchor and isinstance(anchor, np.ndarray):
+                anchor_n = anchor_n.copy()  # it is a view of the memory that the next line overwrites
+            out_F[self._slice_in_fragment(piece)] = anchor_n - self._write_anchor(next_anchor, piece, weights_n)
+
         if keeps_training:
-            self._begun[fragment] = next_y
-        self._at_rest = None if keeps_training else fragment
+            self._anchors[fragment] = next_anchor
+        self._paused_fragment = None if keeps_training else fragment
+
+    def resume(self) -> None:
+        """Prepare for more steps after an update, although no new base has arrived."""
+        fragment = self._paused_fragment
+        if fragment is None:
+            return
+        self._paused_fragment = None
+
+        anchor = self._allocate_anchor(None)
+        self._anchors[fragment] = anchor
+        for piece, weights_n in read_pieces(self._pieces(fragment)):
+            self._write_anchor(anchor, piece, weights_n)
+
+    def follow(self, base_N: Readable, changed: Iterable[int]) -> None:
+        """Move the model to a new base in which some fragments have changed, keeping the unsent steps on top of it."""
+        # Plain 16-bit weights would lose steps when they are rounded, so their anchor has to keep the difference.
+        is_coarse = any(span.tensor.itemsize < 4 and not span.is_corrected for span in self._weights)
+
+        # The paused fragment is reset even if it has not changed. After a failed secure sum, the node asks for a new
+        # update on the same base, and that must not repeat the spent steps.
+        fragments = set(changed)
+        if self._paused_fragment is not None:
+            fragments.add(self._paused_fragment)
+
+        for fragment in sorted(fragments):
+            anchor = self._anchors.pop(fragment, None)
+            if fragment == self._paused_fragment:
+                write_pieces((piece, base_N[piece.there]) for piece in self._pieces(fragment))
+                continue
+
+            next_anchor = self._allocate_anchor(anchor) if is_coarse else None
+            write_pieces(self._rebase(base_N, fragment, anchor, next_anchor))
+            if next_anchor is not None:
+                self._anchors[fragment] = next_anchor
+            elif anchor is not None:
+                self._spare = anchor
+
+        self._base_N = base_N
+        self._paused_fragment = None
+
+    def _rebase(
+        self, base_N: Readable, fragment: int, anchor: _Anchor, next_anchor: _Anchor
+    ) -> Iterator[tuple[TensorPiece, Vector]]:
+        """Yield the weights of each piece on the new base, and fill in `next_anchor` if it is a vector."""
+        for piece, weights_n in read_pieces(self._pieces(fragment)):
+            unsent_n = self._read_anchor(anchor, piece) - weights_n
+            rebased_n = np.subtract(piece.place.as_held(base_N[piece.there]), unsent_n, dtype=np.float32)
+            if isinstance(next_anchor, np.ndarray):
+                rebased_n = piece.place.as_held(rebased_n)
+                np.add(rebased_n, unsent_n, out=next_anchor[self._slice_in_fragment(piece)])
+            yield piece, rebased_n
 
     def first_changed(self) -> str | None:
-        """The name of the first tensor that is not what `begin` made it; None if all are."""
-        pieces = (piece for place in self._weights for piece in place.pieces())
-        for piece, z_n in read_pieces(pieces):
-            if not np.array_equal(z_n, self._y(None, piece)):
+        """Return the name of the first tensor that differs from the base, or None if none does."""
+        for piece, weights_n in read_pieces(_all_pieces(self._weights)):
+            if not np.array_equal(weights_n, self._rounded_base(piece)):
                 return piece.place.name
         return None
 
-    # --- y ------------------------------------------------------------------------------------------------------------
+    # --- anchors ------------------------------------------------------------------------------------------------------
 
-    def _y(self, y: _Begun, piece: TensorPiece) -> Vector:
-        """y of a piece. It may be a view."""
-        if isinstance(y, np.ndarray):
-            y_n = y[self._here(piece)]
-            # The weights may have got their corrections since, and were rounded then.
-            return piece.place.as_held(y_n) if piece.place.is_corrected else y_n
-        base_n = piece.place.as_held(self._base_N[piece.there])
-        return base_n if y is None else base_n - widened(y.by_F[self._here(piece)])
+    def _rounded_base(self, piece: TensorPiece) -> Vector:
+        """Return a piece of the base, rounded as the model's tensor would hold it."""
+        return piece.place.as_held(self._base_N[piece.there])
 
-    def _set_y(self, y: _Begun, piece: TensorPiece, z_n: Vector) -> Vector:
-        """Makes y of a piece z, as nearly as its form allows. Returns the new y."""
-        if isinstance(y, _Moved):
-            base_n = self._y(None, piece)
-            by_n = y.by_F[self._here(piece)] = halved(base_n - z_n)
-            return base_n - widened(by_n)
-        if y is not None:
-            y[self._here(piece)] = z_n
-        return z_n
+    def _read_anchor(self, anchor: _Anchor, piece: TensorPiece) -> Vector:
+        """Return a piece of an anchor, which may be a view."""
+        if anchor is None:
+            return self._rounded_base(piece)
+        if isinstance(anchor, _OffsetAnchor):
+            return self._rounded_base(piece) - widened(anchor.offset_F[self._slice_in_fragment(piece)])
 
-    def _memory(self, used: _Begun) -> Vector | _Moved:
-        """Memory for another y: that of an earlier one, if there is any."""
-        spare, self._spare = (self._spare, None) if used is None else (used, self._spare)
+        anchor_n = anchor[self._slice_in_fragment(piece)]
+        # The weights may have been converted to the corrected format since, which has rounded them.
+        return piece.place.as_held(anchor_n) if piece.place.is_corrected else anchor_n
+
+    def _write_anchor(self, anchor: _Anchor, piece: TensorPiece, weights_n: Vector) -> Vector:
+        """Set a piece of an anchor to the weights, as exactly as its form allows, and return its new values."""
+        if isinstance(anchor, _OffsetAnchor):
+            base_n = self._rounded_base(piece)
+            offset_n = halved(base_n - weights_n)
+            anchor.offset_F[self._slice_in_fragment(piece)] = offset_n
+            return base_n - widened(offset_n)
+        if anchor is not None:
+            anchor[self._slice_in_fragment(piece)] = weights_n
+        return weights_n
+
+    def _allocate_anchor(self, previous: _Anchor) -> Vector | _OffsetAnchor:
+        """Return memory for an anchor, reusing that of `previous` or the spare one if it has the right form."""
+        reusable = previous
+        if reusable is None:
+            reusable = self._spare
+            self._spare = None
+
         elements = self._fragments.grid(0).elements
-        if any(place.is_corrected for place in self._weights):
-            return spare if isinstance(spare, _Moved) else _Moved(np.empty(elements, np.uint16))
-        return spare if isinstance(spare, np.ndarray) else np.empty(elements, np.float32)
+        if any(span.is_corrected for span in self._weights):
+            return reusable if isinstance(reusable, _OffsetAnchor) else _OffsetAnchor(np.empty(elements, np.uint16))
+        return reusable if isinstance(reusable, np.ndarray) else np.empty(elements, np.float32)
 
-    # --- places -------------------------------------------------------------------------------------------------------
+    # --- pieces -------------------------------------------------------------------------------------------------------
 
     def _pieces(self, fragment: int) -> Iterator[TensorPiece]:
-        """Cuts a fragment into pieces of one tensor and one chunk each."""
-        length, chunks = self._fragments.whole.chunk_elements, self._fragments.chunks(fragment)
-        for place in self._weights:
-            if place.start < chunks.stop * length and place.stop > chunks.start * length:
-                yield from (piece for piece in place.pieces(length) if piece.there.start // length in chunks)
+        """Cut a fragment into pieces that each belong to one tensor and one chunk."""
+        chunk_elements = self._fragments.whole.chunk_elements
+        chunks = self._fragments.chunks(fragment)
+        for span in self._weights:
+            if span.start >= chunks.stop * chunk_elements or span.stop <= chunks.start * chunk_elements:
+                continue
+            for piece in span.pieces(chunk_elements):
+                if piece.there.start // chunk_elements in chunks:
+                    yield piece
 
-    def _here(self, piece: TensorPiece) -> slice:
-        """A piece's elements in its fragment's vector."""
-        length, there = self._fragments.whole.chunk_elements, piece.there
-        chunk, within = divmod(there.start, length)
-        start = self._fragments.locate(chunk)[1] * length + within
-        return slice(start, start + there.stop - there.start)
+    def _slice_in_fragment(self, piece: TensorPiece) -> slice:
+        """Return the position of a piece in its fragment's vector."""
+        chunk_elements = self._fragments.whole.chunk_elements
+        chunk, offset = divmod(piece.there.start, chunk_elements)
+        _, chunk_in_fragment = self._fragments.locate(chunk)
+        start = chunk_in_fragment * chunk_elements + offset
+        return slice(start, start + piece.there.stop - piece.there.start)
 
 
 def copy_from_first(weights: Sequence[TensorSpan], ranks: Ranks) -> None:
-    """Every rank has these weights whole."""
-    if len(set(ranks.gather(bytes(place.is_corrected for place in weights)))) == 1:
-        ranks.copy(tensor for place in weights for tensor in place.tensors)
+    """Copy replicated weights from the first rank to all others. Every rank calls this."""
+    formats = ranks.gather(bytes(span.is_corrected for span in weights))
+    if len(set(formats)) == 1:
+        ranks.copy(tensor for span in weights for tensor in span.tensors)
         return
-    # A step down that waits for memory has converted more tensors on one rank than on another.
-    own = read_pieces(piece for place in weights for piece in place.pieces())
-    write_pieces((piece, np.frombuffer(ranks.broadcast_bytes(values_n.tobytes), np.float32)) for piece, values_n in own)
+
+    # A switch to a leaner memory mode has converted more tensors on one rank than on another, so go through float32.
+    def broadcast(values_n: Vector) -> Vector:
+        return np.frombuffer(ranks.broadcast_bytes(values_n.tobytes), np.float32)
+
+    write_pieces((piece, broadcast(values_n)) for piece, values_n in read_pieces(_all_pieces(weights)))
+
+
+def _all_pieces(weights: Sequence[TensorSpan]) -> Iterator[TensorPiece]:
+    for span in weights:
+        yield from span.pieces()

@@ -1,4 +1,4 @@
-"""Library use: a plain PyTorch loop takes part with three changed lines.
+"""Implements `swarm.join`, with which a plain PyTorch loop takes part in a run by changing three lines.
 
     with swarm.join(INVITE) as run:
         optimizer = run.wrap(model, torch.optim.AdamW(model.parameters(), lr=4e-4))
@@ -7,14 +7,14 @@
 
 A loop may also end by itself. Leaving the block then hands over its last steps, and loads the Shared Base.
 
-Ctrl+C in such a block ends the loop after its step: the model then holds the Shared Base, and the node has saved its
-state. `run = swarm.join(...)` with `run.close()` at the end works too; Ctrl+C then interrupts at once.
+In such a block, Ctrl+C ends the loop after its current step. The model then holds the Shared Base, and the node has
+saved its state. `run = swarm.join(...)` with `run.close()` at the end works too, but Ctrl+C then interrupts at once.
 
-Several ranks are one peer: `torchrun --standalone --nproc-per-node 8 loop.py`. The loop calls `init_process_group()`
-before `join`, and DistributedDataParallel or `fully_shard` keeps the model together.
+Several ranks form one peer, as in `torchrun --standalone --nproc-per-node 8 loop.py`. The loop calls
+`init_process_group()` before `join`, and keeps the ranks in sync with DistributedDataParallel or `fully_shard`.
 
-The loop's own process is the trainer, and nothing but its author keeps it off the network: its isolation is "none". If
-`tapestry join --trainer` starts the same script, the script is sandboxed.
+The loop's own process is the trainer. Nothing but its author keeps it off the network, so its isolation level is
+"none". If `tapestry join --trainer` starts the same script, the script is sandboxed.
 """
 
 import json
@@ -68,7 +68,7 @@ def join(
     max_rounds: int | None = None,
     memory_gb: float | None = None,
 ) -> Swarm:
-    """Starts the node process and waits until it has verified the run's charter.
+    """Start the node process, and wait until it has verified the run's charter.
 
     If `tapestry join --trainer` has started this script, the node is already running with that command's settings, so
     all arguments are ignored. With several ranks, rank 0 starts the node, and only its arguments are used.
@@ -96,50 +96,64 @@ def join(
         NetworkError: the node could not come up; the message is its cause.
     """
     ranks = discover_ranks()
-    if SHARED_VARIABLE in os.environ:  # a peer has started this script, which has not taken its place yet
-        return _take_place(SupervisedNode(), ranks)
+    if SHARED_VARIABLE in os.environ:  # set by `tapestry join --trainer`, and removed by the first call
+        return _join_supervised(SupervisedNode(), ranks)
     if not ranks.is_first:
         return _join_first_rank(ranks)
+
     try:
         if invite is None and not bootstrap and charter is None:
             raise UsageError("give swarm.join an invite; or a charter file, a bootstrap address, or both")
-        ways = expand_invites([bootstrap] if isinstance(bootstrap, str) else bootstrap, run_id, invite=invite)
-        invited = None if invite is None else decode(invite)
-        folder = Path(state) if state is not None else place_of(invited.run_id) if invited else default_state()
-        rules = _policy(policy, charter)
-        keep_policy(folder, rules)
+        contacts = expand_invites([bootstrap] if isinstance(bootstrap, str) else bootstrap, run_id, invite=invite)
+        decoded_invite = None if invite is None else decode(invite)
+        folder = _choose_state_folder(state, decoded_invite)
+        data_policy = _load_policy(policy, charter)
+        keep_policy(folder, data_policy)
+
         config = NodeConfig(
-            join=ways.addresses,
+            join=contacts.addresses,
             state=str(folder),
             listen=tuple(listen),
-            identity=_text(identity),
-            passport=_text(passport),
+            identity=_existing_path(identity),
+            passport=_existing_path(passport),
             jurisdiction=jurisdiction,
-            policy=rules.digest,
-            restrictions=join_all(restrictions_of(dataset, rules.isolation) for dataset in rules.datasets),
-            data=tuple(DataUsed.of(dataset) for dataset in rules.datasets),
-            charter=_text(charter),
-            run_id=ways.run_id,
+            policy=data_policy.digest,
+            restrictions=join_all(restrictions_of(dataset, data_policy.isolation) for dataset in data_policy.datasets),
+            data=tuple(DataUsed.of(dataset) for dataset in data_policy.datasets),
+            charter=_existing_path(charter),
+            run_id=contacts.run_id,
             max_rounds=max_rounds,
             vectors_bytes=for_vectors(memory_gb),
-            needs_frozen=True,  # the node fetches them only once the loop has searched for them
+            needs_frozen=True,  # the node fetches frozen weights only after the loop has searched for them
             began_s=process_s(),
         )
-        node, signed = _start_invited(config, invited) if invited and passport is None else _start(config)
-        if rules.digest == OPEN_ONLY.digest:
+        if decoded_invite is not None and passport is None:
+            node, signed = _start_invited_node(config, decoded_invite)
+        else:
+            node, signed = _start_node(config)
+        if data_policy.digest == OPEN_ONLY.digest:
             _log.warning(
                 "open run, no policy: what this loop trains on is taken to be open data (policy=FILE labels it)"
             )
-        joined = Swarm(node, signed, ranks, folder.absolute())
-        ranks.broadcast_bytes(joined.where)
-        return joined
+
+        handle = Swarm(node, signed, ranks, folder.absolute())
+        ranks.broadcast_bytes(handle.where)
+        return handle
     except BaseException:
-        ranks.broadcast_bytes(lambda: b"")  # the other ranks wait for this one's node
+        ranks.broadcast_bytes(lambda: b"")  # the other ranks are waiting in `_join_first_rank`, and must fail too
         raise
 
 
-def _start(config: NodeConfig) -> tuple[NodeProcess, SignedCharter]:
-    """A node that has verified its charter and its passport."""
+def _choose_state_folder(state: PathText | None, invite: Invite | None) -> Path:
+    if state is not None:
+        return Path(state)
+    if invite is not None:
+        return place_of(invite.run_id)
+    return default_state()
+
+
+def _start_node(config: NodeConfig) -> tuple[NodeProcess, SignedCharter]:
+    """Start a node, and return it with the charter once it has verified that charter and its passport."""
     node = NodeProcess(config)
     node.on_event = log_event
     try:
@@ -148,47 +162,55 @@ def _start(config: NodeConfig) -> tuple[NodeProcess, SignedCharter]:
         require_label(config.policy, signed.charter)
     except BaseException as error:
         node.close()
-        if isinstance(error, NetworkError):  # if the node has refused unlabelled data, that cause gets its own type
-            with suppress(CharterError, UsageError):  # it may not have got as far as a charter
+        if isinstance(error, NetworkError):
+            # If the node has refused unlabelled data, repeat its check to raise the more specific error. It may not
+            # have got as far as saving a charter, however.
+            with suppress(CharterError, UsageError):
                 require_label(config.policy, files.read(Path(config.state, "charter.toml")).charter)
         raise
     return node, signed
 
 
-def _start_invited(config: NodeConfig, invite: Invite) -> tuple[NodeProcess, SignedCharter]:
-    """The same with the state folder's passport. Waits for one if the rules in force admit no volunteers."""
-    kept = Path(config.state, PASSPORT_NAME).absolute()
-    if not (kept.exists() and unix_s() < passports.read(kept).payload.expires):
+def _start_invited_node(config: NodeConfig, invite: Invite) -> tuple[NodeProcess, SignedCharter]:
+    """Start a node with the state folder's passport, or as a volunteer, or else after waiting to be admitted."""
+    passport_path = Path(config.state, PASSPORT_NAME).absolute()
+    has_valid_passport = passport_path.exists() and unix_s() < passports.read(passport_path).payload.expires
+    if not has_valid_passport:
         try:
-            return _start(config)
+            return _start_node(config)
         except NetworkError as error:
             if not str(error).startswith(NO_PASSPORT):
                 raise
-        with StateLock(kept.parent), PreflightProcess(config, ()) as scout:
+
+        with StateLock(passport_path.parent), PreflightProcess(config, ()) as preflight:
             _log.warning(
                 "waiting to be let in: send a member this line. They type their key file for KEY and your country for "
                 "COUNTRY\ntapestry admit %s --invite %s --identity KEY --jurisdiction COUNTRY",
-                scout.found().peer_id,
+                preflight.found().peer_id,
                 encode(invite),
             )
-            scout.wait_for_passport()
-    return _start(replace(config, passport=str(kept)))
+            preflight.wait_for_passport()
+    return _start_node(replace(config, passport=str(passport_path)))
 
 
 def _join_first_rank(ranks: Ranks) -> Swarm:
-    """Joins from another rank, once the first one has started the node. Raises NetworkError if that failed."""
-    where = ranks.broadcast_bytes(lambda: b"")
-    if not where:
-        raise NetworkError("the first rank could not join: its error says why")
-    process, shared_fd, file_fd, state, charter = json.loads(where)
-    return Swarm(FirstRanksNode(process, shared_fd, file_fd), files.decode_toml(charter), ranks, Path(state))
-
-
-def _take_place(node: SupervisedNode, ranks: Ranks) -> Swarm:
-    """Joins as a peer's trainer, once the peer's node has verified the charter.
+    """Wait on a later rank until the first one has started the node, and attach to that node.
 
     Raises:
-        UsageError: this rank has not met the others.
+        NetworkError: The first rank could not join.
+    """
+    location = ranks.broadcast_bytes(lambda: b"")
+    if not location:
+        raise NetworkError("the first rank could not join: its error says why")
+    pid, shared_fd, file_fd, state, charter_toml = json.loads(location)
+    return Swarm(FirstRanksNode(pid, shared_fd, file_fd), files.decode_toml(charter_toml), ranks, Path(state))
+
+
+def _join_supervised(node: SupervisedNode, ranks: Ranks) -> Swarm:
+    """Join as the trainer of `tapestry join --trainer`, once that peer's node has verified the charter.
+
+    Raises:
+        UsageError: The script runs on several devices, but has not created its process group.
     """
     from swarm.node.training.link import TrainerEnd
 
@@ -199,28 +221,39 @@ def _take_place(node: SupervisedNode, ranks: Ranks) -> Swarm:
         assert node.control is not None, "only rank 0 has a link to the node"
         return TrainerEnd(node.control).await_charter().encode()
 
-    return Swarm(node, files.decode_toml(ranks.broadcast_bytes(await_charter).decode()), ranks, node.state)
+    charter_toml = ranks.broadcast_bytes(await_charter).decode()
+    return Swarm(node, files.decode_toml(charter_toml), ranks, node.state)
 
 
-def _policy(policy: PathText | None, charter: PathText | None) -> Policy:
-    """The policy for the loop's data. In an open run without a policy, the built-in one takes all data for open."""
-    path = Path(policy) if policy is not None else None
-    if path is None and charter is not None and (beside := Path(charter).with_name("policy.toml")).exists():
-        path = beside
-    if path is not None:
-        read = read_policy(path)
-        if not is_enough(NONE, read.isolation):
-            cause = f"{refusal(*UNCONFINED, read.isolation)}: start it with tapestry join --trainer"
-            raise PolicyError(cause, Reason.ISOLATION_TOO_LOW)
-        if not read.datasets:
-            raise UnlabelledDataError(f"{path} has no [[dataset]]: data without a label is refused")
-        return read
-    if charter is not None:
-        require_label(OPEN_ONLY.digest, files.read(Path(charter)).charter)
-    return OPEN_ONLY  # without a charter file, the node checks the charter that it fetches
+def _load_policy(policy: PathText | None, charter: PathText | None) -> Policy:
+    """Return the policy for the loop's data. Without a policy file, an open run treats all data as open."""
+    path = _find_policy_file(policy, charter)
+    if path is None:
+        # Without a charter file, the node makes this check on the charter that it fetches.
+        if charter is not None:
+            require_label(OPEN_ONLY.digest, files.read(Path(charter)).charter)
+        return OPEN_ONLY
+
+    data_policy = read_policy(path)
+    if not is_enough(NONE, data_policy.isolation):
+        cause = f"{refusal(*UNCONFINED, data_policy.isolation)}: start it with tapestry join --trainer"
+        raise PolicyError(cause, Reason.ISOLATION_TOO_LOW)
+    if not data_policy.datasets:
+        raise UnlabelledDataError(f"{path} has no [[dataset]]: data without a label is refused")
+    return data_policy
 
 
-def _text(path: PathText | None) -> str | None:
+def _find_policy_file(policy: PathText | None, charter: PathText | None) -> Path | None:
+    if policy is not None:
+        return Path(policy)
+    if charter is None:
+        return None
+    beside_charter = Path(charter).with_name("policy.toml")
+    return beside_charter if beside_charter.exists() else None
+
+
+def _existing_path(path: PathText | None) -> str | None:
+    """Return an optional path in the absolute form that the node needs, or raise UsageError if it does not exist."""
     if path is None:
         return None
     if not Path(path).exists():

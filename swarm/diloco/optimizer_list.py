@@ -1,4 +1,8 @@
-"""Presents a loop's several optimizers as one, while each of them stays usable by itself."""
+"""Combines several optimizers of one loop into a single one, while each of them stays usable on its own.
+
+`run.wrap` accepts a list, such as Muon for the matrices and AdamW for the rest, but `SwarmOptimizer` has only one inner
+optimizer.
+"""
 
 from collections import ChainMap
 from collections.abc import Callable, Sequence
@@ -12,13 +16,16 @@ _STATES_KEY = "optimizers"
 
 
 class OptimizerList(torch.optim.Optimizer):
-    """Steps several optimizers in order. Their groups and states are read anew each time, as loading replaces them."""
+    """An optimizer that steps several others in order.
+
+    Their groups and states are looked up on every access, because `load_state_dict` replaces them.
+    """
 
     def __init__(self, parts: Sequence[torch.optim.Optimizer]) -> None:
         self.parts = tuple(parts)
         # A scheduler reads from the defaults which settings it may change, so they must exist in all parts.
-        first = parts[0].defaults
-        common = {key: first[key] for key in first if all(key in part.defaults for part in parts)}
+        first_defaults = parts[0].defaults
+        common = {key: value for key, value in first_defaults.items() if all(key in part.defaults for part in parts)}
         self.__setstate__({"defaults": common})  # torch's constructor would make groups and a state of its own
 
     @property
@@ -30,7 +37,7 @@ class OptimizerList(torch.optim.Optimizer):
         return _States(*(part.state for part in self.parts))
 
     def step(self, closure: Callable[[], float] | None = None) -> Any:
-        """Calls the closure once, and then steps each optimizer with the gradients that it has left."""
+        """Call the closure once, and then step each optimizer with the resulting gradients."""
         with torch.enable_grad():
             loss = None if closure is None else closure()
         for part in self.parts:
@@ -59,7 +66,7 @@ class OptimizerList(torch.optim.Optimizer):
 
 
 class _States(ChainMap[torch.Tensor, Any]):
-    """A view of several optimizers' states. A plain `ChainMap` would change only the first."""
+    """A combined view of several optimizers' states. A plain `ChainMap` would write only to the first."""
 
     def __getitem__(self, parameter: torch.Tensor) -> Any:
         return self._owner(parameter)[parameter]
@@ -79,20 +86,27 @@ class _States(ChainMap[torch.Tensor, Any]):
         raise KeyError(parameter)
 
 
-def as_one(optimizers: torch.optim.Optimizer | Sequence[torch.optim.Optimizer]) -> torch.optim.Optimizer:
-    """Returns a single optimizer for one or several. Raises UsageError for anything else."""
-    given: list[Any] = list(optimizers) if isinstance(optimizers, Sequence) else [optimizers]
-    if not given or not all(hasattr(each, "param_groups") for each in given):
+def combine_optimizers(optimizers: torch.optim.Optimizer | Sequence[torch.optim.Optimizer]) -> torch.optim.Optimizer:
+    """Return a single optimizer for the one or several that `run.wrap` was given.
+
+    Raises:
+        UsageError: The list is empty, contains something other than an optimizer, or contains one twice.
+    """
+    parts: list[Any] = list(optimizers) if isinstance(optimizers, Sequence) else [optimizers]
+    if not parts or not all(hasattr(part, "param_groups") for part in parts):
         raise UsageError("run.wrap takes the model, and an optimizer or a list of optimizers. Leave schedulers out")
-    if len(set(map(id, given))) < len(given):
+    if len(set(map(id, parts))) < len(parts):
         raise UsageError("run.wrap was given the same optimizer twice, which would step it twice: list each one once")
-    return given[0] if len(given) == 1 else OptimizerList(given)
+    return parts[0] if len(parts) == 1 else OptimizerList(parts)
 
 
 def hookable_parts(optimizer: Any) -> list[torch.optim.Optimizer]:
-    """Returns the optimizers that really step, inside lists and wrappers such as Accelerate's, which take no hooks."""
+    """Return the optimizers that accept step hooks, looking inside lists and wrappers such as Accelerate's."""
     if isinstance(optimizer, OptimizerList):
-        return [each for part in optimizer.parts for each in hookable_parts(part)]
+        hookable: list[torch.optim.Optimizer] = []
+        for part in optimizer.parts:
+            hookable += hookable_parts(part)
+        return hookable
     if hasattr(optimizer, "optimizer"):
         return hookable_parts(optimizer.optimizer)
     return [optimizer] if hasattr(optimizer, "_optimizer_step_pre_hooks") else []

@@ -1,4 +1,8 @@
-"""Counts a training loop's steps and tokens, and decides from their pace when its update is due."""
+"""Counts a training loop's steps and tokens, and decides from their pace when its update is due.
+
+`SwarmOptimizer` uses `StepPace` for the loop's own progress in a round, and `RunTokenEstimate` for that of the whole
+swarm, which the learning rate's schedule may follow.
+"""
 
 import math
 from dataclasses import dataclass
@@ -12,127 +16,170 @@ from swarm.node.training.round_length import another_fits
 from swarm.sovereignty.privacy import Receipt
 
 _REPORT_EVERY_S = 0.5
-_LATEST = 0.3
-"""Weight of the latest step in the average pace."""
+_LATEST_STEP_WEIGHT = 0.3
+"""The weight of the latest step in the moving average of the pace."""
+_MAX_EXTRAPOLATED_ROUNDS = 2.0
+"""Other peers are assumed to keep pace with this one for at most this many rounds, because it may be cut off."""
 
 
 class StepPace:
-    """The steps since the last update. The first rank's clock decides for all ranks, so that they step alike."""
+    """Tracks the steps since the last update, and how fast they are.
+
+    The first rank's clock decides for all ranks, so that they make the same number of steps. In several methods,
+    `min_step_tokens` is the size of the smallest step that the loop can make, or None if it cannot shorten a step.
+    """
 
     def __init__(self, training: Training, ranks: Ranks) -> None:
         self._training = training
         self._ranks = ranks
         self.steps = 0
-        self.counted = 0
-        """Tokens of all ranks in these steps."""
-        self._coming = 0
-        """Tokens that this rank has reported for its next step."""
+        self.tokens = 0
+        """The tokens of all ranks in these steps."""
+        self._next_step_tokens = 0
+        """The tokens that this rank has reported for its next step."""
         self._loss: SupportsFloat | None = None
-        self._began_s = self._based_s = self._reported_s = self._stepped_s = process_s()
-        self._planned_s: float | None = None
-        """Seconds from the base until this round's update is due; None if the round is counted in steps."""
         self._full_step_tokens = 0
+        """The tokens of the largest step so far."""
         self._token_s: float | None = None
-        """Seconds per token, lately."""
+        """The moving average of the time per token."""
+        self._planned_s: float | None = None
+        """The time from the round's start until its update is due, or None if the round is counted in steps."""
+
+        now_s = process_s()
+        self._counting_since_s = now_s
+        self._round_began_s = now_s
+        self._last_report_s = now_s
+        self._last_step_s = now_s
 
     def begin_round(self, planned_s: float | None, since_s: float | None) -> None:
+        """Begin a round whose update is due `planned_s` after the time `since_s`, which defaults to now."""
         self._planned_s = planned_s
-        self._based_s = process_s() if since_s is None else min(since_s, process_s())
+        self._round_began_s = process_s() if since_s is None else min(since_s, process_s())
 
     def restart(self) -> None:
-        """Begins to count for the next update."""
-        self._began_s = self._stepped_s = process_s()
-        self.steps = self.counted = self._coming = 0
+        """Begin counting steps and tokens for the next update."""
+        self._counting_since_s = process_s()
+        self._last_step_s = self._counting_since_s
+        self.steps = 0
+        self.tokens = 0
+        self._next_step_tokens = 0
 
     def report(self, tokens: int, loss: SupportsFloat) -> None:
-        self._coming += tokens
+        """Add tokens to the coming step, and remember its loss."""
+        self._next_step_tokens += tokens
         self._loss = loss
 
     def count_step(self) -> None:
-        """Counts a step and updates the pace; a step without `report` counts as one token."""
-        tokens, self._coming = self._ranks.total(self._coming or 1), 0
+        """Count a step and update the pace. A step without `report` counts as one token on each rank."""
+        step_tokens = self._ranks.total(self._next_step_tokens or 1)
+        self._next_step_tokens = 0
         self.steps += 1
-        self.counted += tokens
-        self._full_step_tokens = max(self._full_step_tokens, tokens)
+        self.tokens += step_tokens
+        self._full_step_tokens = max(self._full_step_tokens, step_tokens)
+
         now_s = process_s()
-        token_s, self._stepped_s = (now_s - self._stepped_s) / tokens, now_s
-        before_s = token_s if self._token_s is None else self._token_s
-        self._token_s = (1 - _LATEST) * before_s + _LATEST * token_s
+        latest_token_s = (now_s - self._last_step_s) / step_tokens
+        self._last_step_s = now_s
+        average_token_s = latest_token_s if self._token_s is None else self._token_s
+        self._token_s = (1 - _LATEST_STEP_WEIGHT) * average_token_s + _LATEST_STEP_WEIGHT * latest_token_s
 
     def skip_wait(self) -> None:
-        """Keeps the time since the last step out of the pace."""
-        self._stepped_s = process_s()
+        """Exclude the time since the last step from the pace."""
+        self._last_step_s = process_s()
 
     def left_s(self) -> float:
-        """Seconds until the update is due. A round that is counted in steps lasts as long as they usually take."""
-        usual_s = self._training.round_steps * self._full_step_tokens * (self._token_s or 0.0)
-        return max(0.0, (usual_s if self._planned_s is None else self._planned_s) - (process_s() - self._based_s))
+        """Return the time until the update is due, which is an estimate if the round is counted in steps."""
+        round_s = self._planned_s
+        if round_s is None:
+            round_s = self._duration_s(self._training.round_steps * self._full_step_tokens)
+        elapsed_s = process_s() - self._round_began_s
+        return max(0.0, round_s - elapsed_s)
 
     def tokens_left(self) -> int | None:
+        """Return how many tokens still fit into a round with a token target, or None if nothing limits a step."""
         if self._planned_s is None or not self._token_s or self._training.round_seconds:
             return None
         return self._ranks.broadcast(int(self.left_s() / self._token_s))
 
-    def is_due(self, least_tokens: int | None) -> bool:
-        """`least_tokens` are those of the smallest step that the loop can make, if it can shorten its last one."""
+    def is_due(self, min_step_tokens: int | None) -> bool:
+        """Return whether the round's steps are complete, or no further step fits into its planned time."""
         if self._planned_s is None:
             return self.steps >= self._training.round_steps
-        elapsed_s, step_s = process_s() - self._based_s, self._shortest_step_s(least_tokens)
-        return not self._ranks.broadcast(another_fits(elapsed_s=elapsed_s, step_s=step_s, planned_s=self._planned_s))
+
+        elapsed_s = process_s() - self._round_began_s
+        step_s = self._shortest_step_s(min_step_tokens)
+        has_time = another_fits(elapsed_s=elapsed_s, step_s=step_s, planned_s=self._planned_s)
+        return not self._ranks.broadcast(has_time)
 
     def progress(self, round_number: int) -> Progress | None:
-        """A report for the node, if it is time for one."""
-        if not self._ranks.is_first or process_s() - self._reported_s < _REPORT_EVERY_S:
+        """Return a progress report for the node, or None if it is not yet time for one."""
+        if not self._ranks.is_first or process_s() - self._last_report_s < _REPORT_EVERY_S:
             return None
-        self._reported_s = process_s()
-        tokens, per_s = self._throughput()
-        return Progress(round_number, self.steps, self._shown_loss(), tokens, per_s)
+        self._last_report_s = process_s()
+        tokens, tokens_per_s = self._throughput()
+        return Progress(round_number, self.steps, self._finite_loss(), tokens, tokens_per_s)
 
-    def update_made(self, round_number: int, least_tokens: int | None, receipt: Receipt | None) -> UpdateMade:
-        (tokens, per_s), step_s = self._throughput(), self._shortest_step_s(least_tokens)
-        return UpdateMade(round_number, tokens, self._shown_loss(), self.steps, per_s, step_s=step_s, receipt=receipt)
+    def update_made(self, round_number: int, min_step_tokens: int | None, receipt: Receipt | None) -> UpdateMade:
+        """Return the message that announces an update of the steps so far."""
+        tokens, tokens_per_s = self._throughput()
+        step_s = self._shortest_step_s(min_step_tokens)
+        loss = self._finite_loss()
+        return UpdateMade(round_number, tokens, loss, self.steps, tokens_per_s, step_s=step_s, receipt=receipt)
 
     def _throughput(self) -> tuple[int, float]:
-        tokens = self.counted + self._coming
-        return tokens, tokens / max(process_s() - self._began_s, 1e-6)
+        """Return the tokens since the last update, and their number per second."""
+        tokens = self.tokens + self._next_step_tokens
+        elapsed_s = max(process_s() - self._counting_since_s, 1e-6)
+        return tokens, tokens / elapsed_s
 
-    def _shortest_step_s(self, least_tokens: int | None) -> float:
-        # Rounds of fixed seconds cut no batch: a step that does not fit counts in the next round.
-        least = None if self._training.round_seconds else least_tokens
-        return (least or self._full_step_tokens) * (self._token_s or 0.0)
+    def _shortest_step_s(self, min_step_tokens: int | None) -> float:
+        # Timed rounds never shorten a batch, because a step that does not fit simply counts in the next round.
+        if self._training.round_seconds or not min_step_tokens:
+            return self._duration_s(self._full_step_tokens)
+        return self._duration_s(min_step_tokens)
 
-    def _shown_loss(self) -> float | None:
-        """The last loss that was reported; None if there is none, or it is no finite number."""
-        loss = None if self._loss is None else float(self._loss)
-        return None if loss is None or not math.isfinite(loss) else loss
+    def _duration_s(self, tokens: int) -> float:
+        """Return how long this many tokens take at the current pace, or 0 before the first step."""
+        return 0.0 if self._token_s is None else tokens * self._token_s
+
+    def _finite_loss(self) -> float | None:
+        """Return the last reported loss, or None if there is none or it is not finite."""
+        if self._loss is None:
+            return None
+        loss = float(self._loss)
+        return loss if math.isfinite(loss) else None
 
 
 @dataclass
 class RunTokenEstimate:
-    """Estimates the tokens that all peers have trained on, between two commit records.
+    """Estimates how many tokens all peers have trained on, between two commit records.
 
-    One round may hold a large part of a short run's tokens. A learning rate that changed only with the records would
-    then stay high past the end of the schedule.
+    One round may hold a large share of a short run's tokens. A learning rate that changed only with each record would
+    then stay high past the end of its schedule.
     """
 
     on_record: int = 0
-    """Tokens of all peers in the newest base."""
+    """The tokens of all peers in the newest base."""
     handed_over: int = 0
-    """This trainer's tokens in the update that it has made since."""
+    """This trainer's tokens in the update that it has handed over since."""
     _round: int = 0
-    _own: int = 0
-    _others: int = 0
-    """This trainer's and all other peers' tokens in the last round."""
+    _own_per_round: int = 0
+    """This trainer's tokens in the last round."""
+    _others_per_round: int = 0
+    """All other peers' tokens in the last round."""
 
     def follow(self, round_number: int, on_record: int) -> None:
-        """Takes the count that comes with a base."""
+        """Adopt the count that arrives with a base, and learn from it how much the other peers train."""
         if self.handed_over and round_number > self._round and on_record > self.on_record:
-            gain = (on_record - self.on_record) // (round_number - self._round)
-            self._own, self._others = self.handed_over, max(0, gain - self.handed_over)
-        self._round, self.on_record, self.handed_over = round_number, on_record, 0
+            all_per_round = (on_record - self.on_record) // (round_number - self._round)
+            self._own_per_round = self.handed_over
+            self._others_per_round = max(0, all_per_round - self.handed_over)
+        self._round = round_number
+        self.on_record = on_record
+        self.handed_over = 0
 
     def estimate(self, since_update: int) -> int:
-        """The tokens of all peers, when this trainer has trained on so many since its last update."""
-        own = self.handed_over + since_update
-        # Other peers are taken to keep step for two rounds at most: this peer may be cut off.
-        return self.on_record + own + round(self._others * min(2.0, own / max(1, self._own)))
+        """Return the estimate for all peers, given the tokens that this trainer has seen since its last update."""
+        own_tokens = self.handed_over + since_update
+        rounds = min(_MAX_EXTRAPOLATED_ROUNDS, own_tokens / max(1, self._own_per_round))
+        return self.on_record + own_tokens + round(self._others_per_round * rounds)

@@ -1,4 +1,8 @@
-"""The trainer's side of the link to its node, for several ranks: the first rank speaks and listens for all."""
+"""Shares the trainer's link to its node among several ranks.
+
+Only the first rank has a socket to the node. It sends on behalf of all ranks and broadcasts whatever it receives, so
+that `SwarmOptimizer` can run the same code on every rank.
+"""
 
 from collections.abc import Callable
 
@@ -9,14 +13,17 @@ from swarm.errors import NetworkError
 from swarm.node.training.link import TrainerEnd
 from swarm.node.training.messages import FromNode, FromTrainer, read_order
 
-_GONE = b"gone"
+_NODE_GONE = b"gone"
+"""What the first rank broadcasts instead of a message if the node has ended."""
 
 
 class RankedEnd(TrainerEnd):
-    """Every rank calls the same methods at the same time, and gets what the node has told the first one."""
+    """A link to the node on which every rank must make the same calls in the same order.
+
+    `end` is the real link on the first rank, and None on the others.
+    """
 
     def __init__(self, end: TrainerEnd | None, ranks: Ranks) -> None:
-        """`end` is the first rank's end of the link; None for the other ranks."""
         self._end = end
         self._ranks = ranks
 
@@ -25,30 +32,34 @@ class RankedEnd(TrainerEnd):
             self._end.send(message)
 
     def receive(self) -> FromNode:
-        message = self._heard(lambda end: end.receive())
+        message = self._read_and_broadcast(lambda end: end.receive())
         assert message is not None, "it waits for one"
         return message
 
     def wait(self, limit_s: float | None) -> FromNode | None:
-        return self._heard(lambda end: end.wait(limit_s))
+        return self._read_and_broadcast(lambda end: end.wait(limit_s))
 
     def has_message(self, limit_s: float) -> bool:
         return self._ranks.broadcast(self._end is not None and self._end.has_message(limit_s))
 
-    def _heard(self, hear: Callable[[TrainerEnd], FromNode | None]) -> FromNode | None:
-        gone: NetworkError | None = None
+    def _read_and_broadcast(self, read: Callable[[TrainerEnd], FromNode | None]) -> FromNode | None:
+        """Call `read` on the first rank, and return its message or raise its NetworkError on all ranks."""
+        first_rank_error: NetworkError | None = None
 
-        def look() -> bytes:
-            nonlocal gone
+        def read_on_first_rank() -> bytes:
+            nonlocal first_rank_error
             assert self._end is not None, "only rank 0 has a link to the node"
             try:
-                message = hear(self._end)
+                message = read(self._end)
             except NetworkError as error:
-                gone = error
-                return _GONE
+                # Raising here would leave the other ranks waiting for the broadcast.
+                first_rank_error = error
+                return _NODE_GONE
             return b"" if message is None else msgspec.json.encode(message)
 
-        word = self._ranks.broadcast_bytes(look)
-        if word == _GONE:
-            raise gone or NetworkError("the node process has ended; the first rank says why")
-        return read_order(word) if word else None
+        data = self._ranks.broadcast_bytes(read_on_first_rank)
+        if first_rank_error is not None:
+            raise first_rank_error
+        if data == _NODE_GONE:
+            raise NetworkError("the node process has ended; the first rank says why")
+        return read_order(data) if data else None

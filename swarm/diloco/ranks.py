@@ -1,7 +1,8 @@
-"""The ranks of one trainer: processes that train one model together, each on a device of its own.
+"""Coordinates the ranks of one trainer, which are processes that train one model together, each on its own device.
 
-Only the first rank talks to the node. It tells the others what it hears and decides, so that all make the same steps
-and take the same bases at the same time. A trainer with one process has only a first rank.
+Only the first rank talks to the node. It broadcasts what it receives and decides, so that all ranks make the same steps
+and load the same bases at the same time. A trainer with one process uses `ALONE`, whose collectives do nothing. Torch
+is imported only inside functions, so that this module loads quickly.
 """
 
 from __future__ import annotations
@@ -22,20 +23,23 @@ if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
 
 _log = logging.getLogger("tapestry")
-_PATIENCE = timedelta(days=30)
-"""Ranks wait while the first one waits for a round, or packs a large text. Their parent process notices deaths."""
+_COLLECTIVE_TIMEOUT = timedelta(days=30)
+"""Ranks wait while the first one waits for a round or packs a large text. Their parent process notices any deaths."""
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
-_COUNT, _NUMBER = "WORLD_SIZE", "RANK"
-"""Variables that `torchrun` sets for the processes that it starts."""
+# `torchrun` sets these two variables for the processes that it starts.
+_WORLD_SIZE_VARIABLE = "WORLD_SIZE"
+_RANK_VARIABLE = "RANK"
 BOARD_VARIABLE = "TAPESTRY_RANKS_FD"
-"""Names memory with a byte for each rank: it tells the process that started the ranks which of them wait for others."""
+"""Holds the descriptor of the *board*, which has a byte for each rank. The process that started the ranks reads it."""
 WAITS = 1
+"""The value of a rank's byte on the board while it waits for other ranks."""
+
 Number = TypeVar("Number", bool, int, float)
 
 
 @contextmanager
 def report_waiting(number: int) -> Generator[None]:
-    """Shows the process that started this rank that the rank waits for others, and does not hang."""
+    """Mark a rank on the board as waiting for others, so that its parent process does not take it to be hanging."""
     board_fd = int(os.environ.get(BOARD_VARIABLE, "-1"))
     if board_fd >= 0:
         os.pwrite(board_fd, bytes([WAITS]), number)
@@ -47,21 +51,27 @@ def report_waiting(number: int) -> Generator[None]:
 
 
 class Ranks:
-    """This process among the ranks. Every rank makes the same calls in the same order."""
+    """One rank's access to the collective operations. Every rank must make the same calls in the same order.
+
+    Args:
+        number: This process's rank, counted from 0.
+        count: The number of ranks.
+        control: A process group for small values on the CPU, or None for a rank that is alone.
+    """
 
     def __init__(self, number: int = 0, count: int = 1, control: ProcessGroup | None = None) -> None:
-        """`control` is a process group for small values on the CPU; None for a rank that is alone."""
         self.number = number
         self.count = count
         self._control = control
 
     @property
     def is_first(self) -> bool:
+        """Whether this is the rank that talks to the node."""
         return self.number == 0
 
     @property
     def is_connected(self) -> bool:
-        """Whether the ranks can still speak to each other: the loop may have destroyed its process group."""
+        """Whether the ranks can still communicate, which ends when the loop destroys its process group."""
         if self._control is None:
             return True
         import torch.distributed as dist
@@ -69,39 +79,39 @@ class Ranks:
         return dist.is_initialized()
 
     def broadcast(self, value: Number) -> Number:
-        """Returns the first rank's value on all ranks."""
+        """Return the first rank's value on all ranks."""
         if self._control is None:
             return value
         import torch
         import torch.distributed as dist
 
-        word = torch.tensor([float(value)], dtype=torch.float64)
+        tensor = torch.tensor([float(value)], dtype=torch.float64)
         with report_waiting(self.number):
-            dist.broadcast(word, 0, group=self._control)
-        return type(value)(word.item())
+            dist.broadcast(tensor, 0, group=self._control)
+        return type(value)(tensor.item())
 
     def total(self, value: int) -> int:
-        """The sum over all ranks."""
+        """Return the sum of a value over all ranks."""
         if self._control is None:
             return value
         import torch
         import torch.distributed as dist
 
-        word = torch.tensor([value], dtype=torch.int64)
+        tensor = torch.tensor([value], dtype=torch.int64)
         with report_waiting(self.number):
-            dist.all_reduce(word, group=self._control)
-        return int(word.item())
+            dist.all_reduce(tensor, group=self._control)
+        return int(tensor.item())
 
     def any(self, *, condition: bool) -> bool:
-        """Whether `condition` holds on at least one rank."""
+        """Return whether a condition is true on at least one rank."""
         return self.total(int(condition)) > 0
 
     def wait(self) -> None:
-        """Waits until all ranks have come here."""
+        """Wait until all ranks have reached this call."""
         self.total(0)
 
     def broadcast_bytes(self, make: Callable[[], bytes]) -> bytes:
-        """Returns on all ranks what `make` returns on the first one; the others do not call it."""
+        """Call `make` on the first rank only, and return its result on all ranks."""
         if self._control is None:
             return make()
         import torch
@@ -109,27 +119,29 @@ class Ranks:
 
         with report_waiting(self.number):  # `make` may wait for the node
             data = make() if self.is_first else b""
+
         size = self.broadcast(len(data))
-        word = torch.frombuffer(bytearray(data), dtype=torch.uint8) if data else torch.empty(size, dtype=torch.uint8)
+        tensor = torch.frombuffer(bytearray(data), dtype=torch.uint8) if data else torch.empty(size, dtype=torch.uint8)
         if size:
-            dist.broadcast(word, 0, group=self._control)
-        return word.numpy().tobytes()
+            dist.broadcast(tensor, 0, group=self._control)
+        return tensor.numpy().tobytes()
 
     def gather(self, data: bytes) -> list[bytes]:
-        """Every rank's data, in the order of the ranks."""
+        """Return every rank's data on all ranks, in the order of the ranks."""
         if self._control is None:
             return [data]
         import torch
         import torch.distributed as dist
 
-        sizes = [self.total(len(data) * (number == self.number)) for number in range(self.count)]
-        words = [torch.empty(max(sizes) + 1, dtype=torch.uint8) for _ in sizes]
-        own = torch.frombuffer(bytearray(data.ljust(max(sizes) + 1)), dtype=torch.uint8)
-        dist.all_gather(words, own, group=self._control)
-        return [word[:size].numpy().tobytes() for word, size in zip(words, sizes, strict=True)]
+        sizes = [self.total(len(data) if number == self.number else 0) for number in range(self.count)]
+        padded_size = max(sizes) + 1  # all tensors must be equally long, and `frombuffer` refuses an empty buffer
+        gathered = [torch.empty(padded_size, dtype=torch.uint8) for _ in sizes]
+        own = torch.frombuffer(bytearray(data.ljust(padded_size)), dtype=torch.uint8)
+        dist.all_gather(gathered, own, group=self._control)
+        return [tensor[:size].numpy().tobytes() for tensor, size in zip(gathered, sizes, strict=True)]
 
     def copy(self, tensors: Iterable[torch.Tensor], source: int = 0) -> None:
-        """Gives all ranks the values of one, by default the first, in place."""
+        """Overwrite tensors on all ranks with their values on the rank `source`."""
         if self.count > 1:
             import torch.distributed as dist
 
@@ -138,28 +150,30 @@ class Ranks:
                     dist.broadcast(tensor, source)
 
     def add_up(self, tensors: Iterable[torch.Tensor]) -> None:
-        """Sums over all ranks, in place."""
+        """Replace each tensor by its sum over all ranks, in place."""
         if self.count > 1:
             import torch.distributed as dist
 
             with report_waiting(self.number):
-                for work in [dist.all_reduce(tensor, async_op=True) for tensor in tensors]:
+                pending = [dist.all_reduce(tensor, async_op=True) for tensor in tensors]
+                for work in pending:
                     assert work is not None, "a rank is in the default group"
                     work.wait()
 
 
 ALONE = Ranks()
+"""The only rank of a trainer with one process."""
 
 
 def discover_ranks() -> Ranks:
-    """This process's place among the ranks that `torchrun`, or a peer, has started and that share a process group.
+    """Return this process's place among the ranks that `torchrun` or `tapestry join` has started.
 
-    Processes without such a group are peers of their own, each with a state folder of its own.
+    Ranks form one peer only if they share a process group. Otherwise each is a peer with a state folder of its own.
 
     Raises:
-        UsageError: the ranks are on several machines, or in several containers.
+        UsageError: The ranks are on several machines, or in several containers.
     """
-    count = int(os.environ.get(_COUNT, "1"))
+    count = int(os.environ.get(_WORLD_SIZE_VARIABLE, "1"))
     if count == 1:
         return ALONE
     import torch.distributed as dist
@@ -170,9 +184,11 @@ def discover_ranks() -> Ranks:
             count,
         )
         return ALONE
-    ranks = create_ranks(int(os.environ[_NUMBER]), count)
+
+    ranks = create_ranks(int(os.environ[_RANK_VARIABLE]), count)
     # Ranks open the first one's files by its process id. Elsewhere, that id would name an unrelated process.
-    if len(set(ranks.gather(_pid_namespace().encode()))) > 1:
+    namespaces = set(ranks.gather(_pid_namespace().encode()))
+    if len(namespaces) > 1:
         raise UsageError(
             "a peer is one machine or container: start the loop in each with `torchrun --standalone`. A job on several "
             "hosts takes part through a gateway, `tapestry join INVITE --cluster DIR` (docs/guides/clusters.md)"
@@ -181,7 +197,7 @@ def discover_ranks() -> Ranks:
 
 
 def _pid_namespace() -> str:
-    """Equal for processes that know each other by the same ids. A launcher such as `srun` does not tell that."""
+    """Return a text that is equal in processes that share process ids. Launchers such as `srun` do not tell this."""
     try:
         return f"{_BOOT_ID.read_text()}{Path('/proc/self/ns/pid').readlink()}"
     except OSError:
@@ -189,11 +205,11 @@ def _pid_namespace() -> str:
 
 
 def create_ranks(number: int, count: int) -> Ranks:
-    """A rank of torch's default process group."""
+    """Create the `Ranks` for one member of torch's default process group. Every rank calls this."""
     if count == 1:
         return ALONE
     import torch.distributed as dist
 
-    control = dist.new_group(backend="gloo", timeout=_PATIENCE)
+    control = dist.new_group(backend="gloo", timeout=_COLLECTIVE_TIMEOUT)
     assert isinstance(control, dist.ProcessGroup), "every rank is in it"
     return Ranks(number, count, control)

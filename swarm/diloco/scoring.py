@@ -1,4 +1,8 @@
-"""Scores a base in the loop's own model, and then restores the model's weights."""
+"""Evaluates a base in the loop's own model, and restores the model's weights afterwards.
+
+`SwarmOptimizer` needs this to vote on the quality of a candidate base, and for `evaluate_base`. Reusing the model saves
+the device memory of a second one.
+"""
 
 import math
 from collections.abc import Callable, Generator, Sequence
@@ -18,48 +22,63 @@ from swarm.vector.grid import Readable
 def temporarily_load(
     model: nn.Module, weights: Sequence[TensorSpan], base_N: Readable, buffers: Buffers | None = None
 ) -> Generator[nn.Module]:
-    """Loads a base into the model, and restores the weights on exit.
+    """Load a base into the model for the duration of a `with` block.
 
     The correction bytes of 24-bit weights stay untouched, because no forward pass reads them. The gradients of such
     weights serve as scratch memory, and may be lost.
     """
-    aside = [_put_aside(place) for place in weights]
+    if buffers is None:
+        buffers = Buffers()
+    backups = [_back_up(span) for span in weights]
     try:
-        put(base_N, [TensorSpan(place.name, place.tensor, place.start, place.stop) for place in weights])
+        without_corrections = [TensorSpan(span.name, span.tensor, span.start, span.stop) for span in weights]
+        put(base_N, without_corrections)
         drop_gathered_weights(model)
-        with (buffers or Buffers()).written():
+        with buffers.temporarily_written():
             yield model
     finally:
         drop_gathered_weights(model)
-        for place, before in zip(weights, aside, strict=True):
-            place.tensor.copy_(before)
+        for span, backup in zip(weights, backups, strict=True):
+            span.tensor.copy_(backup)
 
 
-def scored(
-    number: int,
+def score_candidate(
+    request_number: int,
     candidate: AbstractContextManager[nn.Module],
     score_pieces: Callable[[nn.Module], Sequence[float]] | None,
     score: Callable[[nn.Module], float] | None,
 ) -> Scored:
-    """Answers the node's request for a candidate base's loss. The base is loaded only if the loop can score it."""
-    pieces: tuple[float, ...] = ()
+    """Return the answer to the node's request for the loss of a candidate base.
+
+    Args:
+        request_number: The number of the node's request.
+        candidate: Loads the base into the model. It is entered only if the loop has a way to score it.
+        score_pieces: Returns a loss for each piece of the held-out data. It takes precedence over `score`.
+        score: Returns a single loss.
+    """
+    abstention = Scored(request_number, None)
+    piece_losses: tuple[float, ...] = ()
     if score_pieces is not None:
         with candidate as model:
-            pieces = tuple(score_pieces(model))
-        if not pieces:
-            return Scored(number, None)
-        loss = mean(pieces)
+            piece_losses = tuple(score_pieces(model))
+        if not piece_losses:
+            return abstention
+        loss = mean(piece_losses)
     elif score is not None:
         with candidate as model:
             loss = float(score(model))
     else:
-        return Scored(number, None)
-    return Scored(number, loss, pieces=pieces) if math.isfinite(loss) else Scored(number, None, has_diverged=True)
+        return abstention
+
+    if not math.isfinite(loss):
+        return Scored(request_number, None, has_diverged=True)
+    return Scored(request_number, loss, pieces=piece_losses)
 
 
-def _put_aside(place: TensorSpan) -> Tensor:
-    gradient = place.whole.grad if place.is_corrected else None
-    if gradient is not None and gradient.dtype == place.tensor.dtype:
-        # This takes no memory. Only the built-in trainer has corrections, and it begins each step with new gradients.
-        return gradient.copy_(place.tensor)
-    return place.tensor.to("cpu", copy=True)  # an accelerator may have no room for the model twice
+def _back_up(span: TensorSpan) -> Tensor:
+    """Return a copy of a tensor's current values, without using any more device memory."""
+    gradient = span.whole.grad if span.is_corrected else None
+    if gradient is not None and gradient.dtype == span.tensor.dtype:
+        # Only the built-in trainer has corrections, and it begins each step with new gradients.
+        return gradient.copy_(span.tensor)
+    return span.tensor.to("cpu", copy=True)

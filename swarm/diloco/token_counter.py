@@ -1,4 +1,4 @@
-"""Counts the tokens that a model trains on, for loops that do not say so themselves."""
+"""Counts the tokens that a model trains on, for loops that do not report them, such as Hugging Face's `Trainer`."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -8,42 +8,49 @@ from torch import Tensor, nn
 
 
 class TokenCounter:
-    """Watches a model's forward passes with gradients, so evaluation, sampling and reference passes do not count.
+    """Counts the inputs of a model's forward passes, using hooks.
 
-    Token ids count one each. Other inputs, such as images, count one for each example.
+    Only passes with gradients count, which excludes evaluation, sampling and reference passes. Token ids count one
+    each. Other inputs, such as images, count one for each example.
     """
 
     def __init__(self, model: nn.Module) -> None:
         self._input_name: str = getattr(model, "main_input_name", "input_ids")
-        self._at_model = self._at_embedding = 0
-        uncompiled: Any = torch.compiler.disable  # or each new count would compile the model again
-        self._hooks = [model.register_forward_pre_hook(uncompiled(self._see_model_input), with_kwargs=True)]
+        self._model_tokens = 0
+        self._embedding_tokens = 0
+        uncompiled: Any = torch.compiler.disable  # otherwise, each new count would compile the model again
+        self._hooks = [model.register_forward_pre_hook(uncompiled(self._on_model_input), with_kwargs=True)]
+
         # Trainers with a fused loss bypass the model's own `forward`, but not its embedding.
-        embedding = next((module for module in model.modules() if isinstance(module, nn.Embedding)), None)
-        if embedding is not None and self._input_name == "input_ids":
-            self._hooks.append(embedding.register_forward_pre_hook(uncompiled(self._see_embedding_input)))
+        embeddings = [module for module in model.modules() if isinstance(module, nn.Embedding)]
+        if embeddings and self._input_name == "input_ids":
+            self._hooks.append(embeddings[0].register_forward_pre_hook(uncompiled(self._on_embedding_input)))
 
     def take(self) -> int:
-        """Returns the tokens since the last call."""
-        tokens = self._at_model or self._at_embedding
-        self._at_model = self._at_embedding = 0
+        """Return the number of tokens since the last call."""
+        tokens = self._model_tokens if self._model_tokens else self._embedding_tokens
+        self._model_tokens = 0
+        self._embedding_tokens = 0
         return tokens
 
     def close(self) -> None:
-        """Removes the hooks from the model."""
+        """Remove the hooks from the model."""
         for hook in self._hooks:
             hook.remove()
 
-    def _see_model_input(self, module: nn.Module, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> None:
-        self._at_model += _tokens_in(kwargs.get(self._input_name), *args, *kwargs.values())
+    def _on_model_input(self, module: nn.Module, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> None:
+        self._model_tokens += _count_tokens(kwargs.get(self._input_name), *args, *kwargs.values())
 
-    def _see_embedding_input(self, module: nn.Module, args: tuple[Any, ...]) -> None:
-        self._at_embedding += _tokens_in(*args)
+    def _on_embedding_input(self, module: nn.Module, args: tuple[Any, ...]) -> None:
+        self._embedding_tokens += _count_tokens(*args)
 
 
-def _tokens_in(*inputs: object) -> int:
-    """Counts the first tensor among a pass's inputs."""
-    batch = next((each for each in inputs if isinstance(each, Tensor) and each.ndim), None)
-    if batch is None or not torch.is_grad_enabled():
+def _count_tokens(*inputs: object) -> int:
+    """Return the tokens or examples in the first of a pass's inputs that is a tensor, but not a scalar."""
+    if not torch.is_grad_enabled():
         return 0
-    return batch.numel() if batch.dtype in (torch.int32, torch.int64) else len(batch)
+    for batch in inputs:
+        if isinstance(batch, Tensor) and batch.ndim:
+            holds_token_ids = batch.dtype in (torch.int32, torch.int64)
+            return batch.numel() if holds_token_ids else len(batch)
+    return 0

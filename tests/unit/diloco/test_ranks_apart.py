@@ -17,11 +17,11 @@ from swarm.errors import UsageError
 
 folder, number = Path(sys.argv[1]), int(os.environ["RANK"])
 dist.init_process_group("gloo", f"file://{folder}/store", timedelta(minutes=2), world_size=2, rank=number)
-print(ranks.ranks_here().count)
+print(ranks.discover_ranks().count)
 if number:
     ranks._BOOT_ID = folder / "boot_id"
 try:
-    ranks.ranks_here()
+    ranks.discover_ranks()
 except UsageError as error:
     print(error)
 dist.barrier()

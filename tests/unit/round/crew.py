@@ -88,7 +88,7 @@ def reduce_by_hand(
         bitmap, data = _quantise(open_sums, members[owner], chunk)
         digest = result_digest(bitmap, data)
         if owner in participants:
-            members[owner].delivery.made(chunk, digest)
+            members[owner].delivery.note_mean(chunk, digest)
         results.append(wire.ChunkResult(chunk, bitmap, memoryview(data)))
     decided = decided_on(results, roster)
     applied_N = np.concatenate([RUN.codec.decode(made.data, RUN.grid.length(made.chunk)) for made in results])
@@ -134,7 +134,7 @@ def _pass_on(
     _gather(open_sums, members, group, owner, chunk, counted)
     bitmap, data = _quantise(open_sums, members[owner], chunk)
     if owner in counted:
-        members[owner].delivery.made(chunk, bitmap)
+        members[owner].delivery.note_mean(chunk, bitmap)
     above.add(chunk, set(members[owner].roster.contributors(bitmap)), data)
 
 
