@@ -36,7 +36,7 @@ class Contention:
         self,
         card_bytes: int = 0,
         uuids: Sequence[str] = (),
-        rests_anyway: Callable[[], bool] = lambda: False,
+        is_paused_anyway: Callable[[], bool] = lambda: False,
         root: Path = Path("/"),
     ) -> None:
         """
@@ -51,7 +51,7 @@ class Contention:
         """Whether the trainer has made a step. Until then its libraries still grow, beside torch's memory."""
         self._card_bytes = card_bytes
         self._uuids = uuids
-        self._rests_anyway = rests_anyway
+        self._rests_anyway = is_paused_anyway
         self._root = root
         self._nvml = Nvml(root)
         self._timeouts = 0
@@ -102,10 +102,10 @@ class Contention:
                     cards = self._nvidia_loads(has_trainer=not is_resting)
                 pause_s(_LOOK_EVERY_S)
                 if cards and is_resting:
-                    self.see_at_rest(cards)
+                    self.observe_paused(cards)
                 elif cards:
                     both = before, _reported(reports)
-                    self.see_at_work(cards, [sum(each[path] for path in each.keys() - stale) for each in both])
+                    self.observe_training(cards, [sum(each[path] for path in each.keys() - stale) for each in both])
                 self._looks_due = max(0, self._looks_due - 1)
 
     def _leave_alone(self, *, is_resting: bool) -> None:
@@ -129,7 +129,7 @@ class Contention:
         self.has_stepped = False
         self._usual_bytes = math.inf
 
-    def see_at_rest(self, cards: list[Load]) -> None:
+    def observe_paused(self, cards: list[Load]) -> None:
         used_bytes = sum(card.used_bytes for card in cards)
         self._note(cards, has_grown=False)
         self._forget_trainer()
@@ -140,7 +140,7 @@ class Contention:
         elif not self._was_wanted:
             self._idle_bytes = used_bytes
 
-    def see_at_work(self, cards: list[Load], own_bytes: list[int]) -> None:
+    def observe_training(self, cards: list[Load], own_bytes: list[int]) -> None:
         """`own_bytes` are the reports before and after the look. They may miss a peak, so two looks must agree."""
         used_bytes, card_bytes = sum(card.used_bytes for card in cards), self._card_bytes
         others_bytes, self._last_bytes = max(self._last_bytes, used_bytes - min(own_bytes)), used_bytes - min(own_bytes)

@@ -109,11 +109,11 @@ class PeerInRun:
         return self._shares[0] if self.is_dialable else 0.0
 
     @property
-    def among(self) -> str:
+    def peers_phrase(self) -> str:
         return f"among {self.company.participants} peers, {self.company.dialable} of them dialable"
 
     @property
-    def once(self) -> str:
+    def first_day_note(self) -> str:
         """Goes on from a day's sentence, in a run with frozen weights."""
         size_bytes = self.choices.has_trainer * self.charter.model.adapter.frozen_bytes
         return (

@@ -38,7 +38,7 @@ PROBE = (sys.executable, "-P", "-m", "peers.machine.device")
 class StartAttempts:
     """The attempts to start an accelerator."""
 
-    came: SandboxResult
+    result: SandboxResult
     """At the highest level that worked; without a sandbox if none did."""
     refused: SandboxResult | None = None
     """The failure one level higher; None if the host has no higher level."""
@@ -73,7 +73,7 @@ def find(
     if choice == "auto" and here is None:
         return _cpu_by_default(root)
     hide_integrated(root)
-    came = attempt(choice) if attempt else start(choice, tuple(shown)).came
+    came = attempt(choice) if attempt else start(choice, tuple(shown)).result
     if came.code == 0:
         return _described(came)
     if choice == "auto" and here is not None and here.is_integrated:
@@ -100,8 +100,8 @@ def start(choice: DeviceChoice, shown: tuple[Path, ...]) -> StartAttempts:
             found = _started[choice, shown] = _try_levels(choice, shown)
         finally:
             notice.cancel()
-        if found.came.code == 0:
-            _started[_described(found.came).kind, shown] = found
+        if found.result.code == 0:
+            _started[_described(found.result).kind, shown] = found
     return _started[choice, shown]
 
 

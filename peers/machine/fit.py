@@ -68,7 +68,7 @@ def compare(needs: Needs, room: Resources) -> tuple[Comparison, ...]:
         found.append(Comparison("disk", needs.disk_bytes, room.disk_bytes, remedy))
     if room.link_bps is not None:
         remedy = "try again while nothing else uses the link, or take part where it is faster"
-        found.append(Comparison(LINK, needs.least_link_bps, room.link_bps, remedy))
+        found.append(Comparison(LINK, needs.min_link_bps, room.link_bps, remedy))
     return tuple(found)
 
 
@@ -151,8 +151,8 @@ def check_fit(charter: Path, planned: PlannedPeer) -> list[str]:
         return []  # the node reports the error
     _check_memory_mode(rules, planned.choices)
     needs = planned.needs(rules)
-    if 0 < planned.upload_bps < needs.least_link_bps:
-        least = format_mbit_s(needs.least_link_bps)
+    if 0 < planned.upload_bps < needs.min_link_bps:
+        least = format_mbit_s(needs.min_link_bps)
         raise UsageError(f"--upload-limit: rounds do not wait for a peer that sends less than {least}")
     found = compare(needs, planned.room)
     if planned.is_returning:

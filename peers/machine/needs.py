@@ -60,7 +60,7 @@ class Needs:
     """In the state folder, once the run is under way; without what grows for good (`daily.py`)."""
     round_bytes: int
     """Sent in each round among equal genesis peers; about as many are received."""
-    least_link_bps: float
+    min_link_bps: float
     """Rounds do not wait for a peer whose link is slower."""
     frozen: FrozenFormat | None = None
     """The form of the frozen weights that these figures are for, if the peer trains an adapter."""
@@ -98,7 +98,7 @@ def needs_of(charter: Charter, choices: TrainerSetup = _ON_A_CPU) -> Needs:
         accelerator_bytes=trainer.accelerator_bytes,
         disk_bytes=_saved_bytes(charter, choices, memory_mode) + vectors.file_bytes,
         round_bytes=round_bytes,
-        least_link_bps=rule.slowest_bps / _PATIENCE or 8 * round_bytes / rule.ceiling_s,
+        min_link_bps=rule.slowest_bps / _PATIENCE or 8 * round_bytes / rule.ceiling_s,
         frozen=choose_adapter_layout(charter, choices).form if charter.model.is_adapter and has_trainer else None,
         memory_mode=memory_mode if choices.is_built_in and not charter.model.is_adapter else None,
         placement=placement,

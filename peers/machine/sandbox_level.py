@@ -97,7 +97,7 @@ def choose_level(
     chosen = replace(_for_host(allowed, shown), has_driver=device.kind != "cpu")
     if chosen.has_driver:
         start = discovery.start(device.kind, tuple(shown))
-        level = start.came.isolation
+        level = start.result.isolation
         if start.refused is not None and (level == NONE or not is_enough(level, chosen.level)):
             cause = f'{device.name} does not start at the level "{start.refused.isolation}" ({start.refused.cause})'
             if not is_enough(level, allowed.lowest):

@@ -320,12 +320,12 @@ def _predict_peer(charter: Charter, findings: Found, planned: PlannedPeer) -> tu
 def _describe_traffic(peer: PeerInRun, round_s: float) -> list[str]:
     """Return lines on the bytes of a round, those of a day if the pace is known, and the chunks that the peer owns."""
     sent, received = peer.round_bytes
-    lines = [f"{peer.among}, it sends {format_size(sent)} and receives {format_size(received)} a round"]
+    lines = [f"{peer.peers_phrase}, it sends {format_size(sent)} and receives {format_size(received)} a round"]
 
     if round_s:
         day = peer.daily(round_s)
         voting_day = replace(peer, votes=True).daily(round_s)
-        line = day.sentence + peer.once
+        line = day.sentence + peer.first_day_note
         if voting_day != day:
             line += f"; if it comes to vote, the disk grows by {format_size(voting_day.growth_bytes)}"
         lines.append(line)

@@ -89,7 +89,12 @@ def daily_findings(
         place = PeerInRun(
             charter=charter, company=company, is_dialable=is_dialable, choices=choices, link_bps=link_bps or HOME_BPS
         )
-        found.append(good(check, f"{place.among}, {place.daily(charter.training.round_seconds).sentence}{place.once}"))
+        found.append(
+            good(
+                check,
+                f"{place.peers_phrase}, {place.daily(charter.training.round_seconds).sentence}{place.first_day_note}",
+            )
+        )
     return found
 
 

@@ -38,7 +38,7 @@ def check_accelerator_isolation(choice: DeviceChoice) -> Iterator[Finding]:
     if device.kind == "cpu":
         return
     started = start(device.kind, ())
-    level = started.came.isolation
+    level = started.result.isolation
     consent = "open text goes down to that by itself; other text needs `tapestry join --sandbox none`"
     if started.refused is not None:
         found = f'{device.name} starts only at "{level}" ({started.refused.cause})'

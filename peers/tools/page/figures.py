@@ -150,7 +150,7 @@ def figures_of(
     better = (Loss(*point) for point in sums.points if is_over and (point.round, point.loss) == curve.better)
     needs = needs_of(charter, TrainerSetup(on_accelerator=True, memory_mode="lean"))
     text_bytes = min(sum(each.bytes for each in charter.data.corpora), round(DEFAULT_DISK_GB * 1e9))
-    machine = Machine(needs.accelerator_bytes, needs.memory_bytes, needs.disk_bytes + text_bytes, needs.least_link_bps)
+    machine = Machine(needs.accelerator_bytes, needs.memory_bytes, needs.disk_bytes + text_bytes, needs.min_link_bps)
     return Figures(
         run_id=rules.run_id,
         name=printable(charter.run.name),

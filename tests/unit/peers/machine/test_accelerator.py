@@ -154,7 +154,7 @@ def test_the_attempt_is_made_with_this_machines_torch(tmp_path: Path) -> None:
         pytest.skip("a machine without an accelerator shows what a refusal looks like")
     with pytest.raises(AcceleratorError, match=r"torch is built for the CPU only|NVIDIA|CUDA"):
         find("cuda", [tmp_path])
-    came = discovery.start("cuda", (tmp_path,)).came
+    came = discovery.start("cuda", (tmp_path,)).result
     assert (came.isolation, came.code) == (levels.NONE, 1), "the last attempt has no sandbox"
 
 

@@ -31,9 +31,9 @@ class Pc:
         for _ in range(looks):
             self.now_s += 1
             if own is None:
-                self.seen.see_at_rest(cards)
+                self.seen.observe_paused(cards)
             else:
-                self.seen.see_at_work(cards, [own * MIB] * 2)
+                self.seen.observe_training(cards, [own * MIB] * 2)
         return bool(self.seen.reason)
 
 
@@ -123,7 +123,7 @@ def test_a_laptop_rests_on_battery_and_leaves_its_card_alone(nvml: SimulatedNvml
 def test_a_game_that_began_during_a_pause_is_seen_before_a_trainer_starts(nvml: SimulatedNvml, tmp_path: Path) -> None:
     nvml.show(NvmlCard(game_percent=90))
     is_paused = Mock(return_value=True)
-    seen = Contention(CARD, rests_anyway=is_paused, root=tmp_path)
+    seen = Contention(CARD, is_paused_anyway=is_paused, root=tmp_path)
 
     def script() -> Iterator[None]:
         yield from [None] * 10
