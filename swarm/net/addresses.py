@@ -1,4 +1,7 @@
-"""Parses addresses that people type, with py-multiaddr, and explains what is wrong with them."""
+"""Parses the network addresses that people type, explains what is wrong with them, and tells how far they reach.
+
+Addresses are libp2p multiaddrs, such as `/ip4/203.0.113.7/tcp/31337/p2p/<peer id>`.
+"""
 
 import ipaddress
 import re
@@ -17,7 +20,7 @@ _EXAMPLE = "/ip4/203.0.113.7/tcp/31337/p2p/12D3KooW..."
 
 
 def parse_join_address(text: str) -> Multiaddr:
-    """An address to join: host, port and the peer id that must answer there. Raises UsageError."""
+    """Parse an address to join, which must name a host, a port and the peer that answers there. Raises UsageError."""
     address = _parse(text, _EXAMPLE)
     try:
         peer_of(address)
@@ -37,7 +40,7 @@ def parse_join_address(text: str) -> Multiaddr:
 
 
 def parse_listen_address(text: str) -> Multiaddr:
-    """An address to listen on. Raises UsageError."""
+    """Parse an address to listen on. Raises UsageError."""
     address = _parse(text, "/ip4/0.0.0.0/tcp/31337")
     names = [protocol.name for protocol in address.protocols()]
     if names[:1] not in (["ip4"], ["ip6"]) or "tcp" not in names or "p2p" in names:
@@ -46,7 +49,7 @@ def parse_listen_address(text: str) -> Multiaddr:
 
 
 def peer_of(address: Multiaddr) -> PeerId:
-    """The peer id an address ends in. Raises ValueError when it names none."""
+    """Return the peer id at the end of an address. Raises ValueError if there is none."""
     parts = list(address.items())
     if not parts or parts[-1][0].name != "p2p":
         raise ValueError("it does not end in /p2p/<peer id>")
@@ -54,46 +57,51 @@ def peer_of(address: Multiaddr) -> PeerId:
 
 
 def host_of(address: Multiaddr) -> str | None:
-    """The IP address in a multiaddr; None if it names a host in another way."""
-    return next((str(value) for protocol, value in address.items() if protocol.name in ("ip4", "ip6")), None)
+    """Return the IP address in a multiaddr, or None if it names its host in another way."""
+    return _first_value(address, ("ip4", "ip6"))
 
 
 def port_of(addresses: Iterable[Multiaddr]) -> int:
-    """The TCP port of the first address that has one; 0 if none has."""
-    ports = (int(str(value)) for address in addresses for protocol, value in address.items() if protocol.name == "tcp")
-    return next(ports, 0)
+    """Return the TCP port of the first address that has one, or 0 if none has."""
+    for address in addresses:
+        port = _first_value(address, ("tcp",))
+        if port is not None:
+            return int(port)
+    return 0
 
 
 def tcp_address(host: str, port: int) -> Multiaddr:
-    """The multiaddr of an IP address and a port."""
-    return Multiaddr(f"/{'ip6' if ':' in host else 'ip4'}/{host}/tcp/{port}")
+    """Return the multiaddr of an IP address and a TCP port."""
+    family = "ip6" if ":" in host else "ip4"
+    return Multiaddr(f"/{family}/{host}/tcp/{port}")
 
 
 class AddressScope(IntEnum):
-    """From which machines an address leads to this one, the widest reach first."""
+    """The machines that can reach this one at an address. A lower value is a wider scope."""
 
     WORLD = 0
     NETWORK = 1
-    """Machines of the same private network."""
+    """Machines in the same private network."""
     CONTAINERS = 2
     """Containers and virtual machines on this machine."""
     LINK = 3
-    """Machines on the same cable or radio, which have to name their network card as well."""
+    """Machines on the same physical link, which also have to name their network interface."""
     MACHINE = 4
     """Only this machine."""
 
 
 def scope_of(address: Multiaddr, bridged: Collection[str] = ()) -> AddressScope:
-    """Which machines could use an address, as far as its host tells.
+    """Return which machines could use an address, judging only by its host.
 
     Args:
-        address: of a peer.
-        bridged: hosts that only this machine's containers reach (`interfaces.bridged_hosts`).
+        address: A peer's address.
+        bridged: The hosts that only this machine's containers can reach (`interfaces.bridged_hosts`).
     """
     host = host_of(address)
-    if host is None:  # a host name
-        names = (str(value) for protocol, value in address.items() if protocol.name in _HOSTS)
-        return AddressScope.MACHINE if next(names, "") == "localhost" else AddressScope.WORLD
+    if host is None:
+        host_name = _first_value(address, _HOSTS)
+        return AddressScope.MACHINE if host_name == "localhost" else AddressScope.WORLD
+
     ip = ipaddress.ip_address(host)
     if ip.is_loopback:
         return AddressScope.MACHINE
@@ -105,19 +113,31 @@ def scope_of(address: Multiaddr, bridged: Collection[str] = ()) -> AddressScope:
 
 
 def widest_first(addresses: Iterable[str], bridged: Collection[str] = ()) -> list[str]:
-    """Multiaddrs in the order in which other machines can use them; `bridged` as for `scope_of`."""
+    """Sort multiaddrs so that those which most machines can use come first. `bridged` is passed to `scope_of`."""
     return sorted(addresses, key=lambda text: scope_of(Multiaddr(text), bridged))
 
 
 def without_peer(text: str) -> str:
-    """The same address without the /p2p part at its end, which is how a dialler wants it."""
+    """Return an address without its trailing /p2p part, which is the form needed for dialling."""
     return _PEER_AT_END.sub("", text)
+
+
+def _first_value(address: Multiaddr, protocols: Collection[str]) -> str | None:
+    """Return the value of the first part of an address that has one of these protocols."""
+    for protocol, value in address.items():
+        if protocol.name in protocols:
+            return str(value)
+    return None
 
 
 def _parse(text: str, example: str) -> Multiaddr:
     try:
         return Multiaddr(text)
     except (MultiaddrError, ValueError) as error:
-        # The error quotes the typed text up to three times, line breaks included.
-        cause = " ".join(getattr(error, "message", str(error)).split()) if "/" in text[1:] else "it has one part"
+        if "/" in text[1:]:
+            # The full error would quote the typed text up to three times, line breaks included.
+            message = getattr(error, "message", str(error))
+            cause = " ".join(message.split())
+        else:
+            cause = "it has one part"
         raise UsageError(f"{text!r} is not a multiaddr ({cause}); it should look like {example}") from None

@@ -1,6 +1,9 @@
-"""The only way to send: a frame needs a permit for its kind and recipient, and is in the ledger before it leaves.
+"""Checks every outgoing frame against its permit, and writes it to the ledger before it leaves.
 
-These classes wrap any transport and any DHT. The gate has decided before whether the bytes may leave.
+These classes wrap any transport and any DHT, and they are the only way in which protocol code can send. They decide
+nothing themselves. The data policy's gate has already decided which kinds of frame may go to which recipients, and has
+stated that in a `Permit`. Because the ledger entry comes first, a crash can leave an entry for a frame that was never
+sent, but never a frame without an entry.
 """
 
 import asyncio
@@ -19,16 +22,16 @@ from swarm.versioning import serialization
 
 _MIN_THROTTLED_BYTES = 16 * 1024
 _BURST_S = 0.5
-"""Seconds of an idle link that may be made up for at once."""
+"""After an idle period, a throttled node may send this many seconds' worth of bytes at once."""
 F = TypeVar("F")
 
 DIRECTORY = "directory"
 """The recipient that the ledger names for announcements."""
 SEND_LIMIT_S = 30.0
-"""A peer that takes longer to read one frame is lost: frames for it must not pile up."""
+"""A peer that takes longer than this to read one frame counts as lost, so that frames for it do not pile up."""
 
 _CHUNK_FRAMES = wire.Part, wire.Sum, wire.ChunkResult
-"""Frames whose bytes stay as they are while a thread encodes them."""
+"""Frames that a worker thread may encode, because their bytes do not change meanwhile."""
 _KIND_OF: dict[type[wire.Frame], Kind] = {
     wire.Hello: Kind.HELLO,
     wire.Part: Kind.UPDATE,
@@ -120,44 +123,52 @@ _KIND_OF: dict[type[wire.Frame], Kind] = {
     wire.ProveHead: Kind.EVIDENCE,
     wire.HeadProof: Kind.EVIDENCE,
 }
+"""The kind of data in each type of frame. Permits allow kinds, and the ledger records them."""
 
 
 class Throttle:
     """A limit on a node's sending rate, set by its operator: a token bucket that all its streams share.
 
-    Only large frames wait for their turn. Votes and questions go at once, and the next large frame waits longer for
-    them.
+    Only large frames wait for their turn. Small ones, such as votes and requests, go at once, and their cost delays
+    the next large frame instead.
     """
 
     def __init__(self, limit_bps: int) -> None:
         self._limit_bps = limit_bps
         self._free_s = 0.0
-        """When the limit allows for all bytes sent so far."""
+        """The time at which all bytes so far would have been sent at the limit."""
 
     async def turn(self, size_bytes: int) -> None:
-        """Waits until `size_bytes` may be sent."""
-        now_s, cost_s = monotonic_s(), 8 * size_bytes / self._limit_bps
+        """Wait until `size_bytes` may be sent."""
+        now_s = monotonic_s()
+        cost_s = 8 * size_bytes / self._limit_bps
         self._free_s = max(now_s - _BURST_S, self._free_s) + cost_s
         if size_bytes < _MIN_THROTTLED_BYTES or self._free_s <= now_s:
             return
+
         try:
             await asyncio.sleep(self._free_s - now_s)
         except asyncio.CancelledError:
-            self._free_s -= cost_s  # nothing was sent
+            self._free_s -= cost_s  # Nothing was sent, so refund the cost.
             raise
 
     def capped(self, rates_bps: tuple[int, int]) -> tuple[int, int]:
-        """The rates that a peer reports: up at most the limit, and the limit for a direction without a measurement."""
+        """Return the upload and download rates that a throttled peer reports, given the measured ones.
+
+        The upload rate never exceeds the limit, and the limit stands in for a rate that has not been measured.
+        """
         up_bps, down_bps = rates_bps
-        return min(up_bps or self._limit_bps, self._limit_bps), down_bps or self._limit_bps
+        up_bps = up_bps or self._limit_bps
+        down_bps = down_bps or self._limit_bps
+        return min(up_bps, self._limit_bps), down_bps
 
 
 class PermitViolationError(AssertionError):
-    """A bug: code tried to send a frame that no permit covers. Nothing was sent."""
+    """Code tried to send a frame that its permit does not cover, which is a bug. Nothing was sent."""
 
 
 class AuditedStream:
-    """A stream of typed frames whose outgoing side is permitted and recorded."""
+    """A stream of typed frames that sends a frame only if a permit covers it and the ledger has recorded it."""
 
     def __init__(
         self,
@@ -168,19 +179,20 @@ class AuditedStream:
         throttle: Throttle | None = None,
     ) -> None:
         self._reads = reads
-        """The newest release whose frames the other end reads: newer fields are left out."""
+        """The newest release whose frames the other end can read. Newer fields are left out of frames."""
         self._stream = stream
         self._throttle = throttle
         self.patience_s: float | None = SEND_LIMIT_S
-        """How long one frame may take to go out; None if other code watches whether the other end is there."""
+        """How long sending one frame may take, or None if other code checks that the other end is still there."""
         self._ledger = ledger
         self._standing = standing
+        """The gate's standing permit, which covers the protocol's own frames."""
         self._relay_region: str | None = getattr(stream, "relay_region", None)  # None without a relay
 
     @property
     def host(self) -> str:
-        """The IP address from which the other end has opened this stream; empty if that is not known."""
-        return getattr(self._stream, "find_host", str)()
+        """The IP address from which the other end opened this stream, or an empty string if it is unknown."""
+        return self._stream.find_host()
 
     @property
     def remote(self) -> PeerId:
@@ -191,29 +203,26 @@ class AuditedStream:
         return self._relay_region is not None
 
     async def send(self, frame: wire.Frame, permit: Permit | None = None) -> None:
-        """Sends one frame under `permit`, or under the gate's standing permit for protocol frames.
+        """Send one frame under `permit`, or by default under the gate's standing permit for protocol frames.
 
         Raises:
-            StreamLostError: the other end is gone, its release does not know this frame, or a relay abroad is in
-                between and the frame must not cross a border.
-            StateError: the ledger cannot be written, so nothing was sent.
-            PermitViolationError: the permit does not cover this frame.
+            StreamLostError: The other end is gone, its release does not know this frame, or the frame must stay in
+                its region and the stream goes through a relay outside it.
+            StateError: The ledger cannot be written, so nothing was sent.
+            PermitViolationError: The permit does not cover this frame.
         """
         permit = permit or self._standing
         kind = _KIND_OF[type(frame)]
         if kind is Kind.CORPUS and Kind.MODEL_FILES in permit.kinds:
-            kind = Kind.MODEL_FILES  # they travel in the same frames as text
-        if not permit.covers(kind, self.remote):
-            raise PermitViolationError(f"permit {permit.id} does not cover {kind} to {self.remote}")
-        if permit.region and self._relay_region not in (None, permit.region):
-            raise StreamLostError(
-                f"{self.remote} is reached through a relay outside region {permit.region}, which {permit.id} stays in"
-            )
-        if serialization.is_newer(serialization.release_of(type(frame)), self._reads):
-            raise StreamLostError(f"{self.remote} runs an older release, which knows no {type(frame).__name__}")
-        payload, digest = await compute(len(frame.data) if isinstance(frame, _CHUNK_FRAMES) else 0, self._encode, frame)
+            kind = Kind.MODEL_FILES  # A model's files travel in the same frames as text.
+        self._check_may_send(frame, kind, permit)
+
+        size_bytes = len(frame.data) if isinstance(frame, _CHUNK_FRAMES) else 0
+        payload, digest = await compute(size_bytes, self._encode, frame)
         if self._throttle is not None:
             await self._throttle.turn(len(payload))
+
+        # The ledger entry comes first: if it cannot be written, the frame does not leave.
         self._ledger.record_digest(self.remote, kind, len(payload), digest.hex(), permit.id)
         try:
             async with asyncio.timeout(self.patience_s):
@@ -222,7 +231,19 @@ class AuditedStream:
             self._stream.close()
             raise StreamLostError(f"{self.remote} took nothing for {self.patience_s or 0:.0f} s") from None
 
+    def _check_may_send(self, frame: wire.Frame, kind: Kind, permit: Permit) -> None:
+        """Raise unless the permit covers the frame and the route that it takes, and the other end can read it."""
+        if not permit.covers(kind, self.remote):
+            raise PermitViolationError(f"permit {permit.id} does not cover {kind} to {self.remote}")
+        if permit.region and self._relay_region not in (None, permit.region):
+            raise StreamLostError(
+                f"{self.remote} is reached through a relay outside region {permit.region}, which {permit.id} stays in"
+            )
+        if serialization.is_newer(serialization.release_of(type(frame)), self._reads):
+            raise StreamLostError(f"{self.remote} runs an older release, which knows no {type(frame).__name__}")
+
     def _encode(self, frame: wire.Frame) -> tuple[bytes, bytes]:
+        """Return a frame's bytes, and their digest for the ledger."""
         payload = wire.encode(frame, self._reads)
         return payload, self._ledger.digest(payload)
 
@@ -231,17 +252,19 @@ class AuditedStream:
     @overload
     async def receive(self, expected: UnionType, max_bytes: int) -> Any: ...
     async def receive(self, expected: Any, max_bytes: int) -> Any:
-        """The next frame as one of `expected`. Raises StreamLostError or ProtocolError.
+        """Receive the next frame, which must be one of the `expected` types. Raises StreamLostError or ProtocolError.
 
-        A field that is a memoryview is good until the next frame is received.
+        A field that is a memoryview is valid only until the next frame is received.
         """
         payload = await self._stream.receive(max_bytes)
-        if (inbox := self._ledger.inbox) is not None:
-            inbox.note(self.remote, payload, await compute(len(payload), self._ledger.digest, payload))
+        inbox = self._ledger.inbox
+        if inbox is not None:
+            digest = await compute(len(payload), self._ledger.digest, payload)
+            inbox.note(self.remote, payload, digest)
         return wire.decode(payload, expected)
 
     def limit_rate(self, bytes_per_s: int | None) -> None:
-        """Sends no faster than this from now on; None: as fast as the link takes it."""
+        """Limit the sending rate from now on, or lift the limit with None."""
         self._stream.limit_rate(bytes_per_s)
 
     def close(self) -> None:
@@ -249,14 +272,17 @@ class AuditedStream:
 
 
 class AuditedTransport:
-    """A transport whose streams are audited; incoming streams are handed over audited too."""
+    """A transport that opens `AuditedStream`s. Handlers of incoming streams wrap theirs with `audit`."""
 
     def __init__(
         self, transport: Transport, ledger: Ledger, standing: Permit, needs: str = "", throttle: Throttle | None = None
     ) -> None:
-        """`needs` is the release whose frames all peers of the run's rounds read.
+        """Wrap a transport.
 
-        `throttle` limits the sending rate of all streams together.
+        Args:
+            standing: The permit for frames that are sent without one of their own.
+            needs: The oldest release that may take part in the run, whose frames every peer can therefore read.
+            throttle: A limit on the sending rate of all streams together.
         """
         self._throttle = throttle
         self._needs = needs or serialization.FIRST_RELEASE
@@ -276,7 +302,7 @@ class AuditedTransport:
 
     @property
     def rates_bps(self) -> tuple[int, int]:
-        """Measured bits per second up and down; 0 while nothing has been measured."""
+        """The measured upload and download rates in bits per second, adjusted to the throttle if there is one."""
         measured = self._transport.rates_bps
         return measured if self._throttle is None else self._throttle.capped(measured)
 
@@ -287,15 +313,15 @@ class AuditedTransport:
         await self._transport.serve(handler)
 
     def audit(self, stream: Stream) -> AuditedStream:
-        said = self._transport.reads(stream.remote)
-        reads = (
-            self._needs if said == serialization.FIRST_RELEASE else said
-        )  # a peer behind a relay has named no release
-        return AuditedStream(stream, self._ledger, self._standing, reads, self._throttle)
+        """Wrap a raw stream, so that its outgoing frames are checked and recorded."""
+        release = self._transport.reads(stream.remote)
+        if release == serialization.FIRST_RELEASE:  # A peer behind a relay has named no release.
+            release = self._needs
+        return AuditedStream(stream, self._ledger, self._standing, release, self._throttle)
 
 
 class AuditedDHT:
-    """A DHT whose announcements are on record."""
+    """A DHT that writes each of this peer's announcements to the ledger before publishing it."""
 
     def __init__(self, dht: DHT, ledger: Ledger, standing: Permit) -> None:
         self._dht = dht
@@ -314,5 +340,5 @@ class AuditedDHT:
 
 
 def is_service(recipient: str) -> bool:
-    """Whether a recipient in the ledger is a service outside the run, and no peer."""
+    """Return whether a recipient in the ledger is a web service outside the run, rather than a peer."""
     return "://" in recipient

@@ -1,4 +1,8 @@
-"""Sends requests to other peers: opens a stream, sends hello and one request, and waits within a time limit."""
+"""Sends requests to other peers.
+
+Every request has a stream of its own. The caller opens it, sends a `Hello` with its passport and then the request, and
+waits for the answer within a time limit. `server.py` is the other end.
+"""
 
 import asyncio
 from collections.abc import Callable, Coroutine
@@ -15,13 +19,19 @@ from swarm.sovereignty.permit import Permit
 
 F = TypeVar("F")
 _STRANGER = wire.Hello("", b"")
+"""The hello of a caller that has no passport."""
 
 
 class Caller:
-    """Opens requests to other peers under a hello; without one, as a stranger."""
+    """Sends requests to other peers, and introduces this peer with a hello on each stream."""
 
     def __init__(self, transport: AuditedTransport, hello: wire.Hello | Callable[[], wire.Hello] = _STRANGER) -> None:
-        """A function as `hello` is called for every stream: a passport may have been renewed."""
+        """Create a caller.
+
+        Args:
+            hello: The hello, or a function that is called for every stream because passports get renewed. Without
+                one, this peer calls as a stranger.
+        """
         self._transport = transport
         self._hello = hello if callable(hello) else lambda: hello
 
@@ -36,18 +46,18 @@ class Caller:
     async def open(
         self, peer: PeerId, request: wire.Frame, limit_s: float, permit: Permit | None = None
     ) -> AuditedStream:
-        """A stream on which `request` was sent, under `permit` if it needs one.
+        """Open a stream and send `request` on it, under `permit` if the request needs one.
 
         Raises:
-            StreamLostError: the peer cannot be reached, or not within `limit_s` seconds.
+            StreamLostError: The peer cannot be reached within `limit_s` seconds.
         """
-        return await self._opened(self._transport.open(peer), peer, request, limit_s, permit)
+        return await self._send_request(self._transport.open(peer), peer, request, limit_s, permit)
 
     async def open_bulk(self, peer: PeerId, request: wire.Frame, limit_s: float) -> AuditedStream:
-        """As `open`, for a request that many bytes follow, in either direction."""
-        return await self._opened(self._transport.open_bulk(peer), peer, request, limit_s)
+        """Like `open`, but for a request that is followed by bulk data in either direction."""
+        return await self._send_request(self._transport.open_bulk(peer), peer, request, limit_s)
 
-    async def _opened(
+    async def _send_request(
         self,
         opening: Coroutine[None, None, AuditedStream],
         peer: PeerId,
@@ -75,11 +85,11 @@ class Caller:
         self, peer: PeerId, request: wire.Frame, expected: UnionType, max_bytes: int, limit_s: float
     ) -> Any: ...
     async def ask(self, peer: PeerId, request: wire.Frame, expected: Any, max_bytes: int, limit_s: float) -> Any:
-        """One answer to one request.
+        """Send one request, and return its one answer.
 
         Raises:
-            StreamLostError: no answer in time, or the peer is gone.
-            ProtocolError: the answer is malformed, or a refusal.
+            StreamLostError: The peer is gone, or does not answer in time.
+            ProtocolError: The answer is malformed, or is a refusal.
         """
         with closing(await self.open(peer, request, limit_s)) as stream:
             try:
@@ -94,7 +104,7 @@ class Caller:
     async def try_ask(
         self, peer: PeerId, request: wire.Frame, expected: type[F], max_bytes: int, limit_s: float
     ) -> F | None:
-        """As `ask`, for a caller that goes on without the answer: None if there is none, or a refusal."""
+        """Like `ask`, but return None instead of raising, for callers that can do without the answer."""
         try:
             return await self.ask(peer, request, expected, max_bytes, limit_s)
         except (StreamLostError, ProtocolError):

@@ -1,8 +1,8 @@
 """Starts and stops p2pd, the libp2p daemon inside hivemind's wheel, as a child that cannot outlive this process.
 
 hivemind's own launcher gives up after 15 s, writes RSA identities and leaves the daemon running when its parent is
-killed. So this module starts the daemon, and hivemind attaches to its control socket (`P2P.replicate`). The socket lies
-in a private folder, because every process that can open it can speak as this peer.
+killed. This module therefore starts the daemon itself, and hivemind only attaches to its control socket. That socket is
+kept in a private folder, because any process that can open it can act as this peer.
 """
 
 import asyncio
@@ -36,13 +36,13 @@ _CONTROL = "control.sock"
 _LOG = "p2pd.log"
 _SETTINGS = "p2pd.json"
 _NO_RELAY = '{"Relay": {"Enabled": false}}'
-"""libp2p's own relay serves strangers. Peers relay for admitted peers only (`relay.py`), with every byte on record."""
+"""Disables libp2p's own relay, which serves strangers. Ours (`nat/relay.py`) checks passports and keeps a ledger."""
 
 T = TypeVar("T")
 
 
 class Daemon:
-    """A running p2pd."""
+    """A running p2pd process, with its control socket and its log."""
 
     def __init__(self, process: subprocess.Popen[bytes], folder: PrivateFolder, log: BinaryIO) -> None:
         self._process = process
@@ -60,10 +60,16 @@ class Daemon:
         announce: Sequence[Multiaddr] = (),
         limit_s: float = START_LIMIT_S,
     ) -> "Daemon":
-        """Starts p2pd, trying again for up to `limit_s`. It tells other daemons `announce`, or else `listen`.
+        """Start p2pd, retrying for up to `limit_s` seconds.
+
+        Args:
+            identity: The peer's key file.
+            listen: The addresses on which the daemon listens.
+            say: Receives a message for the user before each retry.
+            announce: The addresses that the daemon gives to other daemons. The default is `listen`.
 
         Raises:
-            NetworkError: the daemon does not start; the message ends with its log.
+            NetworkError: The daemon does not start. The message ends with its log.
         """
         deadline = monotonic_s() + limit_s
         while True:
@@ -79,6 +85,7 @@ class Daemon:
     async def _try_start(
         cls, identity: Path, listen: Sequence[Multiaddr], announce: Sequence[Multiaddr]
     ) -> tuple["Daemon | None", str]:
+        """Start p2pd once, and return either the ready daemon, or None and the cause of the failure."""
         folder = PrivateFolder()
         (folder.path / _SETTINGS).write_text(_NO_RELAY)
         arguments = [
@@ -94,7 +101,7 @@ class Daemon:
             # By default p2pd cuts back to 256 connections once it has 512, and a leader has one to every peer.
             f"-connLo={MAX_PEERS}",
             f"-connHi={2 * MAX_PEERS}",
-            "-relay=0",  # without this option p2pd uses its own default, not the file
+            "-relay=0",  # Without this option, p2pd uses its own default instead of the settings file.
             "-natPortMap=0",
             "-quic=0",
         ]
@@ -108,19 +115,21 @@ class Daemon:
             log.close()
             folder.remove()
             return None, f"{arguments[0]} cannot be run: {error.strerror}"
+
         daemon = cls(process, folder, log)
         deadline = monotonic_s() + _ATTEMPT_LIMIT_S
         try:
             while monotonic_s() < deadline and process.poll() is None:
-                if "Peer ID:" in daemon._read():
+                if "Peer ID:" in daemon._read_log_tail():  # p2pd prints its id once it is ready.
                     return daemon, ""
                 await asyncio.sleep(_POLL_S)
         except asyncio.CancelledError:
             daemon.stop()
             raise
-        text = daemon.log()
+
+        last_lines = daemon.log()
         daemon.stop()
-        return None, text
+        return None, last_lines
 
     @property
     def pid(self) -> int:
@@ -128,39 +137,44 @@ class Daemon:
 
     @property
     def carried_bytes(self) -> int:
-        """About the bytes sent and received: the daemon reads each once, from the node or the network. 0 if unknown."""
+        """An estimate of the bytes sent and received, or 0 if the system does not report it.
+
+        The daemon reads every byte once, from either the node or the network, so its reads count both directions.
+        """
         try:
             return psutil.Process(self.pid).io_counters().read_chars
-        except (psutil.Error, AttributeError):  # some kernels do not count
+        except (psutil.Error, AttributeError):
             return 0
 
     def log(self) -> str:
-        """The last lines of the daemon's log, joined into one."""
-        lines = self._read().splitlines()
+        """Return the last lines of the daemon's log, joined into one."""
+        lines = self._read_log_tail().splitlines()
         return " | ".join(line.strip() for line in lines[-_LOG_LINES_SHOWN:] if line.strip())
 
-    def _read(self) -> str:
-        """The end of the log. The daemon writes through the same open file, so its position must not move."""
+    def _read_log_tail(self) -> str:
         descriptor = self._log.fileno()
-        begin = max(0, os.fstat(descriptor).st_size - _LOG_BYTES_READ)
-        return os.pread(descriptor, _LOG_BYTES_READ, begin).decode(errors="replace")
+        offset = max(0, os.fstat(descriptor).st_size - _LOG_BYTES_READ)
+        # The daemon writes through the same open file, so reading must not move the file's position.
+        return os.pread(descriptor, _LOG_BYTES_READ, offset).decode(errors="replace")
 
     async def watch(self) -> NoReturn:
-        """Waits until the daemon ends, and raises NetworkError. Other parts of this peer would notice it late."""
-        while (code := self._process.poll()) is None:
+        """Keep the log short, and raise NetworkError as soon as the daemon ends, which other code would notice late."""
+        while self._process.poll() is None:
             trim(self._log.fileno(), _MAX_LOG_BYTES)
             await asyncio.sleep(_WATCH_EVERY_S)
+        code = self._process.returncode
         raise NetworkError(
             f"the libp2p daemon (p2pd) ended with code {code}; its log ends with: {self.log() or 'nothing'}"
         )
 
     async def during(self, work: Coroutine[Any, Any, T]) -> T:
-        """Runs `work`, and returns or raises what it does.
+        """Run `work` while watching the daemon, and return its result.
 
         Raises:
-            NetworkError: the daemon ended first. Without it `work` might wait for ever.
+            NetworkError: The daemon ended first. `work` is then cancelled, because it might wait for ever.
         """
-        working, watching = asyncio.create_task(work), asyncio.create_task(self.watch())
+        working = asyncio.create_task(work)
+        watching = asyncio.create_task(self.watch())
         try:
             await asyncio.wait((working, watching), return_when=asyncio.FIRST_COMPLETED)
             return working.result() if working.done() else watching.result()
@@ -168,6 +182,7 @@ class Daemon:
             await cancel_all(working, watching)
 
     def stop(self) -> None:
+        """Kill the daemon, and remove its socket and log."""
         self._process.kill()
         self._process.wait()
         self._log.close()
@@ -175,7 +190,8 @@ class Daemon:
 
 
 def _binary() -> Path:
-    spec = find_spec("hivemind")  # finds the wheel without importing it
+    """Return the path of p2pd inside hivemind's wheel, without importing hivemind."""
+    spec = find_spec("hivemind")
     path = Path(spec.origin).parent / "hivemind_cli" / "p2pd" if spec and spec.origin else None
     if path is None or not path.is_file():
         raise NetworkError("the p2pd binary is missing: reinstall hivemind from its wheel")

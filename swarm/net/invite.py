@@ -1,19 +1,19 @@
-"""An invite: one string that leads to a run, safe to paste anywhere.
+"""Encodes and decodes invites, the strings with which newcomers find a run.
 
-It is base58 with a checksum (`base58.b58encode_check`) of these bytes:
+An invite is not a secret and proves nothing, because the newcomer checks that the charter it receives has the run's id.
+It consists of these bytes, in base58 with a checksum:
 
     1     the version, which is 1
     32    the run's id
     2 + n for each address: its length, big-endian, and the multiaddr in binary
 
-An invite is no secret and proves nothing: a newcomer checks that the charter has the run's id.
-
-An invitation is for one new member, and is a secret until it is used. These bytes come before those of an invite:
+An invitation additionally admits one new member, so it is a secret until it has been used. It puts these bytes before
+those of an invite:
 
     1     128
     16    the secret
     2     the member's country
-    2 + n the length of its name, and the name in UTF-8
+    2 + n the length of the member's name, and the name in UTF-8
 """
 
 import re
@@ -44,17 +44,17 @@ _MEMBER = struct.Struct(f">c{SECRET_BYTES}s2sH")
 _RUN_ID_BYTES = 32
 _LENGTH = struct.Struct(">H")
 _MIN_LETTERS = 16
-"""A shorter text does not count as an invite that was cut."""
+"""A shorter text is reported as not being an invite at all, rather than as a truncated one."""
 _LOOK_ALIKES = frozenset("0OIl")
 """Letters that base58 does not use."""
 _LETTERS = frozenset(base58.BITCOIN_ALPHABET.decode())
 _SURROUNDING_PUNCTUATION = re.compile(r"^[\W_]+|[\W_]+$")
 _JOIN_LINE = re.compile(r"^\s*(?:.{1,80}:)?\W*tapestry\s+join\s|^\s*.{1,80}:\s")
-"""People copy the whole line that a bootstrap node prints, or keep the name before it."""
+"""Matches what people paste before an invite: a name, or the command that a bootstrap node prints with it."""
 _SOFT_BREAK = re.compile(r"[-=\\](?=\s)")
 """Mail programs and editors end a broken line with one of these."""
 _MAX_HOST_LETTERS = 40
-"""A longer word without a slash counts as an invite, which may be cut. A shorter one counts as a wrong address."""
+"""A longer word without a slash is taken for an invite, possibly truncated, and a shorter one for an address."""
 _QUOTING = ">"
 """Mail programs begin each line of a quoted message with it."""
 
@@ -64,25 +64,27 @@ class Invite:
     """A run's id, and addresses of its peers."""
 
     run_id: str
-    """Hex, as `swarm.charter.signing.run_id` gives it."""
+    """The run's id in hex, as `swarm.charter.signing.run_id` returns it."""
     addresses: tuple[str, ...]
     """Multiaddrs, the best first. Each one ends in its peer's id."""
 
 
 @dataclass(frozen=True)
 class Invitation:
+    """An invite together with the secret that admits one named member."""
+
     invite: Invite
-    """A draft has no run id yet, so another number stands for it."""
+    """The way to the run. A draft charter has no run id yet, so another number takes its place."""
     name: str
     country: str
     secret: bytes = field(repr=False)
 
 
 def encode(invite: Invite | Invitation) -> str:
-    """The invite as one string of letters and digits.
+    """Encode an invite or invitation as one string of letters and digits.
 
     Raises:
-        UsageError: an address cannot be joined, or there are none or too many.
+        UsageError: An address cannot be joined, or there are none or too many.
     """
     pieces: list[bytes] = []
     if isinstance(invite, Invitation):
@@ -101,113 +103,147 @@ def encode(invite: Invite | Invitation) -> str:
 
 
 def decode(text: str) -> Invite:
-    """As `decode_any`, where an invitation is of no use."""
-    if isinstance(found := decode_any(text), Invitation):
+    """Like `decode_any`, but refuse an invitation, for commands that cannot use one."""
+    decoded = decode_any(text)
+    if isinstance(decoded, Invitation):
         raise UsageError(
-            f"this is the invitation of {found.name}, for `tapestry join INVITATION`: that prints the run's invite"
+            f"this is the invitation of {decoded.name}, for `tapestry join INVITATION`: that prints the run's invite"
         )
-    return found
+    return decoded
 
 
 def decode_any(text: str) -> Invite | Invitation:
-    """The invite or invitation in a pasted text. White space, quotes and brackets in or around it do not matter.
+    """Decode the invite or invitation in a pasted text, ignoring white space in it and punctuation around it.
 
     Raises:
-        UsageError: the invite is cut, has a wrong letter or a later version, or the text is no invite.
+        UsageError: The invite is truncated, mistyped or of a later version, or the text is not an invite.
     """
     if len(text) > MAX_LETTERS:
         raise UsageError(f"an invite has at most {MAX_LETTERS:,} letters, not {len(text):,}: paste it alone")
-    # Programs and people put characters into and around an invite.
-    pasted = _JOIN_LINE.sub("", text)
-    invisible = (letter for letter in set(pasted) if letter.isspace() or unicodedata.category(letter) == "Cf")
-    letters = _SURROUNDING_PUNCTUATION.sub(
-        "", _SOFT_BREAK.sub("", pasted).translate(dict.fromkeys(map(ord, (_QUOTING, *invisible))))
-    )
-    strange = set(letters) - _LETTERS
-    if len(letters) < _MIN_LETTERS or strange - _LOOK_ALIKES:
-        raise _not_an_invite(text)
-    if strange:
-        wrong = next(letter for letter in letters if letter in strange)
-        raise UsageError(
-            f"the invite has a wrong letter: {wrong!r} at place {letters.index(wrong) + 1}, and no invite has 0, O, I "
-            "or l; copy it instead of typing it"
-        )
+
+    letters = _clean_pasted(text)
+    _check_letters(letters, text)
     try:
         data = base58.b58decode_check(letters)
     except ValueError:
         raise UsageError(
             "the invite is cut or has a wrong letter: copy it again, from its first letter to its last"
         ) from None
-    if not data.startswith(_INVITATION):
-        return _parse_invite(data, text)
+
+    if data.startswith(_INVITATION):
+        return _parse_invitation(data, text)
+    return _parse_invite(data, text)
+
+
+def _clean_pasted(text: str) -> str:
+    """Remove the characters that people and mail programs put into and around an invite."""
+    pasted = _JOIN_LINE.sub("", text)
+    # Unicode's category Cf holds invisible characters, such as soft hyphens and zero-width spaces.
+    ignored = {letter for letter in set(pasted) if letter.isspace() or unicodedata.category(letter) == "Cf"}
+    ignored.add(_QUOTING)
+
+    unbroken = _SOFT_BREAK.sub("", pasted)
+    letters = "".join(letter for letter in unbroken if letter not in ignored)
+    return _SURROUNDING_PUNCTUATION.sub("", letters)
+
+
+def _check_letters(letters: str, text: str) -> None:
+    """Raise UsageError unless the letters are base58, and point out a look-alike that was probably mistyped."""
+    invalid = set(letters) - _LETTERS
+    if len(letters) < _MIN_LETTERS or invalid - _LOOK_ALIKES:
+        raise _not_an_invite(text)
+    for position, letter in enumerate(letters, start=1):
+        if letter in invalid:
+            raise UsageError(
+                f"the invite has a wrong letter: {letter!r} at place {position}, and no invite has 0, O, I "
+                "or l; copy it instead of typing it"
+            )
+
+
+def _parse_invitation(data: bytes, text: str) -> Invitation:
+    """Parse an invitation's bytes. The pasted `text` is used only for error messages."""
     try:
-        _, secret, code, length = _MEMBER.unpack_from(data)
-        name, country = data[_MEMBER.size :][:length].decode(), code.decode()
+        _, secret, country_bytes, name_length = _MEMBER.unpack_from(data)
+        name_end = _MEMBER.size + name_length
+        name = data[_MEMBER.size : name_end].decode()
+        country = country_bytes.decode()
         check_name("name", name)
     except (struct.error, UnicodeDecodeError, CharterError):
         raise _not_an_invite(text) from None
     if not is_jurisdiction(country):
         raise _not_an_invite(text)
-    return Invitation(_parse_invite(data[_MEMBER.size + length :], text), name, country, secret)
+    return Invitation(_parse_invite(data[name_end:], text), name, country, secret)
 
 
 def _parse_invite(data: bytes, text: str) -> Invite:
-    if data[:1] > bytes((_VERSION,)):
+    """Parse an invite's bytes. The pasted `text` is used only for error messages."""
+    version = data[:1]
+    if version > bytes((_VERSION,)):
         raise UsageError("the invite was made by a later release of Tapestry: upgrade this machine")
-    run_id, rest = data[1 : 1 + _RUN_ID_BYTES], data[1 + _RUN_ID_BYTES :]
+
+    run_id = data[1 : 1 + _RUN_ID_BYTES]
     try:
-        addresses = tuple(_parse_addresses(rest))
+        addresses = tuple(_parse_addresses(data[1 + _RUN_ID_BYTES :]))
     except (ValueError, UsageError):
         addresses = ()
-    if data[:1] != bytes((_VERSION,)) or not 1 <= len(addresses) <= MAX_ADDRESSES:
+    if version != bytes((_VERSION,)) or not 1 <= len(addresses) <= MAX_ADDRESSES:
         raise _not_an_invite(text)
     return Invite(run_id.hex(), addresses)
 
 
 @dataclass(frozen=True)
 class EntryPoints:
-    """Addresses to join through, and the run that an invite among them names."""
+    """The addresses to join through, and the id of their run if it is known."""
 
     run_id: str | None
     addresses: tuple[str, ...]
 
 
 def is_invite(text: str) -> bool:
-    """Whether a text that was given for an address is meant as an invite."""
+    """Return whether a text that was given in place of an address is meant as an invite."""
     return "/" not in text and len(text) > _MAX_HOST_LETTERS
 
 
 def expand_invites(texts: Iterable[str], run_id: str | None = None, *, invite: str | None = None) -> EntryPoints:
-    """Replaces the invites among typed addresses by their addresses. Other texts stay as they are.
+    """Replace each invite in a list of typed addresses by the addresses that it contains.
 
     Args:
-        run_id: the run that the invites must lead to, if it is known.
-        invite: one more text, which must be an invite. Its addresses come first.
+        run_id: The run that the invites must lead to, if it is known.
+        invite: One more text, which must be an invite. Its addresses come first.
 
     Raises:
-        UsageError: an invite is damaged, or leads to another run.
+        UsageError: An invite is damaged, or leads to another run.
     """
+    entries: list[Invite | str] = []
+    if invite is not None:
+        entries.append(decode(invite))
+    for text in texts:
+        entries.append(decode(text) if is_invite(text) else text)
+
     addresses: list[str] = []
-    for each in (*([] if invite is None else [decode(invite)]), *(decode(t) if is_invite(t) else t for t in texts)):
-        if isinstance(each, str):
-            addresses.append(each)
+    for entry in entries:
+        if isinstance(entry, str):
+            addresses.append(entry)
             continue
-        if run_id not in (None, each.run_id):
-            raise UsageError(f"an invite leads to run {each.run_id}, not to run {run_id}: ask for one to that run")
-        run_id = each.run_id
-        addresses += each.addresses
+        if run_id not in (None, entry.run_id):
+            raise UsageError(f"an invite leads to run {entry.run_id}, not to run {run_id}: ask for one to that run")
+        run_id = entry.run_id
+        addresses += entry.addresses
     return EntryPoints(run_id, tuple(dict.fromkeys(addresses)))
 
 
 def _parse_addresses(data: bytes) -> Iterator[str]:
-    """Decodes the addresses. Raises ValueError or UsageError for bytes that are no addresses to join."""
+    """Yield the length-prefixed addresses in `data`. Raises ValueError or UsageError if one cannot be joined."""
     while data:
         if len(data) < _LENGTH.size:
             raise ValueError("a length is cut")
         (length,) = _LENGTH.unpack_from(data)
-        one, data = data[_LENGTH.size : _LENGTH.size + length], data[_LENGTH.size + length :]
-        address = parse_join_address(str(Multiaddr(one)))
-        if address.to_bytes() != one or length > MAX_ADDRESS_BYTES:
+        end = _LENGTH.size + length
+        encoded = data[_LENGTH.size : end]
+        data = data[end:]
+
+        address = parse_join_address(str(Multiaddr(encoded)))
+        if address.to_bytes() != encoded or length > MAX_ADDRESS_BYTES:
             raise ValueError("an address is cut, or too long")
         yield str(address)
 

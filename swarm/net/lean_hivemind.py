@@ -1,7 +1,8 @@
 """Imports hivemind's `P2P` and `DHTProtocol` without torch.
 
-Neither needs torch, but the `__init__` of three packages above them imports it. These three are put off until some
-other code imports hivemind, which then gets all of it, with the same classes as ours.
+Neither class needs torch, but the `__init__.py` files of three packages above them import it. `without_torch` therefore
+puts empty stand-ins for those packages into `sys.modules` while it imports their submodules. If other code imports
+hivemind later, the real `__init__.py` files run inside the same stand-ins, so that code gets the same classes as we do.
 """
 
 import sys
@@ -19,7 +20,7 @@ _FROM_UTILS = {"get_logger": "logging", "MSGPackSerializer": "serializer", "get_
 
 @contextmanager
 def without_torch() -> Generator[None]:
-    """Imports in this block skip the three `__init__` files. Does nothing if hivemind is imported already."""
+    """Skip the three `__init__.py` files for imports in this block, unless hivemind is fully imported already."""
     if "hivemind" in sys.modules:
         yield
         return
@@ -32,8 +33,9 @@ def without_torch() -> Generator[None]:
             if not isinstance(spec.loader, _SamePackage):
                 spec.loader = _SamePackage(sys.modules[name])
                 sys.meta_path.insert(0, spec.loader)
-        for name, module in _FROM_UTILS.items():
-            setattr(sys.modules["hivemind.utils"], name, getattr(import_module(f"hivemind.utils.{module}"), name))
+        for name, module_name in _FROM_UTILS.items():
+            module = import_module(f"hivemind.utils.{module_name}")
+            setattr(sys.modules["hivemind.utils"], name, getattr(module, name))
         yield
     finally:
         for name in _DEFERRED_PACKAGES:
@@ -41,7 +43,7 @@ def without_torch() -> Generator[None]:
 
 
 class _SamePackage(SourceFileLoader):
-    """Makes a later import run `__init__` in the module object that has the loaded submodules as its attributes."""
+    """A finder and loader that makes a later import reuse the stand-in package, which has the loaded submodules."""
 
     def __init__(self, package: ModuleType) -> None:
         super().__init__(package.__name__, str(package.__file__))

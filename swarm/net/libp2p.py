@@ -1,7 +1,10 @@
-"""The transport over libp2p: raw streams through p2pd, reached with hivemind's `P2P`. One of two hivemind adapters.
+"""Implements `Transport` on libp2p, by driving the p2pd daemon through hivemind's `P2P` client.
 
-Streams for many bytes take a lane (`lanes.py`) if the other end can be dialled, directly or by a tunnel through
-a proxy (`tunnels.py`).
+Small messages use libp2p's own streams. Bulk data uses a lane (`tcp/lanes.py`) if the other end can be dialled, either
+directly or by a tunnel through a proxy (`tunnels.py`). Besides the run's protocol, the transport serves two small ones:
+one issues tickets for lanes, and one dials a peer back to test whether it is reachable (`nat/dialback.py`).
+
+This module and `dht/node.py` are the only two adapters to hivemind.
 """
 
 import asyncio
@@ -36,7 +39,9 @@ from swarm.vector.turns import busy_s
 from swarm.versioning import serialization
 
 _CALLS = ("identify", "connect", "list_peers", "disconnect", "stream_open", "stream_handler", "remove_stream_handler")
+"""The methods of hivemind's `ControlClient` that `close_failed_calls` wraps."""
 _opened: ContextVar[list[asyncio.StreamWriter]] = ContextVar("opened")
+"""The connections to p2pd that the current call has opened."""
 _Call = Callable[..., Awaitable[Any]]
 
 
@@ -47,7 +52,7 @@ with without_torch():
     from hivemind.p2p.p2p_daemon_bindings.utils import P2PDaemonError
     from hivemind.utils.multiaddr import Multiaddr as HivemindMultiaddr
 
-# hivemind spells out a peer's id for every stream and call, which takes longer than most of them.
+# hivemind encodes a peer's id in base58 for every stream and call, which often takes longer than the call itself.
 datastructures.base58 = SimpleNamespace(b58encode=lru_cache(wire.MAX_PEERS)(b58encode), b58decode=b58decode)
 
 
@@ -56,7 +61,7 @@ _RELEASES = {
     _FIRST_PROTOCOL if release == serialization.FIRST_RELEASE else f"/tapestry/{release}": release
     for release in reversed(serialization.RELEASES)
 }
-"""Releases by libp2p protocol, newest first. The first protocol that both ends know says which frames may be sent."""
+"""The release of each libp2p protocol name, newest first. Two peers agree on the first name that both know."""
 TICKET_PROTOCOL = "/tapestry/lane/1"
 DIAL_BACK_PROTOCOL = "/tapestry/dial-back/1"
 _CONNECT_LIMIT_S = 10.0
@@ -77,7 +82,7 @@ _GONE = (OSError, asyncio.IncompleteReadError, P2PDaemonError, RuntimeError)
 
 
 class LibP2PTransport:
-    """Streams to peers by id. p2pd finds their addresses, or `connect` gets them from its caller."""
+    """Opens and accepts streams by peer id. Addresses come from p2pd's own search, or from a call to `connect`."""
 
     def __init__(self, p2p: P2P, port: Port, say: Callable[[str], None]) -> None:
         self.p2p = p2p
@@ -88,18 +93,20 @@ class LibP2PTransport:
         self.lanes = Lanes()
         self.tunnels = Tunnels(self)
         self._tickets: dict[PeerId, Ticket] = {}
+        """The last ticket of each peer that worked, for opening further lanes."""
         self._no_lane_until_s: dict[PeerId, float] = {}
         self._reads: dict[PeerId, str] = {}
+        """The newest release whose frames each peer can read."""
         self._dialling_back = 0
         assert p2p.peer_id is not None, "an attached P2P knows its id"
         self.peer_id = PeerId(p2p.peer_id.to_base58())
 
     @classmethod
     async def attach(cls, control: Path, port: Port, say: Callable[[str], None]) -> "LibP2PTransport":
-        """Attaches to a running daemon's control socket, and serves the port.
+        """Attach to a running daemon's control socket, and start serving the node's port.
 
         Raises:
-            NetworkError: the daemon does not answer, because it has ended since it started.
+            NetworkError: The daemon does not answer, because it has ended since it started.
         """
         try:
             p2p = await P2P.replicate(HivemindMultiaddr(f"/unix{control}"))
@@ -115,13 +122,13 @@ class LibP2PTransport:
         return transport
 
     async def addresses(self) -> tuple[Multiaddr, ...]:
-        """The addresses others can dial, each ending in /p2p/<peer id>."""
-        own = Multiaddr(f"/p2p/{self.peer_id}")
-        return tuple(tcp_address(*each).encapsulate(own) for each in self.port.addresses())
+        """Return the addresses that others can dial, each ending in /p2p/<peer id>."""
+        suffix = Multiaddr(f"/p2p/{self.peer_id}")
+        return tuple(tcp_address(host, port).encapsulate(suffix) for host, port in self.port.addresses())
 
     @property
     def proxy(self) -> str:
-        """HOST:PORT of the proxy while this machine depends on it; else empty."""
+        """The proxy's HOST:PORT while this machine depends on one, and otherwise an empty string."""
         return self.tunnels.proxy
 
     @property
@@ -135,17 +142,17 @@ class LibP2PTransport:
         return self.tunnels.forwarders
 
     def obstacle(self, addresses: Sequence[Multiaddr]) -> str:
-        """Why the proxy gives no way to these peers, with the remedy; empty if it was not asked."""
+        """Explain why the proxy does not reach these addresses and what to do, or return "" if it was not tried."""
         return self.tunnels.obstacle([peer_of(address) for address in addresses])
 
     async def connect(self, addresses: Sequence[Multiaddr]) -> None:
-        """Connects to one peer at the given addresses, through a proxy if need be. Raises StreamLostError."""
+        """Connect to one peer at the given addresses, through a proxy if necessary. Raises StreamLostError."""
         await self.tunnels.connect(addresses)
 
     async def dial(self, addresses: Sequence[Multiaddr], limit_s: float = _CONNECT_LIMIT_S) -> None:
-        """Has the daemon dial one peer. Raises StreamLostError.
+        """Have the daemon dial one peer directly. Raises StreamLostError.
 
-        IPv4 gets a head start. A dial-back tests the family of the connection, and many peers have no IPv6.
+        IPv4 is tried first, because a dial-back tests only the IP version of the connection, and many peers lack IPv6.
         """
         texts = [str(address) for address in addresses]
         ipv4 = [text.replace("/dns/", "/dns4/") for text in texts if not text.startswith(("/ip6/", "/dns6/"))]
@@ -174,46 +181,59 @@ class LibP2PTransport:
             )
         except _GONE as error:
             raise StreamLostError(f"{peer} cannot be reached: {_one_line(error)}") from None
-        self._heard(peer, info)
+        self._note_release(peer, info)
         return LibP2PStream(peer, reader, writer)
 
     def reads(self, peer: PeerId) -> str:
         return self._reads.get(peer, serialization.FIRST_RELEASE)
 
-    def _heard(self, peer: PeerId, info: StreamInfo) -> None:
-        """Notes which release a peer reads, by the protocol that libp2p has agreed on."""
+    def _note_release(self, peer: PeerId, info: StreamInfo) -> None:
+        """Remember which release a peer reads, as shown by the protocol that libp2p negotiated for a stream."""
         self._reads.pop(peer, None)
         self._reads[peer] = _RELEASES[info.proto]
         if len(self._reads) > _MAX_KNOWN:
             del self._reads[next(iter(self._reads))]
 
     async def open_bulk(self, peer: PeerId) -> Stream:
+        """Open a lane to a peer, or fall back to a libp2p stream if none can be opened."""
         if monotonic_s() < self._no_lane_until_s.get(peer, 0.0):
             return await self.open(peer)
         await self.tunnels.require(peer)
-        kept, has_door = self._tickets.pop(peer, None), False
-        for ticket in (kept, None) if kept is not None else (None,):  # a fresh ticket if the kept one fails
-            current = ticket or await self._ask_ticket(peer)
-            has_door = bool(current.addresses)
-            try:
-                if peer in self.tunnels.open:
-                    lane = self.lanes.again(peer) or await self.lanes.dial_by(
-                        self.tunnels.open_another(peer), peer, current
-                    )
-                else:
-                    lane = await self.lanes.dial(peer, current)
-            except StreamLostError:
-                continue
-            self._tickets[peer] = current
-            if len(self._tickets) > _MAX_TICKETS:
-                del self._tickets[next(iter(self._tickets))]
+
+        cached_ticket = self._tickets.pop(peer, None)
+        if cached_ticket is not None:
+            lane = await self._try_lane(peer, cached_ticket)
+            if lane is not None:
+                return lane
+
+        ticket = await self._ask_ticket(peer)
+        lane = await self._try_lane(peer, ticket)
+        if lane is not None:
             return lane
-        if has_door:  # bootstrap nodes of earlier releases have no lanes
+
+        if ticket.addresses:  # Bootstrap nodes of earlier releases offer no lanes, which deserves no message.
             self._log(f"no direct lane to {peer}: its parts go over libp2p, at several times the processor time")
         now_s = monotonic_s()
-        self._no_lane_until_s = {each: at_s for each, at_s in self._no_lane_until_s.items() if at_s > now_s}
+        self._no_lane_until_s = {other: until_s for other, until_s in self._no_lane_until_s.items() if until_s > now_s}
         self._no_lane_until_s[peer] = now_s + _NO_LANE_S
         return await self.open(peer)
+
+    async def _try_lane(self, peer: PeerId, ticket: Ticket) -> Stream | None:
+        """Open a lane with a ticket, and keep the ticket for next time. Return None if that fails."""
+        try:
+            if peer in self.tunnels.open:
+                lane = self.lanes.reuse_idle(peer)
+                if lane is None:
+                    lane = await self.lanes.dial_by(self.tunnels.open_another(peer), peer, ticket)
+            else:
+                lane = await self.lanes.dial(peer, ticket)
+        except StreamLostError:
+            return None
+
+        self._tickets[peer] = ticket
+        if len(self._tickets) > _MAX_TICKETS:
+            del self._tickets[next(iter(self._tickets))]
+        return lane
 
     @property
     def rates_bps(self) -> tuple[int, int]:
@@ -223,7 +243,7 @@ class LibP2PTransport:
         await self.lanes.meter.measure(monotonic_s, busy_s)
 
     async def _call(self, peer: PeerId, protocol: str) -> closing[LibP2PStream]:
-        """A stream of one of the small protocols beside the run's, for a `with` block."""
+        """Open a stream of the ticket or dial-back protocol, for use in a `with` block."""
         _, reader, writer = await self.p2p.call_binary_stream_handler(libp2p_id(peer), protocol)
         return closing(LibP2PStream(peer, reader, writer))
 
@@ -236,42 +256,52 @@ class LibP2PTransport:
             raise StreamLostError(f"{peer} cannot be reached: {_one_line(error)}") from None
 
     async def _give_ticket(self, info: StreamInfo, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Answer a request for a ticket, listing the outside addresses before this machine's own."""
         with _accepted(info, reader, writer) as stream, suppress(StreamLostError):
             outside = [(str(address).split("/")[2], port_of([address])) for address in self.outside]
             ticket = self.lanes.ticket_for(stream.remote, (*outside, *self.port.addresses()))
             await stream.send(serialization.to_msgpack(ticket))
 
     async def is_connected(self, peer: PeerId) -> bool:
-        """Whether the daemon has a connection to a peer, so that streams need no dialling."""
-        return any(found.peer_id.to_base58() == peer for found in await self.p2p.list_peers())
+        """Return whether the daemon has a connection to a peer, so that streams need no dialling."""
+        return any(info.peer_id.to_base58() == peer for info in await self.p2p.list_peers())
 
     async def connected(self) -> dict[PeerId, bool]:
-        """For each connected peer, whether it is on another machine. Empty if the daemon has ended."""
-        own, found = all_own_hosts(), dict[PeerId, bool]()
+        """Return the connected peers, each with whether it is on another machine. A dead daemon contributes none."""
+        own_hosts = all_own_hosts()
+        is_remote: dict[PeerId, bool] = {}
         with suppress(*_GONE):
-            for each in await self.p2p.list_peers():
-                host = self.port.remote_host(Multiaddr(str(each.addrs[0]))) or ""
-                found[PeerId(each.peer_id.to_base58())] = host not in own and not host.startswith("127.")
-        return found | dict.fromkeys(self.tunnelled, True)  # the daemon sees tunnels on loopback
+            for info in await self.p2p.list_peers():
+                host = self.port.remote_host(Multiaddr(str(info.addrs[0]))) or ""
+                is_remote[PeerId(info.peer_id.to_base58())] = host not in own_hosts and not host.startswith("127.")
+        # To the daemon, tunnelled peers seem to be on loopback.
+        return is_remote | dict.fromkeys(self.tunnelled, True)
 
     def reuse_lane(self, peer: PeerId) -> Stream | None:
-        return self.lanes.again(peer)
+        """Return a lane on an idle connection to a peer, or None if there is none."""
+        return self.lanes.reuse_idle(peer)
 
     async def punch(self, arrange: Arrange, host: str) -> Stream:
-        """A lane to the other end of a relayed stream, through both routers. Raises StreamLostError."""
+        """Open a lane to the other end of a relayed stream by hole punching. Raises StreamLostError."""
         return await open_lane(self.lanes, arrange, host)
 
     async def answer_punch(self, circuit: Circuit, host: str) -> None:
-        """The other side of `punch`. Raises StreamLostError."""
+        """Play the answering side of `punch`. Raises StreamLostError."""
         await give_lane(self.lanes, circuit, host)
 
     async def ask_dial_back(self, peer: PeerId, ports: Sequence[int] = ()) -> DialledBack:
-        """Asks a peer whether it can dial this one. `ports` are ports of a router that lead to this peer.
+        """Ask a peer whether it can dial this one.
 
-        Raises StreamLostError if there is no answer.
+        Args:
+            ports: A router's ports that lead to this peer. They are tried in addition to the node's own.
+
+        Raises:
+            StreamLostError: The peer does not answer.
         """
-        asked = tuple(dict.fromkeys((*ports, *(port for _, port in self.port.addresses()))))[:MAX_PORTS]
-        question = AskDialBack(asked, self.lanes.ticket_for(peer, [("", port) for port in asked]))
+        own_ports = [port for _, port in self.port.addresses()]
+        asked_ports = tuple(dict.fromkeys((*ports, *own_ports)))[:MAX_PORTS]
+        ticket = self.lanes.ticket_for(peer, [("", port) for port in asked_ports])
+        question = AskDialBack(asked_ports, ticket)
         try:
             async with asyncio.timeout(_DIAL_BACK_LIMIT_S):
                 with await self._call(peer, DIAL_BACK_PROTOCOL) as stream:
@@ -283,31 +313,36 @@ class LibP2PTransport:
             raise StreamLostError(f"{peer} does not dial back: {_one_line(error)}") from None
 
     def _host_of(self, peer: PeerId, info: StreamInfo) -> str:
-        """The IP address of an incoming stream; empty over a relay or a tunnel, whose host is the wrong one."""
-        is_indirect = "p2p-circuit" in (seen := str(info.addr)) or peer in self.tunnels.open
-        return "" if is_indirect else self.port.remote_host(Multiaddr(seen)) or ""
+        """Return the IP address of an incoming stream, or "" if a relay or tunnel hides the peer's true address."""
+        address = str(info.addr)
+        if "p2p-circuit" in address or peer in self.tunnels.open:
+            return ""
+        return self.port.remote_host(Multiaddr(address)) or ""
 
     async def _dial_back(self, info: StreamInfo, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Answer `ask_dial_back`. Only the host that asked is dialled, so nobody can aim this node at another."""
         with _accepted(info, reader, writer) as stream, suppress(StreamLostError, ProtocolError, TimeoutError):
-            if not (host := self._host_of(stream.remote, info)) or self._dialling_back >= _MAX_DIALLING_BACK:
+            host = self._host_of(stream.remote, info)
+            if not host or self._dialling_back >= _MAX_DIALLING_BACK:
                 return
+
             self._dialling_back += 1
             try:
                 async with asyncio.timeout(_DIAL_BACK_LIMIT_S):
-                    asked = wire.decode(await stream.receive(MAX_QUESTION_BYTES), AskDialBack)
-                    asked.check()
-                    lane, *libp2p = await asyncio.gather(
-                        self.lanes.answers(stream.remote, asked.lane, host),
-                        *(answers_libp2p(host, port) for port in asked.ports),
+                    question = wire.decode(await stream.receive(MAX_QUESTION_BYTES), AskDialBack)
+                    question.check()
+                    has_lane, *has_libp2p = await asyncio.gather(
+                        self.lanes.answers(stream.remote, question.lane, host),
+                        *(answers_libp2p(host, port) for port in question.ports),
                     )
-                    await stream.send(serialization.to_msgpack(DialledBack(host, any(libp2p), lane)))
+                    await stream.send(serialization.to_msgpack(DialledBack(host, any(has_libp2p), has_lane)))
             finally:
                 self._dialling_back -= 1
 
     async def serve(self, handler: StreamHandler) -> None:
         async def accept(info: StreamInfo, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             with _accepted(info, reader, writer) as stream:
-                self._heard(stream.remote, info)
+                self._note_release(stream.remote, info)
                 stream.find_host = partial(self._host_of, stream.remote, info)
                 await handler(stream)
 
@@ -322,24 +357,24 @@ class LibP2PTransport:
 
 
 def _accepted(info: StreamInfo, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> closing[LibP2PStream]:
-    """An incoming stream, for a `with` block."""
+    """Wrap an incoming libp2p connection as a stream, for use in a `with` block."""
     return closing(LibP2PStream(PeerId(info.peer_id.to_base58()), reader, writer))
 
 
 def _one_line(error: BaseException) -> str:
-    """The error's message in one line. p2pd's own messages have several lines, with the cause in the last one."""
+    """Return an error's message in one line. A long one keeps its end, which is where p2pd puts the cause."""
     text = " ".join(str(error).split()) or type(error).__name__
     return text if len(text) <= _MAX_CAUSE_LETTERS else f"...{text[-_MAX_CAUSE_LETTERS:]}"
 
 
 def close_failed_calls(control: Any) -> None:
-    """Makes a `ControlClient` close a call's own connection to p2pd if the call fails or is cancelled.
+    """Patch hivemind's `ControlClient`, so that a call that fails or is cancelled closes its connection to p2pd.
 
     hivemind leaves that to the garbage collector.
     """
     connect = control.daemon_connector.open_connection
 
-    async def noting() -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    async def connect_and_track() -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         reader, writer = await connect()
         _opened.get([]).append(writer)
         return reader, writer
@@ -356,6 +391,6 @@ def close_failed_calls(control: Any) -> None:
         finally:
             writers.clear()
 
-    control.daemon_connector.open_connection = noting
+    control.daemon_connector.open_connection = connect_and_track
     for name in _CALLS:
         setattr(control, name, partial(guarded, getattr(control, name)))

@@ -1,4 +1,4 @@
-"""Length-prefixed frames on one libp2p stream, which is a local connection to p2pd."""
+"""Sends and receives length-prefixed frames on one libp2p stream, which to this process is a local socket to p2pd."""
 
 import asyncio
 import struct
@@ -17,14 +17,17 @@ _GONE = (OSError, RuntimeError)
 
 
 class LibP2PStream:
+    """A `swarm.net.transport.Stream` that p2pd carries to another peer."""
+
     def __init__(self, remote: PeerId, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Takes the connection over: the reader and the writer must not be used any more."""
+        """Take over a connection to p2pd. The caller must not use the reader or the writer afterwards."""
         self.remote = remote
-        self.find_host: Callable[[], str] = str
-        """Called only for joins, since parsing an address takes longer than most requests."""
-        self._writer = writer  # kept, because a writer that is dropped closes its transport
+        self.find_host: Callable[[], str] = lambda: ""
+        """Looks up the other end's IP address on demand, because parsing it takes longer than most requests."""
+        self._writer = writer  # A writer that is garbage-collected would close its transport.
         self._pipe = take_over(reader, writer)
         self._has_sent_last = False
+        """Whether this end has sent a frame since it last began to receive one."""
         self._lingering: asyncio.Task[None] | None = None
 
     async def send(self, frame: bytes) -> None:
@@ -47,12 +50,12 @@ class LibP2PStream:
             raise StreamLostError(f"stream from {self.remote} ended: {type(error).__name__}") from None
 
     def limit_rate(self, bytes_per_s: int | None) -> None:
-        """Does nothing, because the daemon's connection carries all streams to a peer."""
+        """Do nothing, because all streams to a peer share one of the daemon's connections."""
 
     def close(self) -> None:
-        """After a frame, gives the other end a moment to close first.
+        """Close the stream. If this end has just sent a frame, first give the other end a moment to close.
 
-        p2pd may reset a stream while it closes it, and the other daemon then drops what it has not passed on yet.
+        p2pd may reset a stream while closing it, and the other daemon then drops what it has not delivered yet.
         """
         if self._lingering is not None:
             return
@@ -73,7 +76,9 @@ class LibP2PStream:
 
 
 def _is_stopping() -> bool:
-    """Whether the loop may end before a new task has run."""
-    with suppress(RuntimeError):  # the garbage collector closes a coroutine without a loop
-        return (task := asyncio.current_task()) is None or task.cancelling() > 0
-    return True
+    """Return whether the event loop may end before a new task gets to run."""
+    try:
+        task = asyncio.current_task()
+    except RuntimeError:  # The garbage collector can close a coroutine when there is no loop.
+        return True
+    return task is None or task.cancelling() > 0

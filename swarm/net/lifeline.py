@@ -1,4 +1,4 @@
-"""Ends child processes together with their parent, even if the parent is killed."""
+"""Makes child processes end with their parent, even if the parent is killed, and leaves stop signals to the parent."""
 
 import os
 import signal
@@ -9,7 +9,10 @@ from swarm.sandbox import kernel
 
 
 def tie_to_parent() -> Callable[[], None] | None:
-    """For `subprocess.Popen(preexec_fn=...)`: the child dies with its parent and ignores the terminal (Linux)."""
+    """Return a `preexec_fn` for `Popen` that detaches the child from the terminal and kills it when its parent ends.
+
+    This works only on Linux, so the result is None elsewhere.
+    """
     if sys.platform != "linux":
         return None
 
@@ -21,19 +24,19 @@ def tie_to_parent() -> Callable[[], None] | None:
 
 
 def die_with_parent(parent_pid: int) -> None:
-    """From now on this process is killed when its parent ends (Linux); at once if it has ended already."""
+    """Have this process killed when its parent ends (on Linux), and exit at once if the parent has ended already."""
     kernel.die_with_parent()
     if os.getppid() != parent_pid:
         os._exit(1)
 
 
 def ignore_terminal_signals() -> None:
-    """Ignores Ctrl+C and a hang-up, which reach every process of a terminal: the one that talks to the user acts."""
+    """Ignore Ctrl+C and hang-ups. They reach all of a terminal's processes, but only the user's command should act."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
 
 
 def ignore_stop_signals() -> None:
-    """Also ignores SIGTERM, which service managers send to every process: the parent ends this process."""
+    """Ignore terminal signals and SIGTERM, which service managers send to every process. The parent ends this one."""
     ignore_terminal_signals()
     signal.signal(signal.SIGTERM, signal.SIG_IGN)

@@ -1,8 +1,10 @@
-"""Measures a newcomer's link before a run relies on it: the newcomer and a node exchange a few megabytes at most.
+"""Measures a newcomer's link before a run relies on it, by exchanging a few megabytes with a node.
 
-The newcomer first sends loads, and then asks for loads, each larger than the one before, until one takes long enough to
-be timed. A node never sends more than it has received, and tries one link at a time. The loads are zeros, and are in
-the ledger like all frames. They take a lane, as rounds do: on a lossy link libp2p carries far less.
+The newcomer sends loads of increasing size until one takes long enough to be timed, and then requests loads in the same
+way. Strangers may do this, so a node never sends more than it has received, and serves one newcomer at a time.
+
+The loads are zeros, and enter the ledger like any other frame. They use a lane as rounds do, because libp2p would carry
+far less on a lossy link.
 """
 
 import asyncio
@@ -19,8 +21,9 @@ from swarm.net.transport import StreamLostError
 
 LOADS_BYTES = (16 * wire.KIB, 64 * wire.KIB, 256 * wire.KIB, 1024 * wire.KIB, 2048 * wire.KIB, 2048 * wire.KIB)
 """Sizes of the loads each way, in order."""
-_LONG_ENOUGH_S, _LONG_ENOUGH_TRIPS = 0.4, 12
-"""A load that takes longer than both measures the link. A faster one shows only slow start, or one lost packet."""
+_LONG_ENOUGH_S = 0.4
+_LONG_ENOUGH_TRIPS = 12
+"""A load must take longer than both of these. A quicker one would measure only slow start, or one lost packet."""
 _OPEN_LIMIT_S = 6.0
 _LOAD_LIMIT_S = 8.0
 _SERVE_LIMIT_S = 25.0
@@ -37,33 +40,45 @@ class LinkRates:
 
 
 async def try_link(caller: Caller, peer: PeerId) -> LinkRates | None:
-    """Times a few loads to `peer` and back; None if it does not answer them, being busy or of an older release."""
+    """Measure the link to `peer`, or return None if the peer is busy, too old to support this, or does not answer."""
     with (
         suppress(StreamLostError, ProtocolError),
         closing(await caller.open_bulk(peer, wire.TryLink(), _OPEN_LIMIT_S)) as stream,
     ):
-        if (distance_s := await _exchange(stream, 1, 1)) is not None:
-            up_bps = await _rates_bps(stream, distance_s, LOADS_BYTES, is_up=True)
-            down_bps = await _rates_bps(stream, distance_s, LOADS_BYTES[: len(up_bps)], is_up=False)
+        round_trip_s = await _time_exchange(stream, up_bytes=1, down_bytes=1)
+        if round_trip_s is not None:
+            up_bps = await _measure_rates(stream, round_trip_s, LOADS_BYTES, is_up=True)
+            # The node sends back no more than it has received.
+            down_sizes = LOADS_BYTES[: len(up_bps)]
+            down_bps = await _measure_rates(stream, round_trip_s, down_sizes, is_up=False)
             return LinkRates(up_bps[-1], down_bps[-1])
     return None
 
 
-async def _rates_bps(stream: AuditedStream, distance_s: float, sizes: tuple[int, ...], *, is_up: bool) -> list[float]:
-    """Bits per second of each load that came in time. If even the first one was late, an upper limit."""
+async def _measure_rates(
+    stream: AuditedStream, round_trip_s: float, sizes: tuple[int, ...], *, is_up: bool
+) -> list[float]:
+    """Return the bits per second of each load that arrived in time, or an upper bound if not even the first one did."""
+    long_enough_s = max(_LONG_ENOUGH_S, min(_LONG_ENOUGH_TRIPS * round_trip_s, _LOAD_LIMIT_S / 4))
     rates_bps: list[float] = []
-    for size in sizes:
-        took_s = await _exchange(stream, *((size, 1) if is_up else (1, size)))
+    for size_bytes in sizes:
+        if is_up:
+            took_s = await _time_exchange(stream, up_bytes=size_bytes, down_bytes=1)
+        else:
+            took_s = await _time_exchange(stream, up_bytes=1, down_bytes=size_bytes)
         if took_s is None:
-            return rates_bps or [8 * size / _LOAD_LIMIT_S]
-        rates_bps.append(8 * size / max(took_s - distance_s, took_s / 10, 1e-6))
-        if took_s > max(_LONG_ENOUGH_S, min(_LONG_ENOUGH_TRIPS * distance_s, _LOAD_LIMIT_S / 4)):
+            return rates_bps or [8 * size_bytes / _LOAD_LIMIT_S]
+
+        # Subtract the latency, but never so much that jitter could make the rate absurdly high.
+        transfer_s = max(took_s - round_trip_s, took_s / 10, 1e-6)
+        rates_bps.append(8 * size_bytes / transfer_s)
+        if took_s > long_enough_s:
             break
     return rates_bps
 
 
-async def _exchange(stream: AuditedStream, up_bytes: int, down_bytes: int) -> float | None:
-    """Seconds from the first byte sent to the last one received; None after the limit."""
+async def _time_exchange(stream: AuditedStream, up_bytes: int, down_bytes: int) -> float | None:
+    """Send one load and receive one, and return the seconds that this took, or None if it timed out."""
     began_s = monotonic_s()
     with suppress(TimeoutError):
         async with asyncio.timeout(_LOAD_LIMIT_S):
@@ -76,25 +91,27 @@ async def _exchange(stream: AuditedStream, up_bytes: int, down_bytes: int) -> fl
 
 
 class LinkTrials:
-    """A node's side: one newcomer at a time, for some seconds."""
+    """The node's side of link measurements. It serves one newcomer at a time, and each only briefly."""
 
     def __init__(self) -> None:
         self._is_busy = False
 
     async def serve(self, stream: AuditedStream) -> None:
-        """Answers loads until the newcomer closes the stream. Raises ProtocolError for too many bytes."""
+        """Answer loads until the newcomer closes the stream. Raises ProtocolError if it sends or wants too much."""
         if self._is_busy:
             await stream.send(wire.Refusal("busy", "another link is being tried"))
             return
+
         self._is_busy = True
         try:
             async with asyncio.timeout(_SERVE_LIMIT_S):
-                received = sent = 0
+                received_bytes = 0
+                sent_bytes = 0
                 while True:
                     load = await stream.receive(wire.Load, max(LOADS_BYTES) + wire.MAX_CHUNK_OVERHEAD_BYTES)
-                    received += len(load.data)
-                    sent += load.wanted
-                    if load.wanted < 0 or sent > received or received > _MAX_BYTES:
+                    received_bytes += len(load.data)
+                    sent_bytes += load.wanted
+                    if load.wanted < 0 or sent_bytes > received_bytes or received_bytes > _MAX_BYTES:
                         raise ProtocolError("a link is tried with a few megabytes, and as many come back as were sent")
                     await stream.send(wire.Load(memoryview(bytes(load.wanted)), 0))
         finally:

@@ -1,4 +1,4 @@
-"""The addresses that a node gives to others: those that its operator chose, or else its own."""
+"""Chooses the addresses that a node gives to others, and parses those that its operator names with `--announce`."""
 
 import ipaddress
 import re
@@ -13,14 +13,14 @@ from swarm.identity.peer_id import PeerId
 from swarm.net.addresses import AddressScope, scope_of, widest_first, without_peer
 
 MAX_ANNOUNCED = 4
-"""As many ports as a peer may ask others to dial back."""
+"""The most announced hosts, which is also the number of ports that a peer may ask others to dial back."""
 _PORT = re.compile(r"(.*):([0-9]{1,5})")
 _EXAMPLES = "tapestry.example.org, 203.0.113.7:31337, [2001:db8::7]:31337 or /dns4/tapestry.example.org/tcp/31337"
 
 
 @dataclass(frozen=True)
 class OfferedAddresses:
-    """The addresses for an invite, and their reach."""
+    """The addresses for an invite, and the scope of the best one."""
 
     addresses: tuple[str, ...]
     """At least one multiaddr. The address that most machines can use is the first."""
@@ -28,7 +28,7 @@ class OfferedAddresses:
 
     @property
     def limits(self) -> str:
-        """Says which machines cannot join; empty if all can."""
+        """A warning about the machines that cannot join at these addresses, or an empty string if all can."""
         match self.scope:
             case AddressScope.WORLD:
                 return ""
@@ -39,67 +39,78 @@ class OfferedAddresses:
 
 
 def offer_addresses(addresses: Iterable[str], bridged: Collection[str] = ()) -> OfferedAddresses:
-    """Leaves out addresses that other machines cannot use, unless there are no others.
+    """Return the addresses that other machines can use, or the least bad ones if there are none.
 
     Args:
-        addresses: multiaddrs of one or more nodes; at least one.
-        bridged: as for `scope_of`.
+        addresses: At least one multiaddr, of one or more nodes.
+        bridged: The hosts that only this machine's containers can reach.
     """
-    by_reach = [(scope_of(Multiaddr(text), bridged), text) for text in widest_first(dict.fromkeys(addresses), bridged)]
-    best = by_reach[0][0]
-    return OfferedAddresses(
-        tuple(text for reaches, text in by_reach if reaches <= max(best, AddressScope.NETWORK)), best
-    )
+    ordered = widest_first(dict.fromkeys(addresses), bridged)
+    best_scope = scope_of(Multiaddr(ordered[0]), bridged)
+    worst_scope = max(best_scope, AddressScope.NETWORK)
+    usable = tuple(text for text in ordered if scope_of(Multiaddr(text), bridged) <= worst_scope)
+    return OfferedAddresses(usable, best_scope)
 
 
 def parse_announced(texts: Sequence[str]) -> tuple[Multiaddr, ...]:
-    """Hosts that lead to this node, as people write them or as multiaddrs, with a port or without.
+    """Parse the values of `--announce`, which are host names, IP addresses or multiaddrs, with or without a port.
 
     Raises:
-        UsageError: a text is no such host, or there are too many.
+        UsageError: A text is not a host that others can dial, or there are too many.
     """
     if len(texts) > MAX_ANNOUNCED:
         raise UsageError(f"--announce: a node has at most {MAX_ANNOUNCED} announced hosts, not {len(texts)}")
-    return tuple(map(_parse, texts))
+    return tuple(map(_parse_host, texts))
 
 
 def announced_addresses(chosen: Sequence[Multiaddr], port: int, peer: PeerId) -> tuple[str, ...]:
-    """The addresses that others dial for the chosen hosts. Hosts without a port get `port`, the node's own."""
+    """Return the full addresses of a node at the chosen hosts. Hosts without a port get the node's own `port`."""
     return tuple(f"{address}/p2p/{peer}" for address in with_ports(chosen, port))
 
 
 def with_ports(hosts: Sequence[Multiaddr], port: int) -> list[Multiaddr]:
-    """The same hosts, each once. Those without a port get `port`."""
-    return list(dict.fromkeys(host if "/tcp/" in f"{host}" else Multiaddr(f"{host}/tcp/{port}") for host in hosts))
+    """Add `port` to the hosts that have none, and remove duplicates."""
+    addresses = [host if "/tcp/" in str(host) else Multiaddr(f"{host}/tcp/{port}") for host in hosts]
+    return list(dict.fromkeys(addresses))
 
 
-def _parse(text: str) -> Multiaddr:
+def _parse_host(text: str) -> Multiaddr:
     try:
-        address = Multiaddr(without_peer(text) if text.startswith("/") else _from_host(text))
+        address = Multiaddr(without_peer(text) if text.startswith("/") else _to_multiaddr(text))
     except (MultiaddrError, ValueError):
-        raise _no_host(text) from None
+        raise _not_a_host(text) from None
+
     parts = [(protocol.name, str(value)) for protocol, value in address.items()]
     names = [name for name, _ in parts]
-    if names[:1] not in (["ip4"], ["ip6"], ["dns"], ["dns4"], ["dns6"]) or names[1:] not in ([], ["tcp"]):
-        raise _no_host(text)
-    if parts[0][1] in ("0.0.0.0", "::"):
+    begins_with_host = bool(names) and names[0] in ("ip4", "ip6", "dns", "dns4", "dns6")
+    if not begins_with_host or names[1:] not in ([], ["tcp"]):
+        raise _not_a_host(text)
+
+    _, host = parts[0]
+    if host in ("0.0.0.0", "::"):
         raise UsageError(f"--announce: {text!r} is where a node listens, and others cannot dial it")
     if parts[1:] == [("tcp", "0")]:
         raise UsageError(f"--announce: {text!r} has port 0: leave the port out, or name the one that leads here")
     return address
 
 
-def _from_host(text: str) -> str:
-    """`HOST`, `HOST:PORT` or `[IPV6]:PORT` as a multiaddr."""
-    host, port = text, ""
-    if not _is_ip(text) and (found := _PORT.fullmatch(text)):
-        host, port = found[1], f"/tcp/{found[2]}"
-    host = host[1:-1] if host.startswith("[") and host.endswith("]") else host
+def _to_multiaddr(text: str) -> str:
+    """Rewrite `HOST`, `HOST:PORT` or `[IPV6]:PORT` as a multiaddr."""
+    host = text
+    port_suffix = ""
+    with_port = _PORT.fullmatch(text)
+    if with_port and not _is_ip(text):  # The last group of a bare IPv6 address can look like a port.
+        host = with_port[1]
+        port_suffix = f"/tcp/{with_port[2]}"
+    if host.startswith("[") and host.endswith("]"):
+        host = host[1:-1]
+
     if _is_ip(host):
-        return f"/{'ip6' if ':' in host else 'ip4'}/{host}{port}"
-    if "/" in host or host.rpartition(".")[2].isdigit():  # a mistyped IPv4 address would pass as a name
+        family = "ip6" if ":" in host else "ip4"
+        return f"/{family}/{host}{port_suffix}"
+    if "/" in host or host.rpartition(".")[2].isdigit():  # A mistyped IPv4 address would otherwise pass as a name.
         raise ValueError(text)
-    return f"/dns/{host.encode('idna').decode()}{port}"
+    return f"/dns/{host.encode('idna').decode()}{port_suffix}"
 
 
 def _is_ip(text: str) -> bool:
@@ -110,5 +121,5 @@ def _is_ip(text: str) -> bool:
     return True
 
 
-def _no_host(text: str) -> UsageError:
+def _not_a_host(text: str) -> UsageError:
     return UsageError(f"--announce: {text!r} is no host that others can dial; write {_EXAMPLES}")

@@ -1,9 +1,10 @@
-"""A folder for a daemon's socket and log that does not outlive its process, even if that is killed.
+"""Provides a private temporary folder for a daemon's socket and log, which is cleaned up even after a kill.
 
-The socket's path must be short. So the folder lies in the system's folder for temporary files, or in /tmp if that has a
-long name. The folder holds a locked file, and the kernel drops the lock with the process. Each process that makes a
-folder removes all folders whose lock is free. A file is locked before it gets its name, so a folder that is just being
-made is never removed.
+Each folder holds a lock file, whose lock the kernel releases when the owning process ends. Whoever creates a folder
+first removes all those whose lock is free. The file is locked before it gets its name, so a folder that is still being
+created is never mistaken for an abandoned one.
+
+A socket's path must be short, so the folder goes into /tmp if the system's temporary folder has a long name.
 """
 
 import fcntl
@@ -24,38 +25,46 @@ _LONGEST_SOCKET = f"{_PREFIX}12345678/control.sock"
 
 
 class PrivateFolder:
-    """A fresh folder, readable by its owner only, until `remove` or the end of this process."""
+    """A new folder that only its owner can read. It lasts until `remove` is called or this process ends."""
 
     def __init__(self) -> None:
-        """Makes the folder, and removes folders that killed processes of this user have left.
+        """Create the folder, after removing those that killed processes of this user have left behind.
 
         Raises:
-            StateError: the system's folder for temporary files cannot be written.
+            StateError: The system's temporary folder cannot be written.
         """
-        temporary = socket_directory()
-        for lock in temporary.glob(f"{_PREFIX}*/{_LOCK}"):
-            with suppress(OSError):  # a living process's folder, another user's, or one that is just being removed
-                with os.fdopen(os.open(lock, os.O_WRONLY), "wb") as file:
-                    fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                shutil.rmtree(lock.parent, ignore_errors=True)
-        with disk_errors(temporary, "make a folder in"):
-            self.path = Path(tempfile.mkdtemp(prefix=_PREFIX, dir=temporary))
-            unnamed = self.path / f"{_LOCK}.new"
-            self._lock = os.open(unnamed, os.O_WRONLY | os.O_CREAT, 0o600)
+        parent = socket_directory()
+        _remove_abandoned(parent)
+        with disk_errors(parent, "make a folder in"):
+            self.path = Path(tempfile.mkdtemp(prefix=_PREFIX, dir=parent))
+            new_lock = self.path / f"{_LOCK}.new"
+            self._lock = os.open(new_lock, os.O_WRONLY | os.O_CREAT, 0o600)
             fcntl.flock(self._lock, fcntl.LOCK_EX)
-            unnamed.rename(self.path / _LOCK)
+            new_lock.rename(self.path / _LOCK)
 
     def remove(self) -> None:
+        """Delete the folder with its contents, and release its lock."""
         shutil.rmtree(self.path, ignore_errors=True)
         os.close(self._lock)
 
 
+def _remove_abandoned(parent: Path) -> None:
+    for lock in parent.glob(f"{_PREFIX}*/{_LOCK}"):
+        # An error means that the folder is in use, belongs to another user, or is being removed by someone else.
+        with suppress(OSError):
+            with os.fdopen(os.open(lock, os.O_WRONLY), "wb") as file:
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            shutil.rmtree(lock.parent, ignore_errors=True)
+
+
 def socket_directory(below: str = "") -> Path:
-    """The folder for temporary files, or /tmp if the path of a socket in a private folder there would be too long.
+    """Return the system's temporary folder, or /tmp if a socket in a private folder there would have too long a path.
+
+    Batch systems cause this, because they name TMPDIR after the project, the user and the job.
 
     Args:
-        below: the folder in it that is to hold the private folders.
+        below: The subfolder that will hold the private folders.
     """
     temporary = Path(tempfile.gettempdir())
     fits = len(os.fsencode(temporary / below / _LONGEST_SOCKET)) <= _MAX_SOCKET_PATH
-    return temporary if fits else Path("/tmp")  # batch systems name TMPDIR after project, person and job
+    return temporary if fits else Path("/tmp")

@@ -1,7 +1,7 @@
-"""The HTTP proxy that the environment names, and tunnels through it by CONNECT (RFC 9110, section 9.3.6).
+"""Opens TCP tunnels through the HTTP proxy that the environment names, using CONNECT (RFC 9110, section 9.3.6).
 
-The proxy resolves names, so this machine needs no DNS. No message here holds the proxy's user or password, or any text
-of its answer.
+The proxy resolves host names, so this machine needs no DNS. Error messages end up in logs and terminals, so they never
+contain the proxy's user name, its password, or any text from its answer.
 """
 
 import asyncio
@@ -29,7 +29,7 @@ _FORM = "http://USER:PASSWORD@HOST:PORT"
 
 
 class ProxyError(OSError):
-    """There is no tunnel. The message names cause and remedy."""
+    """A tunnel could not be opened. The message gives the cause and the remedy."""
 
 
 class ForbiddenError(ProxyError):
@@ -49,48 +49,50 @@ class Target:
 
 @dataclass(frozen=True)
 class Proxy:
-    """An HTTP proxy."""
+    """An HTTP proxy at the address `at`."""
 
     at: Target
     credentials: str = field(default="", repr=False)
-    """USER:PASSWORD, percent-encoded as in a URL."""
+    """USER:PASSWORD, percent-encoded as in a URL, or an empty string if the proxy needs no login."""
 
     def __str__(self) -> str:
         return f"the proxy {self.at}"
 
     @classmethod
     def from_environment(cls) -> "Proxy | None":
-        """The environment's proxy, if it names one. Raises ProxyError for one that is no HTTP proxy."""
-        named = getproxies_environment()
-        text = (named.get("https") or named.get("all") or "").strip()
-        if not text:
+        """Return the proxy in HTTPS_PROXY or ALL_PROXY, if any. Raises ProxyError unless it is an HTTP proxy."""
+        proxies = getproxies_environment()
+        url = (proxies.get("https") or proxies.get("all") or "").strip()
+        if not url:
             return None
-        scheme, _, rest = text.partition("://") if "://" in text else ("http", "", text)
-        credentials, _, place = rest.rpartition("@")  # urlsplit would take a password's / or # for the host's end
+        if "://" not in url:
+            url = f"http://{url}"
+
+        scheme, _, authority = url.partition("://")
+        # Split the credentials off by hand, because urlsplit would take a / or # in a password for the host's end.
+        credentials, _, host_and_port = authority.rpartition("@")
         with suppress(ValueError):
-            parts = urlsplit(f"//{place}")
-            if scheme.lower() == "http" and _HOST.fullmatch(parts.hostname or "") and parts.port != 0:
-                return cls(Target(parts.hostname or "", parts.port or 80), credentials)
+            parts = urlsplit(f"//{host_and_port}")
+            host = parts.hostname or ""
+            if scheme.lower() == "http" and _HOST.fullmatch(host) and parts.port != 0:
+                return cls(Target(host, parts.port or 80), credentials)
+
+        variable = "HTTPS_PROXY" if proxies.get("https") else "ALL_PROXY"
         raise ProxyError(
-            f"the proxy in {'HTTPS_PROXY' if named.get('https') else 'ALL_PROXY'} is not of the form http://HOST:PORT "
+            f"the proxy in {variable} is not of the form http://HOST:PORT "
             f"or {_FORM}: set HTTPS_PROXY to an HTTP proxy, since SOCKS and https:// are not supported"
         )
 
     async def tunnel(self, target: Target) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """A connection to the target. Raises ProxyError."""
-        if not _HOST.fullmatch(target.host):  # peers choose their names, and a line break would begin a header
-            raise ForbiddenError(f"{target.host[:60]!r} is no name that a proxy can be asked for")
-        lines = [f"CONNECT {target} HTTP/1.1", f"Host: {target}", "User-Agent: tapestry"]
-        if self.credentials:
-            user, _, password = os.fsencode(self.credentials).partition(b":")
-            pair = unquote_to_bytes(user) + b":" + unquote_to_bytes(password)
-            lines.append(f"Proxy-Authorization: Basic {b64encode(pair).decode()}")
+        """Open a connection to the target through the proxy. Raises ProxyError."""
+        request = self._format_request(target)
         try:
             async with asyncio.timeout(ANSWER_LIMIT_S):
                 reader, writer = await self._connect()
                 try:
-                    writer.write("\r\n".join((*lines, "", "")).encode())
-                    self._check(*await self._answer(reader), target)
+                    writer.write(request)
+                    status, headers = await self._read_answer(reader)
+                    self._check_status(status, headers, target)
                 except BaseException:
                     writer.close()
                     raise
@@ -99,46 +101,64 @@ class Proxy:
             raise self.silence(target) from None
 
     def silence(self, target: Target) -> ProxyError:
-        """The error while there is no answer."""
+        """Return the error that describes a request to which the proxy has not answered."""
         return ProxyError(
             f"{self} gives no answer for {target} in time: check HTTPS_PROXY, and that the node there is running"
         )
+
+    def _format_request(self, target: Target) -> bytes:
+        # Other peers choose their own host names, and a line break in one would inject a header.
+        if not _HOST.fullmatch(target.host):
+            raise ForbiddenError(f"{target.host[:60]!r} is no name that a proxy can be asked for")
+
+        lines = [f"CONNECT {target} HTTP/1.1", f"Host: {target}", "User-Agent: tapestry"]
+        if self.credentials:
+            user, _, password = os.fsencode(self.credentials).partition(b":")
+            login = unquote_to_bytes(user) + b":" + unquote_to_bytes(password)
+            lines.append(f"Proxy-Authorization: Basic {b64encode(login).decode()}")
+        return ("\r\n".join(lines) + "\r\n\r\n").encode()
 
     async def _connect(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         try:
             return await asyncio.open_connection(self.at.host, self.at.port)
         except (OSError, UnicodeError) as error:
-            number = error.errno if isinstance(error, OSError) else -1
-            cause = "no connection" if not number else os.strerror(number) if number > 0 else "its name is unknown"
+            cause = _describe_failure(error)
             raise ProxyError(f"{self} is down ({cause}): check HTTPS_PROXY, or ask its administrator") from None
 
-    async def _answer(self, reader: asyncio.StreamReader) -> tuple[int, bytes]:
-        """Status and headers of the final answer. Later bytes belong to the tunnel, and stay in the reader."""
-        status, headers, left = 0, list[bytes](), MAX_ANSWER_BYTES
-        with suppress(ValueError):  # the reader's own limit for a line
+    async def _read_answer(self, reader: asyncio.StreamReader) -> tuple[int, bytes]:
+        """Return the status and headers of the final answer. Later bytes belong to the tunnel, and stay unread."""
+        status = 0
+        headers: list[bytes] = []
+        left_bytes = MAX_ANSWER_BYTES
+        with suppress(ValueError):  # The reader raises this for a line that exceeds its own limit.
             while True:
                 try:
                     line = await reader.readline()
                 except OSError:
                     line = b""
-                if (left := left - len(line)) < 0:
+                left_bytes -= len(line)
+                if left_bytes < 0:
                     break
                 if not line.endswith(b"\n"):
                     raise ProxyError(f"{self} hangs up without an answer: check HTTPS_PROXY, or ask its administrator")
+
                 line = line.rstrip(b"\r\n")
                 if not status:
-                    if (found := _STATUS.fullmatch(line)) is None:
+                    status_line = _STATUS.fullmatch(line)
+                    if status_line is None:
                         raise ProxyError(f"{self} does not speak HTTP: check the host and port in HTTPS_PROXY")
-                    status = int(found[1])
+                    status = int(status_line[1])
                 elif line:
                     headers.append(line)
                 elif status >= 200:
                     return status, b"\n".join(headers)
-                else:
-                    status, headers = 0, []
+                else:  # That was an interim answer (1xx), and the final one follows.
+                    status = 0
+                    headers = []
         raise ProxyError(f"{self} answers with more than {MAX_ANSWER_BYTES} bytes of headers: check HTTPS_PROXY")
 
-    def _check(self, status: int, headers: bytes, target: Target) -> None:
+    def _check_status(self, status: int, headers: bytes, target: Target) -> None:
+        """Raise a ProxyError with advice for the user, unless the status means that the tunnel is open."""
         if status < 300:
             return
         if status == 407:
@@ -159,30 +179,54 @@ class Proxy:
         raise ForbiddenError(f"{self} refuses {target} ({status}): ask its administrator to allow CONNECT to that host")
 
 
-def is_exempt(target: Target) -> bool:
-    """Whether a target is never reached through a proxy: this machine, its link, and all that NO_PROXY names.
+def _describe_failure(error: OSError | UnicodeError) -> str:
+    """Return a few words on why the proxy itself could not be reached."""
+    if isinstance(error, OSError):
+        if not error.errno:
+            return "no connection"
+        if error.errno > 0:  # Negative numbers come from the name look-up.
+            return os.strerror(error.errno)
+    return "its name is unknown"
 
-    NO_PROXY is a list of domains, IP addresses and networks, each with a port or without, or `*`.
+
+def is_exempt(target: Target) -> bool:
+    """Return whether a target bypasses the proxy, because it is on this machine or link, or is listed in NO_PROXY.
+
+    NO_PROXY is either `*` or a list of domains, IP addresses and networks, each with or without a port.
     """
-    host, ip = target.host.lower().rstrip("."), _ip_of(target.host)
+    ip = _parse_ip(target.host)
     if ip is not None and (ip.is_loopback or ip.is_link_local or ip.is_unspecified):
         return True
-    for entry in ("localhost", *getproxies_environment().get("no", "").lower().replace(",", " ").split()):
-        name = entry.removesuffix(f":{target.port}") if entry.count(":") == 1 or "]:" in entry else entry
-        name = name.strip("[]").lstrip("*.")
-        if entry == "*" or (ip is None and name and f".{host}".endswith(f".{name}")):
-            return True
-        with suppress(ValueError):
-            if ip is not None and ip in ip_network(name, strict=False):
-                return True
-    return False
+
+    no_proxy = getproxies_environment().get("no", "")
+    entries = ["localhost", *no_proxy.lower().replace(",", " ").split()]
+    return any(_matches_entry(target, ip, entry) for entry in entries)
 
 
-def _ip_of(host: str) -> IPv4Address | IPv6Address | None:
-    """The address as a proxy would read it, also in forms such as 127.1 and ::ffff:127.0.0.1."""
+def _matches_entry(target: Target, ip: IPv4Address | IPv6Address | None, entry: str) -> bool:
+    """Return whether one entry of NO_PROXY covers a target, whose `ip` is None if its host is a name."""
+    if entry == "*":
+        return True
+
+    has_port = entry.count(":") == 1 or "]:" in entry
+    name = entry.removesuffix(f":{target.port}") if has_port else entry
+    name = name.strip("[]").lstrip("*.")
+    if ip is None:
+        host = target.host.lower().rstrip(".")
+        return bool(name) and f".{host}".endswith(f".{name}")
+    try:
+        return ip in ip_network(name, strict=False)
+    except ValueError:
+        return False
+
+
+def _parse_ip(host: str) -> IPv4Address | IPv6Address | None:
+    """Parse an IP address as a proxy would, including forms such as 127.1 and ::ffff:127.0.0.1. A name gives None."""
     with suppress(OSError, ValueError):
         return IPv4Address(socket.inet_aton(host))
     with suppress(ValueError):
         ip = ip_address(host)
-        return (ip.ipv4_mapped or ip) if isinstance(ip, IPv6Address) else ip
+        if isinstance(ip, IPv6Address) and ip.ipv4_mapped:
+            return ip.ipv4_mapped
+        return ip
     return None

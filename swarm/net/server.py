@@ -1,9 +1,13 @@
-"""Admits incoming streams, and keeps the peers that wait for a member's passport.
+"""Decides who may make which request on an incoming stream, and answers the requests that need no passport.
 
-Each stream begins with a hello and one request, and one that breaks the rules is closed. A stranger without a passport
-may ask for the charter, its amendments and the time, try its link, answer an invitation, and ask for a passport.
-Strangers and observers may send `Observe`. An observer may also ask a relay for a peer, which then admits the observer
-itself. Neither gets anything else. Refused frames are counted and reported; they change nothing.
+Each stream begins with a hello and one request. What the caller may request depends on the passport in its hello:
+
+- A stranger, who has no valid passport, may ask for the charter, its amendments and the time. It may also measure its
+  link, answer an invitation, ask for or deliver a passport, and send `Observe`.
+- An observer may additionally ask a relay for a peer, which then checks the observer's passport itself.
+- All other requests are for admitted peers, and are passed to the node's `dispatch` function.
+
+A stream that breaks these rules is closed. Its frame is counted and reported, and changes nothing else.
 """
 
 import asyncio
@@ -30,64 +34,71 @@ from swarm.net.transport import Stream, StreamLostError
 ASK_EVERY_S = 2.0
 FORGET_AFTER_S = 600.0
 MAX_WAITING = 1024
-"""Beyond this the longest silent peer is forgotten."""
+"""The most peers that may wait for a passport. Beyond this, the one that has been silent longest is forgotten."""
 HELLO_LIMIT_S = 10.0
 MAX_STREAMS_PER_PEER = 128
-"""Open streams that one peer may hold, so that a stranger's flood fills only its own share."""
-_TO_A_RELAY = (wire.RelayTo, wire.ForwardTo)
+"""The most open streams of one peer, so that a flood from a stranger uses up only that stranger's share."""
+_RELAY_REQUESTS = (wire.RelayTo, wire.ForwardTo)
 
 Dispatch = Callable[[AuditedStream, wire.Request, Passport], Awaitable[None]]
+"""Serves an admitted peer's request."""
 JudgePassport = Callable[[SignedPassport, PeerId], Admitted | Refused]
+"""Decides whether a passport admits the peer that shows it."""
 Observe = Callable[[AuditedStream, wire.Observe, bool], Awaitable[None]]
-"""Its last argument says whether the observer is admitted."""
+"""Serves an observer's request. The last argument is whether the observer has a valid passport."""
 
 
 class Proposals(Protocol):
-    """As `swarm.governance.board.Board`."""
+    """The part of `swarm.governance.board.Board` that answers requests about proposals and invitations."""
 
     def answer(self, request: wire.ShareProposals, documents: int) -> wire.ProposalsAre: ...
     def answer_invitee(self, request: wire.AnswerInvitation) -> wire.Signing | wire.Refusal: ...
 
 
 class WaitingRoom:
-    """The waiting peers at one node.
+    """The peers that wait at this node for a member to admit them, and the passports that were left for them.
 
-    A waiting peer asks again and again; a member's command leaves the passport where the peer asks. Only a passport
-    that the run admits is kept, and only for a peer that is waiting: strangers can store nothing here. A peer and its
-    passport are forgotten soon after the peer has stopped asking.
+    A waiting peer polls the node, and a member's command delivers the passport to the same node. A passport is kept
+    only if the run admits it and its peer is waiting, so strangers cannot store anything here. Both are forgotten soon
+    after the peer stops asking.
     """
 
     def __init__(self, judge: JudgePassport) -> None:
         self._judge = judge
         self._seen_s: dict[PeerId, float] = {}
-        """When each peer asked last, the latest one at the end."""
+        """When each peer last asked, ordered from the oldest request to the newest."""
         self._passports: dict[PeerId, bytes] = {}
 
     def ask(self, peer: PeerId) -> wire.PassportIs | wire.Missing:
-        """Gives a waiting peer its passport, if that is here."""
-        self._forget()
+        """Note that a peer is waiting, and return its passport if one has been delivered."""
+        self._forget_stale()
         self._seen_s.pop(peer, None)
         self._seen_s[peer] = monotonic_s()
-        found = self._passports.get(peer)
-        return wire.Missing() if found is None else wire.PassportIs(found)
+
+        passport = self._passports.get(peer)
+        return wire.Missing() if passport is None else wire.PassportIs(passport)
 
     def give(self, data: bytes) -> wire.PassportTaken | wire.Refusal:
-        """Takes a passport for a waiting peer, from any sender."""
-        self._forget()
+        """Accept a passport for a waiting peer, from any sender."""
+        self._forget_stale()
         try:
             signed = passports.decode(data)
         except PassportError as error:
             return wire.Refusal("not_admitted", str(error))
+
         peer = signed.payload.peer_id
         verdict = self._judge(signed, peer)
         if isinstance(verdict, Refused):
             return wire.Refusal("not_admitted", verdict.reason.value)
-        if signed.signer == peer or peer not in self._seen_s:  # a volunteer signs its own passport
+
+        is_volunteer = signed.signer == peer  # A volunteer signs its own passport, so it never waits for one.
+        if is_volunteer or peer not in self._seen_s:
             return wire.PassportTaken(waits=False)
         self._passports[peer] = data
         return wire.PassportTaken(waits=True)
 
-    def _forget(self) -> None:
+    def _forget_stale(self) -> None:
+        """Forget peers that have stopped asking, and the oldest ones if too many are waiting."""
         oldest_s = monotonic_s() - FORGET_AFTER_S
         for peer in list(self._seen_s):
             if self._seen_s[peer] > oldest_s and len(self._seen_s) < MAX_WAITING:
@@ -108,21 +119,23 @@ class Server:
     sink: events.Sink
     wall_clock: WallClock
     observe: Observe | None = None
-    """Answers observers; without it they are refused."""
+    """Answers observers. If it is None, they are refused."""
     judge: JudgePassport | None = None
-    """Admits by the rules in force; without it the founding charter decides."""
+    """Checks passports against the rules in force. If it is None, they are checked against the founding charter."""
     documents: Callable[[], tuple[bytes, ...]] = tuple
-    """Gives the known amendments and revocations."""
+    """Returns the known amendments and revocations."""
     proposals: Proposals | None = None
 
     def __post_init__(self) -> None:
         self._open: Counter[PeerId] = Counter()
+        """The number of open streams of each peer."""
         self._trials = LinkTrials()
-        self._waiting_room = WaitingRoom(self._verdict)
+        self._waiting_room = WaitingRoom(self._judge_passport)
         self.refused = 0
+        """The number of streams that were closed for breaking the protocol."""
 
     async def handle(self, raw: Stream) -> None:
-        """Serves one incoming stream to its end."""
+        """Serve one incoming stream until it ends."""
         stream = self.transport.audit(raw)
         self._open[raw.remote] += 1
         try:
@@ -133,7 +146,7 @@ class Server:
             self.refused += 1
             self.sink(events.FrameRefused(peer=raw.remote, reason=str(error)))
         except (StreamLostError, TimeoutError):
-            return  # the other end left; code that depends on it notices by itself
+            return  # The other end has left. Code that depends on that peer notices this by itself.
         finally:
             stream.close()
             self._open[raw.remote] -= 1
@@ -145,59 +158,68 @@ class Server:
             async with asyncio.timeout(HELLO_LIMIT_S):
                 hello = await stream.receive(wire.Hello, wire.MAX_HELLO_BYTES)
                 passport = self._admit(hello, stream.remote)
-                # A stranger's request must be small.
-                limit_bytes = wire.MAX_REQUEST_BYTES if isinstance(passport, str) else wire.MAX_CONTROL_BYTES
+                is_stranger = isinstance(passport, str)
+                limit_bytes = wire.MAX_REQUEST_BYTES if is_stranger else wire.MAX_CONTROL_BYTES
                 request: wire.Request = await stream.receive(wire.Request, limit_bytes)
         except TimeoutError:
             raise ProtocolError(f"no hello and request within {HELLO_LIMIT_S:.0f} s") from None
-        if isinstance(request, wire.GetCharter):
-            await stream.send(wire.CharterIs(self.charter_bytes))
-        elif isinstance(request, wire.GetTime):
-            await stream.send(wire.TimeIs(self.wall_clock()))
-        elif isinstance(request, wire.GetDocuments):
-            await stream.send(wire.DocumentsAre(self.documents()))
-        elif isinstance(request, wire.TryLink):
-            await self._trials.serve(stream)
-        elif isinstance(request, wire.AskPassport):
-            await stream.send(self._waiting_room.ask(stream.remote))
-        elif isinstance(request, wire.GivePassport):
-            await stream.send(self._waiting_room.give(request.passport))
-        elif isinstance(request, wire.AnswerInvitation):
-            await stream.send(self.proposals.answer_invitee(request) if self.proposals else wire.Signing(()))
-        elif isinstance(request, wire.Observe) and self.observe is not None:
-            await self.observe(stream, request, isinstance(passport, Passport))
-        elif isinstance(passport, Passport) and passport.role == "observer" and not isinstance(request, _TO_A_RELAY):
-            await _refuse(stream, "an observer takes no part")
-            raise ProtocolError(f"an observer asked for {type(request).__name__}")
-        elif isinstance(passport, str):
+
+        # These requests are open to everyone.
+        match request:
+            case wire.GetCharter():
+                await stream.send(wire.CharterIs(self.charter_bytes))
+            case wire.GetTime():
+                await stream.send(wire.TimeIs(self.wall_clock()))
+            case wire.GetDocuments():
+                await stream.send(wire.DocumentsAre(self.documents()))
+            case wire.TryLink():
+                await self._trials.serve(stream)
+            case wire.AskPassport():
+                await stream.send(self._waiting_room.ask(stream.remote))
+            case wire.GivePassport():
+                await stream.send(self._waiting_room.give(request.passport))
+            case wire.AnswerInvitation():
+                answer = self.proposals.answer_invitee(request) if self.proposals else wire.Signing(())
+                await stream.send(answer)
+            case wire.Observe() if self.observe is not None:
+                await self.observe(stream, request, not is_stranger)
+            case _:
+                await self._serve_restricted(stream, request, passport)
+
+    async def _serve_restricted(self, stream: AuditedStream, request: wire.Request, passport: Passport | str) -> None:
+        """Serve a request that needs a passport. If the caller has no valid one, `passport` is the reason."""
+        if isinstance(passport, str):
             await _refuse(stream, passport)
             raise ProtocolError(f"not admitted: {passport}")
-        elif isinstance(request, wire.ShareProposals):
-            if self.proposals is None or passport.member == OPEN_MEMBER:
-                await _refuse(stream, "open proposals are for members")
-            else:
-                await stream.send(self.proposals.answer(request, len(self.documents())))
-        else:
+        if passport.role == "observer" and not isinstance(request, _RELAY_REQUESTS):
+            await _refuse(stream, "an observer takes no part")
+            raise ProtocolError(f"an observer asked for {type(request).__name__}")
+
+        if not isinstance(request, wire.ShareProposals):
             await self.dispatch(stream, request, passport)
+        elif self.proposals is None or passport.member == OPEN_MEMBER:
+            await _refuse(stream, "open proposals are for members")
+        else:
+            await stream.send(self.proposals.answer(request, len(self.documents())))
 
     def _admit(self, hello: wire.Hello, remote: PeerId) -> Passport | str:
-        """The passport, or the reason why it is refused."""
+        """Return the passport in a hello if it is valid, or else the reason why it is refused."""
         if hello.run_id != self.run_id:
             return "another run"
         try:
             signed = passports.decode(hello.passport)
         except PassportError as error:
             return str(error)
-        verdict = self._verdict(signed, remote)
+        verdict = self._judge_passport(signed, remote)
         return verdict.passport if isinstance(verdict, Admitted) else verdict.reason.value
 
-    def _verdict(self, signed: SignedPassport, remote: PeerId) -> Admitted | Refused:
+    def _judge_passport(self, signed: SignedPassport, remote: PeerId) -> Admitted | Refused:
         if self.judge is not None:
             return self.judge(signed, remote)
         return admit(signed, remote, self.charter, self.run_id, self.wall_clock())
 
 
 async def _refuse(stream: AuditedStream, reason: str) -> None:
-    """Sends the reason, unless the stranger is gone already."""
+    """Tell the caller why it is not admitted, unless it has left already."""
     with suppress(StreamLostError):
         await stream.send(wire.Refusal("not_admitted", reason))

@@ -1,4 +1,4 @@
-"""Small helpers around asyncio's structured tasks."""
+"""Helpers for running, cancelling and waking asyncio tasks."""
 
 import asyncio
 from collections.abc import Coroutine
@@ -8,7 +8,7 @@ T = TypeVar("T")
 
 
 async def all_of(*works: Coroutine[Any, Any, None]) -> None:
-    """Runs all at once until all are done; the first error cancels the rest and is raised as itself."""
+    """Run coroutines concurrently until all are done. The first error cancels the rest, and is raised unwrapped."""
     try:
         async with asyncio.TaskGroup() as group:
             for work in works:
@@ -18,7 +18,7 @@ async def all_of(*works: Coroutine[Any, Any, None]) -> None:
 
 
 async def first_of(*works: Coroutine[Any, Any, object]) -> None:
-    """Runs all at once until one is done; then cancels the rest. An error in any is raised."""
+    """Run coroutines concurrently until one is done, and cancel the rest. If that one failed, raise its error."""
     tasks = [asyncio.create_task(work) for work in works]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
@@ -29,14 +29,14 @@ async def first_of(*works: Coroutine[Any, Any, object]) -> None:
 
 
 async def cancel_all(*tasks: asyncio.Task[Any]) -> None:
-    """Cancels tasks, and waits until they have ended, however they do."""
+    """Cancel tasks and wait until they have ended, ignoring their results and errors."""
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
 def spawn(tasks: set[asyncio.Task[Any]], work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
-    """Starts a task that is in `tasks` while it runs, so that its owner can cancel it."""
+    """Start a task, and keep it in `tasks` while it runs, so that the set's owner can cancel it."""
     task = asyncio.create_task(work)
     tasks.add(task)
     task.add_done_callback(tasks.discard)
@@ -44,7 +44,7 @@ def spawn(tasks: set[asyncio.Task[Any]], work: Coroutine[Any, Any, T]) -> asynci
 
 
 async def run_uninterrupted(work: Coroutine[Any, Any, None]) -> None:
-    """Does work that must not stop in the middle. A caller that is cancelled meanwhile ends after the work."""
+    """Run work that must not stop halfway. If the caller is cancelled, that takes effect once the work has ended."""
     task = asyncio.ensure_future(work)
     try:
         await asyncio.shield(task)
@@ -54,34 +54,37 @@ async def run_uninterrupted(work: Coroutine[Any, Any, None]) -> None:
 
 
 class Signal:
-    """Wakes all waiting tasks whenever it fires; it never stays set.
+    """A notification that wakes all tasks that are waiting for it. Unlike an `asyncio.Event`, it never stays set.
 
-    Waiting begins when `wait` is called, not when its result is first awaited. So a signal between the two is seen.
+    Waiting begins when `wait` is called, not when its result is first awaited, so a signal between the two is not lost.
     """
 
     def __init__(self) -> None:
         self._event: asyncio.Event | None = None
-        """Made only for a waiter: most signals fire for nobody."""
+        """The event of the current waiters. It is created on demand, because most signals fire while nobody waits."""
 
     def fire(self) -> None:
+        """Wake every task that is waiting now."""
         if self._event is not None:
             self._event.set()
             self._event = None
 
-    def _next(self) -> asyncio.Event:
-        self._event = self._event or asyncio.Event()
+    def _next_event(self) -> asyncio.Event:
+        if self._event is None:
+            self._event = asyncio.Event()
         return self._event
 
     def wait(self) -> Coroutine[Any, Any, Any]:
-        return self._next().wait()
+        """Wait until the signal next fires."""
+        return self._next_event().wait()
 
     def wait_within(self, seconds: float) -> Coroutine[Any, Any, bool]:
-        """False if the signal did not fire in time."""
-        return set_within(self._next(), seconds)
+        """Wait until the signal next fires, and return whether it did so in time."""
+        return set_within(self._next_event(), seconds)
 
 
 async def set_within(event: asyncio.Event, seconds: float) -> bool:
-    """Waits for an event. False if it was not set in time."""
+    """Wait for an event, and return whether it was set in time."""
     try:
         async with asyncio.timeout(max(seconds, 0.0)):
             await event.wait()
@@ -91,5 +94,5 @@ async def set_within(event: asyncio.Event, seconds: float) -> bool:
 
 
 async def wait_until_done(future: "asyncio.Future[Any]") -> None:
-    """Returns when `future` has ended, however; its result or error stays in it."""
+    """Wait until `future` has ended, without taking its result or raising its error."""
     await asyncio.wait([future])

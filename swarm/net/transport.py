@@ -1,7 +1,8 @@
-"""The interfaces of a network: streams of frames between authenticated peers, and a DHT of the peers.
+"""Defines the interfaces of a network: streams of frames between authenticated peers, and a DHT to find the peers.
 
-Each has two implementations: `benchmarks.memory_network` (seeded latency, loss of peers, partitions, virtual time) and
-the two adapters to hivemind (`libp2p.py`, `dht/kademlia.py`). Protocol code sees only these types.
+Protocol code sees only these types. They are implemented twice: for real networks by `libp2p.py` and `dht/kademlia.py`,
+and for simulations by `benchmarks.memory_network`, which has seeded latency, failing peers, partitions and virtual
+time.
 """
 
 from collections.abc import Awaitable, Callable, Collection, Generator, Sequence
@@ -19,7 +20,7 @@ class StreamLostError(Exception):
 
 @contextmanager
 def closed_on_error(close: Callable[[], None]) -> Generator[None]:
-    """Closes a connection that was not handed on yet, if the block fails or is cancelled."""
+    """Call `close` if the block fails or is cancelled, so that a connection without an owner yet does not leak."""
     try:
         yield
     except BaseException:
@@ -31,27 +32,33 @@ class Stream(Protocol):
     """An ordered, reliable, bidirectional sequence of frames with one authenticated peer."""
 
     @property
-    def remote(self) -> PeerId: ...
+    def remote(self) -> PeerId:
+        """The peer at the other end."""
+        ...
+
+    def find_host(self) -> str:
+        """Return the IP address from which the other end opened this stream, or an empty string if it is unknown."""
+        ...
 
     async def send(self, frame: bytes) -> None:
-        """Sends one frame, waiting while the link is full. Raises StreamLostError."""
+        """Send one frame, waiting while the link is full. Raises StreamLostError."""
         ...
 
     async def receive(self, max_bytes: int) -> Buffer:
-        """Receives one frame. Its memory is valid until the caller receives the next one.
+        """Receive one frame. Its memory is valid only until the caller receives the next one.
 
         Raises:
-            StreamLostError: the other end closed or vanished.
-            ProtocolError: the announced frame is longer than `max_bytes`.
+            StreamLostError: The other end closed the stream or vanished.
+            ProtocolError: The announced frame is longer than `max_bytes`.
         """
         ...
 
     def limit_rate(self, bytes_per_s: int | None) -> None:
-        """Sends no faster than this from now on; None: no limit. Networks that cannot do this ignore it."""
+        """Limit the sending rate from now on, or lift the limit with None. Networks that cannot do this ignore it."""
         ...
 
     def close(self) -> None:
-        """Closes both directions at once; the other end sees StreamLostError after what was already sent."""
+        """Close both directions. The other end receives what was already sent, and then gets StreamLostError."""
         ...
 
 
@@ -65,53 +72,54 @@ class Transport(Protocol):
     def peer_id(self) -> PeerId: ...
 
     async def open(self, peer: PeerId) -> Stream:
-        """Opens a stream. Raises StreamLostError when the peer cannot be reached."""
+        """Open a stream to a peer. Raises StreamLostError if the peer cannot be reached."""
         ...
 
     async def open_bulk(self, peer: PeerId) -> Stream:
-        """As `open`, for many bytes: if the network has a cheaper way to the peer, the stream takes it."""
+        """Open a stream for bulk data, over a cheaper route than that of `open` if the network has one."""
         ...
 
     def reads(self, peer: PeerId) -> str:
-        """The newest release whose frames a peer reads; the first release while the peer has named none."""
+        """Return the newest release whose frames a peer can read, or the first release if the peer has named none."""
         ...
 
     @property
     def rates_bps(self) -> tuple[int, int]:
-        """Measured bits per second of this peer's link, up and down; 0 while nothing has been measured."""
+        """The measured upload and download rates in bits per second, which are 0 until the first measurement."""
         ...
 
     async def measure(self) -> None:
-        """Measures the link in use, until cancelled."""
+        """Measure the link from the traffic that it carries, until cancelled."""
         ...
 
     async def serve(self, handler: StreamHandler) -> None:
-        """Calls `handler` for every incoming stream, each in its own task; the stream closes when it returns."""
+        """Call `handler` for every incoming stream, each in its own task. A stream closes when its handler returns."""
         ...
 
 
 class AnnouncementSample(NamedTuple):
-    """A part of the DHT's announcements, not yet verified."""
+    """Some of the DHT's announcements, which have not been verified yet."""
 
     entries: Sequence[bytes]
     total: int
-    """How many the DHT holds, by the word of the node that was asked."""
+    """The number of announcements in the whole DHT, as claimed by the node that was asked."""
 
 
 class DHT(Protocol):
-    """Signed announcements that all peers can find: addresses and progress. They do not decide about admission."""
+    """A directory of signed announcements, with the peers' addresses and progress. It plays no part in admission."""
 
     async def announce(self, sealed: bytes, lifetime_s: float) -> None:
-        """Publishes this peer's sealed announcement, replacing the one before."""
+        """Publish this peer's signed announcement, replacing the previous one."""
         ...
 
     async def announcements(self) -> Sequence[bytes]:
-        """Every sealed announcement that can be found now, in no order, not yet verified."""
+        """Return every signed announcement that can be found now, unordered and unverified."""
         ...
 
     async def sample(self, named: Collection[PeerId] = ()) -> AnnouncementSample:
-        """The announcements of up to 64 named peers, or else a sample, with those found before that have not expired.
+        """Return the announcements of up to 64 named peers, or a sample if no peer is named.
 
-        In a small swarm a sample has all. Nodes of releases before 0.9 may not answer.
+        The result also includes announcements found earlier that have not expired. In a small swarm, a sample contains
+        every peer. Nodes of releases before 0.9 may not answer.
         """
         ...

@@ -1,14 +1,17 @@
-"""Connects p2pd to peers on a machine whose environment names a proxy: directly if that works, or else by a tunnel.
+"""Connects p2pd to peers when the environment names an HTTP proxy: directly if that works, and otherwise by a tunnel.
 
-p2pd knows no proxies. So it dials a loopback port, which takes one connection and copies it into a tunnel. libp2p's
-own encryption runs from end to end. A machine that has reached a peer directly asks the proxy for nothing more.
+p2pd does not support proxies, so it dials a loopback port instead, which accepts one connection and copies it into the
+tunnel. libp2p's encryption still runs from end to end.
+
+A direct connection gets a head start over the proxy. Once one has worked, the machine evidently does not need its
+proxy, and stops using it.
 """
 
 import asyncio
 import socket
 from collections.abc import Callable, Collection, Sequence
 from contextlib import closing, suppress
-from typing import Any, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from multiaddr import Multiaddr
 
@@ -22,16 +25,16 @@ from swarm.net.tcp.port import copy_stream, is_libp2p_node
 from swarm.net.transport import StreamLostError
 
 DIRECT_FIRST_S = 2.5
-"""The head start of a direct connection: it covers one lost packet, and leaves the proxy time within a start."""
+"""The head start of a direct connection. It outlasts one lost packet, and still leaves time to try the proxy."""
 _DIRECT_LIMIT_S = 6.0
 _GREETING_LIMIT_S = 5.0
 _DAEMON_LIMIT_S = 60.0
 """Before it dials, p2pd looks up all names that it knows of a peer. Without DNS that takes 20 s or more."""
 _FORBIDDEN_S = 600.0
-"""How long a refused target is not asked for again: each refusal is a line in the institution's log."""
+"""How long to avoid a target that the proxy has refused, because each refusal ends up in the institution's log."""
 _MAX_REMEMBERED = 4096
 _IDLE_S = 5.0
-"""A tunnel that ends after a longer silence may have met the proxy's limit for idle ones."""
+"""If a tunnel ends after a longer silence than this, the proxy's idle timeout may be the cause."""
 _LOOPBACK = "127.0.0.1"
 
 T = TypeVar("T")
@@ -39,81 +42,96 @@ Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
 class Dialler(Protocol):
-    """The calls to p2pd."""
+    """The two operations of p2pd that `Tunnels` needs."""
 
     async def is_connected(self, peer: PeerId) -> bool: ...
 
     async def dial(self, addresses: Sequence[Multiaddr], limit_s: float = ...) -> None:
-        """Raises StreamLostError."""
+        """Dial one peer at these addresses. Raises StreamLostError."""
         ...
 
 
+class _Obstacle(NamedTuple):
+    """The reason why the proxy opens no tunnel to a peer."""
+
+    has_port_443: bool
+    cause: str
+
+
 class Tunnels:
-    """One node's way out. Without a proxy in the environment it only passes calls on."""
+    """A node's outgoing libp2p connections. If the environment names no proxy, it simply lets the daemon dial."""
 
     def __init__(self, daemon: Dialler) -> None:
         self._daemon = daemon
         self.warn: Callable[[str], None] = lambda text: None
-        """Is told when the last tunnel ends, and when there is one again."""
+        """Receives a message for the user when the last tunnel ends, and when one is open again."""
         self._proxy: Proxy | None = None
-        self._unusable = ""
-        self._obstacles: dict[PeerId, tuple[bool, str]] = {}
-        """For each peer without a tunnel: whether it has port 443, and the cause."""
+        self._config_error = ""
+        """What is wrong with the environment's proxy setting, if anything."""
+        self._obstacles: dict[PeerId, _Obstacle] = {}
         try:
             self._proxy = Proxy.from_environment()
-        except ProxyError as error:  # a machine that dials directly has no use for it
-            self._unusable = str(error)
+        except ProxyError as error:  # This is not fatal, because the machine may be able to dial directly.
+            self._config_error = str(error)
         self.proxy = ""
-        """HOST:PORT of the proxy while this machine depends on it; else empty."""
+        """The proxy's HOST:PORT while this machine depends on it, and otherwise an empty string."""
         self.open: dict[PeerId, Target] = {}
         """The tunnels that carry libp2p now."""
         self._is_direct = False
-        self._worked: dict[PeerId, Sequence[Multiaddr]] = {}
+        self._tunnelled_before: dict[PeerId, Sequence[Multiaddr]] = {}
+        """The addresses of the peers that a tunnel has reached, for reconnecting."""
         self._forbidden: dict[Target, tuple[float, ForbiddenError]] = {}
+        """The targets that the proxy has refused, each with the time until which it is avoided."""
         self._connecting: dict[PeerId, asyncio.Task[str]] = {}
         self._tasks: set[asyncio.Task[Any]] = set()
-        self._told = ""
-        """The last trouble that the user was told of, until a tunnel works again."""
+        self._last_warning = ""
+        """The last problem that was reported to the user. It is cleared once a tunnel works again."""
 
     @property
     def forwarders(self) -> list[PeerId]:
-        """The peers with an open tunnel; if all were cut, those that had one, the latest first."""
-        return list(self.open) or list(reversed(self._worked))
+        """The peers with an open tunnel or, if all tunnels were cut, those that had one, the latest first."""
+        if self.open:
+            return list(self.open)
+        return list(reversed(self._tunnelled_before))
 
     def obstacle(self, peers: Collection[PeerId]) -> str:
-        """Why the proxy gives no way to these peers, with the remedy; empty if it was not asked.
-
-        A peer on port 443 tells most, since the proxy may refuse all others whatever else is wrong.
-        """
-        found = [self._obstacles[peer] for peer in peers if peer in self._obstacles]
-        return max(found, key=lambda each: each[0], default=(False, self._unusable))[1]
+        """Explain why the proxy does not reach these peers and what to do, or return "" if it was not tried."""
+        obstacles = [self._obstacles[peer] for peer in peers if peer in self._obstacles]
+        if not obstacles:
+            return self._config_error
+        # A failure on port 443 is the most informative, because many proxies refuse all other ports anyway.
+        return max(obstacles, key=lambda obstacle: obstacle.has_port_443).cause
 
     def stay_direct(self) -> None:
-        """Asks the proxy for nothing from now on."""
-        self._is_direct, self.proxy = True, ""
+        """Stop using the proxy."""
+        self._is_direct = True
+        self.proxy = ""
 
     async def connect(self, addresses: Sequence[Multiaddr]) -> None:
-        """Connects to one peer. Raises StreamLostError."""
-        if self._proxy is None or self._is_direct or all(is_exempt(_target(each)) for each in addresses):
+        """Connect to one peer at these addresses. Raises StreamLostError."""
+        if self._proxy is None or self._is_direct or all(is_exempt(_target(address)) for address in addresses):
             await self._daemon.dial(addresses)
             return
+
+        # Connecting is a task of its own, which outlives an impatient caller, so that a slow proxy still gets there.
         peer = peer_of(addresses[0])
-        if peer not in self._connecting:  # it outlives an impatient caller, so that a slow proxy still connects
+        if peer not in self._connecting:
             self._connecting[peer] = spawn(self._tasks, self._connect(self._proxy, peer, addresses))
             self._connecting[peer].add_done_callback(lambda _: self._connecting.pop(peer))
-        if failure := await asyncio.shield(self._connecting[peer]):
+        failure = await asyncio.shield(self._connecting[peer])
+        if failure:
             raise StreamLostError(failure)
 
     async def require(self, peer: PeerId) -> None:
-        """Opens a peer's tunnel again if it has ended. Raises StreamLostError at once if p2pd would dial in vain."""
+        """Reopen a peer's tunnel if it has ended. Raises StreamLostError at once if p2pd would dial in vain."""
         if not self.proxy or peer in self.open or await self._daemon.is_connected(peer):
             return
-        if peer not in self._worked:
+        if peer not in self._tunnelled_before:
             raise StreamLostError(f"{peer} cannot be reached through the proxy {self.proxy}")
-        await self.connect(self._worked[peer])
+        await self.connect(self._tunnelled_before[peer])
 
     async def open_another(self, peer: PeerId) -> Streams:
-        """A further tunnel to a peer that has an open one. Raises ProxyError."""
+        """Open an additional tunnel to a peer that already has one, for a lane. Raises ProxyError."""
         if self._proxy is None or peer not in self.open:
             raise ProxyError(f"the tunnel to {peer} has ended")
         return await self._proxy.tunnel(self.open[peer])
@@ -122,78 +140,96 @@ class Tunnels:
         await cancel_all(*self._tasks)
 
     async def _connect(self, proxy: Proxy, peer: PeerId, addresses: Sequence[Multiaddr]) -> str:
-        """Returns the cause of a failure, or an empty text."""
+        """Connect to a peer, and return the cause of a failure, or an empty string on success."""
         try:
             if not await self._daemon.is_connected(peer):
-                await self._by_either_way(proxy, peer, addresses)
+                await self._race_direct_and_proxy(proxy, peer, addresses)
         except (StreamLostError, *GONE) as error:
             return str(error) or type(error).__name__
         return ""
 
-    async def _by_either_way(self, proxy: Proxy, peer: PeerId, addresses: Sequence[Multiaddr]) -> None:
-        # Look-ups without DNS cannot be cancelled, and would take up the threads that find the proxy's own address.
-        direct = spawn(
-            self._tasks, _find_direct_address([each for each in addresses if host_of(each) or not self.proxy])
-        )
+    async def _race_direct_and_proxy(self, proxy: Proxy, peer: PeerId, addresses: Sequence[Multiaddr]) -> None:
+        """Probe the direct route in the background while trying the proxy, and prefer it at every step."""
+        # A machine that depends on its proxy probes only IP addresses. It may have no DNS, and look-ups that hang
+        # cannot be cancelled, so they would occupy the threads that resolve the proxy's own name.
+        candidates = [address for address in addresses if host_of(address) or not self.proxy]
+        probe = spawn(self._tasks, _find_direct_address(candidates))
         try:
-            await asyncio.wait([direct], timeout=0 if self.proxy else DIRECT_FIRST_S)
-            if await self._directly(addresses, direct):
+            await asyncio.wait([probe], timeout=0 if self.proxy else DIRECT_FIRST_S)
+            if await self._try_direct(addresses, probe):
                 return
+
             try:
-                target = await self._passable(proxy, peer, addresses)
+                target = await self._find_target(proxy, peer, addresses)
             except ProxyError as error:
-                if peer in self._worked and not self.open:
-                    self._tell(f"{error}. This peer keeps trying")
-                await asyncio.wait([direct], timeout=DIRECT_FIRST_S if self.proxy else None)
-                if not await self._directly(addresses, direct):
+                if peer in self._tunnelled_before and not self.open:
+                    self._warn_once(f"{error}. This peer keeps trying")
+                await asyncio.wait([probe], timeout=DIRECT_FIRST_S if self.proxy else None)
+                if not await self._try_direct(addresses, probe):
                     raise
                 return
-            if not await self._directly(addresses, direct):
-                await self._through(proxy, peer, target)
-                _remember(self._worked, peer, addresses)
+
+            if not await self._try_direct(addresses, probe):
+                await self._dial_by_tunnel(proxy, peer, target)
+                _remember(self._tunnelled_before, peer, addresses)
                 self._obstacles.pop(peer, None)
         finally:
-            direct.cancel()
+            probe.cancel()
 
-    async def _directly(self, addresses: Sequence[Multiaddr], direct: asyncio.Task[Multiaddr | None]) -> bool:
-        if not direct.done() or (answering := direct.result()) is None:
+    async def _try_direct(self, addresses: Sequence[Multiaddr], probe: asyncio.Task[Multiaddr | None]) -> bool:
+        """Dial directly if the probe has found an address that answers, and return whether that connected."""
+        address = probe.result() if probe.done() else None
+        if address is None:
             return False
         try:
             await self._daemon.dial(addresses)
-        except StreamLostError:  # another node has that address, as in every private network
+        except StreamLostError:  # Another node answers there, as can happen with any private address.
             return False
-        # A machine that has needed its proxy may still reach peers in its own institution.
-        is_telling = not self.proxy or (scope_of(answering) == AddressScope.WORLD and not self.open)
-        if is_telling and not is_exempt(_target(answering)):
+
+        # A machine that needs its proxy may still reach peers inside its own institution, which proves nothing.
+        needs_no_proxy = not self.proxy or (scope_of(address) == AddressScope.WORLD and not self.open)
+        if needs_no_proxy and not is_exempt(_target(address)):
             self.stay_direct()
         return True
 
-    async def _passable(self, proxy: Proxy, peer: PeerId, addresses: Sequence[Multiaddr]) -> Target:
-        """The first target at which a libp2p node answers through the proxy. Raises the most telling ProxyError."""
+    async def _find_target(self, proxy: Proxy, peer: PeerId, addresses: Sequence[Multiaddr]) -> Target:
+        """Return the first target at which a libp2p node answers through the proxy.
+
+        Raises:
+            ProxyError: No target works. This is the error of the preferred one, which is on port 443 if any is.
+        """
         targets = [target for target in dict.fromkeys(map(_target, addresses)) if not is_exempt(target)]
         targets.sort(key=lambda target: target.port != HTTPS_PORT)
-        has_443 = targets[0].port == HTTPS_PORT
-        _remember(self._obstacles, peer, (has_443, str(proxy.silence(targets[0]))))
-        tries = [asyncio.create_task(self._try(proxy, target)) for target in targets]
-        try:
-            for each in asyncio.as_completed(tries):
-                try:
-                    return await each
-                except ProxyError:
-                    if tries[0].done() and (error := tries[0].exception()):  # the caller may not wait for the others
-                        _remember(self._obstacles, peer, (has_443, str(error)))
-            return tries[0].result()
-        finally:
-            await cancel_all(*tries)
+        has_port_443 = targets[0].port == HTTPS_PORT
+        _remember(self._obstacles, peer, _Obstacle(has_port_443, str(proxy.silence(targets[0]))))
 
-    async def _try(self, proxy: Proxy, target: Target) -> Target:
-        if target in self._forbidden and monotonic_s() < self._forbidden[target][0]:
-            raise self._forbidden[target][1].with_traceback(None)
+        probes = [asyncio.create_task(self._probe_target(proxy, target)) for target in targets]
+        preferred = probes[0]
+        try:
+            for probe in asyncio.as_completed(probes):
+                try:
+                    return await probe
+                except ProxyError:
+                    # Note the cause right away, because the caller may give up before the other probes end.
+                    if preferred.done() and preferred.exception():
+                        _remember(self._obstacles, peer, _Obstacle(has_port_443, str(preferred.exception())))
+            return preferred.result()
+        finally:
+            await cancel_all(*probes)
+
+    async def _probe_target(self, proxy: Proxy, target: Target) -> Target:
+        """Return `target` if a libp2p node answers there through the proxy. Raises ProxyError otherwise."""
+        if target in self._forbidden:
+            until_s, refusal = self._forbidden[target]
+            if monotonic_s() < until_s:
+                raise refusal.with_traceback(None)
+
         try:
             streams = await proxy.tunnel(target)
         except ForbiddenError as error:
             _remember(self._forbidden, target, (monotonic_s() + _FORBIDDEN_S, error))
             raise
+
         with suppress(TimeoutError):
             async with asyncio.timeout(_GREETING_LIMIT_S):
                 if await is_libp2p_node(*streams):
@@ -203,54 +239,62 @@ class Tunnels:
             f"let only TLS pass: ask its administrator to exempt {target} from inspection"
         )
 
-    async def _through(self, proxy: Proxy, peer: PeerId, target: Target) -> None:
-        """Has p2pd connect by a tunnel. The loopback port is new each time, since p2pd shuns addresses that failed."""
+    async def _dial_by_tunnel(self, proxy: Proxy, peer: PeerId, target: Target) -> None:
+        """Have p2pd connect through a tunnel. Each gets a new loopback port, as p2pd avoids addresses that failed."""
 
         def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            door.close()  # every user of this machine could dial it
+            listener.close()  # Accept only one connection, because any user of this machine could dial the port.
             spawn(self._tasks, self._carry(proxy, peer, target, (reader, writer)))
 
-        with closing(await asyncio.start_server(accept, sock=socket.create_server((_LOOPBACK, 0)))) as door:
-            port: int = door.sockets[0].getsockname()[1]
+        listener = await asyncio.start_server(accept, sock=socket.create_server((_LOOPBACK, 0)))
+        with closing(listener):
+            port: int = listener.sockets[0].getsockname()[1]
             await self._daemon.dial([Multiaddr(f"/ip4/{_LOOPBACK}/tcp/{port}/p2p/{peer}")], _DAEMON_LIMIT_S)
+
         if peer in self.open:
-            self._is_direct, self.proxy = False, str(proxy.at)
-            if self._told:
-                self._tell(f"the tunnel to {target} through {proxy} is open again")
-                self._told = ""
+            self._is_direct = False
+            self.proxy = str(proxy.at)
+            if self._last_warning:
+                self._warn_once(f"the tunnel to {target} through {proxy} is open again")
+                self._last_warning = ""
 
-    async def _carry(self, proxy: Proxy, peer: PeerId, target: Target, near: Streams) -> None:
-        last_s = monotonic_s()
+    async def _carry(self, proxy: Proxy, peer: PeerId, target: Target, daemon_streams: Streams) -> None:
+        """Open a tunnel, and copy bytes between it and p2pd's loopback connection until either ends."""
+        from_daemon, to_daemon = daemon_streams
+        last_active_s = monotonic_s()
 
-        def moved() -> None:
-            nonlocal last_s
-            last_s = monotonic_s()
+        def note_activity() -> None:
+            nonlocal last_active_s
+            last_active_s = monotonic_s()
 
         try:
-            reader, writer = await proxy.tunnel(target)
+            from_tunnel, to_tunnel = await proxy.tunnel(target)
         except ProxyError as error:
-            _remember(self._obstacles, peer, (target.port == HTTPS_PORT, str(error)))
-            near[1].close()
+            _remember(self._obstacles, peer, _Obstacle(target.port == HTTPS_PORT, str(error)))
+            to_daemon.close()
             return
+
         self.open[peer] = target
-        inward = spawn(self._tasks, copy_stream(reader, near[1], moved))
+        inbound = spawn(self._tasks, copy_stream(from_tunnel, to_daemon, note_activity))
         try:
-            await copy_stream(near[0], writer, moved)
+            await copy_stream(from_daemon, to_tunnel, note_activity)
         finally:
             if self.open.get(peer) is target:
                 del self.open[peer]
-            writer.close()
-            near[1].close()
-        if inward.done() and peer in self._worked and not self.open:  # the far end has closed first
-            self._tell(_ended(proxy, target, monotonic_s() - last_s))
+            to_tunnel.close()
+            to_daemon.close()
 
-    def _tell(self, text: str) -> None:
-        if text != self._told:
-            self._told = text
+        was_cut_remotely = inbound.done()
+        if was_cut_remotely and peer in self._tunnelled_before and not self.open:
+            self._warn_once(_describe_cut(proxy, target, monotonic_s() - last_active_s))
+
+    def _warn_once(self, text: str) -> None:
+        if text != self._last_warning:
+            self._last_warning = text
             self.warn(text)
 
 
-def _ended(proxy: Proxy, target: Target, idle_s: float) -> str:
+def _describe_cut(proxy: Proxy, target: Target, idle_s: float) -> str:
     text = f"the tunnel to {target} through {proxy} was cut"
     if idle_s < _IDLE_S:
         return f"{text}: the proxy or that node has stopped, or tunnels have a time limit. This peer opens another"
@@ -261,33 +305,40 @@ def _ended(proxy: Proxy, target: Target, idle_s: float) -> str:
 
 
 async def _find_direct_address(addresses: Sequence[Multiaddr]) -> Multiaddr | None:
-    """The first address at which a libp2p node answers. Some firewalls accept every connection, so that is no proof."""
+    """Return the first address at which a libp2p node answers without the proxy, or None if there is none.
 
-    async def answering(address: Multiaddr) -> Multiaddr | None:
+    A successful TCP connection is not enough, because some firewalls accept every connection.
+    """
+
+    async def try_address(address: Multiaddr) -> Multiaddr | None:
         with suppress(*GONE, ValueError):
             target = _target(address)
-            if await is_libp2p_node(*await asyncio.open_connection(target.host, target.port)):
+            reader, writer = await asyncio.open_connection(target.host, target.port)
+            if await is_libp2p_node(reader, writer):
                 return address
         return None
 
-    tries = [asyncio.create_task(answering(address)) for address in addresses]
+    probes = [asyncio.create_task(try_address(address)) for address in addresses]
     try:
         with suppress(TimeoutError):
-            for each in asyncio.as_completed(tries, timeout=_DIRECT_LIMIT_S):
-                if (found := await each) is not None:
-                    return found
+            for probe in asyncio.as_completed(probes, timeout=_DIRECT_LIMIT_S):
+                address = await probe
+                if address is not None:
+                    return address
         return None
     finally:
-        for each in tries:
-            each.cancel()
+        for probe in probes:
+            probe.cancel()
 
 
 def _target(address: Multiaddr) -> Target:
-    return Target(str(address).split("/")[2], port_of([address]))
+    host = str(address).split("/")[2]  # A multiaddr begins with /<protocol>/<host>.
+    return Target(host, port_of([address]))
 
 
-def _remember(known: dict[Any, T], key: object, value: T) -> None:
-    known.pop(key, None)
-    known[key] = value
-    if len(known) > _MAX_REMEMBERED:
-        del known[next(iter(known))]
+def _remember(cache: dict[Any, T], key: object, value: T) -> None:
+    """Store a value as the newest in a bounded cache, and drop the oldest if the cache is full."""
+    cache.pop(key, None)
+    cache[key] = value
+    if len(cache) > _MAX_REMEMBERED:
+        del cache[next(iter(cache))]

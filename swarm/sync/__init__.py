@@ -1,4 +1,5 @@
-"""Follows the chain of records, and catches up with its state. Donors give both with this package too.
+"""Lets a new or returning peer catch up: it fetches and verifies the chain of records, and then the state they lead to.
 
-Read `client.py` first, then `catchup.py`.
+A *donor* is a peer that supplies records, results or pieces of a state, and this package implements that side too
+(`donor.py`). Read `client.py` first, which follows the records, and then `catchup.py`, which obtains the state.
 """

@@ -1,13 +1,15 @@
-"""Brings a peer to the swarm's head, from nothing or from an older head.
+"""Brings a peer to the swarm's newest state (its head), starting from nothing or from an older head.
 
-    records     verified from the head on, and saved at once                         client.py
-    replay      the results of missed rounds, unless the state has fewer bytes       results.py
-    download    pieces of the newest state, from all donors at once                  download.py
+The peer makes passes with the following steps, using other peers (donors), until it has caught up:
 
-Rounds go on during a download. The outer step works chunk by chunk, so the pieces that are here take the same steps
-(`partial.py`). The download then goes on with the newer state.
+1. It fetches, verifies and saves the records after its own head (`client.py`).
+2. It fetches the results of the missed rounds and replays their outer steps (`results.py`), if that is cheap.
+3. Otherwise it downloads the newest state in pieces, from all donors at once (`download.py`).
 
-Trust comes from the records alone. Each result and each piece is checked against a digest that a quorum signed.
+Rounds continue during a download. Because the outer step works chunk by chunk, the pieces that have arrived can take
+the same steps (`partial.py`), and the download then continues with the newer state.
+
+No donor is trusted. Each result and each piece is checked against a digest that a quorum has signed.
 """
 
 import asyncio
@@ -33,27 +35,27 @@ from swarm.sync.results import fetch_results
 from swarm.vector.grid import Buffer
 
 _MAX_PASSES = 6
-"""Most tries to catch up with rounds that are quicker than a try. The leader hands over the last records."""
+"""The most passes, in case rounds are quicker than a pass. The leader then hands over the last records."""
 _ROUNDS_AT_ONCE = 8
 _BYTES_AT_ONCE = 2**22
-"""Small results of several rounds are fetched side by side. Where trainers do not wait, rounds follow each other
-without a pause, and a peer that pays a round trip for each would never catch up."""
+"""Small results of several rounds are fetched concurrently. If trainers do not wait, rounds follow each other without a
+pause, and a peer that paid a round trip for each would never catch up."""
 _LONG_ROUND_S = 30.0
-"""With rounds of this length a download moves on at every commit. With quicker ones, donors hold a state for it."""
+"""With rounds this long, a download moves to the new state at every commit. With shorter ones, donors pin a state."""
 _HELD_FOR_S = 300.0
 _COLLECTED_BYTES = 2**28
-"""The download of a held state moves on after this time, or once the results since then take this much memory."""
+"""The download of a pinned state moves to a newer one after this time, or once the results since take this memory."""
 _POLLS_PER_ROUND = 20
 _MIN_POLL_S = 0.5
 _REPORT_EVERY_S = 15.0
 
 ChooseDonors = Callable[[ChainPosition], Awaitable[Sequence[PeerId]]]
-"""Names the donors for one look; gets the end of the verified chain."""
+"""Returns the donors to ask in one pass, given the end of the verified chain."""
 
 
 @dataclass(frozen=True)
 class CaughtUp:
-    """The head that this peer has reached, and how."""
+    """The head that this peer has reached, and whether it got there by replaying rather than downloading."""
 
     head: Head
     replayed: bool
@@ -61,7 +63,7 @@ class CaughtUp:
 
 
 class CatchUp:
-    """One peer's way to the head. `run` may be repeated, with the head that it has reached."""
+    """One peer's effort to catch up. `run` may be called again with the head that it has reached."""
 
     def __init__(
         self,
@@ -82,13 +84,15 @@ class CatchUp:
         """The verified records, which may reach beyond the head."""
         self._client = ChainClient(self.records, self._report_progress, self._log)
         self.answers = Survey()
+        """The donors' answers to the latest survey."""
         self._state_bytes = 0
         self.is_queued = False
-        """Whether a donor of the last download had no place for this peer yet."""
+        """Whether a donor of the last download was too busy to serve this peer."""
         self._head: Head | None = None
-        self._has_begun = self._has_downloaded = False
+        self._has_begun = False
+        self._has_downloaded = False
         self._collected: dict[bytes, dict[int, Buffer]] = {}
-        """Results that no outer step has used yet, by the digest of their value and by chunk."""
+        """The fetched results that no outer step has used yet, by their value's digest and then by chunk."""
         self._reported_s = monotonic_s()
 
     @property
@@ -96,14 +100,16 @@ class CatchUp:
         return self._client.received_bytes + self._state_bytes
 
     async def run(self, head: Head | None, *, start: ChainPosition | None = None) -> CaughtUp:
-        """The highest state that a quorum signed and that the donors give. `records` may reach further.
+        """Reach the newest state that a quorum has signed and the donors can supply. `records` may reach further.
 
-        Without a head, records are verified from `start` on, or from the charter. The given head is released once
-        there is a later one, so that no two states pile up. The returned head has pins of its own.
+        Args:
+            head: This peer's current head, if any. It is released once there is a later one, so that two states never
+                pile up. The returned head has its own pins.
+            start: Without a head, the position from which records are verified. The default is the charter.
 
         Raises:
-            NetworkError: a state is needed, and the donors bring this peer to none. The given head is as it was.
-            StateError: the disk refuses.
+            NetworkError: A state is needed, but the donors supply none. The given head is unchanged.
+            StateError: The disk fails.
         """
         self._head = head
         try:
@@ -113,36 +119,53 @@ class CatchUp:
                 self._move_to(None)
 
     async def _catch_up(self, start: ChainPosition | None) -> CaughtUp:
-        head = self._head
+        initial_head = self._head
         if not self._has_begun:
-            await self.records.load(head.mark if head else start or self.records.start)
+            if initial_head is not None:
+                start = initial_head.mark
+            await self.records.load(start or self.records.start)
             self._has_begun = True
-        looks, is_close = 0, False
-        while looks < _MAX_PASSES:
-            before, known = self._reached, self.records.mark
-            if not is_close:
-                await self._sync_records()
-            elif self.answers.donors:  # only the best donor, since silent ones cost time
-                await self._client.fetch(self._caller, self.answers.donors[0])
-            # Nobody keeps the states of a chain that founders have given up: the caller has to switch chains.
-            if self._reached == self.records.mark.round or self._client.is_rolled_back:
-                break
-            rounds = self.records.mark.round - self._reached - len(self._collected)
-            most = max(self._run.kept_rounds, self._run.state_bytes // self._run.of_round(1).encoded_bytes_total)
-            is_cheap = self._head is not None and rounds <= most
-            is_close = is_cheap and await self._replay()
-            if not is_close and await self._download():
-                continue  # new pieces came: such looks are not counted
-            if not is_cheap:
-                await self._replay()
-            if looks and (before, known) == (self._reached, self.records.mark):
-                break
-            looks += 1
-        if self._head is None or (self._head is head and self._reached < self.records.mark.round):
+
+        await self._run_passes()
+
+        is_stuck = self._head is initial_head and self._head_round < self.records.mark.round
+        if self._head is None or is_stuck:
             raise NetworkError(
                 f"none of {len(self.answers.donors)} peers gave a state that its quorum signed{self.answers.reasons}"
             )
         return CaughtUp(self._head.pin(), not self._has_downloaded, self.received_bytes)
+
+    async def _run_passes(self) -> None:
+        """Fetch records and then replay or download, until the head is at the last record or nothing changes."""
+        passes = 0
+        has_replayed_all = False
+        while passes < _MAX_PASSES:
+            progress_before = (self._head_round, self.records.mark)
+            if not has_replayed_all:
+                await self._sync_records()
+            elif self.answers.donors:
+                # This peer is nearly there, so ask only the best donor. Waiting for silent ones would cost time.
+                await self._client.fetch(self._caller, self.answers.donors[0])
+            # After a rollback, nobody keeps the old chain's states, so the caller has to switch chains first.
+            if self._head_round == self.records.mark.round or self._client.is_rolled_back:
+                return
+
+            prefers_replay = self._is_replay_cheap()
+            has_replayed_all = prefers_replay and await self._replay()
+            if not has_replayed_all and await self._download():
+                continue  # A pass that brings new pieces does not count against the limit.
+            if not prefers_replay:
+                await self._replay()
+
+            if passes and progress_before == (self._head_round, self.records.mark):
+                return
+            passes += 1
+
+    def _is_replay_cheap(self) -> bool:
+        """Return whether to replay: donors usually keep that many results, or they are smaller than the state."""
+        unfetched_rounds = self.records.mark.round - self._head_round - len(self._collected)
+        rounds_per_state = self._run.state_bytes // self._run.of_round(1).encoded_bytes_total
+        return self._head is not None and unfetched_rounds <= max(self._run.kept_rounds, rounds_per_state)
 
     def _move_to(self, head: Head | None) -> None:
         if self._head is not None:
@@ -150,19 +173,24 @@ class CatchUp:
         self._head = head
 
     @property
-    def _reached(self) -> int:
+    def _head_round(self) -> int:
         return -1 if self._head is None else self._head.round
 
     # --- records ------------------------------------------------------------------------------------------------------
 
     async def _sync_records(self) -> None:
-        """Asks all donors for their heads, and takes their new records."""
+        """Ask all donors for their heads, and fetch their new records."""
         await self._survey()
         answers = self.answers
-        # Only a change of chains (swarm.node.chain_switch) may take back records that the head stands on.
-        await self._client.sync(self._caller, answers.statuses, floor=max(self._reached, self.records.start.round))
-        for donor in answers.donors[len(answers.statuses) :]:  # a slow link may be all that kept them silent
-            if not 0 <= answers.furthest <= self.records.mark.round:
+        # Records up to the head must stay. Replacing those is a switch of chains, which the caller makes.
+        floor = max(self._head_round, self.records.start.round)
+        await self._client.sync(self._caller, answers.statuses, floor=floor)
+
+        # If that was not enough, try the silent donors too, because they may only have a slow link.
+        silent_donors = answers.donors[len(answers.statuses) :]
+        for donor in silent_donors:
+            has_all_claimed = 0 <= answers.furthest <= self.records.mark.round
+            if not has_all_claimed:
                 await self._client.fetch(self._caller, donor)
 
     async def _survey(self) -> None:
@@ -172,140 +200,178 @@ class CatchUp:
     # --- results ------------------------------------------------------------------------------------------------------
 
     async def _collect(self, number: int, chunks: Sequence[int] | None = None) -> bool:
-        """Collects the results of a round, or of some of its chunks. Returns whether all of them are here."""
+        """Collect the results of a round, or of some of its chunks, and return whether all of them are here."""
         value, digest = self.records.value(number)
-        found, archive = self._collected.setdefault(digest, {}), Archive(self._run, self._store)
+        results = self._collected.setdefault(digest, {})
+        archive = Archive(self._run, self._store)
         if value.keeps_base:
             return True
+
+        # A peer that voted on the round has the results on its own disk.
         wanted = range(len(value.chunk_digests)) if chunks is None else chunks
-        for chunk in wanted:  # a voter has them on its own disk
-            if chunk not in found and (kept := archive.result(value, digest, chunk)) is not None:
-                found[chunk] = archive.hold(kept)
+        for chunk in wanted:
+            if chunk in results:
+                continue
+            saved = archive.result(value, digest, chunk)
+            if saved is not None:
+                results[chunk] = archive.hold(saved)
                 await asyncio.sleep(0)
-        while missing := [chunk for chunk in wanted if chunk not in found]:
+
+        while True:
+            missing = [chunk for chunk in wanted if chunk not in results]
+            if not missing:
+                return True
             donors = self.answers.donors
-            more = await fetch_results(self._run, self._caller, donors, value, digest, missing, hold=archive.hold)
-            if not more:
+            fetched = await fetch_results(self._run, self._caller, donors, value, digest, missing, hold=archive.hold)
+            if not fetched:
                 return False
-            self._state_bytes += sum(map(len, more.values()))
-            found |= more
-        return True
+            self._state_bytes += sum(map(len, fetched.values()))
+            results |= fetched
 
     async def _collect_with_retry(self, number: int, chunks: Sequence[int] | None = None) -> bool:
-        """As `_collect`, with a second try among fresh donors: missing results cost a far larger download."""
+        """Like `_collect`, but retry with fresh donors, because missing results cost a far larger download."""
         if await self._collect(number, chunks):
             return True
         await self._survey()
         return await self._collect(number, chunks)
 
     async def _replay(self) -> bool:
-        """Applies missed rounds in order. Returns whether all could be applied.
+        """Apply the missed rounds in order, and return whether all of them could be applied.
 
-        No checkpoint is written: a restart replays the saved results, as it does those of other rounds.
+        No checkpoint is written, because a restart replays the saved results, as it does for any other round.
         """
-        run, last, fetched = self._run, self.records.mark.round, 0
-        at_once = min(_ROUNDS_AT_ONCE, _BYTES_AT_ONCE // run.of_round(1).encoded_bytes_total)
-        while (head := self._head) is not None and (number := head.round + 1) <= last:
+        run = self._run
+        last_round = self.records.mark.round
+        rounds_at_once = min(_ROUNDS_AT_ONCE, _BYTES_AT_ONCE // run.of_round(1).encoded_bytes_total)
+        prefetched_round = 0
+        while self._head is not None and self._head.round < last_round:
+            head = self._head
+            number = head.round + 1
             decided = self.records.after(head.mark)
             if decided is None:
-                self.records.cut(head.mark)  # damaged on the disk: the next look fetches it again
+                self.records.cut(head.mark)  # The record is damaged on disk, and the next pass fetches it again.
                 return True
-            if number > fetched:
-                fetched = min(last, head.round + at_once)
-                await asyncio.gather(*map(self._collect, range(number, fetched + 1)))
+
+            if number > prefetched_round:
+                prefetched_round = min(last_round, head.round + rounds_at_once)
+                await asyncio.gather(*map(self._collect, range(number, prefetched_round + 1)))
             if not await self._collect_with_retry(number):
                 return False
+
             results = [data for _, data in sorted(self._collected.pop(decided.digest).items())]
-            after = await replay_round(run, head.pin(), decided, results)
-            if after is None:
+            new_head = await replay_round(run, head.pin(), decided, results)
+            if new_head is None:
                 self._log(f"round {number} does not replay to the state its quorum signed; downloading instead")
                 return False
-            self._move_to(after)
+            self._move_to(new_head)
             if not decided.value.keeps_base:
                 await self._store.save_results(number, decided.digest, results)
-            if number < last:
-                self._report_progress(f"replaying missed rounds: round {number} of {last}")
-        if self._reached == last:
+            if number < last_round:
+                self._report_progress(f"replaying missed rounds: round {number} of {last_round}")
+
+        if self._head_round == last_round:
             await self._partials.clear()
-        return self._reached == last
+        return self._head_round == last_round
 
     # --- the state ----------------------------------------------------------------------------------------------------
 
     async def _download(self) -> bool:
-        """Downloads until the state is complete, rounds have gone on, or donors fail. Returns whether pieces came."""
+        """Download until the state is complete or outdated, or the donors fail. Return whether new pieces arrived."""
         await self._roll_forward()
-        last = self.records.mark
-        download = await self._download_at(last)
-        if download.is_refused and not download.leaves:
-            await self._sync_records()
-            for mark in self._older_states() if self.records.mark == last else ():
-                download = await self._download_at(mark)
+        newest = self.records.mark
+        download = await self._download_at(newest)
+        if download.leaves or not download.is_refused:
+            return download.has_gained
+
+        # Nobody has that state. Unless the run has simply moved on, settle for an older one.
+        await self._sync_records()
+        if self.records.mark == newest:
+            for older in self._older_states():
+                download = await self._download_at(older)
                 if download.leaves:
                     break
         return download.has_gained
 
     def _older_states(self) -> list[ChainPosition]:
-        """States to ask for if no donor has the newest: the one before it, and the donors' own heads."""
-        last, begun = self.records.mark, self._partials.target()
-        marks = [self.records.at(last.round - 1)] if last.round and self.answers.furthest >= last.round else []
+        """Return the states to try if no donor has the newest: the previous one and the donors' heads, newest first."""
+        newest = self.records.mark
+        partial_target = self._partials.target()
+        candidates: list[ChainPosition | None] = []
+        if newest.round and self.answers.furthest >= newest.round:
+            candidates.append(self.records.at(newest.round - 1))
         for status in self.answers.statuses.values():
-            # Pieces of a later state are given up only if founders have taken that state back.
-            if begun is None or status.head >= begun.round or status.term > last.voter_set.term:
-                marks.append(self.records.at(status.head) if self._client.has(status) else None)
-        first = max(self._reached + 1, self.records.start.round)
-        found = {mark.round: mark for mark in marks if mark is not None and first <= mark.round < last.round}
-        return [found[number] for number in sorted(found, reverse=True)]
+            # Give up the pieces of a later state only if the founders have rolled that state back.
+            would_lose_pieces = partial_target is not None and status.head < partial_target.round
+            if would_lose_pieces and status.term <= newest.voter_set.term:
+                continue
+            if self._client.has(status):
+                candidates.append(self.records.at(status.head))
+
+        min_round = max(self._head_round + 1, self.records.start.round)
+        by_round: dict[int, ChainPosition] = {}
+        for candidate in candidates:
+            if candidate is not None and min_round <= candidate.round < newest.round:
+                by_round[candidate.round] = candidate
+        return [by_round[number] for number in sorted(by_round, reverse=True)]
 
     async def _roll_forward(self) -> None:
-        """Takes the pieces of an older state through the rounds since, as far as donors give their results."""
-        begun, last = self._partials.target(), self.records.mark.round
-        if begun is None or not self.records.start.round <= begun.round < last:
+        """Apply the rounds since an unfinished download's state to its pieces, as far as donors supply the results."""
+        target = self._partials.target()
+        last_round = self.records.mark.round
+        if target is None or not self.records.start.round <= target.round < last_round:
             return
-        partial = await self._partials.open(begun)
-        for number in range(begun.round + 1, last + 1):
+
+        partial = await self._partials.open(target)
+        for number in range(target.round + 1, last_round + 1):
             if not partial.held and not partial.unchecked:
                 break
             before = self.records.at(number - 1)
             decided = None if before is None else self.records.after(before)
             if decided is None or not await self._collect_with_retry(number, self._partials.steppable(partial)):
-                break  # the pieces stay until a donor shows a newer state, so an outage costs none of them
+                break  # The pieces stay until a donor shows a newer state, so an outage costs none of them.
             await self._partials.step(partial, decided, self._collected.pop(decided.digest))
         self._collected.clear()
 
-    async def _download_at(self, mark: ChainPosition) -> Download:
-        """Asks for the pieces of one state. If they are complete, that state becomes the head."""
-        follows = self.records.mark.rules.charter.training.round_seconds >= _LONG_ROUND_S and mark == self.records.mark
-        target, bad_sources = Target(mark.round, mark.state_digest), set(self._partials.bad_sources)
+    async def _download_at(self, wanted: ChainPosition) -> Download:
+        """Download the pieces of one state, and make it the head if they are complete."""
+        has_long_rounds = self.records.mark.rules.charter.training.round_seconds >= _LONG_ROUND_S
+        follows = has_long_rounds and wanted == self.records.mark
+        target = Target(wanted.round, wanted.state_digest)
+        bad_sources = set(self._partials.bad_sources)
         download = Download(self._run, self._caller, self._partials, target, bad_sources, self._sink, follows=follows)
 
         await first_of(download.run(self.answers.donors), self._until_outdated(download))
         self._state_bytes += download.received_bytes
         self.is_queued = download.is_queued
         if download.vectors is not None:
-            self._move_to(Head.at(mark, await self._partials.finish(self._store), download.leaves))
+            vectors = await self._partials.finish(self._store)
+            self._move_to(Head.at(wanted, vectors, download.leaves))
             self._has_downloaded = True
         return download
 
     async def _until_outdated(self, download: Download) -> None:
-        """Follows the rounds beside a download, and returns when the download should move on to a newer state."""
-        began_s, first = monotonic_s(), self.records.mark.round
+        """Follow the rounds during a download, and return when the download should move to a newer state."""
+        began_s = monotonic_s()
+        first_round = self.records.mark.round
         round_s = self.records.mark.rules.charter.training.round_seconds or self._run.of_round(1).vector_s
-        answers, collected = self.answers, first
-        current = [donor for donor, status in answers.statuses.items() if status.head >= first - 1]
-        for donor in cycle(current or answers.donors):
+        current_donors = [donor for donor, status in self.answers.statuses.items() if status.head >= first_round - 1]
+
+        collected_round = first_round
+        for donor in cycle(current_donors or self.answers.donors):
             await asyncio.sleep(max(_MIN_POLL_S, round_s / _POLLS_PER_ROUND))
             await self._client.fetch(self._caller, donor)
-            while collected < self.records.mark.round:
-                size_bytes = (collected - first) * self._run.of_round(1).encoded_bytes_total
+            while collected_round < self.records.mark.round:
+                size_bytes = (collected_round - first_round) * self._run.of_round(1).encoded_bytes_total
                 if download.follows or size_bytes > _COLLECTED_BYTES or monotonic_s() - began_s > _HELD_FOR_S:
                     return
-                collected += 1
-                await self._collect(collected)  # now, since donors keep results for a few rounds only
+                # Collect the results right away, because donors keep them for only a few rounds.
+                collected_round += 1
+                await self._collect(collected_round)
 
-    def _report_progress(self, progress: str) -> None:
+    def _report_progress(self, text: str) -> None:
         if monotonic_s() - self._reported_s >= _REPORT_EVERY_S:
             self._reported_s = monotonic_s()
-            self._sink(events.Note(text=progress, holds_up="peer"))
+            self._sink(events.Note(text=text, holds_up="peer"))
 
     def _log(self, text: str) -> None:
         self._sink(events.Note(text=text))

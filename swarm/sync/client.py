@@ -1,13 +1,13 @@
-"""Follows and verifies the chain of records, for peers, the bootstrap node, visitors, `watch` and folders' readers.
+"""Keeps a stored chain of commit records up to date, verifying every record that it adds.
 
-`take` and `follow` read one source of records. `sync` takes many donors term by term, the highest first, and leaves out
-those of a lower term than the kept chain's:
+Peers, the bootstrap node, observers and the readers of state folders all use this client. `take` and `follow` read from
+one source of records. `sync` uses many donors (the peers that supply records), in three steps:
 
- 1. old records come in batches from all donors at once, and are checked by their certificates    records.py
- 2. the newest records come from one donor at a time, and are verified in full                    records.py
- 3. the chain of a donor that stands elsewhere replaces the kept one, if it is the better one     forks.py
+1. Old records come in batches from all donors at once, and are checked by their certificates (`records.py`).
+2. The newest records come from one donor at a time, and are verified in full (`records.py`).
+3. If a donor is on a different chain, and that chain is better, it replaces the stored one (`forks.py`).
 
-A donor's status only says whom to ask. A record is kept once it is verified from the record before it.
+A donor's status is only a hint about whom to ask. No record is kept until it verifies against the one before it.
 """
 
 import asyncio
@@ -30,61 +30,67 @@ from swarm.sync.records import OldRecords, RecordSource, donor_source, verify_re
 from swarm.vector.digest import root_by_turns
 
 _SURVEY_LIMIT_S = 2.0
-"""Donors that take longer to answer are asked for everything else last."""
+"""Donors that take longer than this to report their status are tried last for everything else."""
 
 
 @dataclass
 class Survey:
-    """The heads that some donors claim. No answer is trusted."""
+    """The heads that some donors claim to have. None of the claims has been verified."""
 
     donors: list[PeerId] = field(default_factory=list[PeerId])
-    """The furthest round first, then the quickest answer; silent donors last."""
+    """All donors, ordered by the furthest head and then by the quickest answer. Those that gave none come last."""
     statuses: dict[PeerId, wire.Status] = field(default_factory=dict[PeerId, wire.Status])
     refusals: dict[PeerId, str] = field(default_factory=dict[PeerId, str])
 
     @property
     def furthest(self) -> int:
-        """The furthest round that a donor names; -1 if all are silent."""
+        """The furthest round that any donor claims, or -1 if none answered."""
         return max((status.head for status in self.statuses.values()), default=-1)
 
     @property
     def reasons(self) -> str:
-        """The refusals, in brackets for a message."""
-        return f" ({'; '.join(sorted(self.refusals.values()))})" if self.refusals else ""
+        """The refusals in parentheses, ready to append to a message, or an empty string if there were none."""
+        if not self.refusals:
+            return ""
+        return f" ({'; '.join(sorted(self.refusals.values()))})"
 
 
 async def survey(caller: Caller, donors: Sequence[PeerId]) -> Survey:
-    """Asks donors for their heads, and orders the donors by the answers."""
-    found = Survey()
+    """Ask all donors for their heads at once, and rank them by their answers."""
+    result = Survey()
 
     async def ask(donor: PeerId) -> None:
         try:
             async with asyncio.timeout(_SURVEY_LIMIT_S):
                 status = await caller.ask(donor, wire.GetStatus(), wire.Status, wire.MAX_REQUEST_BYTES, _SURVEY_LIMIT_S)
-            found.statuses[donor] = status
+            result.statuses[donor] = status
         except ProtocolError as error:
-            found.refusals[donor] = str(error)
+            result.refusals[donor] = str(error)
         except (StreamLostError, TimeoutError):
             return
 
     others = [donor for donor in dict.fromkeys(donors) if donor != caller.peer_id]
     await asyncio.gather(*map(ask, others))
-    found.donors = sorted(found.statuses, key=lambda donor: -found.statuses[donor].head)
-    found.donors += [donor for donor in others if donor not in found.statuses]
-    return found
+    # The sort is stable, so donors with the same head stay in the order in which they answered.
+    result.donors = sorted(result.statuses, key=lambda donor: -result.statuses[donor].head)
+    result.donors += [donor for donor in others if donor not in result.statuses]
+    return result
 
 
 async def offers_initial_state(run: Run, caller: Caller, peers: Iterable[PeerId], limit_s: float) -> bool:
-    """Whether one of these peers offers the state that the charter names."""
+    """Return whether any of these peers offers the initial weights that the charter names."""
     for peer in peers:
-        shown = await caller.try_ask(peer, wire.GetState(0, ()), wire.StateIs, wire.MAX_CONTROL_BYTES, limit_s)
-        if shown and shown.leaves and (await root_by_turns(shown.leaves)).hex() == run.charter.model.state_digest:
+        answer = await caller.try_ask(peer, wire.GetState(0, ()), wire.StateIs, wire.MAX_CONTROL_BYTES, limit_s)
+        if answer is None or not answer.leaves:
+            continue
+        digest = await root_by_turns(answer.leaves)
+        if digest.hex() == run.charter.model.state_digest:
             return True
     return False
 
 
 class ChainClient:
-    """Brings one stored chain up to date. Methods raise StateError if the disk refuses."""
+    """Brings one stored chain up to date. Its methods raise StateError if the disk fails."""
 
     def __init__(
         self,
@@ -92,48 +98,59 @@ class ChainClient:
         progress: Callable[[str], None] = lambda text: None,
         say: Callable[[str], None] = lambda text: None,
     ) -> None:
-        """`progress` gets a line whenever the chain has grown, and `say` the faults of donors."""
+        """Create a client. `progress` receives a line whenever the chain grows, and `say` receives donors' faults."""
         self.stored = chain
         self.received_bytes = 0
         self.proven_round = 0
-        """The highest round with a verified record, on any chain."""
+        """The highest round that the run is known to have reached, on any chain."""
         self.is_rolled_back = False
         """Whether the last `sync` stopped because a donor proved a rollback to a round before `floor`."""
         self._progress = progress
         self._log = say
         self._claimed_round = 0
         self._end: ChainPosition | None = None
-        """Set while the later records in the store do not count, such as cached ones that no donor stands on."""
+        """The chain's end while later stored records do not count, such as cached ones that no donor confirms."""
 
     @property
     def end(self) -> ChainPosition:
-        """The end of the best chain that is proven."""
-        return self._end or self.stored.mark
+        """The end of the best chain that has been verified."""
+        return self.stored.mark if self._end is None else self._end
 
     def has(self, status: wire.Status) -> bool:
-        """Whether a peer with this status stands on the verified chain."""
+        """Return whether the head in a peer's status is part of the verified chain."""
         return status.head <= self.end.round and self._is_stored(status)
 
     async def sync(self, caller: Caller, statuses: Mapping[PeerId, wire.Status], floor: int = 0) -> None:
-        """Goes to the end of the best chain that these donors prove. The records up to round `floor` always stay."""
-        furthest_first = sorted(statuses.items(), key=lambda each: -each[1].head)
+        """Advance to the end of the best chain that these donors can prove, never replacing records up to `floor`.
+
+        A founders' restart raises the term and overrides all earlier terms, so the highest term is tried first.
+        """
+        furthest_first = sorted(statuses.items(), key=lambda item: -item[1].head)
         self._claimed_round = max((status.head for status in statuses.values()), default=0)
         self.is_rolled_back = False
         for term in sorted({status.term for status in statuses.values()}, reverse=True):
-            alike = {donor: status for donor, status in furthest_first if status.term == term}
-            await self._extend(caller, alike)
-            for donor, status in alike.items():
-                if self.has(status) or self.is_rolled_back:
-                    continue
-                source = donor_source(caller, donor)
-                if term < self.stored.mark.voter_set.term:  # its chain has lost, and may have parted months ago
-                    self._end, self.proven_round = None, max(self.proven_round, status.head)
-                elif min(status.head, self.stored.mark.round) > floor and await self.switch(source, status.head, floor):
-                    await self._extend(caller, alike)
+            donors = {donor: status for donor, status in furthest_first if status.term == term}
+            await self._sync_term(caller, term, donors, floor)
         self.proven_round = max(self.proven_round, self.end.round)
 
+    async def _sync_term(self, caller: Caller, term: int, donors: Mapping[PeerId, wire.Status], floor: int) -> None:
+        """Extend the chain from the donors of one term, and then consider those that are on a different chain."""
+        await self._extend(caller, donors)
+        for donor, status in donors.items():
+            if self.has(status) or self.is_rolled_back:
+                continue
+            if term < self.stored.mark.voter_set.term:
+                # This donor's chain has lost. The fork may be months old, so it is not worth finding.
+                self._end = None
+                self.proven_round = max(self.proven_round, status.head)
+                continue
+
+            may_fork_above_floor = min(status.head, self.stored.mark.round) > floor
+            if may_fork_above_floor and await self.switch(donor_source(caller, donor), status.head, floor):
+                await self._extend(caller, donors)
+
     async def take(self, source: RecordSource) -> str:
-        """Adds the records that a source has after the stored ones. Returns the fault that ended them, if any."""
+        """Append the records that a source has after the stored ones. Return the fault that ended them, or ""."""
         try:
             async with aclosing(verify_records(self.stored.run, source, self.stored.mark)) as records:
                 async for decided in records:
@@ -144,62 +161,81 @@ class ChainClient:
         return ""
 
     async def fetch(self, caller: Caller, donor: PeerId) -> None:
-        """Takes one donor's records, and reports its fault."""
-        if fault := await self.take(donor_source(caller, donor)):
+        """Append one donor's new records, and report it if they are faulty."""
+        fault = await self.take(donor_source(caller, donor))
+        if fault:
             self._blame(donor, fault)
 
     async def follow(self, source: RecordSource) -> str:
-        """As `take`, but a source whose next record does not follow may have another chain, and the better one wins.
+        """Like `take`, but if the source turns out to be on a different chain, keep the better of the two.
 
-        Returns a fault only if the source's records follow no stored one.
+        A fault is returned only if the source's records do not continue from any stored one.
         """
-        fault, ours = await self.take(source), self.stored.mark
-        if fault and (fork := await self._fork(source, ours.round)) is not None:
-            await self._switch_if_better(fork, ours, 0)
+        fault = await self.take(source)
+        if not fault:
             return ""
-        return fault
+
+        our_end = self.stored.mark
+        fork = await self._fork(source, our_end.round)
+        if fork is None:
+            return fault
+        await self._switch_if_better(fork, our_end, 0)
+        return ""
 
     async def switch(self, source: RecordSource, their_round: int, floor: int = 0) -> bool:
-        """Takes a source's chain if it is the better one and has our round `floor`. Returns whether it did."""
-        ours, fork = self.stored.mark, await self._fork(source, their_round)
-        return fork is not None and await self._switch_if_better(fork, ours, floor)
+        """Switch to a source's chain if it is better and shares our records up to `floor`. Return whether it did."""
+        our_end = self.stored.mark
+        fork = await self._fork(source, their_round)
+        if fork is None:
+            return False
+        return await self._switch_if_better(fork, our_end, floor)
 
     async def _fork(self, source: RecordSource, their_round: int) -> Fork | None:
         our_round = self.stored.mark.round
         return await find_fork(self.stored, source, our_round=our_round, their_round=their_round, first_look=1)
 
-    async def _switch_if_better(self, fork: Fork, ours: ChainPosition, floor: int) -> bool:
+    async def _switch_if_better(self, fork: Fork, our_end: ChainPosition, floor: int) -> bool:
         if not fork.theirs:
             return False
         if fork.at.round < floor:
-            self.is_rolled_back = fork.their_term > ours.voter_set.term
+            self.is_rolled_back = fork.their_term > our_end.voter_set.term
             return False
         self.proven_round = max(self.proven_round, self.end.round, fork.theirs[-1].value.round)
-        counted = replace(fork, ours=fork.ours[: max(0, self.end.round - fork.at.round)])
-        if not counted.is_theirs_better or not await self.stored.exchange(fork.at, ours, fork.theirs):
+
+        # Stored records after `end` do not count in our chain's favour.
+        counted_rounds = max(0, self.end.round - fork.at.round)
+        if not replace(fork, ours=fork.ours[:counted_rounds]).is_theirs_better:
+            return False
+        if not await self.stored.exchange(fork.at, our_end, fork.theirs):
             return False
         self._end = None
         return True
 
     def record(self, round_number: int) -> bytes | None:
-        """The verified record of a round; None after `end`."""
+        """Return the verified record of a round, or None if the round comes after `end`."""
         return self.stored.record(round_number) if round_number <= self.end.round else None
 
     def position(self, round_number: int) -> ChainPosition:
-        """The point after a round. Raises StateError if its record is damaged."""
-        return self.stored.at(round_number) or self._raise_damaged(round_number)
+        """Return the chain's position after a round. Raises StateError if its record is damaged."""
+        position = self.stored.at(round_number)
+        if position is None:
+            self._raise_damaged(round_number)
+        return position
 
     def decided(self, round_number: int) -> Decided:
-        """A round from 1 on, verified again. Raises StateError if its record is damaged."""
-        return self.stored.after(self.position(round_number - 1)) or self._raise_damaged(round_number)
+        """Verify the stored record of a round from 1 on, and return it. Raises StateError if it is damaged."""
+        decided = self.stored.after(self.position(round_number - 1))
+        if decided is None:
+            self._raise_damaged(round_number)
+        return decided
 
     async def _extend(self, caller: Caller, donors: Mapping[PeerId, wire.Status]) -> None:
-        """Moves `end` along the stored chain and beyond it, as far as some donors of one term stand on it."""
-        term = self.stored.mark.voter_set.term
-        ahead = {donor: status for donor, status in donors.items() if status.term >= term}
-        await OldRecords(self.stored, caller, self._note_growth, self._blame).take(ahead)
+        """Advance `end` through the stored records and beyond them, as far as these donors share the chain."""
+        our_term = self.stored.mark.voter_set.term
+        current_donors = {donor: status for donor, status in donors.items() if status.term >= our_term}
+        await OldRecords(self.stored, caller, self._note_growth, self._blame).take(current_donors)
         for donor, status in donors.items():
-            if status.head > self.stored.mark.round and donor in ahead:
+            if status.head > self.stored.mark.round and donor in current_donors:
                 await self.fetch(caller, donor)
             elif status.head > self.end.round and self._is_stored(status):
                 self._end = self.position(status.head)
@@ -218,5 +254,6 @@ class ChainClient:
         self._log(f"{donor} gave records up to round {self.stored.mark.round}: {fault}")
 
     def _raise_damaged(self, round_number: int) -> NoReturn:
+        """Cut the chain before a damaged record, so that the next attempt fetches it again, and raise StateError."""
         self.stored.cut(self.position(round_number - 1))
         raise StateError(f"the kept record of round {round_number} was damaged, and is set aside: try again")

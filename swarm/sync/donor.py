@@ -1,11 +1,12 @@
-"""Gives records and verified pieces of the state to admitted peers that catch up.
+"""Serves commit records and pieces of the state to admitted peers that are catching up.
 
-A newcomer that follows the rounds gets its pieces from the head's own vectors, until the next commit. Exports, older
-releases and newcomers of runs with quick rounds need one state for longer. Such a state is pinned here until `HELD_S`
-after the last request for it, however far the head has moved. A snapshot is given from its file.
+A newcomer that follows the rounds gets its pieces straight from the head's vectors, until the next commit. Exports,
+older releases and newcomers to runs with short rounds need one state for longer. Such a state is pinned until `HELD_S`
+after the last request for it, however far the head moves meanwhile. A snapshot is served from its file.
 
-Training comes first: pieces wait for their turn (`upload.py`), and the event loop never waits for more than one piece.
-Only as many newcomers as fill the uplink are served at once. Others are refused, and ask elsewhere.
+Training has priority, so pieces wait for their turn on the uplink (`upload.py`), and the event loop is never blocked
+for more than one piece. Only as many newcomers as fill the uplink are served at once, and the others must ask
+elsewhere.
 """
 
 import asyncio
@@ -29,19 +30,19 @@ from swarm.vector.stored import StoredVector, pin_all, release_all
 
 MAX_RECORDS_PER_REQUEST = 256
 MAX_NEWCOMERS = 4
-"""Downloads served at once, unless the uplink is fast; each holds one piece of memory in flight."""
+"""The number of simultaneous downloads, unless the uplink is fast. Each holds one piece in memory."""
 HELD_STATES = 2
-"""States held for downloads. Each takes the room of the chunks that rounds have changed since: at most one state's."""
+"""The most states pinned for downloads. Each costs the chunks that rounds have changed since, at most a whole state."""
 HELD_S = 300.0
-"""How long a state is held after the last request for it: a newcomer that was killed may come back."""
+"""How long a state stays pinned after the last request for it, because a newcomer that was killed may come back."""
 _TIMER_SLACK_S = 0.1
-"""A timer may fire a little early, and the state would then stay until the next download."""
+"""A timer may fire a little early, in which case the state would stay pinned until the next download."""
 _NO_SLOT = wire.Refusal(BUSY, "this peer gives its state to others just now")
 
 
 @dataclass
 class _PinnedState:
-    """A state that newcomers download. Its vectors do not change while they are held here."""
+    """A state that newcomers are downloading. Its vectors do not change while it is pinned."""
 
     vectors: Sequence[Readable]
     leaves: tuple[bytes, ...]
@@ -53,7 +54,7 @@ class _PinnedState:
 
 
 class StateServer:
-    """Serves the head's state, the states held for downloads, and the snapshots on disk."""
+    """Serves records, the head's state, states pinned for downloads, and the snapshots on disk."""
 
     def __init__(self, run: Run, store: Store, upload: Upload) -> None:
         self._run = run
@@ -61,17 +62,18 @@ class StateServer:
         self._upload = upload
         self._slots = DownloadSlots(MAX_NEWCOMERS, upload)
         self._pinned: dict[bytes, _PinnedState] = {}
-        """By state digest, since after a change of chains a round has another state."""
-        self._holding = asyncio.Lock()
+        """The pinned states by digest rather than by round, because a switch of chains gives a round another state."""
+        self._pinning = asyncio.Lock()
         self.on_damage: Callable[[], None] = lambda: None
-        """Called when a piece in memory does not have its hash."""
+        """Called when a piece that is about to be sent does not match its hash."""
         self.gave_s = -math.inf
-        """When a record or a piece last went to another peer."""
+        """When a record or a piece was last sent to another peer."""
 
     async def give_records(self, stream: AuditedStream, request: wire.GetRecords) -> None:
-        """Sends the records from a round on, then `Missing`."""
+        """Send the records from the requested round on, followed by `Missing`."""
         if not 1 <= request.first <= wire.MAX_ROUND:
             raise ProtocolError(f"there is no round {request.first}")
+
         count = request.count if 0 < request.count < MAX_RECORDS_PER_REQUEST else MAX_RECORDS_PER_REQUEST
         for round_number in range(request.first, request.first + count):
             record = self._store.load_record(round_number)
@@ -85,13 +87,13 @@ class StateServer:
         await stream.send(wire.Missing())
 
     async def _record_turn(self, size_bytes: int) -> None:
-        """Batches of old records share the uplink with rounds, like pieces of a state."""
+        """Wait for an old record's turn. Batches of them share the uplink with rounds, like the pieces of a state."""
         await self._upload.turn(size_bytes)
 
     async def give_state(self, stream: AuditedStream, request: wire.GetState, head: Head) -> None:
-        """Sends the leaves of a state, then the pieces that this request and later ones on the same stream name.
+        """Send a state's Merkle leaves, and then the pieces that this request and later ones on the stream name.
 
-        The index of a piece is vector x chunks + chunk; vector 0 is the base.
+        A piece's index is `vector * chunks + chunk`, where vector 0 is the Shared Base.
         """
         if request.follows and request.round == head.round + 1:
             await stream.send(wire.Refusal(BUSY, "this peer has yet to commit that round"))
@@ -99,33 +101,41 @@ class StateServer:
         if request.follows and request.round == head.round and head.leaves:
             await self.give_vectors(stream, request, head.vectors, head.leaves)
             return
+
         async with self._slots.take_slot(stream.remote) as has_slot:
-            with head.pin() as pinned:  # the next round may commit meanwhile
-                held = await self._hold(request.round, pinned) if has_slot else _NO_SLOT
-            if isinstance(held, wire.Frame):
-                await stream.send(held)
+            if not has_slot:
+                await stream.send(_NO_SLOT)
                 return
-            held.users += 1
+            with head.pin() as pinned_head:  # The next round may commit meanwhile.
+                state = await self._pin_state(request.round, pinned_head)
+            if isinstance(state, wire.Frame):
+                await stream.send(state)
+                return
+
+            state.users += 1
             try:
-                await self._give(stream, request, held.vectors, held.leaves)
+                await self._send_pieces(stream, request, state.vectors, state.leaves)
             finally:
-                held.users -= 1
-                held.used_s = monotonic_s()
+                state.users -= 1
+                state.used_s = monotonic_s()
                 asyncio.get_running_loop().call_later(HELD_S + _TIMER_SLACK_S, self._release_unused)
 
     async def give_vectors(
         self, stream: AuditedStream, request: wire.GetState, state: Sequence[Readable], leaves: tuple[bytes, ...]
     ) -> None:
-        """As `give_state` for vectors that the caller keeps. If it releases them, the download ends."""
+        """Like `give_state`, but for vectors that the caller owns. If the caller releases them, the download ends."""
         async with self._slots.take_slot(stream.remote) as has_slot:
-            await (self._give(stream, request, state, leaves) if has_slot else stream.send(_NO_SLOT))
+            if has_slot:
+                await self._send_pieces(stream, request, state, leaves)
+            else:
+                await stream.send(_NO_SLOT)
 
-    async def _give(
+    async def _send_pieces(
         self, stream: AuditedStream, request: wire.GetState, state: Sequence[Readable], leaves: tuple[bytes, ...]
     ) -> None:
-        """Serves one newcomer until it closes its stream, breaks the rules or is silent for too long.
+        """Serve one newcomer until it closes its stream, breaks the rules or is silent for too long.
 
-        No piece is given twice over one stream, so that no newcomer can hold a state here for ever.
+        No piece is sent twice on one stream, so that a newcomer cannot keep a state pinned for ever.
         """
         round_number = request.round
         asked = set[int]()
@@ -133,77 +143,92 @@ class StateServer:
         await stream.send(wire.StateIs(leaves))
         if stream.patience_s is not None:
             stream.patience_s *= self._run.coarseness
+
         while True:
             for index in request.wanted:
                 if isinstance(state[0], StoredVector) and state[0].version.is_released:
                     await stream.send(wire.Missing())
                     return
-                vector, chunk = divmod(index, self._run.grid.chunks)
-                data = b""
-                with suppress(StateError):  # a file that cannot be read is damaged too
-                    data = bytes(chunk_bytes(state[vector][self._run.grid.bounds(chunk)]))
-                if state_leaf(vector, chunk, data) != leaves[index]:
-                    # The trainer can write to the memory of a base, and the trainer's data may not leave.
-                    self._drop(merkle_root(leaves))
+
+                # Check every piece before it leaves. The trainer can write to the Shared Base's memory, and this must
+                # not give it a way to send out its data.
+                data = self._read_verified(state, leaves, index)
+                if data is None:
+                    self._unpin(merkle_root(leaves))
                     self.on_damage()
                     stream.close()
                     return
+
                 await self._slots.turn(stream, len(data))
                 await stream.send(wire.StateChunk(index, data))
                 self.gave_s = monotonic_s()
                 await asyncio.sleep(0)
+
             async with asyncio.timeout(IDLE_LIMIT_S):
                 request = await stream.receive(wire.GetState, wire.MAX_REQUEST_BYTES)
             if request.round != round_number:
                 raise ProtocolError("a request for another state than the stream's")
             note_requested(request.wanted, asked, len(leaves), of="a state")
 
+    def _read_verified(self, state: Sequence[Readable], leaves: tuple[bytes, ...], index: int) -> bytes | None:
+        """Return a copy of a piece, or None if it does not match its leaf."""
+        vector, chunk = divmod(index, self._run.grid.chunks)
+        data = b""
+        with suppress(StateError):  # A file that cannot be read counts as damaged too.
+            data = bytes(chunk_bytes(state[vector][self._run.grid.bounds(chunk)]))
+        return data if state_leaf(vector, chunk, data) == leaves[index] else None
+
     def _release_unused(self) -> None:
-        """Releases states that no newcomer has asked for during `HELD_S`."""
+        """Release the states that nobody has requested for `HELD_S`."""
         now_s = monotonic_s()
-        for digest, held in list(self._pinned.items()):
-            if not held.users and now_s - held.used_s >= HELD_S:
-                self._drop(digest)
+        for digest, state in list(self._pinned.items()):
+            if not state.users and now_s - state.used_s >= HELD_S:
+                self._unpin(digest)
 
-    def _drop(self, digest: bytes) -> None:
-        if (held := self._pinned.pop(digest, None)) is not None:
-            held.release()
+    def _unpin(self, digest: bytes) -> None:
+        state = self._pinned.pop(digest, None)
+        if state is not None:
+            state.release()
 
-    async def _hold(self, round_number: int, head: Head) -> _PinnedState | wire.Missing | wire.Refusal:
-        """The state after a round of this peer's chain, with its leaves, or the answer if it cannot be given."""
+    async def _pin_state(self, round_number: int, head: Head) -> _PinnedState | wire.Missing | wire.Refusal:
+        """Pin and return the state after a round of this peer's chain, or return the answer if that is impossible."""
         is_head = round_number == head.round
         digest = head.state_digest if is_head else stored_state_digest(self._run, self._store.load_record, round_number)
         if digest is None:
             return wire.Missing()
-        async with self._holding:  # many newcomers come at once, and the state is hashed once
+
+        async with self._pinning:  # If many newcomers come at once, the state is still hashed only once.
             self._release_unused()
-            held = self._pinned.get(digest)
-            if held is None:
-                unused = [other for other, state in self._pinned.items() if not state.users]
+            state = self._pinned.get(digest)
+            if state is None:
+                unused = [other for other, pinned in self._pinned.items() if not pinned.users]
                 if len(self._pinned) >= HELD_STATES and not unused:
                     return wire.Refusal(BUSY, f"this peer gives {HELD_STATES} other states just now")
-                held = await self._read(round_number, head, digest)
-                if held is None:
+                state = await self._load_state(round_number, head, digest)
+                if state is None:
                     return wire.Missing()
                 if len(self._pinned) >= HELD_STATES:
-                    self._drop(min(unused, key=lambda other: self._pinned[other].used_s))
-                self._pinned[digest] = held
-            held.used_s = monotonic_s()
-            return held
+                    self._unpin(min(unused, key=lambda other: self._pinned[other].used_s))
+                self._pinned[digest] = state
+            state.used_s = monotonic_s()
+            return state
 
-    async def _read(self, round_number: int, head: Head, digest: bytes) -> _PinnedState | None:
-        """None if this peer has no state with that digest."""
+    async def _load_state(self, round_number: int, head: Head, digest: bytes) -> _PinnedState | None:
+        """Return a round's state from the head or a snapshot, or None if this peer has none with that digest."""
         is_head = round_number == head.round
-        vectors = head.vectors if is_head else await self._store.fetch_snapshot(round_number) or ()
+        vectors = head.vectors if is_head else await self._store.fetch_snapshot(round_number)
+        if vectors is None:
+            vectors = ()
+
         try:
-            leaves = head.leaves if is_head and head.leaves else await self._leaves_of(vectors)
+            leaves = head.leaves if is_head and head.leaves else await self._compute_leaves(vectors)
         except StateError:
             return None
         if await root_by_turns(leaves) != digest:
             return None
         return _PinnedState(pin_all(head.vectors) if is_head else vectors, leaves, monotonic_s())
 
-    async def _leaves_of(self, vectors: Sequence[Readable]) -> tuple[bytes, ...]:
+    async def _compute_leaves(self, vectors: Sequence[Readable]) -> tuple[bytes, ...]:
         grid = self._run.grid
         leaves: list[bytes] = []
         for vector, vector_N in enumerate(vectors):

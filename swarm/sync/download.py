@@ -1,6 +1,7 @@
-"""Downloads one state from many donors at once (`sources.py`), and checks each piece against its Merkle leaf.
+"""Downloads one state from many peers (donors) at once, and checks each piece against its Merkle leaf.
 
-`catchup.py` decides which state is wanted, by the chain of records.
+A piece is one chunk of one of the state's vectors. A donor first sends all leaves, whose Merkle root must be the digest
+that a quorum signed. `catchup.py` decides which state is wanted, and `sources.py` schedules the requests.
 """
 
 import asyncio
@@ -21,11 +22,11 @@ from swarm.vector.stored import StoredVector
 
 _PROGRESS_EVERY_S = 0.5
 _LEAF_OVERHEAD_BYTES = 8
-"""Bytes that a frame adds to each leaf."""
+"""The bytes that msgpack adds to each leaf in a frame."""
 
 
 class Download(PieceDownload):
-    """One download of `target`. If it fails, its pieces stay in `partials`."""
+    """One attempt to download the state `target`. If it fails, its pieces stay in `partials` for the next one."""
 
     def __init__(
         self,
@@ -38,10 +39,11 @@ class Download(PieceDownload):
         *,
         follows: bool = False,
     ) -> None:
-        """
+        """Prepare a download.
+
         Args:
-            liars: donors that send wrong leaves or pieces are added.
-            follows: the caller goes on with the next state after a commit, so donors need not hold this one.
+            bad_sources: The donors that must not be asked. Those that send wrong leaves or pieces are added to it.
+            follows: Whether the caller moves to the next state after a commit, so that donors need not pin this one.
         """
 
         def report(donor: PeerId, reason: str) -> None:
@@ -55,58 +57,63 @@ class Download(PieceDownload):
         self._sink = sink
         self.follows = follows
         self.has_gained = False
-        """Whether a missing piece came."""
+        """Whether any missing piece has arrived."""
         self._partial: PartialState
-        """Opened once a donor has shown the leaves. Until then, the pieces of an earlier download stay."""
+        """The pieces so far. It is opened only once a donor has shown the leaves, so earlier pieces are not lost."""
         self.leaves: tuple[bytes, ...] = ()
-        """Merkle leaves of the state; empty until a donor has shown them."""
-        self._checking = asyncio.Lock()
+        """The state's Merkle leaves, which are empty until a donor has shown them."""
+        self._opening = asyncio.Lock()
         self._reported_s = monotonic_s()
         self._reported_bytes = 0
 
     async def run(self, donors: Sequence[PeerId]) -> tuple[StoredVector, ...] | None:
-        """Every vector of the state; None if these donors cannot complete it."""
+        """Download the state and return its vectors, or None if these donors cannot complete it."""
         await self.gather(donors)
         return self.vectors
 
     @property
     def vectors(self) -> tuple[StoredVector, ...] | None:
-        """Every vector of the state; None while pieces are missing. They belong to `partials`."""
+        """The state's vectors, which still belong to `partials`, or None while pieces are missing."""
         return self._partial.vectors if self._is_complete else None
 
     def _request(self, wanted: tuple[int, ...]) -> wire.Frame:
         return wire.GetState(self._target.round, wanted, self.follows)
 
     async def _receive_digests(self, stream: AuditedStream) -> wire.Missing | wire.Refusal | None:
-        """Receives the leaves of the state from a donor and checks them."""
-        count = (1 + self._run.rule.vectors) * self._run.grid.chunks
-        limit_bytes = count * (LEAF_BYTES + _LEAF_OVERHEAD_BYTES) + wire.MAX_CHUNK_OVERHEAD_BYTES
-        # A donor may have to read the state from its disk, and hash it.
+        """Receive a donor's leaves, and check them against the target's digest."""
+        piece_count = (1 + self._run.rule.vectors) * self._run.grid.chunks
+        limit_bytes = piece_count * (LEAF_BYTES + _LEAF_OVERHEAD_BYTES) + wire.MAX_CHUNK_OVERHEAD_BYTES
+        # The donor may first have to read the state from its disk and hash it.
         async with asyncio.timeout(STALL_LIMIT_S + 2 * self._run.pass_s):
             answer = await stream.receive(wire.StateIs | wire.Missing | wire.Refusal, limit_bytes)
         if not isinstance(answer, wire.StateIs):
             return answer
-        if len(answer.leaves) != count or await root_by_turns(answer.leaves) != self._target.state_digest:
+        if len(answer.leaves) != piece_count or await root_by_turns(answer.leaves) != self._target.state_digest:
             raise ProtocolError("its state is not the one that its quorum signed")
-        # The first right leaves show which pieces of an earlier download fit.
-        async with self._checking:
-            if self._pieces is not None:
-                return None
-            self._partial = partial = await self._partials.open(self._target)
-            self.leaves = leaves = answer.leaves
-            grid = self._run.grid
-            while partial.unchecked:
-                index = partial.unchecked.pop()
-                vector, chunk = divmod(index, grid.chunks)
-                if state_leaf(vector, chunk, chunk_bytes(partial.vectors[vector].chunk(chunk))) == leaves[index]:
-                    partial.held.add(index)
-                await asyncio.sleep(0)
-            # Chunk by chunk, since an outer step needs a chunk's pieces of all vectors.
-            in_order = sorted(range(len(leaves)), key=lambda index: index % grid.chunks)
-            self._pieces = PieceScheduler(index for index in in_order if index not in partial.held)
-            self._report_progress(is_due=True)
-            self._changed.fire()
+
+        async with self._opening:
+            if self._pieces is None:
+                await self._schedule_missing(answer.leaves)
         return None
+
+    async def _schedule_missing(self, leaves: tuple[bytes, ...]) -> None:
+        """Find out which pieces of an earlier download match the leaves, and schedule all others."""
+        partial = await self._partials.open(self._target)
+        self._partial = partial
+        self.leaves = leaves
+        grid = self._run.grid
+        while partial.unchecked:
+            index = partial.unchecked.pop()
+            vector, chunk = divmod(index, grid.chunks)
+            if state_leaf(vector, chunk, chunk_bytes(partial.vectors[vector].chunk(chunk))) == leaves[index]:
+                partial.held.add(index)
+            await asyncio.sleep(0)
+
+        # Download chunk by chunk, because an outer step can be applied only to a chunk that is complete in all vectors.
+        by_chunk = sorted(range(len(leaves)), key=lambda index: index % grid.chunks)
+        self._pieces = PieceScheduler(index for index in by_chunk if index not in partial.held)
+        self._report_progress(is_due=True)
+        self._changed.fire()
 
     async def _receive(self, stream: AuditedStream) -> tuple[int, bytes] | wire.Waiting | wire.Missing:
         limit_bytes = 4 * self._run.grid.chunk_elements + wire.MAX_CHUNK_OVERHEAD_BYTES
@@ -126,7 +133,7 @@ class Download(PieceDownload):
         self._partials.distrust(donor)
 
     def _report_progress(self, *, is_due: bool) -> None:
-        """Reports the progress: every `_PROGRESS_EVERY_S` at most, unless it is due."""
+        """Emit a progress event if one is due, and otherwise at most every `_PROGRESS_EVERY_S`."""
         assert self._pieces is not None
         now_s = monotonic_s()
         if not is_due and now_s - self._reported_s < _PROGRESS_EVERY_S:
@@ -142,4 +149,5 @@ class Download(PieceDownload):
                 donors=len(self._active),
             )
         )
-        self._reported_s, self._reported_bytes = now_s, self.received_bytes
+        self._reported_s = now_s
+        self._reported_bytes = self.received_bytes

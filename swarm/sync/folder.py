@@ -1,7 +1,7 @@
-"""Gives a state folder's records to the chain client, for exports, lineage, bundles and `watch`.
+"""Reads and verifies the chain of records in a state folder, for exports, lineage, bundles and `watch`.
 
-Reads only, also while the folder's peer runs. A starting peer trusts its own records and asks the swarm for the rest.
-This reader is stricter: it verifies each record from the charter on.
+It only reads, so it is safe while the folder's peer is running. A peer that starts trusts its own records, but this
+reader is stricter, and verifies every record from the charter on.
 """
 
 from collections.abc import AsyncGenerator, Callable, Sequence
@@ -22,7 +22,7 @@ from swarm.sync.records import RecordSource
 
 @dataclass(frozen=True)
 class VerifiedRound:
-    """One round of the verified chain."""
+    """One round of a verified chain, with the chain's positions before and after it."""
 
     decided: Decided
     before: ChainPosition
@@ -31,29 +31,31 @@ class VerifiedRound:
 
 _PROGRESS = "verifying the records of all rounds: {:,} of {:,}"
 _VERIFIED_ROUNDS: WeakValueDictionary[bytes, VerifiedRound] = WeakValueDictionary()
-"""Steps still in use, by their records. So a command that reads a chain several times verifies it once."""
+"""The verified rounds still in use, by record, so that a command which reads a chain repeatedly verifies it once."""
 
 
-class _Steps(StoredChain):
-    """A chain in memory that keeps every round as a `VerifiedRound`."""
+class _CollectingChain(StoredChain):
+    """A chain in memory that appends every new round to a list."""
 
-    def __init__(self, run: Run, steps: list[VerifiedRound]) -> None:
-        super().__init__(run, MemoryStore(), end_of(run, steps))
-        self._steps = steps
+    def __init__(self, run: Run, rounds: list[VerifiedRound]) -> None:
+        super().__init__(run, MemoryStore(), end_of(run, rounds))
+        self._verified_rounds = rounds
 
     async def add(self, decided: Decided) -> None:
         before = self.mark
         await super().add(decided)
-        self._steps.append(VerifiedRound(decided, before, self.mark))
-        _VERIFIED_ROUNDS[decided.record] = self._steps[-1]
+        verified_round = VerifiedRound(decided, before, self.mark)
+        self._verified_rounds.append(verified_round)
+        _VERIFIED_ROUNDS[decided.record] = verified_round
 
 
 def folder_source(state: Path, until: int, say: Callable[[str], None] = lambda text: None) -> RecordSource:
-    """A state folder's records up to a round, or to the first missing one. Reading raises StateError."""
+    """Return a source of a state folder's records, up to round `until` or the first gap. It may raise StateError."""
 
     async def records(first: int) -> AsyncGenerator[bytes]:
         for number in range(first, until + 1):
-            if (record := record_reader(state)(number)) is None:
+            record = record_reader(state)(number)
+            if record is None:
                 return
             yield record
             say(_PROGRESS.format(number, until))
@@ -64,38 +66,53 @@ def folder_source(state: Path, until: int, say: Callable[[str], None] = lambda t
 def verify_folder(
     run: Run, state: Path, until: int | None = None, say: Callable[[str], None] = lambda text: None
 ) -> list[VerifiedRound]:
-    """The rounds from 1 to `until` (None: the last on record), each verified from the one before.
+    """Return a state folder's rounds from 1 to `until`, or all of them, each verified against the one before.
 
     Raises:
-        LineageError: a record is missing, or its quorum did not sign it.
+        LineageError: A record is missing, or its quorum did not sign it.
     """
-    until = last_record(state) if until is None else until
-    load, steps = record_reader(state), list[VerifiedRound]()
-    while len(steps) < until and (held := _VERIFIED_ROUNDS.get(load(len(steps) + 1) or b"")):
-        if held.before != end_of(run, steps):
-            break
-        steps.append(held)
-        say(_PROGRESS.format(len(steps), until))
-    try:  # neither this source nor this chain ever waits, so callers need no event loop, and may be inside one
-        ChainClient(_Steps(run, steps)).take(folder_source(state, until, say)).send(None)
-    except StopIteration as end:
-        fault = end.value
+    if until is None:
+        until = last_record(state)
+    rounds = _reuse_verified(run, state, until, say)
+
+    # Neither this source nor this chain ever suspends, so one `send` runs the coroutine to its end. Callers therefore
+    # need no event loop, and may also be inside one.
+    client = ChainClient(_CollectingChain(run, rounds))
+    try:
+        client.take(folder_source(state, until, say)).send(None)
+    except StopIteration as finished:
+        fault = finished.value
     else:
         raise AssertionError("reading a folder has waited")
+
     if fault:
-        raise LineageError(f"{state / 'records'}, round {len(steps) + 1}: {fault}")
-    if len(steps) < until:
-        raise LineageError(f"the record of round {len(steps) + 1} is missing in {state / 'records'}")
-    return steps
+        raise LineageError(f"{state / 'records'}, round {len(rounds) + 1}: {fault}")
+    if len(rounds) < until:
+        raise LineageError(f"the record of round {len(rounds) + 1} is missing in {state / 'records'}")
+    return rounds
 
 
-def end_of(run: Run, steps: Sequence[VerifiedRound]) -> ChainPosition:
-    """The point that the rounds from 1 on lead to."""
-    return steps[-1].after if steps else ChainPosition.genesis(run)
+def _reuse_verified(run: Run, state: Path, until: int, say: Callable[[str], None]) -> list[VerifiedRound]:
+    """Return the folder's first rounds, as far as this process has verified the very same records before."""
+    load_record = record_reader(state)
+    rounds: list[VerifiedRound] = []
+    for number in range(1, until + 1):
+        cached = _VERIFIED_ROUNDS.get(load_record(number) or b"")
+        if cached is None or cached.before != end_of(run, rounds):
+            break
+        rounds.append(cached)
+        say(_PROGRESS.format(number, until))
+    return rounds
+
+
+def end_of(run: Run, rounds: Sequence[VerifiedRound]) -> ChainPosition:
+    """Return the chain's position after these rounds, which must begin with round 1."""
+    return rounds[-1].after if rounds else ChainPosition.genesis(run)
 
 
 def last_record(state: Path) -> int:
-    """The highest round with a record in a state folder; 0 if there is none."""
+    """Return the highest round that has a record in a state folder, or 0 if there is none."""
     folder = state / "records"
-    names = [path.name for path in folder.iterdir()] if folder.is_dir() else []
-    return max((int(name) for name in names if name.isdecimal()), default=0)
+    if not folder.is_dir():
+        return 0
+    return max((int(path.name) for path in folder.iterdir() if path.name.isdecimal()), default=0)

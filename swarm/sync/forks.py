@@ -1,16 +1,17 @@
-"""Finds where another peer's chain parts from this peer's, and which of the two is the better.
+"""Finds the round at which another peer's chain diverges from this peer's, and decides which chain is better.
 
-Under quorum kind `available` both sides of a partition go on, so chains part. The better chain is, in this order:
+Chains fork when the founders restart a run from an earlier round, or under the `available` quorum, where both sides of
+a partition continue. The better chain is, in this order:
 
- 1. the one of the higher term, which founders have restarted;
- 2. the one with more weight since the fork;
- 3. the one whose first record after the fork has the lower digest.
+1. the one with the higher term, meaning the later restart;
+2. the one with more weight since the fork;
+3. the one whose first record after the fork has the lower digest.
 
-The weight of a round is the number of members whose updates it counted. So more passports give a member no more weight,
-and all volunteers are one member. In a run without members each peer counts instead. Otherwise every round would weigh
-the same, and a peer that goes on alone, quicker than many together, would soon win.
+A round's weight is the number of members whose updates it counted. A member therefore gains nothing from more
+passports, and all volunteers together count once. In a run without members, each peer counts instead. Otherwise all
+rounds would weigh the same, and a lone peer, which commits rounds faster than many together, would soon win.
 
-Records count once they are verified, from the last common one on.
+Only verified records count, starting from the last one that both chains share.
 """
 
 from collections.abc import Sequence
@@ -24,12 +25,12 @@ from swarm.storage.stored_chain import StoredChain
 from swarm.sync.records import RecordSource, fetch_records
 
 _LOOKAHEAD_ROUNDS = 256
-"""Rounds beyond this peer's chain after which a better chain is not read on: more records only make it better."""
+"""How far beyond our own chain a better one is read. More records could only make it better still."""
 
 
 @dataclass(frozen=True)
 class Fork:
-    """Two chains with a common history up to `at`."""
+    """Two chains that share their history up to the position `at`, with the rounds that each has after it."""
 
     run: Run
     at: ChainPosition
@@ -38,10 +39,12 @@ class Fork:
 
     @property
     def weight_lost(self) -> int:
+        """The weight of our rounds, which a switch would discard."""
         return sum(weight_of(self.run, item) for item in self.ours)
 
     @property
     def weight_won(self) -> int:
+        """The weight of their rounds."""
         return sum(weight_of(self.run, item) for item in self.theirs)
 
     @property
@@ -50,45 +53,64 @@ class Fork:
 
     @property
     def is_theirs_better(self) -> bool:
-        if not (self.theirs and self.ours):
-            return bool(self.theirs)
-        theirs, ours = (self.their_term, self.weight_won), (_term_of(self.ours), self.weight_lost)
-        return theirs > ours or (theirs == ours and self.theirs[0].digest < self.ours[0].digest)
+        if not self.theirs:
+            return False
+        if not self.ours:
+            return True
+
+        their_rank = (self.their_term, self.weight_won)
+        our_rank = (_term_of(self.ours), self.weight_lost)
+        if their_rank != our_rank:
+            return their_rank > our_rank
+        return self.theirs[0].digest < self.ours[0].digest
 
 
 def weight_of(run: Run, decided: Decided) -> int:
-    """Members whose updates a round counted (peers, in a run without members); 0 if it was rejected."""
+    """Return the number of members whose updates a round counted, or of peers if the run has no members."""
     if not run.genesis.charter.members:
         return len(decided.counted)
-    return len({decided.roster.participants[participant].member for participant in decided.counted})
+    return len({decided.roster.participants[index].member for index in decided.counted})
 
 
 async def find_fork(
     chain: StoredChain, source: RecordSource, *, our_round: int, their_round: int, first_look: int
 ) -> Fork | None:
-    """The fork between a source's chain and the stored one; None if the source gives no record that verifies.
+    """Return the fork between a source's chain and the stored one, or None if none of the source's records verifies.
 
-    The search begins `first_look` rounds back, then goes twice as far each time, down to the charter.
+    The search begins `first_look` rounds back, and doubles that distance until it reaches the start of the run.
     """
-    run, back = chain.run, first_look
+    run = chain.run
+    rounds_back = first_look
     while True:
-        start = max(0, min(our_round, their_round) - back)
-        mark = chain.saved_at(start)
-        if mark is not None and (theirs := await fetch_records(run, source, mark, our_round + _LOOKAHEAD_ROUNDS)):
-            break
-        if start == 0:
+        start_round = max(0, min(our_round, their_round) - rounds_back)
+        start = chain.saved_at(start_round)
+        if start is not None:
+            theirs = await fetch_records(run, source, start, our_round + _LOOKAHEAD_ROUNDS)
+            if theirs:
+                break
+        if start_round == 0:
             return None
-        back *= 2
-    at, shared = mark, 0  # the fork leaves out the records that both chains have
-    for item in theirs:
-        ours = chain.saved_at(item.value.round)
-        if ours is None or item.value.round > our_round or ours != ChainPosition.after(run, item):
+        rounds_back *= 2
+
+    # The search may have gone back too far, so skip the records that both chains have.
+    fork_point = start
+    shared_rounds = 0
+    for decided in theirs:
+        ours = chain.saved_at(decided.value.round)
+        if ours is None or decided.value.round > our_round or ours != ChainPosition.after(run, decided):
             break
-        at, shared = ours, shared + 1
-    kept = islice(walk_stored_chain(run, chain.store.load_record, at), max(0, our_round - at.round))
-    fork = Fork(run, at, tuple(decided for _, decided in kept), tuple(theirs[shared:]))
-    if fork.is_theirs_better or theirs[-1].value.round < our_round + _LOOKAHEAD_ROUNDS:
+        fork_point = ours
+        shared_rounds += 1
+
+    our_rounds = islice(
+        walk_stored_chain(run, chain.store.load_record, fork_point), max(0, our_round - fork_point.round)
+    )
+    fork = Fork(run, fork_point, tuple(decided for _, decided in our_rounds), tuple(theirs[shared_rounds:]))
+    has_read_all = theirs[-1].value.round < our_round + _LOOKAHEAD_ROUNDS
+    if fork.is_theirs_better or has_read_all:
         return fork
+
+    # Their chain is worse so far, but the rest of it could change that.
     more = await fetch_records(run, source, ChainPosition.after(run, theirs[-1]))
     return replace(fork, theirs=(*fork.theirs, *more))
 

@@ -1,15 +1,16 @@
-"""Keeps the pieces of an unfinished download in the peer's chunk stores, and in a file.
+"""Stores the pieces of an unfinished download of a state, so that it survives both new rounds and restarts.
 
-The complete vectors become the head's without a copy, and the file becomes its snapshot. So a newcomer writes the state
-once, or twice if its chunk stores lie in files.
+A state consists of the Shared Base and the outer optimizer's vectors, and a *piece* is one chunk of one vector. Pieces
+are kept in the peer's chunk stores, and also in a file:
 
     STATE/download/000000007-<state digest>     a snapshot's header, then its vectors, with holes for zeros
 
-A resumed download compares every piece with its leaf, and fetches damaged pieces again. One download is kept at a time:
-when rounds go on, its pieces take their outer steps, and its file gets a new name. If the disk refuses the file, the
-download goes on without it, and a message says so.
+Once the download is complete, the vectors become the head's without a copy, and the file becomes its snapshot. A
+newcomer therefore writes the state only once, or twice if its chunk stores are files too.
 
-Donors that sent wrong pieces are remembered here as well, until the process ends.
+Only one download is kept at a time. When further rounds commit, its pieces take the same outer steps, and its file is
+renamed. A resumed download checks every piece against its Merkle leaf, and fetches damaged ones again. If the file
+cannot be written, the download continues without it, and tells the user so.
 """
 
 import asyncio
@@ -35,60 +36,68 @@ from swarm.vector.stored import StoredVector, is_zeros, pin_all, release_all
 
 _OWNER_ONLY = 0o600
 MAX_LIARS = 1000
-"""Only the newest are remembered. An attacker with more identities is asked once for each."""
+"""The most bad donors that are remembered. An attacker with more identities is asked once for each."""
 
 
 @dataclass(frozen=True)
 class Target:
-    """The state that is downloaded."""
+    """The state to download, identified by its round and digest."""
 
     round: int
     state_digest: bytes
 
 
 class DownloadFile:
-    """The file that lets a download outlive its process. Every method raises OSError, and may block.
+    """The file that lets a download outlive its process. Every method may block, and may raise OSError.
 
-    It does not say which pieces it has. Releases up to 0.8 wrote no header, and such a file goes on without one.
+    The file does not list which pieces it has. Releases up to 0.8 wrote no header, and such a file stays without one.
     """
 
     def __init__(self, folder: Path, grid: Grid, dtypes: Sequence[DType]) -> None:
-        self.folder, self._grid, self._dtypes = folder, grid, dtypes
+        self.folder = folder
+        self._grid = grid
+        self._dtypes = dtypes
         self._starts = [0, *accumulate(dtype.itemsize * grid.elements for dtype in dtypes)]
-        self._begin = 0
-        """Where the first vector lies."""
+        """The byte offset of each vector after the header, followed by their total size."""
+        self._header_bytes = 0
 
     def path(self, target: Target) -> Path:
         return self.folder / f"{target.round:09d}-{target.state_digest.hex()}"
 
     def targets(self) -> list[Target]:
-        found: list[Target] = []
-        for path in self.folder.iterdir() if self.folder.is_dir() else ():
+        """Return the states that have a file in the folder."""
+        if not self.folder.is_dir():
+            return []
+        targets: list[Target] = []
+        for path in self.folder.iterdir():
             number, dash, digest = path.name.partition("-")
             if dash and number.isdecimal():
-                with suppress(ValueError):  # a foreign file
-                    found.append(Target(int(number), bytes.fromhex(digest)))
-        return found
+                with suppress(ValueError):  # The file is not ours.
+                    targets.append(Target(int(number), bytes.fromhex(digest)))
+        return targets
 
     def open(self, target: Target) -> bool:
-        """Makes the file of a state, and removes those of others. Returns whether it was there before."""
-        path, header = self.path(target), snapshot_header(self._grid.elements, self._dtypes)
+        """Create a state's file if necessary, remove those of other states, and return whether it existed before."""
+        path = self.path(target)
+        header = snapshot_header(self._grid.elements, self._dtypes)
+        size_bytes = len(header) + self._starts[-1]
         self.folder.mkdir(parents=True, exist_ok=True)
         self.remove_all_but(target)
-        was_there, size_bytes = path.exists(), len(header) + self._starts[-1]
-        if not was_there:
+
+        existed = path.exists()
+        if not existed:
             write_at(path, header, 0, mode=_OWNER_ONLY)
             os.truncate(path, size_bytes)
         with path.open("rb") as file:
-            # Either sign may be damaged.
+            # Either the header or the size may be damaged, so one of the two is enough.
             has_header = file.read(len(header)) == header or path.stat().st_size == size_bytes
-        self._begin = len(header) if has_header else 0
-        return was_there
+        self._header_bytes = len(header) if has_header else 0
+        return existed
 
     def pieces(self, target: Target) -> Iterator[tuple[int, StateVector]]:
-        """Each piece that is not all zeros. A file that ends early, or is too long, is read as far as it goes."""
+        """Yield the index and values of each piece that is not all zeros, even if the file has the wrong length."""
         with self.path(target).open("rb") as file:
-            file.seek(self._begin)
+            file.seek(self._header_bytes)
             for index, (dtype, chunk) in enumerate(product(self._dtypes, range(self._grid.chunks))):
                 piece_n = np.zeros(self._grid.length(chunk), dtype)
                 if not file.readinto(chunk_bytes(piece_n)):
@@ -97,8 +106,10 @@ class DownloadFile:
                     yield index, piece_n
 
     def write(self, target: Target, index: int, data: Buffer) -> None:
+        """Write one piece at its position in the file."""
         vector, chunk = divmod(index, self._grid.chunks)
-        offset = self._begin + self._starts[vector] + self._dtypes[vector].itemsize * self._grid.bounds(chunk).start
+        offset_in_vector = self._dtypes[vector].itemsize * self._grid.bounds(chunk).start
+        offset = self._header_bytes + self._starts[vector] + offset_in_vector
         write_at(self.path(target), data, offset, mode=_OWNER_ONLY)
 
     def rename(self, before: Target, after: Target) -> None:
@@ -112,24 +123,28 @@ class DownloadFile:
 
 @dataclass
 class PartialState:
-    """One state, as far as its pieces have arrived."""
+    """A state of which only some pieces have arrived. A piece's index is `vector * chunks + chunk`."""
 
     target: Target
     vectors: tuple[StoredVector, ...]
-    """Arbitrary where no piece is held."""
+    """The state's vectors, whose values are arbitrary wherever a piece is missing."""
     held: set[int] = field(default_factory=set[int])
-    """Verified pieces; index = vector x chunks + chunk."""
+    """The pieces that have been verified."""
     unchecked: set[int] = field(default_factory=set[int])
-    """Pieces that were read from the file or computed here, and have yet to be compared with their leaves."""
+    """The pieces that were read from the file or computed here, and have yet to be checked against their leaves."""
 
 
 class DownloadStore:
-    """Keeps the download between the tries of one process, and in `folder` between processes."""
+    """Keeps a download between the attempts of one process, and in a file between processes.
+
+    It also remembers the donors that sent wrong pieces, until the process ends. Its methods raise StateError if a chunk
+    store cannot be written.
+    """
 
     def __init__(
         self, run: Run, folder: Path | None, say: Callable[[str], None], chunks: ChunkStores | None = None
     ) -> None:
-        """Without a folder, no file is kept. Methods raise StateError if the disk refuses a chunk of `chunks`."""
+        """Create a store whose file is in `folder`. If that is None, the download does not outlive the process."""
         self._run = run
         self._file = None if folder is None else DownloadFile(folder, run.grid, run.rule.dtypes)
         self._chunks = chunks or ChunkStores()
@@ -139,23 +154,25 @@ class DownloadStore:
 
     @property
     def bad_sources(self) -> Set[PeerId]:
-        """Donors that are not asked again, because they showed the right leaves and sent other pieces."""
+        """The donors that are never asked again, because they showed the right leaves but sent wrong pieces."""
         return self._bad_sources.keys()
 
     def distrust(self, donor: PeerId) -> None:
+        """Add a donor to `bad_sources`."""
         self._bad_sources[donor] = None
         if len(self._bad_sources) > MAX_LIARS:
             del self._bad_sources[next(iter(self._bad_sources))]
 
     def target(self) -> Target | None:
-        """The target of the unfinished download. The one in memory goes before one on disk."""
+        """Return the target of the unfinished download, if there is one, preferring memory to the disk."""
         if self._current is not None:
             return self._current.target
-        found = [] if self._file is None else self._file.targets()
-        return max(found, key=lambda target: target.round, default=None)
+        if self._file is None:
+            return None
+        return max(self._file.targets(), key=lambda target: target.round, default=None)
 
     async def open(self, target: Target) -> PartialState:
-        """Resumes or begins the download of a state. Pieces of another state stay unchecked: some may be the same."""
+        """Begin or resume the download of a state. Pieces of another state become unchecked, as some may still fit."""
         if self._current is None:
             self._current = await self._resume(self.target() or target)
         if self._current.target != target:
@@ -165,111 +182,153 @@ class DownloadStore:
         return self._current
 
     def steppable(self, partial: PartialState) -> list[int]:
-        """The chunks of the next round, in its own grid, of which the pieces of all vectors are here."""
-        here = partial.held | partial.unchecked
-        return [at for at, chunk in enumerate(self._next_chunks(partial)) if here.issuperset(self._pieces_of(chunk))]
+        """Return the chunks of the next round's fragment that are present in all vectors, numbered within it."""
+        present = partial.held | partial.unchecked
+        chunks = self._next_chunks(partial)
+        return [offset for offset, chunk in enumerate(chunks) if present.issuperset(self._pieces_of(chunk))]
 
     async def step(self, partial: PartialState, decided: Decided, results: Mapping[int, Buffer]) -> None:
-        """Takes the pieces through the next round. `results` are by chunk of its grid; pieces without one are lost."""
-        value, peers = decided.value, decided.effective_peers
-        run, number, steppable = self._run, partial.target.round + 1, set(self.steppable(partial))
-        # All pieces are checked again: those of a lost chain must not pass as the new state's.
+        """Apply the next round's outer step to the pieces that are present.
+
+        Args:
+            results: The round's means, by chunk number within its fragment. Pieces without one are discarded.
+        """
+        run = self._run
+        value = decided.value
+        effective_peers = decided.effective_peers
+        round_number = partial.target.round + 1
+        outer_steps = (round_number - 1) // run.fragments.count + 1
+        steppable = set(self.steppable(partial))
+
+        # All pieces must be checked again, so that those from an abandoned chain cannot pass as the new state's.
         partial.unchecked |= partial.held
         partial.held.clear()
-        for at, chunk in enumerate(() if value.keeps_base else self._next_chunks(partial)):
-            if at not in results or at not in steppable:
+
+        changed_chunks = () if value.keeps_base else self._next_chunks(partial)
+        for offset, chunk in enumerate(changed_chunks):
+            if offset not in results or offset not in steppable:
                 partial.unchecked.difference_update(self._pieces_of(chunk))
                 continue
-            slices = [vector_N.chunk(chunk).copy() for vector_N in partial.vectors]
-            mean_n = run.result_codec.decode(results[at], run.grid.length(chunk))
-            with np.errstate(all="ignore"):  # a damaged piece may hold any bits
-                steps = (number - 1) // run.fragments.count + 1
-                run.rule.step(slices[0], tuple(slices[1:]), mean_n, steps, peers=peers[at], scheduled=value.step)
-            for index, piece_n in zip(self._pieces_of(chunk), slices, strict=True):
+
+            pieces = [vector_N.chunk(chunk).copy() for vector_N in partial.vectors]
+            mean_n = run.result_codec.decode(results[offset], run.grid.length(chunk))
+            peers = effective_peers[offset]
+            with np.errstate(all="ignore"):  # A damaged piece may hold any bits.
+                run.rule.step(pieces[0], tuple(pieces[1:]), mean_n, outer_steps, peers=peers, scheduled=value.step)
+            for index, piece_n in zip(self._pieces_of(chunk), pieces, strict=True):
                 await self._put(partial, index, piece_n)
             await asyncio.sleep(0)
-        self._rename(partial, Target(number, value.state_digest))
+        self._rename(partial, Target(round_number, value.state_digest))
 
     async def keep(self, partial: PartialState, index: int, data: Buffer) -> None:
-        """Puts a verified piece into its vector and onto the disk."""
+        """Store a verified piece in its vector and in the file."""
         partial.held.add(index)
-        await self._put(partial, index, np.frombuffer(data, partial.vectors[index // self._run.grid.chunks].dtype))
+        dtype = partial.vectors[index // self._run.grid.chunks].dtype
+        await self._put(partial, index, np.frombuffer(data, dtype))
 
     async def finish(self, store: Store) -> tuple[StoredVector, ...]:
-        """Makes the complete download a snapshot of `store`, and hands its vectors over. Raises StateError."""
+        """Save the complete download as a snapshot in `store`, and hand over its vectors. Raises StateError."""
         partial = self._current
         assert partial is not None, "nothing was downloaded"
-        if isinstance(store, DiskStore) and (path := await self._as_snapshot(partial.target)) is not None:
+        path = await self._verified_file(partial.target) if isinstance(store, DiskStore) else None
+        if isinstance(store, DiskStore) and path is not None:
             await store.move_in_snapshot(partial.target.round, path)
         else:
             await store.save_snapshot(partial.target.round, partial.vectors)
+
         vectors = pin_all(partial.vectors)
         await self.clear()
         return vectors
 
     async def clear(self) -> None:
-        """Removes the download, and releases its vectors."""
-        partial, self._current = self._current, None
-        release_all(() if partial is None else partial.vectors)
+        """Discard the download, releasing its vectors and removing its file."""
+        partial = self._current
+        self._current = None
+        if partial is not None:
+            release_all(partial.vectors)
         if self._file is not None:
             await asyncio.to_thread(self._file.remove_all_but, None)
 
     def _next_chunks(self, partial: PartialState) -> range:
-        return self._run.fragments.chunks(self._run.fragments.of_round(partial.target.round + 1))
+        """Return the chunks that the round after the target changes."""
+        fragment = self._run.fragments.of_round(partial.target.round + 1)
+        return self._run.fragments.chunks(fragment)
 
     def _pieces_of(self, chunk: int) -> range:
-        return range(chunk, (1 + self._run.rule.vectors) * self._run.grid.chunks, self._run.grid.chunks)
+        """Return the indices of a chunk's pieces, one for each vector."""
+        chunks = self._run.grid.chunks
+        vectors = 1 + self._run.rule.vectors
+        return range(chunk, vectors * chunks, chunks)
 
     async def _resume(self, target: Target) -> PartialState:
-        """The pieces of this state that its file has. Other downloads are removed."""
-        grid, file = self._run.grid, self._file
-        stores = [(self._chunks.of_vector(grid, at, dtype), dtype) for at, dtype in enumerate(self._run.rule.dtypes)]
-        partial = PartialState(target, tuple(StoredVector.zeros(grid, store, dtype) for store, dtype in stores))
-        with self._or_without_file():
+        """Load the pieces that this state's file has, and remove the files of other downloads."""
+        grid = self._run.grid
+        dtypes = self._run.rule.dtypes
+        stores = [self._chunks.of_vector(grid, vector, dtype) for vector, dtype in enumerate(dtypes)]
+        vectors = tuple(StoredVector.zeros(grid, store, dtype) for store, dtype in zip(stores, dtypes, strict=True))
+        partial = PartialState(target, vectors)
+
+        file = self._file
+        with self._drop_file_on_error():
             if file is not None and await asyncio.to_thread(file.open, target):
                 pieces = file.pieces(target)
-                while (found := await asyncio.to_thread(next, pieces, None)) is not None:
-                    vector, chunk = divmod(found[0], grid.chunks)
-                    partial.vectors[vector].write(chunk, found[1])
+                while piece := await asyncio.to_thread(next, pieces, None):
+                    index, piece_n = piece
+                    vector, chunk = divmod(index, grid.chunks)
+                    partial.vectors[vector].write(chunk, piece_n)
+                    # The chunk's other pieces may be here too without being listed, if they are all zeros.
                     partial.unchecked.update(self._pieces_of(chunk))
         return partial
 
     async def _put(self, partial: PartialState, index: int, piece_n: StateVector) -> None:
         vector, chunk = divmod(index, self._run.grid.chunks)
         vector_N = partial.vectors[vector]
-        # The outer vectors of state 0 are zeros, which take no room.
-        if vector_N.version.is_written(chunk) or not is_zeros(piece_n):
-            vector_N.write(chunk, piece_n)
-            await self._write(partial, index, chunk_bytes(piece_n))
+        # The outer optimizer's initial vectors are zeros, which take no space as long as they are not written.
+        if not vector_N.version.is_written(chunk) and is_zeros(piece_n):
+            return
+
+        vector_N.write(chunk, piece_n)
+        await self._write(partial, index, chunk_bytes(piece_n))
 
     async def _write(self, partial: PartialState, index: int, data: Buffer) -> None:
+        """Write a piece to the download's file, if there is one."""
         if self._file is not None:
-            with self._or_without_file():
+            with self._drop_file_on_error():
                 await asyncio.to_thread(self._file.write, partial.target, index, data)
 
     def _rename(self, partial: PartialState, target: Target) -> None:
-        before, partial.target = partial.target, target
+        before = partial.target
+        partial.target = target
         if self._file is not None:
-            with self._or_without_file():
+            with self._drop_file_on_error():
                 self._file.rename(before, target)
 
-    async def _as_snapshot(self, target: Target) -> Path | None:
-        """The file, if it is a snapshot of the state. A write that was cancelled may be missing in it."""
-        if self._file is not None and (vectors := open_snapshot(path := self._file.path(target))) is not None:
-            with suppress(StateError):
-                if await root_by_turns(await leaves_by_turns(self._run.grid, vectors)) == target.state_digest:
-                    return path
+    async def _verified_file(self, target: Target) -> Path | None:
+        """Return the file's path if it is a correct snapshot of the state. A cancelled write may have left a gap."""
+        if self._file is None:
+            return None
+        path = self._file.path(target)
+        vectors = open_snapshot(path)
+        if vectors is None:
+            return None
+
+        with suppress(StateError):
+            leaves = await leaves_by_turns(self._run.grid, vectors)
+            if await root_by_turns(leaves) == target.state_digest:
+                return path
         return None
 
     @contextmanager
-    def _or_without_file(self) -> Generator[None]:
+    def _drop_file_on_error(self) -> Generator[None]:
+        """Turn an OSError in the block into a message, and continue the download without a file."""
         try:
             yield
         except OSError as error:
-            file, self._file = self._file, None
-            if file is not None:  # several writes may fail at once
+            file = self._file
+            self._file = None
+            if file is not None:  # Several writes may fail at once.
                 self._log(
                     f"cannot keep what is downloaded in {file.folder} ({error.strerror}): a restart begins it anew"
                 )
                 with suppress(OSError):
-                    file.remove_all_but(None)  # the chunk stores and the snapshot may need its room
+                    file.remove_all_but(None)  # The chunk stores and the snapshot may need the space.

@@ -1,6 +1,8 @@
-"""Fetches records: new ones from one source, each verified in full, and old ones in batches from many donors.
+"""Fetches commit records from other peers, for `client.py`.
 
-If a source fails, everything verified so far is kept, and the caller (`client.py`) goes on with another.
+Recent records come from one source at a time, and each is verified in full. A long stretch of old records comes in
+batches from many donors at once. If a source fails, everything verified so far is kept, and the caller continues with
+another.
 """
 
 import asyncio
@@ -8,7 +10,7 @@ from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Mapping
 from contextlib import aclosing, closing, suppress
 from dataclasses import dataclass
-from itertools import takewhile
+from typing import NamedTuple
 
 from swarm.chain.position import ChainPosition
 from swarm.chain.records import Decided
@@ -29,177 +31,235 @@ _ASK_LIMIT_S = 5.0
 _STALL_LIMIT_S = 10.0
 DONOR_LIMIT_S = 60.0
 _RECORD_S = 2.0
-"""A donor has `DONOR_LIMIT_S` for its records, and this much more for each. So only one that trickles them is left."""
+"""A donor gets `DONOR_LIMIT_S`, plus this much for each record, so only one that trickles them is abandoned."""
 RECENT = 32
-"""A record is old if its donor has so many later ones."""
+"""A record counts as old if its donor has at least this many later ones."""
 _BATCH_BYTES = 2 * 1024 * 1024
 _BATCH_S = 5.0
-"""A slow donor hands in what it has sent by then."""
+"""After this long, a slow donor's batch ends with the records that have arrived."""
 _FIRST_BATCH = 16
-"""Records in a batch while their size is unknown."""
+"""The number of records in a batch while their size is still unknown."""
 _BATCHES_AHEAD = 16
 _AHEAD_BYTES = _BATCHES_AHEAD * _BATCH_BYTES
 
 
 RecordSource = Callable[[int], AsyncGenerator[bytes]]
-"""Gives unverified records from a round on: those of a donor, of an observed peer, or of a state folder.
+"""Yields unverified records from a given round on, from a donor, an observed peer or a state folder.
 
-It raises ProtocolError or StreamLostError with the fault that ends it early.
+If a fault ends it early, it raises ProtocolError or StreamLostError.
 """
 
 
 def donor_source(caller: Caller, donor: PeerId) -> RecordSource:
-    async def records(first: int) -> AsyncGenerator[bytes]:
-        until_s, count = monotonic_s() + DONOR_LIMIT_S, MAX_RECORDS_PER_REQUEST
-        while count >= MAX_RECORDS_PER_REQUEST:
+    """Return a source that requests records from one donor, for as long as it has more."""
+
+    async def records(next_round: int) -> AsyncGenerator[bytes]:
+        until_s = monotonic_s() + DONOR_LIMIT_S
+        while True:
             try:
-                stream, count = await caller.open(donor, wire.GetRecords(first), _ASK_LIMIT_S), 0
+                stream = await caller.open(donor, wire.GetRecords(next_round), _ASK_LIMIT_S)
             except StreamLostError:
-                return  # a lost donor is no fault of its records
+                return  # An unreachable donor has not sent anything faulty.
+
+            count = 0
             with closing(stream):
-                while (record := await _next_record(stream, until_s)) is not None:
-                    yield record
-                    first, count, until_s = first + 1, count + 1, until_s + _RECORD_S
+                while record_frame := await _receive_record(stream, until_s):
+                    yield record_frame.record
+                    next_round += 1
+                    count += 1
+                    until_s += _RECORD_S
+            if count < MAX_RECORDS_PER_REQUEST:
+                return
 
     return records
 
 
-async def _next_record(stream: AuditedStream, until_s: float) -> bytes | None:
+async def _receive_record(stream: AuditedStream, until_s: float) -> wire.RecordIs | None:
+    """Receive the next record, or return None after the last. Raises ProtocolError if the donor stalls or refuses."""
+    limit_s = min(_STALL_LIMIT_S, until_s - monotonic_s())
     try:
-        async with asyncio.timeout(max(0.0, min(_STALL_LIMIT_S, until_s - monotonic_s()))):
+        async with asyncio.timeout(max(0.0, limit_s)):
             answer = await stream.receive(wire.RecordIs | wire.Missing | wire.Refusal, wire.MAX_CONTROL_BYTES)
     except TimeoutError:
         raise ProtocolError("then it stalled") from None
     if isinstance(answer, wire.Refusal):
         raise ProtocolError(answer.reason)
-    return answer.record if isinstance(answer, wire.RecordIs) else None
+    return answer if isinstance(answer, wire.RecordIs) else None
 
 
-async def verify_records(run: Run, source: RecordSource, mark: ChainPosition) -> AsyncGenerator[Decided]:
-    """A source's records after `mark`, each verified from the one before. Raises ProtocolError or StreamLostError."""
-    async with aclosing(source(mark.round + 1)) as records:
+async def verify_records(run: Run, source: RecordSource, position: ChainPosition) -> AsyncGenerator[Decided]:
+    """Yield a source's records after `position`, verifying each against the one before.
+
+    Raises:
+        ProtocolError: A record does not verify, or the source broke the protocol.
+        StreamLostError: The source is gone.
+    """
+    async with aclosing(source(position.round + 1)) as records:
         async for record in records:
-            yield (decided := mark.verify(run, record))
-            mark = ChainPosition.after(run, decided)
+            decided = position.verify(run, record)
+            yield decided
+            position = ChainPosition.after(run, decided)
 
 
 async def fetch_records(
-    run: Run, source: RecordSource, mark: ChainPosition, until: int = wire.MAX_ROUND
+    run: Run, source: RecordSource, position: ChainPosition, until: int = wire.MAX_ROUND
 ) -> list[Decided]:
-    """A source's records after `mark` up to round `until`, as far as they verify."""
-    found: list[Decided] = []
+    """Return a source's records after `position` and up to round `until`, stopping at the first that is faulty."""
+    fetched: list[Decided] = []
     with suppress(ProtocolError, StreamLostError):
-        async with aclosing(verify_records(run, source, mark)) as records:
+        async with aclosing(verify_records(run, source, position)) as records:
             async for decided in records:
-                found.append(decided)
+                fetched.append(decided)
                 if decided.value.round >= until:
                     break
-    return found
+    return fetched
+
+
+class _Arrival(NamedTuple):
+    """A record that has arrived but has not been checked yet."""
+
+    donor: PeerId
+    record: bytes
 
 
 @dataclass(eq=False)
 class OldRecords:
-    """One fetch of a long stretch of old records: in batches, from several donors at once, in a fixed amount of memory.
+    """One download of a long stretch of old records, from several donors at once and in a bounded amount of memory.
 
-    Each donor is asked for the first records that nobody has been asked for. Batches are checked in order and saved. A
-    donor that stalls or gives a wrong record is left, and others get its rounds. The newest records are not fetched.
+    Each donor is asked for the earliest batch that nobody else has been asked for. Batches are checked and saved in
+    order. A donor that stalls or sends a wrong record is abandoned, and the others take over its rounds. The newest
+    `RECENT` records are left to the caller.
     """
 
     chain: StoredChain
     caller: Caller
     progress: Callable[[int], None]
-    """Gets the bytes of each saved batch."""
+    """Called with the size in bytes of each saved batch."""
     blame: Callable[[PeerId, str], None]
-    """Gets a donor of wrong records, with their fault."""
+    """Called with a donor that sent wrong records, and the fault."""
 
     def __post_init__(self) -> None:
-        self._until: dict[PeerId, int] = {}
-        """The donors that have not been left, each with its last old round."""
-        self._arrived: dict[int, tuple[PeerId, bytes]] = {}
+        self._last_old_round: dict[PeerId, int] = {}
+        """The donors that have not been abandoned, each with the last round that it should supply."""
+        self._arrived: dict[int, _Arrival] = {}
         self._asked: Counter[int] = Counter()
-        """How many donors are being asked for a round."""
-        self._batch = _FIRST_BATCH
+        """For each round, the number of donors that are being asked for it."""
+        self._batch_rounds = _FIRST_BATCH
         self._changed = Signal()
 
     async def take(self, statuses: Mapping[PeerId, wire.Status]) -> None:
-        """Goes as far as these donors give old records. Raises StateError if the disk refuses."""
-        least = self._next + 2 * RECENT
-        self._until = {donor: status.head - RECENT for donor, status in statuses.items() if status.head >= least}
-        asking = [asyncio.create_task(self._keep_asking(donor)) for donor in self._until]
-        for task in asking:
+        """Extend the chain as far as these donors supply old records. Raises StateError if the disk fails."""
+        min_head = self._next_round + 2 * RECENT
+        self._last_old_round = {
+            donor: status.head - RECENT for donor, status in statuses.items() if status.head >= min_head
+        }
+        tasks = [asyncio.create_task(self._keep_asking(donor)) for donor in self._last_old_round]
+        for task in tasks:
             task.add_done_callback(lambda _: self._changed.fire())
+
         try:
-            while self._next in self._arrived or self._next <= max(self._until.values(), default=0):
-                for task in filter(asyncio.Task[None].done, asking):
-                    task.result()  # the ledger's disk may be full
-                if self._next in self._arrived:
-                    await self._check_next()
+            while self._has_more():
+                for task in tasks:
+                    if task.done():
+                        task.result()  # Sending a request fails if the ledger's disk is full.
+                if self._next_round in self._arrived:
+                    await self._save_next_batch()
                     self._changed.fire()
                 else:
                     await self._changed.wait()
         finally:
-            await cancel_all(*asking)
+            await cancel_all(*tasks)
 
     @property
-    def _next(self) -> int:
+    def _next_round(self) -> int:
         return self.chain.mark.round + 1
 
-    async def _check_next(self) -> None:
-        """Checks and saves the next records, as far as they come from one donor."""
-        first, arrived = self._next, self._arrived
-        donor = arrived[first][0]
-        rounds = takewhile(lambda n: n in arrived and arrived[n][0] == donor, range(first, first + self._batch))
-        batch = [arrived[number][1] for number in rounds]
+    def _has_more(self) -> bool:
+        """Return whether the next record has arrived, or some donor may still supply it."""
+        return self._next_round in self._arrived or self._next_round <= max(self._last_old_round.values(), default=0)
+
+    async def _save_next_batch(self) -> None:
+        """Check and save the next records. They all come from one donor, so that a fault can be attributed."""
+        first = self._next_round
+        donor = self._arrived[first].donor
+        batch: list[bytes] = []
+        for number in range(first, first + self._batch_rounds):
+            arrival = self._arrived.get(number)
+            if arrival is None or arrival.donor != donor:
+                break
+            batch.append(arrival.record)
+
         try:
             await self.chain.add_batch(batch)
         except ProtocolError as error:
-            self._arrived = {number: each for number, each in arrived.items() if each[0] != donor}
-            self._until.pop(donor, None)
+            self._arrived = {number: arrival for number, arrival in self._arrived.items() if arrival.donor != donor}
+            self._last_old_round.pop(donor, None)
             self.blame(donor, str(error))
             return
-        for number in range(first, self._next):
-            del arrived[number]
+
+        for number in range(first, self._next_round):
+            del self._arrived[number]
         size_bytes = sum(map(len, batch))
-        self._batch = max(1, min(RECORDS_AT_ONCE, _BATCH_BYTES * len(batch) // size_bytes))
+        fitting_rounds = _BATCH_BYTES * len(batch) // size_bytes
+        self._batch_rounds = max(1, min(RECORDS_AT_ONCE, fitting_rounds))
         self.progress(size_bytes)
 
     async def _keep_asking(self, donor: PeerId) -> None:
-        while self._next <= self._until.get(donor, 0):
-            rounds = self._rounds_for(donor)
+        """Request batches from one donor, until it has no more old records or is abandoned."""
+        while self._next_round <= self._last_old_round.get(donor, 0):
+            rounds = self._choose_rounds(donor)
             if not rounds:
                 await self._changed.wait()
                 continue
+
             self._asked.update(rounds)
-            began_s, found = monotonic_s(), await self._ask(donor, rounds)
+            began_s = monotonic_s()
+            records = await self._request_batch(donor, rounds)
             self._asked -= Counter(rounds)
-            for number, record in zip(rounds, found, strict=False):
-                if number >= self._next and donor in self._until:
-                    self._arrived.setdefault(number, (donor, record))
-            if not found or monotonic_s() - began_s > _BATCH_S + _RECORD_S * len(found):
-                self._until.pop(donor, None)
+
+            for number, record in zip(rounds, records, strict=False):
+                if number >= self._next_round and donor in self._last_old_round:
+                    self._arrived.setdefault(number, _Arrival(donor, record))
+            if not records or monotonic_s() - began_s > _BATCH_S + _RECORD_S * len(records):
+                self._last_old_round.pop(donor, None)
             self._changed.fire()
 
-    def _rounds_for(self, donor: PeerId) -> list[int]:
-        """The rounds to ask a donor for now."""
-        ahead = range(self._next, min(self._until[donor] + 1, self._next + _BATCHES_AHEAD * self._batch))
-        first = next((n for n in ahead if n not in self._arrived and not self._asked[n]), None)
-        if first is None or sum(len(record) for _, record in self._arrived.values()) > _AHEAD_BYTES:
-            # All wait for the next record, so a second donor is asked for it. The first may be slow.
-            first, asked = self._next, 1
-        else:
-            asked = 0
-        rounds = range(first, min(ahead.stop, first + self._batch))
-        return list(takewhile(lambda n: n not in self._arrived and self._asked[n] <= asked, rounds))
+    def _choose_rounds(self, donor: PeerId) -> list[int]:
+        """Return the consecutive rounds to request from a donor now, which may be none."""
+        stop = min(self._last_old_round[donor] + 1, self._next_round + _BATCHES_AHEAD * self._batch_rounds)
+        first = self._first_unasked(stop)
+        max_askers = 0
+        if first is None or sum(len(arrival.record) for arrival in self._arrived.values()) > _AHEAD_BYTES:
+            # Everything now waits for the next record. Its donor may be slow, so ask a second one for it.
+            first = self._next_round
+            max_askers = 1
 
-    async def _ask(self, donor: PeerId, rounds: list[int]) -> list[bytes]:
-        """The first of these records, unchecked; none if the donor fails."""
-        found: list[bytes] = []
-        left_bytes, until_s = 2 * _BATCH_BYTES, monotonic_s() + _BATCH_S
+        rounds: list[int] = []
+        for number in range(first, min(stop, first + self._batch_rounds)):
+            if number in self._arrived or self._asked[number] > max_askers:
+                break
+            rounds.append(number)
+        return rounds
+
+    def _first_unasked(self, stop: int) -> int | None:
+        for number in range(self._next_round, stop):
+            if number not in self._arrived and not self._asked[number]:
+                return number
+        return None
+
+    async def _request_batch(self, donor: PeerId, rounds: list[int]) -> list[bytes]:
+        """Return the unchecked records of these rounds, or as many as arrive within the limits of size and time."""
+        records: list[bytes] = []
+        left_bytes = 2 * _BATCH_BYTES
+        until_s = monotonic_s() + _BATCH_S
         with suppress(StreamLostError, ProtocolError, TimeoutError):
             stream = await self.caller.open_bulk(donor, wire.GetRecords(rounds[0], len(rounds)), _STALL_LIMIT_S)
             with closing(stream):
-                while not found or (len(found) < len(rounds) and left_bytes > 0 and monotonic_s() < until_s):
+                for _ in rounds:
                     async with asyncio.timeout(_STALL_LIMIT_S):
-                        found.append((await stream.receive(wire.RecordIs, wire.MAX_CONTROL_BYTES)).record)
-                    left_bytes -= len(found[-1])
-        return found
+                        answer = await stream.receive(wire.RecordIs, wire.MAX_CONTROL_BYTES)
+                    records.append(answer.record)
+                    left_bytes -= len(answer.record)
+                    if left_bytes <= 0 or monotonic_s() >= until_s:
+                        break
+        return records

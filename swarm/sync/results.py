@@ -1,10 +1,11 @@
-"""Fetches the results of one round from several peers that hold them.
+"""Fetches the results of one round, which are the encoded means of its chunks, from peers that hold them.
 
-The first holder is asked for all chunks, from the front. Small results need no more than that one request. After a
-second, other holders help with batches from the back. A holder that fails makes way for the next one.
+The first holder is asked for all chunks, starting at the front, which for small results is all that it takes. If it has
+not finished after a second, other holders help with batches from the back. A holder that fails is replaced by the next.
 """
 
 import asyncio
+import math
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 from contextlib import aclosing, closing, suppress
@@ -24,12 +25,12 @@ from swarm.vector.grid import Buffer
 _STALL_LIMIT_S = 10.0
 _HEAD_START_S = 1.0
 _HELPERS = 5
-"""A home link receives about five times as fast as it sends."""
+"""The number of helping holders, because a home link receives about five times as fast as it sends."""
 _BATCHES = 24
 _MAX_HOLDERS_PER_CHUNK = 3
-"""Holders that one chunk is asked from at a time."""
+"""The most holders that are asked for the same chunk at a time."""
 MAX_ASKED = 8_192
-"""Chunks in one request: their numbers take 40 KiB of the 64 that a request may have."""
+"""The most chunks in one request. Their numbers take 40 KiB of the 64 KiB that a request may have."""
 
 
 async def fetch_results(
@@ -43,83 +44,105 @@ async def fetch_results(
     check: Callable[[Buffer, int], None] | None = None,
     hold: Callable[[bytes], Buffer] = bytes,
 ) -> dict[int, Buffer]:
-    """The encoded results of some chunks of a value, as far as `holders` give them. The first holders are preferred.
+    """Return the encoded results of some chunks of a value, by chunk, as far as `holders` supply them.
 
-    A holder may be slow as long as it does not stall, since often no other peer has the results.
+    Earlier holders are preferred. A holder may be slow as long as it does not stall, because often no other peer has
+    the results.
 
     Args:
-        check: gets a result and its number of elements; raises ProtocolError if no peer may vote for it.
-        hold: gives each result its place when it arrives (`Archive.hold`).
+        digest: The value's digest.
+        check: Receives each result and its number of elements, and raises ProtocolError if no peer may vote for it.
+        hold: Stores each result as it arrives, and returns the buffer to keep (`Archive.hold`).
     """
+
+    def request(holder: PeerId, wanted: Sequence[int]) -> AsyncGenerator[tuple[int, bytes | None]]:
+        return request_results(run, caller, holder, value, digest, wanted, check)
+
     others = [holder for holder in dict.fromkeys(holders) if holder != caller.peer_id]
-    fetch = _Fetch(
-        others, chunks, lambda holder, some: request_results(run, caller, holder, value, digest, some, check), hold
-    )
+    fetch = _ResultFetch(others, chunks, request, hold)
     if chunks and others:
         await first_of(fetch.complete.wait(), fetch.ask_all())
-    return fetch.found
+    return fetch.results
 
 
 @dataclass(eq=False)
-class _Fetch:
+class _ResultFetch:
+    """The shared state of the workers that fetch one round's results. Each worker talks to one holder at a time."""
+
     unasked: list[PeerId]
     chunks: Sequence[int]
-    ask: Callable[[PeerId, Sequence[int]], AsyncGenerator[tuple[int, bytes | None]]]
+    request: Callable[[PeerId, Sequence[int]], AsyncGenerator[tuple[int, bytes | None]]]
     hold: Callable[[bytes], Buffer]
 
     def __post_init__(self) -> None:
         self._lacking: list[PeerId] = []
-        self._owing = Counter[int]()
+        """The holders that answered, but had none of the missing chunks."""
+        self._pending = Counter[int]()
+        """For each chunk, the number of holders that are being asked for it."""
         self._changed = Signal()
         self.complete = Signal()
-        self.found: dict[int, Buffer] = {}
+        self.results: dict[int, Buffer] = {}
 
     async def ask_all(self) -> None:
-        first_ends = asyncio.Event()
+        """Run the first worker, and add helpers if it takes long."""
+        first_is_done = asyncio.Event()
 
-        async def begin() -> None:
+        async def run_first() -> None:
             await self._work(len(self.chunks), self.chunks)
-            first_ends.set()
+            first_is_done.set()
 
-        async def help_later() -> None:
+        async def run_helpers() -> None:
             pause_s = _HEAD_START_S
-            while self.unasked and not first_ends.is_set() and not await set_within(first_ends, pause_s):
-                batch = -(-len(self.chunks) // _BATCHES)
-                await all_of(*(self._work(batch, self.chunks[::-1]) for _ in range(_HELPERS)))
-                # A peer gives the results of a proposal only once it has checked them, which takes seconds.
+            while self.unasked and not first_is_done.is_set():
+                if await set_within(first_is_done, pause_s):
+                    return
+                batch_size = math.ceil(len(self.chunks) / _BATCHES)
+                await all_of(*(self._work(batch_size, self.chunks[::-1]) for _ in range(_HELPERS)))
+
+                # Ask these again later. A peer offers a proposal's results only after checking them, which takes time.
                 self.unasked += self._lacking
-                self._lacking, pause_s = [], 2 * pause_s
+                self._lacking = []
+                pause_s *= 2
 
-        await all_of(begin(), help_later())
+        await all_of(run_first(), run_helpers())
 
-    async def _work(self, batch: int, order: Sequence[int]) -> None:
+    async def _work(self, batch_size: int, order: Sequence[int]) -> None:
         while self.unasked:
-            await self._fetch_from(self.unasked.pop(0), batch, order)
+            await self._fetch_from(self.unasked.pop(0), batch_size, order)
 
-    async def _fetch_from(self, holder: PeerId, batch: int, order: Sequence[int]) -> None:
-        """Asks one holder until it fails, or has none of the missing chunks."""
+    async def _fetch_from(self, holder: PeerId, batch_size: int, order: Sequence[int]) -> None:
+        """Request batches from one holder until it fails, or has none of the missing chunks."""
         answered = set[int]()
-        while missing := [chunk for chunk in order if chunk not in self.found and chunk not in answered]:
-            free = [chunk for chunk in missing if self._owing[chunk] < _MAX_HOLDERS_PER_CHUNK]
-            wanted = sorted(free, key=self._owing.__getitem__)[:batch]
+        while True:
+            missing = [chunk for chunk in order if chunk not in self.results and chunk not in answered]
+            if not missing:
+                self._lacking.append(holder)
+                return
+
+            # Prefer the chunks that the fewest other holders are being asked for.
+            available = [chunk for chunk in missing if self._pending[chunk] < _MAX_HOLDERS_PER_CHUNK]
+            wanted = sorted(available, key=self._pending.__getitem__)[:batch_size]
             if not wanted:
                 await self._changed.wait()
                 continue
-            self._owing.update(wanted)
-            async with aclosing(self.ask(holder, wanted)) as answers:
+
+            self._pending.update(wanted)
+            async with aclosing(self.request(holder, wanted)) as answers:
                 async for chunk, data in answers:
                     answered.add(chunk)
                     if data is None:
-                        batch = len(order)  # it probably lacks the whole round, and one more request shows that
+                        # The holder probably lacks the whole round, which one request for everything will show.
+                        batch_size = len(order)
                         continue
-                    self.found[chunk] = self.hold(data)
-                    if len(self.found) == len(order):
+                    self.results[chunk] = self.hold(data)
+                    if len(self.results) == len(order):
                         self.complete.fire()
-            self._owing.subtract(wanted)
+            self._pending.subtract(wanted)
             self._changed.fire()
-            if not answered.issuperset(wanted):
+
+            has_failed = not answered.issuperset(wanted)
+            if has_failed:
                 return
-        self._lacking.append(holder)
 
 
 async def request_results(
@@ -131,9 +154,10 @@ async def request_results(
     chunks: Sequence[int],
     check: Callable[[Buffer, int], None] | None,
 ) -> AsyncGenerator[tuple[int, bytes | None]]:
-    """Yields chunks of a value with their encoded results, or with None if the donor lacks them. Ends if it fails.
+    """Yield each chunk with its encoded result from one donor, or with None if the donor lacks it.
 
-    Each result has the digest that the value names, can be decoded, and has passed `check`.
+    Every result has the digest that the value names, can be decoded, and has passed `check`. If the donor fails or
+    sends anything else, the generator simply ends early.
     """
     run = run.of_round(value.round)
     limit_bytes = run.encoded_bytes(0) + wire.MAX_CHUNK_OVERHEAD_BYTES

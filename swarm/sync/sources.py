@@ -1,10 +1,10 @@
-"""Fetches a state, or a file of a corpus, in pieces from many donors at once. Each piece is checked on arrival.
+"""Downloads a state or a corpus's file in pieces, from many peers (donors) at once, checking each piece on arrival.
 
-Every donor has its own stream, over which it is asked for a few pieces ahead (`PieceScheduler`). Before it gives any piece,
-it must show the right digests of all pieces. A donor that sends a wrong piece is dropped for good. A donor that stalls
-or is lost leaves its pieces to the others. A busy donor is asked again.
+Every donor has its own stream. It must first show the correct digests of all pieces, and is then kept busy with
+requests for a few pieces ahead (`PieceScheduler`). A donor that sends a wrong piece is dropped for good. One that
+stalls or disappears leaves its pieces to the others, and one that is busy is asked again later.
 
-Subclasses say which data is fetched and where it is kept.
+Subclasses of `PieceDownload` define which data is fetched, and where it is stored.
 """
 
 import asyncio
@@ -24,190 +24,219 @@ from swarm.net.transport import StreamLostError
 from swarm.sync.upload import BUSY, KEEP_ALIVE_EVERY_S
 
 WINDOW_S = 1.0
-MIN_WINDOW, MAX_WINDOW = 2, 32
+"""A donor is asked for as many pieces ahead as it sends in this time, within the two limits below."""
+MIN_WINDOW = 2
+MAX_WINDOW = 32
 _MAX_ASKED = 2
-"""Donors that one piece is asked from at a time."""
+"""The most donors that are asked for the same piece at a time."""
 _NEWEST_SHARE = 0.3
-"""Weight of the newest piece in a donor's smoothed time per piece."""
+"""The weight of the newest piece in a donor's moving average of the time per piece."""
 _UNPROVEN_S = 1.0
-"""Assumed time per piece of a donor that has given none yet, for taking over another donor's piece."""
+"""The time per piece that is assumed for a donor without any so far, when it might take over another's piece."""
 ASK_LIMIT_S = 5.0
 STALL_LIMIT_S = 30.0
 """How long a donor may be silent. Donors that have nothing else to do take over its pieces sooner."""
 _TURN_LIMIT_S = 600.0
-"""How long a donor may promise a piece that waits for its turn (`upload.py`)."""
+"""How long a donor may send keep-alives for a piece that is waiting for its uplink (`upload.py`)."""
 _MAX_WAITS = 2 * round(_TURN_LIMIT_S / KEEP_ALIVE_EVERY_S)
-"""How often a donor may promise the same piece: a flood of promises would keep this peer busy."""
+"""The most keep-alives for one piece, because a flood of them would keep this peer busy."""
 _BUSY_PAUSE_S = 5.0
 _BUSY_BEATS = 6
 _BUSY_PATIENCE_S = 600.0
-"""How long a busy donor is asked again."""
+"""How long to keep asking a busy donor."""
 _LOST_PAUSE_S = 2.0
 _LOST_TRIES = 2
-"""Streams in a row that a donor may lose without having given a piece."""
+"""The number of streams in a row that a donor may lose without having sent a piece."""
 _POLL_EVERY_S = 1.0
-"""How often a donor that owes nothing is considered for a late piece of another donor."""
+"""How often an idle donor is considered for taking over another donor's late piece."""
 
 
 @dataclass
 class _SourceQueue:
-    """One donor's pieces, in the order they were asked for."""
+    """The pieces that one donor owes, and its speed."""
 
     asked: list[int] = field(default_factory=list[int])
+    """The outstanding pieces, in the order in which they were requested."""
     piece_s: float | None = None
-    """Smoothed time per piece; None before the first."""
+    """The moving average of the time per piece, or None before the first one."""
     since_s: float = 0.0
-    """When its last piece came, or when it was asked while it owed none."""
+    """When its last piece arrived, or when it was asked while it owed none."""
 
 
 class PieceScheduler:
-    """The missing pieces of one download, and the donors that were asked for them. Pure: time is an argument.
+    """Decides which donor is asked for which missing piece. It does no I/O, and takes the time as an argument.
 
-    Every donor owes a window of pieces, about a second's worth at the rate that it has shown. So its link never waits
-    for the next request. Once every piece has been asked for, a donor with room takes over the piece that a slower
-    donor would send last. The first copy counts. So a slow or silent donor delays only itself, and at most the pieces
-    that it owes are sent twice.
+    Every donor owes a window of pieces, about a second's worth at the rate that it has shown, so its link never waits
+    for the next request. Once every piece has been requested, a donor with spare capacity takes over the piece that a
+    slower one would send last, and the first copy to arrive counts. A slow or silent donor therefore cannot delay the
+    download, and at most the pieces that it owes are sent twice.
     """
 
     def __init__(self, missing: Iterable[int]) -> None:
         self._missing = dict.fromkeys(missing)
         self._unasked = list(reversed(list(self._missing)))
+        """The pieces that no donor owes, as a stack with the next one at the end."""
         self._queues: dict[PeerId, _SourceQueue] = {}
 
     @property
     def left(self) -> int:
-        """Pieces that are not here yet."""
+        """The number of pieces that have not arrived yet."""
         return len(self._missing)
 
     def asked_of(self, donor: PeerId) -> tuple[int, ...]:
-        """Pieces that a donor owes, in order."""
-        line = self._queues.get(donor)
-        return () if line is None else tuple(line.asked)
+        """Return the pieces that a donor owes, in order."""
+        queue = self._queues.get(donor)
+        return () if queue is None else tuple(queue.asked)
 
     def ask(self, donor: PeerId, now_s: float) -> tuple[int, ...]:
-        """Pieces to ask a donor for now. They count as asked from then on."""
-        line = self._queues.setdefault(donor, _SourceQueue(since_s=now_s))
-        if not line.asked:
-            line.since_s = now_s
-        room = _window(line.piece_s) - len(line.asked)
-        fresh = [self._unasked.pop() for _ in range(min(room, len(self._unasked)))]
-        if not fresh and room > 0:
-            fresh = self._take_over(donor, line, now_s)
-        line.asked += fresh
-        return tuple(fresh)
+        """Return the pieces to request from a donor now, and count them as requested."""
+        queue = self._queues.setdefault(donor, _SourceQueue(since_s=now_s))
+        if not queue.asked:
+            queue.since_s = now_s
+
+        capacity = _window(queue.piece_s) - len(queue.asked)
+        pieces = [self._unasked.pop() for _ in range(min(capacity, len(self._unasked)))]
+        if not pieces and capacity > 0:
+            pieces = self._take_over(donor, queue, now_s)
+        queue.asked += pieces
+        return tuple(pieces)
 
     def is_missing(self, index: int) -> bool:
         return index in self._missing
 
     def arrived(self, donor: PeerId, index: int, now_s: float) -> bool:
-        """Notes a verified piece from a donor that owed it; returns whether it is the first copy."""
-        line = self._queues[donor]
-        line.asked.remove(index)
-        took_s = now_s - line.since_s
-        line.piece_s = took_s if line.piece_s is None else line.piece_s + _NEWEST_SHARE * (took_s - line.piece_s)
-        line.since_s = now_s
+        """Note a verified piece from a donor that owed it, and return whether it is the first copy."""
+        queue = self._queues[donor]
+        queue.asked.remove(index)
+        took_s = now_s - queue.since_s
+        if queue.piece_s is None:
+            queue.piece_s = took_s
+        else:
+            queue.piece_s += _NEWEST_SHARE * (took_s - queue.piece_s)
+        queue.since_s = now_s
+
         is_first = index in self._missing
         self._missing.pop(index, None)
         return is_first
 
     def leave(self, donor: PeerId) -> None:
-        """Forgets a lost donor. Pieces that only this donor was asked for will be asked for again."""
-        line = self._queues.pop(donor, None)
-        for index in reversed(line.asked if line is not None else ()):
-            if index in self._missing and not any(index in other.asked for other in self._queues.values()):
+        """Forget a lost donor. The pieces that nobody else owes will be requested again."""
+        queue = self._queues.pop(donor, None)
+        if queue is None:
+            return
+        for index in reversed(queue.asked):
+            if index in self._missing and not self._count_donors(index):
                 self._unasked.append(index)
 
-    def _take_over(self, donor: PeerId, line: _SourceQueue, now_s: float) -> list[int]:
-        """The piece that other donors would send last, if `donor` is quicker."""
-        mine_s = (len(line.asked) + 1) * (line.piece_s or _UNPROVEN_S)
-        awaited: list[tuple[float, int]] = []  # the seconds until a piece should come, and the piece
-        for other, theirs in self._queues.items():
+    def _count_donors(self, index: int) -> int:
+        """Return the number of donors that owe a piece."""
+        return sum(index in queue.asked for queue in self._queues.values())
+
+    def _take_over(self, donor: PeerId, queue: _SourceQueue, now_s: float) -> list[int]:
+        """Return the piece that other donors would send last, if `donor` would be quicker, or else none."""
+        candidates: list[tuple[float, int]] = []  # The seconds until a piece is expected, and its index.
+        for other, other_queue in self._queues.items():
             if other == donor:
                 continue
-            # A donor that is silent for longer than its pieces usually take counts as that slow.
-            silent_s = now_s - theirs.since_s
-            piece_s = float("inf") if theirs.piece_s is None else max(theirs.piece_s, silent_s)
-            for place, index in enumerate(theirs.asked):
-                askers = sum(index in one.asked for one in self._queues.values())
-                if index in self._missing and askers < _MAX_ASKED and index not in line.asked:
-                    awaited.append(((place + 1) * piece_s, index))
-        return [max(awaited)[1]] if awaited and max(awaited)[0] > mine_s else []
+            # A donor that has been silent for longer than its pieces usually take counts as that slow.
+            silent_s = now_s - other_queue.since_s
+            piece_s = float("inf") if other_queue.piece_s is None else max(other_queue.piece_s, silent_s)
+            for position, index in enumerate(other_queue.asked, start=1):
+                if index in self._missing and self._count_donors(index) < _MAX_ASKED and index not in queue.asked:
+                    candidates.append((position * piece_s, index))
+        if not candidates:
+            return []
+
+        expected_s, index = max(candidates)
+        own_s = (len(queue.asked) + 1) * (queue.piece_s or _UNPROVEN_S)
+        return [index] if expected_s > own_s else []
 
 
 def _window(piece_s: float | None) -> int:
+    """Return how many pieces a donor with this time per piece should owe."""
     if piece_s is None:
         return MIN_WINDOW
-    return MAX_WINDOW if piece_s * MAX_WINDOW <= WINDOW_S else max(MIN_WINDOW, 1 + int(WINDOW_S / piece_s))
+    if piece_s * MAX_WINDOW <= WINDOW_S:
+        return MAX_WINDOW
+    return max(MIN_WINDOW, 1 + int(WINDOW_S / piece_s))
 
 
 class BadPieceError(ProtocolError):
-    """A donor sent a wrong piece, or one that it was not asked for. No change of chains explains that."""
+    """A donor sent a wrong piece, or one that it was not asked for. Being on another chain cannot explain that."""
 
 
 class PieceDownload(ABC):
-    """One download from many donors."""
+    """One download from many donors, with one task for each."""
 
     def __init__(
         self, caller: Caller, bad_sources: set[PeerId], report: Callable[[PeerId, str], None], subject: str
     ) -> None:
-        """
+        """Prepare a download.
+
         Args:
-            liars: donors that are not asked; donors that send wrong digests or pieces are added.
-            report: is called with each donor that is given up, and the reason.
-            subject: name of the data in those reports, such as "the state".
+            bad_sources: The donors that must not be asked. Those that send wrong digests or pieces are added to it.
+            report: Called with each donor that fails, and the reason.
+            subject: The name of the data in those reports, such as "the state".
         """
         self._caller = caller
         self._bad_sources = bad_sources
         self._report = report
         self._subject = subject
         self._pieces: PieceScheduler | None = None
-        """None until a donor has shown the digests."""
+        """The scheduler, which exists once a donor has shown the digests."""
         self._changed = Signal()
         self._active: set[PeerId] = set()
+        """The donors that are supplying pieces now."""
         self._refused: set[PeerId] = set()
-        """Donors whose refusal was reported: once each, though a busy donor is asked again and again."""
+        """The donors whose refusal has been reported. That happens only once, although a busy donor is asked often."""
         self.received_bytes = 0
-        """Bytes of all pieces that came, second copies and wrong pieces included."""
+        """The bytes of all pieces that arrived, including second copies and wrong pieces."""
         self._beat_s = 0.0
-        """`Run.beat_s`, where a subclass knows it: long downloads ask busy donors less often."""
+        """The run's polling interval (`Run.beat_s`), if a subclass knows it, so that long downloads poll less often."""
         self.is_refused = False
-        """Whether a donor that answered lacks the data, or stayed busy for `_BUSY_PATIENCE_S`."""
+        """Whether a donor answered that it lacks the data, or stayed busy for `_BUSY_PATIENCE_S`."""
         self.is_queued = False
-        """Whether a donor was busy."""
+        """Whether any donor was busy."""
 
-    # --- what is fetched ----------------------------------------------------------------------------------------------
+    # --- what subclasses define ---------------------------------------------------------------------------------------
 
     @abstractmethod
     def _request(self, wanted: tuple[int, ...]) -> wire.Frame:
-        """The request for these pieces; the first request on a stream wants none."""
+        """Return the request for these pieces. The first request on a stream asks for none."""
 
     @abstractmethod
     async def _receive_digests(self, stream: AuditedStream) -> wire.Missing | wire.Refusal | None:
-        """Receives a donor's digests, and makes `_pieces` with the first right ones.
+        """Receive and check a donor's digests, and create `_pieces` when the first correct ones arrive.
+
+        Returns:
+            None if the donor can supply the data, and otherwise its answer.
 
         Raises:
-            ProtocolError: the digests are of other data.
+            ProtocolError: The digests belong to other data.
         """
 
     @abstractmethod
     async def _receive(self, stream: AuditedStream) -> tuple[int, bytes] | wire.Waiting | wire.Missing:
-        """The next piece; `Missing` if the donor no longer has the data. Raises TimeoutError."""
+        """Receive a piece with its index, a keep-alive, or `Missing` if the data is gone. Raises TimeoutError."""
 
     @abstractmethod
     def _is_valid(self, index: int, data: bytes) -> bool:
-        """Whether the piece has the digest that the donors have shown."""
+        """Return whether a piece matches its digest."""
 
     @abstractmethod
     async def _keep(self, index: int, data: bytes) -> None:
-        """Stores a right piece. The same piece may come from two donors at once."""
+        """Store a valid piece. The same piece may arrive from two donors at once."""
 
     def _report_progress(self, *, is_due: bool) -> None:  # noqa: B027
-        """Reports the progress; does nothing by default."""
+        """Report the progress after a piece, without fail if `is_due`. By default, this does nothing."""
+
+    def _distrust(self, donor: PeerId) -> None:  # noqa: B027
+        """Note a donor that showed the right digests but sent wrong pieces. By default, this does nothing."""
 
     # --- fetching -----------------------------------------------------------------------------------------------------
 
     async def gather(self, donors: Sequence[PeerId]) -> bool:
-        """Fetches all pieces; returns False if these donors cannot complete them."""
+        """Fetch the missing pieces from these donors, and return whether the download is complete."""
         await first_of(self._until_complete(), all_of(*(self._fetch_from(donor) for donor in donors)))
         return self._is_complete
 
@@ -220,42 +249,40 @@ class PieceDownload(ABC):
             await self._changed.wait()
 
     async def _fetch_from(self, donor: PeerId) -> None:
-        """Fetches from one donor until all pieces are here or the donor is given up."""
+        """Fetch from one donor, reconnecting as needed, until all pieces are here or the donor is abandoned."""
         until_s = monotonic_s() + _BUSY_PATIENCE_S
-        lost = 0
-        while donor not in self._bad_sources and lost < _LOST_TRIES and monotonic_s() < until_s:
-            before = self.received_bytes
-            match await self._visit(donor):
+        lost_streams = 0
+        while donor not in self._bad_sources and lost_streams < _LOST_TRIES and monotonic_s() < until_s:
+            bytes_before = self.received_bytes
+            match await self._run_stream(donor):
                 case "busy":
                     self.is_queued = True
                     await asyncio.sleep(max(_BUSY_PAUSE_S, _BUSY_BEATS * self._beat_s))
-                    self.is_refused |= monotonic_s() >= until_s
+                    if monotonic_s() >= until_s:
+                        self.is_refused = True
                 case "lost":
-                    lost = 1 if self.received_bytes > before else lost + 1
+                    if self.received_bytes > bytes_before:
+                        lost_streams = 0
+                    lost_streams += 1
                     until_s = monotonic_s() + _BUSY_PATIENCE_S
                     await asyncio.sleep(_LOST_PAUSE_S)
                 case "over":
                     return
 
-    async def _visit(self, donor: PeerId) -> Literal["busy", "lost", "over"]:
-        """Opens one stream to a donor, fetches over it, and returns how it ended."""
+    async def _run_stream(self, donor: PeerId) -> Literal["busy", "lost", "over"]:
+        """Open one stream to a donor, fetch pieces over it, and return how it ended. "over" means: do not retry."""
         try:
             stream = await self._caller.open_bulk(donor, self._request(()), ASK_LIMIT_S)
         except StreamLostError as error:
             self._report(donor, str(error))
             return "lost"
+
         try:
-            refused = await self._receive_digests(stream)
-            if isinstance(refused, wire.Missing):
-                self.is_refused = True
-                return "over"
-            if refused is not None:
-                if donor not in self._refused:
-                    self._report(donor, f"gives no {self._subject.removeprefix('the ')}: {refused.reason}")
-                self._refused.add(donor)
-                return "busy" if refused.code == BUSY else "over"
+            refusal = await self._receive_digests(stream)
+            if refusal is not None:
+                return self._handle_refusal(donor, refusal)
             self._active.add(donor)
-            await self._take(donor, stream)
+            await self._receive_pieces(donor, stream)
         except ProtocolError as error:
             self._bad_sources.add(donor)
             if isinstance(error, BadPieceError):
@@ -274,15 +301,21 @@ class PieceDownload(ABC):
                 self._changed.fire()
         return "over"
 
-    def _distrust(self, donor: PeerId) -> None:  # noqa: B027
-        """Is called with a donor that showed the right digests and sent other pieces; does nothing by default."""
+    def _handle_refusal(self, donor: PeerId, refusal: wire.Missing | wire.Refusal) -> Literal["busy", "over"]:
+        if isinstance(refusal, wire.Missing):
+            self.is_refused = True
+            return "over"
+        if donor not in self._refused:
+            self._report(donor, f"gives no {self._subject.removeprefix('the ')}: {refusal.reason}")
+        self._refused.add(donor)
+        return "busy" if refusal.code == BUSY else "over"
 
-    async def _take(self, donor: PeerId, stream: AuditedStream) -> None:
-        """Requests, receives and checks pieces until all are here.
+    async def _receive_pieces(self, donor: PeerId, stream: AuditedStream) -> None:
+        """Request, receive and check pieces until all are here, or the donor no longer has the data.
 
         Raises:
-            ProtocolError: the donor sent a piece that is wrong or that it was not asked for.
-            TimeoutError: the donor gave nothing for too long.
+            BadPieceError: The donor sent a wrong piece, or one that it was not asked for.
+            TimeoutError: The donor sent nothing for too long.
         """
         assert self._pieces is not None
         while self._pieces.left:
@@ -292,25 +325,28 @@ class PieceDownload(ABC):
             if not self._pieces.asked_of(donor):
                 await self._changed.wait_within(max(_POLL_EVERY_S, self._beat_s))
                 continue
+
             answer = await self._next_piece(stream)
             if isinstance(answer, wire.Missing):
                 return
             index, data = answer
-            came_s = monotonic_s()
+            arrived_s = monotonic_s()
             self.received_bytes += len(data)
             if index not in self._pieces.asked_of(donor):
                 raise BadPieceError(f"it sent piece {index}, which it was not asked for")
             if not self._is_valid(index, data):
                 raise BadPieceError(f"it sent a piece {index} that is not what its digest says")
+
+            # Store the piece before counting it, because counting the last one ends the download.
             if self._pieces.is_missing(index):
-                await self._keep(index, data)  # stored before it counts: the last piece completes the download
-            self._pieces.arrived(donor, index, came_s)
+                await self._keep(index, data)
+            self._pieces.arrived(donor, index, arrived_s)
             self._report_progress(is_due=not self._pieces.left)
             if not self._pieces.left:
                 self._changed.fire()
 
     async def _next_piece(self, stream: AuditedStream) -> tuple[int, bytes] | wire.Missing:
-        """The donor's next piece. Raises TimeoutError if the donor is silent, or only promises pieces for too long."""
+        """Receive the next piece, skipping keep-alives. Raises TimeoutError if there is nothing else for too long."""
         until_s = monotonic_s() + _TURN_LIMIT_S
         for _ in range(_MAX_WAITS):
             async with asyncio.timeout(max(0.0, until_s - monotonic_s())):

@@ -1,8 +1,9 @@
-"""Shares a donor's uplink between rounds and downloads, and limits how many peers download at once.
+"""Shares a peer's uplink between rounds and other peers' downloads, and limits how many peers download at once.
 
-Between the data phases of rounds, downloads get the whole uplink. During one, training comes first. On a home link the
-round needs everything, so downloads get a tenth: that is far below the fifth that a round may lose, and newcomers make
-progress even if rounds never pause. A server waits for slower peers most of the time, and gives what the round leaves.
+Between rounds, downloads get the whole uplink. From a round's roster until its end, training comes first. On a home
+link the round needs everything, so downloads get a tenth. That is well below the fifth that a round can afford to lose,
+and lets newcomers make progress even if rounds never pause. A server spends most of a round waiting for slower peers,
+so its downloads get whatever the round leaves.
 """
 
 import asyncio
@@ -20,45 +21,48 @@ from swarm.net.audited import AuditedStream
 from swarm.net.tasks import Signal
 
 SHARE = 0.1
-"""Least share of the measured uplink that a donor may use during a round's data phase."""
+"""The minimum share of the measured uplink that downloads get during a round."""
 _UNMEASURED_BPS = 10_000_000
-"""Assumed uplink before any round has measured it."""
+"""The uplink that is assumed until a round has measured it."""
 _MARGIN = 1.5
-"""A round is left this many times the rate that it needs. So if downloads slow a round down, their share falls."""
+"""A round is left this many times the rate that it needs, so if downloads slow a round down, their share falls."""
 _WINDOW_S = 20.0
-"""Downloads measure the uplink over this time, beside which the buffers of their streams count little."""
+"""The period over which downloads measure the uplink. It is long enough for their buffers to matter little."""
 _KEPT_WINDOWS = 30
 _LINKS_PER_SLOT = 5
-"""A download has a place for so many times the charter's slowest link: half of a home PC's downlink."""
+"""The bandwidth of one download, in multiples of the charter's slowest link. That is half of a home PC's downlink."""
 _MAX_SLOTS = 32
 BUSY = "busy"
-"""Code of the refusal that asks a peer to come again a little later."""
+"""The code of a refusal that asks the peer to try again a little later."""
 KEEP_ALIVE_EVERY_S = 10.0
-"""How often a guest is told that its piece waits for its turn: a slow uplink may take minutes for one."""
+"""How often a downloader is told that its piece is waiting, because a slow uplink may take minutes to send one."""
 IDLE_LIMIT_S = 60.0
-"""How long a guest may be silent before it loses its place."""
+"""How long a downloader may be silent before it loses its slot."""
 
 
 class Upload:
-    """The uplink of one donor, shared by all peers that it gives to."""
+    """Paces everything that one peer sends to downloaders, so that its rounds keep priority."""
 
     def __init__(self, up_bps: Callable[[], int], run: Run | None = None) -> None:
-        """`up_bps` returns the measured uplink in bits per second; 0 before the first measurement."""
+        """Create a pacer. `up_bps` returns the measured uplink in bits per second, or 0 before any measurement."""
         self._up_bps = up_bps
         self._run = run
         self._round_bits = 0
         """The most that the current round can make this peer send."""
         self._reduces_s = deque[float](maxlen=3)
-        self._given_bps = deque[float](maxlen=_KEPT_WINDOWS)
-        self._window_s, self._window_bytes = 0.0, 0
-        self._is_yielding = False
+        """The durations of the last all-reduces."""
+        self._window_rates_bps = deque[float](maxlen=_KEPT_WINDOWS)
+        """The rates that downloads achieved in recent windows of time."""
+        self._window_began_s = 0.0
+        self._window_bytes = 0
+        self._is_in_round = False
         self._free_s = 0.0
-        """When the donor's share has carried everything that was let go so far."""
+        """The time at which the downloads' share will have carried everything that was let through so far."""
         self._changed = Signal()
 
     @property
     def places(self) -> int:
-        """Downloads at once that keep this uplink busy; 0 if that is not known."""
+        """The number of simultaneous downloads that keep this uplink busy, or 0 if that is unknown."""
         if self._run is None or not self._run.charter.deadlines.are_scaled:
             return 0
         slowest_bps = self._run.charter.deadlines.slowest_bps
@@ -66,20 +70,23 @@ class Upload:
 
     @property
     def _link_bps(self) -> float:
-        """Rounds among slow peers never show what a fast uplink can do, but downloads do."""
-        return max([self._up_bps(), *self._given_bps])
+        """The uplink's best known rate. Rounds among slow peers never show what a fast one can do, but downloads do."""
+        return max([self._up_bps(), *self._window_rates_bps])
 
     def see(self, event: events.AnyEvent) -> None:
-        """Learns from this peer's own events whether a data phase is on.
+        """Track from this peer's own events whether a round is using the uplink.
 
-        The phase ends with the round, not when this peer has all results: other peers may still fetch theirs from it.
+        That lasts until the round ends, and not just until this peer has all results, because other peers may still
+        fetch theirs from it.
         """
         match event:
             case events.RosterReady():
-                self._is_yielding = True
+                self._is_in_round = True
                 if self._run is not None:
                     run = self._run.of_round(event.round)
-                    self._round_bits = 8 * (len(event.peers) - 1) * run.encoded_bytes_total + 8 * run.part_bytes_total
+                    # At worst, this peer owns every chunk and sends the means to all others, plus its own update.
+                    means_bytes = (len(event.peers) - 1) * run.encoded_bytes_total
+                    self._round_bits = 8 * (means_bytes + run.part_bytes_total)
             case events.Reduced() if event.reduce_s > 0:
                 self._reduces_s.append(event.reduce_s)
             case (
@@ -90,78 +97,101 @@ class Upload:
                 | events.RoundInDoubt()
                 | events.CaughtUp()
             ):
-                self._is_yielding = False
+                self._is_in_round = False
                 self._free_s = 0.0
                 self._changed.fire()
             case _:
                 pass
 
     async def turn(self, size_bytes: int) -> None:
-        """Waits until so many bytes may go."""
-        if self._is_yielding:
-            share_bps = SHARE * (self._up_bps() or _UNMEASURED_BPS)
-            if self._run is not None and self._reduces_s:
-                share_bps = max(share_bps, self._link_bps - _MARGIN * self._round_bits / min(self._reduces_s))
-            cost_s = 8 * size_bytes / share_bps
-            self._free_s = until_s = max(monotonic_s(), self._free_s) + cost_s
-            try:
-                while self._is_yielding and (left_s := until_s - monotonic_s()) > 0:
-                    await self._changed.wait_within(left_s)
-            except asyncio.CancelledError:
-                self._free_s -= cost_s  # a guest that gives up costs the others no time
-                raise
-        lasted_s = monotonic_s() - self._window_s
-        if lasted_s >= _WINDOW_S:
-            self._given_bps.append(8 * self._window_bytes / lasted_s)
-            self._window_s, self._window_bytes = monotonic_s(), 0
+        """Wait until this many bytes may be sent."""
+        if self._is_in_round:
+            await self._wait_for_share(size_bytes)
+
+        elapsed_s = monotonic_s() - self._window_began_s
+        if elapsed_s >= _WINDOW_S:
+            self._window_rates_bps.append(8 * self._window_bytes / elapsed_s)
+            self._window_began_s = monotonic_s()
+            self._window_bytes = 0
         self._window_bytes += size_bytes
+
+    async def _wait_for_share(self, size_bytes: int) -> None:
+        """Wait until the downloads' share of the uplink covers these bytes, or until the round ends."""
+        share_bps = SHARE * (self._up_bps() or _UNMEASURED_BPS)
+        if self._run is not None and self._reduces_s:
+            reserved_bps = _MARGIN * self._round_bits / min(self._reduces_s)
+            share_bps = max(share_bps, self._link_bps - reserved_bps)
+
+        cost_s = 8 * size_bytes / share_bps
+        until_s = max(monotonic_s(), self._free_s) + cost_s
+        self._free_s = until_s
+        try:
+            while self._is_in_round:
+                left_s = until_s - monotonic_s()
+                if left_s <= 0:
+                    break
+                await self._changed.wait_within(left_s)
+        except asyncio.CancelledError:
+            self._free_s -= cost_s  # A downloader that gives up must not delay the others.
+            raise
 
 
 def unlimited_upload() -> Upload:
-    """An unlimited upload, for a donor that takes part in no rounds."""
+    """Return an `Upload` that never waits, for a node that takes part in no rounds."""
     return Upload(lambda: 0)
 
 
 class DownloadSlots:
-    """A limited number of places, one for each peer. A fast uplink has more than `most`."""
+    """Limits the peers that download at the same time to `slots`, or to more on a fast uplink. Each gets one slot."""
 
-    def __init__(self, most: int, upload: Upload) -> None:
-        self._most = most
+    def __init__(self, slots: int, upload: Upload) -> None:
+        self._min_slots = slots
         self._upload = upload
         self._served: dict[PeerId, asyncio.Task[None]] = {}
 
     @asynccontextmanager
-    async def take_slot(self, guest: PeerId) -> AsyncGenerator[bool]:
-        """Takes a place for this peer while the block runs; yields whether there was one."""
-        # A peer that asks again has given up its earlier stream, and gets the place of that stream.
-        earlier = self._served.pop(guest, None)
+    async def take_slot(self, downloader: PeerId) -> AsyncGenerator[bool]:
+        """Hold a slot for a peer while the block runs, and yield whether one was free."""
+        # A peer that asks again has given up its earlier stream, and inherits that stream's slot.
+        earlier = self._served.pop(downloader, None)
         if earlier is not None:
             earlier.cancel()
-        if len(self._served) >= max(self._most, self._upload.places):
+        if len(self._served) >= max(self._min_slots, self._upload.places):
             yield False
             return
+
         task = asyncio.current_task()
         assert task is not None
-        self._served[guest] = task
+        self._served[downloader] = task
         try:
             yield True
         finally:
-            if self._served.get(guest) is task:
-                del self._served[guest]
+            if self._served.get(downloader) is task:
+                del self._served[downloader]
 
     async def turn(self, stream: AuditedStream, size_bytes: int) -> None:
-        """Waits until so many bytes may go; meanwhile the guest hears that this donor has not stalled."""
+        """Wait until this many bytes may be sent, and meanwhile send keep-alives so that the downloader waits too."""
         turn = asyncio.create_task(self._upload.turn(size_bytes))
         try:
-            while not (await asyncio.wait([turn], timeout=KEEP_ALIVE_EVERY_S))[0]:
+            while True:
+                done, _ = await asyncio.wait([turn], timeout=KEEP_ALIVE_EVERY_S)
+                if done:
+                    return turn.result()
                 await stream.send(wire.Waiting(0, 0))
-            turn.result()
         finally:
             turn.cancel()
 
 
 def note_requested(wanted: Collection[int], asked: set[int], pieces: int, *, of: str) -> None:
-    """Adds `wanted` pieces to `asked`. Raises ProtocolError for pieces that do not exist or were asked for before."""
+    """Add the `wanted` indices to those already `asked` for on a stream.
+
+    Args:
+        pieces: The number of pieces that exist.
+        of: What is being downloaded, for error messages.
+
+    Raises:
+        ProtocolError: A piece does not exist, or was requested before.
+    """
     for index in wanted:
         if not 0 <= index < pieces:
             raise ProtocolError(f"{of} has {pieces} pieces, there is no piece {index}")

@@ -37,6 +37,9 @@ class Arranging:
         self.in_use = asyncio.Lock()
         self.other: Arranging | None = None
 
+    def find_host(self) -> str:
+        return ""
+
     async def send(self, frame: bytes) -> None:
         assert self.other is not None
         self.other.loop.call_soon_threadsafe(self.other.inbox.put_nowait, frame)
@@ -103,7 +106,7 @@ def test_a_lane_through_both_routers(silent: bool) -> None:
         assert await lane.receive(100) == b"thanks"
         lane.close()
         await lane.done
-        again = lanes.again(NAMES[ANSWERER])
+        again = lanes.reuse_idle(NAMES[ANSWERER])
         assert again is not None, "the connection carries the next stream too"
         await again.send(WORDS)
         assert await again.receive(100) == b"thanks"

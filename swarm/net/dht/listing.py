@@ -1,9 +1,11 @@
-"""The entries at a DHT node: how many it keeps, and which few it gives to an ordinary peer of a large swarm. Pure.
+"""Decides which entries a DHT node keeps, and which few of them it gives to an ordinary peer in a large swarm.
 
-If n peers read all n entries, the 20 nodes that keep them would send n² of them. Most peers need auxiliary peers, a few
-donors and relays, and the addresses of peers that they are about to dial. They ask for those by name.
+If each of n peers read all n entries, the 20 nodes that keep them would have to send n² entries. Most peers need only
+the auxiliary peers and a few download sources and relays, which a sample provides. When they are about to dial a
+particular peer, they ask for its entry by name. This module does no I/O.
 """
 
+import math
 from collections import OrderedDict
 from collections.abc import Callable, Collection
 from itertools import islice
@@ -13,51 +15,69 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 
 WHOLE_ENTRIES = 64
-"""Up to so many entries, a sample has all. No answer to an ordinary peer has more."""
-_AUXILIARY, _DIALABLE, _HIDDEN = 0, 1, 2
-_MOST = (8, 6, 2)
-"""Entries of each kind in a sample."""
+"""Up to this many entries, a sample contains all of them. No answer to an ordinary peer contains more."""
+_AUXILIARY = 0
+_DIALABLE = 1
+_HIDDEN = 2
+"""The kinds of entry. Peers that cannot be dialled or are leaving count as hidden."""
+_SAMPLE_SIZES = (8, 6, 2)
+"""The number of entries of each kind in a sample."""
 _SWEEP_EVERY_S = 1.0
+_SLACK_BYTES = 64
+_STEP_BYTES = 256
+"""An entry counts against the quota with some slack added, rounded up to a multiple of this."""
 
 Entry = tuple[bytes, float]
-"""A sealed announcement, and when it expires."""
-_STEP_BYTES = 256
-_SLACK_BYTES = 64
+"""A signed announcement, and the time at which it expires."""
 
 
 class Listing:
-    """The entries at one node, by kind. Successive samples go through each kind in turn."""
+    """The entries at one node, sorted by kind. Successive samples rotate through the peers of each kind."""
 
     def __init__(self) -> None:
         self._entries: dict[PeerId, Entry] = {}
-        self._kinds = [OrderedDict[PeerId, None]() for _ in _MOST]
+        self._kinds = [OrderedDict[PeerId, None]() for _ in _SAMPLE_SIZES]
+        """For each kind, its peers in the order in which they are due to be sampled."""
         self._swept_s = 0.0
 
     def put(self, peer: PeerId, sealed: bytes, expires_s: float) -> None:
-        """Takes a verified entry in place of the peer's last one."""
-        self._entries[peer], its = (sealed, expires_s), _kind_of(sealed)
+        """Store a verified entry, replacing the peer's previous one."""
+        new_kind = _kind_of(sealed)
+        self._entries[peer] = (sealed, expires_s)
         for kind, peers in enumerate(self._kinds):
-            if kind == its:
+            if kind == new_kind:
                 peers.setdefault(peer)
             else:
                 peers.pop(peer, None)
 
     def sample(self, asker: PeerId, named: Collection[PeerId], now_s: float) -> tuple[dict[PeerId, Entry], int]:
-        """The named peers' entries; without names, a sample with the asker's own. Also the number of all entries."""
+        """Return the named peers' entries, or else a sample with the asker's own, and the number of all entries."""
         if abs(now_s - self._swept_s) >= _SWEEP_EVERY_S:
             self._swept_s = now_s
-            for peer in [peer for peer, (_, expires_s) in self._entries.items() if expires_s <= now_s]:
-                del self._entries[peer]
-                for peers in self._kinds:
-                    peers.pop(peer, None)
-        entries = self._entries
-        chosen = named or (entries if len(entries) <= WHOLE_ENTRIES else (asker, *self._sample()))
-        return {peer: entries[peer] for peer in chosen if peer in entries and entries[peer][1] > now_s}, len(entries)
+            self._drop_expired(now_s)
 
-    def _sample(self) -> list[PeerId]:
+        entries = self._entries
+        if named:
+            chosen = named
+        elif len(entries) <= WHOLE_ENTRIES:
+            chosen = entries
+        else:
+            chosen = (asker, *self._next_peers())
+        valid = {peer: entries[peer] for peer in chosen if peer in entries and entries[peer][1] > now_s}
+        return valid, len(entries)
+
+    def _drop_expired(self, now_s: float) -> None:
+        expired = [peer for peer, (_, expires_s) in self._entries.items() if expires_s <= now_s]
+        for peer in expired:
+            del self._entries[peer]
+            for peers in self._kinds:
+                peers.pop(peer, None)
+
+    def _next_peers(self) -> list[PeerId]:
+        """Return the next few peers of each kind, and move them to the back of their queues."""
         chosen: list[PeerId] = []
-        for peers, most in zip(self._kinds, _MOST, strict=True):
-            for peer in list(islice(peers, most)):
+        for peers, count in zip(self._kinds, _SAMPLE_SIZES, strict=True):
+            for peer in list(islice(peers, count)):
                 peers.move_to_end(peer)
                 chosen.append(peer)
         return chosen
@@ -74,35 +94,46 @@ def _kind_of(sealed: bytes) -> int:
 
 
 class EntryQuota:
-    """Limits the entries at one node to as many bytes as one answer can carry, without dropping known peers.
+    """Limits the entries at one node to the bytes that one answer can carry, without ever evicting a known peer.
 
-    A passport costs a volunteer nothing, and an answer that is too long never arrives. So a flood of new identities is
-    refused, while known peers can still renew their entries. Expired entries make room.
+    A passport costs a volunteer nothing, and an answer that is too long never arrives. A flood of new identities is
+    therefore refused, while known peers can still renew their entries. Expired entries free their space.
 
-    An entry counts with some space to grow, because the numbers in it do. Otherwise a flood could keep it out later.
+    Each entry reserves a little more than its size, because the numbers in it grow. Otherwise a flood could block a
+    peer's renewal later on.
     """
 
-    def __init__(self, most_bytes: int, now_s: Callable[[], float]) -> None:
-        self._most_bytes = most_bytes
+    def __init__(self, max_bytes: int, now_s: Callable[[], float]) -> None:
+        self._max_bytes = max_bytes
         self._now_s = now_s
-        self._kept: dict[PeerId, tuple[int, float]] = {}
-        """By peer, the size of its longest entry in bytes, and when its last entry expires."""
-        self._bytes = 0
+        self._reservations: dict[PeerId, tuple[int, float]] = {}
+        """For each peer, the bytes reserved for its longest entry, and when its last entry expires."""
+        self._used_bytes = 0
 
-    def try_reserve(self, peer: PeerId, size: int, expires_s: float) -> bool:
-        """Whether an entry of `size` bytes may be kept until `expires_s`. If so, it counts as kept."""
-        size = -(-(size + _SLACK_BYTES) // _STEP_BYTES) * _STEP_BYTES
-        if self._bytes + self._more(peer, size) > self._most_bytes:
-            now_s = self._now_s()
-            self._kept = {other: kept for other, kept in self._kept.items() if kept[1] > now_s}
-            self._bytes = sum(held for held, _ in self._kept.values())
-            if self._bytes + self._more(peer, size) > self._most_bytes:
+    def try_reserve(self, peer: PeerId, size_bytes: int, expires_s: float) -> bool:
+        """Reserve space for a peer's entry until `expires_s`, and return whether there was enough."""
+        size_bytes = math.ceil((size_bytes + _SLACK_BYTES) / _STEP_BYTES) * _STEP_BYTES
+        if not self._fits(peer, size_bytes):
+            self._release_expired()
+            if not self._fits(peer, size_bytes):
                 return False
-        self._bytes += self._more(peer, size)
-        held, until_s = self._kept.get(peer, (0, 0.0))
-        self._kept[peer] = (max(held, size), max(until_s, expires_s))
+
+        self._used_bytes += self._extra_bytes(peer, size_bytes)
+        reserved_bytes, until_s = self._reservations.get(peer, (0, 0.0))
+        self._reservations[peer] = (max(reserved_bytes, size_bytes), max(until_s, expires_s))
         return True
 
-    def _more(self, peer: PeerId, size: int) -> int:
-        """Additional bytes that an entry of this size takes."""
-        return max(0, size - self._kept.get(peer, (0, 0.0))[0])
+    def _fits(self, peer: PeerId, size_bytes: int) -> bool:
+        return self._used_bytes + self._extra_bytes(peer, size_bytes) <= self._max_bytes
+
+    def _extra_bytes(self, peer: PeerId, size_bytes: int) -> int:
+        """Return how many bytes an entry of this size needs beyond the peer's reservation."""
+        reserved_bytes, _ = self._reservations.get(peer, (0, 0.0))
+        return max(0, size_bytes - reserved_bytes)
+
+    def _release_expired(self) -> None:
+        now_s = self._now_s()
+        for peer, (reserved_bytes, until_s) in list(self._reservations.items()):
+            if until_s <= now_s:
+                del self._reservations[peer]
+                self._used_bytes -= reserved_bytes

@@ -1,10 +1,11 @@
-"""One node of hivemind's DHT, protected from strangers. One of the two hivemind adapters.
+"""Runs one node of hivemind's DHT, hardened against strangers. This is one of the two adapters to hivemind.
 
-hivemind's protocol trusts the id that a node names, lets the newest entry win, and refuses a whole dictionary for one
-bad entry. Each of these would let a stranger hide peers from each other.
+A run has a single DHT key, whose value is a dictionary from each peer's id (the sub-key) to its signed announcement.
 
-A node checks every record that it keeps or receives: a known key, a bounded size, a statement signed by the peer in the
-sub-key, and content that `accept` allows. It refuses all others, and more than fits into one answer (`listing.py`).
+hivemind's protocol trusts the id that a node claims, lets the newest entry win, and refuses a whole dictionary for one
+bad entry. Each of these would let a stranger hide peers from each other, so the subclasses here override them. A node
+also validates every entry that it stores or receives. It must have the run's key, a bounded size, the signature of the
+peer in its sub-key, and content that `accept` allows, and all entries together must fit into one answer (`listing.py`).
 """
 
 import asyncio
@@ -42,27 +43,27 @@ with without_torch():
 Daemon = P2P
 """hivemind's handle on a running p2pd."""
 libp2p_id = lru_cache(MAX_PEERS)(PeerID.from_base58)
-"""hivemind converts to and from base58 in Python, which costs more than a small frame."""
+"""Converts a peer id for hivemind. It is cached, because base58 in Python costs more than sending a small frame."""
 Accept = Callable[[PeerId, bytes], float | None]
-"""Says until when a peer's sealed announcement may be kept, in unix seconds of its author's clock; None: not at all."""
+"""Returns the Unix time on its author's clock until which a signed announcement may be kept, or None to refuse it."""
 
 COPIES = 20
-"""Number of nodes that keep each entry, and of neighbours named in an answer."""
+"""The number of nodes that keep each entry, which is also the number of neighbours named in an answer."""
 _SPLITS = 5
 _ANSWER_LIMIT_S = 3.0
 _MAX_LIFETIME_S = 600.0
 _MAX_SUBKEY_BYTES = 80
 _MAX_PEER_ID_BYTES = 64
 _MAX_REFUSED = 64
-"""Bad entries checked in one answer: each check costs time."""
+"""The most bad entries that are checked in one answer, because each check costs time."""
 _DICTIONARY = 0x50
 """hivemind's msgpack type number for dictionaries."""
 _STORE_DELAY_S = 5.0
-"""An entry may outlast its announcement by this, since storing takes time."""
+"""How long an entry may outlast its announcement, because storing it takes time."""
 _MAX_BYTES = 3_900_000
-"""Entries in an answer. p2pd carries at most 4 MiB, neighbours included."""
+"""The most bytes of entries in one answer. p2pd carries at most 4 MiB, including the neighbours."""
 _ENTRY_OVERHEAD_BYTES = 16
-"""Additional bytes of each entry in an answer, for its expiry time and lengths."""
+"""The additional bytes of each entry in an answer, for its expiry time and lengths."""
 _SAMPLE_DECODER = msgspec.msgpack.Decoder(
     tuple[
         Annotated[dict[PeerId, tuple[bytes, float]], msgspec.Meta(max_length=WHOLE_ENTRIES)],
@@ -72,88 +73,103 @@ _SAMPLE_DECODER = msgspec.msgpack.Decoder(
 
 
 def node_id_of(peer: PeerID) -> DHTID:
-    """A node's place in the DHT, derived from its peer id.
+    """Return a node's position in the DHT, which is derived from its peer id.
 
-    A random place, as in hivemind, would leave a dead node behind at each restart. A place of the node's own choice
-    could be nearer to the key than all others.
+    A random position, as in hivemind, would leave a dead node behind at each restart. And if a node could choose its
+    position, it could put itself nearer to the run's key than all others.
     """
     return DHTID.generate(source=peer.to_base58())
 
 
 class _Validator(RecordValidatorBase):
+    """Decides which entries a node stores or believes."""
+
     def __init__(self, key: DHTID, accept: Accept) -> None:
         self._key = key.to_bytes()
         self._accept = accept
-        self._room = EntryQuota(_MAX_BYTES, unix_s)
+        self._quota = EntryQuota(_MAX_BYTES, unix_s)
 
     def validate(self, record: DHTRecord) -> bool:
         if record.key != self._key or len(record.subkey) > _MAX_SUBKEY_BYTES:
             return False
         if len(record.value) > MAX_ANNOUNCEMENT_BYTES:
             return False
+
         try:
-            peer, sealed = _FlatSerializer.loads(record.subkey), _FlatSerializer.loads(record.value)
+            peer = _FlatSerializer.loads(record.subkey)
+            sealed = _FlatSerializer.loads(record.value)
         except (ValueError, TypeError):
             return False
         if not (isinstance(peer, str) and isinstance(sealed, bytes)):
             return False
-        # Any node can store a peer's old announcement. If that lasted longer, it would hide the peer's newer ones.
         until_s = self._accept(PeerId(peer), sealed)
-        if until_s is None or not record.expiration_time <= min(until_s + _STORE_DELAY_S, unix_s() + _MAX_LIFETIME_S):
-            return False  # NaN too
-        size = len(record.subkey) + len(record.value) + _ENTRY_OVERHEAD_BYTES
-        return self._room.try_reserve(PeerId(peer), size, record.expiration_time)
+        if until_s is None:
+            return False
+
+        # Anyone can store a peer's old announcement again. If it could get a later expiry than the announcement itself
+        # allows, it would hide the peer's newer ones. The comparison is written so that NaN fails too.
+        latest_expiry_s = min(until_s + _STORE_DELAY_S, unix_s() + _MAX_LIFETIME_S)
+        if not record.expiration_time <= latest_expiry_s:
+            return False
+
+        size_bytes = len(record.subkey) + len(record.value) + _ENTRY_OVERHEAD_BYTES
+        return self._quota.try_reserve(PeerId(peer), size_bytes, record.expiration_time)
 
 
 class _FlatSerializer(MSGPackSerializer):
-    """Reads the values in a DHT: plain ones, and dictionaries of them.
+    """A serializer that reads only plain values and dictionaries of them.
 
-    hivemind's own reader also takes nested tuples. Two hundred of them, in 700 bytes, would end the process.
+    hivemind's own also reads nested tuples, and two hundred levels of those, in 700 bytes, would crash the process.
     """
 
     @classmethod
     def loads(cls, buf: bytes) -> object:
-        """Raises ValueError for anything else."""
+        """Decode a plain value or a dictionary. Raises ValueError for anything else."""
         return msgpack.unpackb(buf, ext_hook=_read_dictionary, raw=False)
 
 
 def _read_dictionary(code: int, data: bytes) -> DictionaryDHTValue:
     if code != _DICTIONARY:
         raise ValueError("nothing that a DHT holds")
-    _, latest_s, items = msgpack.unpackb(data, raw=False)  # nested values stay undecoded
-    with DictionaryDHTValue().freeze() as found:
+    _, latest_s, items = msgpack.unpackb(data, raw=False)  # Without a hook, nested values stay undecoded.
+    with DictionaryDHTValue().freeze() as dictionary:
         for subkey, value, expires_s in items:
-            found.store(subkey, value, expires_s)
-        found.latest_expiration_time = latest_s
-        return found
+            dictionary.store(subkey, value, expires_s)
+        dictionary.latest_expiration_time = latest_s
+        return dictionary
 
 
 @dataclass(frozen=True)
 class NodeAnswer:
-    """A node's answer."""
+    """Another node's answer to a look-up."""
 
     entries: Mapping[PeerId, tuple[bytes, float]]
-    """By author, a sealed announcement and when its entry expires, in unix seconds."""
+    """Each author's signed announcement, and the Unix time at which the entry expires."""
     neighbours: Sequence[tuple[int, PeerId]]
-    """Nodes near the key that was asked for."""
+    """The positions and peer ids of nodes near the key."""
     total: int = 0
-    """In an answer with some of a node's entries, the number of all."""
+    """The number of all entries at the node, if the answer is only a sample."""
 
 
 class KademliaNode:
-    """One node. If it cannot be dialled it only asks others, because they could not ask it for records."""
+    """This peer's node in the DHT, and its calls to single other nodes.
+
+    A node that cannot be dialled stores no entries for others, because they could not fetch them.
+    """
 
     def __init__(self, protocol: "_Protocol", me: PeerID, key: DHTID, *, stores_entries: bool) -> None:
         self._protocol = protocol
         self._key = key
         self.me = PeerId(me.to_base58())
         self.key = int(key)
-        """The run's key, near which its entries lie."""
+        """The run's key. The nodes nearest to it store the run's entries."""
         self.node = int(protocol.node_id)
+        """This node's position in the DHT."""
         self.stores_entries = stores_entries
 
     @classmethod
     async def start(cls, p2p: Daemon, run_id: str, accept: Accept, *, is_dialable: bool) -> "KademliaNode":
+        """Start a node for one run on a running daemon."""
         me = p2p.peer_id
         assert me is not None, "the daemon runs"
         p2p._client.control._pending_calls = _Calls()  # pyright: ignore
@@ -170,79 +186,89 @@ class KademliaNode:
         )
         assert isinstance(protocol, _Protocol)
         protocol.beside_key = DHTID(key ^ 1)
-        protocol.storage = protocol.cache = _Entries()  # hivemind prefers its cache, where strangers may write an entry
+        # hivemind prefers its cache to its storage, and strangers can write to the cache, so both are the same store.
+        protocol.storage = protocol.cache = _Entries()
         return cls(protocol, me, key, stores_entries=is_dialable)
 
     @property
     def near(self) -> Sequence[tuple[int, PeerId]]:
-        """The nodes nearest to the key that this node knows, without itself."""
+        """The known nodes that are nearest to the key, excluding this one."""
         return _genuine_nodes(self._protocol.routing_table.get_nearest_neighbors(self._key, COPIES))
 
     @property
     def kept(self) -> Mapping[PeerId, tuple[bytes, float]]:
-        """The entries that this node keeps, its own included."""
+        """The entries that this node stores, including its own."""
         return _read_entries(self._protocol.storage.get(self._key))
 
     async def ping(self, peer: PeerId) -> int | None:
-        """Makes two nodes know each other. Returns the other's place, or None without an answer."""
+        """Introduce this node to another, and return the other's position, or None if it does not answer."""
         node = await self._protocol.call_ping(libp2p_id(peer))
         return None if node is None else int(node)
 
     async def ask(self, peer: PeerId, *, for_nodes: bool = False) -> NodeAnswer | None:
-        """A node's entries, and the nodes that it knows near the key; None without a readable answer.
+        """Ask a node for its entries and its neighbours near the key. Return None if there is no readable answer.
 
-        `for_nodes` asks for nodes only, with a key beside the run's that has no entries.
+        Args:
+            for_nodes: Whether to ask only for neighbours, by looking up an adjacent key that has no entries.
         """
         key = self._protocol.beside_key if for_nodes else self._key
         answer = await self._protocol.call_find(libp2p_id(peer), [key])
         if not answer:
             return None
-        found, neighbours = answer[key]
-        return NodeAnswer(_read_entries(found), _genuine_nodes(neighbours.items()))
+        value, neighbours = answer[key]
+        return NodeAnswer(_read_entries(value), _genuine_nodes(neighbours.items()))
 
     async def ask_some(self, peer: PeerId, named: Collection[PeerId]) -> NodeAnswer | None:
-        """Like `ask`, for the entries that `Listing.some` chooses."""
+        """Like `ask`, but only for the named peers' entries, or for a sample if none is named."""
         return await self._protocol.call_some(libp2p_id(peer), self._key, named)
 
     async def store(self, peer: PeerId, author: PeerId, sealed: bytes, expires_s: float) -> bool:
-        """Stores an entry at a node; False if the node does not answer."""
+        """Store an author's entry at the node `peer`, which may be this one. Return whether that node answered."""
         value = MSGPackSerializer.dumps(sealed)
-        if peer != self.me:
-            target = libp2p_id(peer)
-            answer = await self._protocol.call_store(target, [self._key], [value], [expires_s], subkeys=[author])
-            return answer is not None
-        self._protocol.keep(self._key, author, value, expires_s)
-        return True
+        if peer == self.me:
+            self._protocol.store_locally(self._key, author, value, expires_s)
+            return True
+        answer = await self._protocol.call_store(libp2p_id(peer), [self._key], [value], [expires_s], subkeys=[author])
+        return answer is not None
 
     async def close(self) -> None:
-        """Waits for the daemon's answer, for ever if the daemon is gone."""
+        """Stop the node. This waits for the daemon's answer, and so never returns if the daemon is gone."""
         await self._protocol.shutdown()
 
 
 def _genuine_nodes(nodes: Iterable[tuple[DHTID, PeerID]]) -> list[tuple[int, PeerId]]:
-    """The nodes whose id follows from their peer id. Other ids are made up, to be nearer to the key."""
+    """Return the nodes whose position follows from their peer id. Any other position was made up."""
     return [(int(node), PeerId(peer.to_base58())) for node, peer in nodes if node == node_id_of(peer)]
 
 
-def _read_entries(found: ValueWithExpiration[Any] | None) -> dict[PeerId, tuple[bytes, float]]:
-    """The entries in a dictionary that has been validated."""
-    if found is None or not isinstance(found.value, DictionaryDHTValue):
+def _read_entries(stored: ValueWithExpiration[Any] | None) -> dict[PeerId, tuple[bytes, float]]:
+    """Return the entries in a dictionary that has already been validated."""
+    if stored is None or not isinstance(stored.value, DictionaryDHTValue):
         return {}
-    with found.value.freeze():  # else it would drop entries by the times that its sender wrote
-        entries = (
-            (PeerId(peer), _FlatSerializer.loads(value), expires_s) for peer, (value, expires_s) in found.value.items()
-        )
-        return {peer: (sealed, expires_s) for peer, sealed, expires_s in entries if isinstance(sealed, bytes)}
+
+    entries: dict[PeerId, tuple[bytes, float]] = {}
+    with stored.value.freeze():  # Otherwise it would drop entries according to the times that its sender wrote.
+        for peer, (value, expires_s) in stored.value.items():
+            sealed = _FlatSerializer.loads(value)
+            if isinstance(sealed, bytes):
+                entries[PeerId(peer)] = (sealed, expires_s)
+    return entries
 
 
 class _Protocol(DHTProtocol):
+    """hivemind's protocol with stricter checks, and an additional call for samples.
+
+    Methods named `rpc_*` answer other nodes, and `call_*` ask them. The names of the former are part of the protocol.
+    """
+
     serializer = _FlatSerializer
     beside_key: DHTID
+    """A key next to the run's. It has the same neighbours, but no entries."""
     _rpc_handlers = None
-    """hivemind collects them once for a class, and would take those of its own class if that came first."""
+    """hivemind caches the handlers on the class, and this class must not inherit its parent's list."""
 
-    def keep(self, key: DHTID, subkey: str, value: bytes, expires_s: float) -> None:
-        """Keeps an entry, if other nodes would."""
+    def store_locally(self, key: DHTID, subkey: str, value: bytes, expires_s: float) -> None:
+        """Store an entry at this node, if it passes the same validation as at other nodes."""
         if self._validate_record(key.to_bytes(), self.serializer.dumps(subkey), value, expires_s):
             self.storage.store_subkey(key, subkey, value, expires_s)
 
@@ -250,12 +276,12 @@ class _Protocol(DHTProtocol):
         return _Stub(super().get_stub(peer))
 
     async def rpc_find(self, request: FindRequest, context: P2PContext) -> FindResponse:
-        """Raises ValueError for more than one key, because hivemind would answer a repeated key each time."""
+        """Answer a look-up. Raises ValueError for several keys, because hivemind would answer each repeat in full."""
         _check_single_key(request.keys)
         return await super().rpc_find(request, context)
 
     async def rpc_some(self, request: FindRequest, context: P2PContext) -> FindResponse:
-        """The request's keys are the ids of named peers. Raises ValueError for too many."""
+        """Answer a request for a sample, or for the peers named in `request.keys`. Raises ValueError for too many."""
         if len(request.keys) > WHOLE_ENTRIES:
             raise ValueError(f"{len(request.keys)} peers in one question")
         assert isinstance(self.storage, _Entries)
@@ -267,8 +293,8 @@ class _Protocol(DHTProtocol):
         return answer
 
     async def call_some(self, peer: PeerID, key: DHTID, named: Collection[PeerId]) -> NodeAnswer | None:
-        """Refused entries are left out. None without a readable answer."""
-        request = FindRequest(keys=[each.encode() for each in named], peer=self.node_info)
+        """Ask a node for some of its entries, and drop the invalid ones. Return None if there is no readable answer."""
+        request = FindRequest(keys=[author.encode() for author in named], peer=self.node_info)
         try:
             (result,) = (await self.get_stub(peer).rpc_some(request, timeout=_ANSWER_LIMIT_S)).results
             entries, total = _SAMPLE_DECODER.decode(result.value)
@@ -277,36 +303,35 @@ class _Protocol(DHTProtocol):
         except Exception:  # noqa: BLE001 - like `call_find`: hivemind passes on any error of daemon or stranger
             return None
 
-        def is_good(author: PeerId, sealed: bytes, expires_s: float) -> bool:
-            return self._validate_record(
-                key.to_bytes(), _FlatSerializer.dumps(author), _FlatSerializer.dumps(sealed), expires_s
-            )
-
-        good = {author: entry for author, entry in entries.items() if is_good(author, *entry)}
-        return NodeAnswer(good, neighbours, total)
+        valid: dict[PeerId, tuple[bytes, float]] = {}
+        for author, (sealed, expires_s) in entries.items():
+            subkey = _FlatSerializer.dumps(author)
+            if self._validate_record(key.to_bytes(), subkey, _FlatSerializer.dumps(sealed), expires_s):
+                valid[author] = (sealed, expires_s)
+        return NodeAnswer(valid, neighbours, total)
 
     async def rpc_store(self, request: StoreRequest, context: P2PContext) -> StoreResponse:
-        """Raises ValueError for more than one key, because a run has only one."""
+        """Store another node's entry. Raises ValueError for several keys, because a run has only one."""
         _check_single_key(request.keys)
         return await super().rpc_store(request, context)
 
     async def call_ping(self, peer: PeerID, validate: bool = False, strict: bool = True) -> DHTID | None:
-        """The id of a node that answers, if it follows from the peer id."""
-        with suppress(AssertionError):  # the id is too long
+        """Return the position of a node that answers, provided that it follows from the node's peer id."""
+        with suppress(AssertionError):  # hivemind asserts that the claimed id is not too long.
             node = await super().call_ping(peer, validate, strict)
             return node if node == node_id_of(peer) else None
         return None
 
     async def update_routing_table(self, node_id: DHTID | None, peer_id: PeerID, responded: bool = True) -> None:
-        """Notes a node, unless its id does not follow from its peer id."""
+        """Note whether a node responded, unless its position does not follow from its peer id."""
         if node_id is None or node_id == node_id_of(peer_id):
             await super().update_routing_table(node_id, peer_id, responded)
 
     def _validate_dictionary(self, key_bytes: bytes, dictionary: DictionaryDHTValue) -> bool:
-        """Removes refused entries and keeps the others.
+        """Remove the invalid entries from a received dictionary, and accept the rest.
 
-        Nodes notice expired entries and revoked passports at different times, so one bad entry does not spoil an
-        answer. After many bad ones the rest is refused unread.
+        Nodes notice expired entries and revoked passports at different times, so one bad entry must not spoil an
+        answer. After many bad ones, the remaining entries are dropped unchecked.
         """
         refused = 0
         with dictionary.freeze():
@@ -319,7 +344,7 @@ class _Protocol(DHTProtocol):
 
     @classmethod
     def _get_handle_name(cls, namespace: str | None, method_name: str) -> str:
-        """The same name as at all nodes of hivemind's DHT."""
+        """Return the name that hivemind's own class gives to a call, rather than one derived from this subclass."""
         return DHTProtocol._get_handle_name(namespace, method_name)
 
 
@@ -329,7 +354,7 @@ def _check_single_key(keys: Sequence[bytes]) -> None:
 
 
 class _Stub:
-    """The calls to another node."""
+    """The calls to another node, with a check on the neighbours in its answers."""
 
     def __init__(self, stub: Any) -> None:
         self.rpc_ping = stub.rpc_ping
@@ -339,7 +364,7 @@ class _Stub:
 
     @staticmethod
     async def _find(call: Any, request: FindRequest, timeout: float) -> FindResponse:
-        """Raises ValueError for too many or too long ids, because hivemind would take minutes to read them."""
+        """Make a look-up. Raises ValueError for too many or too long ids, which hivemind would take minutes to read."""
         answer = await call(request, timeout=timeout)
         for result in answer.results:
             peers = result.nearest_peer_ids
@@ -349,26 +374,30 @@ class _Stub:
 
 
 class _Entries(DHTLocalStorage):
+    """hivemind's storage, mirrored into a `Listing` for samples."""
+
     def __init__(self) -> None:
         super().__init__()
         self.listing = Listing()
 
     def store_subkey(self, key: DHTID, subkey: str, value: bytes, expiration_time: float) -> bool:
-        """Keeps the entry that lasts longest. hivemind would drop that entry as soon as the other one expires."""
-        kept: ValueWithExpiration[Any] | None = self.get(key)  # always a dictionary: other values are refused
-        held = None if kept is None else kept.value.get(subkey)
-        if held is not None and held.expiration_time >= expiration_time:
+        """Store an entry unless a longer-lived one is there, which hivemind would drop when the new one expires."""
+        dictionary: ValueWithExpiration[Any] | None = self.get(key)  # The validator refuses all other kinds of value.
+        existing = None if dictionary is None else dictionary.value.get(subkey)
+        if existing is not None and existing.expiration_time >= expiration_time:
             return True
-        if isinstance(sealed := _FlatSerializer.loads(value), bytes):
+
+        sealed = _FlatSerializer.loads(value)
+        if isinstance(sealed, bytes):
             self.listing.put(PeerId(subkey), sealed, expiration_time)
         return super().store_subkey(key, subkey, value, expiration_time)
 
 
 class _Calls(dict[object, asyncio.Future[bytes]]):
-    """Calls that wait for p2pd.
+    """hivemind's table of calls that wait for p2pd, changed so that a finished call counts as absent.
 
-    After a pause of the whole process, an answer can arrive just when its call is given up. From Python 3.12 on, that
-    would end hivemind's reading for good.
+    After the whole process has been paused, an answer can arrive just as its call times out. From Python 3.12 on, that
+    would permanently end hivemind's task that reads answers.
     """
 
     def __contains__(self, call: object) -> bool:

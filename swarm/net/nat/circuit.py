@@ -1,9 +1,9 @@
-"""The two ends of a relayed stream: they authenticate each other and encrypt, so the relay can read nothing.
+"""Authenticates and encrypts a relayed stream from end to end, so that the relay can neither read nor alter it.
 
-Each end signs a fresh X25519 key for the other (`wire.RelayKey`); the answer names the key that it answers. Both derive
-a key per direction by HKDF-SHA256 from the shared secret, salted with both public keys. All later frames are
-AES-256-GCM, numbered in each direction, so no frame can be altered, repeated or left out unnoticed. A replayed opening
-is useless without its private key: the later frames can be neither read nor written.
+Each end signs a fresh X25519 key for the other (`wire.RelayKey`), and the answer also names the key that it responds
+to. Both ends derive a key for each direction from the shared secret by HKDF-SHA256, salted with both public keys. All
+later frames use AES-256-GCM with a counter as the nonce, so none can be altered, repeated or dropped unnoticed.
+Replaying a handshake is useless, because without its private key the later frames can be neither read nor written.
 """
 
 import asyncio
@@ -25,82 +25,93 @@ from swarm.net.audited import AuditedStream
 HANDSHAKE_LIMIT_S = 5.0
 _KEY_BYTES = 32
 _PIECE_BYTES = 512 * wire.KIB
-_MORE, _LAST = b"\1", b"\0"
+_MORE = b"\1"
+_LAST = b"\0"
+"""The first byte of each encrypted piece says whether more pieces of the same frame follow."""
 _NONCE = struct.Struct("<Q4x")
 
 
 async def call(
     stream: AuditedStream, identity: Identity, run_id: str, peer: PeerId, *, region: str = "", punches: bool = False
 ) -> "Circuit":
-    """Opens a relayed stream to `peer`; `region` is the relay's.
+    """Play the caller's side of the handshake, on a stream to a relay in `region` that leads to `peer`.
 
     Raises:
-        ProtocolError: the relay refuses, or another peer answers.
-        StreamLostError, TimeoutError: no answer.
+        ProtocolError: The relay refuses, or somebody other than `peer` answers.
+        StreamLostError, TimeoutError: There is no answer.
     """
     async with asyncio.timeout(HANDSHAKE_LIMIT_S):
-        own = X25519PrivateKey.generate()
-        mine = own.public_key().public_bytes_raw()
-        await _say(stream, identity, wire.RelayKey(run_id, peer, mine, b"", punches))
-        said = await stream.receive(wire.RelayData | wire.Refusal, wire.MAX_REQUEST_BYTES)
-        if isinstance(said, wire.Refusal):
-            raise ProtocolError(f"the relay refused: {said.reason}")
-        theirs = _checked(said, identity, run_id, peer, mine).key
-    opening, answering = _keys(own, theirs, mine + theirs)
-    return Circuit(stream, peer, opening, answering, punches, region)
+        private_key = X25519PrivateKey.generate()
+        own_key = private_key.public_key().public_bytes_raw()
+        await _send_key(stream, identity, wire.RelayKey(run_id, peer, own_key, b"", punches))
+        reply = await stream.receive(wire.RelayData | wire.Refusal, wire.MAX_REQUEST_BYTES)
+        if isinstance(reply, wire.Refusal):
+            raise ProtocolError(f"the relay refused: {reply.reason}")
+        their_key = _verify_key(reply, identity, run_id, peer, answers=own_key).key
+
+    send_cipher, receive_cipher = _derive_ciphers(private_key, their_key, salt=own_key + their_key)
+    return Circuit(stream, peer, send_cipher, receive_cipher, punches, region)
 
 
 async def answer(
     stream: AuditedStream, identity: Identity, run_id: str, peer: PeerId, *, region: str = ""
 ) -> "Circuit":
-    """Answers `peer` on a parked stream. Raises as `call`."""
+    """Play the answering side of the handshake with the caller `peer`. Raises the same errors as `call`."""
     async with asyncio.timeout(HANDSHAKE_LIMIT_S):
-        said = await stream.receive(wire.RelayData, wire.MAX_REQUEST_BYTES)
-        asked = _checked(said, identity, run_id, peer, b"")
-        theirs = asked.key
-        own = X25519PrivateKey.generate()
-        mine = own.public_key().public_bytes_raw()
-        await _say(stream, identity, wire.RelayKey(run_id, peer, mine, theirs, asked.punches))
-    opening, answering = _keys(own, theirs, theirs + mine)
-    return Circuit(stream, peer, answering, opening, asked.punches, region)
+        data = await stream.receive(wire.RelayData, wire.MAX_REQUEST_BYTES)
+        request = _verify_key(data, identity, run_id, peer, answers=b"")
+        their_key = request.key
+        private_key = X25519PrivateKey.generate()
+        own_key = private_key.public_key().public_bytes_raw()
+        await _send_key(stream, identity, wire.RelayKey(run_id, peer, own_key, their_key, request.punches))
+
+    receive_cipher, send_cipher = _derive_ciphers(private_key, their_key, salt=their_key + own_key)
+    return Circuit(stream, peer, send_cipher, receive_cipher, request.punches, region)
 
 
 @dataclass(eq=False)
 class Circuit:
-    """A `swarm.net.transport.Stream` through a relay."""
+    """A `swarm.net.transport.Stream` to `remote`, encrypted inside a stream to a relay."""
 
     stream: AuditedStream
     remote: PeerId
-    sealing: AESGCM
-    opening: AESGCM
+    send_cipher: AESGCM
+    receive_cipher: AESGCM
     punches: bool
-    """Whether this stream only arranges a direct connection."""
+    """Whether this stream serves only to arrange a direct connection."""
     relay_region: str
-    """The relay's region, as the relay announces it; empty while that is unknown."""
+    """The region that the relay announces, or an empty string if it is unknown."""
 
     def __post_init__(self) -> None:
-        self._sent = self._received = 0
-        self._one_at_a_time = asyncio.Lock()
+        self._sent_pieces = 0
+        self._received_pieces = 0
+        self._sending = asyncio.Lock()
+        """Keeps the pieces of different frames from interleaving."""
+
+    def find_host(self) -> str:
+        """Return an empty string, because the relay hides the other end's address."""
+        return ""
 
     async def send(self, frame: bytes) -> None:
-        async with self._one_at_a_time:
+        async with self._sending:
             view = memoryview(frame)
-            for begin in range(0, max(1, len(view)), _PIECE_BYTES):
-                piece = view[begin : begin + _PIECE_BYTES]
-                mark = _MORE if begin + _PIECE_BYTES < len(view) else _LAST
-                sealed = self.sealing.encrypt(_NONCE.pack(self._sent), mark + bytes(piece), None)
-                self._sent += 1
-                await self.stream.send(wire.RelayData(memoryview(sealed)))
+            for start in range(0, max(1, len(view)), _PIECE_BYTES):  # An empty frame still takes one piece.
+                piece = view[start : start + _PIECE_BYTES]
+                marker = _MORE if start + _PIECE_BYTES < len(view) else _LAST
+                encrypted = self.send_cipher.encrypt(_NONCE.pack(self._sent_pieces), marker + bytes(piece), None)
+                self._sent_pieces += 1
+                await self.stream.send(wire.RelayData(memoryview(encrypted)))
 
     async def receive(self, max_bytes: int) -> bytearray:
         frame = bytearray()
         while True:
-            data = await self.stream.receive(wire.RelayData, wire.MAX_RELAYED_BYTES)
+            relayed = await self.stream.receive(wire.RelayData, wire.MAX_RELAYED_BYTES)
             try:
-                piece = self.opening.decrypt(_NONCE.pack(self._received), data.data, None)
+                piece = self.receive_cipher.decrypt(_NONCE.pack(self._received_pieces), relayed.data, None)
             except InvalidTag:
                 raise ProtocolError(f"a relayed frame that {self.remote} did not seal") from None
-            self._received += 1
+            self._received_pieces += 1
+
             frame += memoryview(piece)[1:]
             if len(frame) > max_bytes:
                 raise ProtocolError(f"a relayed frame of more than the {max_bytes} bytes that are allowed")
@@ -114,25 +125,26 @@ class Circuit:
         self.stream.close()
 
 
-async def _say(stream: AuditedStream, identity: Identity, key: wire.RelayKey) -> None:
-    await stream.send(wire.RelayData(memoryview(wire.encode_sealed(wire.seal(identity, key)))))
+async def _send_key(stream: AuditedStream, identity: Identity, statement: wire.RelayKey) -> None:
+    signed = wire.encode_sealed(wire.seal(identity, statement))
+    await stream.send(wire.RelayData(memoryview(signed)))
 
 
-def _checked(data: wire.RelayData, identity: Identity, run_id: str, peer: PeerId, answers: bytes) -> wire.RelayKey:
-    """The other end's key. Raises ProtocolError if its author is not `peer`, or if it is for another peer or stream."""
-    sealed = wire.decode(data.data, wire.Sealed)
-    said = wire.unseal(sealed, wire.RelayKey)
-    meant = (said.run_id, said.peer, said.answers) == (run_id, identity.peer_id, answers)
-    if sealed.author != peer or not meant or len(said.key) != _KEY_BYTES:
+def _verify_key(data: wire.RelayData, identity: Identity, run_id: str, peer: PeerId, answers: bytes) -> wire.RelayKey:
+    """Return the other end's handshake. Raises ProtocolError unless `peer` signed it for this run, peer and stream."""
+    signed = wire.decode(data.data, wire.Sealed)
+    statement = wire.unseal(signed, wire.RelayKey)
+    is_for_us = statement.run_id == run_id and statement.peer == identity.peer_id and statement.answers == answers
+    if signed.author != peer or not is_for_us or len(statement.key) != _KEY_BYTES:
         raise ProtocolError("the other end of a relayed stream is not who it should be")
-    return said
+    return statement
 
 
-def _keys(own: X25519PrivateKey, theirs: bytes, both: bytes) -> tuple[AESGCM, AESGCM]:
-    """The sending keys of the opening and the answering end. Raises ProtocolError for an invalid public key."""
+def _derive_ciphers(private_key: X25519PrivateKey, their_key: bytes, salt: bytes) -> tuple[AESGCM, AESGCM]:
+    """Return the caller's and the answerer's sending ciphers. Raises ProtocolError for an invalid public key."""
     try:
-        secret = own.exchange(X25519PublicKey.from_public_bytes(theirs))
+        secret = private_key.exchange(X25519PublicKey.from_public_bytes(their_key))
     except ValueError:
-        raise ProtocolError("a relayed stream with a key that is none") from None
-    keys = HKDF(SHA256(), 2 * _KEY_BYTES, salt=both, info=b"tapestry circuit 1").derive(secret)
+        raise ProtocolError("a relayed stream with an invalid key") from None
+    keys = HKDF(SHA256(), 2 * _KEY_BYTES, salt=salt, info=b"tapestry circuit 1").derive(secret)
     return AESGCM(keys[:_KEY_BYTES]), AESGCM(keys[_KEY_BYTES:])

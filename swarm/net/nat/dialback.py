@@ -1,8 +1,10 @@
-"""Finds out whether others can dial this peer: it asks other peers to dial it back, and the majority decides.
+"""Finds out whether others can dial this peer, by asking several peers to dial it back and taking the majority.
 
-Addresses cannot tell: a private address may be reachable for all peers of the run, and a public one for none. An asked
-peer dials only the host from which the question came, so that it cannot be made to dial other hosts. A peer in the same
-private network can dial this one even if the world cannot. So one success is not enough.
+An address alone does not show this: a private one may be reachable for every peer of the run, and a public one for
+none. One success is not enough either, because a peer in the same private network can dial this one even if the world
+cannot.
+
+A peer that is asked dials only the host from which the question came, so it cannot be made to dial other hosts.
 
 libp2p's AutoNAT is no substitute: it calls no private address reachable, and p2pd does not report its verdict.
 """
@@ -28,12 +30,12 @@ class AskDialBack(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Asks a peer to dial back; sent over an authenticated stream."""
 
     ports: tuple[int, ...]
-    """Ports on which the asker's libp2p listens."""
+    """The ports on which the asker's libp2p listens."""
     lane: Ticket
     """A ticket for the asker's lanes. Only its ports are used, at the host from which the question came."""
 
     def check(self) -> None:
-        """Raises ProtocolError for an invalid port, or for more than `MAX_PORTS` ports."""
+        """Raise ProtocolError for an invalid port, or for more than `MAX_PORTS` ports."""
         ports = (*self.ports, *(port for _, port in self.lane.addresses))
         if len(self.ports) > MAX_PORTS or not all(0 < port < 2**16 for port in ports):
             raise ProtocolError("a question to dial back to no port, or to too many")
@@ -50,7 +52,7 @@ class DialledBack(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Whether the asker itself, proven by its ticket, answers at this host on one of the ports."""
 
     def check(self) -> None:
-        """Raises ProtocolError if the host is no IP address."""
+        """Raise ProtocolError unless the host is an IP address."""
         try:
             tcp_address(str(ip_address(self.host)), 1)
         except ValueError:
@@ -67,34 +69,41 @@ class DialBackVerdict:
 
     is_dialable: bool
     host: str
-    """The host at which most others see this peer; empty if no peer answered."""
+    """The host at which most others see this peer, or an empty string if no peer answered."""
     asked: int
+    """The number of peers whose answers were counted."""
 
 
 def judge_reachability(answers: Sequence[DialledBack], missing: int = 0) -> DialBackVerdict | None:
-    """The majority of the most telling answers; None without any. A tie means no: an undialable peer owns no chunks.
+    """Return the majority's verdict, or None if there is nothing to count.
 
-    Answers from the internet overrule those from a private network. IPv4 overrules IPv6, which many peers lack.
+    Answers from the internet overrule those from a private network, and IPv4 overrules IPv6, which many peers lack. A
+    tie means that the peer is not dialable, which is the safe side because such a peer owns no chunks.
 
     Args:
-        missing: peers that should have dialled this one, and never arrived. Each is a no, unless the internet answers.
+        missing: The number of peers that should have dialled this one but never arrived. Each counts as a no, unless
+            there are answers from the internet.
     """
-    if public := [answer for answer in answers if answer.is_from_internet]:
-        answers, missing = public, 0
-    answers = [answer for answer in answers if ":" not in answer.host] or answers
+    public_answers = [answer for answer in answers if answer.is_from_internet]
+    if public_answers:
+        answers = public_answers
+        missing = 0
+    ipv4_answers = [answer for answer in answers if ":" not in answer.host]
+    if ipv4_answers:
+        answers = ipv4_answers
     if not answers and not missing:
         return None
-    hosts, asked = [answer.host for answer in answers], len(answers) + missing
-    return DialBackVerdict(
-        # A libp2p node without the ticket is another one, to which the router forwards this port.
-        is_dialable=2 * sum(answer.has_lane for answer in answers) > asked,
-        host=max(sorted(set(hosts)), key=hosts.count, default=""),
-        asked=asked,
-    )
+
+    asked = len(answers) + missing
+    # Only a lane proves that this peer answered. The router may forward the port to some other libp2p node.
+    successes = sum(answer.has_lane for answer in answers)
+    hosts = [answer.host for answer in answers]
+    commonest_host = max(sorted(set(hosts)), key=hosts.count, default="")
+    return DialBackVerdict(is_dialable=2 * successes > asked, host=commonest_host, asked=asked)
 
 
 async def answers_libp2p(host: str, port: int) -> bool:
-    """Whether any libp2p node answers at this host and port."""
+    """Return whether any libp2p node answers at this host and port."""
     try:
         async with asyncio.timeout(DIAL_LIMIT_S):
             return await is_libp2p_node(*await asyncio.open_connection(host, port))

@@ -1,9 +1,9 @@
-"""A direct TCP connection between two peers that are both behind NATs: each dials the other at the same moment.
+"""Connects two peers that are both behind NATs by TCP hole punching, in which each dials the other at the same moment.
 
-Most routers keep the port from which a connection leaves, and let answers to it in. So both ends take a port, and tell
-each other over a relayed stream at which address it will be seen. Then they dial until the two attempts meet (TCP's
-simultaneous open). With routers that choose another port for every target this fails, and the relay goes on carrying
-the stream.
+Most routers preserve the port from which a connection leaves, and let answers to that port in. Both ends therefore
+reserve a port, and tell each other over a relayed stream at which address it will appear. They then keep dialling until
+the two attempts meet, which is TCP's simultaneous open. This fails with routers that choose a new port for every
+destination, in which case the relay continues to carry the data.
 
 p2pd's own hole punching needs a public address that four other hosts have seen, which a small run cannot provide.
 """
@@ -26,13 +26,13 @@ from swarm.versioning import serialization
 PUNCH_LIMIT_S = 3.0
 _TRY_LIMIT_S = 1.0
 _PAUSE_S = 0.02
-"""Between two tries, if the other router refuses instead of dropping packets."""
+"""The pause between two attempts, in case the other router refuses connections instead of dropping packets."""
 Arrange = Callable[[], Awaitable[Stream]]
 """Opens a relayed stream whose other end calls `give_lane`."""
 
 
 class Punch(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The address at which its author will be seen, if the author's router keeps the port."""
+    """The public address from which the sender will dial, provided that its router preserves the port."""
 
     host: str
     port: int
@@ -41,90 +41,99 @@ class Punch(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 async def open_lane(lanes: Lanes, arrange: Arrange, host: str) -> Lane:
-    """A lane to the other end of relayed streams, for a peer that others see at `host`. Raises StreamLostError."""
-    in_turn = asyncio.Lock()  # the other end parks one stream at a time
+    """Open a lane to the peer that `arrange` reaches. `host` is this peer's public address. Raises StreamLostError."""
+    arranging_lock = asyncio.Lock()  # The other end parks only one stream at a time.
 
-    async def stripe() -> StreamPair:
-        async with in_turn:
-            arranging = await arrange()
-        return await asyncio.open_connection(sock=(await _connect(arranging, host))[0])
+    async def connect_stripe() -> StreamPair:
+        async with arranging_lock:
+            stripe_stream = await arrange()
+        stripe_socket, _ = await _connect(stripe_stream, host)
+        return await asyncio.open_connection(sock=stripe_socket)
 
-    made, ticket = await _connect(first := await arrange(), host)
-    return await lanes.dial_by(asyncio.open_connection(sock=made), first.remote, ticket, stripe)
+    relayed = await arrange()
+    sock, ticket = await _connect(relayed, host)
+    return await lanes.dial_by(asyncio.open_connection(sock=sock), relayed.remote, ticket, connect_stripe)
 
 
-async def _connect(arranging: Stream, host: str) -> tuple[socket.socket, Ticket]:
+async def _connect(relayed: Stream, host: str) -> tuple[socket.socket, Ticket]:
+    """Exchange addresses over a relayed stream, and return the punched connection and the other end's ticket."""
     try:
-        taken = reserve_port(host)
-        with closed_on_error(taken.close):
-            await arranging.send(serialization.to_msgpack(Punch(host, taken.getsockname()[1], None)))
-            there = await _receive_address(arranging)
-            if there.ticket is None:
+        sock = reserve_port(host)
+        with closed_on_error(sock.close):
+            await _send_address(relayed, host, sock, None)
+            remote = await _receive_address(relayed)
+            if remote.ticket is None:
                 raise ProtocolError("an answer without a ticket")
-        return await punch(taken, there), there.ticket
+        return await punch(sock, remote), remote.ticket
     except (OSError, ProtocolError) as error:
-        raise StreamLostError(f"no direct connection to {arranging.remote}: {error}") from None
+        raise StreamLostError(f"no direct connection to {relayed.remote}: {error}") from None
     finally:
-        arranging.close()
+        relayed.close()
 
 
-async def give_lane(lanes: Lanes, arranging: Stream, host: str) -> None:
-    """The other end of `open_lane`. Raises StreamLostError."""
+async def give_lane(lanes: Lanes, relayed: Stream, host: str) -> None:
+    """Play the answering side of `open_lane`, and serve the new connection as a lane. Raises StreamLostError."""
     try:
-        there = await _receive_address(arranging)
-        taken = reserve_port(host)
-        with closed_on_error(taken.close):
-            ticket = lanes.ticket_for(arranging.remote, ())
-            await arranging.send(serialization.to_msgpack(Punch(host, taken.getsockname()[1], ticket)))
-        lanes.accept(*await asyncio.open_connection(sock=await punch(taken, there)))
+        remote = await _receive_address(relayed)
+        sock = reserve_port(host)
+        with closed_on_error(sock.close):
+            await _send_address(relayed, host, sock, lanes.ticket_for(relayed.remote, ()))
+        reader, writer = await asyncio.open_connection(sock=await punch(sock, remote))
+        lanes.accept(reader, writer)
     except (OSError, ProtocolError) as error:
-        raise StreamLostError(f"no direct connection to {arranging.remote}: {error}") from None
+        raise StreamLostError(f"no direct connection to {relayed.remote}: {error}") from None
 
 
 def reserve_port(host: str) -> socket.socket:
-    """A socket bound to a free port, for a peer that others see at `host`. Raises OSError."""
-    return _bound(socket.AF_INET6 if ":" in host else socket.AF_INET, 0)
+    """Return a socket that is bound to a free port, in the IP version of `host`. Raises OSError."""
+    return _bind(socket.AF_INET6 if ":" in host else socket.AF_INET, 0)
 
 
-async def punch(taken: socket.socket, there: Punch) -> socket.socket:
-    """A connection from the taken port to the port from which the other end dials. Takes over `taken`.
+async def punch(sock: socket.socket, remote: Punch) -> socket.socket:
+    """Keep dialling the other end from the port of `sock`, and return the connection. This takes ownership of `sock`.
 
     Raises:
-        OSError: there is no connection in time.
+        OSError: No connection was made in time.
     """
     loop = asyncio.get_running_loop()
     until_s = monotonic_s() + PUNCH_LIMIT_S
-    family, port = taken.family, taken.getsockname()[1]
+    family = sock.family
+    port = sock.getsockname()[1]
     while True:
         try:
-            with closed_on_error(taken.close):
+            with closed_on_error(sock.close):
                 async with asyncio.timeout(min(_TRY_LIMIT_S, until_s - monotonic_s())):
-                    await loop.sock_connect(taken, (there.host, there.port))
-                    return taken
+                    await loop.sock_connect(sock, (remote.host, remote.port))
+                    return sock
         except (OSError, TimeoutError) as error:
             if monotonic_s() + _PAUSE_S >= until_s:
-                raise OSError(f"no direct connection to {there.host}: {str(error) or 'no answer'}") from None
+                raise OSError(f"no direct connection to {remote.host}: {str(error) or 'no answer'}") from None
         await asyncio.sleep(_PAUSE_S)
-        taken = _bound(family, port)
+        sock = _bind(family, port)
 
 
-async def _receive_address(arranging: Stream) -> Punch:
-    """The other end's message. Raises ProtocolError if no peer can be seen at its address."""
+async def _send_address(relayed: Stream, host: str, sock: socket.socket, ticket: Ticket | None) -> None:
+    port = sock.getsockname()[1]
+    await relayed.send(serialization.to_msgpack(Punch(host, port, ticket)))
+
+
+async def _receive_address(relayed: Stream) -> Punch:
+    """Receive the other end's address. Raises ProtocolError for one that no peer can have, such as loopback."""
     async with asyncio.timeout(PUNCH_LIMIT_S):
-        there = wire.decode(await arranging.receive(MAX_TICKET_BYTES), Punch)
+        remote = wire.decode(await relayed.receive(MAX_TICKET_BYTES), Punch)
     try:
-        address = ip_address(there.host)
+        address = ip_address(remote.host)
     except ValueError:
         raise ProtocolError("a direct connection to no IP address") from None
-    if address.is_loopback or address.is_multicast or address.is_unspecified or not 0 < there.port < 2**16:
+    if address.is_loopback or address.is_multicast or address.is_unspecified or not 0 < remote.port < 2**16:
         raise ProtocolError("a direct connection to where no peer is seen")
-    return there
+    return remote
 
 
-def _bound(family: int, port: int) -> socket.socket:
-    made = socket.socket(family, socket.SOCK_STREAM)
-    made.setblocking(False)
-    made.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-    with closed_on_error(made.close):
-        made.bind(("::" if family == socket.AF_INET6 else "0.0.0.0", port))
-    return made
+def _bind(family: int, port: int) -> socket.socket:
+    sock = socket.socket(family, socket.SOCK_STREAM)
+    sock.setblocking(False)
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    with closed_on_error(sock.close):
+        sock.bind(("::" if family == socket.AF_INET6 else "0.0.0.0", port))
+    return sock

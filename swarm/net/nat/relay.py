@@ -1,11 +1,12 @@
-"""The middle of a relayed stream: joins an incoming stream to one that an undialable peer has parked here.
+"""Relays streams between peers that cannot connect to each other.
 
-Bootstrap nodes and reachable peers relay for every admitted peer, within limits. Observers may use only some of the
-places, which leaves room for peers that train. The two ends encrypt their data (`circuit.py`). Each relayed frame is in
-this node's ledger as `relayed`, like all frames that leave.
+A peer that cannot be dialled *parks* a stream here, and the relay joins a caller's stream to it. A peer behind a proxy
+cannot dial most peers, so the relay *forwards* for it by opening the second stream itself. It does so only to peers
+that it is already connected to, so that no request can make it dial an address.
 
-A peer behind a proxy cannot dial most peers. For such a peer the relay opens the second stream itself, and only to a
-peer that it is connected to. So no request makes it dial an address.
+Bootstrap nodes and reachable peers relay for every admitted peer, within limits. Observers get only some of the slots,
+so that they cannot crowd out peers that train. The two ends encrypt their data (`circuit.py`), and each relayed frame
+enters this node's ledger as `relayed`.
 """
 
 import asyncio
@@ -23,33 +24,33 @@ from swarm.net.tasks import Signal, first_of
 from swarm.net.transport import StreamLostError
 
 MAX_PARKED = 2
-"""Streams that one peer may park. The peer parks the next one as soon as one is used."""
+"""The most streams that one peer may park. It parks the next one as soon as one is used."""
 MAX_JOINED_PER_PEER = 8
 MAX_JOINED = 64
 MAX_JOINED_OBSERVERS = 16
-"""Among `MAX_JOINED`, for observers."""
+"""The part of `MAX_JOINED` that observers may use."""
 _FREE_LIMIT_S = 0.5
-"""How long a request waits for a peer's next parked stream. Requests of observers do not wait."""
+"""How long a request waits for a peer's next parked stream. Observers' requests do not wait."""
 MAX_FORWARDED = 1024
 MAX_FORWARDED_OF_A_PEER = 96
-"""A peer has a stream to each owner of its group, which has up to 64 peers."""
+"""This allows a stream to each owner in the peer's group, which has up to 64 peers."""
 MAX_FORWARDED_TO_A_PEER = 64
-"""Half of the streams that the peer takes from this node, so that this node's own find room."""
+"""This is half of the streams that a peer accepts from one node, which leaves the rest for this node's own."""
 FORWARDED_PATIENCE_S = 1800.0
-"""An owner may hold a sender back while it waits for a slow peer. The two ends have their own, shorter limits."""
+"""This is long because an owner may stall a sender while it waits for a slow peer. The ends have shorter limits."""
 
 Request = wire.Park | wire.RelayTo | wire.ForwardTo | wire.ForwardFrom
 
 
 class Forwarder(Protocol):
-    """A peer's own streams, as far as forwarding needs them."""
+    """The part of the node's own transport that forwarding needs."""
 
     async def forward(self, asker: PeerId, request: wire.ForwardTo) -> AuditedStream:
-        """A stream on which the wanted peer expects the asker. Raises StreamLostError."""
+        """Open a stream to the requested peer, and tell it to expect `asker`. Raises StreamLostError."""
         ...
 
     async def answer(self, stream: AuditedStream, peer: PeerId) -> None:
-        """Serves `peer` at the other end of a relay's stream."""
+        """Serve `peer` at the other end of a relay's stream."""
         ...
 
 
@@ -57,7 +58,7 @@ class Forwarder(Protocol):
 class _Parked:
     stream: AuditedStream
     other: AuditedStream | None = None
-    """The stream that is joined to this one, if there is one."""
+    """The caller's stream that is joined to this one, once there is one."""
 
 
 @dataclass(frozen=True)
@@ -68,23 +69,24 @@ class _Forwarded:
 
 
 class Relay:
-    """One node's relay."""
+    """One node's relay service, with the streams that are parked, joined and forwarded there."""
 
-    def __init__(self, ends: Forwarder | None = None) -> None:
-        """Without `ends` the node forwards nothing."""
-        self._forwarder = ends
+    def __init__(self, forwarder: Forwarder | None = None) -> None:
+        """Create a relay. Without a `forwarder`, it only joins callers to parked streams."""
+        self._forwarder = forwarder
         self._forwarded: list[_Forwarded] = []
         self._parked: dict[PeerId, list[_Parked]] = defaultdict(list)
+        """Each peer's parked streams that no caller has taken yet."""
         self._joined: Counter[PeerId] = Counter()
-        """Number of relayed streams, by the peer that asked for them."""
+        """The number of relayed streams that each caller has asked for."""
         self._present: Counter[PeerId] = Counter()
-        """Number of parked or joined streams of each peer."""
+        """The number of each peer's parked streams, including those in use."""
         self._parked_signal = Signal()
         self._observing = 0
-        """Number of relayed streams that observers asked for."""
+        """The number of relayed streams that observers have asked for."""
 
     async def attend(self, stream: AuditedStream, request: Request, *, is_observer: bool = False) -> None:
-        """Serves one stream of an admitted peer or observer to its end. Raises ProtocolError or StreamLostError."""
+        """Serve one stream of an admitted peer or observer until it ends. Raises ProtocolError or StreamLostError."""
         match request:
             case wire.Park():
                 await self._park(stream)
@@ -92,7 +94,8 @@ class Relay:
                 await self._join(stream, peer, is_observer)
             case _ if self._forwarder is None:
                 await stream.send(wire.Refusal("not_here", "this node is no peer, and forwards nothing"))
-            case _ if stream.is_relayed:  # the ends would not know the first relay's region
+            case _ if stream.is_relayed:
+                # With two relays in a row, the ends could not check both of them against a permit's region.
                 raise ProtocolError("a forwarded stream inside a relayed one")
             case wire.ForwardTo():
                 await self._forward(stream, request, self._forwarder, is_observer)
@@ -101,82 +104,90 @@ class Relay:
                 await self._forwarder.answer(stream, peer)
 
     async def _forward(
-        self, stream: AuditedStream, request: wire.ForwardTo, ends: Forwarder, is_observer: bool
+        self, stream: AuditedStream, request: wire.ForwardTo, forwarder: Forwarder, is_observer: bool
     ) -> None:
-        this = _Forwarded(stream.remote, request.peer, is_observer)
-        if (
-            len(self._forwarded) >= MAX_FORWARDED
-            or self._forwarded.count(this) >= MAX_JOINED_PER_PEER
-            or sum(this.asker == each.asker for each in self._forwarded) >= MAX_FORWARDED_OF_A_PEER
-            or sum(this.peer == each.peer for each in self._forwarded) >= MAX_FORWARDED_TO_A_PEER
-            or (is_observer and sum(each.is_observer for each in self._forwarded) >= MAX_JOINED_OBSERVERS)
-        ):
+        """Open a stream to the requested peer, and copy frames in both directions."""
+        route = _Forwarded(stream.remote, request.peer, is_observer)
+        if not self._may_forward(route):
             await stream.send(wire.Refusal("busy", "this relay has too many streams already"))
             return
-        self._forwarded.append(this)
+
+        self._forwarded.append(route)
         try:
             try:
-                onward = await ends.forward(this.asker, request)
+                onward = await forwarder.forward(route.asker, request)
             except StreamLostError:
                 await stream.send(wire.Refusal("not_here", "that peer is not connected to this relay"))
                 return
-            stream.patience_s = onward.patience_s = FORWARDED_PATIENCE_S
+            stream.patience_s = FORWARDED_PATIENCE_S
+            onward.patience_s = FORWARDED_PATIENCE_S
             with closing(onward):
                 await first_of(_copy(stream, onward), _copy(onward, stream))
         finally:
-            self._forwarded.remove(this)
+            self._forwarded.remove(route)
+
+    def _may_forward(self, route: _Forwarded) -> bool:
+        """Return whether one more stream on this route stays within all limits."""
+        routes = self._forwarded
+        if len(routes) >= MAX_FORWARDED or routes.count(route) >= MAX_JOINED_PER_PEER:
+            return False
+        if sum(other.asker == route.asker for other in routes) >= MAX_FORWARDED_OF_A_PEER:
+            return False
+        if sum(other.peer == route.peer for other in routes) >= MAX_FORWARDED_TO_A_PEER:
+            return False
+        return not route.is_observer or sum(other.is_observer for other in routes) < MAX_JOINED_OBSERVERS
 
     async def _park(self, stream: AuditedStream) -> None:
-        mine = self._parked[stream.remote]
-        if len(mine) >= MAX_PARKED:
+        """Keep a peer's stream for a future caller, and then copy the peer's frames to that caller."""
+        peer = stream.remote
+        waiting = self._parked[peer]
+        if len(waiting) >= MAX_PARKED:
             raise ProtocolError(f"more than {MAX_PARKED} parked streams")
+
         parked = _Parked(stream)
-        mine.append(parked)
-        self._present[stream.remote] += 1
+        waiting.append(parked)
+        self._present[peer] += 1
         self._parked_signal.fire()
         try:
             while True:
                 data = await stream.receive(wire.RelayData, wire.MAX_RELAYED_BYTES)
                 if parked.other is None:
-                    raise ProtocolError("words for nobody on a parked stream")
+                    raise ProtocolError("data on a parked stream that has no caller")
                 await parked.other.send(data)
         finally:
-            self._present[stream.remote] -= 1
-            if not self._present[stream.remote]:
-                del self._present[stream.remote]
-            if parked in mine:
-                mine.remove(parked)
-            if not mine and self._parked.get(stream.remote) is mine:
-                del self._parked[stream.remote]
+            self._present[peer] -= 1
+            if not self._present[peer]:
+                del self._present[peer]
+            if parked in waiting:
+                waiting.remove(parked)
+            if not waiting and self._parked.get(peer) is waiting:
+                del self._parked[peer]
             if parked.other is not None:
                 parked.other.close()
 
     async def _join(self, stream: AuditedStream, peer: PeerId, is_observer: bool) -> None:
+        """Join a caller's stream to one that `peer` has parked, if the limits allow it."""
         asker = stream.remote
         is_full = self._joined[asker] >= MAX_JOINED_PER_PEER or self._joined.total() >= MAX_JOINED
         if is_full or (is_observer and self._observing >= MAX_JOINED_OBSERVERS):
             await stream.send(wire.Refusal("busy", "this relay has too many streams already"))
             return
-        # Counted before any wait, or requests that come together would all pass the limits.
-        self._joined[asker] += 1
-        self._observing += is_observer
-        try:
-            await self._pass_to_parked(stream, peer, 0.0 if is_observer else _FREE_LIMIT_S)
-        finally:
-            self._observing -= is_observer
-            self._joined -= Counter([asker])
 
-    async def _pass_to_parked(self, stream: AuditedStream, peer: PeerId, wait_s: float) -> None:
-        until_s = monotonic_s() + wait_s
-        while self._present[peer] and not self._parked.get(peer) and (left_s := until_s - monotonic_s()) > 0:
-            await self._parked_signal.wait_within(left_s)
-        while self._parked.get(peer):
-            parked = self._parked[peer].pop()
-            parked.other = stream
-            with suppress(StreamLostError):  # a stream that is gone is skipped
-                await parked.stream.send(wire.RelayFrom(stream.remote))
-                break
-        else:
+        # Count the stream before any await, or simultaneous requests would all pass the limits.
+        self._joined[asker] += 1
+        if is_observer:
+            self._observing += 1
+        try:
+            await self._copy_to_parked(stream, peer, wait_s=0.0 if is_observer else _FREE_LIMIT_S)
+        finally:
+            if is_observer:
+                self._observing -= 1
+            self._joined -= Counter([asker])  # Subtracting a Counter also removes a count that reaches zero.
+
+    async def _copy_to_parked(self, stream: AuditedStream, peer: PeerId, wait_s: float) -> None:
+        """Copy a caller's frames to one of `peer`'s parked streams. `_park` copies the opposite direction."""
+        parked = await self._take_parked(stream, peer, wait_s)
+        if parked is None:
             await stream.send(wire.Refusal("not_here", f"{peer} has parked no stream here"))
             return
         try:
@@ -185,13 +196,32 @@ class Relay:
         finally:
             parked.stream.close()
 
+    async def _take_parked(self, stream: AuditedStream, peer: PeerId, wait_s: float) -> _Parked | None:
+        """Assign one of `peer`'s parked streams to a caller and notify the peer, or return None if it has none."""
+        # If all of the peer's streams are in use, it is about to park another.
+        until_s = monotonic_s() + wait_s
+        while self._present[peer] and not self._parked.get(peer):
+            left_s = until_s - monotonic_s()
+            if left_s <= 0:
+                break
+            await self._parked_signal.wait_within(left_s)
+
+        while self._parked.get(peer):
+            parked = self._parked[peer].pop()
+            parked.other = stream
+            with suppress(StreamLostError):  # Skip a stream that has died.
+                await parked.stream.send(wire.RelayFrom(stream.remote))
+                return parked
+        return None
+
 
 async def _copy(source: AuditedStream, target: AuditedStream) -> None:
-    """Copies frames until the source ends, which raises StreamLostError."""
+    """Copy frames until the source ends, which raises StreamLostError."""
     while True:
         data = await source.receive(wire.RelayData, wire.MAX_RELAYED_BYTES)
         try:
             await target.send(data)
         except StreamLostError:
-            await asyncio.sleep(FORWARDED_PATIENCE_S)  # the other direction ends both, after the target's last frames
+            # The target's last frames may still be on their way. The opposite copy delivers them, and then ends both.
+            await asyncio.sleep(FORWARDED_PATIENCE_S)
             raise

@@ -1,4 +1,7 @@
-"""Finds the router, exchanges datagrams with it, and speaks NAT-PMP in them."""
+"""Finds this machine's router (its default gateway), and asks it for port mappings by NAT-PMP (RFC 6886).
+
+`upnp.py` implements the other common protocol for this, and shares the datagram exchange defined here.
+"""
 
 import asyncio
 import re
@@ -12,10 +15,14 @@ from dataclasses import dataclass
 from pathlib import Path
 
 _WAITS_S = (0.25, 0.5, 1.0)
+"""How long to wait for an answer after each transmission of a request."""
 _MAX_DATAGRAM_BYTES = 2048
-_ADDRESS, _MAP_TCP, _ANSWER = 0, 2, 128
+_GET_ADDRESS = 0
+_MAP_TCP = 2
+_ANSWER = 128
+"""NAT-PMP's operation codes. An answer carries the request's code plus `_ANSWER`."""
 _HEAD_BYTES = 8
-"""Version, operation, result, and the router's uptime."""
+"""The header of an answer: version, operation, result, and the router's uptime."""
 _REFUSALS = {1: "unknown version", 2: "switched off", 3: "the router is offline", 4: "the router has no port left"}
 
 
@@ -25,7 +32,7 @@ class RouterError(Exception):
 
 @dataclass(frozen=True)
 class Gateway:
-    """Where a router takes requests."""
+    """The addresses at which a router takes NAT-PMP and UPnP requests."""
 
     host: str
     nat_pmp_port: int = 5351
@@ -42,29 +49,40 @@ class PortMapping:
 
 
 def default_router(routes: Path = Path("/proc/net/route")) -> Gateway:
-    """The router of the best IPv4 default route. Raises RouterError."""
+    """Return the router of the best IPv4 default route. Raises RouterError if there is none."""
     if sys.platform == "darwin":
         with suppress(OSError, subprocess.SubprocessError, IndexError):
-            said = subprocess.check_output(["/sbin/route", "-n", "get", "default"], text=True, timeout=_WAITS_S[-1])
-            return Gateway(re.findall(r"gateway: (\d+(?:\.\d+){3})\s", said)[0])
+            output = subprocess.check_output(["/sbin/route", "-n", "get", "default"], text=True, timeout=_WAITS_S[-1])
+            return Gateway(re.findall(r"gateway: (\d+(?:\.\d+){3})\s", output)[0])
+
     rows: list[list[str]] = []
     with suppress(OSError):
         rows = [line.split() for line in routes.read_text().splitlines()[1:]]
-    found = [(int(metric), int(via, 16)) for _, _, via, _, _, _, metric, mask, *_ in rows if not int(mask, 16)]
-    if not found or not min(found)[1]:
+
+    default_routes: list[tuple[int, int]] = []
+    for _, _, next_hop_hex, _, _, _, metric, mask_hex, *_ in rows:
+        if int(mask_hex, 16) == 0:
+            default_routes.append((int(metric), int(next_hop_hex, 16)))
+    _, next_hop = min(default_routes, default=(0, 0))
+    if not next_hop:
         raise RouterError("this machine has no IPv4 router")
-    return Gateway(socket.inet_ntoa(struct.pack("=I", min(found)[1])))
+    return Gateway(socket.inet_ntoa(struct.pack("=I", next_hop)))
 
 
 def own_host(router: Gateway) -> str:
-    """This machine's address in the router's network. Raises OSError."""
+    """Return this machine's address in the router's network. Raises OSError."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
-        probe.connect((router.host, router.nat_pmp_port))  # chooses a route, and sends nothing
+        probe.connect((router.host, router.nat_pmp_port))  # For UDP, this only chooses a route and sends nothing.
         return probe.getsockname()[0]
 
 
 async def exchange(router: Gateway, request: bytes, targets: Sequence[tuple[str, int]]) -> bytes:
-    """The router's first answer. Other machines' answers are ignored. Raises RouterError or OSError."""
+    """Send a datagram to the targets, with retries, and return the router's first answer. Other machines are ignored.
+
+    Raises:
+        RouterError: The router does not answer.
+        OSError: The datagram cannot be sent.
+    """
     loop = asyncio.get_running_loop()
     answer: asyncio.Future[bytes] = loop.create_future()
 
@@ -85,7 +103,7 @@ async def exchange(router: Gateway, request: bytes, targets: Sequence[tuple[str,
 
 
 class NatPmp:
-    """A client of NAT-PMP (RFC 6886), for one TCP port."""
+    """A NAT-PMP client that forwards one TCP port. Its methods raise RouterError or OSError."""
 
     name = "NAT-PMP"
 
@@ -94,25 +112,28 @@ class NatPmp:
         self._port = port
 
     async def add(self, outer_port: int, lease_s: int) -> PortMapping:
-        """Adds or renews the mapping; the router may choose another port and lease. Raises RouterError or OSError."""
-        host = socket.inet_ntoa(await self._ask(_ADDRESS, b"", 4))
-        inner, outer, given_s = struct.unpack("!HHI", await self._map(outer_port, lease_s))
-        if inner != self._port or not outer or not given_s:
+        """Add or renew the mapping. The router may grant another port and lease than those requested."""
+        host = socket.inet_ntoa(await self._ask(_GET_ADDRESS, b"", answer_bytes=4))
+        answer = await self._map(outer_port, lease_s)
+        inner_port, granted_port, granted_s = struct.unpack("!HHI", answer)
+        if inner_port != self._port or not granted_port or not granted_s:
             raise RouterError("an answer without a mapping for this port")
-        return PortMapping(host, outer, given_s)
+        return PortMapping(host, granted_port, granted_s)
 
     async def remove(self, outer_port: int) -> None:
-        """Raises RouterError or OSError."""
-        await self._map(0, 0)  # NAT-PMP knows a mapping by its inner port
+        """Remove the mapping. NAT-PMP identifies it by its inner port, so `outer_port` is not needed."""
+        await self._map(0, 0)
 
     async def _map(self, outer_port: int, lease_s: int) -> bytes:
-        return await self._ask(_MAP_TCP, struct.pack("!2xHHI", self._port, outer_port, lease_s), 8)
+        return await self._ask(_MAP_TCP, struct.pack("!2xHHI", self._port, outer_port, lease_s), answer_bytes=8)
 
     async def _ask(self, operation: int, body: bytes, answer_bytes: int) -> bytes:
+        """Send one request, and return the body of its answer."""
         router = self._router
         answer = await exchange(router, bytes((0, operation)) + body, [(router.host, router.nat_pmp_port)])
-        if result := int.from_bytes(answer[2:4]):
-            raise RouterError(_REFUSALS.get(result, f"error {result}"))
+        result_code = int.from_bytes(answer[2:4])
+        if result_code:
+            raise RouterError(_REFUSALS.get(result_code, f"error {result_code}"))
         if answer[:2] != bytes((0, _ANSWER + operation)) or len(answer) != _HEAD_BYTES + answer_bytes:
             raise RouterError("a malformed answer")
         return answer[_HEAD_BYTES:]

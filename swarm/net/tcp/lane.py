@@ -1,9 +1,11 @@
-"""One encrypted TCP connection of a lane, and the streams it carries one after another.
+"""Encrypts frames on one TCP connection, which carries streams (lanes) one after another.
 
-Frames are `length (4, little-endian, authenticated) | AES-256-GCM ciphertext and tag`. The nonce is the frame's number
-on this connection, in this direction. An empty frame ends a stream. Once both ends have sent an empty frame, the
-connection can carry the next stream. That needs no handshake, and keeps the rate that congestion control has found.
-Only the dialler begins streams. The length's highest bit marks a frame that comes in pieces (`stripes.py`).
+A frame is its length in four little-endian bytes, followed by its AES-256-GCM ciphertext and tag. The tag also covers
+the length, whose highest bit marks a frame that is spread over stripes (`stripes.py`). The nonce is the number of
+frames sent so far in this direction, so none can be repeated, reordered or dropped unnoticed.
+
+An empty frame ends a stream. Once both ends have sent one, the dialler may begin the next stream on the same
+connection. That saves a handshake, and keeps the rate that congestion control has found.
 """
 
 import asyncio
@@ -29,11 +31,11 @@ _NONCE = struct.Struct("<Q4x")
 _DRAIN_LIMIT_S = 5.0
 _MAX_DRAINED_BYTES = 64 * 1024 * 1024
 GONE = (OSError, asyncio.IncompleteReadError, RuntimeError)
-"""Errors of a connection that is gone."""
+"""The errors that mean that a connection is gone. uvloop raises RuntimeError for a closed one."""
 
 
 class Connection:
-    """Keys and counters of one connection. One stream at a time."""
+    """An encrypted connection to one peer, with its keys and frame counters. It carries one stream at a time."""
 
     def __init__(
         self,
@@ -43,31 +45,35 @@ class Connection:
         send_key: bytes,
         receive_key: bytes,
     ) -> None:
-        """Takes the connection over: the reader and the writer must not be used any more."""
+        """Take over a connection after its handshake. The caller must not use the reader or the writer afterwards."""
         self.remote = remote
         self.socket: socket.socket = writer.get_extra_info("socket")
-        self._writer = writer  # kept, because a writer that is dropped closes its transport
+        self._writer = writer  # A writer that is garbage-collected would close its transport.
         self._pipe: Pipe = take_over(reader, writer)
-        self._has_bbr = is_distant(self.socket) and select_bbr(self.socket)  # nearby, BBR only costs processor time
+        # Over short distances, BBR only costs processor time.
+        self._has_bbr = is_distant(self.socket) and select_bbr(self.socket)
         self.stripes: Stripes | None = None
-        """None if the other end knows no stripes, or cannot be dialled again."""
-        self._sealing, self._opening = AESGCM(send_key), AESGCM(receive_key)
-        self._sent = self._received = 0
+        """The connection's stripes, or None if the other end does not support them or cannot be dialled again."""
+        self._send_cipher = AESGCM(send_key)
+        self._receive_cipher = AESGCM(receive_key)
+        self._sent_frames = 0
+        self._received_frames = 0
         self.carried_bytes = 0
         self._sending = asyncio.Lock()
-        """Held from a frame's nonce until it is written, since a thread may encrypt it in between."""
+        """Held while a frame is encrypted, possibly in a thread, and written, so that frames leave in nonce order."""
         self._unwritten = 0
-        """Frames that the end of a stream would overtake."""
+        """The number of frames waiting to be written, which the end of a stream would overtake."""
         self._is_torn = False
-        """Whether a read was cancelled in the middle of a frame."""
+        """Whether the connection is closed, or a read has stopped in the middle of a frame."""
 
     @property
     def is_usable(self) -> bool:
+        """Whether the connection is intact and between frames, so that a stream can end or begin cleanly."""
         has_failed = self._pipe.has_failed or (self.stripes is not None and self.stripes.have_failed)
         return not (self._is_torn or self._unwritten or has_failed)
 
     async def wait_for_stream(self, limit_s: float) -> bool:
-        """Whether the other end begins a stream within the limit."""
+        """Wait for the other end to begin a stream, and return whether it did so in time."""
         try:
             async with asyncio.timeout(limit_s):
                 await self._pipe.readable()
@@ -76,68 +82,77 @@ class Connection:
         return True
 
     async def send(self, frame: bytes) -> None:
-        """Raises OSError or RuntimeError when the connection is gone."""
+        """Encrypt and send one frame. Raises OSError or RuntimeError if the connection is gone."""
         self._unwritten += 1
         try:
             async with self._sending:
                 if self.stripes is not None and not self._has_bbr and self.stripes.should_stripe(len(frame)):
-                    sealed = await compute(len(frame), self._seal, frame, _STRIPED)
-                    await self._pipe.write(sealed[: _LENGTH.size])
-                    await self.stripes.write(self._pipe, sealed[_LENGTH.size :])
+                    encrypted = await compute(len(frame), self._seal, frame, _STRIPED)
+                    await self._pipe.write(encrypted[: _LENGTH.size])
+                    await self.stripes.write(self._pipe, encrypted[_LENGTH.size :])
                 else:
                     await self._pipe.write_alone(await compute(len(frame), self._seal, frame))
         except (asyncio.CancelledError, *GONE):
-            self.close()  # the frame's nonce may be used up
+            self.close()  # The frame may have used up its nonce, so the other end could decrypt no later one.
             raise
         finally:
             self._unwritten -= 1
         await self._pipe.writable()
 
     def send_end(self) -> None:
-        """Ends this side of the current stream, without waiting."""
+        """End this side of the current stream, without waiting."""
         self._pipe.write_soon(self._seal(b""))
 
     async def receive(self, max_bytes: int) -> memoryview:
-        """The next frame; empty at the end of the stream.
+        """Receive and decrypt the next frame, which is empty at the end of a stream.
 
         Raises:
-            ProtocolError: the frame is too long, or not sealed by the other end.
-            OSError: the connection is gone.
+            ProtocolError: The frame is too long, or was not encrypted by the other end.
+            OSError: The connection is gone.
         """
-        head = await self._pipe.read(_LENGTH.size)
-        self._is_torn = True
-        (length,) = _LENGTH.unpack(head)
-        if stripes := self.stripes if length & _STRIPED else None:
+        header = await self._pipe.read(_LENGTH.size)
+        self._is_torn = True  # This stays set if the rest of the frame fails or is cancelled.
+        (length,) = _LENGTH.unpack(header)
+        stripes = self.stripes if length & _STRIPED else None
+        if stripes is not None:
             length -= _STRIPED
         if length > max_bytes:
             raise ProtocolError(f"a frame of {length} bytes where at most {max_bytes} are allowed")
-        sealed, frame = _buffer(length + _TAG_BYTES), _buffer(length)
-        await (stripes.read_into(self._pipe, sealed) if stripes else self._pipe.read_into(sealed))
+
+        encrypted = _allocate(length + _TAG_BYTES)
+        frame = _allocate(length)
+        if stripes is not None:
+            await stripes.read_into(self._pipe, encrypted)
+        else:
+            await self._pipe.read_into(encrypted)
+
+        nonce = _NONCE.pack(self._received_frames)
         try:
-            await compute(length, self._opening.decrypt_into, _NONCE.pack(self._received), sealed, head, frame)
+            await compute(length, self._receive_cipher.decrypt_into, nonce, encrypted, header, frame)
         except InvalidTag:
             raise ProtocolError("a frame on a lane that its peer did not seal") from None
-        self._received += 1
-        self.carried_bytes += len(head) + len(sealed)
+        self._received_frames += 1
+        self.carried_bytes += len(header) + len(encrypted)
         self._is_torn = False
         return frame
 
     async def drain(self) -> None:
-        """Reads the rest of a stream until the other end has ended it too. If that fails, closes the connection."""
-        left = _MAX_DRAINED_BYTES
-        await asyncio.sleep(0)  # a reader that was cancelled with its stream lets go first
+        """Discard the rest of a stream until the other end has ended it too, or close the connection if that fails."""
+        await asyncio.sleep(0)  # Let a reader that was cancelled with its stream finish first.
         if self._pipe.has_reader:
             self.close()
             return
+
+        left_bytes = _MAX_DRAINED_BYTES
         try:
             async with asyncio.timeout(_DRAIN_LIMIT_S):
-                while frame := await self.receive(left):
-                    left -= len(frame)
+                while frame := await self.receive(left_bytes):
+                    left_bytes -= len(frame)
         except (TimeoutError, ProtocolError, *GONE):
             self.close()
 
     def limit_rate(self, bytes_per_s: int | None) -> None:
-        """Limits the sending rate from now on."""
+        """Limit the sending rate from now on, or lift the limit with None."""
         self._pipe.limit_rate(bytes_per_s)
         if self.stripes is not None:
             self.stripes.limit_bytes_per_s = bytes_per_s
@@ -149,29 +164,38 @@ class Connection:
             self.stripes.close()
 
     def _seal(self, frame: bytes, flag: int = 0) -> memoryview:
-        length = _LENGTH.pack(len(frame) | flag)
-        sealed = _buffer(_LENGTH.size + len(frame) + _TAG_BYTES)
-        sealed[: _LENGTH.size] = length
-        self._sealing.encrypt_into(_NONCE.pack(self._sent), frame, length, sealed[_LENGTH.size :])
-        self._sent += 1
-        self.carried_bytes += len(sealed)
-        return sealed
+        """Encrypt a frame under the next nonce, and return it with its length in front."""
+        header = _LENGTH.pack(len(frame) | flag)
+        encrypted = _allocate(_LENGTH.size + len(frame) + _TAG_BYTES)
+        encrypted[: _LENGTH.size] = header
+        self._send_cipher.encrypt_into(_NONCE.pack(self._sent_frames), frame, header, encrypted[_LENGTH.size :])
+        self._sent_frames += 1
+        self.carried_bytes += len(encrypted)
+        return encrypted
 
 
-def _buffer(size_bytes: int) -> memoryview:
-    return np.empty(size_bytes, np.uint8).data  # a bytearray would be cleared first
+def _allocate(size_bytes: int) -> memoryview:
+    """Return uninitialised memory. A bytearray would be filled with zeros first."""
+    return np.empty(size_bytes, np.uint8).data
 
 
 class Lane:
-    """A `swarm.net.transport.Stream` on a connection."""
+    """One `swarm.net.transport.Stream` on a connection. Closing it leaves the connection ready for the next."""
 
     def __init__(self, connection: Connection) -> None:
-        self._connection, self.remote = connection, connection.remote
+        self._connection = connection
+        self.remote = connection.remote
         self._is_closed = False
+        """Whether this end has ended the stream."""
         self._has_ended = False
+        """Whether the other end has ended the stream."""
         self.done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         """Set once both ends have ended the stream, or the connection is closed."""
         self._draining: asyncio.Task[None] | None = None
+
+    def find_host(self) -> str:
+        """Return an empty string. Only joins need the other end's address, and they do not use lanes."""
+        return ""
 
     async def send(self, frame: bytes) -> None:
         if self._is_closed:
@@ -197,17 +221,20 @@ class Lane:
         self._connection.limit_rate(bytes_per_s)
 
     def close(self) -> None:
+        """End the stream. If the other end is still sending, its remaining frames are discarded in the background."""
         if self._is_closed:
             return
         self._is_closed = True
         if not self._connection.is_usable:
             self._connection.close()
+            self._finish()
+            return
+
+        self._connection.send_end()
+        if self._has_ended:
+            self._finish()
         else:
-            self._connection.send_end()
-            if not self._has_ended:
-                self._draining = asyncio.get_running_loop().create_task(self._drain())
-                return
-        self._finish()
+            self._draining = asyncio.get_running_loop().create_task(self._drain())
 
     async def _drain(self) -> None:
         try:

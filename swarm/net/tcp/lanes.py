@@ -1,18 +1,20 @@
-"""Lanes: direct, encrypted TCP connections on libp2p's port (`port.py`), for the bulk of a round.
+"""Opens and accepts lanes: direct, encrypted TCP connections that carry a round's bulk data.
 
-libp2p authenticates peers: over one of its streams a peer gets a *ticket* with addresses and a fresh 256-bit secret.
-The ticket is as confidential and forward-secret as that stream. Only the two ends know the secret, so a TCP connection
-with the ticket's id and keys comes from the peer that got the ticket. Peers behind a NAT or a firewall are reached over
-libp2p instead; no part of the protocol depends on lanes.
+Lanes exist to save processor time. For each GB, libp2p's daemon takes about 2 CPU-seconds at each end, TLS from Python
+takes 1.2, and a lane 0.3. The protocol does not depend on them, so peers behind a NAT or a firewall can use libp2p.
 
-Lanes save processor time: libp2p's daemon takes about 2 CPU-seconds per GB and end, TLS from Python 1.2, a lane 0.3.
+Lanes share libp2p's port (`port.py`) and borrow its authentication. Over a libp2p stream, a peer obtains a *ticket*
+with addresses and a fresh 256-bit secret, which is as confidential and forward-secret as that stream. Only the two ends
+know the secret, so a connection that uses the ticket's keys must come from the peer that obtained it. The handshake is:
 
-Opening, dialler first:  ticket id (16) | nonce (16)   ->
-                                                       <- nonce (16)
-Both derive two keys, one per direction, by HKDF-SHA256 from the secret and both nonces. `lane.py` defines the frames
-that follow. After a stream has ended, its connection can carry the next one, if that begins soon.
+    dialler                                   listener
+    ticket id (16 bytes) | nonce (16)   ->
+                                        <-    nonce (16)
 
-An end that can use stripes (`stripes.py`) begins its nonce with a mark. To releases before 0.10 it is a nonce like any.
+Both ends derive a key for each direction from the secret and both nonces, by HKDF-SHA256. `lane.py` defines the frames
+that follow. When a stream ends, its connection stays open for a while to carry the next one.
+
+An end that supports stripes (`stripes.py`) begins its nonce with a marker, which releases before 0.10 simply ignore.
 """
 
 import asyncio
@@ -50,17 +52,18 @@ _IDLE_LIMIT_S = 60.0
 _MAX_IDLE = 4
 """The most idle connections to one peer."""
 _MAX_OPEN = 32
-"""Connections that one peer may hold to this one."""
+"""The most connections that one peer may have open to this one."""
 _STRIPES_MARKER = b"strp"
-_MAX_DIALLED_STRIPES, _MAX_ACCEPTED_STRIPES = 128, 2048
-"""Of all lanes together. A home router has to remember each connection."""
+_MAX_DIALLED_STRIPES = 128
+_MAX_ACCEPTED_STRIPES = 2048
+"""The limits for the stripes of all lanes together, because a home router has to track each connection."""
 StreamPair = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 Connect = Callable[[], Awaitable[StreamPair]]
-"""Makes a further connection to the same peer, for a stripe."""
+"""Opens an additional connection to the same peer, for a stripe."""
 
 
 class Ticket(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Lets one peer open lanes to another. A ticket is sent over authenticated streams only."""
+    """The credentials with which one peer can open lanes to another. It is sent only over authenticated streams."""
 
     id: bytes
     secret: bytes
@@ -70,21 +73,27 @@ class Ticket(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 @dataclass(frozen=True)
 class _IssuedTicket:
+    """A ticket that this peer has issued, with its holder and its expiry."""
+
     peer: PeerId
     ticket: Ticket
     until_s: float
 
 
 class Lanes:
-    """This peer's lanes: from peers to which it gave tickets, and to peers that gave it one."""
+    """All of a peer's lanes: incoming ones from the holders of its tickets, and outgoing ones to other issuers."""
 
     def __init__(self) -> None:
         self.meter = LinkMeter()
         self._issued: dict[bytes, _IssuedTicket] = {}
+        """The tickets that this peer has issued, by id, oldest first."""
         self._greeting = 0
+        """The number of incoming connections that have not completed their handshake."""
         self._dropped_bytes = 0
+        """The bytes carried by connections that are now closed."""
         self._handler: StreamHandler | None = None
         self._idle: dict[PeerId, list[tuple[float, Connection]]] = {}
+        """The dialled connections without a stream, each with the time since when it has been idle."""
         self._open: set[Connection] = set()
         self._accepted: dict[bytes, Stripes] = {}
         """The stripes of incoming connections, by this end's nonce."""
@@ -92,80 +101,84 @@ class Lanes:
 
     @property
     def carried_bytes(self) -> int:
-        """Bytes sent and received on all lanes so far."""
+        """The bytes sent and received on all lanes so far."""
         return self._dropped_bytes + sum(connection.carried_bytes for connection in self._open)
 
     def serve(self, handler: StreamHandler) -> None:
+        """Pass the streams on incoming lanes to `handler` from now on."""
         self._handler = handler
 
     def ticket_for(self, peer: PeerId, addresses: Sequence[tuple[str, int]]) -> Ticket:
-        """A fresh ticket for an authenticated peer. The peer's older tickets stay valid until they expire."""
+        """Issue a fresh ticket to an authenticated peer. Its older tickets stay valid until they expire."""
         now_s = monotonic_s()
-        self._issued = {key: given for key, given in self._issued.items() if given.until_s > now_s}
+        self._issued = {ticket_id: issued for ticket_id, issued in self._issued.items() if issued.until_s > now_s}
         while len(self._issued) >= _MAX_TICKETS:
             del self._issued[next(iter(self._issued))]
+
         ticket = Ticket(os.urandom(ID_BYTES), os.urandom(KEY_BYTES), tuple(dict.fromkeys(addresses)))
         self._issued[ticket.id] = _IssuedTicket(peer, ticket, now_s + TICKET_LIFETIME_S)
         return ticket
 
+    async def close(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+        for connection in list(self._open):
+            self._drop(connection)
+
+    def _track(self, connection: Connection) -> Connection:
+        self.meter.watch(connection.socket)
+        self._open.add(connection)
+        return connection
+
+    def _drop(self, connection: Connection) -> None:
+        if connection in self._open:
+            self._dropped_bytes += connection.carried_bytes
+            self._open.remove(connection)
+        self.meter.leave(connection.socket)
+        connection.close()
+
+    # --- dialling -----------------------------------------------------------------------------------------------------
+
     async def dial(self, peer: PeerId, ticket: Ticket) -> Lane:
-        """A lane to the peer that gave this ticket. Raises StreamLostError if none of its addresses answers."""
-        return self.again(peer) or self._begin(await self._connect(peer, ticket))
+        """Open a lane to the peer that issued this ticket. Raises StreamLostError if none of its addresses answers."""
+        lane = self.reuse_idle(peer)
+        if lane is not None:
+            return lane
+        return self._begin_stream(await self._connect(peer, ticket))
 
-    async def _connect(self, peer: PeerId, ticket: Ticket) -> Connection:
-        """A connection to the first address that answers. All are dialled at once."""
-        won: Connection | None = None
-        dials = [asyncio.create_task(self._dial(peer, ticket, host, port)) for host, port in ticket.addresses]
-        try:
-            async with asyncio.timeout(_DIAL_LIMIT_S):
-                for dial in asyncio.as_completed(dials):
-                    with suppress(*GONE):
-                        won = await dial
-                        break
-        except TimeoutError:
-            pass  # no address answered
-        finally:
-            for dial in dials:
-                dial.cancel()
-            for ended in await asyncio.gather(*dials, return_exceptions=True):
-                if isinstance(ended, Connection) and ended is not won:
-                    self._drop(ended)
-        if won is None:
-            raise StreamLostError(f"{peer} cannot be dialled directly")
-        return won
-
-    def again(self, peer: PeerId) -> Lane | None:
-        """A lane on an idle connection; None if there is none."""
+    def reuse_idle(self, peer: PeerId) -> Lane | None:
+        """Return a lane on an idle connection to a peer, or None if there is none."""
         idle = self._idle.get(peer, [])
         while idle:
             since_s, connection = idle.pop()
             if connection.is_usable and monotonic_s() - since_s < _IDLE_LIMIT_S:
-                return self._begin(connection)
+                return self._begin_stream(connection)
             self._drop(connection)
         return None
 
     async def dial_by(
-        self, made: Awaitable[StreamPair], peer: PeerId, ticket: Ticket, more: Connect | None = None
+        self, connecting: Awaitable[StreamPair], peer: PeerId, ticket: Ticket, connect_stripe: Connect | None = None
     ) -> Lane:
-        """A lane on a connection made in another way, to the peer that gave this ticket. Raises StreamLostError."""
+        """Open a lane on a connection that the caller makes, such as a proxy's tunnel. Raises StreamLostError."""
         try:
             async with asyncio.timeout(_GREETING_LIMIT_S):
-                return self._begin(await self._introduce(peer, ticket, await made, more))
+                connection = await self._send_handshake(peer, ticket, await connecting, connect_stripe)
+                return self._begin_stream(connection)
         except (TimeoutError, *GONE) as error:
             raise StreamLostError(f"{peer} does not answer on a direct connection: {error}") from None
 
-    def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, first: bytes = b"") -> None:
-        """Serves an incoming connection. `first` is the part of its opening that was read already."""
-        spawn(self._tasks, self._accept(reader, writer, first))
-
     async def answers(self, peer: PeerId, ticket: Ticket, host: str) -> bool:
-        """Whether the peer that gave this ticket answers at this host: it must end an empty stream under its keys."""
+        """Return whether the peer that issued this ticket can be dialled at `host`.
+
+        The test is an empty stream. Only the real peer can end it properly, because that takes the ticket's keys.
+        """
         ports = list(dict.fromkeys(port for _, port in ticket.addresses))[:_MAX_IDLE]
-        here = msgspec.structs.replace(ticket, addresses=tuple((host, port) for port in ports))
+        ticket_at_host = msgspec.structs.replace(ticket, addresses=tuple((host, port) for port in ports))
         try:
-            connection = await self._connect(peer, here)
+            connection = await self._connect(peer, ticket_at_host)
         except StreamLostError:
             return False
+
         try:
             connection.send_end()
             async with asyncio.timeout(_DIAL_LIMIT_S):
@@ -175,121 +188,155 @@ class Lanes:
         finally:
             self._drop(connection)
 
-    async def close(self) -> None:
-        for task in self._tasks:
-            task.cancel()
-        for connection in list(self._open):
-            self._drop(connection)
+    async def _connect(self, peer: PeerId, ticket: Ticket) -> Connection:
+        """Dial all of a ticket's addresses at once, and return the first connection that is established."""
+        winner: Connection | None = None
+        dials = [asyncio.create_task(self._dial(peer, ticket, host, port)) for host, port in ticket.addresses]
+        try:
+            async with asyncio.timeout(_DIAL_LIMIT_S):
+                for dial in asyncio.as_completed(dials):
+                    with suppress(*GONE):
+                        winner = await dial
+                        break
+        except TimeoutError:
+            pass  # No address answered.
+        finally:
+            for dial in dials:
+                dial.cancel()
+            for outcome in await asyncio.gather(*dials, return_exceptions=True):
+                if isinstance(outcome, Connection) and outcome is not winner:
+                    self._drop(outcome)
 
-    def _begin(self, connection: Connection) -> Lane:
-        """Begins a stream on a connection that this peer dialled. After the stream the connection is idle again."""
+        if winner is None:
+            raise StreamLostError(f"{peer} cannot be dialled directly")
+        return winner
+
+    async def _dial(self, peer: PeerId, ticket: Ticket, host: str, port: int) -> Connection:
+        connect = partial(asyncio.open_connection, host, port)
+        return await self._send_handshake(peer, ticket, await connect(), connect)
+
+    async def _send_handshake(
+        self, peer: PeerId, ticket: Ticket, streams: StreamPair, connect_stripe: Connect | None
+    ) -> Connection:
+        """Play the dialler's side of the handshake. Stripes are offered only if there is a way to open them."""
+        reader, writer = streams
+        marker = _STRIPES_MARKER if connect_stripe else b""
+        with closed_on_error(writer.close):
+            own_nonce = marker + os.urandom(ID_BYTES - len(marker))
+            writer.write(ticket.id + own_nonce)
+            their_nonce = await reader.readexactly(ID_BYTES)
+
+            send_key, receive_key, stripe_key = _derive_keys(ticket.secret, own_nonce + their_nonce)
+            connection = Connection(peer, reader, writer, send_key, receive_key)
+            if connect_stripe and their_nonce.startswith(marker):
+                dial_stripe = partial(self._dial_stripe, connect_stripe, their_nonce)
+                connection.stripes = Stripes(connection.socket, stripe_key, self.meter, dial_stripe)
+            return self._track(connection)
+
+    def _dial_stripe(self, connect: Connect, listener_nonce: bytes, stripes: Stripes, number: int) -> bool:
+        """Begin to open a stripe in the background, unless this peer has too many. Return whether it was begun."""
+
+        async def dial() -> None:
+            with suppress(ProtocolError, StreamLostError, *GONE):  # The lane works without this stripe too.
+                async with asyncio.timeout(OPEN_LIMIT_S):
+                    reader, writer = await connect()
+                    with closed_on_error(writer.close):
+                        writer.write(listener_nonce + stripes.proof(number))
+                        await reader.readexactly(1)
+                        stripes.add(number, reader, writer)
+
+        dialled = sum(connection.stripes.wanted for connection in self._open if connection.stripes)
+        if dialled >= _MAX_DIALLED_STRIPES:
+            return False
+        spawn(self._tasks, dial())
+        return True
+
+    def _begin_stream(self, connection: Connection) -> Lane:
+        """Begin a stream on a connection that this peer dialled. The connection becomes idle when the stream ends."""
         lane = Lane(connection)
-        spawn(self._tasks, self._take_back(lane, connection))
+        spawn(self._tasks, self._recycle_when_done(lane, connection))
         return lane
 
-    async def _take_back(self, lane: Lane, connection: Connection) -> None:
+    async def _recycle_when_done(self, lane: Lane, connection: Connection) -> None:
         await lane.done
-        # Drops connections that were idle for too long, to all peers: some have left and are never dialled again.
-        old_s = monotonic_s() - _IDLE_LIMIT_S
-        for peer, idle in list(self._idle.items()):
-            kept = [(since_s, one) for since_s, one in idle if one.is_usable and since_s > old_s]
-            for each in idle:
-                if each not in kept:
-                    self._drop(each[1])
-            if kept:
-                self._idle[peer] = kept
-            else:
-                del self._idle[peer]
+        self._drop_stale()
+
         idle = self._idle.setdefault(connection.remote, [])
         if connection.is_usable and len(idle) < _MAX_IDLE:
             idle.append((monotonic_s(), connection))
         else:
             self._drop(connection)
 
-    def _drop(self, connection: Connection) -> None:
-        self._dropped_bytes += connection.carried_bytes if connection in self._open else 0
-        self._open.discard(connection)
-        self.meter.leave(connection.socket)
-        connection.close()
+    def _drop_stale(self) -> None:
+        """Close broken and expired idle connections to all peers, since a peer that has left is never dialled again."""
+        oldest_s = monotonic_s() - _IDLE_LIMIT_S
+        for peer, idle in list(self._idle.items()):
+            fresh: list[tuple[float, Connection]] = []
+            for since_s, connection in idle:
+                if connection.is_usable and since_s > oldest_s:
+                    fresh.append((since_s, connection))
+                else:
+                    self._drop(connection)
+            if fresh:
+                self._idle[peer] = fresh
+            else:
+                del self._idle[peer]
 
-    async def _dial(self, peer: PeerId, ticket: Ticket, host: str, port: int) -> Connection:
-        connect = partial(asyncio.open_connection, host, port)
-        return await self._introduce(peer, ticket, await connect(), connect)
+    # --- accepting ----------------------------------------------------------------------------------------------------
 
-    def _dial_stripe(self, connect: Connect, nonce: bytes, stripes: Stripes, number: int) -> bool:
-        async def dial() -> None:
-            with suppress(ProtocolError, StreamLostError, *GONE):  # the lane does without this one
-                async with asyncio.timeout(OPEN_LIMIT_S):
-                    reader, writer = await connect()
-                    with closed_on_error(writer.close):
-                        writer.write(nonce + stripes.proof(number))
-                        await reader.readexactly(1)
-                        stripes.add(number, reader, writer)
-
-        if has_room := sum(each.stripes.wanted for each in self._open if each.stripes) < _MAX_DIALLED_STRIPES:
-            spawn(self._tasks, dial())
-        return has_room
-
-    def _accept_stripe(self, opening: bytes, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        stripes, proof = self._accepted[opening[:ID_BYTES]], opening[ID_BYTES:]
-        is_full = sum(len(each.open) for each in self._accepted.values()) >= _MAX_ACCEPTED_STRIPES
-        if is_full or not hmac.compare_digest(proof, stripes.proof(proof[0])):
-            raise ProtocolError("a stripe too many, or one without its lane's key")
-        stripes.add(proof[0], reader, writer).write_soon(proof[:1])
-
-    async def _introduce(self, peer: PeerId, ticket: Ticket, ends: StreamPair, more: Connect | None) -> Connection:
-        """The dialler's side of the opening."""
-        (reader, writer), mark = ends, _STRIPES_MARKER if more else b""
-        with closed_on_error(writer.close):
-            nonce = mark + os.urandom(ID_BYTES - len(mark))
-            writer.write(ticket.id + nonce)
-            answer = await reader.readexactly(ID_BYTES)
-            outward, inward, key = _derive_keys(ticket.secret, nonce + answer)
-            connection = Connection(peer, reader, writer, outward, inward)
-            if more and answer.startswith(mark):
-                dial = partial(self._dial_stripe, more, answer)
-                connection.stripes = Stripes(connection.socket, key, self.meter, dial)
-            return self._track(connection)
-
-    async def _handle(self, lane: Lane) -> None:
-        """Hands a stream to the handler. Without one it ends at once, which still shows that this peer is dialable."""
-        if self._handler is not None:
-            await self._handler(lane)
+    def accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, first: bytes = b"") -> None:
+        """Serve an incoming connection. `first` is the part of its handshake that the caller has read already."""
+        spawn(self._tasks, self._accept(reader, writer, first))
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, first: bytes) -> None:
+        """Play the listener's side of the handshake, and then serve the connection."""
         try:
-            opening = await self._opening(reader, first)
-            if opening[:ID_BYTES] in self._accepted:
-                self._accept_stripe(opening, reader, writer)
+            handshake = await self._read_handshake(reader, first)
+            # A stripe begins with its lane's nonce, where a new lane has its ticket's id.
+            if handshake[:ID_BYTES] in self._accepted:
+                self._accept_stripe(handshake, reader, writer)
                 return
-            given, nonce = self._admit(opening[:ID_BYTES]), opening[ID_BYTES:]
-            writer.write(answer := _STRIPES_MARKER + os.urandom(ID_BYTES - len(_STRIPES_MARKER)))
+            issued = self._check_ticket(handshake[:ID_BYTES])
+            own_nonce = _STRIPES_MARKER + os.urandom(ID_BYTES - len(_STRIPES_MARKER))
+            writer.write(own_nonce)
         except (TimeoutError, *GONE, ProtocolError):
             writer.close()
             return
-        inward, outward, key = _derive_keys(given.ticket.secret, nonce + answer)
-        connection = self._track(Connection(given.peer, reader, writer, outward, inward))
-        if nonce.startswith(_STRIPES_MARKER):
-            connection.stripes = self._accepted[answer] = Stripes(connection.socket, key, self.meter)
+
+        their_nonce = handshake[ID_BYTES:]
+        receive_key, send_key, stripe_key = _derive_keys(issued.ticket.secret, their_nonce + own_nonce)
+        connection = self._track(Connection(issued.peer, reader, writer, send_key, receive_key))
+        if their_nonce.startswith(_STRIPES_MARKER):
+            connection.stripes = Stripes(connection.socket, stripe_key, self.meter)
+            self._accepted[own_nonce] = connection.stripes
         try:
-            # Longer than the dialler keeps the connection, so that it is not closed under a stream that begins.
-            while connection.is_usable and await connection.wait_for_stream(2 * _IDLE_LIMIT_S):
-                lane = Lane(connection)
-                # The handler has its own task, so that cancelling it does not end the connection.
-                serving = asyncio.ensure_future(self._handle(lane))
-                try:
-                    await asyncio.wait([serving])
-                finally:
-                    serving.cancel()
-                    lane.close()
-                if not serving.cancelled():
-                    serving.result()
-                await lane.done
+            await self._serve_streams(connection)
         finally:
-            self._accepted.pop(answer, None)
+            self._accepted.pop(own_nonce, None)
             self._drop(connection)
 
-    async def _opening(self, reader: asyncio.StreamReader, first: bytes) -> bytes:
+    async def _serve_streams(self, connection: Connection) -> None:
+        """Serve the streams of an incoming connection one after another, until it breaks or stays idle."""
+        # Wait longer than the dialler keeps an idle connection, so that it is never closed just as a stream begins.
+        while connection.is_usable and await connection.wait_for_stream(2 * _IDLE_LIMIT_S):
+            lane = Lane(connection)
+            # The handler has its own task, so that cancelling it does not end the connection.
+            serving = asyncio.ensure_future(self._handle(lane))
+            try:
+                await asyncio.wait([serving])
+            finally:
+                serving.cancel()
+                lane.close()
+            if not serving.cancelled():
+                serving.result()
+            await lane.done
+
+    async def _handle(self, lane: Lane) -> None:
+        """Pass a stream to the handler. Without one it ends at once, which still shows that this peer is dialable."""
+        if self._handler is not None:
+            await self._handler(lane)
+
+    async def _read_handshake(self, reader: asyncio.StreamReader, first: bytes) -> bytes:
         if self._greeting >= _MAX_GREETING:
             raise ProtocolError("too many connections that have not said who they are")
         self._greeting += 1
@@ -299,22 +346,29 @@ class Lanes:
         finally:
             self._greeting -= 1
 
-    def _admit(self, ticket_id: bytes) -> _IssuedTicket:
-        """Raises ProtocolError for an unknown ticket or too many connections."""
-        given = self._issued.get(ticket_id)
-        if given is None or given.until_s <= monotonic_s():
+    def _check_ticket(self, ticket_id: bytes) -> _IssuedTicket:
+        """Return the ticket with this id. Raises ProtocolError if it is not valid, or its peer has too many lanes."""
+        issued = self._issued.get(ticket_id)
+        if issued is None or issued.until_s <= monotonic_s():
             raise ProtocolError("a lane without a ticket")
-        if sum(connection.remote == given.peer for connection in self._open) >= _MAX_OPEN:
+        if sum(connection.remote == issued.peer for connection in self._open) >= _MAX_OPEN:
             raise ProtocolError("too many lanes of one peer")
-        return given
+        return issued
 
-    def _track(self, connection: Connection) -> Connection:
-        self.meter.watch(connection.socket)
-        self._open.add(connection)
-        return connection
+    def _accept_stripe(self, handshake: bytes, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Add an incoming stripe to its lane, and confirm it. Raises ProtocolError."""
+        stripes = self._accepted[handshake[:ID_BYTES]]
+        proof = handshake[ID_BYTES:]
+        number = proof[0]
+        is_full = sum(len(other.open) for other in self._accepted.values()) >= _MAX_ACCEPTED_STRIPES
+        if is_full or not hmac.compare_digest(proof, stripes.proof(number)):
+            raise ProtocolError("a stripe too many, or one without its lane's key")
+
+        pipe = stripes.add(number, reader, writer)
+        pipe.write_soon(bytes([number]))
 
 
 def _derive_keys(secret: bytes, nonces: bytes) -> tuple[bytes, bytes, bytes]:
-    """The dialler's and the listener's sending keys, and the key that opens stripes."""
+    """Return the dialler's sending key, the listener's sending key, and the key that authenticates stripes."""
     keys = HKDF(SHA256(), 3 * KEY_BYTES, salt=nonces, info=b"tapestry lane 1").derive(secret)
     return keys[:KEY_BYTES], keys[KEY_BYTES:-KEY_BYTES], keys[-KEY_BYTES:]

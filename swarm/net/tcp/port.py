@@ -1,8 +1,8 @@
-"""A node's one TCP port, which libp2p and lanes share.
+"""Listens on a node's one TCP port, and routes each connection to either the lanes or libp2p.
 
-p2pd cannot share a port, so the node listens and p2pd stays on loopback. The first bytes of a connection tell its kind.
-A lane is served on the accepted socket, without a further copy. A libp2p connection is copied to p2pd, still encrypted.
-p2pd sees it come from loopback, so `remote_host` gives the true host.
+p2pd cannot share a port, so the node listens and p2pd stays on loopback. The first bytes of a connection show its kind.
+A lane is served directly on the accepted socket, while a libp2p connection is copied to p2pd, still encrypted. To p2pd,
+every connection therefore comes from loopback, and `remote_host` recovers the true host.
 """
 
 import asyncio
@@ -24,30 +24,32 @@ from swarm.net.tasks import cancel_all, spawn
 from swarm.net.tcp.lane import GONE
 
 LIBP2P_GREETING = b"\x13/multistream/1.0.0\n"
-"""The first bytes from every libp2p node: the length and name of multistream-select. A lane's are random."""
+"""The first bytes that every libp2p node sends, which name multistream-select. A lane's first bytes are random."""
 MAX_CONNECTIONS = 2048
 MAX_CONNECTIONS_OF_A_HOST = 256
-"""Both limits count silent connections and those of libp2p. Lanes have their own limits."""
+"""Both limits count libp2p's connections and those that have sent nothing yet. Lanes have their own limits."""
 _FILES = 4 * MAX_CONNECTIONS
 _GREETING_LIMIT_S = 10.0
 _STALLED_LIMIT_MS = 120_000
 _FLUSH_LIMIT_S = 0.2
 _COPY_BYTES = 256 * 1024
 _FIRST_OPEN_PORT = 1024
-_LOOPBACK, _ANY_IPV4, _ANY_IPV6 = "127.0.0.1", "0.0.0.0", "::"
+_LOOPBACK = "127.0.0.1"
+_ANY_IPV4 = "0.0.0.0"
+_ANY_IPV6 = "::"
 
 LaneHandler = Callable[[asyncio.StreamReader, asyncio.StreamWriter, bytes], None]
-"""Takes a connection over, with the bytes that were read from it already."""
+"""Takes over a lane's connection, together with the bytes that were already read from it."""
 
 
 class Port:
-    """The listening sockets of one node, and its connections on their way to p2pd."""
+    """A node's listening sockets, and the connections that it copies to p2pd."""
 
     def __init__(self, listen: Sequence[Multiaddr], preferred: Sequence[int] = ()) -> None:
-        """Takes the arguments of `bind`, and raises its errors. Diallers wait until `serve` is called."""
+        """Bind the sockets, as `bind` does. Incoming connections wait until `serve` is called."""
         self._sockets = bind(listen, preferred)
-        self._bound: list[tuple[str, int]] = [each.getsockname()[:2] for each in self._sockets]
-        # Reserves p2pd's port. A socket that does not listen lets p2pd bind the same port.
+        self._bound: list[tuple[str, int]] = [sock.getsockname()[:2] for sock in self._sockets]
+        # Reserve a port for p2pd. Because this socket does not listen, p2pd can still bind the same port.
         self._reserved = socket.socket()
         self._reserved.bind((_LOOPBACK, 0))
         self._reserved.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -55,77 +57,90 @@ class Port:
         self._servers: list[asyncio.Server] = []
         self._tasks: set[asyncio.Task[None]] = set()
         self._open: Counter[str] = Counter()
+        """The number of connections from each site (`_site_of`)."""
         self._hosts: dict[int, str] = {}
-        """True hosts, by the loopback port from which p2pd sees their connections come."""
+        """The true host of each copied connection, by the loopback port from which p2pd sees it come."""
 
     @property
     def number(self) -> int:
-        """The port of the first address; 0 for a node that does not listen."""
+        """The port of the first address, or 0 if the node does not listen."""
         return self._bound[0][1] if self._bound else 0
 
     @property
     def daemon_address(self) -> Multiaddr:
-        """Where p2pd must listen."""
+        """The loopback address on which p2pd must listen."""
         return tcp_address(_LOOPBACK, self._daemon_port)
 
     def addresses(self) -> list[tuple[str, int]]:
-        """The hosts and ports at which this node listens now. Interfaces come and go."""
-        found: list[tuple[str, int]] = []
+        """Return the hosts and ports at which this node listens now. The list changes as interfaces come and go."""
+        addresses: list[tuple[str, int]] = []
         for host, port in self._bound:
-            hosts = own_hosts(_family(host)) if host in (_ANY_IPV4, _ANY_IPV6) else [host]
-            found += [(each, port) for each in hosts if each == host or each != "::1" or not found]
-        return found
+            if host not in (_ANY_IPV4, _ANY_IPV6):
+                addresses.append((host, port))
+                continue
+            interface_hosts = own_hosts(_family(host))
+            if addresses:  # IPv6's loopback adds nothing to the addresses that are listed already.
+                interface_hosts = [own for own in interface_hosts if own != "::1"]
+            addresses += [(own, port) for own in interface_hosts]
+        return addresses
 
     def remote_host(self, seen: Multiaddr) -> str | None:
-        """The true host of a connection whose other end p2pd sees at this address."""
+        """Return the true host of a connection whose other end p2pd sees at this address."""
         host = host_of(seen)
-        return self._hosts.get(port_of([seen]), host) if host == _LOOPBACK else host
+        if host != _LOOPBACK:
+            return host
+        return self._hosts.get(port_of([seen]), host)
 
     async def serve(self, take_lane: LaneHandler) -> None:
-        def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            spawn(self._tasks, self._sort(reader, writer, take_lane))
+        """Start accepting connections, and pass those of lanes to `take_lane`."""
 
-        # Raises the usual limit of 1,024 open files, as p2pd does for itself: each copied connection takes two.
-        soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-        if 0 <= soft < _FILES:
-            resource.setrlimit(resource.RLIMIT_NOFILE, (_FILES if hard < 0 else min(_FILES, hard), hard))
+        def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            spawn(self._tasks, self._route(reader, writer, take_lane))
+
+        _raise_file_limit()
         while self._sockets:
-            self._servers.append(await asyncio.start_server(accept, sock=self._sockets.pop(), backlog=MAX_CONNECTIONS))
+            server = await asyncio.start_server(accept, sock=self._sockets.pop(), backlog=MAX_CONNECTIONS)
+            self._servers.append(server)
 
     async def close(self) -> None:
-        """Call this after p2pd has ended: its last bytes are still passed on."""
-        for each in (*self._servers, *self._sockets, self._reserved):
-            each.close()
+        """Stop listening. Call this after p2pd has ended, so that its last bytes are still passed on."""
+        for listener in (*self._servers, *self._sockets, self._reserved):
+            listener.close()
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=_FLUSH_LIMIT_S)
         await cancel_all(*self._tasks)
 
-    async def _sort(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, take_lane: LaneHandler) -> None:
-        host: str = (writer.get_extra_info("peername") or ("",))[0]  # a connection that was reset has no name
-        # A home has one IPv4 address, and a whole prefix of IPv6 ones.
-        site = str(ipaddress.ip_network(f"{host.partition('%')[0]}/56", strict=False)) if ":" in host else host
+    async def _route(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, take_lane: LaneHandler) -> None:
+        """Read a new connection's first bytes, and pass it to the lanes or to p2pd."""
+        peer_name = writer.get_extra_info("peername")  # A connection that was already reset has none.
+        host: str = peer_name[0] if peer_name else ""
+        site = _site_of(host)
         if not host or self._open[site] >= MAX_CONNECTIONS_OF_A_HOST or self._open.total() >= MAX_CONNECTIONS:
             writer.close()
             return
+
         self._open[site] += 1
         is_lane = False
         try:
             with suppress(*GONE):
                 async with asyncio.timeout(_GREETING_LIMIT_S):
                     first = await reader.readexactly(len(LIBP2P_GREETING))
-                if is_lane := first != LIBP2P_GREETING:
+                is_lane = first != LIBP2P_GREETING
+                if is_lane:
                     take_lane(reader, writer, first)
                 else:
-                    await self._to_daemon(reader, writer, host)
+                    await self._copy_to_daemon(reader, writer, host)
         finally:
-            self._open -= Counter((site,))
+            self._open -= Counter((site,))  # Subtracting a Counter also removes a count that reaches zero.
             if not is_lane:
                 writer.close()
 
-    async def _to_daemon(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, host: str) -> None:
+    async def _copy_to_daemon(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, host: str) -> None:
         outer: socket.socket = writer.get_extra_info("socket")
-        if hasattr(socket, "TCP_USER_TIMEOUT"):  # p2pd drops silent peers, but a blocked copy would not notice that
+        # p2pd drops silent peers, but a copy that is blocked in a write would not notice that.
+        if hasattr(socket, "TCP_USER_TIMEOUT"):
             outer.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, _STALLED_LIMIT_MS)
+
         from_daemon, to_daemon = await asyncio.open_connection(_LOOPBACK, self._daemon_port)
         seen_port = to_daemon.get_extra_info("sockname")[1]
         self._hosts[seen_port] = host
@@ -137,44 +152,67 @@ class Port:
             to_daemon.close()
 
 
-def bind(listen: Sequence[Multiaddr], preferred: Sequence[int] = ()) -> list[socket.socket]:
-    """Listening sockets. 0.0.0.0 stands for every interface: also for IPv6, unless an IPv6 address is named.
+def _site_of(host: str) -> str:
+    """Return the key under which a host's connections are counted. A home has one IPv4 address, or one IPv6 prefix."""
+    if ":" not in host:
+        return host
+    without_zone = host.partition("%")[0]
+    return str(ipaddress.ip_network(f"{without_zone}/56", strict=False))
 
-    All addresses with port 0 get the same port: the first free one of `preferred`, or else any.
+
+def _raise_file_limit() -> None:
+    """Raise the usual limit of 1,024 open files, as p2pd does for itself, because each copied connection takes two."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if 0 <= soft < _FILES:  # A negative limit means that there is none.
+        new_soft = _FILES if hard < 0 else min(_FILES, hard)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (new_soft, hard))
+
+
+def bind(listen: Sequence[Multiaddr], preferred: Sequence[int] = ()) -> list[socket.socket]:
+    """Return listening sockets for these addresses.
+
+    0.0.0.0 stands for every interface, and includes IPv6 unless an IPv6 address is named. All addresses with port 0 get
+    the same port, which is the first free one in `preferred`, or else any.
 
     Raises:
-        NetworkError: an address cannot be listened on; the message has the address and the cause.
+        NetworkError: An address cannot be listened on. The message gives the address and the cause.
     """
-    for port in (*preferred, 0):  # a port that the kernel picks for IPv4 may be taken for IPv6
+    # Port 0 is tried twice, because the port that the kernel picks for IPv4 may be taken for IPv6.
+    for port in (*preferred, 0):
         with suppress(NetworkError):
             return _bind_all(listen, port)
     return _bind_all(listen, 0)
 
 
 def check_free(listen: Sequence[Multiaddr]) -> None:
-    """Listens for a moment. Raises NetworkError as `bind` does."""
-    for each in bind(listen):
-        each.close()
+    """Check that these addresses can be listened on, by doing so for a moment. Raises NetworkError as `bind` does."""
+    for sock in bind(listen):
+        sock.close()
 
 
-def _bind_all(listen: Sequence[Multiaddr], any_port: int) -> list[socket.socket]:
-    named = list(dict.fromkeys((host_of(address) or "", port_of([address])) for address in listen))
-    names_ipv6 = any(":" in host for host, _ in named)
-    implied = [(_ANY_IPV6, port) for host, port in named if host == _ANY_IPV4 and not names_ipv6]
-    made: list[socket.socket] = []
-    for host, port in (*named, *implied):
+def _bind_all(listen: Sequence[Multiaddr], default_port: int) -> list[socket.socket]:
+    """Bind all addresses or none, using `default_port` for those with port 0."""
+    explicit = list(dict.fromkeys((host_of(address) or "", port_of([address])) for address in listen))
+    names_ipv6 = any(":" in host for host, _ in explicit)
+    implied = [(_ANY_IPV6, port) for host, port in explicit if host == _ANY_IPV4 and not names_ipv6]
+
+    sockets: list[socket.socket] = []
+    for host, port in (*explicit, *implied):
         try:
-            made.append(socket.create_server((host, port or any_port), family=_family(host)))
+            sock = socket.create_server((host, port or default_port), family=_family(host))
         except OSError as error:
             if (host, port) in implied and (port or error.errno != errno.EADDRINUSE):
-                continue  # this machine has no IPv6, or another program has the named port there
-            for each in made:
-                each.close()
+                continue  # This machine has no IPv6, or another program has the named port there.
+            for bound in sockets:
+                bound.close()
             cause = f"cannot listen on {tcp_address(host, port)} ({os.strerror(error.errno or 0)})"
             raise NetworkError(f"{cause}: {_remedy(error, port)}") from None
-        made[-1].setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # accepted sockets inherit it
-        any_port = any_port if port else made[-1].getsockname()[1]
-    return made
+
+        sockets.append(sock)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # Accepted sockets inherit this.
+        if not port:
+            default_port = sock.getsockname()[1]
+    return sockets
 
 
 def _remedy(error: OSError, port: int) -> str:
@@ -187,12 +225,15 @@ def _remedy(error: OSError, port: int) -> str:
 
 
 async def copy_stream(
-    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, moved: Callable[[], None] = lambda: None
+    reader: asyncio.StreamReader, writer: asyncio.StreamWriter, on_data: Callable[[], None] = lambda: None
 ) -> None:
-    """Copies one direction. Closing the writer ends the other direction too; libp2p never closes only one."""
+    """Copy bytes until the reader ends, and then close the writer.
+
+    That also ends the opposite direction, which is safe because libp2p never closes only one.
+    """
     with suppress(*GONE):
         while data := await reader.read(_COPY_BYTES):
-            moved()
+            on_data()
             writer.write(data)
             await writer.drain()
     writer.close()
@@ -203,7 +244,7 @@ def _family(host: str) -> socket.AddressFamily:
 
 
 async def is_libp2p_node(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bool:
-    """Whether a libp2p node is at the other end. Closes the connection."""
+    """Return whether the other end answers libp2p's greeting, and close the connection."""
     try:
         writer.write(LIBP2P_GREETING)
         return await reader.readexactly(len(LIBP2P_GREETING)) == LIBP2P_GREETING

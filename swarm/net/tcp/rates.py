@@ -1,10 +1,14 @@
-"""Measures this machine's link in use: the highest rates of acknowledged and of received bytes in a window of time.
+"""Measures this machine's link from the traffic of rounds, so that peers with faster links can own more chunks.
 
-The kernel counts both per connection (`TCP_INFO`). Bytes that a peer writes into a buffer, or reads from one, say
-nothing about its link. Rounds of half a second or of a few megabytes are too short to measure. They need no rate,
-because latency decides how long they last. Rounds in which a fast peer's processor was the limit do not count either.
-Their rate follows from the chunks that the peer owned, and would let it own still more. Nor do the quiet windows of
-such a round: the peer was waiting for others, and all lanes would be limited to that rate in the next rounds.
+A round's rates are the highest that any sliding window of time shows for acknowledged and for received bytes. The
+kernel counts both for each connection (`TCP_INFO`), whereas the bytes that a peer writes into a buffer say nothing
+about its link. Two kinds of round are ignored:
+
+- Rounds of half a second or a few megabytes are too short to measure. They need no rate either, because latency decides
+  how long they last.
+- In rounds where a fast peer's processor was the limit, its rate follows from the chunks that it owned, and would let
+  it own still more. Even the quiet windows of such a round are ignored, because the peer was then waiting for others,
+  and all its lanes would be limited to that rate in later rounds.
 """
 
 import asyncio
@@ -18,31 +22,32 @@ from typing import NamedTuple
 _SAMPLE_S = 0.1
 _MIN_SAMPLES = 5
 _WINDOW_BYTES = 4_000_000
-"""The fewest bytes of a window in each direction, however long that takes. The kernel counts in batches, so the best
-window shows a little more than the link carried, on every link by the same part."""
+"""The fewest bytes that a window spans in each direction, however long that takes. The kernel counts in batches, so the
+best window slightly overstates the rate. A fixed size makes that error the same share on every link."""
 _KEPT_ROUNDS = 3
 _BUSY = 0.7
-"""If a peer used or awaited a processor for more than this part of a window, the link was not the limit."""
+"""If a peer used or awaited a processor for more than this share of a window, the link was not the limit."""
 _NOISE = 1.15
+"""A rate must exceed the known one by this factor to show that the known one is wrong."""
 _SLOW_BYTES_PER_S = 100_000_000 / 8
-"""Up to this rate a busy processor means a slow peer. Its rate counts, so that it owns less, whatever its link."""
+"""Up to this rate, a busy processor means a slow peer. Its rate then counts, so that it owns less whatever its link."""
 _TCP_INFO_BYTES = 208
 _ACKED_AND_RECEIVED = struct.Struct("=QQ")
 _ACKED_OFFSET = 120
-"""tcpi_bytes_acked, then tcpi_bytes_received, in Linux's struct tcp_info (since 4.1)."""
+"""The offset of tcpi_bytes_acked and tcpi_bytes_received in Linux's struct tcp_info (since 4.1)."""
 _SENT = struct.Struct("=Q")
 _SENT_OFFSET = 200
-"""tcpi_bytes_sent, retransmissions included (since 4.19)."""
+"""The offset of tcpi_bytes_sent, which includes retransmissions (since 4.19)."""
 _PATH = struct.Struct("=16xI48xI4xII16xI44xI")
-"""tcpi_snd_mss, tcpi_rtt, tcpi_snd_ssthresh, tcpi_snd_cwnd, tcpi_total_retrans and tcpi_min_rtt (since 4.6)."""
+"""The layout of the fields of `_PathInfo` in struct tcp_info (since 4.6)."""
 _DISTANT_US = 10_000
 _SMALL_WINDOW_MBIT_S = 10
 _QUEUED = 1.4
-"""A round trip of so many times the shortest one shows a queue: the link is full, whatever it loses."""
+"""A round trip of this many times the shortest one indicates a queue, so the link is full whatever it loses."""
 
 
 class Sample(NamedTuple):
-    """Seconds on two clocks, and bytes so far."""
+    """A reading of the clock, of the processor time used, and of the total bytes sent and received."""
 
     at_s: float
     busy_s: float
@@ -50,46 +55,69 @@ class Sample(NamedTuple):
     down: int
 
 
+class _PathInfo(NamedTuple):
+    """The kernel's view of a connection's network path."""
+
+    packet_bytes: int  # tcpi_snd_mss
+    round_trip_us: int  # tcpi_rtt
+    threshold_packets: int  # tcpi_snd_ssthresh
+    window_packets: int  # tcpi_snd_cwnd
+    retransmissions: int  # tcpi_total_retrans
+    min_round_trip_us: int  # tcpi_min_rtt
+
+    def is_slow_with(self, packets: int) -> bool:
+        """Return whether a congestion window of this many packets allows only a low rate. Bits per µs are Mbit/s."""
+        return 8 * self.packet_bytes * packets < _SMALL_WINDOW_MBIT_S * self.min_round_trip_us
+
+
 class LinkMeter:
-    """Rates of one peer over all its lanes."""
+    """Measures one peer's upload and download rates over all its lanes."""
 
     def __init__(self) -> None:
         self._sockets: dict[socket.socket, tuple[int, int]] = {}
+        """The watched connections, each with its acknowledged and received bytes at the last sample."""
         self._closed_bytes = 0
-        self._marked: dict[socket.socket, int] = {}
+        self._sent_before: dict[socket.socket, int] = {}
+        """The bytes that each connection had sent at the last call of `take_closed_bytes`."""
         self._peaks: deque[tuple[float, float]] = deque(maxlen=_KEPT_ROUNDS)
+        """The best upload and download rates of recent rounds, in bytes per second."""
 
     def watch(self, connection: socket.socket) -> None:
-        """Counts a connection's bytes from now on, until it is closed."""
-        self._sockets[connection] = _counters(connection) or (0, 0)
+        """Count a connection's bytes from now on, until it is closed."""
+        self._sockets[connection] = _read_counters(connection) or (0, 0)
 
     def leave(self, connection: socket.socket) -> None:
-        """Stops counting a connection that is about to be closed."""
+        """Stop counting a connection that is about to be closed."""
         if self._sockets.pop(connection, None) is not None:
-            self._closed_bytes += _sent(connection) - self._marked.pop(connection, 0)
+            self._closed_bytes += _read_sent_bytes(connection) - self._sent_before.pop(connection, 0)
 
     def take_closed_bytes(self) -> int:
-        """Bytes sent since the last call, retransmissions included, on connections that were closed since then."""
-        closed, self._closed_bytes = self._closed_bytes, 0
-        self._marked = {connection: _sent(connection) for connection in self._sockets}
-        return closed
+        """Return the bytes sent since the last call on connections that have closed since, with retransmissions."""
+        closed_bytes = self._closed_bytes
+        self._closed_bytes = 0
+        self._sent_before = {connection: _read_sent_bytes(connection) for connection in self._sockets}
+        return closed_bytes
 
     @property
     def rates_bps(self) -> tuple[int, int]:
-        """Up and down in bits per second: the best of the last rounds; 0 while nothing has been measured."""
-        up = max((peak[0] for peak in self._peaks), default=0.0)
-        down = max((peak[1] for peak in self._peaks), default=0.0)
-        return int(8 * up), int(8 * down)
+        """The best upload and download rates of recent rounds in bits per second, or 0 before any measurement."""
+        best_up = max((up for up, _ in self._peaks), default=0.0)
+        best_down = max((down for _, down in self._peaks), default=0.0)
+        return int(8 * best_up), int(8 * best_down)
 
     async def measure(self, now_s: Callable[[], float], busy_s: Callable[[], float]) -> None:
-        """Measures one round until cancelled, and then keeps the best rates as that round's.
+        """Measure one round until cancelled, and then keep its best rates.
 
-        `busy_s` gives the seconds for which this peer has used or awaited its processors so far.
+        Args:
+            now_s: The clock.
+            busy_s: Returns the seconds for which this peer has used or awaited its processors so far.
         """
         window = deque([Sample(now_s(), busy_s(), 0, 0)])
-        best_up = best_down = 0.0
-        windows = busy_windows = 0
-        self._take()
+        best_up = 0.0
+        best_down = 0.0
+        windows = 0
+        busy_windows = 0
+        self._take()  # Bytes from before the round do not count.
         try:
             while True:
                 await asyncio.sleep(_SAMPLE_S)
@@ -97,78 +125,100 @@ class LinkMeter:
                 window.append(Sample(now_s(), busy_s(), window[-1].up + up, window[-1].down + down))
                 while _is_long_enough(window, 1):
                     window.popleft()
-                if _is_long_enough(window, 0):
-                    begin, end = window[0], window[-1]
-                    lasted_s = end.at_s - begin.at_s
-                    up_rate, down_rate = (end.up - begin.up) / lasted_s, (end.down - begin.down) / lasted_s
-                    is_busy = end.busy_s - begin.busy_s > _BUSY * lasted_s
-                    best_up, best_down = max(best_up, up_rate), max(best_down, down_rate)
-                    windows, busy_windows = windows + 1, busy_windows + is_busy
+                if not _is_long_enough(window, 0):
+                    continue
+
+                first = window[0]
+                last = window[-1]
+                duration_s = last.at_s - first.at_s
+                best_up = max(best_up, (last.up - first.up) / duration_s)
+                best_down = max(best_down, (last.down - first.down) / duration_s)
+                windows += 1
+                if last.busy_s - first.busy_s > _BUSY * duration_s:
+                    busy_windows += 1
         finally:
-            if 2 * busy_windows >= windows and round(max(best_up, best_down)) > _SLOW_BYTES_PER_S:
-                if 8 * min(best_up, best_down) > _NOISE * min(self.rates_bps):
-                    self._peaks.clear()  # the link has carried more than they say
-            elif windows:
-                self._peaks.append((best_up, best_down))
+            if windows:
+                self._end_round(best_up, best_down, was_busy=2 * busy_windows >= windows)
+
+    def _end_round(self, best_up: float, best_down: float, *, was_busy: bool) -> None:
+        """Keep a round's best rates, unless a fast peer's processor was the limit."""
+        is_fast = round(max(best_up, best_down)) > _SLOW_BYTES_PER_S
+        if not (was_busy and is_fast):
+            self._peaks.append((best_up, best_down))
+        elif 8 * min(best_up, best_down) > _NOISE * min(self.rates_bps):
+            self._peaks.clear()  # The link has just carried more than the known rates, so they are outdated.
 
     def _take(self) -> tuple[int, int]:
-        """Bytes acknowledged and received on all watched connections since the last call."""
-        up = down = 0
+        """Return the bytes acknowledged and received on all watched connections since the last call."""
+        up = 0
+        down = 0
         for connection, (acked_before, received_before) in list(self._sockets.items()):
-            counters = _counters(connection)
+            counters = _read_counters(connection)
             if counters is None:
                 del self._sockets[connection]
                 continue
             self._sockets[connection] = counters
-            up += counters[0] - acked_before
-            down += counters[1] - received_before
+            acked, received = counters
+            up += acked - acked_before
+            down += received - received_before
         return up, down
 
 
 def is_distant(connection: socket.socket) -> bool:
-    """Whether the round trip is long enough for a lost packet to cost much."""
-    return len(info := _tcp_info(connection)) >= _PATH.size and _PATH.unpack_from(info)[-1] >= _DISTANT_US
+    """Return whether the round trip is long enough for a lost packet to be costly."""
+    path = _read_path(connection)
+    return path is not None and path.min_round_trip_us >= _DISTANT_US
 
 
 def is_window_small(connection: socket.socket) -> bool:
-    """Whether the other end is distant, and the congestion window allows only a low rate."""
-    if len(info := _tcp_info(connection)) < _PATH.size:
+    """Return whether the other end is distant and the congestion window allows only a low rate."""
+    path = _read_path(connection)
+    if path is None:
         return False
-    packet_bytes, _, _, window, _, least_us = _PATH.unpack_from(info)
-    return least_us >= _DISTANT_US and 8 * packet_bytes * window < _SMALL_WINDOW_MBIT_S * least_us
+    return path.min_round_trip_us >= _DISTANT_US and path.is_slow_with(path.window_packets)
 
 
 def is_loss_limited(connection: socket.socket) -> bool:
-    """Whether lost packets keep the congestion window small although the link has room."""
-    if len(info := _tcp_info(connection)) < _PATH.size:
+    """Return whether lost packets keep the congestion window small although the link has spare capacity."""
+    path = _read_path(connection)
+    if path is None:
         return False
-    packet_bytes, round_trip_us, threshold, window, resent, least_us = _PATH.unpack_from(info)
-    is_small = 8 * packet_bytes * max(window, threshold) < _SMALL_WINDOW_MBIT_S * least_us
-    return is_small and resent > 0 and round_trip_us < _QUEUED * least_us
+    is_slow = path.is_slow_with(max(path.window_packets, path.threshold_packets))
+    has_no_queue = path.round_trip_us < _QUEUED * path.min_round_trip_us
+    return is_slow and path.retransmissions > 0 and has_no_queue
 
 
-def _is_long_enough(window: "deque[Sample]", begin: int) -> bool:
-    """Whether a window that begins with this sample would be long enough."""
-    if len(window) - begin <= _MIN_SAMPLES:
+def _is_long_enough(window: "deque[Sample]", start: int) -> bool:
+    """Return whether the window would span enough samples and bytes if it began at index `start`."""
+    if len(window) - start <= _MIN_SAMPLES:
         return False
-    return min(window[-1].up - window[begin].up, window[-1].down - window[begin].down) >= _WINDOW_BYTES
+    return min(window[-1].up - window[start].up, window[-1].down - window[start].down) >= _WINDOW_BYTES
 
 
-def _counters(connection: socket.socket) -> tuple[int, int] | None:
-    """Bytes acknowledged and received so far; None for a closed connection, or without Linux."""
+def _read_path(connection: socket.socket) -> _PathInfo | None:
+    info = _tcp_info(connection)
+    if len(info) < _PATH.size:
+        return None
+    return _PathInfo(*_PATH.unpack_from(info))
+
+
+def _read_counters(connection: socket.socket) -> tuple[int, int] | None:
+    """Return the bytes acknowledged and received so far, or None if the connection is closed or this is not Linux."""
     info = _tcp_info(connection)
     if len(info) < _ACKED_OFFSET + _ACKED_AND_RECEIVED.size:
         return None
     return _ACKED_AND_RECEIVED.unpack_from(info, _ACKED_OFFSET)
 
 
-def _sent(connection: socket.socket) -> int:
+def _read_sent_bytes(connection: socket.socket) -> int:
     info = _tcp_info(connection)
-    return _SENT.unpack_from(info, _SENT_OFFSET)[0] if len(info) >= _SENT_OFFSET + _SENT.size else 0
+    if len(info) < _SENT_OFFSET + _SENT.size:
+        return 0
+    return _SENT.unpack_from(info, _SENT_OFFSET)[0]
 
 
 def _tcp_info(connection: socket.socket) -> bytes:
-    """Linux's struct tcp_info; empty for a closed connection and elsewhere."""
+    """Return Linux's struct tcp_info, or no bytes if the connection is closed or this is not Linux."""
     with suppress(OSError, ValueError, AttributeError):
         if connection.fileno() >= 0:
             return connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_BYTES)

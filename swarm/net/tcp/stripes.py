@@ -1,12 +1,15 @@
-"""Stripes: further TCP connections that carry a lane's frames over a lossy link, if the sender may not use BBR.
+"""Spreads a lane's frames over additional TCP connections, called stripes, when a link is lossy and BBR is not allowed.
 
-CUBIC takes every lost packet for congestion, so at 150 ms and 1 % loss a connection carries about 1 Mbit/s. A striped
-frame is sealed as a whole, and cut into pieces. For each piece, one byte on the main connection names the stripe that
-carries it, or says that it follows right there. The receiver reads the pieces in that order, so those that come early
-wait in the kernel. Only the dialler opens stripes: the listener asks for them with another byte.
+CUBIC takes every lost packet for congestion, so at 150 ms and 1 % loss one connection carries only about 1 Mbit/s.
 
-Opening, dialler first:  the listener's nonce (16) | number (1) | HMAC of the number (15)   ->
-                                                                                            <- number (1)
+A striped frame is encrypted as a whole and then cut into pieces. For each piece, one byte on the main connection gives
+the number of the stripe that carries it, or says that the piece follows on the main connection. The receiver reads the
+pieces in that order, so those that arrive early wait in the kernel. Only the dialler can open stripes, so the listener
+requests more of them with a special byte. A stripe's handshake is:
+
+    dialler                                                                   listener
+    the listener's nonce (16 bytes) | number (1) | HMAC of the number (15)  ->
+                                                                            <-  number (1)
 """
 
 import asyncio
@@ -23,12 +26,15 @@ from swarm.net.tcp.pipe import Pipe, take_over
 from swarm.net.tcp.rates import LinkMeter, is_loss_limited, is_window_small
 
 MAX_STRIPES = 24
-"""Of one lane. So many fill 20 Mbit/s at 150 ms and 1 % loss."""
+"""The most stripes of one lane. This many fill 20 Mbit/s at 150 ms and 1 % loss."""
 OPEN_LIMIT_S = 10.0
 _FIRST_STRIPES = 6
 _DOUBLE_EVERY_S = 1.0
 _PIECE_BYTES = 8 * 1024
-_MAIN, _MORE = 0, 255
+_MAIN = 0
+"""The number that stands for the main connection. Stripes are numbered from 1."""
+_MORE = 255
+"""The byte that asks the dialler for more stripes."""
 _POLL_EVERY_S = 0.01
 
 
@@ -39,31 +45,46 @@ class _Stripe(NamedTuple):
 
 
 class Stripes:
-    """The stripes of one connection; at first there are none."""
+    """The stripes of one connection. There are none at first, and their number doubles while loss is the limit."""
 
     def __init__(
         self, tcp: socket.socket, key: bytes, meter: LinkMeter, dial: "Callable[[Stripes, int], bool] | None" = None
     ) -> None:
-        """`tcp` is the main connection. `dial` begins to open a stripe, unless the peer has too many."""
-        self._tcp, self._key, self._meter, self._dial = tcp, key, meter, dial
+        """Prepare stripes for a connection.
+
+        Args:
+            tcp: The main connection.
+            key: The key that authenticates new stripes.
+            dial: Begins to open the stripe with a given number, or returns False if the peer has too many. It is None
+                at the listener.
+        """
+        self._tcp = tcp
+        self._key = key
+        self._meter = meter
+        self._dial = dial
         self.open: dict[int, _Stripe] = {}
         self.wanted = 0
+        """The highest number of a stripe that this end has dialled."""
         self.limit_bytes_per_s: int | None = None
         self._added = Signal()
         self._ready: list[int] = []
-        self._doubles_s = self._sends_s = 0.0
+        """The connections that were writable at the last poll, and have not been given a piece since."""
+        self._next_doubling_s = 0.0
+        self._next_send_s = 0.0
         self._is_closed = False
 
     def proof(self, number: int) -> bytes:
-        """The second half of a stripe's opening."""
+        """Return the second half of a stripe's handshake: its number, and the HMAC of that number."""
         return bytes([number]) + hmac.digest(self._key, bytes([number]), "sha256")[:15]
 
     def add(self, number: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> Pipe:
-        """Takes a connection over. Raises ProtocolError."""
+        """Take over a connection as a stripe. Raises ProtocolError if its number is invalid or in use."""
         if self._is_closed or number in self.open or not 0 < number <= MAX_STRIPES:
             raise ProtocolError("a stripe that its lane has no place for")
-        stripe = self.open[number] = _Stripe(take_over(reader, writer), writer.get_extra_info("socket"), writer)
-        stripe.pipe.allow_unsent(_PIECE_BYTES)  # a backlog on an unlucky stripe would hold up the whole frame
+
+        stripe = _Stripe(take_over(reader, writer), writer.get_extra_info("socket"), writer)
+        self.open[number] = stripe
+        stripe.pipe.allow_unsent(_PIECE_BYTES)  # A backlog on one unlucky stripe would hold up the whole frame.
         self._meter.watch(stripe.tcp)
         self._added.fire()
         return stripe.pipe
@@ -73,32 +94,37 @@ class Stripes:
         return self._is_closed or any(stripe.pipe.has_failed for stripe in self.open.values())
 
     def should_stripe(self, size_bytes: int) -> bool:
-        """Whether a frame should go in pieces. Stripes that open meanwhile can then take the rest of it."""
-        has_asked = self._doubles_s > 0
-        return size_bytes > _PIECE_BYTES and (has_asked or is_window_small(self._tcp))
+        """Return whether to send a frame in pieces, so that stripes which open meanwhile can carry the rest of it."""
+        has_asked_for_stripes = self._next_doubling_s > 0
+        return size_bytes > _PIECE_BYTES and (has_asked_for_stripes or is_window_small(self._tcp))
 
     async def write(self, main: Pipe, data: memoryview) -> None:
-        """Gives each piece to a stripe that has sent its last one. Raises OSError."""
+        """Send `data` in pieces, each on a stripe that has finished sending its previous one. Raises OSError."""
         for start in range(0, len(data), _PIECE_BYTES):
             piece = data[start : start + _PIECE_BYTES]
-            if self.open and self.limit_bytes_per_s:  # the kernel can limit only single connections
-                self._sends_s = max(self._sends_s, monotonic_s() - _POLL_EVERY_S) + len(piece) / self.limit_bytes_per_s
-                await asyncio.sleep(self._sends_s - monotonic_s())
+            # The kernel can pace only single connections, so the stripes' common limit is applied here.
+            if self.open and self.limit_bytes_per_s:
+                earliest_s = max(self._next_send_s, monotonic_s() - _POLL_EVERY_S)
+                self._next_send_s = earliest_s + len(piece) / self.limit_bytes_per_s
+                await asyncio.sleep(self._next_send_s - monotonic_s())
+
             number = await self._next_ready(main)
             await main.write(bytes([number]))
-            await (main if number == _MAIN else self.open[number].pipe).write(piece)
+            await self._pipe_of(number, main).write(piece)
 
     async def read_into(self, main: Pipe, target: memoryview) -> None:
-        """Fills `target` with pieces. Raises OSError."""
+        """Fill `target` with pieces, in the order that the main connection announces. Raises OSError."""
         for start in range(0, len(target), _PIECE_BYTES):
             (number,) = await main.read(1)
             if number == _MORE:
                 self._double()
                 (number,) = await main.read(1)
-            while number != _MAIN and number not in self.open:  # the listener's answer may still be on its way
+
+            # The listener may use a stripe before its confirmation has reached the dialler.
+            while number != _MAIN and number not in self.open:
                 if self._is_closed or number > self.wanted or not await self._added.wait_within(OPEN_LIMIT_S):
                     raise ConnectionResetError("a piece on a stripe that is not open")
-            await (main if number == _MAIN else self.open[number].pipe).read_into(target[start : start + _PIECE_BYTES])
+            await self._pipe_of(number, main).read_into(target[start : start + _PIECE_BYTES])
 
     def close(self) -> None:
         self._is_closed = True
@@ -107,34 +133,54 @@ class Stripes:
             self._meter.leave(stripe.tcp)
             stripe.writer.close()
 
+    def _pipe_of(self, number: int, main: Pipe) -> Pipe:
+        return main if number == _MAIN else self.open[number].pipe
+
     async def _next_ready(self, main: Pipe) -> int:
-        """Waits for a connection with room. Asks for more of them, once at most, if it is loss that holds them up."""
+        """Wait for a writable connection and return its number. If loss is the obstacle, ask once for more stripes."""
         may_ask = len(self.open) < MAX_STRIPES
         while not self._ready:
             if main.has_failed or self.have_failed:
                 raise ConnectionResetError("the connection is closed")
-            sockets = {number: stripe.tcp for number, stripe in self.open.items()} or {_MAIN: self._tcp}
+            sockets = {number: stripe.tcp for number, stripe in self.open.items()}
+            if not sockets:
+                sockets = {_MAIN: self._tcp}
             self._ready = _writable(sockets)
             if self._ready:
                 break
-            is_due = may_ask and monotonic_s() >= self._doubles_s
-            if is_due and 2 * sum(map(is_loss_limited, sockets.values())) >= len(sockets):
-                may_ask, self._doubles_s = False, monotonic_s() + _DOUBLE_EVERY_S
+
+            if may_ask and monotonic_s() >= self._next_doubling_s and _are_half_loss_limited(sockets):
+                may_ask = False
+                self._next_doubling_s = monotonic_s() + _DOUBLE_EVERY_S
+                # Only the dialler acts on either of these, whichever end that is.
                 main.write_soon(bytes([_MORE]))
                 self._double()
             await asyncio.sleep(_POLL_EVERY_S)
         return self._ready.pop()
 
     def _double(self) -> None:
-        if self._dial is not None:
-            for number in range(self.wanted + 1, min(MAX_STRIPES, 2 * self.wanted or _FIRST_STRIPES) + 1):
-                if self._dial(self, number):
-                    self.wanted = number
+        """Begin to open the first stripes or as many again, if this end is the dialler."""
+        if self._dial is None:
+            return
+        goal = 2 * self.wanted if self.wanted else _FIRST_STRIPES
+        for number in range(self.wanted + 1, min(MAX_STRIPES, goal) + 1):
+            if self._dial(self, number):
+                self.wanted = number
+
+
+def _are_half_loss_limited(sockets: dict[int, socket.socket]) -> bool:
+    limited = [tcp for tcp in sockets.values() if is_loss_limited(tcp)]
+    return 2 * len(limited) >= len(sockets)
 
 
 def _writable(sockets: dict[int, socket.socket]) -> list[int]:
-    """asyncio tells only when its own buffer is full, and by then the kernel holds seconds of a slow connection."""
-    numbers, poll = {tcp.fileno(): number for number, tcp in sockets.items()}, select.poll()
-    for descriptor in numbers:
-        poll.register(descriptor, select.POLLOUT)
-    return [numbers[descriptor] for descriptor, _ in poll.poll(0)]
+    """Return the numbers of the sockets that can take more bytes now.
+
+    This asks the kernel, because asyncio reports only when its own buffer is full. By then, the kernel has queued
+    seconds' worth of data for a slow connection.
+    """
+    number_by_descriptor = {tcp.fileno(): number for number, tcp in sockets.items()}
+    poller = select.poll()
+    for descriptor in number_by_descriptor:
+        poller.register(descriptor, select.POLLOUT)
+    return [number_by_descriptor[descriptor] for descriptor, _ in poller.poll(0)]

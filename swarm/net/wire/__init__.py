@@ -1,8 +1,10 @@
-"""All frames that peers exchange: typed msgpack, each with a maximum size. Numbers are checked where they are used.
+"""Defines all frames that peers exchange, as typed msgpack structures.
 
-A stream begins with `Hello`, then one request. The docstring of each request lists its answers. Statements that others
-must be able to check later travel inside `Sealed`. It holds the exact bytes that were signed, so verifying needs no
-re-encoding.
+A stream begins with `Hello`, followed by one request, whose docstring lists the possible answers. Every frame is
+received with a size limit, and the numbers in it are checked where they are used. Statements that third parties must
+be able to verify travel inside `Sealed`, which holds the exact bytes that were signed, so nothing is ever re-encoded.
+
+The names of classes and fields are part of the wire format, so they never change.
 """
 
 from swarm.net.wire.answers import *

@@ -1,4 +1,4 @@
-"""Frames that answer a request, and frames that follow on the same stream."""
+"""Defines the frames that answer a request (`requests.py`), and those that follow on the same stream."""
 
 from swarm.identity.peer_id import PeerId
 from swarm.net.wire.frame import Frame, Sealed
@@ -7,7 +7,7 @@ from swarm.sovereignty.signed import Signed
 
 
 class Refusal(Frame, frozen=True):
-    """The other end refuses; `code` is stable, `reason` is for people."""
+    """A refusal of a request. `code` is stable and meant for programs, while `reason` is meant for people."""
 
     code: str
     reason: str
@@ -18,57 +18,68 @@ class Missing(Frame, frozen=True):
 
 
 class ProveHead(Frame, frozen=True):
-    """The receipts are kept. The newest known head of that ledger is over `size` entries; 0 if none is known."""
+    """A notary's answer to `ShowHead`: it has stored the receipts, and wants proof that the ledger has only grown."""
 
     size: int
+    """The number of entries under the newest head of that ledger that the notary knows, or 0 if it knows none."""
     receipts: tuple[Signed, ...]
-    """Receipts for the other end, which keeps them before it answers."""
+    """Receipts for the other end, which stores them before it answers."""
 
 
 class HeadProof(Frame, frozen=True):
-    """RFC 9162 consistency proof between the shown head and the known one; empty if no head is known."""
+    """The RFC 9162 consistency proof between a ledger's known head and its new one. It is empty if none is known."""
 
     hashes: tuple[bytes, ...]
 
 
 class NameTaken(Frame, frozen=True):
+    """The answer to `TellName`, which confirms that the node has received the name."""
+
     is_saved: bool
-    """Whether the name is on the keeper's disk."""
+    """Whether the name is on the node's disk."""
     has_counted: bool
-    """Whether the keeper has seen its author counted. Only such names are saved."""
+    """Whether the node has seen a round count the author's update. Only such authors' names are saved."""
 
 
 class NamesAre(Frame, frozen=True):
+    """The answer to `GetNames`: the signed `Name` statements, and a digest to send with the next request."""
+
     names: tuple[Sealed, ...]
     digest: bytes
 
 
 class CharterIs(Frame, frozen=True):
+    """The answer to `GetCharter`: the signed charter's file."""
+
     charter: bytes
 
 
 class TimeIs(Frame, frozen=True):
+    """The answer to `GetTime`."""
+
     at: float
     """Unix seconds on the answering peer's clock."""
 
 
 class Status(Frame, frozen=True, forbid_unknown_fields=False):
-    """`head` is the last committed round, `head_digest` its record's digest (empty for round 0)."""
+    """The answer to `GetStatus`: how far a peer claims to be in the run."""
 
     head: int
+    """The last committed round."""
     head_digest: bytes
+    """The digest of that round's record, which is empty for round 0."""
     attempt: int
     phase: str
     term: int = 0
-    """Number of the founders' restart in force."""
+    """The number of the founders' restart that is in force."""
     due_in_s: float | None = None
     """Seconds until the updates of the open round are due, if the charter counts seconds and the peer knows."""
 
 
 class Waiting(Frame, frozen=True):
-    """The leader is alive and still collecting, reducing or counting.
+    """A keep-alive from a leader that is still collecting joins, reducing or counting votes.
 
-    From a donor, with zeros: the next piece of the state waits for its turn on the uplink.
+    The source of a download sends it too, with zeros, while the next piece waits for its turn on the uplink.
     """
 
     joined: int
@@ -76,43 +87,56 @@ class Waiting(Frame, frozen=True):
 
 
 class RosterClosed(Frame, frozen=True):
+    """Delivers the leader's signed `Roster`, after which the all-reduce begins."""
+
     roster: Sealed
 
 
 class Propose(Frame, frozen=True):
+    """Delivers the leader's signed `Proposal`, with the encoded value that followers should vote on."""
+
     proposal: Sealed
     value: bytes
 
 
 class NeedRecords(Frame, frozen=True):
-    """The witness needs the records from round `first` on (`PushRecord`) before it can answer."""
+    """A witness's answer that it first needs the records from round `first` on, which are sent with `PushRecord`."""
 
     first: int
 
 
 class CastVote(Frame, frozen=True):
+    """Delivers a signed `Vote` to the leader."""
+
     vote: Sealed
 
 
 class AskQuality(Frame, frozen=True):
-    """Leader to guests: score the state that follows from the results with these digests.
+    """A leader's request that its followers score the state that follows from the means with these digests.
 
-    Guests send `CastQuality` or `NoQuality` to the leader and to every elector."""
+    Each follower sends `CastQuality` or `NoQuality` to the leader and to every voting peer.
+    """
 
     chunk_digests: tuple[bytes, ...]
     candidate: bytes
-    """Digest of that state."""
+    """The digest of that state."""
 
 
 class PromiseIs(Frame, frozen=True):
+    """A witness's answer to `Prepare`: its signed `Promise`."""
+
     promise: Sealed
 
 
 class Committed(Frame, frozen=True):
+    """Delivers the round's commit record from the leader to a follower."""
+
     record: bytes
 
 
 class PassedIs(Frame, frozen=True):
+    """The answer to `GetPassed`: the encoded frame."""
+
     data: bytes
 
 
@@ -127,60 +151,65 @@ class Part(Frame, frozen=True):
 
 
 class Sum(Frame, frozen=True):
-    """The encoded mean of one chunk over a group's `contributors` (a bitmap over the roster), from that group's owner.
+    """One group's encoded mean of a chunk, which the group's owner sends on to the next level of the all-reduce.
 
-    The mean counts with the sum of the contributors' weights.
+    There it counts with the total weight of its `contributors`, a bitmap over the roster.
     """
 
     chunk: int
     contributors: bytes
     data: memoryview
     length: float = 0.0
-    """Mean length of the updates, if the charter has guards."""
+    """The mean norm of the group's updates, if the charter has guards."""
     made: Sealed | None = None
-    """Its owner's `MeanMade`, unless sums are masked."""
+    """The owner's signed `MeanMade`, unless sums are masked."""
     products: bytes = b""
-    """As in `ChunkResult`."""
+    """The same as `ChunkResult.products`."""
 
 
 class ChunkResult(Frame, frozen=True):
-    """The encoded mean of a chunk; bit i of `contributors` is set if roster member i is in it."""
+    """The final, encoded mean of a chunk. Bit i of `contributors` is set if it includes participant i's update."""
 
     chunk: int
     contributors: bytes
     data: memoryview
     made: Sealed | None = None
-    """Its owner's `MeanMade`, unless sums are masked. Left out for a result that was asked for by its digest."""
+    """The owner's signed `MeanMade`. It is left out if sums are masked, or if the result was requested by digest."""
     products: bytes = b""
-    """Under `aggregation.checked`, two little-endian float32 for each contributor: the guards' factor for its update,
-    and the update's inner product with this mean, divided by the mean's square. For a peer that came within a group's
-    sum, both are that sum's, and the factor has a minus sign."""
+    """The figures with which receivers check the mean's direction, under `aggregation.checked`.
+
+    There are two little-endian float32 for each contributor: the factor by which the guards scaled its update, and the
+    update's inner product with this mean, divided by the mean's squared norm. If the update arrived within a group's
+    sum, both figures describe that sum, and the factor is negated.
+    """
 
 
 class KeptIs(Frame, frozen=True):
-    """`PartsKept` from a lane's owner, for the peer that sent the parts."""
+    """Delivers an owner's signed receipt (`PartsKept`) to the peer that sent it the masked parts."""
 
     receipt: Sealed
 
 
 class AllKeptIs(Frame, frozen=True):
-    """A peer's `AllKept`, from its author or passed on."""
+    """Delivers a peer's signed `AllKept`, either from its author or passed on by another peer."""
 
     statement: Sealed
 
 
 class SelfMaskIs(Frame, frozen=True):
-    """A peer's `SelfMask`, from its author or passed on to peers that sum the same parts."""
+    """Delivers a peer's signed `SelfMask`, either from its author or passed on to peers that sum the same parts."""
 
     statement: Sealed
 
 
 class RecordIs(Frame, frozen=True):
+    """One commit record, in answer to `GetRecords` or from a witness that is already past the round."""
+
     record: bytes
 
 
 class Observed(Frame, frozen=True, forbid_unknown_fields=False):
-    """The author's own `Summary`, and the round of its newest record; a bootstrap node has no summary."""
+    """The answer to `Observe`: the peer's signed `Summary` (a bootstrap node has none) and its newest round."""
 
     summary: Sealed | None
     head: int
@@ -195,7 +224,7 @@ class ObservedRecord(Frame, frozen=True):
 
 
 class RelayFrom(Frame, frozen=True):
-    """From a relay, on a parked stream: `peer` is at the other end from now on. The peer has yet to prove that."""
+    """A relay's notice on a parked stream that `peer` is now at the other end. It has yet to prove its identity."""
 
     peer: PeerId
 
@@ -207,19 +236,20 @@ class RelayData(Frame, frozen=True):
 
 
 class RelayKey(Frame, frozen=True):
-    """A statement: `author` opens (or answers) a relayed stream with `peer`, under this fresh X25519 key."""
+    """The signed handshake of a relayed stream: the author opens or answers a stream with `peer`, under a fresh key."""
 
     run_id: str
     peer: PeerId
     key: bytes
+    """The author's X25519 public key for this stream."""
     answers: bytes
-    """The opening peer's key; empty in the opening peer's own statement."""
+    """The opening peer's key, which is empty in the opening peer's own statement."""
     punches: bool
-    """Whether the stream only arranges a direct connection (punch.py)."""
+    """Whether the stream serves only to arrange a direct connection (`swarm.net.nat.punch`)."""
 
 
 class RestartsAre(Frame, frozen=True):
-    """Founders' restarts, by term; each verifies from the charter alone."""
+    """The founders' restarts, ordered by term. Each one can be verified from the charter alone."""
 
     documents: tuple[bytes, ...]
 
@@ -234,7 +264,7 @@ class Restorable(Frame, frozen=True):
 
 
 class DocumentsAre(Frame, frozen=True):
-    """The known amendments and revocations, in no order. Each verifies from the charter and earlier documents."""
+    """The known amendments and revocations, unordered. Each can be verified from the charter and earlier documents."""
 
     documents: tuple[bytes, ...]
 
@@ -246,35 +276,39 @@ class StateIs(Frame, frozen=True):
 
 
 class StateChunk(Frame, frozen=True):
+    """One piece of a state, to be checked against the Merkle leaf with the same index."""
+
     index: int
     data: bytes
 
 
 class CorpusIs(Frame, frozen=True):
-    """The contents of a corpus, to be checked against the charter (`swarm.corpora.contents`)."""
+    """A corpus's encoded list of files, to be checked against the digest in the charter (`swarm.corpora.contents`)."""
 
     contents: bytes
 
 
 class FilesWanted(Frame, frozen=True):
-    """The files of a corpus that its new host lacks, by their places in the contents."""
+    """The files that the receiver of an uploaded corpus still lacks, by their indices in its list of files."""
 
     files: tuple[int, ...]
 
 
 class CorpusFileIs(Frame, frozen=True):
-    """The digests of a file's pieces, one after another, to be checked against the corpus's contents."""
+    """The concatenated digests of a file's pieces, to be checked against the corpus's list of files."""
 
     digests: bytes
 
 
 class CorpusPiece(Frame, frozen=True):
+    """One piece of a corpus's file, or one sequence of a spot check."""
+
     index: int
     data: bytes
 
 
 class Load(Frame, frozen=True):
-    """Bytes without meaning, to measure a link. The other end sends `wanted` bytes back."""
+    """Filler bytes for measuring a link. The other end sends `wanted` bytes back."""
 
     data: memoryview
     wanted: int
@@ -287,10 +321,13 @@ class PassportIs(Frame, frozen=True):
 
 
 class PassportTaken(Frame, frozen=True):
+    """The answer to a `GivePassport` with a valid passport."""
+
     waits: bool
-    """Whether the passport's peer has asked here lately. Passports for other peers are not kept."""
+    """Whether the passport's peer has asked here recently. If not, the passport was not kept."""
 
 
 LeaderFrame = (
     Waiting | RosterClosed | AskQuality | Propose | Committed | FetchFrom | RestartsAre | DocumentsAre | Refusal
 )
+"""Every frame that a leader may send to a follower that has joined it."""

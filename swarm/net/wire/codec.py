@@ -1,4 +1,4 @@
-"""Frames as bytes and back, and the signatures of statements."""
+"""Encodes and decodes frames, and signs and verifies statements."""
 
 from types import UnionType
 from typing import Any, TypeVar, overload
@@ -15,9 +15,12 @@ from swarm.versioning import serialization
 F = TypeVar("F")
 S = TypeVar("S", bound=Frame)
 
+_DECODERS: dict[object, msgspec.msgpack.Decoder[Any]] = {}
+"""One cached decoder for each expected type."""
+
 
 def encode(frame: Frame, reader: str = serialization.CURRENT_RELEASE) -> bytes:
-    """A frame as msgpack bytes, without the fields that release `reader` does not know."""
+    """Encode a frame as msgpack, leaving out the fields that the release `reader` does not know."""
     return serialization.to_msgpack(frame, reader)
 
 
@@ -26,50 +29,51 @@ def decode(data: Buffer, expected: type[F]) -> F: ...
 @overload
 def decode(data: Buffer, expected: UnionType) -> Any: ...
 def decode(data: Buffer, expected: Any) -> Any:
-    """Bytes from a stranger as one of the expected frames (a class or a union of classes).
+    """Decode untrusted bytes as the `expected` type, which is a class or a union of classes.
 
     Raises:
-        ProtocolError: truncated, mistyped, or a frame that is not expected here.
+        ProtocolError: The bytes are truncated or malformed, or are a frame that is not expected here.
     """
     decoder = _DECODERS.get(expected)
     if decoder is None:
-        decoder = _DECODERS[expected] = msgspec.msgpack.Decoder(expected)
+        decoder = msgspec.msgpack.Decoder(expected)
+        _DECODERS[expected] = decoder
+
     try:
         return decoder.decode(data)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:  # strangers also choose text and nesting
+    # The sender also controls the frame's strings and its depth of nesting.
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise ProtocolError(f"bad frame: {error}") from None
 
 
 def with_fields(data: bytes, **fields: object) -> bytes:
-    """An encoded frame with other values in some of its fields; all others keep the very bytes they came in.
+    """Return an encoded frame with some fields replaced. All other fields keep exactly the bytes that they had.
 
     Raises:
-        ProtocolError: the bytes are no frame.
+        ProtocolError: The bytes are not a frame.
     """
-    held: dict[str, Any] = decode(data, dict[str, msgspec.Raw])
-    return serialization.to_msgpack(held | fields)
+    raw_fields: dict[str, Any] = decode(data, dict[str, msgspec.Raw])
+    return serialization.to_msgpack(raw_fields | fields)
 
 
 def encode_sealed(sealed: Sealed) -> bytes:
-    """A sealed statement as bytes that stand alone, as in the DHT; `decode(data, Sealed)` reads them."""
+    """Encode a signed statement for use outside a frame, such as in the DHT. `decode(data, Sealed)` reads it back."""
     return serialization.to_msgpack(sealed)
 
 
 def seal(identity: Identity, statement: Frame) -> Sealed:
-    """Signs a statement; the class name is the signature's domain."""
+    """Sign a statement. The signature covers its class name, so it cannot pass for another kind of statement."""
     payload = encode(statement)
-    return Sealed(identity.peer_id, payload, identity.sign(type(statement).__name__, payload))
+    signature = identity.sign(type(statement).__name__, payload)
+    return Sealed(identity.peer_id, payload, signature)
 
 
 def unseal(sealed: Sealed, expected: type[S]) -> S:
-    """The statement inside, after checking its author's signature.
+    """Verify the author's signature, and return the statement inside.
 
     Raises:
-        ProtocolError: the signature is wrong, or it is another kind of statement.
+        ProtocolError: The signature is wrong, or the statement is of another kind.
     """
     if not verify(sealed.author, sealed.signature, expected.__name__, sealed.payload):
         raise ProtocolError(f"{expected.__name__} with a signature that is not its author's")
     return decode(sealed.payload, expected)
-
-
-_DECODERS: dict[object, msgspec.msgpack.Decoder[Any]] = {}

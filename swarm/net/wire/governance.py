@@ -1,4 +1,8 @@
-"""The frames and signed statements of invitations and open proposals (`swarm.governance`)."""
+"""Defines the frames and signed statements with which members invite new members and collect signatures.
+
+A proposal is a set of documents, such as an amendment, that still needs signatures. An invitation lets its holder join
+as a new member. `swarm.governance` implements both.
+"""
 
 from typing import Literal
 
@@ -9,21 +13,21 @@ SigningStatus = Literal["invited", "here", "signed", "declined"]
 
 
 class Proposed(Frame, frozen=True):
-    """Sealed by a member's key: the bytes of a proposal's file, with the signatures so far."""
+    """A member's signed statement that opens a proposal. `documents` is its file, with the signatures so far."""
 
     documents: bytes
     expires: int
 
 
 class Endorsed(Frame, frozen=True):
-    """Sealed by a member's key: its signature under each document of a proposal."""
+    """A member's signed statement that supports a proposal, with its signature for each of the documents."""
 
     proposal: str
     signatures: tuple[str, ...]
 
 
 class Invited(Frame, frozen=True):
-    """Sealed by a member's key: whoever holds the key `ticket` may ask to become this member."""
+    """A member's signed statement that whoever holds the private key of `ticket` may ask to become this new member."""
 
     run_id: str
     name: str
@@ -31,44 +35,54 @@ class Invited(Frame, frozen=True):
     ticket: PeerId
     expires: int
     replaces: str = ""
-    """The key with which a member of this name has left."""
+    """The former key of a member with this name who has left, if there is one."""
 
 
 class Reply(Frame, frozen=True):
-    """Sealed by an invited member's new key. `proof` is the ticket's signature over that key."""
+    """An invited member's reply to the invitation, signed with its new member key."""
 
     ticket: PeerId
     proof: bytes
+    """The ticket's signature over the new key, which proves that the sender holds the invitation."""
     peer: PeerId
     declines: bool
 
 
 class AnswerInvitation(Frame, frozen=True):
-    """From an invited member, again and again. Answered by `Signing` or `Refusal`. A stranger may ask."""
+    """The request that an invited member repeats until the charter is signed. It needs no passport.
+
+    The answer is `Signing` or `Refusal`.
+    """
 
     reply: Sealed
     known: str
-    """The run id of the draft that `signature` is under; both are empty before."""
+    """The run id of the draft that `signature` belongs to. Both are empty until the member has signed a draft."""
     signature: str
 
 
 class Signing(Frame, frozen=True):
+    """Tells an invited member how far the signing has come."""
+
     members: tuple[tuple[str, SigningStatus], ...]
+    """The name and status of each member."""
     charter: bytes = b""
-    """The draft with all keys, unless the member knows it."""
+    """The draft with all members' keys. It is left out if the member knows it already."""
     signature: str = ""
-    """The member's own under it, if it has sent one."""
+    """The member's own signature of the draft, if it has sent one."""
 
 
 class ShareProposals(Frame, frozen=True):
-    """Between members' nodes. Answered by `ProposalsAre`. `known` names the statements that the sender holds."""
+    """Exchanges statements about open proposals between two members' nodes. The answer is `ProposalsAre`."""
 
     known: tuple[bytes, ...]
+    """Identifies the statements that the sender already has."""
     statements: tuple[Sealed, ...]
 
 
 class ProposalsAre(Frame, frozen=True):
+    """The answer to `ShareProposals`, with the same fields from the answering node's side."""
+
     known: tuple[bytes, ...]
     statements: tuple[Sealed, ...]
     documents: int
-    """The number of amendments and revocations that the node holds."""
+    """The number of amendments and revocations that the node has."""

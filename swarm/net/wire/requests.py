@@ -1,4 +1,7 @@
-"""The first frames of a stream: `Hello`, and one request. The docstring of each request lists its answers."""
+"""Defines the frames that begin a stream: `Hello`, and then one request.
+
+Each request's docstring lists its answers, which `answers.py` defines. A "stranger" is a caller without a passport.
+"""
 
 from swarm.identity.peer_id import PeerId
 from swarm.net.wire.frame import Frame, Sealed
@@ -9,41 +12,45 @@ from swarm.sovereignty.signed import Signed
 
 
 class Hello(Frame, frozen=True):
-    """First frame of every stream. Strangers leave both fields empty."""
+    """The first frame of every stream, which says who is calling. A stranger leaves both fields empty."""
 
     run_id: str
     passport: bytes
 
 
 class GetCharter(Frame, frozen=True):
-    """Answered by `CharterIs`. A stranger may ask."""
+    """Asks for the run's charter. The answer is `CharterIs`. Strangers may ask."""
 
 
 class GetTime(Frame, frozen=True):
-    """Answered by `TimeIs`. A stranger may ask."""
+    """Asks for the time on the other end's clock. The answer is `TimeIs`. Strangers may ask."""
 
 
 class GetStatus(Frame, frozen=True):
-    """Answered by `Status`."""
+    """Asks how far the other end is in the run. The answer is `Status`."""
 
 
 class JoinRound(Frame, frozen=True):
-    """Peer to leader. Answered by any number of `Waiting`, then another `LeaderFrame`."""
+    """Asks a leader for a place in its roster. The answer is any number of `Waiting`, then another `LeaderFrame`."""
 
     join: Sealed
     refused: tuple[Sealed, ...] = ()
-    """`MeanMade` of owners whose means were refused, until a record bars them."""
+    """The `MeanMade` statements of refused means. A peer repeats them until a record bars their authors."""
 
 
 class OpenReduce(Frame, frozen=True):
-    """To an owner of chunks. `Part`, `Sum` and `GetReduced` follow. One `ChunkResult` per chunk comes, in any order."""
+    """Opens the all-reduce's stream to an owner of chunks.
+
+    The sender continues with `Part`, `Sum` and `GetReduced` frames. The owner answers with one `ChunkResult` for each
+    chunk, in any order.
+    """
 
     round: int
     ballot: Ballot
 
 
 class GetResults(Frame, frozen=True):
-    """Chunks of the value with this digest. Answered by one `ChunkResult` or `Missing` per chunk, in order."""
+    """Asks for the means of some chunks of a value. Each chunk is answered in order, by `ChunkResult` or `Missing`."""
 
     round: int
     value_digest: bytes
@@ -51,7 +58,7 @@ class GetResults(Frame, frozen=True):
 
 
 class GetReduced(Frame, frozen=True):
-    """Asks for the results that one attempt has so far, by chunk. Answered like `GetResults`."""
+    """Asks for the means that an attempt has produced so far for some chunks. It is answered like `GetResults`."""
 
     round: int
     ballot: Ballot
@@ -59,52 +66,59 @@ class GetReduced(Frame, frozen=True):
 
 
 class GetRecords(Frame, frozen=True):
-    """Answered by one `RecordIs` per round from `first` on, then `Missing`."""
+    """Asks for commit records from round `first` on. The answer is one `RecordIs` for each round, then `Missing`."""
 
     first: int
     count: int = 0
-    """The size of a batch of old records, which shares the uplink like a download; 0 for the newest records."""
+    """The size of a batch of old records, which share the uplink like a download, or 0 to ask for the newest ones."""
     may_refer: bool = False
-    """A peer whose head is round `first` may answer `FetchFrom`, and nothing more."""
+    """Whether a peer whose head is round `first` may answer with just a `FetchFrom` instead."""
 
 
 class FetchFrom(Frame, frozen=True):
-    """Stands for a long frame, which `holders` pass on. As a request it stands for a record, and is not answered."""
+    """A placeholder for a long frame, which the receiver should fetch from `holders` with `GetPassed`.
+
+    When it is sent as a request, it stands for a commit record and gets no answer.
+    """
 
     round: int
     digest: bytes
-    """BLAKE3 of the encoded frame."""
+    """The BLAKE3 digest of the encoded frame."""
     size: int
     holders: tuple[PeerId, ...]
     wait_s: float
-    """After so many seconds without the frame, the next holder is asked as well."""
+    """How long to wait for one holder before also asking the next."""
 
 
 class GetPassed(Frame, frozen=True):
-    """The bytes with this digest. Answered by `PassedIs` as soon as the other end has them, or by `Missing`."""
+    """Asks for the frame that a `FetchFrom` named. The answer is `PassedIs` once the holder has it, or `Missing`."""
 
     digest: bytes
 
 
 class GetState(Frame, frozen=True):
-    """Answered by `StateIs`, then `StateChunk` for each wanted index in order, or by `Missing`."""
+    """Asks for pieces of the state after a round.
+
+    The answer is `StateIs` followed by one `StateChunk` for each wanted index, in order, or else `Missing`.
+    """
 
     round: int
     wanted: tuple[int, ...]
     follows: bool = False
-    """The donor need not hold this state: it may answer `Missing` once its head has moved."""
+    """Whether the downloader follows new rounds. If so, the source may answer `Missing` once its head has moved."""
 
 
 class GetCorpus(Frame, frozen=True):
-    """Contents of the corpus with this digest. Answered by `CorpusIs`, `Missing` or `Refusal`."""
+    """Asks for the list of files in the corpus with this digest. The answer is `CorpusIs`, `Missing` or `Refusal`."""
 
     corpus: str
 
 
 class GetCorpusPieces(Frame, frozen=True):
-    """Pieces of one file. Answered by `CorpusFileIs`, then a `CorpusPiece` for each wanted index in order.
+    """Asks for pieces of one file of a corpus. `file` is its index in the corpus's list of files.
 
-    `Missing` or `Refusal` may come instead of `CorpusFileIs`. `file` is the file's place in the corpus's contents.
+    The answer is `CorpusFileIs` followed by one `CorpusPiece` for each wanted index, in order, or else `Missing` or
+    `Refusal`.
     """
 
     corpus: str
@@ -113,9 +127,10 @@ class GetCorpusPieces(Frame, frozen=True):
 
 
 class GiveCorpus(Frame, frozen=True):
-    """To a member's auxiliary peer. Answered by `Missing` or `Refusal`; `swarm.corpora.uploading` has the rest.
+    """Offers to upload a corpus to a member's auxiliary peer (`swarm.corpora.uploading`).
 
-    `amendment` names the corpus and has a member's signature. It is empty if the charter in force names the corpus.
+    The answer is `Missing` to accept, or `Refusal`. `amendment` is an amendment that names the corpus and has a
+    member's signature. It is empty if the charter in force names the corpus already.
     """
 
     corpus: str
@@ -123,16 +138,21 @@ class GiveCorpus(Frame, frozen=True):
 
 
 class Prepare(Frame, frozen=True):
-    """Leader to witness. Answered by `PromiseIs` or `Refusal`, or as `AskVote` by a witness at another round."""
+    """A leader's request for a witness's promise.
+
+    The answer is `PromiseIs` or `Refusal`. A witness that is at another round answers as it does to `AskVote`.
+    """
 
     round: int
     ballot: Ballot
 
 
 class AskVote(Frame, frozen=True):
-    """Leader to witness, with the votes of more than half of the roster. Answered by `CastVote` or `Refusal`.
+    """A leader's request for a witness's vote, backed by the votes of more than half of the roster.
 
-    A witness that has not reached this round answers `NeedRecords`. A witness past this round answers `RecordIs`.
+    The answer is `CastVote` or `Refusal`.
+
+    A witness that has not reached this round answers `NeedRecords`, and one that is past it answers `RecordIs`.
     """
 
     proposal: Sealed
@@ -141,13 +161,13 @@ class AskVote(Frame, frozen=True):
 
 
 class CastQuality(Frame, frozen=True):
-    """Any peer in a roster to its leader, and to every elector: a `QualityVote`. Not answered."""
+    """Delivers a participant's `QualityVote` to the leader and to every voting peer. It gets no answer."""
 
     vote: Sealed
 
 
 class NoQuality(Frame, frozen=True):
-    """In place of `CastQuality`, from a peer that cannot score a candidate: it lacks the data or the candidate."""
+    """Replaces `CastQuality` if a peer cannot score the proposed state, because it lacks the data or the state."""
 
     round: int
     candidate: bytes
@@ -155,30 +175,30 @@ class NoQuality(Frame, frozen=True):
 
 
 class CallToAttempt(Frame, frozen=True):
-    """Leader of an attempt to peers that are not in it yet. Not answered: peers that agree join."""
+    """A leader's call to peers that have not joined its attempt yet. It gets no answer: peers that agree join."""
 
     round: int
     ballot: Ballot
     awaits_steps: bool = False
-    """Whether the leader waits for trainers to finish their inner steps. Otherwise they come without an update."""
+    """Whether the leader waits for trainers to finish their inner steps. If not, they join without an update."""
 
 
 class PushRecord(Frame, frozen=True):
-    """Any peer to any peer: this round is committed. Not answered."""
+    """Tells any peer that a round was committed, by sending it the record. It gets no answer."""
 
     record: bytes
 
 
 class PushRestarts(Frame, frozen=True):
-    """Any peer to any peer: the founders' restarts that follow the last record, by term. Not answered."""
+    """Sends any peer the founders' restarts that follow the last record, ordered by term. It gets no answer."""
 
     documents: tuple[bytes, ...]
 
 
 class ShowHead(Frame, frozen=True):
-    """A peer's newest tree head, and its receipts for what the other end has sent it (swarm.node.reporting.evidence).
+    """Shows a notary the newest signed head of the sender's ledger, and receipts for what the notary has sent it.
 
-    Answered by `ProveHead`; then the asking peer sends `HeadProof`.
+    The notary answers with `ProveHead`, and the sender then proves with `HeadProof` that its ledger has only grown.
     """
 
     head: Signed
@@ -186,89 +206,104 @@ class ShowHead(Frame, frozen=True):
 
 
 class GetRestarts(Frame, frozen=True):
-    """Answered by `RestartsAre`, for the newest restart that the other end knows."""
+    """Asks for the newest restart that the other end knows. The answer is `RestartsAre`."""
 
 
 class GetRestorable(Frame, frozen=True):
-    """Answered by one `Restorable` per state up to `until`, newest first, then `Missing`."""
+    """Asks which states up to round `until` a peer can restore.
+
+    The answer is one `Restorable` for each state, newest first, and then `Missing`.
+    """
 
     until: int
 
 
 class OfferRestart(Frame, frozen=True):
-    """A founders' rollback, to its voter first (swarm.node.rollbacks).
+    """Offers a founders' rollback to the voter that it names, before any other peer sees it.
 
-    Answered by `RestartsAre` with the restart that the voter follows now, or by `Missing` if it lacks the state.
+    The answer is `RestartsAre` with the restart that the voter now follows, or `Missing` if it lacks the state.
     """
 
     document: bytes
 
 
 class Observe(Frame, frozen=True):
-    """An observer asks for this peer's `Summary`, and for records from round `first` on.
+    """An observer's request for a peer's `Summary` and its records from round `first` on, or no records if that is 0.
 
-    Answered by `Observed`, one `ObservedRecord` per round, then `Missing`; or by `Refusal`. 0 asks for no records.
+    The answer is `Observed`, one `ObservedRecord` for each round and then `Missing`, or else `Refusal`.
     """
 
     first: int
 
 
 class GetDocuments(Frame, frozen=True):
-    """Answered by `DocumentsAre`. A stranger may ask: amendments and revocations are as public as the charter."""
+    """Asks for the amendments and revocations. The answer is `DocumentsAre`. They are public, so strangers may ask."""
 
 
 class PushDocuments(Frame, frozen=True):
-    """Any peer to any peer: amendments and revocations that may be new there. Not answered."""
+    """Sends any peer amendments and revocations that it may not have yet. It gets no answer."""
 
     documents: tuple[bytes, ...]
 
 
 class TellName(Frame, frozen=True):
-    """A peer's own `Name`, for a keeper. Answered by `NameTaken`, or by `Missing` from a node that keeps none."""
+    """Gives the sender's `Name` to a node that stores the run's public names.
+
+    The answer is `NameTaken`, or `Missing` if the node stores no names.
+    """
 
     name: Sealed
 
 
 class GetNames(Frame, frozen=True):
-    """Answered by `NamesAre`; by `Missing` if the keeper's names still have the digest `known`, or it keeps none."""
+    """Asks a node for the public names that it stores.
+
+    The answer is `NamesAre`, or `Missing` if the node stores none or they still have the digest `known`.
+    """
 
     known: bytes
 
 
 class Park(Frame, frozen=True):
-    """From an undialable peer: keep this stream for peers that ask for me. `RelayFrom` comes, then `RelayData`."""
+    """An undialable peer's request that a relay keep this stream open for whoever asks for that peer.
+
+    Once somebody does, the relay sends `RelayFrom`, and `RelayData` flows in both directions.
+    """
 
 
 class RelayTo(Frame, frozen=True):
-    """To a relay: join this stream to one that `peer` has parked. `RelayData` both ways, or `Refusal`."""
+    """Asks a relay to join this stream to one that `peer` has parked there.
+
+    The relay answers with `Refusal`, or else `RelayData` flows in both directions.
+    """
 
     peer: PeerId
 
 
 class ForwardTo(Frame, frozen=True):
-    """From a peer behind a proxy: open a stream to `peer`, and join it to this one. Answered like `RelayTo`."""
+    """A proxied peer's request that a relay open a stream to `peer` and join it to this one, as for `RelayTo`."""
 
     peer: PeerId
     is_bulk: bool
-    """Whether many bytes follow."""
+    """Whether the stream will carry bulk data."""
 
 
 class ForwardFrom(Frame, frozen=True):
-    """From a relay that was asked by `ForwardTo`: `peer` is at the other end, and has yet to prove that."""
+    """Begins the stream that a relay opens after `ForwardTo`. The caller `peer` has yet to prove its identity."""
 
     peer: PeerId
 
 
 class TryLink(Frame, frozen=True):
-    """Asks to measure the link. `Load` frames follow, each answered by another one. A stranger may ask."""
+    """Asks to measure the link. `Load` frames follow, and each is answered by another. Strangers may ask."""
 
 
 class AskPassport(Frame, frozen=True):
-    """From a peer that waits until a member admits it. Answered by `PassportIs` or `Missing`."""
+    """Asks whether a member has left a passport for the waiting caller. The answer is `PassportIs` or `Missing`."""
 
 
 class GivePassport(Frame, frozen=True):
-    """A member's passport for a waiting peer. Answered by `PassportTaken` or `Refusal`. Any sender may bring it."""
+    """Leaves a passport for a waiting peer. The answer is `PassportTaken` or `Refusal`. Anyone may deliver it."""
 
     passport: bytes
 
@@ -317,3 +352,4 @@ Request = (
     | OpenAudit
     | GetCosines
 )
+"""Every frame that may follow a `Hello`."""

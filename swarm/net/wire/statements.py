@@ -1,4 +1,7 @@
-"""Statements that peers sign, so that others can check them later. They travel inside `Sealed`."""
+"""Defines the statements that peers sign, so that third parties can verify them later.
+
+A statement travels inside a `Sealed` envelope, and "the author" below means the peer that signed that envelope.
+"""
 
 import msgspec
 
@@ -9,12 +12,12 @@ from swarm.sovereignty.privacy import Spent
 
 
 class Ballot(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Orders proposals within a round (Paxos, Lamport 2001): by term, then by attempt."""
+    """A Paxos ballot number (Lamport 2001), which orders the attempts of a round by term, attempt and leader."""
 
     attempt: int
     leader: PeerId
     term: int = 0
-    """Number of the founders' restart in force; 0 until there is one."""
+    """The number of the founders' restart that is in force, or 0 if the run was never restarted."""
 
     @property
     def rank(self) -> tuple[int, int, PeerId]:
@@ -34,7 +37,7 @@ class Ballot(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Vote(Frame, frozen=True):
-    """`author` holds exactly the bytes of this value and accepts it in this ballot."""
+    """A vote: the author has exactly the bytes of this value, and accepts it in this ballot."""
 
     run_id: str
     round: int
@@ -43,15 +46,17 @@ class Vote(Frame, frozen=True):
 
 
 class QualityVote(Frame, frozen=True):
-    """`author` has scored the state with digest `candidate`, which would follow `base_digest`, on held-out data."""
+    """The author's verdict on a proposed state, after scoring it on its own held-out data."""
 
     run_id: str
     round: int
     base_digest: bytes
+    """The digest of the state before the round."""
     candidate: bytes
+    """The digest of the proposed state."""
     accepts: bool
     change_percent: int | None
-    """How much higher the loss is, in whole per cent; None if it is withheld because the data is private."""
+    """The rise of the loss in whole per cent, or None if the figure is withheld because the data is private."""
 
 
 class Accepted(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -59,34 +64,37 @@ class Accepted(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     ballot: Ballot
     value: bytes
-    """Among many voters, a join has only the value's digest here (`swarm.round.joining`)."""
+    """The encoded value. In runs with many voters, a join carries only its digest here (`swarm.round.joining`)."""
 
 
 class Join(Frame, frozen=True):
-    """`author` is in this attempt; if it is an elector it promises to vote in no lower ballot of the round."""
+    """The author's request to take part in an attempt.
+
+    If the author is a voter, this is also its Paxos promise not to vote in any lower ballot of the round.
+    """
 
     run_id: str
     round: int
     ballot: Ballot
     base_digest: bytes
-    """State digest of the round before; peers on another base cannot be averaged."""
+    """The digest of the previous round's state. Updates that start from different states cannot be averaged."""
     passport: bytes
     contributes: bool
-    """False: takes the result and votes, sends no update (nothing to give, or the gate said no)."""
+    """Whether the peer sends an update. If it has none or its gate forbids that, it still gets the result and votes."""
     dialable: bool
     tokens: int
     up_bps: int
-    """Bits per second of this peer's link, as measured in earlier rounds; 0 while nothing has been measured."""
+    """The peer's upload rate in bits per second, as measured in earlier rounds, or 0 if it is not known yet."""
     down_bps: int
     accepted: Accepted | None
     reduce_s: float = 0.0
     """How long this peer would wait for others in the all-reduce. The median of all peers is the common deadline."""
     tokens_per_s: float = 0.0
-    """How fast this peer trains, so that all peers plan the same length of the next round; 0 while it is unknown."""
+    """The peer's training speed, or 0 if unknown. All peers plan the length of the next round from these figures."""
     mask_key: bytes = b""
-    """Fresh X25519 key of a peer that contributes to a secure sum; of no use after this attempt."""
+    """A fresh X25519 key, if the peer contributes to a secure sum. It is used for this attempt only."""
     rules: RulesId = GENESIS_RULES
-    """Epoch and revocation list that this peer holds to in this attempt."""
+    """The amendments and revocations that the peer follows in this attempt."""
     privacy: Spent | None = None
     """The cost of differential privacy for this peer's data so far, its update in this round included."""
     is_auxiliary: bool = False
@@ -98,18 +106,20 @@ class Join(Frame, frozen=True):
     held_out: float | None = None
     """The loss of the last base that this peer has scored on the run's held-out text (`swarm.chain.held_out`)."""
     held_out_age: int = 0
-    """The rounds since that base."""
+    """The number of rounds since the base that `held_out` was measured on."""
     is_spent: bool = False
-    """Whether this peer can give nothing to this round's secure sums, since it revealed a self-mask before a
-    restart."""
+    """Whether the peer must stay out of this round's secure sums, as it revealed a self-mask and then restarted."""
     release: str = ""
-    """Set in runs that earlier releases would run on another protocol (`swarm.compat.charters`)."""
+    """The peer's release, in runs that earlier releases would run with another protocol (`swarm.compat.charters`)."""
     verdicts: bytes | None = None
-    """Only from an examiner: its packed verdicts of audits (`swarm.chain.participant`)."""
+    """The packed verdicts of spot checks, if the peer is a server that runs them (`swarm.chain.participant`)."""
 
 
 class Name(Frame, frozen=True):
-    """How `author` wants to appear on the run's public page. It is on no record, so that it can be withdrawn."""
+    """The name under which the author wants to appear on the run's public page.
+
+    Names are kept out of commit records, so that they can be withdrawn.
+    """
 
     run_id: str
     name: str
@@ -120,7 +130,7 @@ class Name(Frame, frozen=True):
 
 
 class Promise(Frame, frozen=True):
-    """A witness's half of a join: the promise without the update."""
+    """A witness's Paxos promise. It takes the place of a `Join`, because a witness takes no part in averaging."""
 
     run_id: str
     round: int
@@ -129,7 +139,7 @@ class Promise(Frame, frozen=True):
 
 
 class Roster(Frame, frozen=True):
-    """The leader's list of the peers in an attempt. Every join in it is sealed by its author."""
+    """The leader's list of the participants in an attempt, made of their signed joins."""
 
     run_id: str
     round: int
@@ -138,15 +148,15 @@ class Roster(Frame, frozen=True):
     rules: RulesId = GENESIS_RULES
     """The rules in force for the roster and every join in it."""
     short_seats: bytes = b""
-    """Further seats, of volunteers, on the leader's word (`swarm.chain.participant`)."""
+    """Compact entries for further volunteers, which only the leader vouches for (`swarm.chain.participant`)."""
     refused: tuple[Sealed, ...] = ()
-    """`MeanMade` of owners whose means were refused. They own no chunks under this roster if others can."""
+    """The `MeanMade` statements of refused means. Their authors own no chunks here, unless nobody else can."""
     same_address: tuple[tuple[int, ...], ...] = ()
-    """Under `quorum.spread`, groups of seats that have reached the leader from one IP address."""
+    """Under `quorum.spread`, the groups of participants (by index) that reached the leader from the same IP address."""
 
 
 class MeanMade(Frame, frozen=True):
-    """`author` has made this result or sum as an owner."""
+    """An owner's statement that it computed this mean of a chunk. If the mean is faulty, this is the evidence."""
 
     run_id: str
     round: int
@@ -154,39 +164,41 @@ class MeanMade(Frame, frozen=True):
     """The roster's digest."""
     chunk: int
     is_sum: bool
+    """Whether the mean is one group's `Sum`, rather than the chunk's final `ChunkResult`."""
     digest: bytes
-    """Of the mean's bytes and its contributors."""
+    """The digest of the mean's bytes and its contributors."""
     rms: float
     """The root mean square of the encoded mean."""
     least_rms: float
+    """The lower limit for `rms`, which follows from the last record and the roster."""
     most_rms: float
-    """Its limits, as they follow from the last record and the roster."""
+    """The upper limit for `rms`, which follows in the same way."""
     products: bytes = b""
     """The digest of the frame's `products`, if it has any."""
     agreement: float = 1.0
-    """Their weighted mean, which is near 1 for the true mean of the updates."""
+    """The weighted mean of those products, which is close to 1 for the true mean of the updates."""
 
 
 class PartsKept(Frame, frozen=True):
-    """A receipt: `author` has every masked part, or sum, of `sender` for the chunks that `author` owns."""
+    """A receipt in a secure sum: the author has received every masked part or sum that `sender` owes it as an owner."""
 
     run_id: str
     group: bytes
-    """Names one attempt's secure sum: run, round, roster and ranges (swarm.vector.masks)."""
+    """Identifies one attempt's secure sum, by its run, round, roster and ranges."""
     sender: PeerId
     digest: bytes
-    """BLAKE3 over number and bytes of each chunk, in the order sent."""
+    """The BLAKE3 digest of each chunk's number and bytes, in the order in which they were sent."""
 
 
 class AllKept(Frame, frozen=True):
-    """`author` has every receipt it needs, and will reveal its self-mask once all givers have said this."""
+    """The author has all its receipts, and will reveal its self-mask once every contributor has stated the same."""
 
     run_id: str
     group: bytes
 
 
 class SelfMask(Frame, frozen=True):
-    """The self-mask of `author`. From here on its update is spent, even if the sum fails."""
+    """Reveals the seed of the author's self-mask. Its update can never be sent again, even if this sum fails."""
 
     run_id: str
     group: bytes
@@ -194,7 +206,7 @@ class SelfMask(Frame, frozen=True):
 
 
 class Proposal(Frame, frozen=True):
-    """The leader of `ballot` asks for votes on one value."""
+    """A Paxos proposal: the leader of `ballot` asks for votes on one value."""
 
     run_id: str
     round: int
@@ -211,34 +223,34 @@ class Announcement(Frame, frozen=True, forbid_unknown_fields=False):
     passport: bytes
     addresses: tuple[str, ...]
     round: int
-    """The round it is working towards."""
+    """The round that the peer is working towards."""
     tokens: int
     tokens_per_s: float
     phase: str
-    """"joining", "training", "ready", "auxiliary", "leaving" or "finished"."""
+    """One of "joining", "training", "ready", "auxiliary", "leaving" and "finished"."""
     at: float
     """Unix seconds on the author's clock."""
     dialable: bool
-    """Whether most of the peers that it asked could dial it; also True before it has found a peer to ask."""
+    """Whether most of the peers that it asked could dial it. This is also true until it has found a peer to ask."""
     relays: tuple[PeerId, ...]
     """Peers that relay streams to this peer, if it cannot be dialled."""
     privacy: Spent | None = None
     """The cost of differential privacy for this peer's data so far; None if it trains without."""
     is_proxied: bool = False
-    """Whether this peer reaches only its relays. They pass its entry on in the DHT."""
+    """Whether this peer is behind a proxy and reaches only its relays, which then publish its entry for it."""
     release: str = ""
-    """As in `Join`."""
+    """The same as `Join.release`."""
 
 
 class KindSent(msgspec.Struct, frozen=True):
-    """Bytes of one kind of the ledger since this node started."""
+    """The bytes of one kind of data that a node has sent since it started, according to its ledger."""
 
     kind: str
     bytes: int
 
 
 class SentTo(msgspec.Struct, frozen=True):
-    """Bytes that went to one peer since this node started."""
+    """The bytes that a node has sent to one peer since it started."""
 
     peer: PeerId
     region: str
@@ -247,16 +259,16 @@ class SentTo(msgspec.Struct, frozen=True):
 
 
 class RoundTold(msgspec.Struct, frozen=True):
-    """How one of the last rounds went, as this peer saw it."""
+    """A peer's report on how one of the recent rounds went for it."""
 
     round: int
     at: float
-    """Unix seconds of its commit here."""
+    """The time at which this peer committed the round, in Unix seconds."""
     seconds: float
     form_s: float | None
     reduce_s: float | None
     inside_bytes: int | None
-    """Sent inside the region from this node's start to the round's end; `across_bytes` left it."""
+    """The bytes sent within the region, from the node's start to the round's end. `across_bytes` counts the rest."""
     across_bytes: int | None
     loss: float | None
     tokens: int
@@ -265,9 +277,9 @@ class RoundTold(msgspec.Struct, frozen=True):
 
 
 class Summary(Frame, frozen=True, forbid_unknown_fields=False):
-    """Self-reported figures that a peer gives to observers. They hold nothing that training made.
+    """The figures that a peer reports about itself to observers. They contain no weights or updates.
 
-    `links` is for the consortium: it stays empty for strangers, like the recipients in an export of the ledger.
+    `links` is meant for the consortium, so it is empty for strangers, like the recipients in an exported ledger.
     """
 
     run_id: str
@@ -282,18 +294,18 @@ class Summary(Frame, frozen=True, forbid_unknown_fields=False):
     """None if the peer's data is private, or its trainer reports no loss."""
     sent: tuple[KindSent, ...]
     refused: int
-    """Frames from other peers that broke the protocol."""
+    """The number of frames from other peers that broke the protocol."""
     denied: int
-    """Updates that the gate kept back."""
+    """The number of updates that the data policy's gate held back."""
     aborted: int
     lost: int
-    """How often this peer counted on another one in vain."""
+    """How often a peer that this one relied on stopped answering."""
     epsilon: float | None
-    """Spent so far on differential privacy; None without it."""
+    """The differential privacy budget spent so far, or None if the peer trains without differential privacy."""
     delta: float
     rounds: tuple[RoundTold, ...]
     links: tuple[SentTo, ...]
     fault: tuple[int, bool] | None = None
     """The last round in which this peer's hardware gave wrong bits, and whether the peer has repaired its state."""
     too_slow_s: tuple[float, float] | None = None
-    """The seconds of this peer's inner step and their limit, while its steps are too slow to count."""
+    """The duration of this peer's inner step and the limit for it, while its steps are too slow to count."""

@@ -56,7 +56,7 @@ def test_either_end_gets_stripes_and_the_next_stream_keeps_them(
         first = await echoed(door, await outside.dial(THERE, door.ticket()))
         first.close()
         await first.done
-        assert (await echoed(door, outside.again(THERE)))._connection is first._connection
+        assert (await echoed(door, outside.reuse_idle(THERE)))._connection is first._connection
 
     run(scenario)
 

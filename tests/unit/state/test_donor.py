@@ -123,7 +123,7 @@ def test_a_wrong_request_ends_the_stream_whether_it_is_the_first_or_a_later_one(
 
 def test_a_state_that_nobody_asks_for_any_more_is_let_go() -> None:
     def held() -> int:
-        return sum(type(each).__name__ == "_Held" for each in gc.get_objects())
+        return sum(type(each).__name__ == "_PinnedState" for each in gc.get_objects())
 
     async def main() -> None:
         gc.collect()
@@ -259,7 +259,7 @@ def test_pieces_wait_while_a_round_is_in_its_data_phase() -> None:
 
 def test_a_state_is_hashed_chunk_by_chunk_with_turns_for_others_between() -> None:
     async def main() -> tuple[int, bytes]:
-        hashing = StateServer(RUN, MemoryStore(), unlimited_upload())._read(
+        hashing = StateServer(RUN, MemoryStore(), unlimited_upload())._load_state(
             1, replace(HEADS[1], leaves=()), HEADS[1].state_digest
         )
         turns = 0
