@@ -27,7 +27,7 @@ from swarm.net.wire import codec
 from swarm.reduce.plan import ReducePlan
 from swarm.round import deadlines
 from swarm.vector.grid import Buffer
-from swarm.vector.topped import ToppedCodec
+from swarm.vector.topped import FewBitCodec
 from swarm.versioning import serialization
 
 _SMALL_BYTES = 4096
@@ -38,7 +38,7 @@ _LONG_FRAMES = (wire.RosterClosed, wire.Propose, wire.Committed, wire.PushRecord
 @contextmanager
 def memoised() -> Generator[None]:
     """Caches the checks of signatures, records and small chunks. Otherwise they take two thirds of the time."""
-    check, sign, verify = ToppedCodec.check, Identity.sign, codec.verify
+    check, sign, verify = FewBitCodec.check, Identity.sign, codec.verify
     made: set[tuple[PeerId, bytes, str, bytes]] = set()
 
     def sign_and_note(self: Identity, domain: str, message: bytes) -> bytes:
@@ -51,10 +51,10 @@ def memoised() -> Generator[None]:
         return (author, signature, domain, message) in made or verify(author, signature, domain, message)
 
     @lru_cache(2**12)
-    def check_small(kind: type[ToppedCodec], block_elements: int, data: bytes, elements: int) -> None:
+    def check_small(kind: type[FewBitCodec], block_elements: int, data: bytes, elements: int) -> None:
         check(kind(block_elements), data, elements)
 
-    def check_chunk(self: ToppedCodec, data: Buffer, elements: int) -> None:
+    def check_chunk(self: FewBitCodec, data: Buffer, elements: int) -> None:
         if len(data) <= _SMALL_BYTES:
             check_small(type(self), self._block, bytes(data), elements)
         else:
@@ -68,7 +68,7 @@ def memoised() -> Generator[None]:
         patch("swarm.chain.roster._remembered_roster", lru_cache(256)(roster._read_roster)),
         patch("swarm.chain.records._remembered", lru_cache(256)(records._verify)),
         patch("swarm.chain.records._remembered_value", lru_cache(256)(records._read_value)),
-        patch.object(ToppedCodec, "check", check_chunk),
+        patch.object(FewBitCodec, "check", check_chunk),
     ):
         yield
 

@@ -95,7 +95,7 @@ def take_turns(
         turns = _Turns(step, feed, bare)
 
         def score() -> None:
-            if (nats := optimizer.of_base(held_out.loss_of)) is not None:
+            if (nats := optimizer.evaluate_base(held_out.loss_of)) is not None:
                 float(nats)
 
         def at_base() -> None:

@@ -53,7 +53,7 @@ import torch
 
 from peers.gateway.tensors import Rows
 from peers.models.mapped import header_of
-from swarm.vector.grid import Vector, all_fit
+from swarm.vector.grid import Vector, is_encodable
 
 VERSION = 1
 MAX_JSON_BYTES = 2**24
@@ -173,7 +173,7 @@ def read_rows(paths: Iterable[Path], rows: Sequence[Rows]) -> Iterator[tuple[Row
                 file.seek(first_byte)
                 if file.readinto(part.data) != part.nbytes:
                     raise HandOverError(f"its file {path.name} is cut short")
-            if not all_fit(part):
+            if not is_encodable(part):
                 raise DivergedError(f"its {each.name} has a NaN, an infinity or a huge value in {path.name}")
             values[where], is_covered[where] = part, True
         if not is_covered.all():

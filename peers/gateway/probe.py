@@ -19,7 +19,7 @@ from torch.utils._pytree import tree_map_only
 from peers.gateway.contract import RefusedError
 from peers.gateway.tensors import Rows
 from peers.models.weights import without_memory
-from swarm.vector.flatten import named_parameters, places
+from swarm.vector.flatten import named_parameters, tensor_spans
 from swarm.vector.grid import Readable, Vector
 
 TOLERANCES = {"float32": 1e-3, "bfloat16": 0.15}
@@ -38,7 +38,7 @@ class Probe:
     def __init__(self, model: Any, sequence_length: int) -> None:
         self._model = model.eval()
         self._places: dict[int, slice] = {}
-        for place in places(named_parameters(model)):
+        for place in tensor_spans(named_parameters(model)):
             torch.utils.swap_tensors(place.whole, nn.Parameter(without_memory(place.whole), requires_grad=False))
             self._places[id(place.whole)] = slice(place.start, place.stop)
         length, vocabulary = min(sequence_length, _MAX_TOKENS), model.get_input_embeddings().weight.shape[0]

@@ -14,7 +14,7 @@ from transformers.core_model_loading import revert_weight_conversion
 from peers.models.shard_writer import saved_tensors
 from swarm.diloco.layout import Layout, schema_key
 from swarm.errors import ModelError
-from swarm.vector.flatten import named_parameters, places
+from swarm.vector.flatten import named_parameters, tensor_spans
 from swarm.vector.grid import Fragments
 
 
@@ -67,7 +67,7 @@ class CheckpointTensors:
     @classmethod
     def of_model(cls, model: Any) -> Self:
         """Of a weightless model of `transformers`. Raises ModelError if its checkpoint reorders elements."""
-        at = {id(place.whole): place for place in places(named_parameters(model))}
+        at = {id(place.whole): place for place in tensor_spans(named_parameters(model))}
         vector_N = torch.empty(max(place.stop for place in at.values()), device="meta")
         views = {
             name: vector_N[place.start : place.stop].view(each.shape) if (place := at.get(id(each))) else each

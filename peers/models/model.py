@@ -30,7 +30,15 @@ from swarm.charter.model import SHARES_BIAS
 from swarm.diloco.buffers import router_biases
 from swarm.errors import ModelError, first_line
 from swarm.vector.digest import state_digest
-from swarm.vector.flatten import elements, named_parameters, places, scatter, schema, schema_digest, trained_parameters
+from swarm.vector.flatten import (
+    elements,
+    named_parameters,
+    scatter,
+    schema,
+    schema_digest,
+    tensor_spans,
+    trained_parameters,
+)
 from swarm.vector.grid import Grid, Readable, Vector
 from swarm.vector.stored import StoredVector
 
@@ -137,7 +145,7 @@ def state_of(
 def new_base(named: Mapping[str, torch.Tensor], room: AllocateBase, say: Say) -> tuple[Vector, Take]:
     """A base for tensors of these names and shapes, and a function that moves each to its place in there."""
     base_N = room(elements(schema(named.items())))
-    at = {place.name: slice(place.start, place.stop) for place in places(named)}
+    at = {place.name: slice(place.start, place.stop) for place in tensor_spans(named)}
     done = progress_reporter(say, "making the first weights", base_N.size)
 
     def take(name: str, tensor: torch.Tensor) -> torch.Tensor:

@@ -23,7 +23,7 @@ from peers.models.model import Say, progress_reporter
 from peers.models.original_layout import OriginalLayout
 from swarm.node.lifecycle.heap import return_freed
 from swarm.storage.disk import write_at
-from swarm.vector.flatten import check_length, named_parameters, places, put
+from swarm.vector.flatten import check_length, named_parameters, tensor_spans, write_spans
 from swarm.vector.grid import Readable
 
 SHARD_BYTES = 5 * 10**9
@@ -50,7 +50,7 @@ def save_weights(
     """
     named = named_parameters(made)
     check_length(named, base_N)
-    at = {id(place.whole): place for place in places(named)}
+    at = {id(place.whole): place for place in tensor_spans(named)}
     saved = saved_tensors(made)
     to_stored = partial(revert_weight_conversion, made) if layout is None else layout.converter(made)
 
@@ -63,7 +63,7 @@ def save_weights(
         place, tensor = at.get(id(saved[name])), empty(name, "cpu")
         if place is None:
             return tensor.copy_(saved[name])
-        put(base_N, [replace(place, whole=tensor)])
+        write_spans(base_N, [replace(place, whole=tensor)])
         return tensor
 
     def converted() -> Iterator[tuple[str, Tensor]]:

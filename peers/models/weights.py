@@ -31,7 +31,7 @@ from peers.models.pretrained import load_causal_lm, load_config, new_causal_lm
 from peers.models.shard_writer import save_weights
 from swarm.charter.model import SHARES_BIAS, Dtype, Model
 from swarm.errors import ModelError, first_line
-from swarm.vector.flatten import check_length, gather, named_parameters, places, put
+from swarm.vector.flatten import check_length, gather, named_parameters, tensor_spans, write_spans
 from swarm.vector.grid import Readable
 
 _IN_TURN = "HF_DEACTIVATE_ASYNC_LOAD"
@@ -166,12 +166,12 @@ def model_from_base(config_json: str, base_N: Readable, buffers: Mapping[str, Te
         model: Any = build(config_json)
     named = named_parameters(model)
     check_length(named, base_N)
-    for place in places(named):
+    for place in tensor_spans(named):
         if isinstance(base_N, np.ndarray) and base_N.flags.writeable:  # torch has no read-only tensors
             piece = torch.from_numpy(base_N[place.start : place.stop])
         else:
             piece = torch.empty(place.stop - place.start)
-            put(base_N, [replace(place, whole=piece)])
+            write_spans(base_N, [replace(place, whole=piece)])
         view = nn.Parameter(piece.view(place.whole.shape), place.whole.requires_grad)
         torch.utils.swap_tensors(place.whole, view)  # in place, so that tied parameters stay tied
     model.load_state_dict(buffers, strict=False)

@@ -209,7 +209,7 @@ def train_on_tokens(run: TrainerContext, packed_folder: Path) -> Readable:
     final_round = 0
 
     def report_held_out_loss() -> None:
-        nats = optimizer.of_base(held_out.loss_of)
+        nats = optimizer.evaluate_base(held_out.loss_of)
         if nats is not None:
             loss = float(nats) if math.isfinite(nats) else None
             run.end.send(HeldOut(optimizer.round - 1, loss, is_shared=is_held_out_shared))

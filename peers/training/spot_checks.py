@@ -30,7 +30,7 @@ from swarm.clock import process_s
 from swarm.diloco.buffers import vector_by_config
 from swarm.net import wire
 from swarm.node.spot_checks.trainer_side import MAX_CLAIMED, SpotCheck, SpotCheckFiles
-from swarm.vector.flatten import TensorSpan, places
+from swarm.vector.flatten import TensorSpan, tensor_spans
 from swarm.vector.grid import Vector
 
 _MAX_TILE_SIDE = 128
@@ -125,7 +125,7 @@ class SpotChecker:
     def _find_pieces(self, request: SpotCheck) -> "list[_Piece]":
         """Return the parts of the model's tensors that fall into the checked chunks."""
         named, _ = vector_by_config(self._step.model, self._run.charter.model)
-        spans = places(named)
+        spans = tensor_spans(named)
         pieces: list[_Piece] = []
         for chunk in request.places(self._run):
             for span in spans:

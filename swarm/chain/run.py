@@ -18,7 +18,7 @@ from swarm.sovereignty.gate import BorderRules
 from swarm.vector.codec import Codec, make_codec
 from swarm.vector.grid import Buffer, Fragments, Grid
 from swarm.vector.outer import AdamWRule, NesterovRule, OuterRule
-from swarm.vector.secure_codes import WORD, SecureCodes
+from swarm.vector.secure_codes import UINT16, SecureCodes
 from swarm.vector.weights import capped_members, capped_weights
 
 KEPT_ROUNDS = 8
@@ -230,7 +230,7 @@ class Run:
     def part_bytes(self, chunk: int) -> int:
         """Bytes of one chunk of an update as it travels."""
         length = self.grid.length(chunk)
-        return self.codec.encoded_bytes(length) if self.secure is None else WORD.itemsize * length
+        return self.codec.encoded_bytes(length) if self.secure is None else UINT16.itemsize * length
 
     @cached_property
     def max_chunk_bytes(self) -> int:
@@ -254,7 +254,7 @@ class Run:
         0 if the charter names no such link: then deadlines do not depend on sizes.
         """
         if self.secure is not None:
-            return self._slowest_s(self.encoded_bytes_total + WORD.itemsize * self.grid.elements)
+            return self._slowest_s(self.encoded_bytes_total + UINT16.itemsize * self.grid.elements)
         return self._slowest_s(max(self.encoded_bytes_total, self.part_bytes_total))
 
     @property

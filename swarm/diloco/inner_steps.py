@@ -23,9 +23,9 @@ import numpy as np
 
 from swarm.diloco.ranks import Ranks
 from swarm.errors import ModelError
-from swarm.vector.flatten import TensorPiece, TensorSpan, put, read_pieces, write_pieces
+from swarm.vector.flatten import TensorPiece, TensorSpan, read_pieces, write_pieces, write_spans
 from swarm.vector.grid import Fragments, Grid, Readable, Vector, Writable
-from swarm.vector.halved import Halves, halved, widened
+from swarm.vector.halved import Bfloat16Bits, from_bfloat16, to_bfloat16
 
 
 @dataclass(frozen=True)
@@ -35,7 +35,7 @@ class _OffsetAnchor:
     Its rounding error is not lost, because it remains in `anchor - weights` and so enters the next update.
     """
 
-    offset_F: Halves
+    offset_F: Bfloat16Bits
 
 
 _Anchor = Vector | _OffsetAnchor | None
@@ -67,7 +67,7 @@ class InnerSteps:
 
     def begin(self, base_N: Readable) -> None:
         """Load a base into the model, discarding all steps."""
-        put(base_N, self._weights)
+        write_spans(base_N, self._weights)
         self._base_N = base_N
         self._paused_fragment = None
         self._anchors.clear()
@@ -115,7 +115,7 @@ class InnerSteps:
         for fragment in sorted(fragments):
             anchor = self._anchors.pop(fragment, None)
             if fragment == self._paused_fragment:
-                write_pieces((piece, base_N[piece.there]) for piece in self._pieces(fragment))
+                write_pieces((piece, base_N[piece.in_vector]) for piece in self._pieces(fragment))
                 continue
 
             next_anchor = self._allocate_anchor(anchor) if is_coarse else None
@@ -134,9 +134,9 @@ class InnerSteps:
         """Yield the weights of each piece on the new base, and fill in `next_anchor` if it is a vector."""
         for piece, weights_n in read_pieces(self._pieces(fragment)):
             unsent_n = self._read_anchor(anchor, piece) - weights_n
-            rebased_n = np.subtract(piece.place.as_held(base_N[piece.there]), unsent_n, dtype=np.float32)
+            rebased_n = np.subtract(piece.place.round_values(base_N[piece.in_vector]), unsent_n, dtype=np.float32)
             if isinstance(next_anchor, np.ndarray):
-                rebased_n = piece.place.as_held(rebased_n)
+                rebased_n = piece.place.round_values(rebased_n)
                 np.add(rebased_n, unsent_n, out=next_anchor[self._slice_in_fragment(piece)])
             yield piece, rebased_n
 
@@ -151,26 +151,26 @@ class InnerSteps:
 
     def _rounded_base(self, piece: TensorPiece) -> Vector:
         """Return a piece of the base, rounded as the model's tensor would hold it."""
-        return piece.place.as_held(self._base_N[piece.there])
+        return piece.place.round_values(self._base_N[piece.in_vector])
 
     def _read_anchor(self, anchor: _Anchor, piece: TensorPiece) -> Vector:
         """Return a piece of an anchor, which may be a view."""
         if anchor is None:
             return self._rounded_base(piece)
         if isinstance(anchor, _OffsetAnchor):
-            return self._rounded_base(piece) - widened(anchor.offset_F[self._slice_in_fragment(piece)])
+            return self._rounded_base(piece) - from_bfloat16(anchor.offset_F[self._slice_in_fragment(piece)])
 
         anchor_n = anchor[self._slice_in_fragment(piece)]
         # The weights may have been converted to the corrected format since, which has rounded them.
-        return piece.place.as_held(anchor_n) if piece.place.is_corrected else anchor_n
+        return piece.place.round_values(anchor_n) if piece.place.is_corrected else anchor_n
 
     def _write_anchor(self, anchor: _Anchor, piece: TensorPiece, weights_n: Vector) -> Vector:
         """Set a piece of an anchor to the weights, as exactly as its form allows, and return its new values."""
         if isinstance(anchor, _OffsetAnchor):
             base_n = self._rounded_base(piece)
-            offset_n = halved(base_n - weights_n)
+            offset_n = to_bfloat16(base_n - weights_n)
             anchor.offset_F[self._slice_in_fragment(piece)] = offset_n
-            return base_n - widened(offset_n)
+            return base_n - from_bfloat16(offset_n)
         if anchor is not None:
             anchor[self._slice_in_fragment(piece)] = weights_n
         return weights_n
@@ -197,16 +197,16 @@ class InnerSteps:
             if span.start >= chunks.stop * chunk_elements or span.stop <= chunks.start * chunk_elements:
                 continue
             for piece in span.pieces(chunk_elements):
-                if piece.there.start // chunk_elements in chunks:
+                if piece.in_vector.start // chunk_elements in chunks:
                     yield piece
 
     def _slice_in_fragment(self, piece: TensorPiece) -> slice:
         """Return the position of a piece in its fragment's vector."""
         chunk_elements = self._fragments.whole.chunk_elements
-        chunk, offset = divmod(piece.there.start, chunk_elements)
+        chunk, offset = divmod(piece.in_vector.start, chunk_elements)
         _, chunk_in_fragment = self._fragments.locate(chunk)
         start = chunk_in_fragment * chunk_elements + offset
-        return slice(start, start + piece.there.stop - piece.there.start)
+        return slice(start, start + piece.in_vector.stop - piece.in_vector.start)
 
 
 def copy_from_first(weights: Sequence[TensorSpan], ranks: Ranks) -> None:

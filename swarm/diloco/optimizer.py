@@ -55,7 +55,7 @@ from swarm.node.training.messages import (
 )
 from swarm.node.training.shared_vectors import SharedVectors
 from swarm.sovereignty.privacy import Receipt
-from swarm.vector.flatten import check_length, places, put, schema, schema_digest
+from swarm.vector.flatten import check_length, schema, schema_digest, tensor_spans, write_spans
 from swarm.vector.grid import Fragments, Grid, Readable, Vector
 from swarm.vector.outer import OuterStep
 from swarm.vector.stored import StoredVector
@@ -119,7 +119,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
         self._training = training
 
         self._named = shared_parameters(model) if named is None else named
-        self._weights = places(self._named)
+        self._weights = tensor_spans(self._named)
         self._replicated = [span for span in self._weights if not span.is_shard]
         """The parameters that every rank has in full. Only the first rank computes their update."""
         own_weights = self._weights if ranks.is_first else [span for span in self._weights if span.is_shard]
@@ -409,7 +409,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
     def restore_base(self) -> None:
         """Load the newest Shared Base into the model, discarding all changes since."""
         drop_gathered_weights(self._model)
-        put(self._base_N, self._weights)
+        write_spans(self._base_N, self._weights)
         self._buffers.write()
         self._has_stepped_alone = False
 
@@ -564,7 +564,7 @@ class SwarmOptimizer(torch.optim.Optimizer):
             self._buffers.write(statistics=self._training.waits and not self.steps)
         else:
             self._inner_steps.begin(self._base_N)
-            put(self._base_N, () if self._ranks.is_first else self._replicated)
+            write_spans(self._base_N, () if self._ranks.is_first else self._replicated)
             self._buffers.write()
 
         if self._guard is not None:

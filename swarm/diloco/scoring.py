@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from swarm.diloco.buffers import Buffers
 from swarm.diloco.parameters import drop_gathered_weights
 from swarm.node.training.messages import Scored
-from swarm.vector.flatten import TensorSpan, put
+from swarm.vector.flatten import TensorSpan, write_spans
 from swarm.vector.grid import Readable
 
 
@@ -32,7 +32,7 @@ def temporarily_load(
     backups = [_back_up(span) for span in weights]
     try:
         without_corrections = [TensorSpan(span.name, span.tensor, span.start, span.stop) for span in weights]
-        put(base_N, without_corrections)
+        write_spans(base_N, without_corrections)
         drop_gathered_weights(model)
         with buffers.temporarily_written():
             yield model

@@ -22,7 +22,7 @@ from swarm.net.transport import StreamLostError
 from swarm.observer.entrance import ASK_LIMIT_S, Entrance
 from swarm.observer.visitor_chain import BOOTSTRAP, VisitorChain
 from swarm.sync.upload import BUSY
-from swarm.vector.digest import root_by_turns
+from swarm.vector.digest import merkle_root_async
 
 _LOOKS, _PAUSE_S = 3, 2.0
 """A voter counts as lost if it is silent in so many looks."""
@@ -162,5 +162,5 @@ class Recovery:
                     answer = await stream.receive(wire.StateIs | wire.Refusal, wire.MAX_CONTROL_BYTES)
             if isinstance(answer, wire.Refusal):
                 return answer.code == BUSY
-            return bool(answer.leaves) and await root_by_turns(answer.leaves) == mark.state_digest
+            return bool(answer.leaves) and await merkle_root_async(answer.leaves) == mark.state_digest
         return False

@@ -24,7 +24,7 @@ from swarm.reduce.plan import ReducePlan
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.permit import Denied, Permit
 from swarm.vector.chunk_store import ChunkStore
-from swarm.vector.turns import Jobs, on_loop
+from swarm.vector.turns import JobGroup, on_loop
 
 WINDOW_CHUNKS = 24
 """How many chunks a sender may be ahead of an owner's first unfinished chunk. This bounds the memory of open sums."""
@@ -157,7 +157,7 @@ class Attempt:
     sink: events.Sink
     changed: Signal
     """Fires whenever a waiting task may be able to continue."""
-    jobs: Jobs
+    jobs: JobGroup
     """Runs all arithmetic on the attempt's chunks, so that the attempt can wait for it before freeing memory."""
     inspector: Inspector | None = None
     """Signs and checks means. None under secure aggregation."""

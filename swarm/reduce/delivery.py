@@ -71,7 +71,7 @@ class Delivery:
         if self.is_over:
             return self._run.codec.encode(np.zeros(self._run.grid.length(chunk), np.float32))
         self._mean_ids.pop(chunk, None)
-        return self._part_errors.put_loss(chunk, self._own_part(chunk), self._run.codec)
+        return self._part_errors.encode_keeping_error(chunk, self._own_part(chunk), self._run.codec)
 
     def as_received(self, chunk: int) -> Vector | None:
         """Return this peer's part as its owner decodes it, or None if there is no update to read.
@@ -90,7 +90,7 @@ class Delivery:
     def encode_mean(self, chunk: int, mean_n: Vector, own_share: float, codec: Codec) -> Encoded:
         """Encode a mean that includes this peer's unquantised part, and keep its error times `own_share`, W / w."""
         if chunk not in self._mean_ids:
-            return self._mean_errors.put_loss(chunk, mean_n, codec, own_share)
+            return self._mean_errors.encode_keeping_error(chunk, mean_n, codec, own_share)
 
         # This peer quantised its group's sum before it inherited the result, so both errors count.
         error_n = scratch(mean_n.size)
@@ -175,7 +175,7 @@ class AuxiliaryResidual:
 
     def encode(self, chunk: int, mean_n: Vector, codec: Codec, share: float = 1.0) -> Encoded:
         """Encode a mean to which `add_error` has been applied, and keep the new error as pending."""
-        return self._pending.put_loss(chunk, mean_n, codec, share)
+        return self._pending.encode_keeping_error(chunk, mean_n, codec, share)
 
     def settle(self, committed: Sequence[bytes]) -> None:
         """Keep the pending errors of the results that were committed, given the committed digest of every chunk."""

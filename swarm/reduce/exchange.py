@@ -13,7 +13,7 @@ from swarm.net.tasks import all_of
 from swarm.reduce.attempt import Attempt, check_requested
 from swarm.reduce.owner import Owner
 from swarm.sovereignty.permit import Denied
-from swarm.vector.turns import Turns
+from swarm.vector.turns import Yielder
 
 _MAX_CHUNKS_PER_REQUEST = 512
 
@@ -46,7 +46,7 @@ async def _send_parts(attempt: Attempt, stream: AuditedStream, chunks: Sequence[
             await stream.send(_result_request(attempt, chunks[start : start + _MAX_CHUNKS_PER_REQUEST]))
         return
 
-    yielder = Turns()  # on a fast link, `send` never yields to other tasks
+    yielder = Yielder()  # on a fast link, `send` never yields to other tasks
     rate_bps = attempt.lane_rate_bps(recipient, len(chunks))
     with attempt.parts_pacer.lane(stream, len(chunks), rate_bps) as lane:
         for chunk in chunks:
@@ -67,7 +67,7 @@ async def _send_sums(attempt: Attempt, owner: Owner, stream: AuditedStream, chun
     for chunk in chunks:
         owner.notify_when_summed(chunk, ready)
 
-    yielder = Turns()
+    yielder = Yielder()
     for _ in chunks:
         chunk = await ready.get()
         await yielder.after(attempt.run.grid.length(chunk))
@@ -84,7 +84,7 @@ async def _send_sums(attempt: Attempt, owner: Owner, stream: AuditedStream, chun
 
 
 async def _receive_results(attempt: Attempt, stream: AuditedStream, pending: set[int]) -> None:
-    yielder = Turns()
+    yielder = Yielder()
     while pending:
         result = await stream.receive(wire.ChunkResult, attempt.part_limit_bytes)
         attempt.on_heard(stream.remote)

@@ -30,7 +30,7 @@ from swarm.reduce.judge import (
     structure_score,
 )
 from swarm.vector.codec_base import Codec
-from swarm.vector.grid import Buffer, Vector, add_weighted, squares
+from swarm.vector.grid import Buffer, Vector, add_weighted, sum_of_squares
 from swarm.vector.turns import scratch
 
 MAX_LENGTHS = 2.0
@@ -152,7 +152,7 @@ class GuardedSum:
 
     def add_mean(self, data: Buffer, weight: int, length: float, peers: Collection[PeerId] = ()) -> None:
         """Add the validated, encoded mean of a group of peers, whose updates have the mean length `length`."""
-        norm = math.sqrt(squares(self._decode(data)))
+        norm = math.sqrt(sum_of_squares(self._decode(data)))
         mean = _Input(peers, bytes(data), weight, norm, length, self._update_peak(peers, length))
         self._add_input(len(self._inputs), mean)
 
@@ -193,7 +193,7 @@ class GuardedSum:
         self, peer: PeerId, values: Vector | bytes, weight: int, may_be_noise: bool, max_rms: float
     ) -> None:
         x_n = self._decode(values)
-        norm = math.sqrt(squares(x_n))
+        norm = math.sqrt(sum_of_squares(x_n))
         if norm > max_rms * self._length_per_rms:
             self._too_long.add(peer)
             with self._judge.lock:
@@ -388,7 +388,7 @@ class GuardedSum:
         The sum is S = sum of p_i u_i, with pulls p_i and unit vectors u_i. Both means, weighted by pulls, therefore
         follow from the update's inner product with S, without comparing any pairs.
         """
-        sum_squared = squares(self.sum_n)
+        sum_squared = sum_of_squares(self.sum_n)
         all_pulls = sum(update.pull for update in counted.values())
         all_pulls_squared = sum(update.pull**2 for update in counted.values())
 

@@ -35,7 +35,7 @@ from swarm.reduce.plan import ReducePlan
 from swarm.vector.blocks import BlockCodec
 from swarm.vector.codec_base import Codec
 from swarm.vector.digest import chunk_digest
-from swarm.vector.grid import Buffer, Vector, squares
+from swarm.vector.grid import Buffer, Vector, sum_of_squares
 from swarm.vector.kernels import kernels
 from swarm.vector.turns import on_loop, scratch
 
@@ -70,7 +70,7 @@ class WrongMeanError(ProtocolError):
 def rms_of(values_n: Vector) -> float:
     """Return the root mean square of a vector, without warning if it is infinite or NaN."""
     with np.errstate(over="ignore", invalid="ignore"):
-        return math.sqrt(squares(values_n) / values_n.size)
+        return math.sqrt(sum_of_squares(values_n) / values_n.size)
 
 
 def measure_rms(codec: Codec, data: Buffer, elements: int) -> float:
@@ -377,9 +377,9 @@ def _keep_agreement(true_mean_n: Vector, mean_n: Vector, codec: Codec, max_rms: 
 
 def _is_minor_error(error_n: Vector, corrected_n: Vector) -> bool:
     """Return whether a residual is small enough to be added to a checked mean, which would give `corrected_n`."""
-    corrected_squared = squares(corrected_n)
+    corrected_squared = sum_of_squares(corrected_n)
     along_mean = abs(float(np.dot(error_n, corrected_n)))
-    is_short = squares(error_n) <= _MAX_RESIDUAL_SHARE**2 * corrected_squared
+    is_short = sum_of_squares(error_n) <= _MAX_RESIDUAL_SHARE**2 * corrected_squared
     return is_short and along_mean <= _MAX_RESIDUAL_SHARE_ALONG * corrected_squared
 
 

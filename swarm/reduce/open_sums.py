@@ -275,7 +275,7 @@ class GuardedOpenSums(OpenSums):
 
         fragments = self._run.fragments
         fragment = fragments.of_round(self._roster.round)
-        statistics_elements = fragments.in_front(self._run.charter.model.statistics, fragment, chunk)
+        statistics_elements = fragments.count_leading(self._run.charter.model.statistics, fragment, chunk)
         merged = guarded.merge(has_statistics=statistics_elements > 0)
         left_out = {self._roster.index[peer] for peer in merged.left_out}
         counted = frozenset(open_sum.counted) - left_out

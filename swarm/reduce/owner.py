@@ -28,7 +28,7 @@ from swarm.reduce.inspector import Mean, WrongMeanError, stated_length
 from swarm.reduce.open_sums import ClosedSum, OpenSums
 from swarm.reduce.plan import Group
 from swarm.vector.codec_base import Codec, Encoded
-from swarm.vector.turns import Turns, on_loop
+from swarm.vector.turns import Yielder, on_loop
 
 # A sender that answers probes but sends no part is left out after `_STALL_S`, plus the time that `_STALL_FRAMES` frames
 # to each owner take on the slowest link. An owner that kept waiting for it would hold back all other senders.
@@ -273,7 +273,7 @@ class Owner:
             self.spawn(self._run_closer())
 
     async def _run_closer(self) -> None:
-        yielder = Turns()
+        yielder = Yielder()
         while self._to_check:
             chunk = self._to_check.popleft()
             if chunk not in self._open:

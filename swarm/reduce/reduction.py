@@ -44,7 +44,7 @@ from swarm.reduce.silence import SilenceDetector
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.permit import Denied
 from swarm.vector.chunk_store import ChunkStore
-from swarm.vector.turns import Jobs, Turns
+from swarm.vector.turns import JobGroup, Yielder
 
 _CONNECT_LIMIT_S = 5.0
 _PROBE_LIMIT_S = 2.0
@@ -129,7 +129,7 @@ class Reduction:
             limit_s=limit_s,
             sink=sink,
             changed=self._changed,
-            jobs=Jobs(run.grid.length(0)),
+            jobs=JobGroup(run.grid.length(0)),
             inspector=inspector,
         )
 
@@ -312,7 +312,7 @@ class Reduction:
 
     async def _fetch_existing_results(self, peer: PeerId, request: wire.GetReduced) -> None:
         """Adopt the requested results that a peer already has. Errors only mean that the chunks are averaged again."""
-        yielder = Turns()
+        yielder = Yielder()
         with suppress(StreamLostError, ProtocolError, TimeoutError):
             async with asyncio.timeout(_PROBE_LIMIT_S):
                 stream = await self._caller.open_bulk(peer, request, _PROBE_LIMIT_S)
@@ -349,7 +349,7 @@ class Reduction:
         sending_task = spawn(self._tasks, self._send_results(stream, ready))
         on_this_lane: set[int] = set()
         on_any_lane = self._received.setdefault(sender, set())
-        yielder = Turns()
+        yielder = Yielder()
         try:
             while True:
                 # The frame borrows the stream's buffer, so it must be summed or copied before the next `receive`.
@@ -386,7 +386,7 @@ class Reduction:
         attempt = self._attempt
         chunk_count = self._owner.unfinished
         rate_bps = attempt.lane_rate_bps(self.roster.index[stream.remote], chunk_count)
-        yielder = Turns()
+        yielder = Yielder()
         with suppress(StreamLostError), attempt.results_pacer.lane(stream, chunk_count, rate_bps) as lane:
             while True:
                 result = self.results[await ready.get()]

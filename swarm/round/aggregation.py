@@ -38,7 +38,7 @@ from swarm.sovereignty.reasons import Reason
 from swarm.vector.grid import Vector
 from swarm.vector.secure_codes import pack_ranges
 from swarm.vector.stored import Int8Chunks
-from swarm.vector.turns import map_chunks, on_loop, rms_by_turns
+from swarm.vector.turns import largest_rms_async, map_chunks, on_loop
 
 _SLOW_ROUNDS = 3
 """As many as `swarm.net.tcp.rates` remembers."""
@@ -316,7 +316,7 @@ async def settle(
     here = None if reduction is None else (reduction.roster.round, reduction.roster.ballot)
     is_same_attempt = here == (decided.roster.round, decided.roster.ballot)
     was_given = reduction is not None and is_same_attempt and reduction.delivery.contribution is not None
-    if not was_given and not await rms_by_turns(x_N, run.grid) <= run.charter.reduce.max_rms:
+    if not was_given and not await largest_rms_async(x_N, run.grid) <= run.charter.reduce.max_rms:
         return False
     if offer.is_spent and not was_offered:
         return True  # others may have opened that sum: nothing of it is used again

@@ -49,7 +49,7 @@ from swarm.round.replica import Replica
 from swarm.storage.head import Successor, has_checksums, is_intact
 from swarm.storage.resume import resume
 from swarm.telemetry import warnings
-from swarm.vector.turns import Turns, compute, map_chunks
+from swarm.vector.turns import Yielder, compute, map_chunks
 
 _MAX_KEPT = 256
 _ROUNDING = 1.01
@@ -177,7 +177,7 @@ class MeanChecks:
         inspector = self._last if self._last is not None and self._last.roster.digest == roster.digest else None
         measured, faults = ({}, {}) if inspector is None else (inspector.measured, inspector.leaders_faults)
         limits = MeanLimits(run, roster, self.recorded_lengths()) if inspector is None else inspector.limits
-        lengths_rms, at_limit, others = list[float](), 0, Turns()
+        lengths_rms, at_limit, others = list[float](), 0, Yielder()
         for chunk, (bitmap, digest, data) in enumerate(
             zip(value.contributors, value.chunk_digests, results, strict=True)
         ):

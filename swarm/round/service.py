@@ -19,7 +19,7 @@ from swarm.round.polling import ask_documents, receive_documents
 from swarm.round.replica import MAX_ATTEMPT
 from swarm.sovereignty.permit import Denied
 from swarm.storage.stored_chain import load_restarts
-from swarm.vector.turns import Turns
+from swarm.vector.turns import Yielder
 
 _ROSTER_RACE_S = 10.0
 """How long a lane may wait until this peer knows the lane's roster. The time of a pass over the state is added, since
@@ -197,7 +197,7 @@ async def _give_reduced(
     if reduction is None or (reduction.roster.round, reduction.roster.ballot) != (round_number, ballot):
         return
     # The end of the stream says that the rest is missing. A frame for each would put thousands of lines in the ledger.
-    others, count = Turns(), max((n for n, chunk in enumerate(chunks, 1) if chunk in reduction.results), default=0)
+    others, count = Yielder(), max((n for n, chunk in enumerate(chunks, 1) if chunk in reduction.results), default=0)
     for chunk in chunks[:count]:
         await others.after(ctx.run.grid.chunk_elements)
         if chunk in reduction.results:

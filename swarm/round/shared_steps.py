@@ -29,7 +29,7 @@ from swarm.round.replica import Replica
 from swarm.storage.head import Successor, unchanged
 from swarm.storage.stored_chain import Archive, keep
 from swarm.sync.results import fetch_results
-from swarm.vector.turns import Turns
+from swarm.vector.turns import Yielder
 
 _AUXILIARY, _OTHERS = 2, 5
 
@@ -98,7 +98,7 @@ async def collect_results(
         StreamLostError: the holders do not have all missing results.
     """
     found: dict[int, Buffer] = {}
-    others = Turns()
+    others = Yielder()
     for chunk, wanted in enumerate(value.chunk_digests):
         if reduction is not None and reduction.results.digest(chunk) == wanted:
             found[chunk] = reduction.results[chunk].data

@@ -44,8 +44,8 @@ from swarm.sovereignty.permit import PROTOCOL_KINDS, Decision, Denied, Kind, Per
 from swarm.sovereignty.privacy import Budget, Receipt, check_receipt
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Privacy, Use
-from swarm.vector.grid import Grid, Readable, all_fit
-from swarm.vector.turns import largest_rms, rms_by_turns
+from swarm.vector.grid import Grid, Readable, is_encodable
+from swarm.vector.turns import largest_rms, largest_rms_async
 
 
 @dataclass(frozen=True)
@@ -150,7 +150,7 @@ class Gate:
             rms: The largest root mean square of any chunk, if the node already knows it from its last pass.
         """
         if rms is None:
-            rms = await rms_by_turns(update_N, grid)
+            rms = await largest_rms_async(update_N, grid)
         self._measurement = (update_N, rms)
 
     def check_update(
@@ -282,7 +282,9 @@ class Gate:
             return None
 
         # An infinite norm does not prove that a number is out of range, because squares overflow much earlier.
-        is_in_range = math.isfinite(rms) or all(all_fit(update_N[grid.bounds(chunk)]) for chunk in range(grid.chunks))
+        is_in_range = math.isfinite(rms) or all(
+            is_encodable(update_N[grid.bounds(chunk)]) for chunk in range(grid.chunks)
+        )
         if not is_in_range:
             return self._deny(
                 Reason.OUT_OF_RANGE, "the update holds a NaN, an infinity or a number above 2**100: did it diverge?"

@@ -25,7 +25,7 @@ from swarm.storage.head import Head
 from swarm.storage.residual import LeftOver, Residual, read_left_over
 from swarm.storage.store import Store
 from swarm.storage.stored_chain import Archive
-from swarm.vector.digest import leaves_by_turns
+from swarm.vector.digest import state_leaves_async
 from swarm.vector.grid import Buffer
 
 _MARGIN_ROUNDS = 2
@@ -175,7 +175,7 @@ class Checkpoints:
 
     async def _check(self, state: Head) -> None:
         """Raises StateError for a flipped bit: a damaged checkpoint must not replace those that a repair needs."""
-        if state.leaves and tuple(await leaves_by_turns(self._run.fragments.whole, state.vectors)) != state.leaves:
+        if state.leaves and tuple(await state_leaves_async(self._run.fragments.whole, state.vectors)) != state.leaves:
             raise StateError("a bit of the state has flipped in memory; the next round of its fragment repairs it")
 
     async def _write_residual(self, parts: Iterator[Buffer]) -> None:

@@ -44,7 +44,7 @@ class ChunkStores:
             stored: list[StoredVector] = []
             for number, vector_N in enumerate(vectors):
                 store = self.of_vector(grid, number, dtype_of(vector_N))
-                stored.append(taken.enter_context(await StoredVector.by_turns(grid, vector_N, store)))
+                stored.append(taken.enter_context(await StoredVector.copy_async(grid, vector_N, store)))
             return pin_all(stored)
 
     async def trim(self, fragments: Fragments, outer_vectors: int) -> None:

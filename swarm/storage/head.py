@@ -21,7 +21,15 @@ from swarm.charter.epochs import Rules
 from swarm.clock import thread_cpu_s
 from swarm.vector.blocks import BlockCodec
 from swarm.vector.chunk_store import Pinned
-from swarm.vector.digest import Buffer, checksum, chunk_bytes, leaf_in, leaves_by_turns, root_by_turns, state_leaf
+from swarm.vector.digest import (
+    Buffer,
+    checksum,
+    chunk_bytes,
+    compute_leaf,
+    merkle_root_async,
+    state_leaf,
+    state_leaves_async,
+)
 from swarm.vector.grid import Grid, Vector
 from swarm.vector.outer import OuterStep
 from swarm.vector.secure_codes import pack_ranges
@@ -154,7 +162,7 @@ async def replay_round(run: Run, head: Head, decided: Decided, results: Sequence
 
 async def is_intact(run: Run, head: Head, chunks: range) -> bool:
     """Whether these chunks of the state still have the hashes of `head.leaves`."""
-    return not head.leaves or await _all_have(run, head, chunks, leaf_in, head.leaves)
+    return not head.leaves or await _all_have(run, head, chunks, compute_leaf, head.leaves)
 
 
 async def has_checksums(run: Run, head: Head, chunks: range) -> bool:
@@ -186,7 +194,7 @@ async def _write_over(
     leaves = [b""] * (whole.chunks * len(vectors))
     checksums: list[int | None] = list(head.checksums or [None] * len(leaves))
     if fragments.count > 1:
-        leaves = list(head.leaves or await leaves_by_turns(whole, vectors))
+        leaves = list(head.leaves or await state_leaves_async(whole, vectors))
     chunks, ranges = fragments.chunks(fragment), dict[int, Vector]()
     given = dict(zip(chunks, zip(results, peers, strict=True), strict=True))
 
@@ -201,7 +209,7 @@ async def _write_over(
 
     cpu_s = sum(await map_chunks(whole, take, chunks, *vectors))
     packed = pack_ranges(np.concatenate([ranges[chunk] for chunk in chunks])) if ranges else b""
-    root = await root_by_turns(leaves)
+    root = await merkle_root_async(leaves)
     return Successor(root, results, tuple(leaves), cpu_s, packed, peers, pin_all(vectors), tuple(checksums), step)
 
 

@@ -22,7 +22,7 @@ from swarm.storage.chunk_stores import ChunkStores
 from swarm.vector.chunk_store import ChunkStore
 from swarm.vector.grid import Buffer, Fragments, Readable, Vector, Writable
 from swarm.vector.stored import INT8_CODEC, Int8Chunks, int8_slot_bytes
-from swarm.vector.turns import Turns, largest_root, map_chunks
+from swarm.vector.turns import Yielder, map_chunks, root_of_largest
 
 _DIGEST_BYTES = 32
 _HEADER = struct.Struct("<QQ")
@@ -102,7 +102,7 @@ class Residual:
         def apply(chunk: int) -> float | None:
             bounds = kept.grid.bounds(chunk)
             x_n = x_F[bounds]
-            measured = x_n[: self._fragments.in_front(self.statistics, fragment, chunk)].copy()
+            measured = x_n[: self._fragments.count_leading(self.statistics, fragment, chunk)].copy()
             if scale != 1:
                 x_n *= scale
             squares = kept.add_to(chunk, x_n, factor)
@@ -113,7 +113,7 @@ class Residual:
         try:
             changed = [chunk for chunk in range(kept.grid.chunks) if scale != 1 or chunk in kept]
             found = [each for each in await map_chunks(kept.grid, apply, changed, x_F) if each is not None]
-            return largest_root(found) if len(found) == kept.grid.chunks else None
+            return root_of_largest(found) if len(found) == kept.grid.chunks else None
         finally:
             kept.release()
 
@@ -135,7 +135,7 @@ class Residual:
             ProtocolError, ValueError: the codes are not valid.
             StateError: the disk refuses.
         """
-        fragments, others = self._fragments, Turns()
+        fragments, others = self._fragments, Yielder()
         kept = [self._pin(fragment) for fragment in range(fragments.count)]
         for elements in (_put_by_chunk if is_by_chunk else _put_by_fragment)(fragments, kept, read):
             await others.after(elements)

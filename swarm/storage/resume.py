@@ -20,7 +20,7 @@ from swarm.storage.head import Head, replay_round
 from swarm.storage.store import Store
 from swarm.storage.stored_chain import Archive
 from swarm.storage.tensors import FileVector, open_vectors
-from swarm.vector.digest import leaves_by_turns, merkle_root, root_by_turns, state_leaves
+from swarm.vector.digest import merkle_root, merkle_root_async, state_leaves, state_leaves_async
 from swarm.vector.grid import FLOAT32, Readable, dtype_of
 from swarm.vector.stored import StoredVector
 
@@ -78,7 +78,7 @@ async def digest_of_snapshot(run: Run, vectors: Sequence[Readable]) -> bytes | N
     """The state digest of a snapshot's vectors; None if they are not those of this run, or cannot be read."""
     with suppress(StateError):
         if _is_whole(run, vectors):
-            return await root_by_turns(await leaves_by_turns(run.fragments.whole, vectors))
+            return await merkle_root_async(await state_leaves_async(run.fragments.whole, vectors))
     return None
 
 
@@ -119,8 +119,10 @@ async def _head_at(run: Run, store: Store, round_number: int) -> Head | None:
             return None
         raise  # the chunk store has refused, and the snapshot is not to blame
     with Head.at(mark, vectors if round_number else (*vectors, *outer_zeros(run, store.chunks))) as head:
-        leaves = await leaves_by_turns(grid, head.vectors)
-        return Head.at(mark, head.pin().vectors, leaves) if await root_by_turns(leaves) == mark.state_digest else None
+        leaves = await state_leaves_async(grid, head.vectors)
+        return (
+            Head.at(mark, head.pin().vectors, leaves) if await merkle_root_async(leaves) == mark.state_digest else None
+        )
 
 
 async def _replay(run: Run, store: Store, head: Head, say: Callable[[str], None], until: int) -> Head | None:

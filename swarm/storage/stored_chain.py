@@ -28,7 +28,7 @@ from swarm.net import wire
 from swarm.storage.store import Store
 from swarm.vector.chunk_store import ChunkStore
 from swarm.vector.grid import Buffer
-from swarm.vector.turns import Turns
+from swarm.vector.turns import Yielder
 
 
 async def keep(store: Store, decided: Decided) -> None:
@@ -206,7 +206,7 @@ class Archive:
         whole, stride = memoryview(data), run.encoded_bytes(0)
         chunks = range(len(value.chunk_digests))
         found: list[Buffer] = [whole[chunk * stride :][: run.encoded_bytes(chunk)] for chunk in chunks]
-        others = Turns()
+        others = Yielder()
         for bitmap, result, wanted in zip(value.contributors, found, value.chunk_digests, strict=True):
             if result_digest(bitmap, result) != wanted:
                 return None

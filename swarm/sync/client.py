@@ -27,7 +27,7 @@ from swarm.net.transport import StreamLostError
 from swarm.storage.stored_chain import StoredChain
 from swarm.sync.forks import Fork, find_fork
 from swarm.sync.records import OldRecords, RecordSource, donor_source, verify_records
-from swarm.vector.digest import root_by_turns
+from swarm.vector.digest import merkle_root_async
 
 _SURVEY_LIMIT_S = 2.0
 """Donors that take longer than this to report their status are tried last for everything else."""
@@ -83,7 +83,7 @@ async def offers_initial_state(run: Run, caller: Caller, peers: Iterable[PeerId]
         answer = await caller.try_ask(peer, wire.GetState(0, ()), wire.StateIs, wire.MAX_CONTROL_BYTES, limit_s)
         if answer is None or not answer.leaves:
             continue
-        digest = await root_by_turns(answer.leaves)
+        digest = await merkle_root_async(answer.leaves)
         if digest.hex() == run.charter.model.state_digest:
             return True
     return False

@@ -24,7 +24,7 @@ from swarm.net.audited import AuditedStream
 from swarm.storage.head import Head
 from swarm.storage.store import Store
 from swarm.sync.upload import BUSY, IDLE_LIMIT_S, DownloadSlots, Upload, note_requested
-from swarm.vector.digest import chunk_bytes, merkle_root, root_by_turns, state_leaf
+from swarm.vector.digest import chunk_bytes, merkle_root, merkle_root_async, state_leaf
 from swarm.vector.grid import Readable
 from swarm.vector.stored import StoredVector, pin_all, release_all
 
@@ -224,7 +224,7 @@ class StateServer:
             leaves = head.leaves if is_head and head.leaves else await self._compute_leaves(vectors)
         except StateError:
             return None
-        if await root_by_turns(leaves) != digest:
+        if await merkle_root_async(leaves) != digest:
             return None
         return _PinnedState(pin_all(head.vectors) if is_head else vectors, leaves, monotonic_s())
 

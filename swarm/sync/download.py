@@ -17,7 +17,7 @@ from swarm.net.audited import AuditedStream
 from swarm.net.calls import Caller
 from swarm.sync.partial import DownloadStore, PartialState, Target
 from swarm.sync.sources import STALL_LIMIT_S, PieceDownload, PieceScheduler
-from swarm.vector.digest import LEAF_BYTES, chunk_bytes, root_by_turns, state_leaf
+from swarm.vector.digest import LEAF_BYTES, chunk_bytes, merkle_root_async, state_leaf
 from swarm.vector.stored import StoredVector
 
 _PROGRESS_EVERY_S = 0.5
@@ -88,7 +88,7 @@ class Download(PieceDownload):
             answer = await stream.receive(wire.StateIs | wire.Missing | wire.Refusal, limit_bytes)
         if not isinstance(answer, wire.StateIs):
             return answer
-        if len(answer.leaves) != piece_count or await root_by_turns(answer.leaves) != self._target.state_digest:
+        if len(answer.leaves) != piece_count or await merkle_root_async(answer.leaves) != self._target.state_digest:
             raise ProtocolError("its state is not the one that its quorum signed")
 
         async with self._opening:

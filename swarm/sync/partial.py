@@ -30,7 +30,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.disk import write_at
 from swarm.storage.store import DiskStore, Store, open_snapshot, snapshot_header
-from swarm.vector.digest import Buffer, chunk_bytes, leaves_by_turns, root_by_turns
+from swarm.vector.digest import Buffer, chunk_bytes, merkle_root_async, state_leaves_async
 from swarm.vector.grid import DType, Grid, StateVector
 from swarm.vector.stored import StoredVector, is_zeros, pin_all, release_all
 
@@ -313,8 +313,8 @@ class DownloadStore:
             return None
 
         with suppress(StateError):
-            leaves = await leaves_by_turns(self._run.grid, vectors)
-            if await root_by_turns(leaves) == target.state_digest:
+            leaves = await state_leaves_async(self._run.grid, vectors)
+            if await merkle_root_async(leaves) == target.state_digest:
                 return path
         return None
 

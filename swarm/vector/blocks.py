@@ -21,7 +21,16 @@ import numpy.typing as npt
 
 from swarm.errors import ProtocolError
 from swarm.vector.codec_base import Codec
-from swarm.vector.grid import MAX_MAGNITUDE, Buffer, Codes, Quantised, ScaleBits, Vector, check_size, unfit
+from swarm.vector.grid import (
+    MAX_MAGNITUDE,
+    Buffer,
+    Codes,
+    Quantised,
+    ScaleBits,
+    Vector,
+    check_size,
+    describe_unencodable,
+)
 from swarm.vector.kernels import kernels
 
 _SCALE = np.dtype("<u2")
@@ -67,7 +76,7 @@ class BlockCodec(Codec):
         codes_N = self._room(data[split:], values_N.size)
         # NaN fails the comparison as well
         if not kernels.encode(values_N, self._block, self._limit, bits_K, codes_N, lost_N) <= MAX_MAGNITUDE:
-            raise ValueError(unfit(values_N))
+            raise ValueError(describe_unencodable(values_N))
         data[:split] = bits_K.astype(_SCALE, copy=False).view(np.uint8)
         self._pack(codes_N, data[split:])
 
@@ -83,7 +92,7 @@ class BlockCodec(Codec):
         of_loss = lost[:-size].view(np.uint16), lost[-size:].view(np.int8)
         largest = kernels.encode_twice(values_N, self._block, self._limit, bits_K, codes_N, factor, *of_loss)
         if not largest <= MAX_MAGNITUDE:
-            raise ValueError(unfit(values_N))
+            raise ValueError(describe_unencodable(values_N))
         self._pack(codes_N, data[split:])
         return data.data
 

@@ -93,7 +93,7 @@ class Slots:
             found = self._views[slot] = self._segment(segment)[1][start : start + self.slot_bytes]
         return found
 
-    def room(self, slot: int, size_bytes: int) -> Bytes:
+    def write_buffer(self, slot: int, size_bytes: int) -> Bytes:
         """Memory for the first bytes of a slot, with arbitrary content. They are in the slot after `flush`."""
         assert size_bytes <= self.slot_bytes, (size_bytes, self.slot_bytes)
         return self.read(slot)[:size_bytes] if self._folder is None else np.empty(size_bytes, np.uint8)
@@ -208,7 +208,7 @@ class ChunkStore:
         slot = self.slot_to_write(_ZEROS)
         held = self.slots.read(slot)[: len(data)]
         weakref.finalize(held, self.forget, array("i", [slot])).atexit = False
-        room = self.slots.room(slot, len(data))
+        room = self.slots.write_buffer(slot, len(data))
         room[:] = np.frombuffer(data, np.uint8)
         self.slots.flush(slot, room)
         return held.data
@@ -328,7 +328,7 @@ class Version(Pinned):
         slot = self.store.slot_to_write(before := table[chunk])
         table[chunk] = slot
         try:
-            room = self.store.slots.room(slot, size_bytes)
+            room = self.store.slots.write_buffer(slot, size_bytes)
             yield room.view(dtype)
             self.store.slots.flush(slot, room)
         except BaseException:

@@ -45,7 +45,7 @@ def merkle_root(leaves: Sequence[bytes]) -> bytes:
     return _root_over([chunk_digest(_LEAF_TAG + leaf) for leaf in leaves])
 
 
-async def root_by_turns(leaves: Sequence[bytes]) -> bytes:
+async def merkle_root_async(leaves: Sequence[bytes]) -> bytes:
     """As `merkle_root`, but lets other tasks run between subtrees."""
     roots = [merkle_root(leaves[:_SUBTREE_LEAVES])]
     for start in range(_SUBTREE_LEAVES, len(leaves), _SUBTREE_LEAVES):
@@ -67,7 +67,7 @@ def state_leaf(vector: int, chunk: int, data: Buffer) -> bytes:
     return _LEAF_HEAD.pack(vector, chunk, memoryview(data).nbytes) + chunk_digest(data)
 
 
-def leaf_in(grid: Grid, vector: int, vector_N: Readable, chunk: int) -> bytes:
+def compute_leaf(grid: Grid, vector: int, vector_N: Readable, chunk: int) -> bytes:
     """The leaf of one chunk of a vector of the state."""
     return state_leaf(vector, chunk, chunk_bytes(vector_N[grid.bounds(chunk)]))
 
@@ -78,17 +78,17 @@ def state_leaves(grid: Grid, base_N: Readable, state_VN: Sequence[Readable]) -> 
     for vector_N in vectors:
         assert vector_N.size == grid.elements, (vector_N.size, grid.elements)
     return tuple(
-        leaf_in(grid, vector, vector_N, chunk)
+        compute_leaf(grid, vector, vector_N, chunk)
         for vector, vector_N in enumerate(vectors)
         for chunk in range(grid.chunks)
     )
 
 
-async def leaves_by_turns(grid: Grid, vectors: Sequence[Readable]) -> tuple[bytes, ...]:
+async def state_leaves_async(grid: Grid, vectors: Sequence[Readable]) -> tuple[bytes, ...]:
     """As `state_leaves` for (base, *state), while other tasks run."""
     leaves: list[bytes] = []
     for vector, vector_N in enumerate(vectors):
-        leaves += await map_chunks(grid, partial(leaf_in, grid, vector, vector_N), range(grid.chunks), vector_N)
+        leaves += await map_chunks(grid, partial(compute_leaf, grid, vector, vector_N), range(grid.chunks), vector_N)
     return tuple(leaves)
 
 

@@ -98,7 +98,7 @@ class TensorSpan:
         correction = corrected.correction_of(self.whole)
         return (self.tensor,) if correction is None else (self.tensor, correction)
 
-    def as_held(self, values_n: Vector) -> Vector:
+    def round_values(self, values_n: Vector) -> Vector:
         """Float32 values as this tensor would hold them."""
         if self.is_corrected:
             return corrected.rounded(values_n)
@@ -120,26 +120,26 @@ class TensorPiece(NamedTuple):
     """Some neighbouring elements of a tensor."""
 
     place: TensorSpan
-    there: slice
+    in_vector: slice
     """In the flat vector."""
 
     @property
     def size(self) -> int:
-        return self.there.stop - self.there.start
+        return self.in_vector.stop - self.in_vector.start
 
     @property
-    def inside(self) -> slice:
+    def in_tensor(self) -> slice:
         """In the flattened tensor."""
-        return slice(self.there.start - self.place.start, self.there.stop - self.place.start)
+        return slice(self.in_vector.start - self.place.start, self.in_vector.stop - self.place.start)
 
     @property
     def tensor(self) -> torch.Tensor:
         """A view of the elements; flat, if the tensor is contiguous."""
         tensor = self.place.tensor
-        return tensor.view(-1)[self.inside] if tensor.is_contiguous() else tensor
+        return tensor.view(-1)[self.in_tensor] if tensor.is_contiguous() else tensor
 
 
-def places(named: Mapping[str, torch.Tensor]) -> list[TensorSpan]:
+def tensor_spans(named: Mapping[str, torch.Tensor]) -> list[TensorSpan]:
     """Places of tensors in the flat vector, in order of their names.
 
     For a tensor that several processes share (FSDP's DTensors), this is the process's own shard, if it has one.
@@ -176,7 +176,7 @@ def gather(named: Mapping[str, torch.Tensor], out_N: Vector) -> None:
         ValueError: their elements do not add up to N; nothing is copied then.
     """
     check_length(named, out_N)
-    take(places(named), out_N)
+    read_spans(tensor_spans(named), out_N)
 
 
 def scatter(vector_N: Readable, named: Mapping[str, torch.Tensor]) -> None:
@@ -186,18 +186,18 @@ def scatter(vector_N: Readable, named: Mapping[str, torch.Tensor]) -> None:
         ValueError: their elements do not add up to N; nothing is copied then.
     """
     check_length(named, vector_N)
-    put(vector_N, places(named))
+    write_spans(vector_N, tensor_spans(named))
 
 
-def take(from_places: Iterable[TensorSpan], out_N: Writable) -> None:
+def read_spans(from_places: Iterable[TensorSpan], out_N: Writable) -> None:
     """Copies tensors to their places in `out_N`."""
     for piece, values_n in read_pieces(piece for place in from_places for piece in place.pieces()):
-        out_N[piece.there] = values_n
+        out_N[piece.in_vector] = values_n
 
 
-def put(vector_N: Readable, into_places: Iterable[TensorSpan]) -> None:
+def write_spans(vector_N: Readable, into_places: Iterable[TensorSpan]) -> None:
     """Copies the vector's elements at these places into their tensors."""
-    write_pieces((piece, vector_N[piece.there]) for place in into_places for piece in place.pieces())
+    write_pieces((piece, vector_N[piece.in_vector]) for place in into_places for piece in place.pieces())
 
 
 def read_pieces(pieces: Iterable[TensorPiece]) -> Iterator[tuple[TensorPiece, Vector]]:
@@ -207,7 +207,7 @@ def read_pieces(pieces: Iterable[TensorPiece]) -> Iterator[tuple[TensorPiece, Ve
         download(((window[number].tensor, here) for number, here in travelling.items()), _PIECE_ELEMENTS)
         for number, piece in enumerate(window):
             if piece.place.is_corrected:
-                found = corrected.values(piece.place.whole, piece.inside)
+                found = corrected.values(piece.place.whole, piece.in_tensor)
             else:
                 found = travelling.get(number, piece.tensor)
             yield piece, found.to("cpu").float().reshape(-1).numpy()
@@ -220,7 +220,7 @@ def write_pieces(pieces: Iterable[tuple[TensorPiece, Vector]]) -> None:
         for piece, values_n in pieces:
             source = _as_tensor(values_n)
             if piece.place.is_corrected:
-                corrected.assign(piece.place.whole, source, piece.inside)
+                corrected.assign(piece.place.whole, source, piece.in_tensor)
             elif _travels(piece.place):
                 yield piece.tensor, source
             else:

@@ -13,7 +13,7 @@ import numpy.typing as npt
 
 from swarm.errors import ProtocolError
 from swarm.vector.codec_base import Codec
-from swarm.vector.grid import MAX_MAGNITUDE, Buffer, Vector, all_fit, check_size, unfit
+from swarm.vector.grid import MAX_MAGNITUDE, Buffer, Vector, check_size, describe_unencodable, is_encodable
 
 _F32 = np.dtype("<f4")
 _BF16 = np.dtype("<u2")
@@ -69,8 +69,8 @@ class Float32Codec(TiledCodec):
     _dtype = _F32
 
     def encode(self, values_N: Vector, lost_N: Vector | None = None) -> bytes:
-        if not all_fit(values_N):
-            raise ValueError(unfit(values_N))
+        if not is_encodable(values_N):
+            raise ValueError(describe_unencodable(values_N))
         if lost_N is not None:
             assert lost_N.shape == values_N.shape, (lost_N.shape, values_N.shape)
             lost_N.fill(0)
@@ -78,7 +78,7 @@ class Float32Codec(TiledCodec):
 
     def check(self, data: Buffer, elements: int) -> None:
         check_size(data, self.encoded_bytes(elements))
-        if not all_fit(np.frombuffer(data, _F32)):
+        if not is_encodable(np.frombuffer(data, _F32)):
             raise ProtocolError("a float32 chunk has a value that is not finite or out of range")
 
     def _widen(self, encoded_n: npt.NDArray[Any], out_n: Vector) -> None:
@@ -92,8 +92,8 @@ class Bfloat16Codec(TiledCodec):
     _dtype = _BF16
 
     def encode(self, values_N: Vector, lost_N: Vector | None = None) -> bytes:
-        if not all_fit(values_N):
-            raise ValueError(unfit(values_N))
+        if not is_encodable(values_N):
+            raise ValueError(describe_unencodable(values_N))
         assert lost_N is None or lost_N.shape == values_N.shape, (lost_N.shape, values_N.shape)
         encoded_N = np.empty(values_N.size, _BF16)
         for tile in self._tiles(values_N.size):

@@ -147,7 +147,7 @@ class Fragments:
         """Rounds in a row that together show all layers. Fewer may hold only embeddings, or only frozen weights."""
         return 1 if self.layout == "strided" else self.count
 
-    def in_front(self, elements: int, fragment: int, chunk: int) -> int:
+    def count_leading(self, elements: int, fragment: int, chunk: int) -> int:
         """How many of the whole vector's first `elements` lie in a chunk of a fragment."""
         there = self.whole.bounds(self.chunks(fragment)[chunk])
         return max(0, min(elements, there.stop) - there.start)
@@ -209,14 +209,14 @@ def check_size(data: Buffer, expected_bytes: int) -> None:
         raise ProtocolError(f"an encoded chunk has {size_bytes} bytes where {expected_bytes} are due")
 
 
-def all_fit(values_N: Vector) -> bool:
+def is_encodable(values_N: Vector) -> bool:
     """Whether every value is finite and at most `MAX_MAGNITUDE`. A NaN makes both comparisons false."""
     # a signalling NaN sets the invalid flag, which must not become a warning
     with np.errstate(invalid="ignore"):
         return values_N.size == 0 or bool(values_N.min() >= -MAX_MAGNITUDE and values_N.max() <= MAX_MAGNITUDE)
 
 
-def squares(values_N: Vector) -> float:
+def sum_of_squares(values_N: Vector) -> float:
     total = 0.0
     for start in range(0, values_N.size, _SUMMED_ELEMENTS):
         values_n = values_N[start : start + _SUMMED_ELEMENTS]
@@ -224,8 +224,8 @@ def squares(values_N: Vector) -> float:
     return total
 
 
-def unfit(values_N: Vector) -> str:
-    """The error message for values that `all_fit` refuses."""
+def describe_unencodable(values_N: Vector) -> str:
+    """The error message for values that `is_encodable` refuses."""
     bad = int(np.count_nonzero(~np.isfinite(values_N)))
     if bad:
         return f"{bad} of {values_N.size} values to encode are NaN or infinite; did training diverge?"

@@ -10,12 +10,12 @@ import numpy.typing as npt
 from swarm.vector.chunk_store import slot_errors, write_all
 from swarm.vector.grid import Vector
 
-Halves = npt.NDArray[np.uint16]
+Bfloat16Bits = npt.NDArray[np.uint16]
 """The bits of bfloat16 values."""
 _NAN = 0x7FC0
 
 
-def halved(values_n: Vector) -> Halves:
+def to_bfloat16(values_n: Vector) -> Bfloat16Bits:
     """Rounds to the nearest bfloat16, and halves to the even one."""
     bits_n = np.ascontiguousarray(values_n, np.float32).view(np.uint32)
     rounded_n = bits_n >> 16
@@ -28,13 +28,13 @@ def halved(values_n: Vector) -> Halves:
     return halves_n
 
 
-def widened(halves_n: Halves) -> Vector:
+def from_bfloat16(halves_n: Bfloat16Bits) -> Vector:
     bits_n = halves_n.astype(np.uint32)
     bits_n <<= 16
     return bits_n.view(np.float32)
 
 
-class HalvedVector:
+class Bfloat16FileVector:
     """A `Writable` whose slices are copies. Several processes may open the same one. Errors are StateErrors."""
 
     is_on_disk = True
@@ -51,10 +51,10 @@ class HalvedVector:
         with slot_errors(self._folder):
             while left and (count := os.preadv(self._fd, [left], offset)):
                 left, offset = left[count:], offset + count
-        return widened(halves_n)
+        return from_bfloat16(halves_n)
 
     def __setitem__(self, part: slice, values_n: Vector, /) -> None:
         start, stop, _ = part.indices(self.size)
-        halves_n = halved(np.broadcast_to(values_n, max(0, stop - start)))
+        halves_n = to_bfloat16(np.broadcast_to(values_n, max(0, stop - start)))
         with slot_errors(self._folder):
             write_all(self._fd, halves_n.data, 2 * start)

@@ -25,14 +25,14 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from swarm.errors import ProtocolError
-from swarm.vector.secure_codes import WORD, Words
+from swarm.vector.secure_codes import UINT16, Uint16Vector
 
 KEY_BYTES = 32
 SEED_BYTES = 32
 _DOMAIN = b"tapestry/secagg/v1"
 _ZEROS = memoryview(bytes(2 * 65_536))
 
-Stream = Callable[[bytes, int], Words]
+Stream = Callable[[bytes, int], Uint16Vector]
 """Makes a number of words from a key; they look random without the key."""
 
 
@@ -62,10 +62,10 @@ def chunk_key(secret: bytes, group: bytes, purpose: str, chunk: int) -> bytes:
     return HKDF(SHA256(), KEY_BYTES, group, info).derive(secret)
 
 
-def stream(key: bytes, elements: int) -> Words:
+def stream(key: bytes, elements: int) -> Uint16Vector:
     """AES-256-CTR, as little-endian words of shape (elements,)."""
     encryptor = Cipher(algorithms.AES(key), modes.CTR(bytes(16))).encryptor()
-    found = np.empty(elements, WORD)
+    found = np.empty(elements, UINT16)
     out = found.view(np.uint8).data
     for start in range(0, len(out), len(_ZEROS)):
         target = out[start : start + len(_ZEROS)]
@@ -74,8 +74,8 @@ def stream(key: bytes, elements: int) -> Words:
 
 
 def mask(
-    codes_N: Words, weight: int, *, participant: int, pairs: Mapping[int, bytes], own: bytes, stream: Stream = stream
-) -> Words:
+    codes_N: Uint16Vector, weight: int, *, index: int, pairs: Mapping[int, bytes], own: bytes, stream: Stream = stream
+) -> Uint16Vector:
     """One member's masked part of a chunk, in the memory of `codes_N`.
 
     Args:
@@ -86,17 +86,17 @@ def mask(
     if weight != 1:
         np.multiply(masked_N, np.uint16(weight), out=masked_N)
     for other, key in pairs.items():
-        combine = np.add if other > participant else np.subtract
+        combine = np.add if other > index else np.subtract
         combine(masked_N, stream(key, masked_N.size), out=masked_N)
     return np.add(masked_N, stream(own, masked_N.size), out=masked_N)
 
 
-def add(sum_N: Words, masked_N: Words) -> None:
+def add(sum_N: Uint16Vector, masked_N: Uint16Vector) -> None:
     """Adds a masked part, or a masked sum, to a sum in place."""
     np.add(sum_N, masked_N, out=sum_N)
 
 
-def unmask(sum_N: Words, own: Mapping[int, bytes], *, stream: Stream = stream) -> Words:
+def unmask(sum_N: Uint16Vector, own: Mapping[int, bytes], *, stream: Stream = stream) -> Uint16Vector:
     """Subtracts all members' self-masks in place, which leaves the sum of their weighted codes."""
     for key in own.values():
         np.subtract(sum_N, stream(key, sum_N.size), out=sum_N)

@@ -22,10 +22,10 @@ from swarm.vector.floats import Bfloat16Codec
 from swarm.vector.grid import Vector
 from swarm.vector.kernels import kernels
 
-Words = npt.NDArray[np.uint16]
+Uint16Vector = npt.NDArray[np.uint16]
 """Codes, noise, masks and sums: integers modulo 2**16."""
 
-WORD = np.dtype("<u2")
+UINT16 = np.dtype("<u2")
 """An element on the wire."""
 _RANGES = Bfloat16Codec()
 
@@ -54,7 +54,7 @@ class SecureCodes:
     def blocks(self, elements: int) -> int:
         return -(-elements // self.block_elements)
 
-    def encode(self, x_N: Vector, ranges_K: Vector, noise_N: Words, lost_N: Vector) -> Words:
+    def encode(self, x_N: Vector, ranges_K: Vector, noise_N: Uint16Vector, lost_N: Vector) -> Uint16Vector:
         """The codes of `x_N`; writes the loss from clipping and rounding to `lost_N`, float32 [N].
 
         `noise_N`, uniform 16-bit integers, decides whether a value is rounded up or down. It must come from a secret
@@ -66,11 +66,11 @@ class SecureCodes:
         kernels.round_randomly(x_N, self.block_elements, steps_K, self.zero, noise_N, codes_N, lost_N)
         return codes_N
 
-    def is_sum(self, sum_N: Words, total_weight: int) -> bool:
+    def is_sum(self, sum_N: Uint16Vector, total_weight: int) -> bool:
         """Whether these can be sums of codes. Masks that did not cancel nearly always fail this test."""
         return sum_N.size == 0 or int(sum_N.max()) <= total_weight * self.largest
 
-    def decode_sum(self, sum_N: Words, ranges_K: Vector, total_weight: int, out_N: Vector) -> Vector:
+    def decode_sum(self, sum_N: Uint16Vector, ranges_K: Vector, total_weight: int, out_N: Vector) -> Vector:
         """The weighted sum of the decoded values, float32 [N], written to `out_N`."""
         steps_K = ranges_K / np.float32(self.zero)
         np.copyto(out_N, sum_N)

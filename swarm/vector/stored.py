@@ -46,7 +46,7 @@ class StoredVector(Pinned):
         return stored
 
     @classmethod
-    async def by_turns(cls, grid: Grid, values_N: Readable, store: ChunkStore) -> Self:
+    async def copy_async(cls, grid: Grid, values_N: Readable, store: ChunkStore) -> Self:
         """As `of`, but other tasks run between chunks. A vector that lies in this store is only pinned."""
         if isinstance(values_N, StoredVector) and values_N.version.store is store and values_N.grid == grid:
             return cls(grid, values_N.version.pin(), values_N.dtype)
@@ -129,7 +129,7 @@ class Int8Chunks:
         with self._version.writing(chunk, self._size_of(chunk)) as data:
             INT8_CODEC.encode_into(data, values_n)
 
-    def put_loss(self, chunk: int, values_n: Vector, codec: Codec, factor: float = 1.0) -> Encoded:
+    def encode_keeping_error(self, chunk: int, values_n: Vector, codec: Codec, factor: float = 1.0) -> Encoded:
         """Encodes values, and keeps `factor` times the loss. A full disk drops it, as others wait for the bytes."""
         try:
             if isinstance(codec, BlockCodec) and codec.encodes_twice:

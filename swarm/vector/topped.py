@@ -11,9 +11,18 @@ import numpy.typing as npt
 
 from swarm.errors import ProtocolError
 from swarm.vector.codec_base import Codec
-from swarm.vector.fallback.few_bits import SIZES, unpacked
+from swarm.vector.fallback.few_bits import SIZES, unpack_codes
 from swarm.vector.few_bits import few_bits
-from swarm.vector.grid import MAX_MAGNITUDE, MIN_SCALE_BITS, Buffer, ScaleBits, Vector, check_size, squares, unfit
+from swarm.vector.grid import (
+    MAX_MAGNITUDE,
+    MIN_SCALE_BITS,
+    Buffer,
+    ScaleBits,
+    Vector,
+    check_size,
+    describe_unencodable,
+    sum_of_squares,
+)
 
 _BFLOAT16 = np.dtype("<u2")
 _HEAD_BYTES = 5
@@ -26,7 +35,7 @@ _Parts = tuple[ScaleBits, ScaleBits, _Bytes, _Bytes]
 """Scales, largest values, their places, and codes."""
 
 
-class ToppedCodec(Codec):
+class FewBitCodec(Codec):
     """All of a `Codec` but the size of its codes.
 
     Layout: the scales of all blocks, their largest values, the places of those values, then all codes (`few_bits`). The
@@ -54,7 +63,7 @@ class ToppedCodec(Codec):
         places_K, packed = np.empty(blocks, np.uint8), np.empty(blocks * self._code_bytes, np.uint8)
         largest = few_bits.encode(self._bits, values_N, self._block, scales_K, tops_K, places_K, packed, lost_N)
         if not largest <= MAX_MAGNITUDE:  # NaN fails the comparison as well
-            raise ValueError(unfit(values_N))
+            raise ValueError(describe_unencodable(values_N))
         heads = (scales_K.astype(_BFLOAT16, copy=False), tops_K.astype(_BFLOAT16, copy=False), places_K)
         return b"".join((*(head.data for head in heads), packed.data))
 
@@ -79,7 +88,7 @@ class ToppedCodec(Codec):
             raise ProtocolError(f"an {self.name} chunk has a code beside a largest value, which no encoder writes")
         if packed_KQ[~is_scaled_K].any():
             raise ProtocolError(f"an {self.name} chunk has a block of scale zero whose codes are not zero")
-        if last < self._block and unpacked(self._bits, packed_KQ[-1], self._block)[0, last:].any():
+        if last < self._block and unpack_codes(self._bits, packed_KQ[-1], self._block)[0, last:].any():
             raise ProtocolError(f"an {self.name} chunk has padding that is not zero")
 
     def is_within(self, data: Buffer, elements: int, max_rms: float) -> bool:
@@ -91,7 +100,7 @@ class ToppedCodec(Codec):
             return True
         values_N = np.empty(elements, np.float32)
         self.decode_into(data, values_N, is_checked=True)
-        return squares(values_N) <= max_rms * max_rms * elements
+        return sum_of_squares(values_N) <= max_rms * max_rms * elements
 
     def _accumulate(self, data: Buffer, weight: float, sum_N: Vector, is_first: bool) -> None:
         few_bits.decode(self._bits, sum_N, self._block, *self._parts(data, sum_N.size), weight, not is_first)
@@ -116,14 +125,14 @@ class ToppedCodec(Codec):
         return -(-elements // self._block)
 
 
-class Int2Block(ToppedCodec):
+class Int2Block(FewBitCodec):
     """Values of 1 or 4 scales, in blocks of 64, 128 or 256."""
 
     name = "int2"
     _bits = 2
 
 
-class Int3Block(ToppedCodec):
+class Int3Block(FewBitCodec):
     """Values of 1, 3, 6 or 10 scales, in blocks of 64, 128 or 256."""
 
     name = "int3"

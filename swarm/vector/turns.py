@@ -103,7 +103,7 @@ def busy_s() -> float:
     return thread_busy_s() + sum(past_s + max(0.0, process_s() - began_s) for past_s, began_s in _worked_s) / _CORES
 
 
-class Turns:
+class Yielder:
     """Lets other tasks run whenever a pass has done enough elements."""
 
     def __init__(self) -> None:
@@ -170,7 +170,7 @@ async def map_chunks(grid: Grid, work: Callable[[int], T], chunks: Sequence[int]
     return found
 
 
-class Jobs:
+class JobGroup:
     """Pieces of work on chunks of one size, which code without an `await` can wait for."""
 
     def __init__(self, elements: int) -> None:
@@ -237,17 +237,17 @@ async def clear(vector_N: Writable) -> None:
 
 def largest_rms(update_N: Readable, grid: Grid) -> float:
     """The largest root mean square of a chunk; NaN or infinity if a chunk's sum of squares is."""
-    return largest_root([_mean_square(update_N, grid, chunk) for chunk in range(grid.chunks)])
+    return root_of_largest([_mean_square(update_N, grid, chunk) for chunk in range(grid.chunks)])
 
 
-async def rms_by_turns(update_N: Readable, grid: Grid) -> float:
+async def largest_rms_async(update_N: Readable, grid: Grid) -> float:
     """As `largest_rms`, while other tasks run."""
-    return largest_root(await map_chunks(grid, partial(_mean_square, update_N, grid), range(grid.chunks), update_N))
+    return root_of_largest(await map_chunks(grid, partial(_mean_square, update_N, grid), range(grid.chunks), update_N))
 
 
 def _mean_square(x_N: Readable, grid: Grid, chunk: int) -> float:
     return kernels.squared_norm(np.ascontiguousarray(x_N[grid.bounds(chunk)], np.float32)) / grid.length(chunk)
 
 
-def largest_root(squares: list[float]) -> float:
+def root_of_largest(squares: list[float]) -> float:
     return math.sqrt(np.max(squares))  # Python's `max` would overlook a NaN

@@ -14,7 +14,7 @@ from peers.privacy.examples import sample_rate
 from swarm import events
 from swarm.charter import files
 from swarm.identity.key import Identity
-from swarm.vector.secure_codes import WORD
+from swarm.vector.secure_codes import UINT16
 from tests.long import LAB
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import write_data
@@ -100,7 +100,7 @@ def test_three_regions_sum_private_adapters_under_masks(stack: ExitStack, tmp_pa
             assert count in on_screen and count not in in_events
         done("audit", "verify", peer.state, *(f"--witness={other.state}" for other in peers if other is not peer))
         sent = [line["bytes"] for line in peer.ledger() if line["kind"] in ("update", "sum")]
-        assert sent and min(sent) > WORD.itemsize * parameters, "only masked words leave"
+        assert sent and min(sent) > UINT16.itemsize * parameters, "only masked words leave"
 
 
 @LAB

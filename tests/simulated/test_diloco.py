@@ -19,7 +19,7 @@ from swarm.diloco.algorithm import DiLoCo, Replica
 from swarm.diloco.inner_steps import InnerSteps
 from swarm.node.training.interface import Update
 from swarm.storage.head import Head
-from swarm.vector.flatten import named_parameters, places, put
+from swarm.vector.flatten import named_parameters, tensor_spans, write_spans
 from tests.simulation import ELEMENTS, FakeTrainer, Simulation, base_zero, make_charter
 
 PEERS, ROUNDS, STEPS = 3, 6, 3
@@ -49,7 +49,7 @@ class Learning(FakeTrainer):
         model, self._inner_step = learner(number)
         self._fragments, self._delay_steps = run.fragments, delay_steps
         self._speed = SPEEDS[number]
-        self._weights = InnerSteps(places(named_parameters(model)), base_zero(ELEMENTS), run.fragments)
+        self._weights = InnerSteps(tensor_spans(named_parameters(model)), base_zero(ELEMENTS), run.fragments)
         self._weights.begin(base_zero(ELEMENTS))
 
     def made(self, head: Head) -> Update:
@@ -109,7 +109,7 @@ def test_a_swarm_computes_the_base_of_the_algorithm(
     steps: dict[Replica, Callable[[], None]] = {}
     for number, speed in enumerate(SPEEDS):
         model, step = learner(number)
-        put(base_N, places(named_parameters(model)))
+        write_spans(base_N, tensor_spans(named_parameters(model)))
         steps[Replica(str(number), model.weight.view(-1), Fraction(speed))] = step
 
     def inner_step(_round: int, ending: Sequence[Replica]) -> None:

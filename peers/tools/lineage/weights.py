@@ -66,12 +66,12 @@ def is_base(folder: Path, base_N: Readable) -> bool:
     Raises:
         LineageError: a file is not safetensors.
     """
-    from swarm.vector.flatten import places
+    from swarm.vector.flatten import tensor_spans
 
     stored = {name: tensor for name, tensor in _stored(folder).items() if tensor.is_floating_point()}
     dtypes = {tensor.dtype for tensor in stored.values() if tensor.element_size() > 1}
     if sum(tensor.numel() for tensor in stored.values()) == base_N.size and all(
-        _is_at(place.tensor, base_N, place.start, dtypes) for place in places(stored)
+        _is_at(place.tensor, base_N, place.start, dtypes) for place in tensor_spans(stored)
     ):
         return True
     if not (folder / "config.json").exists():
@@ -90,7 +90,7 @@ def is_base(folder: Path, base_N: Readable) -> bool:
         outline = outline_of(folder)
         if sum(tensor.numel() for tensor in outline.parameters.values()) != base_N.size:
             return False
-        starts = {place.name: place.start for place in places(outline.parameters)}
+        starts = {place.name: place.start for place in tensor_spans(outline.parameters)}
         load_each(folder, outline, compare)
     except ModelError:
         return False

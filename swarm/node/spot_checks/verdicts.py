@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 from swarm.chain.participant import Standing
 from swarm.identity.peer_id import PeerId
 from swarm.vector.codec_base import Codec
-from swarm.vector.grid import Vector, squares
+from swarm.vector.grid import Vector, sum_of_squares
 
 SEQUENCES = 32
 """Controls for each peer in an audit. It gets as many claimed sequences, if its update has so many."""
@@ -79,7 +79,7 @@ def find_decay_only_peers(
 
     def is_decay(data: bytes, weights_n: Vector) -> bool:
         x_n = codec.decode(data, weights_n.size)
-        return float(x_n @ weights_n) >= _DECAY_COSINE * math.sqrt(squares(x_n) * squares(weights_n))
+        return float(x_n @ weights_n) >= _DECAY_COSINE * math.sqrt(sum_of_squares(x_n) * sum_of_squares(weights_n))
 
     found = {peer for peer, own in parts.items() if all(map(is_decay, own, weights))}
     return found if 2 * len(found) < len(parts) else set()

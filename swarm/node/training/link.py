@@ -230,7 +230,7 @@ class NodeEnd:
 
     async def _share(self, base_N: Readable) -> StoredVector:
         """A pin in the shared store. A peer's own heads lie there already."""
-        return await StoredVector.by_turns(self.shared.grid, base_N, self.shared.bases)
+        return await StoredVector.copy_async(self.shared.grid, base_N, self.shared.bases)
 
     def _drop_older_bases(self) -> None:
         while len(self._given) > 1:

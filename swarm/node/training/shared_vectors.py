@@ -17,7 +17,7 @@ import numpy as np
 from swarm.storage.placement import IN_MEMORY, Placement
 from swarm.vector.chunk_store import Backing, ChunkStore, slot_errors, write_all
 from swarm.vector.grid import Fragments, Grid, Writable
-from swarm.vector.halved import HalvedVector
+from swarm.vector.halved import Bfloat16FileVector
 from swarm.vector.stored import StoredVector, slot_bytes
 
 _LAYOUT = struct.Struct("<QQQ??")
@@ -37,7 +37,7 @@ class SharedVectors:
         in_memory, in_file = _update_bytes(updated, is_filed=is_update_filed)
         self.update_F: Writable
         if is_update_filed:
-            self.update_F = HalvedVector(file_fd, updated, folder)
+            self.update_F = Bfloat16FileVector(file_fd, updated, folder)
         else:
             self.update_F = np.frombuffer(mmap.mmap(fd, in_memory, offset=_PAGE_BYTES), np.float32, updated)
         backing = Backing(file_fd, folder, in_file) if are_bases_filed else Backing(fd, None, _PAGE_BYTES + in_memory)

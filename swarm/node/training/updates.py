@@ -402,7 +402,7 @@ class UpdateTracker:
     async def _is_within(self, update_F: Readable, round_number: int) -> bool:
         """Whether the gate would let an update out. An update that is too large would spoil the residual."""
         run = self.run.of_round(round_number)
-        return await turns.rms_by_turns(update_F, run.grid) <= run.charter.reduce.max_rms
+        return await turns.largest_rms_async(update_F, run.grid) <= run.charter.reduce.max_rms
 
     def _drop(self, round_number: int, tokens: int, reason: str) -> None:
         self._forget(round_number)

@@ -22,7 +22,7 @@ from swarm.reduce.secure.parts import MaskedParts
 from swarm.reduce.secure.phases import Code
 from swarm.vector import masks
 from swarm.vector.grid import Buffer, Vector, check_size
-from swarm.vector.secure_codes import WORD, Words
+from swarm.vector.secure_codes import UINT16, Uint16Vector
 from swarm.vector.turns import on_loop
 
 
@@ -38,7 +38,7 @@ class MaskedOpenSums(OpenSums):
         self._contributors = driver.masking_groups.contributors
         self._driver = driver
         self._parts = parts
-        self._masked_sums: dict[int, Words] = {}
+        self._masked_sums: dict[int, Uint16Vector] = {}
         self._masked_indices: dict[int, set[int]] = {}
         """For each chunk, the peers whose parts are in its masked sum."""
 
@@ -113,7 +113,7 @@ class MaskedOpenSums(OpenSums):
         counted = frozenset(self._masked_indices.pop(chunk, ()))
         self._open_sums.pop(chunk, None)
         if sum_n is None:
-            sum_n = np.zeros(self._run.grid.length(chunk), WORD)
+            sum_n = np.zeros(self._run.grid.length(chunk), UINT16)
         return counted, sum_n.tobytes()
 
     def discard(self, chunk: int) -> None:
@@ -127,14 +127,14 @@ class MaskedOpenSums(OpenSums):
 
     def _add_masked(self, chunk: int, indices: Set[int], data: Buffer) -> None:
         """Validate the masked part or sum of these peers, and add it unless one of them is settled already."""
-        check_size(data, WORD.itemsize * self._run.grid.length(chunk))
+        check_size(data, UINT16.itemsize * self._run.grid.length(chunk))
         open_sum = self._open_sum(chunk)
         if not indices <= self._driver.masking_group:
             raise ProtocolError("a masked part of a peer that is in no circle with this one")
         if open_sum.settled.isdisjoint(indices):
-            self._accumulate(chunk, indices, np.frombuffer(data, WORD))
+            self._accumulate(chunk, indices, np.frombuffer(data, UINT16))
 
-    def _accumulate(self, chunk: int, indices: Set[int], masked_n: Words) -> None:
+    def _accumulate(self, chunk: int, indices: Set[int], masked_n: Uint16Vector) -> None:
         sum_n = self._masked_sums.get(chunk)
         if sum_n is None:
             self._masked_sums[chunk] = masked_n.astype(np.uint16)  # a copy, since a frame's bytes are only borrowed

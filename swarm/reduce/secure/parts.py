@@ -15,7 +15,7 @@ from swarm.vector.chunk_store import ChunkStore
 from swarm.vector.codec_base import Encoded
 from swarm.vector.grid import Vector
 from swarm.vector.masks import chunk_key, mask, stream
-from swarm.vector.secure_codes import WORD, Words
+from swarm.vector.secure_codes import UINT16, Uint16Vector
 from swarm.vector.stored import Int8Chunks
 from swarm.vector.turns import scratch
 
@@ -33,10 +33,10 @@ class MaskedParts(Delivery):
     def encode_part(self, chunk: int) -> Encoded:
         """Return the bytes of this peer's masked part of a chunk, or zeros after the commit."""
         if self.is_over:
-            return bytes(WORD.itemsize * self._run.grid.length(chunk))
+            return bytes(UINT16.itemsize * self._run.grid.length(chunk))
         return self.masked(chunk).data.cast("B")
 
-    def masked(self, chunk: int) -> Words:
+    def masked(self, chunk: int) -> Uint16Vector:
         """Return this peer's masked part of a chunk, and keep the error from clipping and rounding it.
 
         Raises:
@@ -50,8 +50,8 @@ class MaskedParts(Delivery):
         # leave without its pairwise masks.
         pair_keys = self.driver.pair_keys(chunk)
         own_key = self.driver.own_key(chunk)
-        masked_n = mask(codes_n, self._weight, participant=self.driver.index, pairs=pair_keys, own=own_key)
-        return masked_n.astype(WORD, copy=False)
+        masked_n = mask(codes_n, self._weight, index=self.driver.index, pairs=pair_keys, own=own_key)
+        return masked_n.astype(UINT16, copy=False)
 
     def settle_chunk(self, chunk: int, residual: Int8Chunks, *, digest: bytes, group_bitmap: bytes) -> None:
         """Write a counted chunk's error into the next residual: that of the part, plus that of this peer's mean."""
@@ -68,7 +68,7 @@ class MaskedParts(Delivery):
             self._mean_errors.add_to(chunk, error_n)
         residual.put(chunk, error_n)
 
-    def _round_to_codes(self, chunk: int) -> tuple[Words, Vector]:
+    def _round_to_codes(self, chunk: int) -> tuple[Uint16Vector, Vector]:
         """Return this peer's part of a chunk as integer codes, and their error in this thread's scratch buffer."""
         x_n = self._own_part(chunk)
         key = chunk_key(self.driver.rounding, self.driver.masking_groups.sum_id, "rounding", chunk)

@@ -101,7 +101,7 @@ def decode(
     if not out_N.size:
         return
     factor = np.float32(weight)
-    codes_KB = unpacked(bits, packed, block)
+    codes_KB = unpack_codes(bits, packed, block)
     values_KB = _values(
         SIZES[bits], codes_KB, (from_bfloat16(scales_K) * factor)[:, None], from_bfloat16(tops_K) * factor, places_K
     )
@@ -112,7 +112,7 @@ def decode(
         np.copyto(out_N, values_N)
 
 
-def unpacked(bits: int, packed: Bytes, block: int) -> Bytes:
+def unpack_codes(bits: int, packed: Bytes, block: int) -> Bytes:
     """The codes, shape (K, B)."""
     packed_K1Q = packed.reshape(-1, 1, block * bits // 8)
     codes_KB = ((packed_K1Q[:, :, : block // 4] >> _PAIRS) & np.uint8(3)).reshape(-1, block)

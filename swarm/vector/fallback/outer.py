@@ -11,7 +11,7 @@ import numpy as np
 
 from swarm.vector.digest import checksum
 from swarm.vector.grid import BFLOAT16, Quantised, StateVector, Vector
-from swarm.vector.halved import halved, widened
+from swarm.vector.halved import from_bfloat16, to_bfloat16
 from swarm.vector.kernels import kernels
 
 Mean = Vector | Quantised
@@ -39,9 +39,9 @@ def nesterov(mean_N: Mean, before: Vectors, after: Vectors, constants: Vector) -
     lr, momentum, lookahead = constants
     is_halved = before[1].dtype == BFLOAT16
     for g_n, s_n, _, base_n, old_m_n, new_base_n, m_n in _tiles(mean_N, *before, *after):
-        np.multiply(widened(old_m_n) if is_halved else old_m_n, momentum, out=s_n)
+        np.multiply(from_bfloat16(old_m_n) if is_halved else old_m_n, momentum, out=s_n)
         np.add(s_n, g_n, out=s_n)
-        m_n[:] = halved(s_n) if is_halved else s_n
+        m_n[:] = to_bfloat16(s_n) if is_halved else s_n
         np.multiply(s_n, lookahead, out=s_n)
         np.add(s_n, g_n, out=s_n)
         np.multiply(s_n, lr, out=s_n)

@@ -205,13 +205,13 @@ def hand_over(found: Device) -> dict[str, Any]:
     import numpy as np
 
     from swarm.diloco.inner_steps import InnerSteps
-    from swarm.vector.flatten import elements, gather, named_parameters, places, schema
+    from swarm.vector.flatten import elements, gather, named_parameters, schema, tensor_spans
 
     model = _model(_sizes(found)[0], found, 64)
     named = named_parameters(model)
     base_N, update_N = (np.zeros(elements(schema(named.items())), np.float32) for _ in range(2))
     gather(named, base_N)
-    steps = InnerSteps(places(named), base_N)
+    steps = InnerSteps(tensor_spans(named), base_N)
     steps.begin(base_N)
     given_s = _seconds(lambda: steps.take_update(0, update_N, keeps_training=False), found)
     assert not update_N.any(), "weights came back changed"

@@ -16,7 +16,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.reduce.guarded_sum import GuardedSum, Merged
 from swarm.reduce.judge import Judge
 from swarm.vector.codec import Codec, make_codec
-from swarm.vector.grid import Grid, Vector, squares
+from swarm.vector.grid import Grid, Vector, sum_of_squares
 from tests.lab.languages.updates import LANGUAGES, Training
 
 HONEST = ((0, 1, 3), (0, 1, 2, 4), (0, 1, 2, 5), (0, 1, 2), (0, 1, 2, 3, 4, 5), (0, 1, 2, 6), (0, 3, 4, 5, 6))
@@ -68,7 +68,7 @@ def rows(training: Training, x_RPN: Vector, chunk_elements: int) -> Iterator[Row
 
 def _broken(x_N: Vector, fault: str, round_number: int, noise_N: Vector) -> Vector:
     if fault == "noise" or (fault == "noise from round 2" and round_number >= 2):
-        return np.roll(noise_N, round_number) * np.float32((squares(x_N) / x_N.size) ** 0.5)
+        return np.roll(noise_N, round_number) * np.float32((sum_of_squares(x_N) / x_N.size) ** 0.5)
     return x_N * np.float32({"loud": 100, "negated": -1}.get(fault, 1))
 
 
@@ -86,8 +86,8 @@ def _add_round(row: Row, grid: Grid, x_PN: Sequence[Vector], judges: Sequence[Ju
         without_honest += bool(merged.left_out - {str(honest)})
         without_broken += str(honest) in merged.left_out
         exact_n = sum(x_Pn[1:honest], x_Pn[0]) / np.float32(honest)
-        wrong += squares(merged.values_n - exact_n)
-        whole += squares(exact_n)
+        wrong += sum_of_squares(merged.values_n - exact_n)
+        whole += sum_of_squares(exact_n)
     row.without_honest.append(without_honest)
     row.without_broken.append(without_broken)
     row.error.append(round((wrong / whole) ** 0.5, 3))

@@ -22,7 +22,7 @@ from swarm.net import wire
 from swarm.reduce.secure.parts import MaskedParts
 from swarm.round.context import Context
 from swarm.round.followers import FollowerConnection
-from swarm.vector.secure_codes import Words
+from swarm.vector.secure_codes import Uint16Vector
 from tests.governing import amendment, revocation
 from tests.simulation import MEMBER_KEYS, REGIONS, Simulation, make_charter, peer_identity
 
@@ -206,7 +206,7 @@ def test_wrong_mask_within_the_range_of_a_sum(monkeypatch: pytest.MonkeyPatch) -
         sim = Simulation(msgspec.structs.replace(made, quality=QualityVotes(tolerance_percent=5.0)), seed=13, rounds=3)
         sim.scores = dict.fromkeys(range(6), near)
 
-        def lying(self: MaskedParts, chunk: int) -> Words:
+        def lying(self: MaskedParts, chunk: int) -> Uint16Vector:
             found = masked(self, chunk)
             ctx = context(sim, 1)
             is_liar = ctx.aggregator.reduction is not None and ctx.aggregator.reduction.delivery is self

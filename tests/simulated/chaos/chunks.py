@@ -24,7 +24,7 @@ class StrictStore(ChunkStore):
         before = len(self._spare)
         super()._give_back(table)
         for slot in self._spare[before:]:
-            room = self.slots.room(slot, min(_SPOILED_BYTES, self.slots.slot_bytes))
+            room = self.slots.write_buffer(slot, min(_SPOILED_BYTES, self.slots.slot_bytes))
             room.fill(0xFF)
             self.slots.flush(slot, room)
 

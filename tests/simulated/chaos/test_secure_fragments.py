@@ -26,7 +26,7 @@ from swarm.reduce.secure.driver import SecureSumDriver
 from swarm.round.aggregation import Masking
 from swarm.round.outcome import Offer
 from swarm.storage.head import Head
-from swarm.vector.flatten import places
+from swarm.vector.flatten import tensor_spans
 from tests.long import lab_after, long_after
 from tests.simulated.steering import roll_back
 from tests.simulation import FakeTrainer, Simulation, make_charter
@@ -43,7 +43,7 @@ class Marking(FakeTrainer):
         super().__init__(number, seconds)
         self._swarm, self._number, self._round = swarm, number, 0
         self._fragments, self._z_N = swarm.run_info.fragments, torch.zeros(ELEMENTS)
-        self._weights = InnerSteps(places({"z": self._z_N}), swarm.base_zero(), self._fragments)
+        self._weights = InnerSteps(tensor_spans({"z": self._z_N}), swarm.base_zero(), self._fragments)
 
     def begin(
         self, head: Head, seconds: float | None = None, *, keeps: bool = False, is_fresh: bool = False

@@ -28,7 +28,7 @@ from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.permit import Denied
 from swarm.sovereignty.privacy import Receipt
 from swarm.sovereignty.reasons import Reason
-from swarm.vector.secure_codes import Words
+from swarm.vector.secure_codes import Uint16Vector
 from tests.long import long_after
 from tests.simulation import SimPeer, Simulation, make_charter
 
@@ -235,7 +235,7 @@ def test_a_wrong_mask_ends_the_sum_and_new_updates_make_the_next_one(monkeypatch
     async def main() -> None:
         sim = Simulation(charter(False), seed=13, rounds=2)
 
-        def lying(self: MaskedParts, chunk: int) -> Words:
+        def lying(self: MaskedParts, chunk: int) -> Uint16Vector:
             found = masked(self, chunk)
             ctx = context(sim.peers[1])
             group = self.driver.masking_groups.sum_id

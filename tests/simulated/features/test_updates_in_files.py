@@ -14,7 +14,7 @@ from swarm.charter.manifest import Charter, SecureSum
 from swarm.node.training.interface import Update
 from swarm.storage.head import Head
 from swarm.storage.placement import IN_FILES, IN_MEMORY, Placement
-from swarm.vector.halved import HalvedVector
+from swarm.vector.halved import Bfloat16FileVector
 from tests.simulated.chaos.checks import check_all
 from tests.simulation import FakeTrainer, Simulation, clocked, make_charter
 
@@ -58,7 +58,7 @@ def test_only_the_updates_bfloat16_differs(name: str, tmp_path: Path, monkeypatc
     def in_a_file(self: FakeTrainer, head: Head) -> Update:
         update = made(self, head)
         with (tmp_path / "update").open("w+b") as file:
-            update_N = HalvedVector(file.fileno(), update.update_N.size, tmp_path)
+            update_N = Bfloat16FileVector(file.fileno(), update.update_N.size, tmp_path)
         (tmp_path / "update").unlink()
         update_N[:] = update.update_N[:]
         return replace(update, update_N=update_N)

@@ -155,7 +155,7 @@ def test_a_late_peer_adds_its_bias_to_the_new_base_but_not_its_statistics(run: F
         loop.node.put(run.base_N - other.update(3, 0.1))
     loop.node.send(Base(2, keeps=True))
     loop.step(4, 0.2)
-    assert loop.optimizer.of_base(_buffers) == [3, 0.01, 2 / 8]
+    assert loop.optimizer.evaluate_base(_buffers) == [3, 0.01, 2 / 8]
     assert _buffers(loop.model) == [4, 0.04, 3 / 8]
     loop.step(3, 0.1)
     assert np.abs(loop.node.hear_update()[:8]).max() < 1e-6

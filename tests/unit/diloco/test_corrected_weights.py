@@ -14,7 +14,7 @@ from swarm.diloco.ranks import Ranks
 from swarm.diloco.scoring import temporarily_load
 from swarm.node.training.messages import Base
 from swarm.vector import corrected
-from swarm.vector.flatten import named_parameters, places
+from swarm.vector.flatten import named_parameters, tensor_spans
 from swarm.vector.grid import Fragments, Grid, Vector
 from swarm.vector.stored import StoredVector
 from tests.unit.diloco.fake_node import FakeNode, vector_of
@@ -45,7 +45,7 @@ def train(fragments: Fragments, rate: float, *, waits: bool, corrects_in: int = 
     random = np.random.default_rng(0)
     model, base_N = nn.Linear(60, 50), random.normal(0, 0.02, ELEMENTS).astype(np.float32)
     first_N, made_N, update_F = base_N.copy(), np.zeros_like(base_N), np.empty_like(base_N)
-    steps = InnerSteps(places(named_parameters(model if corrects_in else correct(model))), base_N, fragments)
+    steps = InnerSteps(tensor_spans(named_parameters(model if corrects_in else correct(model))), base_N, fragments)
     steps.begin(StoredVector.of(GRID, base_N))
 
     def step(number: int) -> None:
@@ -86,7 +86,7 @@ def test_a_base_is_scored_without_a_trace_in_the_weights(has_gradients: bool) ->
     model = correct(nn.Linear(60, 50))
     model.weight.grad = torch.ones_like(model.weight) if has_gradients else None
     before_N = vector_of(model)
-    with temporarily_load(model, places(named_parameters(model)), np.full(ELEMENTS, 0.5, np.float32)):
+    with temporarily_load(model, tensor_spans(named_parameters(model)), np.full(ELEMENTS, 0.5, np.float32)):
         assert (model.weight == 0.5).all() and (model.bias == 0.5).all()
     assert np.array_equal(vector_of(model), before_N)
 

@@ -796,7 +796,7 @@ def test_a_slow_trainer_scores_each_pass_and_the_final_model(
     """Every update is due as its base arrives, and some bases never come."""
 
     def score() -> None:
-        if (weights_N := optimizer.of_base(vector_of)) is not None:
+        if (weights_N := optimizer.evaluate_base(vector_of)) is not None:
             assert (weights_N == optimizer.round).all(), "the base alone, without the steps on top"
             scored.append(optimizer.round)
 
@@ -819,6 +819,6 @@ def test_a_trainer_that_starts_at_the_final_model_can_score_before_its_update(mo
     training, order = Training(inner_steps=6, waits=False, round_seconds=1.0), list[str]()
     optimizer = SwarmOptimizer(model, adamw(model), node.trainer, node.shared, training, chunk_elements=8)
     optimizer.before_update = lambda: order.append("update")
-    optimizer.of_base(lambda _: order.append("score"))
+    optimizer.evaluate_base(lambda _: order.append("score"))
     train(model, optimizer, 1)
     assert order == ["score", "update"]

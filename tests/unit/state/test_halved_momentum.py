@@ -25,7 +25,7 @@ from swarm.storage.resume import read_state_zero, resume
 from swarm.storage.store import DiskStore
 from swarm.sync.partial import DownloadStore, Target
 from swarm.vector.digest import chunk_bytes, state_digest
-from swarm.vector.halved import widened
+from swarm.vector.halved import from_bfloat16
 from tests.simulated.chaos import checks
 from tests.simulated.features.test_rollback import all_follow, start_auxiliary
 from tests.simulated.steering import roll_back
@@ -79,7 +79,7 @@ def test_a_restart_replays_from_a_snapshot_that_torch_can_read(tmp_path: Path, p
 
     asyncio.run(main())
     (m_N,) = (each for each in load_file(tmp_path / "snapshots" / "000000001").values() if each.dtype == torch.bfloat16)
-    assert m_N.any() and m_N.tolist() == widened(FIRST.after.outer_VN[0][:]).tolist()
+    assert m_N.any() and m_N.tolist() == from_bfloat16(FIRST.after.outer_VN[0][:]).tolist()
 
 
 def test_a_download_survives_its_process_follows_a_round_and_becomes_the_snapshot(tmp_path: Path) -> None:

@@ -13,7 +13,7 @@ from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.placement import IN_FILES
 from swarm.storage.residual import ReadAt, Residual, read_left_over, residual_store
 from swarm.vector.grid import Fragments, Grid
-from swarm.vector.halved import HalvedVector
+from swarm.vector.halved import Bfloat16FileVector
 from swarm.vector.stored import Int8Chunks
 
 WHOLE = Grid(1900, 256)
@@ -126,7 +126,7 @@ def test_an_update_in_a_file_is_written_once_and_only_where_it_changes(
 ) -> None:
     written: list[slice] = []
 
-    class Counted(HalvedVector):
+    class Counted(Bfloat16FileVector):
         def __setitem__(self, part: slice, values_n: np.ndarray, /) -> None:
             written.append(part)
             super().__setitem__(part, values_n)

@@ -12,7 +12,7 @@ from swarm.vector.digest import (
     chunk_bytes,
     chunk_digest,
     merkle_root,
-    root_by_turns,
+    merkle_root_async,
     state_digest,
     state_leaf,
     state_leaves,
@@ -95,4 +95,4 @@ def test_chunk_bytes_are_little_endian_and_not_a_copy() -> None:
 @pytest.mark.parametrize("count", [0, 1, 4096, 4097, 5 * 4096 - 3])
 def test_a_root_that_is_hashed_by_turns_is_the_same(count: int) -> None:
     leaves = [number.to_bytes(4) for number in range(count)]
-    assert asyncio.run(root_by_turns(leaves)) == merkle_root(leaves)
+    assert asyncio.run(merkle_root_async(leaves)) == merkle_root(leaves)

@@ -218,9 +218,9 @@ def test_one_pass_for_codes_and_loss_gives_the_bytes_of_two(
     monkeypatch.setattr("swarm.vector.blocks.kernels", by)
     values, kept = values_of(elements), Int8Chunks.zeros(Grid(elements, elements))
     data = codec.encode(values, lost := np.empty_like(values))
-    assert kept.put_loss(0, values, codec, 3.0) == data and kept.codes(0) == INT8_CODEC.encode(lost * 3)
+    assert kept.encode_keeping_error(0, values, codec, 3.0) == data and kept.codes(0) == INT8_CODEC.encode(lost * 3)
     with pytest.raises(ValueError, match="NaN"):
-        kept.put_loss(0, values * np.nan, codec)
+        kept.encode_keeping_error(0, values * np.nan, codec)
 
 
 @pytest.mark.parametrize(

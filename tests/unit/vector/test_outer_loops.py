@@ -16,7 +16,7 @@ from swarm.vector.blocks import Int4Block, Int8Block
 from swarm.vector.fallback import outer as plain_outer
 from swarm.vector.fallback.outer import Mean
 from swarm.vector.grid import Quantised, Vector
-from swarm.vector.halved import widened
+from swarm.vector.halved import from_bfloat16
 from tests.extensions import CAN_COMPILE, TARGETS, built_for, compile_into, source_of
 from tests.unit.vector.test_outer import FIXTURE, fixture, inputs, make_rules
 
@@ -93,7 +93,9 @@ def test_a_momentum_in_bfloat16_has_the_bits_of_torch(compiled: ModuleType, kind
         before = base_N.copy(), halves_N.copy()
         for after in (tuple(map(np.empty_like, before)), before):
             loops.nesterov(mean_N, before, after, constants)
-            assert bits_of((after[0], widened(after[1]))) == bits_of((wanted_N.numpy(), m_N.bfloat16().float().numpy()))
+            assert bits_of((after[0], from_bfloat16(after[1]))) == bits_of(
+                (wanted_N.numpy(), m_N.bfloat16().float().numpy())
+            )
             assert set(after[1][m_N.isnan().numpy()]) == {0x7FC0}, "one NaN on every CPU"
 
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from swarm.errors import ProtocolError
 from swarm.vector.grid import Vector
 from swarm.vector.masks import add, chunk_key, group_id, mask, pair_secret, stream, unmask
-from swarm.vector.secure_codes import SecureCodes, Words, pack_ranges, unpack_ranges
+from swarm.vector.secure_codes import SecureCodes, Uint16Vector, pack_ranges, unpack_ranges
 
 GROUP = group_id("run", 1, b"roster", b"ranges")
 
@@ -20,7 +20,7 @@ def normal(seed: int, elements: int, scale: float = 1.0) -> Vector:
     return (np.random.default_rng(seed).standard_normal(elements) * scale).astype(np.float32)
 
 
-def noise(seed: int, elements: int) -> Words:
+def noise(seed: int, elements: int) -> Uint16Vector:
     return stream(chunk_key(seed.to_bytes(32, "little"), GROUP, "rounding", 0), elements)
 
 
@@ -62,7 +62,7 @@ def test_the_sum_of_masked_parts_is_the_sum_of_codes_exactly(
             mask(
                 code_N,
                 weight,
-                participant=participant,
+                index=participant,
                 pairs=pairs,
                 own=chunk_key(seeds[participant], GROUP, "self", 7),
             ),

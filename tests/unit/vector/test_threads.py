@@ -63,7 +63,7 @@ def test_a_pass_keeps_the_order_and_raises_an_error() -> None:
 
 def test_closed_jobs_have_ended_or_never_begin() -> None:
     async def main() -> None:
-        jobs, held, late = turns.Jobs(LARGE), Held(), Held()
+        jobs, held, late = turns.JobGroup(LARGE), Held(), Held()
         task = asyncio.create_task(jobs.run(held))
         await asyncio.to_thread(held.began.wait)
         threading.Timer(0.02, held.may_end.set).start()

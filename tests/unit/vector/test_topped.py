@@ -15,7 +15,7 @@ from swarm.errors import ProtocolError
 from swarm.vector.fallback import few_bits as plain_few_bits
 from swarm.vector.few_bits import few_bits
 from swarm.vector.grid import MAX_MAGNITUDE, Vector
-from swarm.vector.topped import Int2Block, Int3Block, ToppedCodec
+from swarm.vector.topped import FewBitCodec, Int2Block, Int3Block
 
 BLOCK = 64
 CODECS = Int2Block(BLOCK), Int3Block(BLOCK)
@@ -50,7 +50,7 @@ def slow_decoded(values: Vector, name: str) -> list[float]:
 
 @each_codec
 @pytest.mark.parametrize("elements", [2, 63, 64])
-def test_values_match_the_definition(elements: int, codec: ToppedCodec) -> None:
+def test_values_match_the_definition(elements: int, codec: FewBitCodec) -> None:
     values = np.random.default_rng(elements).standard_normal(elements).astype(np.float32)
     assert codec.decode(codec.encode(values), elements).tolist() == slow_decoded(values, codec.name)
 
@@ -79,20 +79,20 @@ def head(scale: float, largest: float, place: int) -> bytes:
 @pytest.mark.parametrize(
     ("codec", "size", "gaussian", "t3"), [(Int2Block(128), 0.3, 0.33, 0.38), (Int3Block(256), 0.4, 0.19, 0.27)]
 )
-def test_the_error_stays_within_its_bar(codec: ToppedCodec, size: float, gaussian: float, t3: float) -> None:
+def test_the_error_stays_within_its_bar(codec: FewBitCodec, size: float, gaussian: float, t3: float) -> None:
     random = np.random.default_rng(0)
     for values, most in ((random.standard_normal(2**20), gaussian), (random.standard_t(3, 2**20), t3)):
         _check_error(codec, values.astype(np.float32), size, most)
 
 
-def _check_error(codec: ToppedCodec, values: Vector, size: float, most: float) -> None:
+def _check_error(codec: FewBitCodec, values: Vector, size: float, most: float) -> None:
     lost = np.empty_like(values)
     assert len(codec.encode(values, lost)) <= size * values.size
     assert np.sqrt(np.mean(lost**2) / np.mean(values**2)) <= most
 
 
 @each_codec
-def test_blocks_of_one_magnitude_and_of_one_huge_value_are_nearly_exact(codec: ToppedCodec) -> None:
+def test_blocks_of_one_magnitude_and_of_one_huge_value_are_nearly_exact(codec: FewBitCodec) -> None:
     equal = np.full(BLOCK, -3.3, np.float32)
     huge = np.zeros(BLOCK, np.float32)
     huge[17] = 1e30
@@ -111,7 +111,7 @@ def test_the_norm_bound_allows_what_grows_most() -> None:
 
 
 @each_codec
-def test_zeros_are_all_zeros(codec: ToppedCodec) -> None:
+def test_zeros_are_all_zeros(codec: FewBitCodec) -> None:
     assert not any(codec.encode(np.array([0, -0.0, 0, 1e-40], np.float32)))
 
 
@@ -123,7 +123,7 @@ def test_a_scale_is_never_above_the_largest_value() -> None:
 
 
 @each_codec
-def test_no_decoded_value_is_above_the_largest_magnitude(codec: ToppedCodec) -> None:
+def test_no_decoded_value_is_above_the_largest_magnitude(codec: FewBitCodec) -> None:
     values = np.full(BLOCK, 0.15 * MAX_MAGNITUDE, np.float32)
     values[:11] = MAX_MAGNITUDE
     assert codec.decode(codec.encode(values), BLOCK).max() == MAX_MAGNITUDE
@@ -147,7 +147,7 @@ def _both_ways(loops: ModuleType, bits: int, values: Vector, block: int) -> list
     return [struct.pack("f", largest), *(each.tobytes() for each in (*heads, packed, lost, out, total))]
 
 
-def broken(codec: ToppedCodec, change: Callable[[np.ndarray], None]) -> bytes:
+def broken(codec: FewBitCodec, change: Callable[[np.ndarray], None]) -> bytes:
     """A good encoding of 100 values, whose blocks have 64 and 36, with some bytes changed."""
     values = np.random.default_rng(1).standard_normal(100).astype(np.float32)
     data = np.frombuffer(codec.encode(values), np.uint8).copy()
@@ -186,7 +186,7 @@ def _code_beside_the_largest(data: np.ndarray) -> None:
         (_set(41, 0xC0), "padding"),
     ],
 )
-def test_what_no_encoder_makes_is_refused(codec: ToppedCodec, change: Callable[[np.ndarray], None], what: str) -> None:
+def test_what_no_encoder_makes_is_refused(codec: FewBitCodec, change: Callable[[np.ndarray], None], what: str) -> None:
     codec.check(broken(codec, lambda data: None), 100)
     with pytest.raises(ProtocolError, match=what):
         codec.check(broken(codec, change), 100)
@@ -205,6 +205,6 @@ def test_upper_bits_that_no_encoder_makes_are_refused(place: int, what: str) -> 
 
 @each_codec
 @pytest.mark.parametrize("block", [0, 4, 100, 512])
-def test_other_blocks_are_refused(codec: ToppedCodec, block: int) -> None:
+def test_other_blocks_are_refused(codec: FewBitCodec, block: int) -> None:
     with pytest.raises(ValueError, match="64, 128 or 256"):
         type(codec)(block)

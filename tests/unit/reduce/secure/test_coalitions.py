@@ -15,7 +15,7 @@ import numpy as np
 import pytest
 
 from swarm.vector import masks
-from swarm.vector.secure_codes import Words
+from swarm.vector.secure_codes import Uint16Vector
 
 ELEMENTS = 6
 WEIGHTS = (1, 2, 1, 3, 1)
@@ -26,15 +26,15 @@ class Table:
     """Streams by key: drawn at random, or overwritten with the values that a proof needs."""
 
     seed: int
-    streams: dict[bytes, Words] = field(default_factory=dict[bytes, Words])
+    streams: dict[bytes, Uint16Vector] = field(default_factory=dict[bytes, Uint16Vector])
 
-    def __call__(self, key: bytes, elements: int) -> Words:
+    def __call__(self, key: bytes, elements: int) -> Uint16Vector:
         if key not in self.streams:
             number = int.from_bytes(key, "little") + 1000 * self.seed
             self.streams[key] = np.random.default_rng(number).integers(0, 2**16, elements).astype(np.uint16)
         return self.streams[key]
 
-    def shifted(self, by: dict[bytes, Words]) -> "Table":
+    def shifted(self, by: dict[bytes, Uint16Vector]) -> "Table":
         other = Table(self.seed, dict(self.streams))
         for key, words in by.items():
             other.streams[key] = self(key, ELEMENTS) + words
@@ -59,21 +59,19 @@ class Sum:
     has_pairs: bool = True
     has_own: bool = True
 
-    def part(self, codes: Words, participant: int, chunk: int, table: Table) -> Words:
+    def part(self, codes: Uint16Vector, participant: int, chunk: int, table: Table) -> Uint16Vector:
         pairs = {
             o: pair_key(self.group, chunk, participant, o) for o in self.members if o != participant and self.has_pairs
         }
 
-        def drawn(key: bytes, elements: int) -> Words:
+        def drawn(key: bytes, elements: int) -> Uint16Vector:
             is_own = key == own_key(self.group, chunk, participant)
             return np.zeros(elements, np.uint16) if is_own and not self.has_own else table(key, elements)
 
         own = own_key(self.group, chunk, participant)
-        return masks.mask(
-            codes.copy(), WEIGHTS[participant], participant=participant, pairs=pairs, own=own, stream=drawn
-        )
+        return masks.mask(codes.copy(), WEIGHTS[participant], index=participant, pairs=pairs, own=own, stream=drawn)
 
-    def view(self, codes: dict[int, Words], coalition: Sequence[int], table: Table) -> dict[str, bytes]:
+    def view(self, codes: dict[int, Uint16Vector], coalition: Sequence[int], table: Table) -> dict[str, bytes]:
         """Everything that these members see of each other member: parts, streams they share, self-masks, results."""
         seen: dict[str, bytes] = {}
         for chunk in self.members:
@@ -93,7 +91,7 @@ class Sum:
                 seen[f"result {chunk}"] = self.total(codes, chunk, table).tobytes()
         return seen
 
-    def total(self, codes: dict[int, Words], chunk: int, table: Table) -> Words:
+    def total(self, codes: dict[int, Uint16Vector], chunk: int, table: Table) -> Uint16Vector:
         total = np.zeros(ELEMENTS, np.uint16)
         for participant in self.members:
             masks.add(total, self.part(codes[participant], participant, chunk, table))
@@ -101,7 +99,7 @@ class Sum:
         return masks.unmask(total, keys, stream=table)
 
 
-def updates(seed: int, members: Sequence[int]) -> dict[int, Words]:
+def updates(seed: int, members: Sequence[int]) -> dict[int, Uint16Vector]:
     random = np.random.default_rng(seed)
     return {participant: random.integers(0, 256, ELEMENTS).astype(np.uint16) for participant in members}
 
@@ -110,7 +108,7 @@ def coalitions(members: Sequence[int]) -> list[tuple[int, ...]]:
     return [found for size in range(len(members) - 1) for found in combinations(members, size)]
 
 
-def moved(codes: dict[int, Words], giver: int, taker: int) -> dict[int, Words]:
+def moved(codes: dict[int, Uint16Vector], giver: int, taker: int) -> dict[int, Uint16Vector]:
     """Other updates with the same weighted sum: one member has more, and another has less."""
     step = np.arange(1, ELEMENTS + 1).astype(np.uint16)
     taken = {
@@ -161,7 +159,7 @@ def test_a_false_claim_that_somebody_vanished_tells_nothing_of_its_update(n: int
         assert after == before
 
 
-def seen_words(view: dict[str, bytes], name: str) -> Words:
+def seen_words(view: dict[str, bytes], name: str) -> Uint16Vector:
     return np.frombuffer(view[name], np.uint16)
 
 
@@ -203,7 +201,7 @@ def test_all_but_one_together_always_learn_the_last_one() -> None:
     assert (seen_words(view, "result 0") - rest == np.uint16(WEIGHTS[victim]) * codes[victim]).all()
 
 
-def sum_of(words: Iterable[Words]) -> Words:
+def sum_of(words: Iterable[Uint16Vector]) -> Uint16Vector:
     total = np.zeros(ELEMENTS, np.uint16)
     for each in words:
         masks.add(total, each)

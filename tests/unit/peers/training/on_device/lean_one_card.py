@@ -20,7 +20,7 @@ from peers.training.lean.weights import make_lean
 from peers.training.step import InnerStep, StepOptions
 from swarm.diloco.inner_steps import InnerSteps
 from swarm.diloco.scoring import temporarily_load
-from swarm.vector.flatten import named_parameters, places
+from swarm.vector.flatten import named_parameters, tensor_spans
 from tests.unit.diloco.fake_node import vector_of
 from tests.unit.peers.training.lean.common import (
     LLAMA,
@@ -116,7 +116,7 @@ def test_a_full_card_steps_down_to_lean_and_then_to_the_host() -> None:
 
 def test_a_trainer_that_waits_on_a_full_card_follows_the_run() -> None:
     model = lean_step(CARD, "adamw", "bf16").model
-    weights, before_N = places(named_parameters(model)), vector_of(model)
+    weights, before_N = tensor_spans(named_parameters(model)), vector_of(model)
     steps, update_N = InnerSteps(weights, before_N), np.ones_like(before_N)
     leave(0)
     steps.take_update(0, update_N, keeps_training=True)
