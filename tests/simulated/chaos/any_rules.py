@@ -137,7 +137,7 @@ class AnyRulesSchedule(ClockedSchedule):
     async def run(self) -> Outcome:
         self.sim.draws_anew = True
         seeded = partial(SecurePeerState, random=random.Random(f"masks {self.seed}").randbytes)  # for replays
-        with _each_mask_once(), patch("swarm.round.aggregation.Standing", seeded):
+        with _each_mask_once(), patch("swarm.round.aggregation.SecurePeerState", seeded):
             return await super().run()
 
     async def recover(self, live: list[int]) -> int:
