@@ -89,7 +89,7 @@ def _matrices(vector_N: Tensor) -> list[Tensor]:
 
 
 class Learner:
-    """The `trainer.Updates` and the `AuditedTrainer` of one PC's process."""
+    """The `trainer.Updates` and the `CheckedTrainer` of one PC's process."""
 
     def __init__(self, run: Run, conduct: Conduct, number: int, host: Host) -> None:
         torch.set_num_threads(1)  # more threads only wait for each other at this size

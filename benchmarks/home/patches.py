@@ -83,7 +83,7 @@ def local_work(scale: Scale) -> Generator[None]:
             memoised(),
             shared_work(scale.run),
             patch.object(head, "_write_over", _OuterSteps(scale)),
-            patch.object(announcements, "_verified", lru_cache(_KEPT_ANNOUNCEMENTS)(announcements._verified)),
+            patch.object(announcements, "_verify", lru_cache(_KEPT_ANNOUNCEMENTS)(announcements._verify)),
             patch.object(Run, "_check", _no_check),
         ):
             yield

@@ -1,5 +1,5 @@
-"""The node process, which talks to the swarm for a trainer, and the trainer's end of the link between the two.
+"""The node process, which talks to the swarm on a trainer's behalf, and the trainer's end of the link between them.
 
-A node handles updates and bases, and never reads a member's data. Read `engine.py` first: it runs a peer's rounds on
-any network. `lifecycle/process.py` starts it on the real one.
+A node handles updates and Shared Bases, but never reads a member's data. Start with `engine.py`, which runs a peer's
+rounds on any network. `lifecycle/process.py` starts it on the real one.
 """

@@ -1,4 +1,8 @@
-"""`python -m swarm.node CONFIG_JSON`: a node process. Not for people: `tapestry join` and `swarm.join` start it."""
+"""The entry point of a node process: `python -m swarm.node CONFIG_JSON`.
+
+`tapestry join` and `swarm.join` start this process, and then send it orders as JSON lines on stdin. A `Look` asks it to
+inspect the run and print what it finds. A `Become` turns it into the peer's node for the rest of its life.
+"""
 
 import sys
 
@@ -13,12 +17,14 @@ from swarm.node.lifecycle.spawn import Become, Look, write_cause
 
 
 def main() -> None:
+    """Carry out the parent's orders, and exit with status 2 for a usage error or 1 for another expected error."""
     config = msgspec.json.decode(sys.argv[1], type=NodeConfig)
     die_with_parent(config.parent_pid)
     ignore_terminal_signals()
+    # These imports take a while, so they come after the process has been tied to its parent.
     with importing():
         from swarm.node.lifecycle.preflight import Preflight
-        from swarm.node.lifecycle.process import run_node  # after the lifeline: importing takes a while
+        from swarm.node.lifecycle.process import run_node
 
     keep_freed_chunks()
     schedule_as_batch()
@@ -28,8 +34,8 @@ def main() -> None:
             if isinstance(order, Become):
                 run_node(order.node)
                 return
-            found = uvloop.run(Preflight(config, waits=order.waits).run())
-            print(msgspec.json.encode(found).decode(), flush=True)
+            report = uvloop.run(Preflight(config, waits=order.waits).run())
+            print(msgspec.json.encode(report).decode(), flush=True)
     except TapestryError as error:
         write_cause(error)
         sys.exit(2 if isinstance(error, UsageError) else 1)

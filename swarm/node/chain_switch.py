@@ -1,8 +1,13 @@
-"""Moves a peer to another chain of records: one that founders restart, or a better one after a partition.
+"""Switches a peer to another chain of records: one that the founders restarted, or a heavier one after a partition.
 
-The new chain is first verified and downloaded, beside the old one. Then this peer's promises on the old chain end. Its
-old records and snapshots are set aside, newest first, and the new ones are written. A crash in between leaves a shorter
-chain, from which the peer catches up as usual. The state that a restart names is on disk before that restart is.
+The order of the steps makes a switch safe against crashes:
+
+  1. The new chain is verified and downloaded beside the old one, which stays untouched.
+  2. If a restart names a state, that state is saved before the restart itself is.
+  3. This peer's Paxos promises on the old chain end.
+  4. The old records and snapshots are set aside, newest record first, and the new ones are written.
+
+A crash during the last step leaves a shorter chain, from which the peer catches up as usual.
 """
 
 import asyncio
@@ -39,32 +44,35 @@ from swarm.sync.records import donor_source
 from swarm.vector.grid import Readable
 
 COMPARE_EVERY_S = 2.0
-_COMPARED_AT_ONCE = 2
-"""Peers asked for their head in each comparison; the choice changes every time."""
+_PEERS_PER_COMPARISON = 2
+"""The number of peers that are asked for their head in each comparison. They are drawn anew every time."""
 _MAX_FAILURES = 3
-_IGNORED_S = 600.0
-"""A peer that proves a better chain, and keeps failing to give its state, is ignored for this long."""
+_IGNORE_FOR_S = 600.0
+"""How long a peer is ignored after it has proven a better chain, but repeatedly failed to provide its state."""
 
 
-class _Staged(MemoryStore):
-    """Holds another chain until the peer goes over."""
+class _StagingStore(MemoryStore):
+    """A store for the records of another chain until this peer switches to it."""
 
-    def __init__(self, shared: Store, until: int) -> None:
+    def __init__(self, shared: Store, fork_round: int) -> None:
         super().__init__()
-        self._shared, self._until = shared, until
+        self._shared = shared
+        self._fork_round = fork_round
         self.chunks = shared.chunks
 
     def load_record(self, round_number: int) -> bytes | None:
-        """The rules of a record may follow from those before the fork."""
-        return (self._shared if round_number <= self._until else super()).load_record(round_number)
+        """Return a record of the new chain, including those before the fork, from which later rules may follow."""
+        if round_number <= self._fork_round:
+            return self._shared.load_record(round_number)
+        return super().load_record(round_number)
 
     async def save_snapshot(self, round_number: int, vectors: Sequence[Readable]) -> None:
-        """Keeps none: the new head has the state, and a copy may not fit into memory."""
+        """Do nothing, because the new head already has the state, and a copy may not fit in memory."""
 
 
 @dataclass
 class ChainSwitch:
-    """Compares one peer's chain with others', and switches to a better one."""
+    """Compares this peer's chain with those of other peers, and switches to one that wins over it."""
 
     ctx: Context
     caller: Caller
@@ -73,135 +81,176 @@ class ChainSwitch:
     restorer: Restorer
     sink: events.Sink
     has_rolled_back: bool = field(default=False, init=False)
-    """Whether founders have taken back this peer's base. The engine clears it when the trainer's work is dropped."""
-    _said: Restart | None = field(default=None, init=False)
-    _awaited: Restart | None = field(default=None, init=False)
+    """Whether the founders have rolled back this peer's base.
+
+    `RoundLoop` clears it after dropping the trainer's work.
+    """
+    _reported_restart: Restart | None = field(default=None, init=False)
+    _awaited_restart: Restart | None = field(default=None, init=False)
     _failures: int = field(default=0, init=False)
     _ignored_until_s: dict[PeerId, float] = field(default_factory=dict[PeerId, float], init=False)
 
     @property
     def may_fork(self) -> bool:
-        """Whether chains may fork by themselves in this run. Where a majority decides, only founders fork them."""
+        """Whether a partition can fork this run's chain. Where a majority decides, only the founders can."""
         return self.ctx.run.charter.quorum.kind == "available"
 
-    # --- looking ------------------------------------------------------------------------------------------------------
+    # --- comparing ----------------------------------------------------------------------------------------------------
 
     async def keep_comparing(self) -> None:
-        """Asks a few peers for their heads, to find restarts that either side has missed, and chains that have
-        parted."""
-        ctx, seen = self.ctx, None
-        for look in itertools.count():
-            # A lost bootstrap node returns with an empty DHT: only its former peers can tell it.
-            peers = {*ctx.peer.announced(), *(ctx.peer.seeds if ctx.voter_set.term else ())} - {ctx.me}
-            if self.may_fork:  # peers that were cut off are not in the electorate
+        """Periodically ask a few peers for their heads, to find forks and restarts that either side has missed."""
+        ctx = self.ctx
+        skipped_roster = None
+        for turn in itertools.count():
+            peers = set(ctx.peer.announced())
+            if ctx.voter_set.term:
+                # A bootstrap node that was lost returns with an empty DHT, so its former peers must tell it of
+                # restarts.
+                peers.update(ctx.peer.seeds)
+            peers.discard(ctx.me)
+            if self.may_fork:
+                # The peers that a partition has cut off are those outside the voter set.
                 peers -= ctx.voter_set.peers
-            roster = ctx.aggregator.reduction and ctx.aggregator.reduction.roster
-            if roster and roster is not seen and not ctx.run.charter.training.round_seconds:
-                peers, seen = peers - roster.index.keys(), roster  # seconds ago they joined on this very head
-            if ctx.open_round.partition.was_reported:  # the first that answers again says how far the swarm has got
+
+            reduction = ctx.aggregator.reduction
+            roster = None if reduction is None else reduction.roster
+            if roster is not None and roster is not skipped_roster and not ctx.run.charter.training.round_seconds:
+                # These peers joined on this very head seconds ago, so they can be skipped once.
+                peers = peers - roster.index.keys()
+                skipped_roster = roster
+            if ctx.open_round.partition.was_reported:
+                # The first silent voter that answers again shows how far the swarm has got.
                 peers |= ctx.voter_set.peers & ctx.open_round.partition.silent
-            await asyncio.gather(
-                *map(self._compare, sample_peers(sorted(peers), _COMPARED_AT_ONCE, f"{ctx.me}/{look}"))
-            )
+
+            sample = sample_peers(sorted(peers), _PEERS_PER_COMPARISON, f"{ctx.me}/{turn}")
+            await asyncio.gather(*map(self._compare, sample))
             await asyncio.sleep(max(COMPARE_EVERY_S, ctx.run.charter.training.round_seconds))
 
-    async def _status(self, peer: PeerId) -> wire.Status | None:
+    async def _ask_status(self, peer: PeerId) -> wire.Status | None:
         caller = self.ctx.peer.caller
         return await caller.try_ask(peer, wire.GetStatus(), wire.Status, wire.MAX_REQUEST_BYTES, SHORT_CALL_S)
 
     async def _compare(self, peer: PeerId) -> None:
-        ctx, status = self.ctx, await self._status(peer)
+        """Send a peer the restarts that it lacks, and note it if its chain is better than this one."""
+        ctx = self.ctx
+        status = await self._ask_status(peer)
         if status is None:
             return
         if status.term < ctx.voter_set.term and status.phase != "bootstrap":
             await ctx.peer.push([peer], wire.PushRestarts(load_restarts(ctx.replica.store)))
         ctx.receive_status(peer, status)
+
         if not self.may_fork or ctx.inbox.better_chain_peer is not None:
             return
         load_record = ctx.replica.store.load_record
         if status.head <= ctx.head.round and stored_digest(load_record, status.head) == status.head_digest:
-            return  # it stands on this chain, at this round or an earlier one
+            return  # The peer is on this chain, at the same round or an earlier one.
         if monotonic_s() < self._ignored_until_s.get(peer, 0.0):
             return
-        fork = await self._fork(peer, status.head)
+
+        fork = await self._find_fork(peer, status.head)
         if fork is not None and fork.ours and fork.is_theirs_better:
             ctx.inbox.note_better_chain(peer)
 
-    async def _fork(self, peer: PeerId, their_round: int) -> Fork | None:
+    async def _find_fork(self, peer: PeerId, their_round: int) -> Fork | None:
         ctx = self.ctx
-        chain, source = StoredChain(ctx.run, ctx.replica.store, ctx.head.mark), donor_source(self.caller, peer)
+        chain = StoredChain(ctx.run, ctx.replica.store, ctx.head.mark)
+        source = donor_source(self.caller, peer)
         first_look = ctx.run.kept_rounds
         return await find_fork(chain, source, our_round=ctx.head.round, their_round=their_round, first_look=first_look)
 
-    # --- going over ---------------------------------------------------------------------------------------------------
+    # --- switching ----------------------------------------------------------------------------------------------------
 
     async def switch_chain(self, donors: Sequence[PeerId]) -> bool:
-        """Follows the founders' restart or a better chain that this peer knows of. Returns whether its head moved."""
+        """Follow a pending restart, or else a better chain that this peer knows of. Return whether the head moved."""
         ctx = self.ctx
         if ctx.replica.is_restart_due:
             return await self._follow_restart(donors)
-        peer, ctx.inbox.better_chain_peer = ctx.inbox.better_chain_peer, None
-        return peer is not None and await self._follow_better(peer, donors)
+
+        peer = ctx.inbox.better_chain_peer
+        ctx.inbox.better_chain_peer = None
+        if peer is None:
+            return False
+        return await self._follow_better_chain(peer, donors)
 
     async def _follow_restart(self, donors: Sequence[PeerId]) -> bool:
-        """Goes back to the record that a restart names; the next round puts the restart in force."""
+        """Go back to the record that the pending restart names. The next round then puts the restart in force."""
         ctx = self.ctx
-        newest = read_restarts(ctx.inbox.restarts, ctx.run)
-        if ballot_term(ctx.run, newest) <= ctx.voter_set.term:
-            ctx.inbox.restarts = ()  # a record has brought it meanwhile
+        restart = read_restarts(ctx.inbox.restarts, ctx.run)
+        if ballot_term(ctx.run, restart) <= ctx.voter_set.term:
+            ctx.inbox.restarts = ()  # A record has put it in force in the meantime.
             return False
-        if self._said != newest:
-            self._said = newest
+        if self._reported_restart != restart:
+            self._reported_restart = restart
             report_rollback(ctx.run, ctx.inbox.restarts, self.sink)
-        mark = stored_position(ctx.run, ctx.replica.store.load_record, newest.round)
-        if mark is None or mark.digest.hex() != newest.record or mark.round > ctx.head.round:
-            if await self._go_towards(newest, donors):  # a donor may have the chain with that unknown record
+
+        position = stored_position(ctx.run, ctx.replica.store.load_record, restart.round)
+        if position is None or position.digest.hex() != restart.record or position.round > ctx.head.round:
+            # The named record is not on this peer's chain, but another peer may have the chain that contains it.
+            if await self._switch_to_restarted_chain(restart, donors):
                 return True
-            # The restart stays due: this chain has lost, whether or not the other can be had.
-            if self._awaited != newest:
-                self._awaited = newest
-                text = f"the founders restart from round {newest.round}: this peer waits for a peer with that chain"
-                self.sink(events.Note(text=text, holds_up="peer"))
-            await asyncio.sleep(COMPARE_EVERY_S)
+            await self._wait_for_restarted_chain(restart)
             return False
-        lost = ctx.head.round - mark.round
-        followers = partial(donors_in_term, ctx.peer, ballot_term(ctx.run, newest), donors)
-        if not await self._switch(mark, mark.restarted(ctx.run, ctx.inbox.restarts), followers):
-            text = f"nobody gives the state of round {mark.round} yet, where founders restart"
+
+        rounds_lost = ctx.head.round - position.round
+        choose_sources = partial(donors_in_term, ctx.peer, ballot_term(ctx.run, restart), donors)
+        if not await self._switch(position, position.restarted(ctx.run, ctx.inbox.restarts), choose_sources):
+            text = f"nobody gives the state of round {position.round} yet, where founders restart"
             self.sink(events.Note(text=text, holds_up="peer"))
             await asyncio.sleep(1.0)
             return False
-        self._report(mark, lost, 0, 0, f"the founders' restart from round {mark.round}")
+        self._report(position, rounds_lost, f"the founders' restart from round {position.round}")
         return True
 
-    async def _go_towards(self, restart: Restart, donors: Sequence[PeerId]) -> bool:
-        """Goes to the chain of the donors that follow a restart, however long ago it parted from this one."""
-        ctx, term = self.ctx, ballot_term(self.ctx.run, restart)
-        asked = [peer for peer in dict.fromkeys((*restart.peers[:_COMPARED_AT_ONCE], *donors)) if peer != ctx.me]
-        statuses = zip(asked, await asyncio.gather(*map(self._status, asked)), strict=True)
-        heads = {peer: status.head for peer, status in statuses if status is not None and status.term >= term}
-        for donor, their_round in heads.items():
-            fork = await self._fork(donor, their_round)
+    async def _wait_for_restarted_chain(self, restart: Restart) -> None:
+        """Pause before the next try. The restart stays pending, because this chain has lost in any case."""
+        if self._awaited_restart != restart:
+            self._awaited_restart = restart
+            text = f"the founders restart from round {restart.round}: this peer waits for a peer with that chain"
+            self.sink(events.Note(text=text, holds_up="peer"))
+        await asyncio.sleep(COMPARE_EVERY_S)
+
+    async def _switch_to_restarted_chain(self, restart: Restart, donors: Sequence[PeerId]) -> bool:
+        """Switch to the chain of the peers that follow a restart, however long ago it forked from this one."""
+        ctx = self.ctx
+        term = ballot_term(ctx.run, restart)
+        named_voters = restart.peers[:_PEERS_PER_COMPARISON]
+        candidates = [peer for peer in dict.fromkeys((*named_voters, *donors)) if peer != ctx.me]
+        statuses = await asyncio.gather(*map(self._ask_status, candidates))
+        heads: dict[PeerId, int] = {}
+        for peer, status in zip(candidates, statuses, strict=True):
+            if status is not None and status.term >= term:
+                heads[peer] = status.head
+
+        for peer, their_round in heads.items():
+            fork = await self._find_fork(peer, their_round)
             if fork is None or not fork.theirs:
                 continue
-            # A status proves nothing, so the records must: they hold the named one, or give up no later term.
-            is_named = any(each.digest.hex() == restart.record for each in fork.theirs)
-            if not is_named and ChainPosition.after(ctx.run, fork.theirs[-1]).voter_set.term < ctx.voter_set.term:
-                continue
-            before = ctx.head.record_digest
-            followers = partial(donors_in_term, ctx.peer, term, list(heads))
-            if await self._switch(fork.at, fork.at, followers) and ctx.head.record_digest != before:
+            # A status is only a claim. The records must contain the named one, or at least not lead to an earlier term.
+            has_named_record = any(decided.digest.hex() == restart.record for decided in fork.theirs)
+            if not has_named_record:
+                their_term = ChainPosition.after(ctx.run, fork.theirs[-1]).voter_set.term
+                if their_term < ctx.voter_set.term:
+                    continue
+
+            old_digest = ctx.head.record_digest
+            choose_sources = partial(donors_in_term, ctx.peer, term, list(heads))
+            has_switched = await self._switch(fork.at, fork.at, choose_sources)
+            if has_switched and ctx.head.record_digest != old_digest:
                 if fork.ours:
-                    self._report(fork.at, len(fork.ours), 0, 0, f"the chain of the founders' term {restart.term}")
+                    self._report(fork.at, len(fork.ours), f"the chain of the founders' term {restart.term}")
                 return True
         return False
 
-    async def _follow_better(self, peer: PeerId, donors: Sequence[PeerId]) -> bool:
+    async def _follow_better_chain(self, peer: PeerId, donors: Sequence[PeerId]) -> bool:
+        """Switch to a peer's chain if it is still better than this one, and return whether that succeeded."""
         ctx = self.ctx
-        fork = await self._fork(peer, ctx.head.round)
+        fork = await self._find_fork(peer, ctx.head.round)
         if fork is None or not fork.is_theirs_better:
             return False
-        is_new_term = fork.theirs[-1].voters is not None and fork.theirs[-1].voters.term > ctx.voter_set.term
+
+        their_voters = fork.theirs[-1].voters
+        is_new_term = their_voters is not None and their_voters.term > ctx.voter_set.term
         if len(fork.ours) > ctx.run.kept_rounds and not is_new_term:
             reason = (
                 f"this chain parted from a heavier one {len(fork.ours)} rounds ago. This peer goes over to that one. "
@@ -209,111 +258,145 @@ class ChainSwitch:
             )
             self.sink(events.ChainsApart(peer=peer, rounds=len(fork.ours), reason=reason))
             self.checkpoints.keep_state(ctx.head)
-        theirs, answers = {decided.digest for decided in fork.theirs}, await survey(self.caller, donors)
-        others = [donor for donor, status in answers.statuses.items() if status.head_digest in theirs]
-        if not await self._switch(fork.at, fork.at, [peer, *others]):
-            await self._note_failure(peer)
+
+        their_digests = {decided.digest for decided in fork.theirs}
+        answers = await survey(self.caller, donors)
+        on_their_chain = [other for other, status in answers.statuses.items() if status.head_digest in their_digests]
+        if not await self._switch(fork.at, fork.at, [peer, *on_their_chain]):
+            await self._retry_or_ignore(peer)
             return False
+
         self._failures = 0
         reason = "a chain of a later term" if is_new_term else "a chain with more weight, or as much and a lower digest"
-        self._report(fork.at, len(fork.ours), fork.weight_lost, fork.weight_won, reason)
+        self._report(fork.at, len(fork.ours), reason, weight_lost=fork.weight_lost, weight_won=fork.weight_won)
         return True
 
-    async def _note_failure(self, peer: PeerId) -> None:
-        """Asks for another try, but not without end: else one peer could pause all trainers with records alone."""
+    async def _retry_or_ignore(self, peer: PeerId) -> None:
+        """Schedule another try after a failed switch, or ignore the peer for a while after too many.
+
+        Without this limit, one peer could pause all trainers by showing records and withholding their state.
+        """
         self._failures += 1
         if self._failures < _MAX_FAILURES:
             self.ctx.inbox.note_better_chain(peer)
             await asyncio.sleep(COMPARE_EVERY_S)
             return
-        now_s, self._failures, self.ctx.inbox.better_chain_peer = monotonic_s(), 0, None
-        self._ignored_until_s = {each: until_s for each, until_s in self._ignored_until_s.items() if until_s > now_s}
-        self._ignored_until_s[peer] = now_s + _IGNORED_S
-        self._say(f"{peer} does not give the state of its heavier chain: this peer goes on, and asks again later")
+
+        self._failures = 0
+        self.ctx.inbox.better_chain_peer = None
+        now_s = monotonic_s()
+        self._ignored_until_s = {other: until_s for other, until_s in self._ignored_until_s.items() if until_s > now_s}
+        self._ignored_until_s[peer] = now_s + _IGNORE_FOR_S
+        self._note(f"{peer} does not give the state of its heavier chain: this peer goes on, and asks again later")
 
     async def _switch(self, at: ChainPosition, start: ChainPosition, donors: Sequence[PeerId] | ChooseDonors) -> bool:
-        """Goes on from the latest verified state after `at`. Returns False if there is none.
+        """Continue from the other chain's latest verified state, or return False if none is available.
 
-        `start` is the same point as the other chain has it: under a restart it has another electorate.
+        Args:
+            at: The last position that the two chains share.
+            start: The same position as the other chain has it. After a restart, it has another voter set.
         """
-        staged = _Staged(self.ctx.replica.store, at.round)
-        head = await self._reach(at, start, donors, staged)
+        staged = _StagingStore(self.ctx.replica.store, at.round)
+        head = await self._fetch_head(at, start, donors, staged)
         if head is None:
             return False
         with head:
-            await self._take(at, start, head, staged)
+            await self._adopt(at, start, head, staged)
         return True
 
-    async def _reach(
+    async def _fetch_head(
         self, at: ChainPosition, start: ChainPosition, donors: Sequence[PeerId] | ChooseDonors, staged: Store
     ) -> Head | None:
-        catching = CatchUp(self.ctx.run.whole, staged, self.caller, donors, self.partials, self.sink)
-        with await self.restorer.take(at) or nullcontext() as restored:
-            base = replace(restored, voter_set=start.voter_set) if restored and restored.mark == at else None
-            try:
-                return (await catching.run(base, start=start)).head
-            except NetworkError as error:
-                self._say(str(error))
-                # At the fork itself, this peer would only begin a third chain.
-                return None if base is None or start is at else base.pin()
+        """Catch up with the other chain in `staged`, starting from this peer's own state at the fork if it has that."""
+        catch_up = CatchUp(self.ctx.run.whole, staged, self.caller, donors, self.partials, self.sink)
+        restored = await self.restorer.take(at)
+        with nullcontext() if restored is None else restored:
+            base = None
+            if restored is not None and restored.mark == at:
+                base = replace(restored, voter_set=start.voter_set)
 
-    async def _take(self, at: ChainPosition, start: ChainPosition, head: Head, staged: MemoryStore) -> None:
-        ctx, store = self.ctx, self.ctx.replica.store
+            try:
+                caught_up = await catch_up.run(base, start=start)
+            except NetworkError as error:
+                self._note(str(error))
+                # A restart can proceed from the restored state. At a mere fork, that would only begin a third chain.
+                if base is None or start is at:
+                    return None
+                return base.pin()
+            return caught_up.head
+
+    async def _adopt(self, at: ChainPosition, start: ChainPosition, head: Head, staged: MemoryStore) -> None:
+        """Make the other chain's head this peer's own (steps 2 to 4)."""
+        ctx = self.ctx
+        store = ctx.replica.store
         term = max(head.voter_set.term, start.voter_set.term)
         if head.round == at.round:
-            head = replace(head, voter_set=at.voter_set)  # the next round puts the restart in force
+            head = replace(head, voter_set=at.voter_set)  # The next round puts the restart in force.
+
         await self.checkpoints.finish()
         if head.round == at.round and at.round not in store.snapshots():
-            # Perhaps only this process has the state, and a restart on disk is followed for good.
-            with suppress(StateError):  # `_move` may free room, and tries again
+            # A restart on disk is followed for good, and this process may be the only one that has its state.
+            with suppress(StateError):  # `_replace_stored_chain` may free space, and then tries again.
                 await store.save_snapshot(head.round, head.vectors)
+
         if self.may_fork:
             await ctx.replica.acceptor.start_over()
         elif term > ctx.voter_set.term:
             if start.voter_set.restarts:
                 await store.save_restarts(encode_restarts(start.voter_set.restarts))
-            # Votes that founders take back must not decide again.
+            # Votes that the founders have overruled must not decide a round again.
             await ctx.replica.acceptor.begin_term(at.round, term)
-        if term > ctx.voter_set.term and at.round < ctx.head.round:
+
+        is_rollback = term > ctx.voter_set.term and at.round < ctx.head.round
+        if is_rollback:
             self.has_rolled_back = True
             store.drop_residual()
             ctx.aggregator.forget_updates()
             await ctx.aggregator.masks.forget_spent()
+
         async with self.restorer.lock:
-            await self._move(at, head, staged)
+            await self._replace_stored_chain(at, head, staged)
         ctx.replica.move_head(head.pin())
         ctx.begin_round()
 
-    async def _move(self, at: ChainPosition, head: Head, staged: MemoryStore) -> None:
+    async def _replace_stored_chain(self, at: ChainPosition, head: Head, staged: MemoryStore) -> None:
+        """Set aside the snapshots and records after `at`, and write those of the new chain."""
         store = self.ctx.replica.store
-        for round_number in (number for number in store.snapshots() if number > at.round):
-            store.set_aside_snapshot(round_number)
-        last = at.round
-        while store.load_record(last + 1) is not None:
-            last += 1
-        for round_number in range(last, at.round, -1):
+        for round_number in store.snapshots():
+            if round_number > at.round:
+                store.set_aside_snapshot(round_number)
+
+        last_round = at.round
+        while store.load_record(last_round + 1) is not None:
+            last_round += 1
+        # Going from newest to oldest means that a crash never leaves a gap in the chain.
+        for round_number in range(last_round, at.round, -1):
             store.set_aside_record(round_number)
+
         for round_number in range(at.round + 1, head.round + 1):
             record = staged.load_record(round_number)
             assert record is not None, "a head has every record before it"
             await store.save_record(round_number, record)
-        if (carried := staged.load_restarts()) is not None:
-            await store.save_restarts(carried)
+        restarts = staged.load_restarts()
+        if restarts is not None:
+            await store.save_restarts(restarts)
         if head.round not in store.snapshots():
             await store.save_snapshot(head.round, head.vectors)
 
-    def _report(self, at: ChainPosition, lost: int, weight_lost: int, weight_won: int, reason: str) -> None:
+    def _report(
+        self, at: ChainPosition, rounds_lost: int, reason: str, *, weight_lost: int = 0, weight_won: int = 0
+    ) -> None:
         self.sink(
             events.ChainSwitched(
                 fork_round=at.round,
-                from_round=at.round + lost,
+                from_round=at.round + rounds_lost,
                 to_round=self.ctx.head.round,
-                rounds_lost=lost,
+                rounds_lost=rounds_lost,
                 weight_lost=weight_lost,
                 weight_won=weight_won,
                 reason=reason,
             )
         )
 
-    def _say(self, text: str) -> None:
+    def _note(self, text: str) -> None:
         self.sink(events.Note(text=text))

@@ -1,6 +1,7 @@
-"""Brings one peer to the swarm's head: at its start, and whenever other peers are ahead. Chooses the peers to ask.
+"""Brings a peer up to the swarm's head, both when it starts and whenever other peers are ahead.
 
-`swarm.sync.catchup` fetches and verifies the data. `chain_switch.py` switches to another chain.
+This module chooses the source peers (`donors`) to download from, and decides when to retry and when to pause the
+trainer. `swarm.sync.catchup` fetches and verifies the data, and `chain_switch.py` handles moves to another chain.
 """
 
 import asyncio
@@ -9,7 +10,6 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import count
 
 from swarm import events
 from swarm.chain.position import ChainPosition
@@ -30,66 +30,79 @@ from swarm.sync.catchup import CatchUp, CaughtUp
 from swarm.sync.partial import DownloadStore
 
 MAX_DONORS = 8
-"""Peers asked at once for their head; the next try asks others."""
-_MAX_OF_A_KIND = 3
-"""Voters, and auxiliary peers, among the donors."""
-_ANY_DONORS = 2
-"""Donors that are drawn from all peers, so that every peer is asked sooner or later."""
+"""The number of peers that are asked for their head at once. The next try asks others."""
+_MAX_PER_ROLE = 3
+"""The number of those peers that are chosen for being voters, and likewise for being auxiliary peers."""
+_UNRESTRICTED_DONORS = 2
+"""The number that are drawn from all peers, so that every peer is asked sooner or later."""
 CATCH_UP_TRIES = 30
-"""Tries in a row after which a peer ends, if it has neither a state nor a sign that one will come."""
+"""A peer gives up after this many consecutive tries that bring neither a state nor a sign that one will come."""
 _RETRY_S = 1.0
-_RETRIES_A_ROUND = 20
+_RETRIES_PER_ROUND = 20
 _PAUSE_AFTER_S = 30.0
-"""A catch-up that takes longer than this, and than half a round, pauses the trainer."""
+"""A catch-up pauses the trainer if it takes longer than this, and longer than half a round."""
 _REMIND_EVERY_S = 300.0
 _LONE_ROUND_VECTORS = 2
-"""While others follow a lone peer, its rounds last so many times as long as their results take on the slowest link."""
+"""The minimum length of a lone peer's rounds while others follow it, in transfers of a vector over the slowest link."""
 _FOLLOWED_FOR_S = 60.0
+"""How long after serving a download a lone peer assumes that a newcomer is still following it."""
 Reconnect = Callable[[int], Awaitable[Sequence[PeerId]]]
-"""Dials some remembered peers, others for every number, and returns those that answered."""
+"""A function that dials some remembered peers, others for each attempt number, and returns those that answer."""
 
 
 def choose_donors(
     peers: Sequence[PeerId], voters: frozenset[PeerId], known: Mapping[PeerId, wire.Announcement], salt: str
 ) -> list[PeerId]:
-    """Picks a few of `peers`, others for every `salt`.
+    """Choose a few of `peers` to download from. Each `salt` gives a different choice.
 
-    Voters have the newest round, and auxiliary peers have uplink to spare. Dialable peers need no relay.
+    Auxiliary peers are preferred because they have uplink to spare, voters because they have the newest round, and
+    dialable peers because they need no relay.
     """
-    auxiliary = [peer for peer in peers if peer in known and known[peer].phase == "auxiliary"]
-    chosen = sample_peers(auxiliary, _MAX_OF_A_KIND, salt)
-    chosen += sample_peers([peer for peer in peers if peer in voters and peer not in chosen], _MAX_OF_A_KIND, salt)
-    dialable = [peer for peer in peers if peer in known and known[peer].dialable]
-    for group, most in ((dialable, MAX_DONORS - _ANY_DONORS), (peers, MAX_DONORS)):
-        chosen += sample_peers([peer for peer in group if peer not in chosen], most - len(chosen), salt)
+    chosen: list[PeerId] = []
+
+    def choose_from(candidates: Sequence[PeerId], limit: int) -> None:
+        chosen.extend(sample_peers([peer for peer in candidates if peer not in chosen], limit, salt))
+
+    announced = [peer for peer in peers if peer in known]
+    choose_from([peer for peer in announced if known[peer].phase == "auxiliary"], _MAX_PER_ROLE)
+    choose_from([peer for peer in peers if peer in voters], _MAX_PER_ROLE)
+    choose_from([peer for peer in announced if known[peer].dialable], MAX_DONORS - _UNRESTRICTED_DONORS - len(chosen))
+    choose_from(peers, MAX_DONORS - len(chosen))
     return chosen
 
 
-async def wait_for_slower_peers(ctx: Context, gave_s: float) -> None:
-    """Slows down a lone peer whose rounds have no least time. It would make results faster than others can fetch them.
+async def wait_for_slower_peers(ctx: Context, last_served_s: float) -> None:
+    """Slow down a lone peer in a run without timed rounds, which would commit faster than newcomers can follow.
 
     Args:
-        gave_s: when this peer last served a download. Newcomers announce themselves only once they have a state.
+        last_served_s: The time at which this peer last served a download. This reveals newcomers, which announce
+            themselves only once they have a state.
     """
-    least_s = _LONE_ROUND_VECTORS * ctx.run.vector_s
-    if not least_s or ctx.run.charter.training.round_seconds:
+    min_round_s = _LONE_ROUND_VECTORS * ctx.run.vector_s
+    if not min_round_s or ctx.run.charter.training.round_seconds:
         return
-    if others := ctx.voter_set.peers - {ctx.me}:
-        # The first round with others needed no vote of theirs, so they may still be receiving its results.
-        before = ctx.replica.archive.committed(ctx.head.round - 1)
-        while (
-            before is not None and before.roster.peers == (ctx.me,) and monotonic_s() < ctx.open_round.began_s + least_s
-        ):
-            if all(entry.round >= ctx.round for peer, entry in ctx.peer.announced().items() if peer in others):
-                return
-            await asyncio.sleep(min(_RETRY_S, least_s))
-    elif ctx.peer.announced().keys() - {ctx.me} or monotonic_s() - gave_s < _FOLLOWED_FOR_S + least_s:
-        await asyncio.sleep(ctx.open_round.began_s + least_s - monotonic_s())
+
+    other_voters = ctx.voter_set.peers - {ctx.me}
+    if not other_voters:
+        has_neighbours = bool(ctx.peer.announced().keys() - {ctx.me})
+        has_served_recently = monotonic_s() - last_served_s < _FOLLOWED_FOR_S + min_round_s
+        if has_neighbours or has_served_recently:
+            await asyncio.sleep(ctx.open_round.began_s + min_round_s - monotonic_s())
+        return
+
+    # The first round with other peers needed none of their votes, so they may still be receiving its results.
+    previous = ctx.replica.archive.committed(ctx.head.round - 1)
+    if previous is None or previous.roster.peers != (ctx.me,):
+        return
+    while monotonic_s() < ctx.open_round.began_s + min_round_s:
+        if all(entry.round >= ctx.round for peer, entry in ctx.peer.announced().items() if peer in other_voters):
+            return
+        await asyncio.sleep(min(_RETRY_S, min_round_s))
 
 
 @dataclass
 class ChainSync:
-    """One peer's way to the head."""
+    """Catches one peer up with the swarm: `arrive` at its start, and `follow` whenever it has fallen behind."""
 
     run: Run
     me: PeerId
@@ -101,67 +114,94 @@ class ChainSync:
     seeds: Sequence[PeerId] = ()
     """A few of the peers that this one was given at its start."""
     is_stale: bool = field(default=False, init=False)
-    """Whether the head from `arrive` lies before a verified record. Then `follow` comes before any training."""
+    """Whether the head from `arrive` is older than a verified record. If so, `follow` must precede any training."""
     _reminded_s: float = field(default=-math.inf, init=False)
     _tries: int = field(default=0, init=False)
 
     async def arrive(self, seeds: Sequence[PeerId], reconnect: Reconnect) -> Head:
-        """Returns the swarm's head, from disk or from other peers. Enters the DHT again until a peer gives it.
+        """Return the swarm's head, from disk or from other peers, and keep reconnecting until a peer provides it.
 
-        A stale head is returned too, so that this peer can serve it, and can take a founders' restart.
+        If nobody provides the latest state, a stale head from disk is returned instead. This peer can then at least
+        serve that head, and accept a restart from the founders.
 
         Raises:
-            NetworkError: no peer could give a verified state.
-            StateError: the state folder cannot be used.
+            NetworkError: No peer could provide a verified state.
+            StateError: The state folder cannot be used.
         """
         self.seeds = sample_peers(seeds, MAX_DONORS, self.me)
         began_s = monotonic_s()
-        met = list(seeds)
         on_disk = await resume(self.run, self.store, lambda text: self.sink(events.Note(text=text)))
-        catching, fruitless = self._catching(met), 0
-        for attempt in count():
-            received = catching.received_bytes
-            try:
-                caught = await catching.run(on_disk)
-                if on_disk is not None:
-                    on_disk.release()
-                break
-            except NetworkError:
-                if on_disk is not None:
-                    caught = CaughtUp(on_disk, True, catching.received_bytes)
-                    break
-                last, answers = catching.records.mark, catching.answers
-                is_refused = bool(answers.refusals) and not answers.statuses
-                is_waiting = catching.is_queued or (last.round > 0 and not is_refused)
-                fruitless = 0 if is_waiting or catching.received_bytes > received else fruitless + 1
-                if fruitless == CATCH_UP_TRIES:
-                    raise
-            pause = self._wait_for(last) if is_waiting else asyncio.sleep(_RETRY_S)
-            _, answered = await asyncio.gather(pause, reconnect(attempt))
-            met += [peer for peer in answered if peer not in met]
+
+        contacts = list(seeds)
+        catch_up = self._make_catch_up(contacts)
+        caught_up = await self._retry_until_state(catch_up, on_disk, contacts, reconnect)
+        head = caught_up.head
+        self.is_stale = head.round < catch_up.records.mark.round
+
+        if on_disk is not None and head.round <= on_disk.round:
+            source = "disk"
+        elif caught_up.replayed:
+            source = "replay"
         else:
-            raise AssertionError("the tries have no end")
-        self.is_stale = caught.head.round < catching.records.mark.round
-        head, source = caught.head, "disk"
-        if on_disk is None or head.round > on_disk.round:
-            source = "replay" if caught.replayed else "download"
+            source = "download"
         self.sink(
             events.StateReady(
                 round=head.round,
                 digest=head.state_digest.hex(),
                 source=source,
-                bytes_received=caught.bytes_received,
+                bytes_received=caught_up.bytes_received,
                 seconds=monotonic_s() - began_s,
             )
         )
         return head
 
-    async def follow(self, ctx: Context, chains: ChainSwitch, pause: Callable[[], None] = lambda: None) -> bool:
-        """Follows other peers' verified records, and waits as long as no peer gives their state.
+    async def _retry_until_state(
+        self, catch_up: CatchUp, on_disk: Head | None, contacts: list[PeerId], reconnect: Reconnect
+    ) -> CaughtUp:
+        """Run `catch_up` until it yields a state. Between tries, add newly reached peers to its `contacts`."""
+        fruitless_tries = 0
+        attempt = 0
+        while True:
+            bytes_before = catch_up.received_bytes
+            try:
+                caught_up = await catch_up.run(on_disk)
+            except NetworkError:
+                if on_disk is not None:
+                    return CaughtUp(on_disk, True, catch_up.received_bytes)
 
-        Returns whether the trainer needs a base: the head has moved, or `pause` was called.
+                # Verified records prove that the run exists, so this peer waits for their state unless all refuse it.
+                last = catch_up.records.mark
+                is_refused = bool(catch_up.answers.refusals) and not catch_up.answers.statuses
+                is_waiting = catch_up.is_queued or (last.round > 0 and not is_refused)
+                if is_waiting or catch_up.received_bytes > bytes_before:
+                    fruitless_tries = 0
+                else:
+                    fruitless_tries += 1
+                if fruitless_tries == CATCH_UP_TRIES:
+                    raise
+            else:
+                if on_disk is not None:
+                    on_disk.release()
+                return caught_up
+
+            pause = self._pause_before_retry(last) if is_waiting else asyncio.sleep(_RETRY_S)
+            _, reached = await asyncio.gather(pause, reconnect(attempt))
+            contacts.extend([peer for peer in reached if peer not in contacts])
+            attempt += 1
+
+    async def follow(self, ctx: Context, chains: ChainSwitch, pause: Callable[[], None] = lambda: None) -> bool:
+        """Follow other peers' verified records, and wait for as long as nobody provides their state.
+
+        Args:
+            pause: Stops the trainer. It is called at most once, if catching up stalls or takes long.
+
+        Returns:
+            Whether the trainer needs a new base, because the head has moved or `pause` was called.
         """
-        is_paused = self.is_stale = False
+        self.is_stale = False
+        is_paused = False
+        must_switch = _must_leave_chain(ctx)
+        catch_up = self._make_catch_up(sorted(ctx.voter_set.peers))
 
         def stop_training() -> None:
             nonlocal is_paused
@@ -169,63 +209,69 @@ class ChainSync:
                 is_paused = True
                 pause()
 
-        async def stop_training_when(is_proven: Callable[[], bool]) -> None:
+        async def stop_training_if_slow() -> None:
             while not is_paused:
                 await asyncio.sleep(max(_PAUSE_AFTER_S, ctx.run.charter.training.round_seconds / 2))
-                if is_proven():  # a mere claim of another peer stops no trainer
+                # Only proof that this peer is behind stops its trainer, and never another peer's mere claim.
+                if must_switch or catch_up.records.mark.round > ctx.head.round:
                     stop_training()
 
-        is_leaving, catching = _must_leave_chain(ctx), self._catching(sorted(ctx.voter_set.peers))
-        pausing = asyncio.create_task(
-            stop_training_when(lambda: is_leaving or catching.records.mark.round > ctx.head.round)
-        )
+        watchdog = asyncio.create_task(stop_training_if_slow())
         try:
-            if is_leaving:
-                has_moved = await self._go_over(ctx, chains, stop_training)
+            if must_switch:
+                has_moved = await self._leave_chain(ctx, chains, stop_training)
             else:
-                has_moved = await self._catch_up(ctx, catching, stop_training)
+                has_moved = await self._advance_head(ctx, catch_up, stop_training)
         finally:
-            pausing.cancel()
+            watchdog.cancel()
         return has_moved or is_paused
 
-    async def _go_over(self, ctx: Context, chains: ChainSwitch, stop_training: Callable[[], None]) -> bool:
-        """Tries to leave this chain for as long as it is known to have lost. Returns whether the head has moved."""
-        # The seeds include the bootstrap node: only it keeps state 0 for ever, and founders may restart there.
-        while not await chains.switch_chain(
-            [*await self._donors(sorted(ctx.voter_set.peers), ctx.head.mark), *self.seeds]
-        ):
+    async def _leave_chain(self, ctx: Context, chains: ChainSwitch, stop_training: Callable[[], None]) -> bool:
+        """Try to leave this chain for as long as it is known to have lost, and return whether the head has moved."""
+        while True:
+            donors = await self._find_donors(sorted(ctx.voter_set.peers), ctx.head.mark)
+            # The seeds include the bootstrap node, the only one that keeps the initial weights for a restart from them.
+            if await chains.switch_chain([*donors, *self.seeds]):
+                return True
             if not _must_leave_chain(ctx):
                 return False
             stop_training()
-        return True
 
-    async def _catch_up(self, ctx: Context, catching: CatchUp, stop_training: Callable[[], None]) -> bool:
-        """Goes to the last verified record, unless its chain loses meanwhile. Returns whether the head has moved."""
-        first = ctx.head.round
+    async def _advance_head(self, ctx: Context, catch_up: CatchUp, stop_training: Callable[[], None]) -> bool:
+        """Move the head to the last verified record unless its chain loses meanwhile. Return whether it has moved."""
+        first_round = ctx.head.round
         while True:
-            with suppress(NetworkError), ctx.head.pin() as head:
-                before, caught = head.round, await catching.run(head)
-                if caught.head.round > before:
-                    ctx.replica.move_head(caught.head)
-                    ctx.begin_round()
-                    self.sink(events.CaughtUp(from_round=before, to_round=ctx.head.round, replayed=caught.replayed))
-                else:
-                    caught.head.release()
-            if ctx.head.round == catching.records.mark.round:
+            with suppress(NetworkError):
+                await self._try_catch_up(ctx, catch_up)
+            if ctx.head.round == catch_up.records.mark.round:
                 break
-            for peer, status in catching.answers.statuses.items():
+
+            for peer, status in catch_up.answers.statuses.items():
                 if status.term > ctx.voter_set.term:
                     ctx.receive_status(peer, status)
             if not _must_leave_chain(ctx):
                 stop_training()
-                await self._wait_for(catching.records.mark)
-            if _must_leave_chain(ctx):  # a donor's restart may have arrived during the wait
-                catching.records.cut(ctx.head.mark)
+                await self._pause_before_retry(catch_up.records.mark)
+            # Check again, because a restart may have arrived during the pause.
+            if _must_leave_chain(ctx):
+                catch_up.records.cut(ctx.head.mark)
                 break
-        return ctx.head.round > first
+        return ctx.head.round > first_round
 
-    async def _wait_for(self, last: ChainPosition) -> None:
-        """Pauses between two tries, and says why now and then."""
+    async def _try_catch_up(self, ctx: Context, catch_up: CatchUp) -> None:
+        """Run `catch_up` once, and adopt its head if that is newer."""
+        with ctx.head.pin() as head:
+            from_round = head.round
+            caught_up = await catch_up.run(head)
+            if caught_up.head.round <= from_round:
+                caught_up.head.release()
+                return
+            ctx.replica.move_head(caught_up.head)
+            ctx.begin_round()
+            self.sink(events.CaughtUp(from_round=from_round, to_round=ctx.head.round, replayed=caught_up.replayed))
+
+    async def _pause_before_retry(self, last: ChainPosition) -> None:
+        """Pause between two tries to get the state at `last`, and occasionally tell the user why the peer waits."""
         if monotonic_s() - self._reminded_s >= _REMIND_EVERY_S:
             self._reminded_s = monotonic_s()
             text = (
@@ -233,20 +279,24 @@ class ChainSync:
                 "not train. If the peers of that round are gone for good, the founders must restart the run"
             )
             self.sink(events.Note(text=text, is_warning=True, holds_up="peer"))
-        await asyncio.sleep(max(_RETRY_S, last.rules.charter.training.round_seconds / _RETRIES_A_ROUND))
+        await asyncio.sleep(max(_RETRY_S, last.rules.charter.training.round_seconds / _RETRIES_PER_ROUND))
 
-    def _catching(self, met: Sequence[PeerId]) -> CatchUp:
-        return CatchUp(self.run, self.store, self.caller, partial(self._donors, met), self.partials, self.sink)
+    def _make_catch_up(self, contacts: Sequence[PeerId]) -> CatchUp:
+        find_donors = partial(self._find_donors, contacts)
+        return CatchUp(self.run, self.store, self.caller, find_donors, self.partials, self.sink)
 
-    async def _donors(self, met: Sequence[PeerId], last: ChainPosition) -> list[PeerId]:
+    async def _find_donors(self, contacts: Sequence[PeerId], last: ChainPosition) -> list[PeerId]:
+        """Read the DHT, and choose source peers among the announced peers, the voters at `last` and the contacts."""
         await self.presence.look()
         self._tries += 1
-        known, voters = self.presence.known, last.voter_set.peers
-        # The voters of round 1 say nothing about a run that may be months old.
-        named = sorted(voters) if last.round else ()
-        others = [peer for peer in dict.fromkeys((*known, *named, *met)) if peer != self.me]
-        return choose_donors(others, voters, known, f"{self.me}/{self._tries}")
+        announced = self.presence.known
+        voters = last.voter_set.peers
+        # The voters of round 1 may have left long ago, because the run could be months old.
+        recent_voters = sorted(voters) if last.round else ()
+        candidates = [peer for peer in dict.fromkeys((*announced, *recent_voters, *contacts)) if peer != self.me]
+        return choose_donors(candidates, voters, announced, f"{self.me}/{self._tries}")
 
 
 def _must_leave_chain(ctx: Context) -> bool:
+    """Return whether this peer's chain has lost to a restart or to a better chain."""
     return ctx.replica.is_restart_due or ctx.inbox.better_chain_peer is not None

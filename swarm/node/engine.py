@@ -1,8 +1,8 @@
-"""Runs one peer on any network: serves other peers, follows the swarm's head, and takes part in rounds.
+"""The engine of a peer, which answers other peers' requests, follows the swarm's head, and takes part in rounds.
 
-The engine knows no process, daemon or trainer. The node process gives it libp2p and a trainer link (`process.py`);
-tests give it an in-memory network and made-up updates. Every byte that it sends goes through the gate's permits and the
-ledger.
+The engine connects the components, but knows nothing about processes, daemons or real trainers. The node process gives
+it libp2p and a link to the trainer (`lifecycle/process.py`), whereas tests give it an in-memory network and synthetic
+updates. It wraps the transport and the DHT, so that everything it sends needs a permit and is written to the ledger.
 """
 
 import asyncio
@@ -60,12 +60,12 @@ from swarm.sync.partial import DownloadStore
 from swarm.sync.upload import Upload
 
 
-async def _knows_no_others(attempt: int) -> Sequence[PeerId]:
+async def _never_reconnect(attempt: int) -> Sequence[PeerId]:
     return ()
 
 
 class Engine:
-    """One peer. Call `start` first, then `run`."""
+    """One peer of a swarm. Call `start`, then `run`, and finally `leave`."""
 
     def __init__(
         self,
@@ -91,64 +91,84 @@ class Engine:
         ends: relay.Forwarder | None = None,
         history: History | None = None,
     ) -> None:
-        """Puts the peer's parts together; nothing is sent before `start`.
+        """Assemble the peer's components. Nothing is sent before `start`.
 
         Args:
-            is_part_time: whether this peer runs at certain hours only; other peers then vote before it.
-            downloads: folder in which unfinished downloads survive a restart; without it, none do.
-            evidence: shows this peer's ledger to other peers; without it, nobody witnesses the ledger.
-            observatory: answers observers; without it, nobody may watch this peer.
-            throttle: limits what this peer sends.
-            ends: opens and answers the streams of peers behind a proxy; without it, none are forwarded.
-            history: keeps an auxiliary peer's older checkpoints; without it, only the newest stay.
+            is_part_time: Whether this peer runs only at certain hours, in which case others are preferred as voters.
+            downloads: The folder in which unfinished downloads survive a restart. Without it, they are lost.
+            evidence: Exchanges tree heads and receipts with other peers. Without it, the ledger has no notaries.
+            observer_service: Answers observers. Without it, nobody can watch this peer.
+            throttle: Limits the rate at which this peer sends.
+            ends: Opens and answers streams for peers behind a proxy. Without it, none are forwarded.
+            history: Keeps an auxiliary peer's older checkpoints. Without it, only the newest ones are kept.
         """
         self.run_info = run
+        """The run as it was when this engine was created. `run_now` also reflects later amendments."""
         self._identity = identity
         self._is_part_time = is_part_time
         self._is_running = False
+        self._wall_clock = wall_clock
         self._store = store
         store.kept_rounds = run.kept_rounds
         self._upload = Upload(lambda: self._transport.rates_bps[0], run)
 
-        def seen(event: events.AnyEvent) -> None:
+        # The upload schedule gives priority to rounds, so it has to see their events.
+        def emit(event: events.AnyEvent) -> None:
             self._upload.see(event)
             sink(event)
 
-        self._sink = seen
-        self._wall_clock = wall_clock
-        self._relay = relay.Relay(ends)
-        audited = AuditedDHT(dht, ledger, gate.protocol_permit)
-        self._document_store = DocumentStore(store, seen)
+        self._sink = emit
+
+        # The rules in force, and this peer's passport under them.
+        self._document_store = DocumentStore(store, emit)
         self._rulebook = Rulebook(run, self._document_store)
-        own = self.passport = OwnPassport(passport, identity, lambda: self.run_now.rules, wall_clock)
-        self._presence = Presence(self._rulebook, identity, own, audited, wall_clock, self._open_round, self._say)
-        self._presence.mine.addresses, self._presence.mine.is_dialable = tuple(addresses), is_dialable
-        self._presence.needs_all = self._needs_all
-        finding = LookupTransport(transport, self._presence)
-        self._transport = AuditedTransport(finding, ledger, gate.protocol_permit, min_release(run.charter), throttle)
+        own_passport = OwnPassport(passport, identity, lambda: self.run_now.rules, wall_clock)
+        self.passport = own_passport
+        self.membership = Membership(self._rulebook, wall_clock)
         self._gate = gate
         gate.follow_charter(lambda: self.run_now.border)
-        self.caller = Caller(self._transport, lambda: wire.Hello(run.id, own.encoded()))
+
+        # The network. Components get only the audited wrappers, so none of them can bypass the gate and the ledger.
+        self._relay = relay.Relay(ends)
+        audited_dht = AuditedDHT(dht, ledger, gate.protocol_permit)
+        self._presence = Presence(
+            self._rulebook, identity, own_passport, audited_dht, wall_clock, self._open_round, self._note
+        )
+        self._presence.mine.addresses = tuple(addresses)
+        self._presence.mine.is_dialable = is_dialable
+        self._presence.needs_all = self._needs_whole_dht
+        lookup_transport = LookupTransport(transport, self._presence)
+        self._transport = AuditedTransport(
+            lookup_transport, ledger, gate.protocol_permit, min_release(run.charter), throttle
+        )
+        self.caller = Caller(self._transport, lambda: wire.Hello(run.id, own_passport.encoded()))
+
+        # What this peer serves to others.
         self._donor = StateServer(run, store, self._upload)
-        self.corpus_server = CorpusServer(gate, self._upload, self._say)
-        """Gives shards to other peers. `swarm.corpora.supply` offers it those that this peer keeps."""
+        self.corpus_server = CorpusServer(gate, self._upload, self._note)
+        """Serves shards to other peers. `swarm.corpora.supply` offers it those that this peer keeps."""
         self.hosted: HostedCorpora | None = None
-        """Takes corpora from members, in a member's auxiliary peer."""
+        """Accepts corpora that members upload, if this is a member's auxiliary peer."""
+        self.naming: Naming | None = None
+        """Keeps peers' display names for the public page. Without it, this peer keeps none."""
+        self.checked_trainer: CheckedTrainer | None = None
+        """The trainer's side of spot checks, if it trains on the run's shared text."""
         self._evidence = evidence
-        self._partials = DownloadStore(run, downloads, self._say, store.chunks)
+
+        # The state on disk, and catching up.
+        self._partials = DownloadStore(run, downloads, self._note, store.chunks)
         self.checkpoints = Checkpoints(run, identity.peer_id, store, sink)
-        self.history, self.restorer = history, Restorer(run, store, wall_clock, self._say)
-        self._following = ChainSync(
+        self.history = history
+        self.restorer = Restorer(run, store, wall_clock, self._note)
+        self._chain_sync = ChainSync(
             run, identity.peer_id, store, self.caller, self._presence, self._partials, self._sink
         )
-        self._bytes_out = TrafficReporter(ledger, self._presence.region, self._sink)
+
+        self._traffic_reporter = TrafficReporter(ledger, self._presence.region, self._sink)
         self.background_tasks: list[asyncio.Task[None]] = []
-        """Tasks that run beside the rounds. One ends by itself only after an error that a person must mend."""
+        """The tasks that run beside the rounds. One ends by itself only after an error that a person has to fix."""
         self.ctx: Context | None = None
-        self.membership = Membership(self._rulebook, wall_clock)
-        self.naming: Naming | None = None
-        """Keeps names for the public page; without it, this peer keeps none."""
-        self.checked_trainer: CheckedTrainer | None = None
+        """The context of the rounds, which exists once `start` has obtained a state."""
         self.server = Server(
             transport=self._transport,
             charter=run.charter,
@@ -162,25 +182,27 @@ class Engine:
             documents=lambda: self._document_store.held,
         )
 
-    # --- life ---------------------------------------------------------------------------------------------------------
+    # --- life cycle ---------------------------------------------------------------------------------------------------
 
-    async def start(self, seeds: Sequence[PeerId], reconnect: Reconnect = _knows_no_others) -> Head:
-        """Starts to serve other peers, catches up with the swarm's head, and announces this peer.
+    async def start(self, seeds: Sequence[PeerId], reconnect: Reconnect = _never_reconnect) -> Head:
+        """Start serving other peers, catch up with the swarm's head, announce this peer, and return that head.
 
         Args:
-            seeds: peers that are connected to this one.
-            enter_anew: looks for other peers while no seed gives a state.
+            seeds: The peers that this one is already connected to.
+            reconnect: Looks for other peers for as long as no seed provides a state.
 
         Raises:
-            NetworkError: no peer could give a verified state.
-            StateError: the state folder cannot be used.
+            NetworkError: No peer could provide a verified state.
+            StateError: The state folder cannot be used.
         """
         await self._document_store.save(self._document_store.look(self.run_info.rules))
         await self._transport.serve(self.server.handle)
         await self._presence.look()
+
         acceptor = Acceptor(self._store)
-        known = load_restarts(self._store) if self._store.snapshots() else None
-        head = await self._following.arrive(seeds, reconnect)
+        restarts_before = load_restarts(self._store) if self._store.snapshots() else None
+        head = await self._chain_sync.arrive(seeds, reconnect)
+
         peer = LocalPeer(
             identity=self._identity,
             passport=self.passport,
@@ -194,94 +216,117 @@ class Engine:
             seeds=tuple(seeds),
             is_part_time=self._is_part_time,
         )
-        self.ctx = Context(peer, Replica(self._rulebook, self._store, acceptor, head))
-        self._chains = ChainSwitch(self.ctx, self.caller, self._partials, self.checkpoints, self.restorer, self._sink)
+        ctx = Context(peer, Replica(self._rulebook, self._store, acceptor, head))
+        self.ctx = ctx
+        self._chain_switch = ChainSwitch(ctx, self.caller, self._partials, self.checkpoints, self.restorer, self._sink)
         self._loop = RoundLoop(
-            self.ctx, self._presence, self._following, self._chains, self.checkpoints, self._donor, self.history
+            ctx, self._presence, self._chain_sync, self._chain_switch, self.checkpoints, self._donor, self.history
         )
-        self.membership.ctx, self._donor.on_damage = self.ctx, self.ctx.inbox.suspect_state
-        await lost_votes.review_suspension(self.ctx.peer, self.ctx.replica)
-        taken = load_restarts(self._store)
-        if taken:
-            self.restart(taken)
-            if known not in (None, taken):  # it has slept through a rollback to a round that it had not reached
-                report_rollback(self.run_info, taken, self._sink)
-        self.background_tasks = [
-            asyncio.create_task(self._presence.keep_looking(self._leads_soon, self._looked)),
+        self.membership.ctx = ctx
+        self._donor.on_damage = ctx.inbox.suspect_state
+        await lost_votes.review_suspension(ctx.peer, ctx.replica)
+
+        restarts = load_restarts(self._store)
+        if restarts:
+            self.restart(restarts)
+            # If catching up brought a new restart, this peer was offline during a rollback to a round that it had not
+            # reached yet. It loses nothing, but its user should still be told.
+            if restarts_before is not None and restarts_before != restarts:
+                report_rollback(self.run_info, restarts, self._sink)
+
+        self._start_background_tasks(ctx)
+        return head
+
+    def _start_background_tasks(self, ctx: Context) -> None:
+        tasks = [
+            asyncio.create_task(self._presence.keep_looking(self._leads_soon, self._on_dht_read)),
             asyncio.create_task(self._presence.keep_announcing()),
             asyncio.create_task(self.checkpoints.run()),
-            *([] if self._evidence is None else [asyncio.create_task(self._evidence.run(self.caller))]),
-            asyncio.create_task(self._chains.keep_comparing()),
-            asyncio.create_task(self.membership.keep(self.ctx)),
         ]
+        if self._evidence is not None:
+            tasks.append(asyncio.create_task(self._evidence.run(self.caller)))
+        tasks.append(asyncio.create_task(self._chain_switch.keep_comparing()))
+        tasks.append(asyncio.create_task(self.membership.keep(ctx)))
+        self.background_tasks = tasks
+
         if self.history is not None:
             self._sink(self.history.budget)
             self.background_tasks.append(asyncio.create_task(self.history.keep(lambda: self.run_now)))
-        return head
 
     async def catch_up(self) -> None:
-        """Follows rounds committed since `start`: trainers import for seconds, and steps on an old base are wasted."""
-        await self._following.follow(self._context, self._chains)
+        """Follow the rounds that were committed since `start`.
+
+        A trainer takes seconds to import its libraries, and any steps that it then made on an old base would be wasted.
+        """
+        await self._chain_sync.follow(self._context, self._chain_switch)
 
     async def run(self, trainer: Trainer | None, max_rounds: int | None) -> None:
-        """Takes part in rounds until the head has reached `max_rounds` or the run's last round, or for ever.
+        """Take part in rounds until the head reaches `max_rounds` or the run's last round, if there is one.
 
-        Without a trainer this is an auxiliary peer.
+        Args:
+            trainer: The source of this peer's updates, or None for an auxiliary peer.
         """
-        if self._following.is_stale:
+        if self._chain_sync.is_stale:
             await self.catch_up()
-        ctx, loop = self._context, self._loop
-        ctx.last_round, self._is_running = max_rounds, True
+
+        ctx = self._context
+        ctx.last_round = max_rounds
+        self._is_running = True
         try:
             if trainer is None:
-                await first_of(loop.assist(self._report_round), keep_polling(ctx))
+                await first_of(self._loop.assist(self._report_round), keep_polling(ctx))
             else:
-                await first_of(loop.train(trainer, self._report_round), keep_polling(ctx), handover.until_alone(ctx))
-            if handover.is_over(self._context) or handover.ends_as_planned(self._context):
+                rounds = self._loop.train(trainer, self._report_round)
+                await first_of(rounds, keep_polling(ctx), handover.until_alone(ctx))
+            if handover.is_over(ctx) or handover.ends_as_planned(ctx):
                 self._presence.enter("finished")
         finally:
             self._is_running = False
 
     async def wait_for_restart(self) -> None:
-        """Stays in a finished run until founders restart it. Its phase tells them that this peer can vote again."""
+        """Stay in a finished run until the founders restart it."""
         await self.run(None, None)
+        # This phase tells the founders that the peer is able to vote again.
         self._presence.enter("auxiliary")
         await handover.until_taken_back(self._context)
 
     async def hand_over(self) -> None:
-        """Stays until a record has replaced this peer as a voter, if one can. Call it while `run` is running."""
+        """Wait until a record has replaced this peer as a voter, if that is possible. `run` must still be running."""
         if self._is_running:
             await handover.hand_over(self._context)
 
     def _report_round(self) -> None:
+        """Report the traffic of the round that has just ended, and have the ledger's new head notarised."""
         ctx = self._context
         last = ctx.replica.archive.committed(ctx.head.round)
-        self._bytes_out.report(ctx.head.round, self._presence, last)
-        if self._evidence is not None:
-            peers = (ctx.voter_set.voters | self._presence.known.keys()) - ctx.voter_set.undialable
-            self._evidence.round_ended(ctx.head.round, peers if last is None else peers - last.roster.undialable)
+        self._traffic_reporter.report(ctx.head.round, self._presence, last)
+        if self._evidence is None:
+            return
+
+        notaries = (ctx.voter_set.voters | self._presence.known.keys()) - ctx.voter_set.undialable
+        if last is not None:
+            notaries = notaries - last.roster.undialable
+        self._evidence.round_ended(ctx.head.round, notaries)
 
     def restart(self, documents: tuple[bytes, ...]) -> None:
-        """Follows the founders' restarts that this peer's user gave it.
+        """Follow restarts that the founders have signed, such as those that this peer's user has supplied.
 
         Raises:
-            ProtocolError: they are not valid, or another restart of the same term was taken.
+            ProtocolError: They are not valid, or this peer has already accepted another restart of the same term.
         """
         self._context.replica.receive_restarts(documents)
 
     async def leave(self) -> None:
-        """Says goodbye, waits for the last checkpoint, and stops everything."""
+        """Announce that this peer is leaving, wait for its last checkpoint, and stop all tasks."""
         self._presence.enter("leaving")
-        if self.training is not None and self.ctx is not None:
-            self.training.updates.leave(self.ctx.round, self._presence.mine.tokens)
         if self.ctx is not None:
-            # A checkpoint of a chain that founders give up could replace the one that they go back to.
-            head = None if self.ctx.replica.is_restart_due else self.ctx.head
-            self.checkpoints.keep_last(head, 0 if self.training is None else self.training.updates.carried_tokens)
+            self._request_last_checkpoint(self.ctx)
+
         try:
             await self._presence.announce()
         except (TimeoutError, OSError):
-            self._say("could not say goodbye in the DHT; the entry expires by itself")
+            self._note("could not say goodbye in the DHT; the entry expires by itself")
+
         try:
             await self.checkpoints.finish()
             if self._evidence is not None:
@@ -292,20 +337,34 @@ class Engine:
         if self.ctx is not None:
             self.ctx.close()
 
+    def _request_last_checkpoint(self, ctx: Context) -> None:
+        carried_tokens = 0
+        if self.training is not None:
+            self.training.updates.leave(ctx.round, self._presence.mine.tokens)
+            carried_tokens = self.training.updates.carried_tokens
+
+        # A checkpoint of a chain that the founders have abandoned could replace the one that they go back to.
+        head = None if ctx.replica.is_restart_due else ctx.head
+        self.checkpoints.keep_last(head, carried_tokens)
+
     def progress(self, tokens: int, tokens_per_s: float) -> None:
-        """Notes the trainer's progress in this round, for the next announcement."""
-        self._presence.mine.tokens, self._presence.mine.tokens_per_s = tokens, tokens_per_s
+        """Set the trainer's progress in this round, which the next announcement will include."""
+        self._presence.mine.tokens = tokens
+        self._presence.mine.tokens_per_s = tokens_per_s
 
     def set_reach(self, reach: Reach) -> None:
-        """Sets how other peers reach this one from now on."""
+        """Change how other peers can reach this one, and announce that."""
         mine = self._presence.mine
-        mine.is_dialable, mine.addresses, mine.relays = reach.is_dialable, reach.addresses, reach.relays
+        mine.is_dialable = reach.is_dialable
+        mine.addresses = reach.addresses
+        mine.relays = reach.relays
         mine.is_proxied = reach.is_proxied
         if self.ctx is not None:
             self.ctx.peer.is_dialable = reach.is_dialable
         self._presence.tell()
 
     def announced(self) -> Mapping[PeerId, wire.Announcement]:
+        """Return the announcements that this peer has read from the DHT."""
         return self._presence.known
 
     @property
@@ -315,32 +374,32 @@ class Engine:
 
     @property
     def training(self) -> TrainerRounds | None:
-        """The trainer's side of the rounds; None before they begin, and in an auxiliary peer."""
+        """The trainer's side of the rounds. It is None before they begin, and in an auxiliary peer."""
         return None if self.ctx is None else self._loop.training
 
     @property
     def head(self) -> Head:
+        """The latest committed state."""
         return self._context.head
 
     def load_record(self, round_number: int) -> bytes | None:
-        """A record of this peer's chain; None if it is not here."""
+        """Return a commit record of this peer's chain, or None if it is not stored here."""
         return self._store.load_record(round_number)
-
-    # --- rules --------------------------------------------------------------------------------------------------------
 
     @property
     def run_now(self) -> Run:
-        """The run under the rules in force."""
+        """The run under the rules that are currently in force."""
         return self._rulebook.run
-
-    # --- rounds -------------------------------------------------------------------------------------------------------
 
     @property
     def _context(self) -> Context:
         assert self.ctx is not None, "start() comes first"
         return self.ctx
 
+    # --- requests -----------------------------------------------------------------------------------------------------
+
     async def _dispatch(self, stream: AuditedStream, request: wire.Request, passport: Passport) -> None:
+        """Pass an admitted peer's request to the component that answers it."""
         match request:
             case wire.GetRecords(first, may_refer=True) if self.ctx is not None and self.ctx.head.round == first:
                 await serve_round(self.ctx, stream, request, passport.region)
@@ -349,7 +408,10 @@ class Engine:
             case wire.ShowHead() if self._evidence is not None:
                 await self._evidence.serve(stream, request)
             case wire.TellName() | wire.GetNames():
-                await (self.naming.answer(stream, request, passport) if self.naming else stream.send(wire.Missing()))
+                if self.naming is None:
+                    await stream.send(wire.Missing())
+                else:
+                    await self.naming.answer(stream, request, passport)
             case wire.GetCorpus() | wire.GetCorpusPieces():
                 await self.corpus_server.answer(stream, request, self.run_now.charter.shared)
             case wire.GetClaim() | wire.OpenAudit() | wire.GetCosines():
@@ -358,6 +420,7 @@ class Engine:
                 await self.hosted.take(stream, request)
             case wire.Park() | wire.RelayTo() | wire.ForwardTo() | wire.ForwardFrom():
                 await self._relay.attend(stream, request, is_observer=passport.role == "observer")
+            # All remaining requests need a state.
             case _ if self.ctx is None:
                 await stream.send(wire.Refusal("joining", "this peer has no state yet"))
             case wire.GetRestorable() | wire.OfferRestart():
@@ -367,23 +430,28 @@ class Engine:
             case _:
                 await serve_round(self.ctx, stream, request, passport.region)
 
-    # --- DHT ----------------------------------------------------------------------------------------------------------
+    # --- callbacks of `Presence` --------------------------------------------------------------------------------------
 
     def _open_round(self) -> int:
         return 0 if self.ctx is None else self.ctx.round
 
-    def _needs_all(self) -> bool:
-        """Voters lead, and auxiliary peers answer for the DHT to peers behind a proxy. Both are few."""
+    def _needs_whole_dht(self) -> bool:
+        """Return whether a sample of the DHT is not enough for this peer.
+
+        Voters lead rounds, and auxiliary peers answer DHT queries for peers behind a proxy. There are few of either.
+        """
         ctx = self.ctx
         return ctx is not None and (ctx.is_voter or ctx.peer.is_auxiliary)
 
     def _leads_soon(self) -> bool:
+        """Return whether this peer will lead a round that may be due before it would normally read the DHT again."""
         ctx = self._context
-        return ctx.due.left_s <= LONGEST_REST_S and ctx.ballot(max(1, ctx.open_round.attempt)).leader == ctx.me
+        is_due_soon = ctx.due.left_s <= LONGEST_REST_S
+        return is_due_soon and ctx.ballot(max(1, ctx.open_round.attempt)).leader == ctx.me
 
-    def _looked(self) -> None:
+    def _on_dht_read(self) -> None:
         if self.training is not None:
             self.training.check_token_target()
 
-    def _say(self, text: str) -> None:
+    def _note(self, text: str) -> None:
         self._sink(events.Note(text=text))

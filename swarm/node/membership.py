@@ -1,4 +1,8 @@
-"""Checks passports by the rules in force: those of other peers for every stream, and this peer's own."""
+"""Checks passports against the rules in force: other peers' for every stream, and this peer's own periodically.
+
+A passport can stop being valid while a peer is running, because it expires, the members revoke it, or the run ends. The
+peer then stops with an explanation, but first finishes any all-reduce that it is in.
+"""
 
 import asyncio
 import math
@@ -19,13 +23,14 @@ from swarm.round.context import Context
 from swarm.round.polling import ask_documents
 from swarm.storage.documents import Rulebook
 
-_LOOK_EVERY_S = 1.0
+_CHECK_INTERVAL_S = 1.0
 OVERTIME_S = 600.0
-"""A peer asks this long for an extension before it ends with the run. It may have slept through the amendment."""
-_ASK_EVERY_S, _ASKED_AT_ONCE = 30.0, 3
-_OUTLASTS = (
+"""How long a peer asks others for an extension before it ends with the run, in case it has missed an amendment."""
+_POLL_INTERVAL_S = 30.0
+_PEERS_PER_POLL = 3
+_OUTLASTS_RUN_WARNING = (
     "the run's days have run out, and its peers end. This node stays and gives the model: "
-    "`tapestry run set --days N` goes on, and `tapestry run finish --now` ends it too"
+    "`tapestry run set --days N` continues the run, and `tapestry run finish --now` ends it too"
 )
 
 
@@ -35,67 +40,89 @@ class RunExpiredError(CharterError):
 
 @dataclass
 class Membership:
-    """One peer's checks."""
+    """One peer's passport checks."""
 
     rulebook: Rulebook
     wall_clock: WallClock
     ctx: Context | None = None
-    """Set once there is a head."""
+    """The context of the rounds, which is set once the peer has a state."""
     outlasts_run: bool = False
-    """Whether this node stays when the run has expired, as the run's server does."""
+    """Whether this node stays after the run has expired, as the run's server does."""
 
     def judge(self, signed: SignedPassport, remote: PeerId) -> Admitted | Refused:
-        """Admits a peer by the rules in force. A passport that expires within a group is good until that group ends."""
-        verdict = self.rulebook.run.rules.admit(signed, remote, self.wall_clock())
+        """Admit or refuse another peer. A passport that expires during an all-reduce stays valid until that ends."""
+        rules = self.rulebook.run.rules
+        verdict = rules.admit(signed, remote, self.wall_clock())
         if verdict == Refused(Reason.EXPIRED) and self.ctx is not None and self.ctx.has_participant(remote):
-            return self.rulebook.run.rules.admit(signed, remote, signed.payload.not_before)
+            # Checking as of the passport's first moment ignores its expiry, but nothing else.
+            return rules.admit(signed, remote, signed.payload.not_before)
         return verdict
 
     async def keep(self, ctx: Context) -> None:
-        """Checks this peer's own passport again and again.
+        """Check this peer's own passport and the run's expiry periodically, until one of them ends the peer.
 
         Raises:
-            PassportError: the run no longer admits this peer, and its group has ended.
-            RunExpiredError: the run has ended, and the passport would never end by itself.
+            PassportError: The run no longer admits this peer.
+            RunExpiredError: This peer's member has left, or the run has expired and the passport has no end of its own.
         """
-        ends_s, said_s = math.inf, 0
+        stop_at_s = math.inf
+        reported_end_s = 0
         while True:
             signed = ctx.peer.passport.signed()
             verdict = ctx.run.rules.admit(signed, ctx.me, self.wall_clock())
-            if isinstance(verdict, Refused) and not ctx.is_in_group and verdict.reason is not Reason.NOT_YET_VALID:
-                why = ctx.run.rules.revoked.reason_for(signed)
-                if why == LEAVES:
-                    raise RunExpiredError(f"{signed.payload.member} has left the run")
-                why = f"; the members have banned it: {why}" if why else ""
-                why += "; the members have closed the run to volunteers" if verdict.reason is Reason.SELF_SIGNED else ""
-                raise PassportError(
-                    f"the run no longer admits this peer ({verdict.reason}){why}. Its Shared Base, records and "
-                    "ledger stay in the state folder; to go on it needs another passport"
-                )
-            pause_s = _LOOK_EVERY_S if isinstance(verdict, Refused) else max(_LOOK_EVERY_S, rest_s(ctx.run))
-            if (ctx.peer.passport.is_volunteer or signed.payload.expires == RUN_END) and await self._is_over(ctx):
-                ends_s, pause_s = min(ends_s, monotonic_s() + OVERTIME_S), _ASK_EVERY_S
+            if isinstance(verdict, Refused):
+                if not ctx.is_in_group and verdict.reason is not Reason.NOT_YET_VALID:
+                    raise _refusal_error(ctx, signed, verdict)
+                pause_s = _CHECK_INTERVAL_S
             else:
-                ends_s = math.inf
-            if self.outlasts_run and ends_s < math.inf:
-                ends_s = math.inf
-                if said_s != self._run_end_s():
-                    said_s = self._run_end_s()
-                    ctx.sink(events.Note(text=_OUTLASTS, is_warning=True))
-            if monotonic_s() >= ends_s and not ctx.is_in_group:
-                day = datetime.fromtimestamp(self._run_end_s(), UTC).date().isoformat()
-                raise RunExpiredError(f"the run {ctx.run.charter.run.name} ended on {day}, when its days ran out")
-            await asyncio.sleep(_LOOK_EVERY_S if monotonic_s() >= ends_s else pause_s)
+                pause_s = max(_CHECK_INTERVAL_S, rest_s(ctx.run))
 
-    async def _is_over(self, ctx: Context) -> bool:
-        """Whether the run has expired, also by the amendments that a few other peers hold."""
+            ends_with_run = ctx.peer.passport.is_volunteer or signed.payload.expires == RUN_END
+            if ends_with_run and await self._has_run_expired(ctx):
+                pause_s = _POLL_INTERVAL_S
+                stop_at_s = min(stop_at_s, monotonic_s() + OVERTIME_S)
+                if self.outlasts_run:
+                    stop_at_s = math.inf
+                    if reported_end_s != self._run_end_s():
+                        reported_end_s = self._run_end_s()
+                        ctx.sink(events.Note(text=_OUTLASTS_RUN_WARNING, is_warning=True))
+            else:
+                stop_at_s = math.inf
+
+            if monotonic_s() >= stop_at_s:
+                if not ctx.is_in_group:
+                    day = datetime.fromtimestamp(self._run_end_s(), UTC).date().isoformat()
+                    raise RunExpiredError(f"the run {ctx.run.charter.run.name} ended on {day}, when its days ran out")
+                pause_s = _CHECK_INTERVAL_S
+            await asyncio.sleep(pause_s)
+
+    async def _has_run_expired(self, ctx: Context) -> bool:
+        """Return whether the run has expired, even after asking a few peers for amendments that extend it."""
         if self.wall_clock() < self.rulebook.run.charter.run.expires:
             return False
-        peers = sorted({*ctx.peer.seeds, *ctx.peer.announced()} - {ctx.me})
-        await asyncio.gather(
-            *(ask_documents(ctx, peer) for peer in sample_peers(peers, _ASKED_AT_ONCE, f"{monotonic_s()}"))
-        )
+
+        others = sorted({*ctx.peer.seeds, *ctx.peer.announced()} - {ctx.me})
+        polled = sample_peers(others, _PEERS_PER_POLL, f"{monotonic_s()}")
+        await asyncio.gather(*(ask_documents(ctx, peer) for peer in polled))
         return self.wall_clock() >= self._run_end_s()
 
     def _run_end_s(self) -> int:
+        """Return the run's expiry according to the newest known amendment, even if that is not in force yet."""
         return newest_of(self.rulebook.run.rules, self.rulebook.document_store.held).charter.run.expires
+
+
+def _refusal_error(ctx: Context, signed: SignedPassport, refusal: Refused) -> RunExpiredError | PassportError:
+    """Return the error that explains why the run no longer accepts this peer's own passport."""
+    revocation_reason = ctx.run.rules.revoked.reason_for(signed)
+    if revocation_reason == LEAVES:
+        return RunExpiredError(f"{signed.payload.member} has left the run")
+
+    details = ""
+    if revocation_reason:
+        details += f"; the members have banned it: {revocation_reason}"
+    if refusal.reason is Reason.SELF_SIGNED:
+        details += "; the members have closed the run to volunteers"
+    return PassportError(
+        f"the run no longer admits this peer ({refusal.reason}){details}. Its Shared Base, records and "
+        "ledger stay in the state folder; to continue it needs another passport"
+    )

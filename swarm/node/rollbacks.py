@@ -1,8 +1,9 @@
-"""A peer's side of `tapestry run rollback`: it lists its past states, takes a restart first, and finds donors.
+"""A peer's side of `tapestry run rollback`: listing its past states, accepting a restart, and finding source peers.
 
-A rollback goes first to the one peer that it names as the voter. That peer takes it only with the state in memory, and
-only if it knows no other restart of that term. The command spreads no restart that was refused. So of two rollbacks the
-winner always has a voter with its state, although the other one discards checkpoints.
+A rollback is a restart from an earlier round. The command first offers it to the one peer that it names as the voter,
+which accepts only if it can restore that state and knows no other restart of the same term. The command spreads no
+restart that was refused. If two rollbacks compete, the winner therefore always has a voter with its state, even though
+the other one discards checkpoints.
 """
 
 import asyncio
@@ -13,7 +14,7 @@ from swarm.chain.position import ChainPosition
 from swarm.chain.restarts import ballot_term, next_term, read_restart, read_restarts
 from swarm.chain.run import Run
 from swarm.chain.voter_set import sample_peers
-from swarm.charter import restart as documents_of_founders
+from swarm.charter import restart as restart_documents
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -24,8 +25,10 @@ from swarm.storage.resume import Restorer
 from swarm.storage.stored_chain import load_restarts
 from swarm.sync.client import offers_initial_state, survey
 
-_NAMED, _OTHERS = 3, 6
-_LOOK_EVERY_S = 0.05
+_SURVEYED_VOTERS = 3
+_SURVEYED_OTHERS = 6
+_MAX_ROUNDS_AHEAD = 2
+_POLL_INTERVAL_S = 0.05
 
 
 async def serve_rollback(
@@ -35,61 +38,91 @@ async def serve_rollback(
     stream: AuditedStream,
     request: wire.GetRestorable | wire.OfferRestart,
 ) -> None:
-    """Raises ProtocolError for a restart that is not valid, or does not name this peer."""
+    """Answer a request for the states that this peer can restore, or the offer of a restart.
+
+    Raises:
+        ProtocolError: The restart is not valid, or does not name this peer as a voter.
+    """
     if isinstance(request, wire.GetRestorable):
         async for offer in restorer.offers(min(request.until, replica.head.round)):
             await stream.send(offer)
         await stream.send(wire.Missing())
-        return
-    restart = read_restart(request.document, replica.run)
+    else:
+        await stream.send(await _consider_restart(local, replica, restorer, request.document))
+
+
+async def _consider_restart(
+    local: LocalPeer, replica: Replica, restorer: Restorer, document: bytes
+) -> wire.RestartsAre | wire.Missing:
+    """Accept a restart if possible.
+
+    Answer with the restarts that now apply, or `Missing` if the state is unavailable.
+    """
+    restart = read_restart(document, replica.run)
     if local.me not in restart.peers:
         raise ProtocolError("a restart that names other voters")
-    nodes = sorted({*local.seeds, *replica.voter_set.witnesses})
-    is_new = restart.term >= _next_term(replica)
-    is_own = is_new and await restorer.prepare(restart.round, bytes.fromhex(restart.record))
-    # State 0 may lie only at a bootstrap node that does not vote. That node keeps it for good.
-    is_had = is_own or (
-        is_new and not restart.round and await offers_initial_state(replica.run, local.caller, nodes, SHORT_CALL_S)
-    )
+
+    servers = sorted({*local.seeds, *replica.voter_set.witnesses})
+    has_state = False
+    server_has_state = False
+    if restart.term >= _next_term(replica):
+        has_state = await restorer.prepare(restart.round, bytes.fromhex(restart.record))
+        if not has_state and restart.round == 0:
+            # The initial weights may exist only on a bootstrap node that does not vote, which keeps them permanently.
+            server_has_state = await offers_initial_state(replica.run, local.caller, servers, SHORT_CALL_S)
+
+    # Check the term again, because another restart may have arrived while this task was waiting.
     if restart.term < _next_term(replica):
         if not replica.inbox.restarts:
             restorer.let_go()
-        await stream.send(wire.RestartsAre(replica.inbox.restarts or load_restarts(replica.store)))
-    elif is_had:
-        replica.receive_restarts((request.document,))
-        # The answer lets the command tell all peers. Until this one has gone back on disk, a stop could lose the state.
-        while is_own and replica.voter_set.term < ballot_term(replica.run, restart):  # noqa: ASYNC110
-            await asyncio.sleep(_LOOK_EVERY_S)
-        await stream.send(wire.RestartsAre((request.document,)))
-    else:
-        await stream.send(wire.Missing())
+        return wire.RestartsAre(replica.inbox.restarts or load_restarts(replica.store))
+    if not has_state and not server_has_state:
+        return wire.Missing()
+
+    replica.receive_restarts((document,))
+    # The answer lets the command tell all peers. Until the rollback is on this peer's disk, a stop could lose the
+    # state.
+    while has_state and replica.voter_set.term < ballot_term(replica.run, restart):  # noqa: ASYNC110
+        await asyncio.sleep(_POLL_INTERVAL_S)
+    return wire.RestartsAre((document,))
 
 
 def _next_term(replica: Replica) -> int:
-    awaited = (
-        ballot_term(replica.run, read_restarts(replica.inbox.restarts, replica.run)) if replica.inbox.restarts else 0
-    )
-    return next_term(replica.run, max(replica.voter_set.term, awaited))
+    """Return the lowest term that a new restart may have, given those that are in force or pending."""
+    pending_term = 0
+    if replica.inbox.restarts:
+        pending_term = ballot_term(replica.run, read_restarts(replica.inbox.restarts, replica.run))
+    return next_term(replica.run, max(replica.voter_set.term, pending_term))
 
 
 async def donors_in_term(
     local: LocalPeer, term: int, donors: Sequence[PeerId], last: ChainPosition
 ) -> Sequence[PeerId]:
-    """Peers that have gone over to a term already; `donors` as long as none has.
+    """Return source peers that have already switched to a term, or `donors` if only bootstrap nodes or none have.
 
-    Peers of the old chain claim later rounds, and would be asked first. Each peer that has come over is one more donor.
+    Peers on the abandoned chain claim later rounds, so they would otherwise be asked first. Each peer that has switched
+    becomes one more source for the others.
     """
-    near = [peer for peer, entry in local.announced().items() if entry.dialable and 0 <= entry.round - last.round <= 2]
+    nearby = [
+        peer
+        for peer, entry in local.announced().items()
+        if entry.dialable and 0 <= entry.round - last.round <= _MAX_ROUNDS_AHEAD
+    ]
     salt = f"{local.me}/{asyncio.get_running_loop().time()}"
-    named = sample_peers(sorted(last.voter_set.eligible_leaders), _NAMED, salt)
-    answers = await survey(local.caller, [*named, *sample_peers(sorted(near), _OTHERS, salt), *donors])
-    found = {peer: status for peer, status in answers.statuses.items() if status.term >= term}
-    return list(found) if any(status.phase != "bootstrap" for status in found.values()) else donors
+    voters = sample_peers(sorted(last.voter_set.eligible_leaders), _SURVEYED_VOTERS, salt)
+    others = sample_peers(sorted(nearby), _SURVEYED_OTHERS, salt)
+    answers = await survey(local.caller, [*voters, *others, *donors])
+
+    switched = {peer: status for peer, status in answers.statuses.items() if status.term >= term}
+    if any(status.phase != "bootstrap" for status in switched.values()):
+        return list(switched)
+    return donors
 
 
 def report_rollback(run: Run, documents: Sequence[bytes], sink: events.Sink) -> None:
-    """Reports the newest of these restarts, if it is a rollback."""
+    """Emit `RolledBack` if the newest of these restarts undoes any rounds."""
     restart = read_restarts(documents, run)
     if restart.undoes:
-        founders = tuple(sorted(documents_of_founders.valid_signers(documents_of_founders.decode(documents[-1]))))
+        signed = restart_documents.decode(documents[-1])
+        founders = tuple(sorted(restart_documents.valid_signers(signed)))
         sink(events.RolledBack(term=restart.term, round=restart.round, undone=restart.undoes, founders=founders))

@@ -1,4 +1,9 @@
-"""Takes a peer from round to round: gives its trainer work, runs the round, catches up, saves and reports."""
+"""The loop that takes a peer from one round to the next.
+
+For each round, `RoundLoop` gives the trainer its work, calls `run_round`, catches up if other peers are ahead, and then
+saves and reports the outcome. `TrainerRounds` is the trainer as a round sees it. `TrafficReporter` and `LossAlarm` turn
+the outcome of a round into events.
+"""
 
 import asyncio
 from collections.abc import Callable, Coroutine
@@ -37,11 +42,11 @@ from swarm.storage.stored_chain import Archive
 from swarm.sync.donor import StateServer
 
 MAX_REPORTED_RECIPIENTS = 64
-"""Recipients listed in one event; in a larger swarm the ledger has the rest."""
+"""The number of recipients that one event lists. In a larger swarm, only the ledger has the rest."""
 
 
 class TrainerRounds:
-    """The rounds' link to a trainer (`TrainerLink`). In each round call `begin`, then `end`."""
+    """A trainer's side of the rounds, which implements `TrainerLink`. In each round, call `begin` and then `end`."""
 
     def __init__(
         self,
@@ -52,68 +57,75 @@ class TrainerRounds:
         checkpoints: Checkpoints,
         donor: StateServer,
     ) -> None:
-        """`left` is the residual that an earlier process has saved."""
-        self._ctx, self._presence, self._checkpoints, self._donor = ctx, presence, checkpoints, donor
+        """Connect a trainer to the rounds, continuing from the residual `left` that an earlier process has saved."""
+        self._ctx = ctx
+        self._presence = presence
+        self._checkpoints = checkpoints
+        self._donor = donor
+
         spent_round = ctx.aggregator.masks.spent_before
-        is_spent = spent_round > left.round  # the residual was in a secure sum that may have been opened
-        if is_spent or (left.carried_tokens and ctx.head.round - left.round >= max_missed_rounds(ctx.run)):
-            if left.carried_tokens:
-                reason = SPENT if is_spent else TOO_OLD
-                ctx.sink(events.UpdateLate(round=ctx.round, tokens=left.carried_tokens, kept=False, reason=reason))
-            left = LeftOver(Residual(ctx.run.fragments, ctx.replica.store.chunks))
+        left = _discard_if_unusable(ctx, left, spent_round)
         self._residual = left.residual
         self._residual.statistics = ctx.run.charter.model.statistics
         self.updates = UpdateTracker(
             ctx.replica.rulebook, ctx.me, trainer, left.residual, ctx.sink, left.carried_tokens
         )
-        # If the spent round's fragment has had only empty or rejected records since, the trainer may repeat its update.
-        since = map(ctx.replica.archive.committed, range(spent_round, ctx.round, ctx.run.fragments.count))
-        is_same = 0 < spent_round <= ctx.round and all(each is not None and each.value.keeps_base for each in since)
-        self.updates.spent_round = ctx.round if is_same else spent_round
+        # On an unchanged base, the trainer could make the spent update again, so the open round counts as spent too.
+        self.updates.spent_round = ctx.round if _is_base_unchanged_since(ctx, spent_round) else spent_round
+
         self.scorer = Scorer(trainer.score)
         self.held_out: HeldOutScore | None = None
         self.pending: asyncio.Future[Offer] = asyncio.get_running_loop().create_future()
+        """The offer that the trainer is working on for the open round."""
         self._round = 0
 
     async def begin(self) -> None:
-        """Sets the trainer to work for the open round."""
+        """Set the trainer to work on the open round."""
         ctx = self._ctx
         last = ctx.replica.archive.committed(ctx.head.round)
-        self.updates.begin(ctx.head, None if last is None else last.roster, ctx.due.left_s)
+        last_roster = None if last is None else last.roster
+        self.updates.begin(ctx.head, last_roster, ctx.due.left_s)
         self._presence.mine.tokens = 0
         self._announce_training()
+
         await self.save()
         self._round = ctx.round
-        self._bring(self.updates.next_offer)
+        self._request_offer(self.updates.next_offer)
 
     async def end(self, offer: Offer | None) -> None:
-        """Settles the offer by the record of its round, or drops the steps if the head has jumped far."""
-        ctx, mine = self._ctx, self._presence.mine
+        """Settle the offer according to its round's record, and drop the steps if the head has moved too far."""
+        ctx = self._ctx
+        mine = self._presence.mine
         if handover.is_scoring(ctx):
-            self._announce_training()  # the last round's "ready" would pass for a score
+            # While the final model is being scored, others would mistake the last round's "ready" for a score.
+            self._announce_training()
+
         decided = ctx.replica.archive.committed(self._round)
         await self.updates.end(self._round, offer, decided, ctx.aggregator.reduction, mine.tokens)
-        if not 0 <= ctx.head.round - self._round < max_missed_rounds(ctx.run):
+
+        missed_rounds = ctx.head.round - self._round
+        if not 0 <= missed_rounds < max_missed_rounds(ctx.run):
             self.updates.drop_all(ctx.head.round, mine.tokens)
 
     async def save(self) -> None:
+        """Hand the head and the residual to the checkpoint writer."""
         await self._checkpoints.keep(self._ctx.head, self._residual, self.updates.carried_tokens)
 
     def account(self) -> Account:
-        """Says what has become of the trainer's updates."""
-        ctx, updates = self._ctx, self.updates
-        limit_s = (
-            handover.handover_limit_s(ctx.run) + 2 * ctx.run.vector_s
-        )  # the update goes out, and the results come back
-        return Account(updates.counted_round, updates.carried_into(ctx.round), limit_s)
+        """Return what has become of the trainer's updates, and how long it should wait for them to count."""
+        ctx = self._ctx
+        # The update has to go out, and the results have to come back.
+        transfer_s = 2 * ctx.run.vector_s
+        limit_s = handover.handover_limit_s(ctx.run) + transfer_s
+        return Account(self.updates.counted_round, self.updates.carried_into(ctx.round), limit_s)
 
     def scored(self, round_number: int, loss: float) -> None:
-        """Takes the trainer's loss of a base on the run's held-out text, for the next joins."""
+        """Store the trainer's loss for a base on the run's held-out text, which the next join requests will report."""
         if round_number <= self._ctx.head.round:
             self.held_out = HeldOutScore(self._ctx.voter_set.term, round_number, loss)
 
     def check_token_target(self) -> None:
-        """Ends the inner steps, whatever their plan, when other peers say that the round has its tokens."""
+        """End the inner steps early if other peers' announcements show that the round has reached its tokens."""
         ctx = self._ctx
         target = ctx.run.charter.training.target_tokens
         if is_round_over(target, ctx.round, ctx.voter_set.peers, self._presence.known, ctx.peer.wall_clock()):
@@ -121,30 +133,41 @@ class TrainerRounds:
 
     @property
     def offer(self) -> Offer | None:
+        """The offer for the open round, or None if the trainer is still working on it."""
         return self.pending.result() if self.pending.done() else None
 
     async def until_offer(self) -> None:
+        """Wait until the offer for the open round is ready."""
         await tasks.wait_until_done(self.pending)
 
     def hurry(self) -> None:
+        """Ask the trainer to hand over its update as soon as it can."""
         self.updates.hurry()
 
     def keep_training(self) -> bool:
+        """Let the trainer continue although the round has not ended, and return whether it was told to."""
         is_sent = self.updates.keep_training()
         if is_sent:
             self._presence.mine.tokens = 0
         return is_sent
 
     def start_over(self) -> None:
-        self._bring(partial(self.updates.replace_offer, lost=self.pending.result()))
+        """Discard the current offer, and have the trainer make another one for the same round."""
+        self._request_offer(partial(self.updates.replace_offer, lost=self.pending.result()))
         self._announce_training()
 
     def set_idle(self, *, is_idle: bool) -> None:
-        """From the end of the trainer's steps until its next update, this peer takes part like an auxiliary one."""
+        """Note that the trainer has stopped or resumed its steps.
+
+        From the end of its steps until its next update, this peer takes part like an auxiliary one.
+        """
         ctx = self._ctx
-        ctx.peer.back_s = monotonic_s() if ctx.peer.is_idle and not is_idle else None
+        has_resumed = ctx.peer.is_idle and not is_idle
+        ctx.peer.back_s = monotonic_s() if has_resumed else None
+
         if is_idle and not ctx.peer.is_idle:
-            ctx.peer.is_idle = self.updates.is_idle = True
+            ctx.peer.is_idle = True
+            self.updates.is_idle = True
             ctx.peer.in_background(watch_leader(ctx))
             if self._presence.mine.phase == "training":
                 self._announce_training()
@@ -153,26 +176,62 @@ class TrainerRounds:
     def _announce_training(self) -> None:
         self._presence.enter("training" if self._ctx.peer.makes_steps else "auxiliary")
 
-    def _bring(self, bring: Callable[[Head], Coroutine[None, None, Offer]]) -> None:
-        head = self._ctx.head.pin()  # the round may commit before the trainer has got its base
-        self.pending = asyncio.ensure_future(self._announced(bring, head))
+    def _request_offer(self, make_offer: Callable[[Head], Coroutine[None, None, Offer]]) -> None:
+        """Start making an offer from the current head in the background, as `pending`."""
+        # The round may commit, and release the head, before the trainer has received its base.
+        head = self._ctx.head.pin()
+        self.pending = asyncio.ensure_future(self._make_and_announce(make_offer, head))
         self.pending.add_done_callback(lambda _: head.release())
 
-    async def _announced(self, bring: Callable[[Head], Coroutine[None, None, Offer]], head: Head) -> Offer:
-        offer = await bring(head)
-        if (peer := self._ctx.peer).back_s is not None and offer.tokens > self.updates.carried_tokens:
-            peer.back_s, peer.is_idle, self.updates.is_idle = None, False, False
+    async def _make_and_announce(self, make_offer: Callable[[Head], Coroutine[None, None, Offer]], head: Head) -> Offer:
+        offer = await make_offer(head)
+
+        # A trainer that has resumed stops counting as idle once it delivers new steps.
+        peer = self._ctx.peer
+        if peer.back_s is not None and offer.tokens > self.updates.carried_tokens:
+            peer.back_s = None
+            peer.is_idle = False
+            self.updates.is_idle = False
         await wait_for_slower_peers(self._ctx, self._donor.gave_s)
+
         self._presence.mine.tokens = offer.tokens
         self._presence.mine.privacy = None if offer.receipt is None else offer.receipt.spent
         has_score = self.held_out is not None and self.held_out.round == head.round
-        self._presence.enter("auxiliary" if handover.is_scoring(self._ctx) and not has_score else "ready")
+        if handover.is_scoring(self._ctx) and not has_score:
+            self._presence.enter("auxiliary")
+        else:
+            self._presence.enter("ready")
         return offer
+
+
+def _discard_if_unusable(ctx: Context, left: LeftOver, spent_round: int) -> LeftOver:
+    """Return the saved residual, or an empty one if the saved one is too old or must not be sent again."""
+    # A residual that was in a secure sum which may have been unmasked must never enter a second one.
+    is_spent = spent_round > left.round
+    is_too_old = left.carried_tokens and ctx.head.round - left.round >= max_missed_rounds(ctx.run)
+    if not is_spent and not is_too_old:
+        return left
+
+    if left.carried_tokens:
+        reason = SPENT if is_spent else TOO_OLD
+        ctx.sink(events.UpdateLate(round=ctx.round, tokens=left.carried_tokens, kept=False, reason=reason))
+    return LeftOver(Residual(ctx.run.fragments, ctx.replica.store.chunks))
+
+
+def _is_base_unchanged_since(ctx: Context, first_round: int) -> bool:
+    """Return whether the fragment of `first_round` has had only empty or rejected records from that round onwards."""
+    if not 0 < first_round <= ctx.round:
+        return False
+    for round_number in range(first_round, ctx.round, ctx.run.fragments.count):
+        decided = ctx.replica.archive.committed(round_number)
+        if decided is None or not decided.value.keeps_base:
+            return False
+    return True
 
 
 @dataclass
 class RoundLoop:
-    """Runs rounds until the peer's last one, or the run's."""
+    """The loop that runs rounds until this peer's last one, or the run's."""
 
     ctx: Context
     presence: Presence
@@ -182,149 +241,187 @@ class RoundLoop:
     donor: StateServer
     history: History | None
     training: TrainerRounds | None = None
-    _voters: frozenset[PeerId] = frozenset()
-    _standings: dict[PeerId, Standing] = field(default_factory=dict[PeerId, Standing])
+    _reported_voters: frozenset[PeerId] = frozenset()
+    _reported_standings: dict[PeerId, Standing] = field(default_factory=dict[PeerId, Standing])
 
     def __post_init__(self) -> None:
         self._alarm = LossAlarm(self.ctx.run.genesis, self.ctx.replica.archive, self.ctx.sink)
 
-    async def assist(self, ended: Callable[[], None]) -> None:
-        """Takes part as an auxiliary peer, and calls `ended` after each round."""
+    async def assist(self, on_round_end: Callable[[], None]) -> None:
+        """Take part in rounds as an auxiliary peer."""
         ctx = self.ctx
         ctx.peer.is_auxiliary = True
-        while self._goes_on:
+        while self._has_rounds_left:
             read_documents(ctx)
             self.presence.enter("auxiliary")
             await self.checkpoints.keep_head(ctx.head)
             if self.history is not None and self.history.is_due(ctx.head.round):
                 self.checkpoints.keep_state(ctx.head)
-            await self._round(NoTrainer())
-            ended()
 
-    async def train(self, trainer: Trainer, ended: Callable[[], None]) -> None:
-        """Takes part with a trainer, and calls `ended` after each round."""
+            await self._advance(NoTrainer())
+            on_round_end()
+
+    async def train(self, trainer: Trainer, on_round_end: Callable[[], None]) -> None:
+        """Take part in rounds with a trainer's updates."""
         ctx = self.ctx
         left = await self.checkpoints.left_over_at(ctx.head)
-        training = self.training = TrainerRounds(ctx, trainer, left, self.presence, self.checkpoints, self.donor)
-        self._drop_if_taken_back(training)
-        while self._goes_on:
+        training = TrainerRounds(ctx, trainer, left, self.presence, self.checkpoints, self.donor)
+        self.training = training
+        self._drop_work_after_rollback(training)
+
+        while self._has_rounds_left:
             read_documents(ctx)
             await training.begin()
             try:
-                given = await self._round(training, trainer.pause)
-                offer = await training.updates.ended(training.pending, given)
+                submitted = await self._advance(training, trainer.pause)
+                offer = await training.updates.ended(training.pending, submitted)
             finally:
                 training.pending.cancel()
-            if not self._drop_if_taken_back(training):
+
+            was_rolled_back = self._drop_work_after_rollback(training)
+            if not was_rolled_back:
                 await training.end(offer)
-            ended()
+            on_round_end()
         await training.save()
 
-    def _drop_if_taken_back(self, training: TrainerRounds) -> bool:
-        has_gone_back, self.switch.has_rolled_back = self.switch.has_rolled_back, False
-        if has_gone_back:
-            training.updates.give_up(self.ctx.head.round, self.presence.mine.tokens)
-        return has_gone_back
+    def _drop_work_after_rollback(self, training: TrainerRounds) -> bool:
+        """Discard the trainer's work if the founders have rolled back its base, and return whether they have."""
+        if not self.switch.has_rolled_back:
+            return False
+        self.switch.has_rolled_back = False
+        training.updates.give_up(self.ctx.head.round, self.presence.mine.tokens)
+        return True
 
-    async def _round(self, trainer: TrainerLink, pause_trainer: Callable[[], None] = lambda: None) -> Offer | None:
-        """Returns when the head has moved, with the offer that the open round was given."""
+    async def _advance(self, trainer: TrainerLink, pause_trainer: Callable[[], None] = lambda: None) -> Offer | None:
+        """Run the open round or catch up, until the head has moved. Return the offer that went into the round."""
         ctx = self.ctx
-        if ctx.voter_set.voters != self._voters:
-            self._voters = ctx.voter_set.voters
-            ctx.sink(events.VotersChanged(round=ctx.round, voters=tuple(sorted(self._voters))))
+        if ctx.voter_set.voters != self._reported_voters:
+            self._reported_voters = ctx.voter_set.voters
+            ctx.sink(events.VotersChanged(round=ctx.round, voters=tuple(sorted(self._reported_voters))))
             self.presence.roles_changed()
-        self._alarm.look(ctx.head)
+        self._alarm.update(ctx.head)
         await ctx.replica.store.chunks.trim(ctx.run.fragments, ctx.run.rule.vectors)
-        end = await run_round(ctx, trainer)
-        # Other peers claim to be ahead. The inner steps go on until records prove it.
-        while isinstance(end, Behind) and not await self.sync.follow(ctx, self.switch, pause_trainer):
+
+        outcome = await run_round(ctx, trainer)
+        # `Behind` only means that other peers claim to be ahead. The inner steps continue until records prove it.
+        while isinstance(outcome, Behind):
+            needs_new_base = await self.sync.follow(ctx, self.switch, pause_trainer)
+            if needs_new_base:
+                break
             ctx.inbox.doubt_claims()
-            end = await run_round(ctx, trainer)
-        self._alarm.look(ctx.head)  # no round follows the last one
+            outcome = await run_round(ctx, trainer)
+
+        self._alarm.update(ctx.head)  # This cannot wait for the next round, because this may be the last one.
         self._report_standings()
-        return end.offer
+        return outcome.offer
 
     def _report_standings(self) -> None:
-        """Reports new verdicts on record: all of them on a server, and a trainer's own."""
+        """Report new verdicts of spot checks: all of them on an auxiliary peer, and otherwise only this peer's own."""
         ctx = self.ctx
-        if not ctx.run.charter.weights.audited or (last := ctx.replica.archive.committed(ctx.head.round)) is None:
+        if not ctx.run.charter.weights.audited:
             return
+        last = ctx.replica.archive.committed(ctx.head.round)
+        if last is None:
+            return
+
         for peer, standing in last.roster.standing.items():
-            if standing and self._standings.get(peer) is not standing and (ctx.peer.is_auxiliary or peer == ctx.me):
-                self._standings[peer] = standing
+            is_new = standing is not Standing.UNCHECKED and self._reported_standings.get(peer) is not standing
+            if is_new and (ctx.peer.is_auxiliary or peer == ctx.me):
+                self._reported_standings[peer] = standing
                 ctx.sink(events.AuditVerdict(round=ctx.head.round, peer=peer, has_passed=standing is Standing.CHECKED))
 
     @property
-    def _goes_on(self) -> bool:
+    def _has_rounds_left(self) -> bool:
         ctx = self.ctx
-        return (ctx.last_round is None or ctx.head.round < ctx.last_round) and not handover.is_over(ctx)
+        if ctx.last_round is not None and ctx.head.round >= ctx.last_round:
+            return False
+        return not handover.is_over(ctx)
 
 
 @dataclass
 class TrafficReporter:
-    """One peer's byte counts."""
+    """Reports the ledger's byte counts as a `TrafficReporter` event after each round."""
 
     ledger: Ledger
     region: str
     """This peer's region."""
     sink: events.Sink
     _regions: dict[PeerId, str] = field(default_factory=dict[PeerId, str])
-    """Regions of all peers met. Peers that have left stay in it: the bytes sent to them still count."""
+    """The region of every peer seen so far. Peers that have left remain, because the bytes sent to them still count."""
 
     def report(self, round_number: int, presence: Presence, last: Decided | None) -> None:
-        """Reports the bytes sent up to the end of a round, largest recipient first, with the regions of passports."""
+        """Report the bytes sent up to the end of a round, by kind, by recipient and by side of the border."""
         self._regions.update({peer: entry.region for peer, entry in presence.known.items()})
-        self._regions.update({} if last is None else last.roster.regions)
-        sent_to = [
+        if last is not None:
+            self._regions.update(last.roster.regions)
+
+        recipients = [
             events.SentTo(peer=peer, region=self._regions.get(PeerId(peer), ""), bytes=count)
             for peer, count in self.ledger.sent_to.most_common()
             if peer != DIRECTORY and not is_service(peer)
         ]
+        # A recipient whose region is unknown counts on neither side.
+        inside_bytes = sum(recipient.bytes for recipient in recipients if recipient.region == self.region)
+        across_bytes = sum(recipient.bytes for recipient in recipients if recipient.region not in ("", self.region))
         self.sink(
             events.BytesOut(
                 round=round_number,
                 by_kind={kind.value: count for kind, count in self.ledger.totals.items()},
                 peers=presence.total if presence.is_sampled else len(presence.known),
-                sent_to=tuple(sent_to[:MAX_REPORTED_RECIPIENTS]),
-                inside_bytes=sum(each.bytes for each in sent_to if each.region == self.region),
-                across_bytes=sum(each.bytes for each in sent_to if each.region not in ("", self.region)),
+                sent_to=tuple(recipients[:MAX_REPORTED_RECIPIENTS]),
+                inside_bytes=inside_bytes,
+                across_bytes=across_bytes,
             )
         )
 
 
 class LossAlarm:
-    """Reports the alarms of the held-out loss on this peer's chain, and the final loss (`swarm.chain.held_out`)."""
+    """Reports when the held-out loss jumps, stalls or recovers, and the final loss (see `swarm.chain.held_out`)."""
 
     def __init__(self, run: Run, archive: Archive, sink: events.Sink) -> None:
         self._run = run
         self._archive = archive
         self._sink = sink
         self._curve = Curve()
-        self._digest = b""
-        """Of the last record in the curve."""
+        self._last_digest = b""
+        """The digest of the last record in the curve."""
 
-    def look(self, head: Head) -> None:
-        """Call it whenever the head has moved, also backwards."""
-        charter = self._run.charter
-        if not charter.data.corpora or head.record_digest == self._digest:
+    def update(self, head: Head) -> None:
+        """Bring the curve up to the head and report what has changed. Call this whenever the head moves either way."""
+        if not self._run.charter.data.corpora or head.record_digest == self._last_digest:
             return
-        before, last = self._curve, self._archive.committed(head.round)
-        if last is not None and last.value.previous == self._digest:
-            self._curve = self._curve.after(last.roster)
+
+        previous = self._curve
+        last = self._archive.committed(head.round)
+        if last is not None and last.value.previous == self._last_digest:
+            self._curve = previous.after(last.roster)
         else:
+            # The head has skipped rounds or moved to another chain, so the curve has to be rebuilt.
             self._curve = curve_at(self._archive.roster, head.round)
-        self._digest, curve = head.record_digest, self._curve
-        if curve.jump is None and (before.jump or (before.stall and not curve.stall)):
-            self._sink(events.LossRecovered(round=head.round))
-        for kind, was, now in (
-            (events.LossJumped, before.jump, curve.jump),
-            (events.LossStalled, before.stall, curve.stall),
+        self._last_digest = head.record_digest
+
+        self._report_alarms(previous, head.round)
+        is_finished = 0 < head.rules.last_round <= head.round
+        if is_finished and self._curve.recent:
+            self._report_final_loss(head)
+
+    def _report_alarms(self, previous: Curve, round_number: int) -> None:
+        curve = self._curve
+        has_stall_ended = previous.stall and not curve.stall
+        if curve.jump is None and (previous.jump or has_stall_ended):
+            self._sink(events.LossRecovered(round=round_number))
+
+        for event_type, old_alarm, alarm in (
+            (events.LossJumped, previous.jump, curve.jump),
+            (events.LossStalled, previous.stall, curve.stall),
         ):
-            if now is not None and (was is None or was.good_round != now.good_round):
-                self._sink(kind(**asdict(now)))
-        if head.round >= head.rules.last_round > 0 and curve.recent:
-            after = self._archive.committed(curve.round + 1)
-            is_final = after is not None and after.value.base_digest == head.state_digest
-            self._sink(
-                events.FinalLoss(round=curve.round, loss=curve.recent[-1][1], is_final=is_final, better=curve.better)
-            )
+            if alarm is not None and (old_alarm is None or old_alarm.good_round != alarm.good_round):
+                self._sink(event_type(**asdict(alarm)))
+
+    def _report_final_loss(self, head: Head) -> None:
+        curve = self._curve
+        # The last score is the final model's only if the state has not changed since the round that was scored.
+        following = self._archive.committed(curve.round + 1)
+        is_final = following is not None and following.value.base_digest == head.state_digest
+        loss = curve.recent[-1][1]
+        self._sink(events.FinalLoss(round=curve.round, loss=loss, is_final=is_final, better=curve.better))

@@ -1,6 +1,8 @@
-"""Gets what a run provides: its model's files for every peer, and its corpora for a peer that brings no data.
+"""Fetches the files that a run provides: the model's files for every peer, and corpora for peers without data.
 
-Such a peer trains under a policy that is made from the charter.
+The node downloads them from other peers, and tells the trainer through its scratch folder (`swarm.corpora.mailbox`)
+once they are complete. A peer that trains on the run's corpora does so under a data policy that is derived from the
+charter.
 """
 
 import asyncio
@@ -39,19 +41,20 @@ from swarm.storage.disk import disk_errors, replace_file
 from swarm.storage.policies import keep_policy
 from swarm.storage.tokens import read_claims
 
-_ASK_AGAIN_S = 5.0
-_LOOK_EVERY_S = 2.0
-_TURN_EVERY_S = 0.2
-_MAX_DONORS = 8
-_NOBODY = "start a peer that has them, or give `--adopt FOLDER` to this peer or to the bootstrap node"
+_RETRY_S = 5.0
+_CORPORA_POLL_S = 2.0
+_TURN_POLL_S = 0.2
+_MAX_SOURCES = 8
+_NO_SOURCE_ERROR = "no peer has it"
+_NO_SOURCE_REMEDY = "start a peer that has them, or give `--adopt FOLDER` to this peer or to the bootstrap node"
 
 
 def with_corpus_policy(config: NodeConfig, charter: Charter) -> NodeConfig:
-    """The settings, with the restrictions of the run's corpora if this peer trains on them.
+    """Write a policy for the run's corpora if this peer trains on them, and return the config under that policy.
 
     Raises:
-        UnlabelledDataError: the run provides no corpora.
-        StateError: the disk refuses.
+        UnlabelledDataError: The run provides no corpora.
+        StateError: The disk failed.
     """
     if not config.corpora_bytes:
         return config
@@ -60,31 +63,32 @@ def with_corpus_policy(config: NodeConfig, charter: Charter) -> NodeConfig:
         raise UnlabelledDataError(
             f"{charter.run.name} provides no text of its own: give --data, a folder of text with a {POLICY_NAME}"
         )
-    path = Path(config.state) / CORPORA_NAME / POLICY_NAME
+
+    state = Path(config.state)
+    path = state / CORPORA_NAME / POLICY_NAME
     with disk_errors(path.parent):
         path.parent.mkdir(parents=True, exist_ok=True)
-    replace_file(path, [_policy(corpora, charter).encode()])
-    rules = read_policy(path)
-    keep_policy(Path(config.state), rules)
-    mailbox.write_mixture(Path(config.state) / SCRATCH_NAME, corpora)
-    return msgspec.structs.replace(
-        config,
-        policy=rules.digest,
-        restrictions=join_all(restrictions_of(dataset, rules.isolation) for dataset in rules.datasets),
-        data=tuple(
-            DataUsed.of(dataset, digest=corpus.digest, bytes=corpus.bytes)
-            for dataset, corpus in zip(rules.datasets, corpora, strict=True)
-        ),
+    replace_file(path, [_format_policy(corpora, charter).encode()])
+    policy = read_policy(path)
+    keep_policy(state, policy)
+    mailbox.write_mixture(state / SCRATCH_NAME, corpora)
+
+    restrictions = join_all(restrictions_of(dataset, policy.isolation) for dataset in policy.datasets)
+    data = tuple(
+        DataUsed.of(dataset, digest=corpus.digest, bytes=corpus.bytes)
+        for dataset, corpus in zip(policy.datasets, corpora, strict=True)
     )
+    return msgspec.structs.replace(config, policy=policy.digest, restrictions=restrictions, data=data)
 
 
-def _policy(corpora: Sequence[Corpus], charter: Charter) -> str:
-    """The charter's statements about its corpora, as a policy file. No rule binds open data to a place."""
+def _format_policy(corpora: Sequence[Corpus], charter: Charter) -> str:
+    """Return the text of a policy file that describes the charter's corpora."""
     tables = [
         {
             "name": corpus.name,
             "files": [f"{corpus.digest}/**"],
             "label": Label.OPEN.value,
+            # Any jurisdiction will do, because no rule ties open data to one.
             "residency": charter.regions[0].jurisdictions[0],
             "licence": " AND ".join(corpus.licences),
             "language": "mul",
@@ -96,12 +100,17 @@ def _policy(corpora: Sequence[Corpus], charter: Charter) -> str:
 
 
 def reset_model_offers(config: NodeConfig, charter: Charter) -> None:
-    """Takes back an earlier node's word on the model's files, before the trainer starts. Raises StateError."""
+    """Withdraw an earlier node's claim that the model's files are complete. Call this before the trainer starts.
+
+    Raises:
+        StateError: The disk failed.
+    """
+    state = Path(config.state)
     if model_files.digest_of(charter):
-        mailbox.offer_model_files(Path(config.state) / SCRATCH_NAME, are_whole=False)
+        mailbox.offer_model_files(state / SCRATCH_NAME, are_whole=False)
     if charter.model.is_adapter:
-        mailbox.offer_frozen(Path(config.state) / SCRATCH_NAME, are_whole=False)
-        _end_turn(Path(config.state))
+        mailbox.offer_frozen(state / SCRATCH_NAME, are_whole=False)
+        _end_turn(state)
 
 
 def make_tasks(
@@ -111,54 +120,74 @@ def make_tasks(
     sink: events.Sink,
     relabel: Callable[[NodeConfig], None],
 ) -> list[Coroutine[None, None, None]]:
-    """The node's tasks that fetch what the run provides. They end only with an error.
+    """Return the coroutines that fetch what the run provides. They end only with an error.
 
     Args:
-        relabel: gets the new settings when an amendment has added a corpus, before the trainer sees any of it.
+        relabel: Called with the new config when an amendment adds a corpus, before the trainer sees any of it.
     """
     downloads = Downloads(config, engine, seeds, sink)
-    engine.checked_trainer = SpotCheckFiles(Path(config.state) / SCRATCH_NAME) if config.corpora_bytes else None
+    if not config.corpora_bytes:
+        engine.checked_trainer = None
+        return [downloads.run()]
 
-    async def supply(config: NodeConfig) -> None:
-        while True:
-            supplies = _supplies(config, engine, downloads)
-            await first_of(all_of(*(each.run() for each in supplies)), _until_more_text(config, engine))
-            charter = engine.head.rules.charter
-            config = with_corpus_policy(config, charter)
-            relabel(config)
-            named = ", ".join(f"{corpus.name} ({' AND '.join(corpus.licences)})" for corpus in charter.data.corpora)
-            sink(events.Note(text=f"the run has changed its text: this peer now trains on {named}", is_warning=True))
-
-    return [downloads.run(), *([supply(config)] if config.corpora_bytes else [])]
+    engine.checked_trainer = SpotCheckFiles(Path(config.state) / SCRATCH_NAME)
+    return [downloads.run(), _keep_supplying(config, engine, downloads, relabel)]
 
 
-async def _until_more_text(config: NodeConfig, engine: Engine) -> None:
-    """Returns when a record has added a corpus, or changed the shares. The supplies see to withdrawn corpora."""
-    known, state = {used.digest for used in config.data}, Path(config.state)
-    mixed = mailbox.read_mixture(state / SCRATCH_NAME)
+async def _keep_supplying(
+    config: NodeConfig, engine: Engine, downloads: "Downloads", relabel: Callable[[NodeConfig], None]
+) -> None:
+    """Supply the trainer with shards, and start again under a new policy whenever the run changes its corpora."""
     while True:
-        await asyncio.sleep(_LOOK_EVERY_S)
+        supplies = _make_supplies(config, engine, downloads)
+        supplying = all_of(*(supply.run() for supply in supplies))
+        await first_of(supplying, _until_corpora_change(config, engine))
+
+        charter = engine.head.rules.charter
+        config = with_corpus_policy(config, charter)
+        relabel(config)
+        names = ", ".join(f"{corpus.name} ({' AND '.join(corpus.licences)})" for corpus in charter.data.corpora)
+        text = f"the run has changed its text: this peer now trains on {names}"
+        downloads.sink(events.Note(text=text, is_warning=True))
+
+
+async def _until_corpora_change(config: NodeConfig, engine: Engine) -> None:
+    """Wait until a record has added a corpus or changed the shares.
+
+    The supplies handle withdrawn corpora themselves.
+    """
+    known_digests = {dataset.digest for dataset in config.data}
+    scratch = Path(config.state) / SCRATCH_NAME
+    known_shares = mailbox.read_mixture(scratch)
+    while True:
+        await asyncio.sleep(_CORPORA_POLL_S)
         corpora = engine.head.rules.charter.data.corpora
-        shares = {mailbox.folder_of(state / SCRATCH_NAME, each.digest): each.share for each in corpora if each.share}
-        is_settled = corpora == engine.run_now.charter.data.corpora  # no later amendment waits for its record
-        if is_settled and ({each.digest for each in corpora} - known or not shares.items() <= mixed.items()):
+        if corpora != engine.run_now.charter.data.corpora:
+            continue  # A later amendment is still waiting for its record.
+
+        shares = {mailbox.folder_of(scratch, corpus.digest): corpus.share for corpus in corpora if corpus.share}
+        has_new_corpus = any(corpus.digest not in known_digests for corpus in corpora)
+        has_new_share = any(known_shares.get(folder) != share for folder, share in shares.items())
+        if has_new_corpus or has_new_share:
             return
 
 
-def _supplies(config: NodeConfig, engine: Engine, downloads: "Downloads") -> list[ShardSupply]:
-    """Makes the supplies of this peer's trainer, one for each share, and reports that it waits for the first shard.
+def _make_supplies(config: NodeConfig, engine: Engine, downloads: "Downloads") -> list[ShardSupply]:
+    """Create one shard supply for each share of the trainer's mixture, and report that it waits for the first shard.
 
     Args:
-        config: as `with_corpus_policy` returns it.
+        config: The result of `with_corpus_policy`.
     """
-    digests, state = {used.digest for used in config.data}, Path(config.state)
+    digests = {dataset.digest for dataset in config.data}
+    state = Path(config.state)
 
     def corpora() -> Sequence[Corpus]:
         return [corpus for corpus in engine.run_now.charter.data.corpora if corpus.digest in digests]
 
-    named = ", ".join(f"{corpus.name}, {corpus.bytes / 1e6:,.1f} MB" for corpus in corpora())
-    text = f"this peer trains on text that the run provides ({named}): it waits for the first shard"
+    names = ", ".join(f"{corpus.name}, {corpus.bytes / 1e6:,.1f} MB" for corpus in corpora())
+    text = f"this peer trains on text that the run provides ({names}): it waits for the first shard"
     downloads.sink(events.Note(text=text))
+
     node = NodeView(
         corpora=corpora,
         head=lambda: (engine.head.round, engine.head.record_digest),
@@ -167,10 +196,10 @@ def _supplies(config: NodeConfig, engine: Engine, downloads: "Downloads") -> lis
         downloading=downloads.lock,
     )
     scratch = state / SCRATCH_NAME
-    digest_at = {mailbox.folder_of(scratch, digest): digest for digest in digests}
+    digest_by_folder = {mailbox.folder_of(scratch, digest): digest for digest in digests}
     folders = mailbox.read_mixture(scratch)
-    # By the founding charter, so that the held-out loss of all rounds is of one text.
-    main = max(engine.run_info.charter.data.corpora, key=lambda corpus: corpus.share, default=None)
+    # The scored corpus comes from the founding charter, so that all rounds measure their held-out loss on one text.
+    main_corpus = max(engine.run_info.charter.data.corpora, key=lambda corpus: corpus.share, default=None)
     return [
         ShardSupply(
             run_id=engine.run_info.id,
@@ -181,8 +210,8 @@ def _supplies(config: NodeConfig, engine: Engine, downloads: "Downloads") -> lis
             scratch=folder,
             limit_bytes=config.corpora_bytes // len(folders),
             sink=downloads.sink,
-            only=digest_at.get(folder),
-            scored=main.digest if main is not None else "",
+            only=digest_by_folder.get(folder),
+            scored="" if main_corpus is None else main_corpus.digest,
         )
         for folder in folders
     ]
@@ -190,132 +219,158 @@ def _supplies(config: NodeConfig, engine: Engine, downloads: "Downloads") -> lis
 
 @dataclass
 class Downloads:
-    """Fetches the model's files and the frozen weights from other peers, and gives them on."""
+    """Fetches the model's files and an adapter run's frozen weights from other peers, and serves them in turn."""
 
     config: NodeConfig
     engine: Engine
     seeds: Sequence[PeerId]
-    """Peers that this one joined through."""
+    """The peers that this one joined through."""
     sink: events.Sink
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
-    """See `NodeView.downloading`."""
+    """Held during a download, and shared with the shard supplies as `NodeView.downloading`."""
 
     def donors(self) -> list[PeerId]:
-        """All peers that may be asked, the likeliest first."""
-        announced, me = self.engine.announced(), self.engine.caller.peer_id
-        hosts = (peer for peer, entry in announced.items() if entry.phase == "auxiliary")  # they have added corpora
-        return [peer for peer in dict.fromkeys((*self.seeds, *hosts, *announced)) if peer != me]
+        """Return all peers that can be asked for a file, the most promising first."""
+        announced = self.engine.announced()
+        # Corpora that were added later are uploaded to auxiliary peers.
+        auxiliary = [peer for peer, entry in announced.items() if entry.phase == "auxiliary"]
+        candidates = dict.fromkeys((*self.seeds, *auxiliary, *announced))
+        return [peer for peer in candidates if peer != self.engine.caller.peer_id]
 
     async def run(self) -> None:
-        """Lasts as long as the node. Raises as `model_files.fetch` and `frozen_weights`."""
+        """Fetch the files, and then wait until cancelled.
+
+        Errors are those of `model_files.fetch` and `frozen_weights`.
+        """
         charter = self.engine.run_now.charter
         if not model_files.digest_of(charter):
-            charter = self.engine.run_info.charter  # the trainer knows no amendment, and waits by this charter
+            charter = self.engine.run_info.charter  # The trainer knows no amendment, and waits for this one's files.
+
         comes_with_shards = self.config.corpora_bytes and not charter.model.files_digest
         if model_files.digest_of(charter) and not comes_with_shards:
-            await self._model_files(charter)
+            await self._fetch_model_files(charter)
         if charter.model.is_adapter:
             await self.frozen_weights()
-        await asyncio.Event().wait()  # the end of one of its tasks ends the node
+        await asyncio.Event().wait()  # Returning would stop the node, which ends when any of its tasks does.
 
-    async def _model_files(self, charter: Charter) -> None:
-        state, caller, warn_s = Path(self.config.state), self.engine.caller, monotonic_s() + PATIENCE_S
-        faults: dict[PeerId, str] = {}
+    async def _fetch_model_files(self, charter: Charter) -> None:
+        """Keep asking other peers until the model's files are complete, and warn once if that takes long."""
+        state = Path(self.config.state)
+        caller = self.engine.caller
+        warn_at_s = monotonic_s() + PATIENCE_S
+        errors: dict[PeerId, str] = {}
         while True:
             async with self.lock:
-                if folder := await model_files.fetch(caller, self._few_donors(), charter, state, faults.__setitem__):
-                    break
-            if monotonic_s() >= warn_s:
-                warn_s, why = math.inf, next(iter(faults.values()), "no peer has it")
+                folder = await model_files.fetch(caller, self._sample_sources(), charter, state, errors.__setitem__)
+            if folder:
+                break
+
+            if monotonic_s() >= warn_at_s:
+                warn_at_s = math.inf
+                first_error = next(iter(errors.values()), _NO_SOURCE_ERROR)
                 remedy = "start its bootstrap node, or use `join --adopt`"
-                text = f"nobody gives the model's tokenizer so far ({why}): {remedy}"
+                text = f"nobody gives the model's tokenizer so far ({first_error}): {remedy}"
                 self.sink(events.Note(text=text, is_warning=True, holds_up="files" if self.config.has_trainer else ""))
-            await asyncio.sleep(_ASK_AGAIN_S)
-        if not self.engine.corpus_server.has(folder.digest):  # a tokenizer must not take the place of its whole corpus
+            await asyncio.sleep(_RETRY_S)
+
+        # A tokenizer shares its corpus's digest, and must not replace the whole corpus if this peer serves that.
+        if not self.engine.corpus_server.has(folder.digest):
             self.engine.corpus_server.offer(folder)
         mailbox.offer_model_files(state / SCRATCH_NAME, are_whole=True)
 
     async def frozen_weights(self) -> None:
-        """Gives each whole file from now on, and returns once the trainer has all. The model's files must be here.
+        """Serve each complete file of the frozen weights from now on, and return once the trainer has them all.
 
-        The node takes turns with the supervisor, which looks on this machine and at the hub (`peers.models.resolver`).
+        The model's files must already be here. The node takes turns with the supervisor, which searches this machine
+        and the Hugging Face Hub for the same files (`peers.models.resolver`).
 
         Raises:
-            ModelError: the contents name other files than a model has.
-            StateError: the disk refuses, or is too small.
+            ModelError: The list of contents names files that do not belong to a model.
+            StateError: The disk failed, or is too small.
         """
         state = Path(self.config.state)
         folder = frozen.folder_in(state, self.engine.run_info.charter.model.adapter)
         self.engine.corpus_server.offer(folder)
         if not self.config.needs_frozen:
             return
-        liars, named, why, warn_s = set[PeerId](), set[PeerId](), "no peer has it", monotonic_s() + PATIENCE_S
+
+        bad_sources: set[PeerId] = set()
+        reported: set[PeerId] = set()
+        last_error = _NO_SOURCE_ERROR
+        warn_at_s = monotonic_s() + PATIENCE_S
         progress = frozen.Progress("come from other peers", folder.contents.bytes, self.sink)
 
-        def tell(done_bytes: int) -> None:
-            nonlocal warn_s
-            warn_s = monotonic_s() + PATIENCE_S
+        def on_progress(done_bytes: int) -> None:
+            nonlocal warn_at_s
+            warn_at_s = monotonic_s() + PATIENCE_S
             progress(done_bytes)
 
-        def report(donor: PeerId, fault: str) -> None:
-            nonlocal why
-            why = fault
-            if donor in liars - named:
-                named.add(donor)
-                text = f"{donor} gives other frozen weights than the charter's ({fault}): this peer asks the others"
+        def on_error(source: PeerId, error: str) -> None:
+            nonlocal last_error
+            last_error = error
+            if source in bad_sources and source not in reported:
+                reported.add(source)
+                text = f"{source} gives other frozen weights than the charter's ({error}): this peer asks the others"
                 self.sink(events.Note(text=text, is_warning=True))
 
-        await _own_turn(state)
+        await _wait_for_turn(state)
         while folder.lacking():
             async with self.lock:
-                if await frozen.fetch(self.engine.caller, self._few_donors(), folder, liars, report, tell):
+                sources = self._sample_sources()
+                if await frozen.fetch(self.engine.caller, sources, folder, bad_sources, on_error, on_progress):
                     break
-            if monotonic_s() >= warn_s:
-                warn_s, name = math.inf, folder.files[folder.lacking()[0]].name
-                text = f"nobody gives {name} of the frozen weights so far ({why}): {_NOBODY}"
+
+            if monotonic_s() >= warn_at_s:
+                warn_at_s = math.inf
+                name = folder.files[folder.lacking()[0]].name
+                text = f"nobody gives {name} of the frozen weights so far ({last_error}): {_NO_SOURCE_REMEDY}"
                 self.sink(events.Note(text=text, is_warning=True, holds_up="files"))
             _end_turn(state)
-            await asyncio.sleep(_ASK_AGAIN_S)
-            await _own_turn(state)
+            await asyncio.sleep(_RETRY_S)
+            await _wait_for_turn(state)
+
         self.sink(events.Note(text="the frozen weights are here, checked against the charter", holds_up="files"))
         mailbox.offer_frozen(state / SCRATCH_NAME, are_whole=True)
 
-    def _few_donors(self) -> Sequence[PeerId]:
-        return sample_peers(self.donors(), _MAX_DONORS, f"{self.engine.caller.peer_id}/{monotonic_s()}")
+    def _sample_sources(self) -> Sequence[PeerId]:
+        return sample_peers(self.donors(), _MAX_SOURCES, f"{self.engine.caller.peer_id}/{monotonic_s()}")
 
 
-async def _own_turn(state: Path) -> None:
+async def _wait_for_turn(state: Path) -> None:
+    """Wait until the supervisor has finished its search for the frozen weights, which it signals with a file."""
     while not (state / frozen.SEARCHED_NAME).exists():  # noqa: ASYNC110 - another process writes it
-        await asyncio.sleep(_TURN_EVERY_S)
+        await asyncio.sleep(_TURN_POLL_S)
 
 
 def _end_turn(state: Path) -> None:
+    """Let the supervisor search again."""
     with disk_errors(state):
         (state / frozen.SEARCHED_NAME).unlink(missing_ok=True)
 
 
 @dataclass(frozen=True)
 class Hosting:
-    """A bootstrap node's duties beyond an auxiliary peer's: it gives what a run begins with, and keeps state 0."""
+    """What a bootstrap node does beyond an auxiliary peer: it serves a run's first corpora and its initial weights."""
 
     corpora: Sequence[CorpusFolder]
     opened: Callable[[Engine, Sequence[Multiaddr], Sequence[Multiaddr]], Coroutine[None, None, None]] | None = None
-    """Runs once the node has its state and answers. It gets the node's own addresses and `Network.outside`."""
+    """Called once the node has its state and answers requests, with its own addresses and `Network.outside`."""
     stays: bool = False
-    """Whether the node goes on after the run's last round, to give the model."""
+    """Whether the node keeps running after the run's last round, to serve the model."""
     watch: "Callable[[Engine], Coroutine[None, None, None]] | None" = None
-    """Runs beside the rounds."""
+    """A task that runs beside the rounds."""
 
     def keep_tokenizer(self, charter: Charter, state: Path) -> bool:
-        """Copies the tokenizer to where `tapestry export STATE` looks. False if it is in none of the corpora.
+        """Copy the tokenizer to where `tapestry export STATE` looks for it, or return False if no corpus has it.
 
         Raises:
-            StateError: the disk refuses.
+            StateError: The disk failed.
         """
-        corpus = next((each for each in self.corpora if each.digest == model_files.digest_of(charter)), None)
-        if corpus is None:
-            return False
-        kept = CorpusFolder.begin(state / model_files.FOLDER_NAME, corpus.encoded)
-        for file in corpus.contents.common:
-            replace_file(kept.path / file.name, pieces_of(corpus.path / file.name))
-        return True
+        for corpus in self.corpora:
+            if corpus.digest != model_files.digest_of(charter):
+                continue
+            destination = CorpusFolder.begin(state / model_files.FOLDER_NAME, corpus.encoded)
+            for file in corpus.contents.common:
+                replace_file(destination.path / file.name, pieces_of(corpus.path / file.name))
+            return True
+        return False

@@ -1,1 +1,1 @@
-"""Finding other peers and being found: the DHT's announcements, remembered addresses, and reachability."""
+"""How a peer finds others and is found by them: announcements in the DHT, remembered addresses, and reachability."""

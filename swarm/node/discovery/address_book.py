@@ -1,8 +1,8 @@
-"""Addresses of peers met before, so that a restart needs no bootstrap node: STATE/addresses.
+"""Remembers other peers' addresses in `STATE/addresses`, so that a restarted peer needs no bootstrap node.
 
-The file keeps at most `MAX_REMEMBERED` signed announcements as they came. It also keeps this peer's own port, so that
-other peers find it again. Old announcements do no harm: they are only dialled, and a peer that answers must prove its
-identity.
+The file holds up to `MAX_REMEMBERED` signed announcements exactly as they arrived, and this peer's own port, so that
+others find it at the same address again. Outdated announcements do no harm, because they are only used for dialling,
+and whoever answers has to prove its identity.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -22,8 +22,8 @@ from swarm.storage.disk import read_file, write_file
 from swarm.versioning import serialization
 
 MAX_REMEMBERED = 64
-_LONG_GONE_S = 60.0
-"""A full book replaces its oldest entry only if that one is at least this much older than the new one."""
+_MIN_EVICTION_AGE_S = 60.0
+"""A full book evicts its oldest entry only if that is at least this much older than the new one."""
 
 
 class _Page(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -34,71 +34,88 @@ class _Page(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class AddressBook:
-    """One peer's remembered addresses. The file is read before the run is known; `open` then verifies its entries."""
+    """One peer's remembered addresses. The file is read before the run is known, and `open` verifies it later."""
 
     def __init__(self, path: Path, me: PeerId, say: Callable[[str], None]) -> None:
         self._path = path
         self._me = me
+        self._entries: dict[PeerId, tuple[wire.Announcement, bytes]] = {}
+        """Each peer's latest announcement, both decoded and as it was signed."""
+        self._has_changed = False
+
         self._page = _Page()
         try:
-            if (data := read_file(path)) is not None:
+            data = read_file(path)
+            if data is not None:
                 self._page = msgspec.msgpack.decode(data, type=_Page)
         except (StateError, msgspec.DecodeError) as error:
             say(f"the addresses remembered in {path} are damaged ({error}): this peer uses only the given ones")
-        self._entries: dict[PeerId, tuple[wire.Announcement, bytes]] = {}
-        self._is_changed = False
 
     @property
     def port(self) -> int:
-        """The TCP port this peer listened on when it first ran; 0 if that is not known."""
+        """The TCP port on which this peer listened when it first ran, or 0 if that is unknown."""
         return self._page.port
 
     def use_port(self, port: int) -> None:
-        self._is_changed |= port != self._page.port
-        self._page = msgspec.structs.replace(self._page, port=port)
+        """Remember this peer's own port."""
+        if port != self._page.port:
+            self._page = msgspec.structs.replace(self._page, port=port)
+            self._has_changed = True
 
     def open(self, run: Run) -> None:
-        """Takes the announcements in the file that belong to this run."""
+        """Load the announcements from the file that are valid for this run."""
         for data in self._page.announcements[:MAX_REMEMBERED]:
             entry = read_old_announcement(data, run)
             if entry is not None and entry.peer != self._me:
                 self._entries[entry.peer] = (entry, data)
 
-    def learn(self, found: Iterable[bytes], run: Run, now_s: float) -> None:
-        """Takes new announcements from the DHT. A peer that says goodbye keeps its last addresses."""
-        for data in found:
+    def learn(self, announcements: Iterable[bytes], run: Run, now_s: float) -> None:
+        """Remember new announcements from the DHT. A peer that announces its departure keeps its last addresses."""
+        for data in announcements:
             entry = read_announcement(data, run, now_s)
             if entry is None or entry.peer == self._me or not entry.addresses or entry.phase == "leaving":
                 continue
-            known = self._entries.get(entry.peer)
-            if known is None and len(self._entries) >= MAX_REMEMBERED:
-                oldest = min(self._entries, key=lambda peer: self._entries[peer][0].at)
-                if entry.at - self._entries[oldest][0].at < _LONG_GONE_S:
-                    continue
-                del self._entries[oldest]
-            if known is None or known[0].at < entry.at:
-                self._is_changed |= known is None or known[0].addresses != entry.addresses
+
+            if entry.peer in self._entries:
+                known, _ = self._entries[entry.peer]
+                if known.at < entry.at:
+                    self._entries[entry.peer] = (entry, data)
+                    if known.addresses != entry.addresses:
+                        self._has_changed = True
+            elif self._make_space(entry):
                 self._entries[entry.peer] = (entry, data)
+                self._has_changed = True
+
+    def _make_space(self, newcomer: wire.Announcement) -> bool:
+        """Evict a long-gone peer if the book is full, and return whether there is space for another."""
+        if len(self._entries) < MAX_REMEMBERED:
+            return True
+        oldest = min((entry for entry, _ in self._entries.values()), key=lambda entry: entry.at)
+        if newcomer.at - oldest.at < _MIN_EVICTION_AGE_S:
+            return False
+        del self._entries[oldest.peer]
+        return True
 
     def ways(self) -> dict[PeerId, Sequence[Multiaddr]]:
-        """Addresses of each remembered peer, the one heard of last first."""
+        """Return each remembered peer's addresses, starting with the peer that was seen most recently."""
         newest_first = sorted((entry for entry, _ in self._entries.values()), key=lambda entry: -entry.at)
-        ways = {entry.peer: addresses_of(entry) for entry in newest_first}
-        return {peer: addresses for peer, addresses in ways.items() if addresses}
+        by_peer = {entry.peer: addresses_of(entry) for entry in newest_first}
+        return {peer: addresses for peer, addresses in by_peer.items() if addresses}
 
     async def save(self) -> None:
-        """Writes the file if addresses have changed. Raises StateError."""
-        if self._is_changed:
-            self._is_changed = False
+        """Write the file if any address has changed, or raise `StateError` if the disk fails."""
+        if self._has_changed:
+            self._has_changed = False
             page = _Page(self._page.port, tuple(data for _, data in self._entries.values()))
             await write_file(self._path, [serialization.to_msgpack(page)])
 
 
 def addresses_of(entry: wire.Announcement) -> Sequence[Multiaddr]:
-    """The addresses in an announcement that parse and name its author."""
-    parsed: list[Multiaddr] = []
+    """Return those addresses in an announcement that are valid and name its author."""
+    addresses: list[Multiaddr] = []
     for text in entry.addresses:
         with suppress(UsageError):
-            if peer_of(address := parse_join_address(text)) == entry.peer:
-                parsed.append(address)
-    return parsed
+            address = parse_join_address(text)
+            if peer_of(address) == entry.peer:
+                addresses.append(address)
+    return addresses

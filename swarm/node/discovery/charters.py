@@ -1,7 +1,7 @@
-"""Asks peers for a run's charter, and for the amendments and revocations that follow it.
+"""Asks peers for a run's charter, and for the amendments and revocations that have followed it.
 
-Any peer may serve them. A charter counts if its founders' signatures hold and its run id is the one that the user has
-pinned. If a peer serves another charter, or none, the next peer is asked.
+Any peer may serve them, because a charter is valid only if its founders' signatures verify and its run id is the one
+that the user has pinned. If a peer serves another charter or none, the next peer is asked.
 """
 
 from collections.abc import Callable, Sequence
@@ -23,89 +23,97 @@ from swarm.storage.store import Store
 
 _LIMIT_S = 5.0
 _TRIES = 3
-"""How often each peer that gives no charter is asked."""
+"""The number of times that a peer which does not answer is asked."""
 _MAX_BYTES = wire.MAX_CHARTER_BYTES + wire.MAX_CHUNK_OVERHEAD_BYTES
 
 
 def quiet(text: str) -> None:
-    """For callers that need not hear which peers did not answer."""
+    """Discard a message. This is the default for callers that need not hear which peers did not answer."""
 
 
 def verified(data: bytes, run_id: str | None) -> Charter:
-    """The founding charter in these bytes; an amendment may have moved its expiry since.
+    """Decode and verify a founding charter. Its expiry is not checked, because an amendment may have extended it.
 
     Raises:
-        CharterError: the charter does not hold, or `run_id` is given and is not its run id.
+        CharterError: The charter is invalid, or `run_id` is given and does not match.
     """
     charter = signing.verify_charter(files.decode_bytes(data))
-    found = signing.run_id(charter)
-    if run_id not in (None, found):
-        raise CharterError(f"the swarm's charter has run id {found}, not the {run_id} you asked for")
+    actual_id = signing.run_id(charter)
+    if run_id is not None and run_id != actual_id:
+        raise CharterError(f"the swarm's charter has run id {actual_id}, not the {run_id} you asked for")
     return charter
 
 
 async def ask_charter(
     caller: Caller, addresses: Sequence[Multiaddr], run_id: str | None = None, say: Callable[[str], None] = quiet
 ) -> tuple[bytes, Charter]:
-    """Returns the first charter that holds, of those that the peers at `addresses` serve: its bytes and its payload.
+    """Return the first valid charter that a peer at one of `addresses` serves, both as bytes and decoded.
 
     Raises:
-        CharterError: no charter holds; the error is that of the first one (`verified`).
-        NetworkError: no peer gave a charter.
+        CharterError: Only invalid charters were served. The error is that of the first one.
+        NetworkError: No peer served a charter.
     """
-    refused: CharterError | None = None
-    silent, cause = list(addresses), "nobody was asked"
+    first_rejection: CharterError | None = None
+    last_cause = "nobody was asked"
+    unanswered = list(addresses)
     for _ in range(_TRIES):
-        for address in [*silent]:
+        for address in list(unanswered):
             try:
                 answer = await caller.ask(peer_of(address), wire.GetCharter(), wire.CharterIs, _MAX_BYTES, _LIMIT_S)
             except (StreamLostError, ProtocolError) as error:
-                cause = str(error)
-                say(f"{address} did not give its charter: {cause}")
+                last_cause = str(error)
+                say(f"{address} did not give its charter: {last_cause}")
                 continue
-            silent.remove(address)
+
+            unanswered.remove(address)
             try:
                 return answer.charter, verified(answer.charter, run_id)
             except CharterError as error:
-                refused = refused or error
+                if first_rejection is None:
+                    first_rejection = error
                 say(f"{address} gave a charter that does not count: {error}")
-    if refused is not None:
-        raise refused
-    raise NetworkError(f"nobody gave a charter ({cause}): join through a peer or bootstrap node that is running")
+
+    if first_rejection is not None:
+        raise first_rejection
+    raise NetworkError(f"nobody gave a charter ({last_cause}): join through a peer or bootstrap node that is running")
 
 
 async def ask_documents(
     caller: Caller, addresses: Sequence[Multiaddr], say: Callable[[str], None] = quiet
 ) -> tuple[bytes, ...]:
-    """The amendments and revocations that the peers at `addresses` hold, not verified yet.
+    """Return the amendments and revocations that the peers at `addresses` have, without verifying them.
 
-    Peers that hold none or do not answer are skipped: records bring the documents that are in force.
+    A peer that does not answer is skipped, because the commit records will supply any document that is in force.
     """
-    found: list[bytes] = []
+    documents: list[bytes] = []
     for address in addresses:
         try:
             answer = await caller.ask(
                 peer_of(address), wire.GetDocuments(), wire.DocumentsAre, wire.MAX_CONTROL_BYTES, _LIMIT_S
             )
-            found += answer.documents
+            documents += answer.documents
         except (StreamLostError, ProtocolError) as error:
             say(f"{address} did not give its amendments and revocations: {error}")
-    return tuple(dict.fromkeys(found))
+    return tuple(dict.fromkeys(documents))
 
 
 async def governed(run: Run, documents: Sequence[bytes], store: Store) -> Run:
-    """The run under the amendments and revocations in `documents` and in the store, which keeps the new ones."""
-    document_store = DocumentStore(store)  # the engine reports what it takes from the folder
+    """Save new amendments and revocations to the store, and return the run under the newest rules that it then has."""
+    # This store gets no event sink, because the engine reports the documents when it reads the folder later.
+    document_store = DocumentStore(store)
     document_store.look(run.rules)
-    # This peer may have left with an amendment that then lost to another. The others have built on the winner.
-    theirs = newest_of(run.rules, DocumentStore(MemoryStore()).take(run.rules, documents))
-    if theirs.epoch > newest_of(run.rules, document_store.held).epoch:
-        document_store.drop_outvoted(theirs)
+
+    # This peer may have left with an amendment that later lost to a rival one, on which the others have built.
+    their_rules = newest_of(run.rules, DocumentStore(MemoryStore()).take(run.rules, documents))
+    our_rules = newest_of(run.rules, document_store.held)
+    if their_rules.epoch > our_rules.epoch:
+        document_store.drop_outvoted(their_rules)
+
     await document_store.save(document_store.take(run.rules, documents))
     return run.under(newest_of(run.rules, document_store.held))
 
 
 async def ask_run(caller: Caller, addresses: Sequence[Multiaddr], run_id: str | None = None) -> Run:
-    """The run of the peers at `addresses`, under its newest amendment. Raises as `ask_charter`."""
+    """Return the run of the peers at `addresses` under its newest amendment. Errors are those of `ask_charter`."""
     _, charter = await ask_charter(caller, addresses, run_id)
     return await governed(Run(charter), await ask_documents(caller, addresses), MemoryStore())

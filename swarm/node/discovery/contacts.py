@@ -1,14 +1,13 @@
-"""Keeps a peer connected: dials peers that it hears of, remembers them, and enters the DHT again.
+"""Keeps a peer connected to the swarm, by dialling the peers that it hears of and re-entering the DHT.
 
-No single peer is needed for this, not even the bootstrap node. Peers missing from the DHT are dialled again and
-again: those typed after --join, those that vote, and those in the address book. A committee has few voters, so
-the book is the way to all other dialable peers.
+This depends on no single peer, not even the bootstrap node. Peers that are missing from the DHT are dialled repeatedly:
+those given with `--join`, the voters, and those in the address book. A committee has few voters, so the address book is
+the only way to reach all other dialable peers.
 """
 
 import asyncio
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from itertools import count
 from typing import TYPE_CHECKING, NoReturn
 
 from multiaddr import Multiaddr
@@ -32,12 +31,13 @@ if TYPE_CHECKING:
 
 _CONNECT_EVERY_S = 1.0
 _ENTER_EVERY_S = 5.0
-_ENTRIES_A_REST = 4
+_ENTRIES_PER_IDLE_PERIOD = 4
+"""How often a peer re-enters the DHT within the time for which it may leave it unread."""
 _REDIAL_EVERY = 15
-"""Turns of `keep_connected` after which peers without a connection are dialled again."""
-_DIALLED_AT_ONCE = 16
-_REMEMBERED_AT_ONCE = 4
-"""Missing peers from the address book that are dialled at a time, others each time."""
+"""The number of turns of `keep_connected` after which peers without a connection are dialled again."""
+_MAX_PARALLEL_DIALS = 16
+_MAX_REDIALS = 4
+"""The number of missing peers that are dialled in one turn. They are drawn anew each time."""
 
 
 @dataclass(kw_only=True, eq=False)
@@ -49,108 +49,119 @@ class Contacts:
     engine: Engine
     book: AddressBook
     joins: Sequence[Multiaddr]
+    """The addresses that the user gave with `--join`."""
     sink: events.Sink
 
     async def dial(self, peer: PeerId) -> bool:
-        """Dials a peer at its announced addresses, which libp2p may not know yet. Returns whether the peer answers."""
+        """Dial a peer at its announced addresses, which libp2p may not know yet, and return whether it answers."""
         entry = self.engine.announced().get(peer)
         if entry is None or not entry.addresses:
             return False
-        return await self._connect(peer, entry.addresses) is None
+        error = await self._try_connect(peer, entry.addresses)
+        return error is None
 
     async def keep_connected(self) -> NoReturn:
-        """Dials peers that appear in the DHT, so that this peer no longer needs the bootstrap node.
+        """Dial the peers that appear in the DHT, so that this peer no longer needs the bootstrap node.
 
-        A peer that this one fails to reach may conclude that it cannot be dialled (`reachability.py`). So dials are
-        repeated.
+        Dials are repeated, because a peer that this one fails to reach may conclude that nobody can dial it (see
+        `reachability.py`).
         """
         dialled: set[tuple[PeerId, tuple[str, ...]]] = set()
-        for number in count(1):
-            entries = {peer: entry for peer, entry in self._others().items() if entry.addresses}
+        turn = 0
+        while True:
+            turn += 1
+            entries = {peer: entry for peer, entry in self._other_entries().items() if entry.addresses}
             announced = {(peer, entry.addresses) for peer, entry in entries.items()}
-            dialled &= announced  # a peer that has left and comes back is dialled again
-            while new := sorted(announced - dialled)[:_DIALLED_AT_ONCE]:
-                await asyncio.gather(*(self._dial(*each) for each in new))
-                dialled.update(new)
-            if number % _REDIAL_EVERY == 0:
-                lost = list(entries.keys() - await self.transport.connected())
-                await asyncio.gather(*map(self.dial, sample_peers(lost, _REMEMBERED_AT_ONCE, f"{number}")))
+            dialled &= announced  # A peer that has left is dialled again when it returns.
+
+            new = sorted(announced - dialled)
+            for start in range(0, len(new), _MAX_PARALLEL_DIALS):
+                batch = new[start : start + _MAX_PARALLEL_DIALS]
+                await asyncio.gather(*(self._dial_and_report(peer, addresses) for peer, addresses in batch))
+                dialled.update(batch)
+
+            if turn % _REDIAL_EVERY == 0:
+                disconnected = list(entries.keys() - await self.transport.connected())
+                await asyncio.gather(*map(self.dial, sample_peers(disconnected, _MAX_REDIALS, f"{turn}")))
             await self.book.save()
             await asyncio.sleep(_CONNECT_EVERY_S)
-        raise AssertionError("counting has no end")
 
     async def keep_entered(self) -> NoReturn:
-        """Enters the DHT again through peers missing in it: it may have split while an entry point was dead."""
-        kept = 0
-        for number in count():
-            await asyncio.sleep(max(_ENTER_EVERY_S, rest_s(self.engine.run_now) / _ENTRIES_A_REST))
-            ways = {} if self.engine.is_sampled else self.book.ways()  # a sample lacks most peers that are there
-            known = {self.transport.peer_id, *self.engine.announced()}
-            met = sample_peers([peer for peer in ways if peer not in known], _REMEMBERED_AT_ONCE, f"{number}")
+        """Re-enter the DHT through peers that are missing from it, in case it split while an entry point was down."""
+        reported_records = 0
+        turn = 0
+        while True:
+            await asyncio.sleep(max(_ENTER_EVERY_S, rest_s(self.engine.run_now) / _ENTRIES_PER_IDLE_PERIOD))
+            # A sample of the DHT lacks most peers, so it cannot show which of the remembered ones are missing.
+            remembered = {} if self.engine.is_sampled else self.book.ways()
+            present = {self.transport.peer_id, *self.engine.announced()}
+            missing = sample_peers([peer for peer in remembered if peer not in present], _MAX_REDIALS, f"{turn}")
             await asyncio.gather(
                 *(connects(self.transport, addresses) for addresses in by_peer(self.joins).values()),
-                *(connects(self.transport, ways[peer]) for peer in met),
+                *(connects(self.transport, remembered[peer]) for peer in missing),
             )
-            await self.dht.enter([peer for peer in self._entry_points(met) if peer not in known])
-            if self.dht.records != kept:
-                kept = self.dht.records
-                self.sink(events.DirectoryKept(records=kept))
-        raise AssertionError("counting has no end")
+            await self.dht.enter([peer for peer in self._entry_points(missing) if peer not in present])
+
+            if self.dht.records != reported_records:
+                reported_records = self.dht.records
+                self.sink(events.DirectoryKept(records=reported_records))
+            turn += 1
 
     async def keep_passing_on(self) -> NoReturn:
-        """As a relay of peers behind a proxy, stores their entries at the DHT nodes that they cannot reach."""
+        """Store the entries of proxied peers whose relay this is at the DHT nodes that they cannot reach themselves."""
         me = self.transport.peer_id
         while True:
             await asyncio.sleep(_CONNECT_EVERY_S)
-            await self.dht.pass_on(
-                [peer for peer, its in self._others().items() if its.is_proxied and me in its.relays]
-            )
+            clients = [peer for peer, entry in self._other_entries().items() if entry.is_proxied and me in entry.relays]
+            await self.dht.pass_on(clients)
 
     async def enter_anew(self, attempt: int) -> list[PeerId]:
-        """Enters the DHT before this peer takes part. Returns the peers that answered.
+        """Enter the DHT before this peer takes part in rounds, and return the peers that answered.
 
-        Dials the peers typed after --join and a few from the address book, which take turns.
+        This dials the peers given with `--join`, and a few from the address book that depend on `attempt`.
         """
-        ways = {**in_turn(self.book.ways(), attempt), **by_peer(self.joins)}
-        answers = await asyncio.gather(*(connects(self.transport, addresses) for addresses in ways.values()))
-        reached = [peer for peer, has_answered in zip(ways, answers, strict=True) if has_answered]
+        targets = {**in_turn(self.book.ways(), attempt), **by_peer(self.joins)}
+        answers = await asyncio.gather(*(connects(self.transport, addresses) for addresses in targets.values()))
+        reached = [peer for peer, has_answered in zip(targets, answers, strict=True) if has_answered]
         await self.dht.enter(reached)
         return reached
 
     def everybody(self) -> list[PeerId]:
-        """All peers that this peer could ask something."""
+        """Return all peers to which this one could send a request."""
         return sorted({*self._entry_points(()), *self.engine.announced()})
 
     def dialable(self) -> list[PeerId]:
-        """Peers that may be asked to dial this one back: those typed after --join, and dialable ones."""
-        announced = self.engine.announced().items()
-        return [*map(peer_of, self.joins), *(peer for peer, entry in announced if entry.dialable and entry.addresses)]
+        """Return the peers that can be asked to dial this one back: those given with `--join`, and dialable ones."""
+        announced = [peer for peer, entry in self.engine.announced().items() if entry.dialable and entry.addresses]
+        return [*map(peer_of, self.joins), *announced]
 
     def undialable(self) -> dict[PeerId, float]:
-        """The other peers behind NAT, with the time of each one's latest announcement.
+        """Return the peers behind NAT that should dial this one, each with the time of its latest announcement.
 
-        Peers behind a proxy are left out: that they never arrive says nothing about this peer's port. Neither does
-        any peer of a large swarm, since it dials only a sample.
+        If such a peer never connects, this one's port is probably closed. That does not follow for a peer behind a
+        proxy, or for any peer of a large swarm, which dials only a sample. Those are therefore left out.
         """
         if self.engine.is_sampled or len(self.engine.announced()) > WHOLE_ENTRIES:
             return {}
-        return {peer: entry.at for peer, entry in self._others().items() if not (entry.dialable or entry.is_proxied)}
+        entries = self._other_entries()
+        return {peer: entry.at for peer, entry in entries.items() if not entry.dialable and not entry.is_proxied}
 
-    def _others(self) -> dict[PeerId, wire.Announcement]:
+    def _other_entries(self) -> dict[PeerId, wire.Announcement]:
         return {peer: entry for peer, entry in self.engine.announced().items() if peer != self.transport.peer_id}
 
-    def _entry_points(self, met: Iterable[PeerId]) -> set[PeerId]:
+    def _entry_points(self, extra: Iterable[PeerId]) -> set[PeerId]:
         ctx = self.engine.ctx
         voters = () if ctx is None else ctx.voter_set.peers
-        return {*map(peer_of, self.joins), *voters, *met}
+        return {*map(peer_of, self.joins), *voters, *extra}
 
-    async def _dial(self, peer: PeerId, addresses: Sequence[str]) -> None:
-        cause = await self._connect(peer, addresses)
-        if cause is not None and not self.transport.proxy:  # a proxy refuses most addresses, and a relay forwards
-            self.sink(events.Note(text=f"{peer} announces addresses that do not work: {cause}"))
+    async def _dial_and_report(self, peer: PeerId, addresses: Sequence[str]) -> None:
+        error = await self._try_connect(peer, addresses)
+        # Behind a proxy, failures are normal: it refuses most addresses, and a relay forwards the streams instead.
+        if error is not None and not self.transport.proxy:
+            self.sink(events.Note(text=f"{peer} announces addresses that do not work: {error}"))
 
-    async def _connect(self, peer: PeerId, addresses: Sequence[str]) -> str | None:
-        """Returns the cause of a failure."""
+    async def _try_connect(self, peer: PeerId, addresses: Sequence[str]) -> str | None:
+        """Connect to a peer unless an address names another, and return the error message if that fails."""
         try:
             parsed = [parse_join_address(text) for text in addresses]
             if all(peer_of(address) == peer for address in parsed):

@@ -1,9 +1,10 @@
-"""Finds a way into the swarm: an address that a person typed, or a peer that this state folder remembers.
+"""Makes a peer's first connection to the swarm, at an address that the user gave or the state folder remembers.
 
 The node dials these addresses itself, because p2pd would not report one that does not answer.
 """
 
 import asyncio
+import math
 from collections.abc import Mapping, Sequence
 from typing import Protocol
 
@@ -16,9 +17,9 @@ from swarm.net.tasks import cancel_all
 from swarm.net.transport import StreamLostError
 
 REACH_LIMIT_S = 7.0
-"""A mistyped address is reported within 15 s of starting, even on a slow machine."""
+"""The time limit for one dial. It lets a mistyped address be reported within 15 s, even on a slow machine."""
 MORE_LIMIT_S = 0.5
-"""How long other peers may take once one has answered: one is enough."""
+"""How long to wait for further peers once one has answered, which is already enough."""
 MAX_REMEMBERED_DIALLED = 8
 
 
@@ -26,39 +27,44 @@ class Dialler(Protocol):
     """The part of a transport that dials."""
 
     def obstacle(self, addresses: Sequence[Multiaddr]) -> str:
-        """Why a proxy gives no way to these peers, with the remedy; empty if none was asked."""
+        """Explain why a proxy cannot reach these addresses, and what to do. The result is empty if none was tried."""
         ...
 
     async def connect(self, addresses: Sequence[Multiaddr]) -> None:
-        """Raises StreamLostError."""
+        """Connect to one peer at any of its addresses, or raise `StreamLostError`."""
         ...
 
 
 async def connects(dialler: Dialler, addresses: Sequence[Multiaddr]) -> bool:
-    """Whether one peer answers at one of its addresses, in time."""
+    """Dial one peer, and return whether it answers at any of its addresses in time."""
     for _ in range(2):
         try:
             async with asyncio.timeout(REACH_LIMIT_S):
                 await dialler.connect(addresses)
                 return True
         except StreamLostError:
-            break
+            return False
         except TimeoutError:
-            if not dialler.obstacle(addresses):  # a proxy is asked after the direct try, and gets its own time
-                break
+            # A proxy is tried only after the direct dial, so it gets a second try with a time limit of its own.
+            if not dialler.obstacle(addresses):
+                return False
     return False
 
 
-async def reach(dialler: Dialler, ways: Mapping[PeerId, Sequence[Multiaddr]]) -> list[Multiaddr]:
-    """Dials all peers at once. Returns an address of each that answers first or soon after, in the order of `ways`."""
-    tasks = {peer: asyncio.create_task(connects(dialler, addresses)) for peer, addresses in ways.items()}
+async def reach(dialler: Dialler, addresses_by_peer: Mapping[PeerId, Sequence[Multiaddr]]) -> list[Multiaddr]:
+    """Dial all peers in parallel, and return one address of each that answers first or soon after, in order."""
+    tasks = {peer: asyncio.create_task(connects(dialler, addresses)) for peer, addresses in addresses_by_peer.items()}
+
+    def reached() -> list[PeerId]:
+        return [peer for peer, task in tasks.items() if task.done() and task.result()]
+
     try:
         pending = set(tasks.values())
-        while pending and not any(task.done() and task.result() for task in tasks.values()):
+        while pending and not reached():
             _, pending = await asyncio.wait(pending, return_when=asyncio.FIRST_COMPLETED)
         if pending:
             await asyncio.wait(pending, timeout=MORE_LIMIT_S)
-        return [ways[peer][0] for peer, task in tasks.items() if task.done() and task.result()]
+        return [addresses_by_peer[peer][0] for peer in reached()]
     finally:
         await cancel_all(*tasks.values())
 
@@ -66,43 +72,51 @@ async def reach(dialler: Dialler, ways: Mapping[PeerId, Sequence[Multiaddr]]) ->
 async def enter(
     dialler: Dialler, typed: Sequence[Multiaddr], remembered: Mapping[PeerId, Sequence[Multiaddr]]
 ) -> tuple[list[Multiaddr], str]:
-    """Returns the addresses that answered, and a message for the user; the message is empty if a typed address did.
+    """Dial the addresses that the user typed, and the most recently seen of the remembered peers.
+
+    Returns:
+        The addresses that answered, and a message for the user if none of the typed ones did.
 
     Raises:
-        NetworkError: no peer answered, and this state folder remembers none to wait for.
+        NetworkError: No peer answered, and the state folder remembers none to wait for.
     """
-    few = dict(list(remembered.items())[:MAX_REMEMBERED_DIALLED])
-    typed_ways = by_peer(typed)
-    reached = await reach(dialler, {**few, **typed_ways})
-    if not typed or any(peer_of(address) in typed_ways for address in reached):
+    recent = dict(list(remembered.items())[:MAX_REMEMBERED_DIALLED])
+    typed_by_peer = by_peer(typed)
+    reached = await reach(dialler, {**recent, **typed_by_peer})
+    if not typed or any(peer_of(address) in typed_by_peer for address in reached):
         return reached, ""
-    where = ", ".join(str(address) for address in typed)
+
+    cause = f"cannot reach {', '.join(str(address) for address in typed)}"
     if reached:
-        return reached, f"cannot reach {where}: entering through {len(reached)} of the peers met before"
-    if few:
-        told = (
-            f"cannot reach {where}, nor the {len(few)} peers met last: waiting for one of {len(remembered)} met before"
-        )
-        return [], "; ".join(filter(None, (told, dialler.obstacle(typed))))
-    raise no_way_in(dialler, typed, f"cannot reach {where}", "is it running, and is the address the one it printed?")
+        return reached, f"{cause}: entering through {len(reached)} of the peers met before"
+    if not recent:
+        raise no_way_in(dialler, typed, cause, "is it running, and is the address the one it printed?")
+
+    message = f"{cause}, nor the {len(recent)} peers met last: waiting for one of {len(remembered)} met before"
+    obstacle = dialler.obstacle(typed)
+    if obstacle:
+        message += f"; {obstacle}"
+    return [], message
 
 
 def no_way_in(dialler: Dialler, addresses: Sequence[Multiaddr], cause: str, remedy: str) -> NetworkError:
-    """The error for addresses that do not answer. If a proxy was asked too, its failure has the better remedy."""
+    """Return the error for addresses that do not answer. If a proxy was tried too, its advice replaces `remedy`."""
     obstacle = dialler.obstacle(addresses)
-    return NetworkError(f"{cause} directly, and {obstacle}" if obstacle else f"{cause}: {remedy}")
+    if obstacle:
+        return NetworkError(f"{cause} directly, and {obstacle}")
+    return NetworkError(f"{cause}: {remedy}")
 
 
 def in_turn(remembered: Mapping[PeerId, Sequence[Multiaddr]], number: int) -> dict[PeerId, Sequence[Multiaddr]]:
-    """Remembered peers to dial in one go: each `number` gives others, and a few numbers cover all."""
-    ways = list(remembered.items())
-    goes = max(1, -(-len(ways) // MAX_REMEMBERED_DIALLED))
-    return dict(ways[number % goes :: goes])
+    """Return one batch of remembered peers to dial. Consecutive numbers cycle through all the batches."""
+    peers = list(remembered.items())
+    batches = max(1, math.ceil(len(peers) / MAX_REMEMBERED_DIALLED))
+    return dict(peers[number % batches :: batches])
 
 
 def by_peer(addresses: Sequence[Multiaddr]) -> dict[PeerId, Sequence[Multiaddr]]:
-    """The addresses of each peer that they name, in their order."""
-    ways: dict[PeerId, list[Multiaddr]] = {}
+    """Group addresses by the peer that they name, keeping their order."""
+    groups: dict[PeerId, list[Multiaddr]] = {}
     for address in addresses:
-        ways.setdefault(peer_of(address), []).append(address)
-    return dict(ways)
+        groups.setdefault(peer_of(address), []).append(address)
+    return dict(groups)

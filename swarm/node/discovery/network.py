@@ -1,6 +1,6 @@
-"""The one start-up of the network, for peers, bootstrap nodes, observers and benchmarks: p2pd, transport, DHT.
+"""Starts the real network (the libp2p daemon, the transport and the DHT) for peers, servers, observers and benchmarks.
 
-A program that takes no part in a run uses `from_outside`: it dials other peers, and sends nothing but requests.
+A program that takes no part in a run uses `from_outside`. It dials other peers, and sends nothing but requests.
 """
 
 import asyncio
@@ -42,7 +42,7 @@ from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
 
 _PORTS = range(20_000, 30_000)
-"""Below the ports that Linux gives to outgoing connections, which could take a peer's port while it is off."""
+"""The default ports. They are below Linux's range for outgoing connections, which could take an offline peer's port."""
 _PORTS_TRIED = 8
 TRAFFIC_EVERY_S = 60.0
 _DAY_S = 86_400
@@ -51,25 +51,30 @@ T = TypeVar("T")
 
 @dataclass(frozen=True)
 class Network:
+    """A running libp2p daemon, and the transport that uses it."""
+
     daemon: Daemon
     transport: LibP2PTransport
     stack: AsyncExitStack
-    """Takes whatever must be closed before the transport."""
+    """The place to register anything that must be closed before the transport."""
     outside: Sequence[Multiaddr] = ()
-    """The chosen addresses, or else the router's that leads here."""
+    """The external addresses that lead here: those that the user chose, or else the router's."""
     forwarding: Forwarding | None = None
 
     def carried_bytes(self) -> int:
+        """Return the bytes sent and received so far, over both the lanes and the daemon."""
         return self.transport.lanes.carried_bytes + self.daemon.carried_bytes
 
     def router_port(self) -> int:
-        """The port that the router has agreed to forward to this node; 0 for none."""
-        return 0 if self.forwarding is None or self.forwarding.mapping is None else self.forwarding.mapping.port
+        """Return the port that the router has agreed to forward to this node, or 0 if there is none."""
+        if self.forwarding is None or self.forwarding.mapping is None:
+            return 0
+        return self.forwarding.mapping.port
 
     async def join_dht(
         self, run_now: Callable[[], Run], seeds: Sequence[PeerId], *, is_dialable: bool = True
     ) -> KademliaDHT:
-        """Joins the run's DHT through connected peers. `run_now` gives the rules by which entries are judged."""
+        """Join the run's DHT through peers that are already connected. `run_now` supplies the rules for its entries."""
 
         def accept(peer: PeerId, data: bytes) -> float | None:
             return kept_until_s(data, peer, run_now(), unix_s())
@@ -92,47 +97,63 @@ async def open_network(
     outside: Sequence[Multiaddr] = (),
     forward_port: bool = False,
 ) -> AsyncGenerator[Network]:
-    """Runs p2pd with the key file `identity`. With an empty `listen`, no other machine can dial it.
+    """Run p2pd and the transport for the duration of the block.
 
     Args:
-        usual_port: stands for port 0 in `listen`. Without it the port follows from the key, so it never changes.
-        outside: hosts that lead here and are not the machine's own, with a port or without.
-        forward_port: whether to ask the router to forward the port.
+        identity: The key file.
+        listen: The addresses to listen on. If there are none, no other machine can dial this one.
+        usual_port: The port that replaces port 0 in `listen`. By default, it is derived from the key.
+        outside: External hosts that lead to this machine, with or without a port.
+        forward_port: Whether to ask the router to forward the port.
 
     Raises:
-        NetworkError: an address cannot be listened on, or the daemon does not start.
+        NetworkError: An address cannot be listened on, or the daemon does not start.
     """
     async with AsyncExitStack() as stack:
-        first = crc32(Identity.load(identity).peer_id.encode()) % (len(_PORTS) - _PORTS_TRIED)
-        preferred = [*filter(None, [usual_port]), *_PORTS[first : first + _PORTS_TRIED]]
-        port = Port(listen, preferred)
+        port = Port(listen, _preferred_ports(identity, usual_port))
         stack.push_async_callback(port.close)
         if usual_port and listen and not port_of(listen) and port.number != usual_port:
             say(f"another program has this peer's usual port {usual_port}: listening on {port.number} this time")
+
         forwarding = None
         if forward_port:
             forwarding = await stack.enter_async_context(Forwarding(port.number, default_router, say))
-        if forwarding is not None and (mapping := forwarding.mapping) is not None:
-            outside = with_ports(outside or [tcp_address(mapping.host, mapping.port)], mapping.port)
+            mapping = forwarding.mapping
+            if mapping is not None:
+                outside = with_ports(outside or [tcp_address(mapping.host, mapping.port)], mapping.port)
         outside = with_ports(outside, port.number)
-        announce = _for_daemons([*outside, *(tcp_address(*each) for each in port.addresses())])
+
+        local = [tcp_address(*host_and_port) for host_and_port in port.addresses()]
+        announce = _addresses_for_daemons([*outside, *local])
         daemon = await Daemon.start(identity=identity, listen=[port.daemon_address], announce=announce, say=say)
         stack.callback(daemon.stop)
+
         transport = await LibP2PTransport.attach(daemon.control, port, say)
         transport.outside = outside
         stack.push_async_callback(transport.close)
         yield Network(daemon, transport, stack, outside, forwarding)
 
 
+def _preferred_ports(identity: Path, usual_port: int) -> list[int]:
+    """Return the ports to try, in order. They are derived from the peer's key, so that they survive restarts."""
+    peer_id = Identity.load(identity).peer_id
+    first = crc32(peer_id.encode()) % (len(_PORTS) - _PORTS_TRIED)
+    ports = list(_PORTS[first : first + _PORTS_TRIED])
+    return [usual_port, *ports] if usual_port else ports
+
+
 @asynccontextmanager
 async def open_peer_network(
     identity: Path, config: NodeConfig, usual_port: int, say: Callable[[str], None]
 ) -> AsyncGenerator[Network]:
-    """`open_network` with a peer's settings."""
+    """Run `open_network` with a peer's settings, and count its traffic against the monthly cap if it has one."""
     listen = [parse_listen_address(text) for text in config.listen]
-    outside = parse_announced(config.announce or [*filter(None, [config.seen_host])])
+    hosts = list(config.announce)
+    if not hosts and config.seen_host:
+        hosts = [config.seen_host]
+
     async with open_network(
-        identity, listen, say, usual_port=usual_port, outside=outside, forward_port=config.forward_port
+        identity, listen, say, usual_port=usual_port, outside=parse_announced(hosts), forward_port=config.forward_port
     ) as network:
         if config.monthly_bytes:
             counting = DataCap(Path(config.state), config.monthly_bytes).count(network.carried_bytes)
@@ -140,36 +161,43 @@ async def open_peer_network(
         yield network
 
 
-def _for_daemons(addresses: Sequence[Multiaddr]) -> Sequence[Multiaddr]:
-    """Leaves IPv6 out where IPv4 may do: daemons would prefer it, unlike `LibP2PTransport.connect`.
-
-    Names on port 443 are left out too. A daemon behind a proxy would look them up before every dial, in vain and for
-    20 seconds or more. Other nodes still dial them, by the announcement.
-    """
+def _addresses_for_daemons(addresses: Sequence[Multiaddr]) -> Sequence[Multiaddr]:
+    """Return the addresses that p2pd should advertise to other daemons. Other nodes learn all from the announcement."""
+    # A daemon behind a proxy would look up a host name on port 443 before every dial, in vain and for 20 s or more.
     addresses = [address for address in addresses if host_of(address) or port_of([address]) != HTTPS_PORT]
+
+    # Daemons prefer IPv6, unlike `LibP2PTransport.connect`, so omit it if other machines may be able to use IPv4.
     ipv4 = [address for address in addresses if not str(address).startswith("/ip6/")]
-    return ipv4 if any(scope_of(address) != AddressScope.MACHINE for address in ipv4) else addresses
+    if any(scope_of(address) != AddressScope.MACHINE for address in ipv4):
+        return ipv4
+    return addresses
 
 
 async def report_traffic(network: Network, round_s: float, sink: events.Sink) -> NoReturn:
-    """Measures a node's traffic in both directions. The ledger has only sent frames, and none of libp2p's upkeep.
+    """Periodically report a node's total traffic in both directions, and its daily rate.
 
-    Start this once the node has the Shared Base, so that its download is no part of the daily rate.
+    The ledger cannot supply this, because it has only sent frames and none of libp2p's upkeep. Start this task once the
+    node has the Shared Base, so that its download does not inflate the rate.
 
     Args:
-        round_s: the charter's length of a round, or 0. Traffic comes in bursts, so only whole rounds give its rate.
+        round_s: The charter's round length, or 0. Traffic comes in bursts, so a rate needs whole rounds.
     """
-    began_s, before = monotonic_s(), network.carried_bytes()
+    began_s = monotonic_s()
+    initial_bytes = network.carried_bytes()
     while True:
         await asyncio.sleep(max(TRAFFIC_EVERY_S, round_s))
-        total = network.carried_bytes()
-        sink(events.Traffic(bytes=total, bytes_per_day=round((total - before) * _DAY_S / (monotonic_s() - began_s))))
+        total_bytes = network.carried_bytes()
+        bytes_per_day = round((total_bytes - initial_bytes) * _DAY_S / (monotonic_s() - began_s))
+        sink(events.Traffic(bytes=total_bytes, bytes_per_day=bytes_per_day))
 
 
 def strangers_door(transport: Transport, ledger: Ledger, needs: str = "") -> AuditedTransport:
-    """A transport for a program without a charter, or without a part in its run: only requests leave, all on record.
+    """Wrap a transport for a program that has no charter yet, or takes no part in its run.
 
-    `needs` is the release that the charter asks for, once there is a charter.
+    It can send only protocol frames such as requests, and records them in the ledger.
+
+    Args:
+        needs: The release that the charter requires, if the charter is known.
     """
     gate = Gate(region="", label=Label.PRIVATE, min_contributors=wire.MAX_PEERS)
     return AuditedTransport(transport, ledger, gate.protocol_permit, needs)
@@ -178,12 +206,13 @@ def strangers_door(transport: Transport, ledger: Ledger, needs: str = "") -> Aud
 async def from_outside(
     identity: Path, work: Callable[[Network], Coroutine[Any, Any, T]], listen: Sequence[Multiaddr] = ()
 ) -> T:
-    """Runs `work` over a daemon with the key file `identity`, and returns its result. The daemon ends with it.
+    """Start a daemon with the key file `identity`, run `work` on its network, stop it again, and return the result.
 
-    Other peers may dial the daemon at `listen` meanwhile; by default none can.
+    Args:
+        listen: The addresses at which other peers can dial the daemon meanwhile. By default there are none.
 
     Raises:
-        NetworkError: the daemon does not start, or dies before `work` is done.
+        NetworkError: The daemon does not start, or dies before `work` is done.
     """
     async with open_network(identity, listen) as network:
         return await network.daemon.during(work(network))
@@ -191,7 +220,7 @@ async def from_outside(
 
 @contextmanager
 def fresh_identity() -> Generator[Path]:
-    """The key file of a new identity, removed at the end of the block."""
+    """Yield the key file of a temporary identity, which is removed at the end of the block."""
     folder = PrivateFolder()
     try:
         path = folder.path / IDENTITY_NAME

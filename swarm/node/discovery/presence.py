@@ -1,14 +1,15 @@
-"""Announces a peer in the DHT and finds other peers there, until cancelled.
+"""Announces a peer in the DHT, and keeps a view of the other peers' announcements.
 
-The DHT gives addresses and progress only. The electorate is never read from it.
+The DHT supplies only addresses and progress. The voter set always comes from the commit records, never from here.
 
-Only voters and auxiliary peers read all of a large swarm's entries. The other peers read
-a sample, and look up a peer when they open a stream to it (`LookupTransport`).
+In a large swarm, only voters and auxiliary peers read all entries. The other peers read a sample, and look up any other
+peer when they open a stream to it (`LookupTransport`).
 """
 
 import asyncio
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from swarm.clock import WallClock, monotonic_s
 from swarm.compat.charters import min_release, stated_release
@@ -28,22 +29,22 @@ ANNOUNCE_EVERY_S = 5.0
 LOOK_EVERY_S = 1.0
 LONGEST_LOOK_S = 15.0
 LOOKED_AT_PER_S = 64
-"""Entries per second that a peer reads while it does not lead: in a large swarm it looks less often."""
-_LEADER_LOOKS = 4
-"""A leader looks so many times as often as other peers."""
-_SAMPLED_RESTS = 2
-"""A peer reads a sample so much more rarely than all entries. Entries are renewed after one rest, and last three."""
-_IN_ROUNDS = frozenset({"training", "ready"})
-"""Phases that alternate in every round. In short rounds they are announced no more often than other peers look."""
+"""The number of entries per second that a peer reads while it does not lead, so it reads a large DHT less often."""
+_LEADER_READ_FACTOR = 4
+"""A leader reads the DHT this many times as often as other peers."""
+_SAMPLE_INTERVAL_FACTOR = 2
+"""A peer that reads only samples waits this many renewal periods between them. An entry lasts for three."""
+_ROUTINE_PHASES = frozenset({"training", "ready"})
+"""The phases that alternate in every round. In short rounds, they are announced no more often than others read."""
 _LONG_STEPS_S = 30.0
-"""After longer steps no phase is held back: leaders decide by it whether to wait, and a missed round costs much."""
-_PATIENCE_S = 2.0
-"""A stream waits so long for the DHT. The peer may be connected already."""
+"""If training takes longer, every phase is announced at once, because leaders use it to decide whether to wait."""
+_LOOKUP_LIMIT_S = 2.0
+"""How long a new stream waits for a DHT lookup. It then tries anyway, because the peer may already be connected."""
 
 
 @dataclass
 class Standing:
-    """The fields of a peer's announcement that change."""
+    """The fields of this peer's announcement that change over time."""
 
     addresses: tuple[str, ...] = ()
     is_dialable: bool = True
@@ -57,10 +58,10 @@ class Standing:
 
 @dataclass(eq=False)
 class Presence:
-    """One peer's side of the DHT."""
+    """One peer's own announcement (`mine`), and its view of everyone's (`known`)."""
 
     rulebook: Rulebook
-    """Its rules say which entries count."""
+    """The source of the rules by which entries are verified."""
     identity: Identity
     passport: OwnPassport
     dht: AuditedDHT
@@ -72,54 +73,65 @@ class Presence:
         self.mine = Standing()
         self.known: dict[PeerId, wire.Announcement] = {}
         self.total = 0
-        """Entries in the DHT, also those that this peer has not read."""
+        """The number of entries in the DHT, including those that this peer has not read."""
         self.needs_all: Callable[[], bool] = lambda: False
-        """Whether this peer reads all entries even of a large swarm."""
+        """Returns whether this peer must read all entries, even in a large swarm."""
         self.is_sampled = False
         """Whether peers may be missing from `known` although they announce themselves."""
-        self._look_now = asyncio.Event()
         self.region = self.passport.signed().payload.region
-        self._passed_over = 0
-        self._entered_s, self._are_steps_long = 0.0, False
-        self._announce_now, self._is_urgent = asyncio.Event(), asyncio.Event()
+
+        self._invalid_entries = 0
+        self._phase_began_s = 0.0
+        self._are_steps_long = False
+        self._read_requested = asyncio.Event()
+        self._has_changed = asyncio.Event()
+        self._has_changed_urgently = asyncio.Event()
 
     def enter(self, phase: str) -> None:
-        """Announces a new phase soon."""
-        if (self.mine.phase, phase) == ("training", "ready"):
-            self._are_steps_long = monotonic_s() - self._entered_s > _LONG_STEPS_S
+        """Set this peer's phase, which will be announced soon."""
+        if self.mine.phase == "training" and phase == "ready":
+            self._are_steps_long = monotonic_s() - self._phase_began_s > _LONG_STEPS_S
         if phase != self.mine.phase:
-            self._entered_s = monotonic_s()
-        if self._are_steps_long or not {phase, self.mine.phase} <= _IN_ROUNDS:
-            self._is_urgent.set()
+            self._phase_began_s = monotonic_s()
+
+        is_routine = phase in _ROUTINE_PHASES and self.mine.phase in _ROUTINE_PHASES
+        if self._are_steps_long or not is_routine:
+            self._has_changed_urgently.set()
         self.mine.phase = phase
-        self._announce_now.set()
+        self._has_changed.set()
 
     def tell(self) -> None:
-        """Announces changes soon."""
-        self._is_urgent.set()
-        self._announce_now.set()
+        """Have the changes to `mine` announced as soon as possible."""
+        self._has_changed_urgently.set()
+        self._has_changed.set()
 
     def roles_changed(self) -> None:
-        """Looks soon if this peer now needs entries that it has not read."""
+        """Have the DHT read soon if this peer now needs entries that its sample lacks."""
         if self.is_sampled and self.needs_all():
-            self._look_now.set()
+            self._read_requested.set()
 
     async def keep_announcing(self) -> None:
+        """Renew this peer's announcement periodically and after changes, until cancelled."""
         while True:
-            self._announce_now.clear()  # changes during this announcement go into the next one
-            self._is_urgent.clear()
+            # Clearing the flags first means that changes during this announcement trigger another one.
+            self._has_changed.clear()
+            self._has_changed_urgently.clear()
             pause_s = max(ANNOUNCE_EVERY_S, rest_s(self.rulebook.run))
             try:
                 await self.announce()
             except (TimeoutError, OSError) as error:
                 self.say(f"the DHT did not take the announcement ({error}); trying again")
                 pause_s = ANNOUNCE_EVERY_S
-            await set_within(self._is_urgent, LOOK_EVERY_S)
-            await set_within(self._announce_now, pause_s - LOOK_EVERY_S)
+
+            # Only an urgent change can cut the first part of the pause short, but any change ends the second part.
+            await set_within(self._has_changed_urgently, LOOK_EVERY_S)
+            await set_within(self._has_changed, pause_s - LOOK_EVERY_S)
 
     async def announce(self) -> None:
-        """Announces this peer now. Raises TimeoutError or OSError when the DHT does not take it."""
-        me, mine, charter = self.identity.peer_id, self.mine, self.rulebook.run.charter
+        """Announce this peer now, or raise `TimeoutError` or `OSError` if the DHT does not accept the entry."""
+        me = self.identity.peer_id
+        mine = self.mine
+        charter = self.rulebook.run.charter
         entry = wire.Announcement(
             run_id=self.rulebook.run.id,
             peer=me,
@@ -128,7 +140,7 @@ class Presence:
             addresses=mine.addresses,
             dialable=mine.is_dialable,
             relays=mine.relays,
-            # The first release would pass over an entry with this field.
+            # Peers on the first release would ignore an entry with this field, so it is set only if they cannot join.
             is_proxied=mine.is_proxied and bool(min_release(charter)),
             release=stated_release(charter),
             round=self.open_round(),
@@ -142,60 +154,97 @@ class Presence:
         sealed = wire.encode_sealed(wire.seal(self.identity, entry))
         await self.dht.announce(sealed, lifetime_s(self.rulebook.run))
 
-    async def keep_looking(self, leads: Callable[[], bool], looked: Callable[[], None]) -> None:
-        """Reads the DHT again and again, and calls `looked` each time.
+    async def keep_looking(self, leads: Callable[[], bool], on_read: Callable[[], None]) -> None:
+        """Read the DHT periodically, and call `on_read` each time.
 
-        A leader looks often when its round is nearly due: it has to know which peers to wait for. Other peers keep a
-        view in case they lead next.
+        Args:
+            leads: Returns whether this peer is about to lead a round. It then reads more often, because it has to know
+                which peers to wait for. Other peers only keep a view in case they lead next.
         """
         while True:
-            rare_s = min(max(LOOK_EVERY_S, len(self.known) / LOOKED_AT_PER_S), LONGEST_LOOK_S)
-            rest = rest_s(self.rulebook.run) * (_SAMPLED_RESTS if self.is_sampled and not self.needs_all() else 1)
-            await set_within(self._look_now, max(LOOK_EVERY_S, rest / _LEADER_LOOKS) if leads() else max(rare_s, rest))
-            self._look_now.clear()
+            await set_within(self._read_requested, self._read_interval_s(is_leader=leads()))
+            self._read_requested.clear()
             await self.look()
-            looked()
+            on_read()
+
+    def _read_interval_s(self, *, is_leader: bool) -> float:
+        idle_s = rest_s(self.rulebook.run)
+        if self.is_sampled and not self.needs_all():
+            idle_s *= _SAMPLE_INTERVAL_FACTOR
+        if is_leader:
+            return max(LOOK_EVERY_S, idle_s / _LEADER_READ_FACTOR)
+
+        by_swarm_size_s = min(max(LOOK_EVERY_S, len(self.known) / LOOKED_AT_PER_S), LONGEST_LOOK_S)
+        return max(by_swarm_size_s, idle_s)
 
     async def look(self, named: Collection[PeerId] = ()) -> None:
-        """Refreshes the view of other peers, or only of `named`. Entries that do not verify or are old are ignored."""
-        reads_all = self.needs_all()
+        """Refresh `known` from the DHT, ignoring entries that are invalid or old.
+
+        Args:
+            named: Peers to look up specifically, if this peer reads only a sample.
+        """
         try:
-            found, total = (
-                AnnouncementSample(await self.dht.announcements(), 0) if reads_all else await self.dht.sample(named)
-            )
+            if self.needs_all():
+                sample = AnnouncementSample(await self.dht.announcements(), 0)
+            else:
+                sample = await self.dht.sample(named)
         except (TimeoutError, OSError):
-            return  # the last view stays
-        self.total, self.is_sampled = max(total, len(found)), total > WHOLE_ENTRIES
-        fresh: dict[PeerId, wire.Announcement] = {}
-        passed_over, now_s, run = 0, self.wall_clock(), self.rulebook.run
-        for data in found:
-            entry = read_announcement(data, run, now_s)
-            if entry is None:
-                passed_over += 1
-            elif entry.phase != "leaving":
-                known = self.known.get(entry.peer)
-                fresh[entry.peer] = entry if known is None or entry.at >= known.at else known
-        mine = self.known.get(self.identity.peer_id)
-        if mine is not None:
-            fresh[self.identity.peer_id] = mine
-        self.known = fresh
-        if passed_over and not self._passed_over:  # reported once each time that they begin
+            return  # The previous view stays.
+        entries, total = sample
+        self.total = max(total, len(entries))
+        self.is_sampled = total > WHOLE_ENTRIES
+
+        invalid = self._replace_view(entries)
+        if invalid and not self._invalid_entries:  # This is reported only when such entries first appear.
             self.say(
-                f"{passed_over} of {len(found)} entries in the DHT are passed over: not signed or admitted, or of "
+                f"{invalid} of {len(entries)} entries in the DHT are passed over: not signed or admitted, or of "
                 f"another time (more than {MAX_CLOCK_SKEW_S:.0f} s from this machine's clock)"
             )
-        self._passed_over = passed_over
+        self._invalid_entries = invalid
+
+    def _replace_view(self, entries: Iterable[bytes]) -> int:
+        """Rebuild `known` from entries of the DHT, and return how many of them were invalid."""
+        now_s = self.wall_clock()
+        run = self.rulebook.run
+        view: dict[PeerId, wire.Announcement] = {}
+        invalid = 0
+        for data in entries:
+            entry = read_announcement(data, run, now_s)
+            if entry is None:
+                invalid += 1
+            elif entry.phase != "leaving":
+                # The DHT may return an older copy than the one that this peer has already seen.
+                previous = self.known.get(entry.peer)
+                view[entry.peer] = entry if previous is None or entry.at >= previous.at else previous
+
+        own_entry = self.known.get(self.identity.peer_id)
+        if own_entry is not None:
+            view[self.identity.peer_id] = own_entry
+        self.known = view
+        return invalid
+
+
+class _Lookup(NamedTuple):
+    """A DHT query that has not started yet, so that more peers can still be added to it."""
+
+    peers: set[PeerId]
+    task: asyncio.Task[None]
 
 
 class LookupTransport:
-    """Streams that are opened together share one question."""
+    """A transport that looks a peer up in the DHT before opening a stream, if the local sample lacks that peer.
+
+    Streams that are opened at the same moment share one query.
+    """
 
     def __init__(self, below: Transport, presence: Presence) -> None:
         self._below = below
-        self.peer_id, self.reads, self.measure = below.peer_id, below.reads, below.measure
+        self.peer_id = below.peer_id
+        self.reads = below.reads
+        self.measure = below.measure
         self._presence = presence
-        self._next: tuple[set[PeerId], asyncio.Task[None]] | None = None
-        self._asking: set[asyncio.Task[None]] = set()
+        self._next_lookup: _Lookup | None = None
+        self._tasks: set[asyncio.Task[None]] = set()
 
     @property
     def rates_bps(self) -> tuple[int, int]:
@@ -205,30 +254,34 @@ class LookupTransport:
         await self._below.serve(handler)
 
     async def open(self, peer: PeerId) -> Stream:
-        await self._find(peer)
+        await self._find_route(peer)
         return await self._below.open(peer)
 
     async def open_bulk(self, peer: PeerId) -> Stream:
-        await self._find(peer)
+        await self._find_route(peer)
         return await self._below.open_bulk(peer)
 
-    async def _find(self, peer: PeerId) -> None:
-        """Finds the peer, and then its relays."""
+    async def _find_route(self, peer: PeerId) -> None:
+        """Look up the peer, and also its relays if it cannot be dialled."""
         if not self._presence.is_sampled:
             return
-        await self._know({peer})
-        if (entry := self._presence.known.get(peer)) is not None and not entry.dialable:
-            await self._know(set(entry.relays))
+        await self._look_up({peer})
+        entry = self._presence.known.get(peer)
+        if entry is not None and not entry.dialable:
+            await self._look_up(set(entry.relays))
 
-    async def _know(self, peers: set[PeerId]) -> None:
-        if not (unknown := peers - self._presence.known.keys()):
+    async def _look_up(self, peers: set[PeerId]) -> None:
+        """Add the unknown ones among `peers` to the next query, and wait briefly for its result."""
+        unknown = peers - self._presence.known.keys()
+        if not unknown:
             return
-        if self._next is None or len(self._next[0] | unknown) > WHOLE_ENTRIES:
-            named: set[PeerId] = set()
-            self._next = named, spawn(self._asking, self._ask(named))
-        self._next[0].update(sorted(unknown)[:WHOLE_ENTRIES])
-        await asyncio.wait([self._next[1]], timeout=_PATIENCE_S)
 
-    async def _ask(self, named: set[PeerId]) -> None:
-        self._next = None
-        await self._presence.look(sorted(named))
+        if self._next_lookup is None or len(self._next_lookup.peers | unknown) > WHOLE_ENTRIES:
+            batch: set[PeerId] = set()
+            self._next_lookup = _Lookup(batch, spawn(self._tasks, self._query(batch)))
+        self._next_lookup.peers.update(sorted(unknown)[:WHOLE_ENTRIES])
+        await asyncio.wait([self._next_lookup.task], timeout=_LOOKUP_LIMIT_S)
+
+    async def _query(self, batch: set[PeerId]) -> None:
+        self._next_lookup = None  # Peers that are asked for from now on need a new query.
+        await self._presence.look(sorted(batch))

@@ -1,19 +1,20 @@
-"""Finds out how other peers reach this one, by asking them to dial it back: at the start, and again later.
+"""Finds out whether other peers can reach this one, by asking them to dial it back at its start and then periodically.
 
-A peer that cannot be dialled takes part by dialling out. It owns no chunk and never leads. A few of the peers that it
-asked become its relays. Peers that cannot be dialled either reach it there.
+A peer that cannot be dialled takes part by dialling out, owns no chunk and never leads. A few of the peers that it
+asked become its relays, through which other undialable peers reach it.
 
-A success from this machine proves nothing, since it passes no firewall. Until a peer answers from the internet, peers
-behind NAT have a say too. They dial every announced address, so one that never arrives counts as a failed dial-back.
+A successful dial-back from the same machine proves nothing, because it passes no firewall. Until a peer on the internet
+answers, peers behind NAT also count as evidence. They dial every announced address, so one that never connects counts
+as a failed dial-back.
 
-A peer behind a proxy asks nobody: a dial-back would go to the proxy. The peers at its tunnels' ends are its relays.
+A peer behind a proxy asks nobody, because a dial-back would only reach the proxy. Its relays are the peers at the far
+ends of its tunnels.
 """
 
 import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import count
 from typing import NoReturn, Protocol
 
 from multiaddr import Multiaddr
@@ -32,13 +33,13 @@ from swarm.net.transport import StreamLostError
 ASKED_AT_ONCE = 4
 AGAIN_AFTER_S = 60.0
 AGAIN_SOON_S = 5.0
-"""While no peer has answered yet, or after a relay is gone."""
+"""The shorter interval that applies while no peer has answered yet, or after a relay has gone."""
 ARRIVAL_LIMIT_S = 30.0
 """The time that a peer behind NAT gets to read this peer's addresses and dial them."""
 
 
 class Askable(Protocol):
-    """The part of a transport that is needed here."""
+    """The part of a transport that a reachability check needs."""
 
     outside: Sequence[Multiaddr]
 
@@ -47,7 +48,7 @@ class Askable(Protocol):
 
     @property
     def proxy(self) -> str:
-        """HOST:PORT of the proxy while this machine depends on one; else empty."""
+        """The proxy's HOST:PORT while this machine depends on one, and otherwise empty."""
         ...
 
     @property
@@ -58,11 +59,11 @@ class Askable(Protocol):
     async def addresses(self) -> tuple[Multiaddr, ...]: ...
 
     async def connected(self) -> Mapping[PeerId, bool]:
-        """For each connected peer, whether it is on another machine."""
+        """Return, for each connected peer, whether it is on another machine."""
         ...
 
     async def ask_dial_back(self, peer: PeerId, ports: Sequence[int] = ()) -> DialledBack:
-        """Raises StreamLostError."""
+        """Ask a peer to dial this one back and return its report, or raise `StreamLostError`."""
         ...
 
 
@@ -72,88 +73,118 @@ class Reach:
 
     is_dialable: bool
     addresses: tuple[str, ...]
-    """Multiaddrs that others can dial; none if dialable peers have failed to."""
+    """The multiaddrs at which others can dial it. There are none if dialable peers have failed to do so."""
     relays: tuple[PeerId, ...]
-    """Peers where a stream of this peer is parked; none if it can be dialled."""
+    """The peers at which it keeps a stream open for relaying. There are none if it can be dialled."""
     host: str = ""
-    """The host at which other peers see this one; empty while that is unknown."""
+    """The host at which other peers see it, or empty while that is unknown."""
     announced: tuple[str, ...] = ()
     """Those of the addresses that the user chose."""
     is_proxied: bool = False
 
     @property
     def shown_address(self) -> str:
-        """The address to show people: one that other machines can use, if there is one."""
-        seen = [text for text in self.addresses if host_of(Multiaddr(text)) == self.host]
-        return next(iter(self.announced or seen or widest_first(self.addresses, bridged_hosts())), "")
+        """The address to show to people, which is one that other machines can use if there is any."""
+        if self.announced:
+            return self.announced[0]
+        for address in self.addresses:
+            if host_of(Multiaddr(address)) == self.host:
+                return address
+        ranked = widest_first(self.addresses, bridged_hosts())
+        return ranked[0] if ranked else ""
 
 
 @dataclass(eq=False)
 class Reaching:
-    """Asks other peers, and reports changes."""
+    """Determines this peer's `Reach` from other peers' dial-backs, and reports when it changes."""
 
     transport: Askable
     sink: events.Sink
     chosen: Sequence[Multiaddr] = ()
-    """Hosts at which others can dial this peer, with or without a port (`parse_announced`)."""
-    router_port: Callable[[], int] = int
-    """Gives the port that the router has agreed to forward, or 0."""
+    """The hosts, with or without a port, at which the user says that this peer can be dialled (`parse_announced`)."""
+    router_port: Callable[[], int] = lambda: 0
+    """Returns the port that the router has agreed to forward, or 0."""
     is_entry: bool = False
-    """Whether peers enter the run through this one. It stays dialable: one wrong answer would stop all."""
+    """Whether peers enter the run through this one. If so, it stays dialable, or one wrong answer would stop all."""
     rest_s: float = 0.0
-    """The time for which peers may leave the DHT unread."""
+    """The time for which other peers may leave the DHT unread."""
 
     def __post_init__(self) -> None:
-        self._arrival_s = ARRIVAL_LIMIT_S + 2 * self.rest_s
-        self._said: events.Reachable | None = None
-        self._verdict: DialBackVerdict | None = None
-        self._near_verdict: DialBackVerdict | None = None
-        self._answered: list[PeerId] = []
-        self._has_public_answer = False
-        self._has_heard_nat = False
-        """Whether peers behind NAT had a say in the last verdict of other machines."""
-        self._behind_nat: dict[PeerId, bool] = {}
-        """Peers behind NAT on other machines that have a say, and whether each has arrived."""
-        self._expected_at: dict[PeerId, float] = {}
-        """When each peer behind NAT should have arrived, on its own clock: a dead peer is never late."""
-        self._doubted = asyncio.Event()
         self.reach = Reach(True, (), ())
         """The latest result. Until a peer has answered, this one counts as dialable."""
+        self._reported: events.Reachable | None = None
+        self._verdict: DialBackVerdict | None = None
+        self._local_verdict: DialBackVerdict | None = None
+        """The last verdict that came from peers on this machine."""
+        self._responders: list[PeerId] = []
+        """The peers that answered the last time, which are the candidates for relays."""
+        self._has_public_answer = False
+        self._verdict_used_nat_peers = False
+        """Whether peers behind NAT were part of the last verdict from other machines."""
+        self._nat_arrivals: dict[PeerId, bool] = {}
+        """Whether each peer behind NAT on another machine has connected (True) or is overdue (False)."""
+        self._arrival_limit_s = ARRIVAL_LIMIT_S + 2 * self.rest_s
+        self._arrival_deadlines: dict[PeerId, float] = {}
+        """When each peer behind NAT should have connected. This is on its own clock, so a dead peer is never late."""
+        self._doubted = asyncio.Event()
 
     async def ask(self, peers: Sequence[PeerId]) -> Reach:
-        """Asks these dialable peers and takes the answer of most of them. Without one, the last verdict stays."""
+        """Ask these dialable peers to dial back, and follow the majority. Without answers, the last verdict stays."""
         if self.transport.proxy:
-            return self._behind_proxy()
-        found = await self._judge(peers)
-        if found is not None and not found.is_dialable and self.reach.is_dialable and self._said is not None:
-            await asyncio.sleep(AGAIN_SOON_S)  # a busy node or link misses a dial-back now and then
-            found = await self._judge(peers)
-        if found is not None and (found.is_dialable or not self.is_entry):
-            self._verdict = found
-        own = await self.transport.addresses()
-        self.reach = self._reach(own)
-        before, found = self._said, self._verdict
-        how = "unknown" if found is None else "direct" if found.is_dialable else "behind NAT"
-        asked, port = 0 if found is None else found.asked, port_of(own)
-        self._say(events.Reachable(how=how, host=self.reach.host, relays=self.reach.relays, asked=asked, port=port))
-        # Dial-backs may fail because of the IP version.
-        seen, heard = ":" in self.reach.host, {":" in host for address in own if (host := host_of(address))}
-        if self._said != before and not self.reach.is_dialable and self.reach.host and heard and seen not in heard:
-            theirs, ours = ("IPv6", "IPv4") if seen else ("IPv4", "IPv6")
-            text = (
-                f"this peer enters over {theirs} and listens on {ours} only, so it cannot be dialled, and rounds need "
-                "another peer that can. It listens on both with the address /ip4/0.0.0.0/tcp/0, which is the default"
-            )
-            self.sink(events.Note(text=text, is_warning=True))
+            return self._reach_through_proxy()
+
+        verdict = await self._collect_verdict(peers)
+        was_dialable = self.reach.is_dialable and self._reported is not None
+        if verdict is not None and not verdict.is_dialable and was_dialable:
+            # A busy node or link occasionally misses a dial-back, so confirm the loss before acting on it.
+            await asyncio.sleep(AGAIN_SOON_S)
+            verdict = await self._collect_verdict(peers)
+        if verdict is not None and (verdict.is_dialable or not self.is_entry):
+            self._verdict = verdict
+
+        own_addresses = await self.transport.addresses()
+        self.reach = self._make_reach(own_addresses)
+        has_changed = self._report(self._describe(port_of(own_addresses)))
+        if has_changed and not self.reach.is_dialable:
+            self._warn_of_ip_version_mismatch(own_addresses)
         return self.reach
 
-    def _behind_proxy(self) -> Reach:
+    def _describe(self, port: int) -> events.Reachable:
+        """Return the event that describes the current verdict."""
+        if self._verdict is None:
+            how = "unknown"
+            asked = 0
+        else:
+            how = "direct" if self._verdict.is_dialable else "behind NAT"
+            asked = self._verdict.asked
+        return events.Reachable(how=how, host=self.reach.host, relays=self.reach.relays, asked=asked, port=port)
+
+    def _warn_of_ip_version_mismatch(self, own_addresses: Sequence[Multiaddr]) -> None:
+        """Warn if dial-backs fail because others see this peer on an IP version on which it does not listen."""
+        own_versions = {_ip_version(host) for host in map(host_of, own_addresses) if host}
+        if not self.reach.host or not own_versions:
+            return
+        seen_version = _ip_version(self.reach.host)
+        if seen_version in own_versions:
+            return
+
+        (own_version,) = own_versions
+        text = (
+            f"this peer enters over {seen_version} and listens on {own_version} only, so it cannot be dialled, and "
+            "rounds need another peer that can. It listens on both with the address /ip4/0.0.0.0/tcp/0, which is the "
+            "default"
+        )
+        self.sink(events.Note(text=text, is_warning=True))
+
+    def _reach_through_proxy(self) -> Reach:
+        # Peers that are already relays come first, so that the choice is stable.
         tunnelled = sorted(self.transport.tunnelled, key=lambda peer: peer not in self.reach.relays)
-        self._answered = tunnelled[: wire.MAX_RELAYS]
+        self._responders = tunnelled[: wire.MAX_RELAYS]
         self._verdict = DialBackVerdict(is_dialable=False, host="", asked=0)
-        self.reach = Reach(False, (), tuple(self._answered) or self.reach.relays, is_proxied=True)
+        self.reach = Reach(False, (), self._choose_relays(), is_proxied=True)
+
         proxy = self.transport.proxy
-        self._say(events.Reachable(how="through a proxy", host="", relays=self.reach.relays, asked=0, proxy=proxy))
+        self._report(events.Reachable(how="through a proxy", host="", relays=self.reach.relays, asked=0, proxy=proxy))
         return self.reach
 
     async def keep(
@@ -162,104 +193,157 @@ class Reaching:
         changed: Callable[[Reach], None],
         undialable: Callable[[], Mapping[PeerId, float]] = dict,
     ) -> NoReturn:
-        """Asks again from time to time: networks change, and so do the peers that serve as relays.
+        """Ask again from time to time, because networks change, and so do the peers that serve as relays.
 
-        `undialable` gives the peers behind NAT, with the time of each one's latest announcement.
+        Args:
+            askable: Returns the peers that can be asked to dial back.
+            changed: Called with the new result whenever it differs.
+            undialable: Returns the peers behind NAT, each with the time of its latest announcement.
         """
-        for number in count():
+        turn = 0
+        while True:
             await self._until_due(undialable)
-            before, is_far = self.reach, await self.transport.connected()
-            # If no peer answered the last time, the relays are not preferred.
-            relays = before.relays if self._answered else ()
+            previous = self.reach
+            is_remote = await self.transport.connected()
+
+            # Ask the current relays first, unless nobody answered the last time, and then peers on other machines.
+            relays = previous.relays if self._responders else ()
             others = [peer for peer in dict.fromkeys(askable()) if peer not in (*relays, self.transport.peer_id)]
-            far = sample_peers([peer for peer in others if is_far.get(peer, True)], ASKED_AT_ONCE, f"{number}")
-            near = sample_peers([peer for peer in others if not is_far.get(peer, True)], ASKED_AT_ONCE, f"{number}")
-            if await self.ask([*relays, *far, *near][:ASKED_AT_ONCE]) != before:
-                changed(self.reach)
-        raise AssertionError("counting has no end")
+            remote = sample_peers([peer for peer in others if is_remote.get(peer, True)], ASKED_AT_ONCE, f"{turn}")
+            local = sample_peers([peer for peer in others if not is_remote.get(peer, True)], ASKED_AT_ONCE, f"{turn}")
+            reach = await self.ask([*relays, *remote, *local][:ASKED_AT_ONCE])
+            if reach != previous:
+                changed(reach)
+            turn += 1
 
     def doubt(self) -> None:
-        """Asks again soon, because a relay may be gone."""
+        """Have the check repeated soon, because a relay may have gone."""
         self._doubted.set()
 
     async def _until_due(self, undialable: Callable[[], Mapping[PeerId, float]]) -> None:
-        is_settled = self._answered or (self.is_entry and self._verdict is not None)
-        for _ in range(round(AGAIN_AFTER_S / AGAIN_SOON_S) if is_settled else 1):
+        """Wait for the next regular check, or less if `doubt` is called or peers behind NAT provide new evidence."""
+        is_settled = self._responders or (self.is_entry and self._verdict is not None)
+        intervals = round(AGAIN_AFTER_S / AGAIN_SOON_S) if is_settled else 1
+        for _ in range(intervals):
             await set_within(self._doubted, AGAIN_SOON_S)
             if self._doubted.is_set():
                 await asyncio.sleep(AGAIN_SOON_S)
                 self._doubted.clear()
                 return
-            before, self._behind_nat = self._behind_nat, await self._arrivals(undialable())
-            if self._behind_nat != before:
+
+            previous = self._nat_arrivals
+            self._nat_arrivals = await self._check_nat_arrivals(undialable())
+            if self._nat_arrivals != previous:
                 return
 
-    async def _arrivals(self, undialable: Mapping[PeerId, float]) -> dict[PeerId, bool]:
-        if self._has_public_answer or not self.reach.addresses or not undialable:
-            self._expected_at = {}
+    async def _check_nat_arrivals(self, announced_at: Mapping[PeerId, float]) -> dict[PeerId, bool]:
+        """Return True for each peer behind NAT that has connected from another machine, and False if it is overdue."""
+        if self._has_public_answer or not self.reach.addresses or not announced_at:
+            self._arrival_deadlines = {}
             return {}
-        is_far = await self.transport.connected()
-        self._expected_at = {
-            peer: self._expected_at.get(peer, at + self._arrival_s)
-            for peer, at in undialable.items()
-            if peer not in is_far
+
+        is_remote = await self.transport.connected()
+        self._arrival_deadlines = {
+            peer: self._arrival_deadlines.get(peer, at + self._arrival_limit_s)
+            for peer, at in announced_at.items()
+            if peer not in is_remote
         }
-        late = {peer: False for peer, at in self._expected_at.items() if undialable[peer] >= at}
-        return late | {peer: True for peer in undialable if is_far.get(peer)}
+        overdue = {peer: False for peer, deadline in self._arrival_deadlines.items() if announced_at[peer] >= deadline}
+        arrived = {peer: True for peer in announced_at if is_remote.get(peer)}
+        return overdue | arrived
 
-    async def _judge(self, peers: Sequence[PeerId]) -> DialBackVerdict | None:
-        answers = await self._answers(peers)
-        self._answered = list(answers)
-        is_far = await self.transport.connected()
-        far = [answer for peer, answer in answers.items() if is_far.get(peer)]
-        near = [answer for peer, answer in answers.items() if not is_far.get(peer)]
-        # A success from the internet stands until a peer answers otherwise. Announcers that never dial cost nothing.
-        stands = self._has_public_answer and self.reach.is_dialable and not far
-        self._has_public_answer = stands or any(answer.is_from_internet for answer in far)
-        behind = () if self._has_public_answer else sample_peers(list(self._behind_nat), ASKED_AT_ONCE, "")
-        arrived = [peer for peer in behind if self._behind_nat[peer]]
-        far += (await self._answers(arrived)).values()
-        if far or behind:
-            self._has_heard_nat = bool(behind)
-        return judge_reachability(far, len(behind) - len(arrived)) or await self._judge_near(near)
+    async def _collect_verdict(self, peers: Sequence[PeerId]) -> DialBackVerdict | None:
+        """Ask for dial-backs and weigh the answers. Those from this machine count only if there are no others."""
+        answers = await self._ask_dial_backs(peers)
+        self._responders = list(answers)
+        is_remote = await self.transport.connected()
+        remote = [answer for peer, answer in answers.items() if is_remote.get(peer)]
+        local = [answer for peer, answer in answers.items() if not is_remote.get(peer)]
 
-    async def _judge_near(self, answers: Sequence[DialledBack]) -> DialBackVerdict | None:
-        """Answers from this machine count if they failed, as through a tunnel, or if this peer is on loopback only."""
-        is_local = all(scope_of(address) == AddressScope.MACHINE for address in await self.transport.addresses())
-        found = judge_reachability(answers)
-        if found is not None and found.is_dialable and not is_local:
-            if self._verdict is self._near_verdict:
-                self._verdict = None  # a success takes back a failure from this machine, and no other
+        # A success from the internet stays valid until a peer answers otherwise, because anyone could announce peers
+        # that never dial.
+        keeps_public_success = self._has_public_answer and self.reach.is_dialable and not remote
+        self._has_public_answer = keeps_public_success or any(answer.is_from_internet for answer in remote)
+
+        nat_peers = () if self._has_public_answer else sample_peers(list(self._nat_arrivals), ASKED_AT_ONCE, "")
+        arrived = [peer for peer in nat_peers if self._nat_arrivals[peer]]
+        nat_answers = await self._ask_dial_backs(arrived)
+        remote += nat_answers.values()
+        if remote or nat_peers:
+            self._verdict_used_nat_peers = bool(nat_peers)
+
+        overdue = len(nat_peers) - len(arrived)
+        verdict = judge_reachability(remote, overdue)
+        if verdict is not None:
+            return verdict
+        return await self._judge_local_answers(local)
+
+    async def _judge_local_answers(self, answers: Sequence[DialledBack]) -> DialBackVerdict | None:
+        """Return the verdict of peers on this machine, if it means anything.
+
+        It does if the dial-back failed, as it does through a tunnel, or if this peer listens only on loopback.
+        """
+        addresses = await self.transport.addresses()
+        is_loopback_only = all(scope_of(address) == AddressScope.MACHINE for address in addresses)
+        verdict = judge_reachability(answers)
+        if verdict is None:
             return None
-        self._near_verdict = found or self._near_verdict
-        return found
 
-    async def _answers(self, peers: Sequence[PeerId]) -> dict[PeerId, DialledBack]:
-        ports = [port for port in (*(port_of([host]) for host in self.chosen), self.router_port()) if port]
+        if verdict.is_dialable and not is_loopback_only:
+            # A success from this machine cancels an earlier failure from this machine, but no other verdict.
+            if self._verdict is self._local_verdict:
+                self._verdict = None
+            return None
+        self._local_verdict = verdict
+        return verdict
+
+    async def _ask_dial_backs(self, peers: Sequence[PeerId]) -> dict[PeerId, DialledBack]:
+        """Ask all peers in parallel, and return the answers in the order of `peers`."""
+        extra_ports = [port_of([host]) for host in self.chosen] + [self.router_port()]
+        ports = [port for port in extra_ports if port]
         answers: dict[PeerId, DialledBack] = {}
 
         async def ask_one(peer: PeerId) -> None:
-            with suppress(StreamLostError):  # it may be gone, or cannot say where the question came from
+            with suppress(StreamLostError):  # The peer may be gone, or unable to tell where the request came from.
                 answers[peer] = await self.transport.ask_dial_back(peer, ports)
 
         await asyncio.gather(*(ask_one(peer) for peer in peers if peer != self.transport.peer_id))
         return {peer: answers[peer] for peer in peers if peer in answers}
 
-    def _reach(self, own: Sequence[Multiaddr]) -> Reach:
-        found, me = self._verdict, self.transport.peer_id
-        host, port = "" if found is None else found.host, self.router_port() or port_of(own)
-        chosen = announced_addresses(self.chosen, port, me)
-        # Behind a router that forwards the port, only other peers know the host.
-        outside = chosen or announced_addresses([tcp_address(host, port)] if host else [], port, me)
-        self.transport.outside = [Multiaddr(text) for text in outside]
-        addresses = tuple(dict.fromkeys((*outside, *map(str, own))))
-        if found is None or found.is_dialable:
-            return Reach(True, addresses, (), host, chosen)
-        # Peers behind NAT go on dialling announced addresses, and so notice a port that was opened later.
-        relays = tuple(self._answered[: wire.MAX_RELAYS]) or self.reach.relays
-        return Reach(False, addresses if self._has_heard_nat else (), relays, host)
+    def _make_reach(self, own_addresses: Sequence[Multiaddr]) -> Reach:
+        """Derive the addresses and relays to announce from the verdict, and pass the external ones to the transport."""
+        verdict = self._verdict
+        me = self.transport.peer_id
+        host = "" if verdict is None else verdict.host
+        port = self.router_port() or port_of(own_addresses)
 
-    def _say(self, event: events.Reachable) -> None:
-        if event != self._said:
-            self._said = event
-            self.sink(event)
+        chosen = announced_addresses(self.chosen, port, me)
+        external = chosen
+        if not chosen and host:
+            # Behind a router that forwards the port, only other peers know the external host.
+            external = announced_addresses([tcp_address(host, port)], port, me)
+        self.transport.outside = [Multiaddr(text) for text in external]
+
+        addresses = tuple(dict.fromkeys((*external, *map(str, own_addresses))))
+        if verdict is None or verdict.is_dialable:
+            return Reach(True, addresses, (), host, chosen)
+        # Peers behind NAT keep dialling announced addresses, and so they notice if the port is opened later.
+        return Reach(False, addresses if self._verdict_used_nat_peers else (), self._choose_relays(), host)
+
+    def _choose_relays(self) -> tuple[PeerId, ...]:
+        """Return some of the peers that have just answered, or the previous relays if none has."""
+        if self._responders:
+            return tuple(self._responders[: wire.MAX_RELAYS])
+        return self.reach.relays
+
+    def _report(self, event: events.Reachable) -> bool:
+        """Emit an event unless it repeats the last one, and return whether it was new."""
+        if event == self._reported:
+            return False
+        self._reported = event
+        self.sink(event)
+        return True
+
+
+def _ip_version(host: str) -> str:
+    return "IPv6" if ":" in host else "IPv4"

@@ -1,7 +1,7 @@
-"""Finds a run's servers among announcements, and adds them to an invite."""
+"""Finds a run's servers among the announcements, and adds them to an invite so that it has several entry points."""
 
 from collections.abc import Mapping
-from itertools import chain, zip_longest
+from itertools import zip_longest
 
 from swarm.charter import passport as passports
 from swarm.charter.rules import OPEN_MEMBER
@@ -14,17 +14,21 @@ from swarm.node.discovery.entry import by_peer
 
 
 def servers_in(known: Mapping[PeerId, wire.Announcement]) -> list[PeerId]:
-    """The members' dialable auxiliary peers. Volunteers are left out, since anybody could fill the invite with them."""
-    auxiliary = (entry for entry in known.values() if entry.dialable and entry.phase == "auxiliary")
+    """Return the members' dialable auxiliary peers. Volunteers are left out, or anyone could flood the invite."""
+    auxiliary = [entry for entry in known.values() if entry.dialable and entry.phase == "auxiliary"]
     return sorted(entry.peer for entry in auxiliary if passports.decode(entry.passport).payload.member != OPEN_MEMBER)
 
 
 def with_servers(invite: Invite, known: Mapping[PeerId, wire.Announcement]) -> Invite:
-    """The invite with the servers that it lacks. Each gets one address before any gets a second."""
-    ways = by_peer([parse_join_address(text) for text in invite.addresses])
+    """Return the invite with the servers that it lacks, each at its most widely reachable addresses."""
+    addresses_by_peer = by_peer([parse_join_address(text) for text in invite.addresses])
     for peer in servers_in(known):
-        fitting = [each for each in addresses_of(known[peer]) if len(each.to_bytes()) <= MAX_ADDRESS_BYTES]
-        widest = min(map(scope_of, fitting), default=None)
-        ways.setdefault(peer, [each for each in fitting if scope_of(each) == widest])
-    in_turns = (str(each) for each in chain(*zip_longest(*ways.values())) if each is not None)
-    return Invite(invite.run_id, tuple(in_turns)[:MAX_ADDRESSES])
+        usable = [address for address in addresses_of(known[peer]) if len(address.to_bytes()) <= MAX_ADDRESS_BYTES]
+        widest_scope = min(map(scope_of, usable), default=None)
+        addresses_by_peer.setdefault(peer, [address for address in usable if scope_of(address) == widest_scope])
+
+    # Space is limited, so every peer gets one address before any gets a second.
+    interleaved: list[str] = []
+    for row in zip_longest(*addresses_by_peer.values()):
+        interleaved += [str(address) for address in row if address is not None]
+    return Invite(invite.run_id, tuple(interleaved[:MAX_ADDRESSES]))

@@ -1,7 +1,7 @@
-"""Watches the DHT's entries for addresses to remember, and for another machine that has this peer's key.
+"""A wrapper around the DHT that feeds the address book, and detects another machine that uses this peer's key.
 
-That may be a copy of the whole machine. Each of the two finds entries under its own name that it did not write. The
-peer only reports this: a person must decide which machine stops.
+That happens when someone copies a whole machine. Each of the two then finds entries under its own name that it did not
+write. The peer only reports this, because a person has to decide which machine stops.
 """
 
 from collections import deque
@@ -14,8 +14,8 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import DHT, AnnouncementSample
 
-_REMEMBERED = 1024
-"""Entries of this process that are remembered: more than it writes before the oldest one expires."""
+_MAX_OWN_ENTRIES = 1024
+"""The number of this process's entries that are remembered, which is more than it writes before the oldest expires."""
 
 
 @dataclass(eq=False)
@@ -27,44 +27,51 @@ class WatchedDHT:
     wall_clock: WallClock
     say: Callable[[str], None]
     learn: Callable[[Sequence[bytes]], None]
-    """Gets every entry that is found, for the address book."""
+    """Called with all entries that are read, for the address book."""
 
     def __post_init__(self) -> None:
-        self._since_s = self.wall_clock()
-        self._written: deque[int] = deque(maxlen=_REMEMBERED)
-        self._is_told = False
+        self._started_s = self.wall_clock()
+        self._own_entry_hashes: deque[int] = deque(maxlen=_MAX_OWN_ENTRIES)
+        self._has_warned = False
 
     async def announce(self, sealed: bytes, lifetime_s: float) -> None:
-        self._written.append(hash(sealed))
+        self._own_entry_hashes.append(hash(sealed))
         await self.dht.announce(sealed, lifetime_s)
 
     async def announcements(self) -> Sequence[bytes]:
-        found = await self.dht.announcements()
-        self._check(found)
-        return found
+        entries = await self.dht.announcements()
+        self._inspect(entries)
+        return entries
 
     async def sample(self, named: Collection[PeerId] = ()) -> AnnouncementSample:
-        found = await self.dht.sample(named)
-        self._check(found.entries)
-        return found
+        sample = await self.dht.sample(named)
+        self._inspect(sample.entries)
+        return sample
 
-    def _check(self, found: Sequence[bytes]) -> None:
-        self.learn(found)
-        if not self._is_told and (other := next(filter(None, map(self._written_elsewhere, found)), None)):
-            where = ", ".join(other.addresses) or "an address that nobody can dial"
-            self.say(
-                f"this peer's key is in use twice, here and at {where}: stop one of the two machines, and start it "
-                "with a key, a passport and a state folder of its own"
-            )
-            self._is_told = True
+    def _inspect(self, entries: Sequence[bytes]) -> None:
+        self.learn(entries)
+        if self._has_warned:
+            return
 
-    def _written_elsewhere(self, data: bytes) -> wire.Announcement | None:
-        """Returns an entry that this peer's key has signed and this process has not written."""
+        for data in entries:
+            duplicate = self._read_if_duplicate(data)
+            if duplicate is not None:
+                where = ", ".join(duplicate.addresses) or "an address that nobody can dial"
+                self.say(
+                    f"this peer's key is in use twice, here and at {where}: stop one of the two machines, and start it "
+                    "with a key, a passport and a state folder of its own"
+                )
+                self._has_warned = True
+                return
+
+    def _read_if_duplicate(self, data: bytes) -> wire.Announcement | None:
+        """Return an entry if another process has signed it with this peer's key since this one started."""
         try:
             sealed = wire.decode(data, wire.Sealed)
-            if sealed.author != self.me or hash(data) in self._written:
+            if sealed.author != self.me or hash(data) in self._own_entry_hashes:
                 return None
             entry = wire.unseal(sealed, wire.Announcement)
         except ProtocolError:
             return None
-        return entry if entry.at > self._since_s else None  # an older one is this peer's own, from before it started
+        # An older entry is this peer's own, from before it was restarted.
+        return entry if entry.at > self._started_s else None

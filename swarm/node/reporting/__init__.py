@@ -1,1 +1,1 @@
-"""Writes a node's reports: its event log, its published status, and evidence about its ledger."""
+"""What a node reports: its event log, the status that it shows to observers, and evidence about its ledger."""

@@ -1,7 +1,7 @@
-"""Writes a node's events as JSON lines: in the state folder to stay, and on stdout for the program that started it.
+"""Writes a node's events as JSON lines, both to a log in the state folder and to stdout for the parent process.
 
-A full disk or a power cut can cut a line short. Such a line is closed before the next one, so that only it is lost.
-A log that has grown to `MAX_BYTES` is rotated: `swarm.events.tail` has the files, and reads them.
+A full disk or a power cut can tear a line. It is closed before the next one is written, so that only one event is lost.
+A log that has reached `MAX_BYTES` is rotated. `swarm.events.tail` names the files and reads them.
 """
 
 import sys
@@ -19,38 +19,47 @@ MAX_BYTES = 16_000_000
 
 
 def print_event(at: float, event: events.AnyEvent) -> None:
+    """Write an event to stdout as one JSON line."""
     sys.stdout.buffer.write(events.encode_line(at, event))
     sys.stdout.buffer.flush()
 
 
 class EventLog:
-    """The sink of a node: each event goes to `tell`, and as one line into the state folder."""
+    """A node's event sink, which passes each event to `forward` and appends it to the log in the state folder."""
 
     def __init__(self, folder: Path, forward: Callable[[float, events.AnyEvent], None] = print_event) -> None:
-        self._tell = forward
+        self._forward = forward
         self._path = folder / LOG_NAME
-        self._started = b""
+        self._node_started_line = b""
         with disk_errors(self._path, "write"):
             self._file = self._path.open("ab+", buffering=0)
             if ends_inside_a_line(self._file):
                 self._file.write(b"\n")
 
     def __call__(self, event: events.AnyEvent) -> None:
-        """Raises StateError when the disk refuses."""
+        """Log an event, or raise `StateError` if the disk fails."""
         at = unix_s()
         line = events.encode_line(at, event)
-        self._tell(at, event)
+        self._forward(at, event)
+
         with disk_errors(self._path, "write"):
             if self._file.tell() >= MAX_BYTES:
-                with suppress(FileNotFoundError):  # a user may delete the log
-                    self._path.replace(older(self._path))
-                full, self._file = self._file, self._path.open("ab+", buffering=0)
-                full.close()
-                self._write(self._started)
+                self._rotate()
             self._write(line)
         if isinstance(event, events.NodeStarted):
-            self._started = line
+            self._node_started_line = line
+
+    def _rotate(self) -> None:
+        """Start a new file. It repeats the `NodeStarted` event, so that it can be read without the older one."""
+        with suppress(FileNotFoundError):  # A user may have deleted the log.
+            self._path.replace(older(self._path))
+        full_file = self._file
+        self._file = self._path.open("ab+", buffering=0)
+        full_file.close()
+        self._write(self._node_started_line)
 
     def _write(self, line: bytes) -> None:
+        # An unbuffered write may take only part of the data. If the disk is full, the next write raises the error.
         while line:
-            line = line[self._file.write(line) :]  # an unbuffered write may take only a part; the next says why
+            written_bytes = self._file.write(line)
+            line = line[written_bytes:]

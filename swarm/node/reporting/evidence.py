@@ -1,10 +1,13 @@
-"""Exchanges evidence about ledgers: every round this peer's signed tree head and its receipts go to other peers.
+"""Exchanges evidence about ledgers: after each round, a peer shows its signed tree head and its receipts to others.
 
-    shows     ShowHead(head, receipts) -> ProveHead(size known there, receipts) -> HeadProof
-    is shown  keeps the receipts, answers with its own, checks the proof, keeps the head
+The peer that is shown a head acts as its notary:
 
-A head that does not continue the last known one is a fork. It causes an event, and both heads stay on disk. No peer is
-refused or banned for it here. Rounds never wait for this exchange.
+    owner  -> notary   ShowHead(the new head, receipts for the notary's frames)
+    notary -> owner    ProveHead(size of the head that the notary knows, receipts for the owner's frames)
+    owner  -> notary   HeadProof(consistency proof between the two heads)
+
+A head that does not extend the known one is a fork. The notary emits an event and keeps both heads on disk, but refuses
+or bans nobody because of it. Rounds never wait for this exchange.
 """
 
 import asyncio
@@ -30,17 +33,17 @@ from swarm.sovereignty.receipts import MAX_RECEIPTS_PER_FRAME, Receipts
 from swarm.sovereignty.signed import MAX_RECEIPT_BYTES, Signed, TreeHead
 
 MAX_NOTARIES_PER_ROUND = 16
-"""Peers that are shown a head each round, others the next time: a fork has to fool all of them for ever."""
+"""The number of peers that are shown each head. They change every round, so a fork would have to fool all for ever."""
 CALL_LIMIT_S = 10.0
 LAST_CALL_LIMIT_S = 0.4
-"""For the last head of a peer that leaves: only quick peers see it."""
+"""The time limit for showing the last head when a peer leaves, which means that only fast peers see it."""
 MAX_PROOF_BYTES = 8 * wire.KIB
 MAX_EVIDENCE_BYTES = MAX_RECEIPTS_PER_FRAME * (MAX_RECEIPT_BYTES + wire.KIB)
 
 
 @dataclass(kw_only=True, eq=False)
 class EvidenceExchange:
-    """One peer's side of this exchange."""
+    """One peer's side of the exchange, as owner and as notary. Its methods raise `StateError` if the disk fails."""
 
     run_id: str
     identity: Identity
@@ -50,38 +53,38 @@ class EvidenceExchange:
     wall_clock: WallClock
 
     def __post_init__(self) -> None:
-        """Opens the heads and receipts in the state folder.
+        """Open the heads and receipts in the state folder.
 
         Raises:
-            StateError: the files cannot be used, or the ledger is not the one this peer has signed.
+            StateError: The files cannot be used, or the ledger is not the one that this peer has signed.
         """
         self._heads = OwnHeads(self.folder, self.identity, self.run_id, self.ledger)
-        self._witnesses = Notary(self.folder)
+        self._notary = Notary(self.folder)
         self._receipts = Receipts(self.folder, self.identity, self.run_id)
         self._me = self.identity.peer_id
         self._round = 0
         self._peers: tuple[PeerId, ...] = ()
+        """The peers that will be shown the next head."""
         self._is_due = asyncio.Event()
 
-    # --- showing ------------------------------------------------------------------------------------------------------
+    # --- as the ledger's owner ----------------------------------------------------------------------------------------
 
     def round_ended(self, round_number: int, peers: Collection[PeerId]) -> None:
-        """Notes that a head is due; `peers` can be asked to keep it."""
+        """Schedule a new head to be shown to a sample of `peers`."""
+        candidates = sorted(set(peers) - {self._me})
         self._round = round_number
-        self._peers = tuple(
-            sample_peers(sorted(set(peers) - {self._me}), MAX_NOTARIES_PER_ROUND, f"{self._me}/{round_number}")
-        )
+        self._peers = tuple(sample_peers(candidates, MAX_NOTARIES_PER_ROUND, f"{self._me}/{round_number}"))
         self._is_due.set()
 
     async def run(self, caller: Caller) -> None:
-        """Shows a head whenever one is due, until cancelled. Raises StateError when the disk refuses."""
+        """Sign and show a head whenever one is due, until cancelled."""
         while True:
             await self._is_due.wait()
             self._is_due.clear()
             await self._show_all(caller, CALL_LIMIT_S)
 
     async def finish(self, caller: Caller) -> None:
-        """Shows the last head. Raises StateError when the disk refuses."""
+        """Sign and show one last head before this peer leaves."""
         await self._show_all(caller, LAST_CALL_LIMIT_S)
 
     async def _show_all(self, caller: Caller, limit_s: float) -> None:
@@ -90,45 +93,58 @@ class EvidenceExchange:
             await asyncio.gather(*(self._show(caller, peer, head, limit_s) for peer in self._peers))
 
     async def _show(self, caller: Caller, peer: PeerId, head: Signed, limit_s: float) -> None:
+        """Show a head to one notary, and prove that it is consistent with the one that the notary knows."""
         receipts = self._countersign(peer)
         try:
             async with asyncio.timeout(limit_s):
                 with closing(await caller.open(peer, wire.ShowHead(head, receipts), limit_s)) as stream:
-                    asked = await stream.receive(wire.ProveHead | wire.Refusal, MAX_EVIDENCE_BYTES)
-                    if isinstance(asked, wire.ProveHead):
-                        self._receipts.mark_delivered(peer)
-                        self._keep_receipts(stream.remote, asked.receipts)
-                        small, large = sorted((asked.size, TreeHead.read(head).size))
-                        await stream.send(wire.HeadProof(tuple(self.ledger.proof(small, large))))
-        except (StreamLostError, ProtocolError, TimeoutError):
-            return  # the next round's head says all that this one says
+                    reply = await stream.receive(wire.ProveHead | wire.Refusal, MAX_EVIDENCE_BYTES)
+                    if not isinstance(reply, wire.ProveHead):
+                        return
+                    self._receipts.mark_delivered(peer)
+                    self._keep_receipts(stream.remote, reply.receipts)
 
-    # --- being shown --------------------------------------------------------------------------------------------------
+                    old_size, new_size = sorted((reply.size, TreeHead.read(head).size))
+                    await stream.send(wire.HeadProof(tuple(self.ledger.proof(old_size, new_size))))
+        except (StreamLostError, ProtocolError, TimeoutError):
+            return  # No retry is needed, because the next round's head covers everything that this one does.
+
+    # --- as a notary --------------------------------------------------------------------------------------------------
 
     async def serve(self, stream: AuditedStream, request: wire.ShowHead) -> None:
-        """Keeps the head and receipts that another peer shows. Raises ProtocolError, StreamLostError, or StateError
-        when the disk refuses."""
+        """Check and keep the head and the receipts that another peer shows.
+
+        Raises:
+            ProtocolError: The head or a receipt is invalid, or this peer has no space for another peer's heads.
+            StreamLostError: The other peer has gone before it was asked for a proof.
+        """
+        owner = stream.remote
         head = TreeHead.read(request.head)
-        if request.head.author != stream.remote or head.run_id != self.run_id:
+        if request.head.author != owner or head.run_id != self.run_id:
             raise ProtocolError("a tree head of another peer, or of another run")
-        if not self._witnesses.has_room(stream.remote):
-            raise ProtocolError("more witnessed peers than are kept here")
-        self._keep_receipts(stream.remote, request.receipts)
-        known = self._witnesses.known(stream.remote)
-        await stream.send(wire.ProveHead(0 if known is None else known.size, self._countersign(stream.remote)))
+        if not self._notary.has_room(owner):
+            raise ProtocolError("more notarised peers than are kept here")
+        self._keep_receipts(owner, request.receipts)
+
+        known = self._notary.known(owner)
+        known_size = 0 if known is None else known.size
+        await stream.send(wire.ProveHead(known_size, self._countersign(owner)))
         try:
             async with asyncio.timeout(CALL_LIMIT_S):
                 proof = await stream.receive(wire.HeadProof, MAX_PROOF_BYTES)
         except (TimeoutError, StreamLostError):
-            self._witnesses.keep_unproven(request.head)
+            # The head is signed, so it binds its author even if the proof is withheld.
+            self._notary.keep_unproven(request.head)
             return
-        self._receipts.mark_delivered(stream.remote)
-        if known is None or (fork := describe_fork(known, head, proof.hashes)) is None:
-            self._witnesses.keep(request.head, head)
-        elif self._witnesses.keep_fork(request.head):
-            self.sink(
-                events.LedgerForked(peer=stream.remote, known_entries=known.size, shown_entries=head.size, reason=fork)
-            )
+        self._receipts.mark_delivered(owner)
+
+        fork = None if known is None else describe_fork(known, head, proof.hashes)
+        if fork is None:
+            self._notary.keep(request.head, head)
+            return
+        is_first_fork = self._notary.keep_fork(request.head)
+        if is_first_fork:
+            self.sink(events.LedgerForked(peer=owner, known_entries=known_size, shown_entries=head.size, reason=fork))
 
     # --- receipts -----------------------------------------------------------------------------------------------------
 

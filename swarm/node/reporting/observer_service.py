@@ -1,13 +1,13 @@
-"""Answers observers with this peer's published figures and its commit records, and with nothing that training made.
+"""Answers observers, such as dashboards, with this peer's commit records and published figures, but never the model.
 
-    Observe(first) -> Observed(summary, head), ObservedRecord*, Missing      or Refusal
+    Observe(first) -> Observed(summary, head), any number of ObservedRecord, Missing      or Refusal
 
-The gate permits every answer, and the ledger has a kind of its own for answers. Their size and number are limited, for
-each observer and for all together: rounds come first. A bootstrap node answers without a summary.
+Every answer needs a permit from the gate, and has its own kind in the ledger. Rounds take priority, so the size and
+rate of answers are limited, both for each observer and in total. A plain bootstrap node answers without a summary.
 """
 
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 import msgspec
@@ -22,78 +22,69 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.sovereignty.gate import Gate
-from swarm.sovereignty.permit import Denied
+from swarm.sovereignty.permit import Denied, Permit
 from swarm.telemetry.facts import Facts, PeerFacts, apply, value_of
 from swarm.telemetry.seen import Logged, Recipient
 from swarm.versioning import serialization
 
 MIN_INTERVAL_S = 0.5
-"""An observer that asks more often is told to wait."""
+"""An observer that asks more often than this is told to wait."""
 MAX_ANSWERS_PER_S = 32
 MAX_RECORDS = 64
 MAX_RECORDS_BYTES = 4 * wire.KIB * wire.KIB
-"""Limit for the records in one answer; a single longer record is still sent."""
+"""The limit on the total size of the records in one answer. A single longer record is still sent."""
 MAX_SUMMARY_BYTES = 64 * wire.KIB
 TOO_OFTEN = "too_often"
-_REMEMBERED = 1024
-_TELLS_HELD_OUT = "0.4"
+_MAX_TRACKED_OBSERVERS = 1024
+_HELD_OUT_RELEASE = "0.4"
+"""The first release whose observers can read held-out losses."""
 ROUNDS_PUBLISHED = 12
 ROUNDS_KEPT = 2 * ROUNDS_PUBLISHED
-"""Rounds without this peer are kept as well, but not published."""
+"""Rounds in which this peer took no part are kept too, but are not published."""
 
 
 class PeerStatus:
-    """The figures that a peer publishes of itself, signed as a `Summary`. Give `see` every event of its node.
+    """The figures that a peer publishes about itself. Pass every event of its node to `see`.
 
-    There are two tiers, as in an export of the ledger. Everybody who may watch gets figures; only the consortium gets
-    recipients.
+    As in an export of the ledger, there are tiers: every observer gets the figures, but only those with a passport also
+    learn to whom the peer has sent data.
     """
 
     def __init__(self, run: Run, identity: Identity) -> None:
         self._run_id = run.id
-        self._tells_held_out = not serialization.is_newer(
-            _TELLS_HELD_OUT, run.charter.needs or serialization.FIRST_RELEASE
-        )
-        """Whether every observer of this run can read held-out losses."""
+        oldest_release = run.charter.needs or serialization.FIRST_RELEASE
+        self._can_include_held_out = not serialization.is_newer(_HELD_OUT_RELEASE, oldest_release)
         self._identity = identity
         self._facts = Facts()
         self._fault: tuple[int, bool] | None = None
+        """The round of this peer's last hardware fault, and whether it was repaired."""
         self._too_slow_s: tuple[float, float] | None = None
+        """The duration of a step and its limit, while this peer's steps are too slow to count."""
 
     def see(self, at: float, event: events.AnyEvent) -> None:
-        """Takes one event; `at` in Unix seconds."""
-        facts = apply(self._facts, Logged(peer=self._identity.peer_id, at=at, event=event))
-        told = sorted(facts.rounds)[-ROUNDS_KEPT:]
-        self._facts = msgspec.structs.replace(facts, rounds={number: facts.rounds[number] for number in told})
+        """Update the figures with an event that happened at Unix time `at`."""
+        me = self._identity.peer_id
+        facts = apply(self._facts, Logged(peer=me, at=at, event=event))
+        recent = sorted(facts.rounds)[-ROUNDS_KEPT:]
+        self._facts = msgspec.structs.replace(facts, rounds={number: facts.rounds[number] for number in recent})
 
-        if isinstance(event, events.HardwareFault) and event.peer == self._identity.peer_id:
-            self._fault = event.round, event.is_repaired
+        if isinstance(event, events.HardwareFault) and event.peer == me:
+            self._fault = (event.round, event.is_repaired)
         elif isinstance(event, events.TooSlow):
-            self._too_slow_s = event.step_s, event.limit_s
-        elif isinstance(event, events.RoundCommitted) and self._identity.peer_id in event.trained:
+            self._too_slow_s = (event.step_s, event.limit_s)
+        elif isinstance(event, events.RoundCommitted) and me in event.trained:
             self._too_slow_s = None
 
     def sealed(self, now_s: float, *, may_publish_loss: bool, with_links: bool) -> wire.Sealed:
-        """The signed summary as of now."""
+        """Return the current figures as a signed `Summary`.
+
+        Args:
+            may_publish_loss: Whether to include figures that depend on the training data.
+            with_links: Whether to include the bytes sent to each recipient.
+        """
         mine = self._facts.peers.get(self._identity.peer_id, PeerFacts())
         links: tuple[Recipient, ...] = value_of(mine, "links", tuple, ()) if with_links else ()
         by_kind: dict[str, int] = value_of(mine, "bytes_by_kind", dict, {})
-        rounds = tuple(  # the last that this peer committed, oldest first
-            wire.RoundTold(
-                round=number,
-                at=part.at,
-                seconds=part.seconds or 0.0,
-                form_s=part.form_s,
-                reduce_s=part.reduce_s,
-                inside_bytes=part.inside_bytes,
-                across_bytes=part.across_bytes,
-                loss=part.loss if may_publish_loss else None,
-                tokens=part.tokens,
-                held_out=part.held_out if may_publish_loss and self._tells_held_out else None,
-            )
-            for number in sorted(self._facts.rounds)[-ROUNDS_PUBLISHED:]
-            if (part := self._facts.rounds[number].parts.get(self._identity.peer_id)) is not None and part.committed
-        )
         summary = wire.Summary(
             run_id=self._run_id,
             at=now_s,
@@ -110,37 +101,57 @@ class PeerStatus:
             epsilon=value_of(mine, "epsilon", float, None),
             delta=value_of(mine, "delta", float, 0.0),
             fault=self._fault,
-            too_slow_s=self._too_slow_s if may_publish_loss else None,  # a step's seconds follow its records
-            rounds=rounds,
+            # The duration of a step depends on the examples in it, so it is withheld together with the loss.
+            too_slow_s=self._too_slow_s if may_publish_loss else None,
+            rounds=tuple(self._recent_rounds(may_publish_loss=may_publish_loss)),
             links=tuple(wire.SentTo(PeerId(link.peer), link.region, link.bytes) for link in links),
         )
         return wire.seal(self._identity, summary)
 
+    def _recent_rounds(self, *, may_publish_loss: bool) -> Iterator[wire.RoundTold]:
+        """Yield the figures of the recent rounds that this peer has committed, oldest first."""
+        for number in sorted(self._facts.rounds)[-ROUNDS_PUBLISHED:]:
+            part = self._facts.rounds[number].parts.get(self._identity.peer_id)
+            if part is None or not part.committed:
+                continue
+            yield wire.RoundTold(
+                round=number,
+                at=part.at,
+                seconds=part.seconds or 0.0,
+                form_s=part.form_s,
+                reduce_s=part.reduce_s,
+                inside_bytes=part.inside_bytes,
+                across_bytes=part.across_bytes,
+                loss=part.loss if may_publish_loss else None,
+                tokens=part.tokens,
+                held_out=part.held_out if may_publish_loss and self._can_include_held_out else None,
+            )
+
 
 @dataclass(kw_only=True, eq=False)
 class ObserverService:
-    """One node's answers to observers."""
+    """The part of a node that answers observers."""
 
     run: Run
     gate: Gate
     head: Callable[[], int]
-    """Returns the newest round with a record here."""
+    """Returns the newest round whose record is stored here."""
     load_record: LoadRecord
     portrait: PeerStatus | None
     """This node's own figures, if it has any."""
     wall_clock: WallClock
 
     def __post_init__(self) -> None:
-        self._asked_s: OrderedDict[PeerId, float] = OrderedDict()
-        self._second = 0
-        self._answered = 0
+        self._last_answered_s: OrderedDict[PeerId, float] = OrderedDict()
+        self._current_second = 0
+        self._answers_this_second = 0
 
     async def answer(self, stream: AuditedStream, request: wire.Observe, is_admitted: bool) -> None:
-        """Answers one request.
+        """Answer one request. `is_admitted` tells whether the observer has a valid passport.
 
         Raises:
-            ProtocolError: the observer asks for an impossible round.
-            StreamLostError: the observer has gone.
+            ProtocolError: The observer asks for an impossible round.
+            StreamLostError: The observer has gone.
         """
         if not 0 <= request.first <= wire.MAX_ROUND:
             raise ProtocolError(f"there is no round {request.first}")
@@ -150,36 +161,49 @@ class ObserverService:
         if isinstance(permit, Denied):
             await stream.send(wire.Refusal(permit.code, permit.reason))
             return
-        if not self._has_turn(stream.remote):
+        if not self._take_turn(stream.remote):
             await stream.send(wire.Refusal(TOO_OFTEN, f"at most once in {MIN_INTERVAL_S:g} s"))
             return
-        head, sent_bytes = self.head(), 0
-        sealed = None
+
+        head = self.head()
+        summary = None
         if self.portrait is not None:
-            sealed = self.portrait.sealed(
+            summary = self.portrait.sealed(
                 self.wall_clock(), may_publish_loss=self.gate.may_publish_loss, with_links=is_admitted
             )
-        await stream.send(wire.Observed(sealed, head, serialization.CURRENT_RELEASE), permit)
+        await stream.send(wire.Observed(summary, head, serialization.CURRENT_RELEASE), permit)
         if request.first:
-            for number in range(request.first, min(head, request.first + MAX_RECORDS - 1) + 1):
-                record = self.load_record(number)
-                if record is None or (sent_bytes and sent_bytes + len(record) > MAX_RECORDS_BYTES):
-                    break
-                await stream.send(wire.ObservedRecord(record), permit)
-                sent_bytes += len(record)
+            await self._send_records(stream, permit, request.first, head)
         await stream.send(wire.Missing())
 
-    def _has_turn(self, peer: PeerId) -> bool:
-        """Whether an answer is due: neither this observer nor all together have asked too often lately."""
+    async def _send_records(self, stream: AuditedStream, permit: Permit, first: int, head: int) -> None:
+        """Send consecutive records from round `first` onwards, up to the limits of one answer."""
+        last = min(head, first + MAX_RECORDS - 1)
+        sent_bytes = 0
+        for number in range(first, last + 1):
+            record = self.load_record(number)
+            if record is None:
+                return
+            if sent_bytes > 0 and sent_bytes + len(record) > MAX_RECORDS_BYTES:
+                return
+            await stream.send(wire.ObservedRecord(record), permit)
+            sent_bytes += len(record)
+
+    def _take_turn(self, peer: PeerId) -> bool:
+        """Count an answer against the rate limits, or return False if this observer or all together ask too often."""
         now_s = monotonic_s()
-        if int(now_s) != self._second:
-            self._second, self._answered = int(now_s), 0
-        last_s = self._asked_s.get(peer)
-        if self._answered >= MAX_ANSWERS_PER_S or (last_s is not None and now_s - last_s < MIN_INTERVAL_S):
+        if int(now_s) != self._current_second:
+            self._current_second = int(now_s)
+            self._answers_this_second = 0
+        if self._answers_this_second >= MAX_ANSWERS_PER_S:
             return False
-        self._answered += 1
-        self._asked_s[peer] = now_s
-        self._asked_s.move_to_end(peer)
-        if len(self._asked_s) > _REMEMBERED:
-            self._asked_s.popitem(last=False)
+        last_s = self._last_answered_s.get(peer)
+        if last_s is not None and now_s - last_s < MIN_INTERVAL_S:
+            return False
+
+        self._answers_this_second += 1
+        self._last_answered_s[peer] = now_s
+        self._last_answered_s.move_to_end(peer)
+        if len(self._last_answered_s) > _MAX_TRACKED_OBSERVERS:
+            self._last_answered_s.popitem(last=False)
         return True

@@ -1,1 +1,1 @@
-"""Audits of contributions on the run's public text (`weights.audited`). Begin with `examiner.py`."""
+"""Spot checks of whether updates really come from the run's shared text (`weights.audited`). See `coordinator.py`."""

@@ -1,16 +1,23 @@
-"""Audits trainers, on a member's auxiliary peer. It has their parts and the text, and borrows another trainer's device.
+"""Coordinates spot checks, which test whether a trainer's updates really come from the text that it claims.
 
-    1. In a round it keeps a few chunks of the peers that are due.
-    2. It asks each of them for the sequences that it has trained on. It draws some, and controls from the same shards.
-    3. A trainer at another address gets the parts and the shuffled sequences, and answers with gradients' cosines.
-    4. The findings add up to a verdict (`evidence.py`), and this peer's joins put it on record (`swarm.chain.participant`).
+The *coordinator* is a member's auxiliary peer. As an owner it receives chunks of the updates, and it has the shared
+text, but it has no GPU. It therefore borrows another trainer, the *checker*, to compute gradients:
 
-The auditor is told neither whose parts it has, nor which sequences are claimed. No round waits for any of this.
+  1. During a round, the coordinator keeps a few chunks of the updates of the peers that are due for a check.
+  2. It asks each of those peers for its *claim*, which lists the sequences that it has trained on. It samples some of
+     them, and as many control sequences from the same shards.
+  3. A checker at another address gets the chunks and the shuffled sequences. It answers with the cosine between each
+     sequence's gradient and each update.
+  4. The findings add up to a verdict (`verdicts.py`), which reaches the commit record through the coordinator's join
+     request (`swarm.chain.participant`).
+
+The checker learns neither whose chunks it has, nor which sequences were claimed. No round waits for any of this.
+Frames, events and the charter call a spot check an "audit", because those names are part of released formats.
 """
 
 import asyncio
 from collections import defaultdict, deque
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from random import Random
@@ -57,346 +64,541 @@ from swarm.sovereignty.permit import Permit
 from swarm.vector.turns import in_thread
 
 BUDGET_SHARE = 0.025
-"""Of the trainers' time and of their bytes, audits take at most this."""
+"""The largest share of the trainers' time, and of their traffic, that spot checks may take."""
+_INITIAL_BUDGET = 2
+_MAX_BUDGET = 8
+"""The number of spot checks that can be saved up, and therefore start together."""
 _MAX_SLOWDOWN = 8
-"""An auditor that states a longer time must not use up the audits of hours."""
-_AGAIN_ROUNDS, _FAILED_ROUNDS = 6, 18
-"""A peer is due again so many rounds after a verdict."""
-_AT_ONCE, _FIRST_AUDITS = 8, 2
-_AUDITOR_ROUNDS, _LOOKS_A_ROUND = 6, 10
-_IN_A_ROW = 3
-"""A peer that gives no claim so often is a newcomer again. One that sends only weight decay so often has failed."""
-_STATING_ALL = 2
-"""Examiners that repeat all verdicts in each join. Further ones state only their news."""
+"""A limit on the cost that a checker can report, so that it cannot use up the budget of several hours."""
+_RECHECK_ROUNDS = 6
+"""The number of rounds after a verdict until a peer is due again."""
+_PENALTY_ROUNDS = 18
+"""The same for a peer that has failed. A checker that gave no valid answer is not used for this long either."""
+_CHECKER_ROUNDS = 6
+"""The minimum number of rounds that a checker gets for its answer."""
+_POLLS_PER_ROUND = 10
+_MAX_STRIKES = 3
+"""A peer that gives no claim this often in a row becomes a newcomer again. One that sends only weight decay fails."""
+_FULL_REPORTERS = 2
+"""The number of coordinators that repeat all verdicts in every join request. Others report only what differs."""
 _MAX_CASES = 4 * wire.MAX_PEERS
+
+_Text = list[tuple[str, bytes]]
+"""The sequences for one checked peer, controls first, each with the digest of its corpus."""
 
 
 class ShardReader(Protocol):
-    """The tokens of the run's shards, as bytes."""
+    """Access to the tokens of the run's shards, as bytes."""
 
     def shard_bytes(self, corpus: str, shard: int) -> int:
-        """0 if this peer knows no such shard."""
+        """Return the size of a shard, or 0 if this peer does not know it."""
         ...
 
     def read_shard(self, corpus: str, shard: int, start: int, count: int) -> bytes:
-        """Raises OSError if the shard is not here."""
+        """Return `count` bytes of a shard, or raise `OSError` if it is not stored here."""
         ...
 
 
 @dataclass
 class _Case:
-    """The audits of one peer since its last verdict."""
+    """What the coordinator knows about one peer since its last verdict."""
 
     due_round: int
-    found: deque[Finding] = field(default_factory=lambda: deque[Finding](maxlen=KEPT_FINDINGS))
-    waits_until: int = 0
-    """While its audit is unanswered, a peer is not drawn again before this round."""
-    silences: int = 0
-    decays: int = 0
-    rests_until: int = 0
-    """A peer that could not audit is not asked again before this round."""
+    findings: deque[Finding] = field(default_factory=lambda: deque[Finding](maxlen=KEPT_FINDINGS))
+    pending_until: int = 0
+    """While a check of this peer is unanswered, no other one starts before this round."""
+    missing_claims: int = 0
+    """The number of consecutive checks for which the peer gave no claim."""
+    decay_only_updates: int = 0
+    """The number of consecutive sampled updates that consisted only of weight decay."""
+    benched_until: int = 0
+    """A peer that could not act as a checker is not asked again before this round."""
 
     @property
     def is_doubtful(self) -> bool:
-        return self.decays > 0 or sum(each.t for each in self.found) < sum(each.expected_t for each in self.found) / 2
+        """Whether the evidence so far points towards a failure."""
+        if self.decay_only_updates > 0:
+            return True
+        total_t = sum(finding.t for finding in self.findings)
+        expected_t = sum(finding.expected_t for finding in self.findings)
+        return total_t < expected_t / 2
 
 
 class _Sample(NamedTuple):
-    """The parts that this peer keeps in one attempt, by seat and chunk, the most urgent seat first."""
+    """The chunks of other peers' updates that the coordinator keeps from one attempt."""
 
     roster: Roster
     tokens: dict[PeerId, int]
-    """Of the trainers in its group that have not failed."""
+    """The credited tokens of the trainers in the coordinator's group, except those that have failed."""
     chunks: tuple[int, ...]
     parts: dict[int, dict[int, bytes]]
+    """The encoded data by roster index and chunk. The peer whose check is most overdue comes first."""
 
-    def whole(self) -> dict[PeerId, tuple[bytes, ...]]:
-        came = (
-            (self.roster.peers[participant], parts)
-            for participant, parts in self.parts.items()
-            if len(parts) == len(self.chunks)
-        )
-        return {peer: tuple(parts[chunk] for chunk in self.chunks) for peer, parts in came}
+    def complete_parts(self) -> dict[PeerId, tuple[bytes, ...]]:
+        """Return the data of the peers from which all sampled chunks have arrived, most overdue first."""
+        complete: dict[PeerId, tuple[bytes, ...]] = {}
+        for index, parts in self.parts.items():
+            if len(parts) == len(self.chunks):
+                complete[self.roster.peers[index]] = tuple(parts[chunk] for chunk in self.chunks)
+        return complete
+
+
+class _ClaimedSequence(NamedTuple):
+    """The location of one sequence in a claim."""
+
+    source: wire.Sequences
+    start: int
+    start_limit: int
+    """The first token of the shard at which no whole sequence can start any more."""
 
 
 def spot_check_bytes(run: Run, chunks: int) -> float:
+    """Return an upper estimate of the traffic for one spot check that uses this many chunks of each update."""
     text_bytes = wire.MAX_CHECKED_SEQUENCES * 4 * run.charter.training.sequence_length
     return wire.MAX_CHECKED_PEERS * chunks * run.part_bytes(0) + text_bytes
 
 
 class SpotCheckCoordinator:
-    """`swarm.round.aggregation.SpotChecker`. `run` lasts as long as the node."""
+    """The coordinator of spot checks on one auxiliary peer.
+
+    It registers itself with the rounds, which call `keeper` and `verdicts`. The node must keep `run` running.
+    """
 
     def __init__(self, ctx: Context, text: ShardReader, random: Random) -> None:
-        self._ctx, self._text, self._random = ctx, text, random
+        self._ctx = ctx
+        self._text = text
+        self._random = random
         self._cases = defaultdict[PeerId, _Case](lambda: _Case(ctx.round))
         self._verdicts: dict[bytes, Verdict] = {}
+        """The newest verdict for each `verdict_key`, with the least recently mentioned first."""
         self._sample: _Sample | None = None
-        self._busy = set[PeerId]()
-        """Auditors at work."""
-        self._allowed = float(_FIRST_AUDITS)
-        """Audits that the rounds so far have paid for."""
-        self._last: Roster | None = None
+        self._busy_checkers = set[PeerId]()
+        self._budget = float(_INITIAL_BUDGET)
+        """The number of spot checks that the rounds so far have paid for."""
+        self._last_roster: Roster | None = None
         ctx.aggregator.spot_checks = self
 
+    # --- publishing verdicts ------------------------------------------------------------------------------------------
+
     def verdicts(self) -> bytes | None:
+        """Return the packed verdicts for this peer's join request, or None if it cannot coordinate spot checks."""
         ctx = self._ctx
         if not (ctx.run.charter.weights.audited and self._has_text()):
             return None
-        participants = () if (last := self._follow()) is None else last.participants
-        before = [
-            participant
-            for participant in participants
-            if participant.verdicts is not None and participant.peer < ctx.me
-        ]
-        stated = newest_verdicts(participant.verdicts for participant in before) if len(before) >= _STATING_ALL else {}
-        keys = map(verdict_key, sorted({*(participant.peer for participant in participants), *ctx.peer.announced()}))
-        return pack_verdicts({key: one for key in keys if (one := self._verdicts.get(key)) and one != stated.get(key)})
+
+        roster = self._read_recorded_verdicts()
+        participants = () if roster is None else roster.participants
+        # To keep rosters small, leave out whatever enough coordinators with lower ids already report.
+        lower_reports = [other.verdicts for other in participants if other.verdicts is not None and other.peer < ctx.me]
+        already_reported = newest_verdicts(lower_reports) if len(lower_reports) >= _FULL_REPORTERS else {}
+
+        present = {participant.peer for participant in participants}.union(ctx.peer.announced())
+        to_report: dict[bytes, Verdict] = {}
+        for peer in sorted(present):
+            key = verdict_key(peer)
+            verdict = self._verdicts.get(key)
+            if verdict is not None and verdict != already_reported.get(key):
+                to_report[key] = verdict
+        return pack_verdicts(to_report)
 
     def _has_text(self) -> bool:
-        """A peer that has only fetched the tokenizer knows the shards too, but has none."""
+        """Return whether this peer stores any corpus. One that has only the tokenizer knows the shards' sizes too."""
         try:
-            digests = [corpus.digest for corpus in self._ctx.run.charter.data.corpora]
-            return any(self._text.shard_bytes(one, 0) and self._text.read_shard(one, 0, 0, 1) for one in digests)
+            for corpus in self._ctx.run.charter.data.corpora:
+                if self._text.shard_bytes(corpus.digest, 0) and self._text.read_shard(corpus.digest, 0, 0, 1):
+                    return True
         except OSError:
             return False
+        return False
 
-    def _follow(self) -> Roster | None:
-        """Takes over the verdicts on record: those of other examiners, and its own from before a restart."""
-        ctx, seen = self._ctx, 0 if self._last is None else self._last.round
-        if ctx.head.round < seen:  # a rollback
-            seen = 0
+    def _read_recorded_verdicts(self) -> Roster | None:
+        """Adopt the verdicts in new commit records, and return the latest roster.
+
+        These include other coordinators' verdicts, and this peer's own from before it was restarted.
+        """
+        ctx = self._ctx
+        last_read = 0 if self._last_roster is None else self._last_roster.round
+        if ctx.head.round < last_read:  # The run has been rolled back.
+            last_read = 0
             self._cases.clear()
-        for number in range(max(seen, ctx.head.round - ctx.run.kept_rounds) + 1, ctx.round):
-            if (decided := self._committed(number)) is not None:
-                self._last = decided.roster
-                for key, stated in newest_verdicts(
-                    participant.verdicts for participant in decided.roster.participants
-                ).items():
-                    self._verdicts[key] = max(stated, self._verdicts.pop(key, stated))
+
+        first_unread = max(last_read, ctx.head.round - ctx.run.kept_rounds) + 1
+        for round_number in range(first_unread, ctx.round):
+            decided = self._committed(round_number)
+            if decided is None:
+                continue
+            self._last_roster = decided.roster
+            recorded = newest_verdicts(participant.verdicts for participant in decided.roster.participants)
+            for key, verdict in recorded.items():
+                known = self._verdicts.pop(key, verdict)
+                self._verdicts[key] = max(verdict, known)
+
         while len(self._verdicts) > _MAX_CASES:
-            del self._verdicts[next(iter(self._verdicts))]
+            oldest = next(iter(self._verdicts))
+            del self._verdicts[oldest]
         if len(self._cases) > _MAX_CASES:
             self._cases.clear()
-        return self._last
+        return self._last_roster
 
     def _committed(self, round_number: int) -> Decided | None:
-        with suppress(ProtocolError, StateError):  # the rounds report a damaged record
+        with suppress(ProtocolError, StateError):  # The rounds report a damaged record.
             return self._ctx.replica.archive.committed(round_number)
 
     def _standing(self, peer: PeerId) -> Standing:
         return self._verdicts.get(verdict_key(peer), Verdict()).standing
 
-    # --- choosing -----------------------------------------------------------------------------------------------------
+    # --- choosing whom to check ---------------------------------------------------------------------------------------
 
     def keeper(self, roster: Roster, plan: ReducePlan) -> KeepPart | None:
-        ctx, own = self._ctx, roster.index[self._ctx.me]
-        group = plan.neighbours(own)
-        givers = [
-            participant
-            for participant in sorted(group)
-            if roster.participants[participant].contributes and roster.participants[participant].tokens
-        ]
-        # One examiner sees all findings of a group, so verdicts come sooner than if several shared the work.
-        examiners = (
-            participant
-            for participant in sorted(group)
-            if roster.participants[participant].verdicts is not None and plan.owned(participant)
-        )
-        if len(givers) < MIN_TRAINERS_FOR_CHECKS or next(examiners, None) != own:
+        """Choose the chunks to sample in an attempt, and return the callback that receives them from the all-reduce.
+
+        Returns None if the group has too few trainers, or another peer is its coordinator.
+        """
+        ctx = self._ctx
+        own_index = roster.index[ctx.me]
+        group = [(index, roster.participants[index]) for index in sorted(plan.neighbours(own_index))]
+        contributors = [index for index, participant in group if participant.contributes and participant.tokens]
+        if len(contributors) < MIN_TRAINERS_FOR_CHECKS:
             return None
-        chunks = self._random.sample(owned := plan.owned(own), min(len(owned), max_sampled_chunks(ctx.run)))
-        self._random.shuffle(givers)
-        givers.sort(key=lambda participant: self._cases[roster.peers[participant]].due_round)
-        parts = {participant: dict[int, bytes]() for participant in givers[: 2 * _AT_ONCE * wire.MAX_CHECKED_PEERS]}
-        tokens = {
-            roster.peers[participant]: count
-            for participant in givers
-            if (count := roster.credited_tokens[roster.peers[participant]])
-        }
+        # If one coordinator sees all findings of a group, verdicts come sooner than if several shared the work.
+        coordinators = [index for index, participant in group if participant.verdicts is not None and plan.owned(index)]
+        if not coordinators or coordinators[0] != own_index:
+            return None
+
+        owned = plan.owned(own_index)
+        chunks = self._random.sample(owned, min(len(owned), max_sampled_chunks(ctx.run)))
+        # The sort is stable, so shuffling first breaks ties at random.
+        self._random.shuffle(contributors)
+        contributors.sort(key=lambda index: self._cases[roster.peers[index]].due_round)
+        max_sampled_peers = 2 * _MAX_BUDGET * wire.MAX_CHECKED_PEERS
+        parts = {index: dict[int, bytes]() for index in contributors[:max_sampled_peers]}
+
+        trainers = [roster.peers[index] for index in contributors]
+        tokens = {peer: roster.credited_tokens[peer] for peer in trainers if roster.credited_tokens[peer]}
         self._sample = _Sample(roster, tokens, tuple(sorted(chunks)), parts)
 
-        def keep(chunk: int, participant: int, data: Buffer) -> None:
-            if participant in parts and chunk in chunks:
-                parts[participant][chunk] = bytes(data)
+        def keep(chunk: int, index: int, data: Buffer) -> None:
+            if index in parts and chunk in chunks:
+                parts[index][chunk] = bytes(data)
 
         return keep
 
     async def run(self) -> None:
+        """Start as many spot checks after each round as the budget allows, until cancelled."""
         ctx = self._ctx
-        async with asyncio.TaskGroup() as audits:
+        async with asyncio.TaskGroup() as checks:
             while True:
-                await ctx.inbox.changed.wait_within(self._look_s)
-                if (sample := self._sample) is None or sample.roster.round > ctx.head.round:
+                await ctx.inbox.changed.wait_within(self._poll_interval_s)
+                sample = self._sample
+                if sample is None or sample.roster.round > ctx.head.round:
                     continue
-                self._sample, decided = None, self._committed(sample.roster.round)
-                if decided is not None and decided.roster.digest == sample.roster.digest:
-                    await self._screen(sample)
-                    self._allowed = min(_AT_ONCE, self._allowed + self._paid_for(sample))
-                    while self._allowed >= 1 and (drawn := self._draw(sample)):
-                        self._allowed -= 1
-                        audits.create_task(self._audit(sample, *drawn))
+                self._sample = None
+                decided = self._committed(sample.roster.round)
+                if decided is None or decided.roster.digest != sample.roster.digest:
+                    continue  # The sample is from an attempt that was not committed.
 
-    async def _screen(self, sample: _Sample) -> None:
-        run, parts = self._ctx.run, sample.whole()
-        with suppress(StateError):  # the rounds report a broken disk
-            weights = [self._ctx.head.base_N[at].copy() for at in chunk_slices(run, sample.roster.round, sample.chunks)]
-            idle = await in_thread(find_decay_only_peers, run.codec, parts, weights)
-            for peer, case in ((peer, self._cases[peer]) for peer in parts):
-                case.decays = case.decays + 1 if peer in idle else 0
-                if case.decays >= _IN_A_ROW:
-                    self._close(peer, Standing.FAILED)
+                await self._screen_for_weight_decay(sample)
+                self._budget = min(_MAX_BUDGET, self._budget + self._budget_earned(sample))
+                while self._budget >= 1:
+                    assignment = self._assign_check(sample)
+                    if assignment is None:
+                        break
+                    checker, peers = assignment
+                    self._budget -= 1
+                    checks.create_task(self._run_check(sample, checker, peers))
+
+    async def _screen_for_weight_decay(self, sample: _Sample) -> None:
+        """Fail peers whose updates repeatedly contain nothing but weight decay. This test needs no checker."""
+        run = self._ctx.run
+        parts = sample.complete_parts()
+        with suppress(StateError):  # The rounds report a broken disk.
+            slices = chunk_slices(run, sample.roster.round, sample.chunks)
+            weights = [self._ctx.head.base_N[bounds].copy() for bounds in slices]
+            decay_only = await in_thread(find_decay_only_peers, run.codec, parts, weights)
+
+            for peer in parts:
+                case = self._cases[peer]
+                case.decay_only_updates = case.decay_only_updates + 1 if peer in decay_only else 0
+                if case.decay_only_updates >= _MAX_STRIKES:
+                    self._conclude(peer, Standing.FAILED)
 
     @property
-    def _look_s(self) -> float:
-        return max(0.5, self._ctx.run.charter.training.round_seconds / _LOOKS_A_ROUND)
+    def _poll_interval_s(self) -> float:
+        return max(0.5, self._ctx.run.charter.training.round_seconds / _POLLS_PER_ROUND)
 
-    def _paid_for(self, sample: _Sample) -> float:
+    def _budget_earned(self, sample: _Sample) -> float:
+        """Return the number of spot checks that a round pays for, with its training or its traffic if that is less."""
         run = self._ctx.run.of_round(sample.roster.round)
         sequences = sum(sample.tokens.values()) / run.charter.training.sequence_length
         sent_bytes = len(sample.tokens) * (run.part_bytes_total + run.encoded_bytes_total)
-        return BUDGET_SHARE * min(
-            sequences / wire.MAX_CHECKED_SEQUENCES, sent_bytes / spot_check_bytes(run, len(sample.chunks))
-        )
+        by_training = sequences / wire.MAX_CHECKED_SEQUENCES
+        by_traffic = sent_bytes / spot_check_bytes(run, len(sample.chunks))
+        return BUDGET_SHARE * min(by_training, by_traffic)
 
     def _household(self, roster: Roster, peer: PeerId) -> frozenset[PeerId]:
-        """Peers at this machine's own address are its owner's, and each of them counts for itself."""
-        if (site := roster.sites.get(peer)) == roster.sites.get(self._ctx.me):
-            return frozenset({peer})
-        return frozenset(other for other, its in roster.sites.items() if its == site)
+        """Return the peers at the same address as `peer`, which one person may control.
 
-    def _draw(self, sample: _Sample) -> tuple[PeerId, list[PeerId]] | None:
-        """An auditor, and the peers for it. Fast trainers audit far more often, since their answers come sooner."""
-        roster, cases = sample.roster, self._cases
-        waiting = [peer for peer in sample.whole() if cases[peer].waits_until <= roster.round]
+        Peers at the coordinator's own address belong to its owner, so each of them counts as independent.
+        """
+        site = roster.sites.get(peer)
+        if site == roster.sites.get(self._ctx.me):
+            return frozenset({peer})
+        return frozenset(other for other, other_site in roster.sites.items() if other_site == site)
+
+    def _assign_check(self, sample: _Sample) -> tuple[PeerId, list[PeerId]] | None:
+        """Choose and reserve a checker and the peers that it will check, or return None if no check can start."""
+        roster = sample.roster
+        cases = self._cases
+        waiting = [peer for peer in sample.complete_parts() if cases[peer].pending_until <= roster.round]
         if not waiting or cases[waiting[0]].due_round > roster.round:
             return None
-        unfit = self._busy | self._household(roster, waiting[0])
-        free = [peer for peer in sample.tokens if peer not in unfit and cases[peer].rests_until <= roster.round]
-        heard = {peer for each in cases[waiting[0]].found for peer in each.household}
-        # A peer that has missed a recent audit may be broken, and would waste this one.
-        free = [peer for peer in free if not cases[peer].is_doubtful] or free
-        if not (free := [peer for peer in free if peer not in heard] or free):
+        checker = self._choose_checker(sample, waiting[0])
+        if checker is None:
             return None
-        auditor = self._random.choices(free, [sample.tokens[peer] ** 2 for peer in free])[0]
-        home = self._household(roster, auditor)
-        waiting = [peer for peer in waiting if peer not in home]
+
+        checker_household = self._household(roster, checker)
+        waiting = [peer for peer in waiting if peer not in checker_household]
         peers = waiting[: wire.MAX_CHECKED_PEERS - 1]
-        # The last place goes to a peer that is likely to pass, since only then does a failure count.
-        peers += sorted(waiting[len(peers) :], key=lambda peer: (cases[peer].is_doubtful, -self._standing(peer)))[:1]
+        # A failure counts only beside a peer that does better, so the last place goes to one that is likely to pass.
+        remaining = waiting[len(peers) :]
+        if remaining:
+            peers.append(min(remaining, key=lambda peer: (cases[peer].is_doubtful, -self._standing(peer))))
         if len(peers) < 2:
             return None
-        self._busy.add(auditor)
+
+        self._busy_checkers.add(checker)
         for peer in peers:
-            cases[peer].waits_until = roster.round + (1 if cases[peer].is_doubtful else _AUDITOR_ROUNDS // 2)
-        return auditor, peers
+            pending_rounds = 1 if cases[peer].is_doubtful else _CHECKER_ROUNDS // 2
+            cases[peer].pending_until = roster.round + pending_rounds
+        return checker, peers
 
-    # --- one audit ----------------------------------------------------------------------------------------------------
+    def _choose_checker(self, sample: _Sample, most_overdue: PeerId) -> PeerId | None:
+        """Draw a free trainer from outside the household of the peer that is most overdue."""
+        roster = sample.roster
+        cases = self._cases
+        excluded = self._busy_checkers | self._household(roster, most_overdue)
+        candidates = [
+            peer for peer in sample.tokens if peer not in excluded and cases[peer].benched_until <= roster.round
+        ]
+        if not candidates:
+            return None
 
-    async def _audit(self, sample: _Sample, auditor: PeerId, peers: Sequence[PeerId]) -> None:
-        ctx, roster, found = self._ctx, sample.roster, list[Finding]()
+        # A peer that did badly in a recent check may be broken, and would waste this one.
+        trusted = [peer for peer in candidates if not cases[peer].is_doubtful]
+        if trusted:
+            candidates = trusted
+        # A verdict needs findings from several households, so prefer one that has not checked this peer yet.
+        used = {peer for finding in cases[most_overdue].findings for peer in finding.household}
+        unused = [peer for peer in candidates if peer not in used]
+        if unused:
+            candidates = unused
+
+        # Fast trainers are drawn far more often, because their answers come sooner.
+        weights = [sample.tokens[peer] ** 2 for peer in candidates]
+        return self._random.choices(candidates, weights)[0]
+
+    # --- one spot check -----------------------------------------------------------------------------------------------
+
+    async def _run_check(self, sample: _Sample, checker: PeerId, peers: Sequence[PeerId]) -> None:
+        """Collect the peers' claims, have the checker test them, and record the findings."""
+        roster = sample.roster
         try:
-            able, *claims = await asyncio.gather(*(self._claim(peer, roster.round) for peer in (auditor, *peers)))
-            rosters = [one.roster for one in map(self._committed, claimed_rounds(ctx.run, roster.round)) if one]
-            texts, tokens = dict[PeerId, list[tuple[str, bytes]]](), list[int]()
-            for peer, claim in zip(peers, claims, strict=True):
-                claimed = [one.participants[one.index[peer]].tokens for one in rosters if one.is_contributor(peer)]
-                with suppress(OSError):  # this machine lacks a shard
-                    seed = self._random.random()
-                    if text := await in_thread(self._sequences, claim, claimed, Random(seed)):
-                        texts[peer] = text
-                        tokens.append(max(SEQUENCES * ctx.run.charter.training.sequence_length, sum(claimed)))
-                    else:
-                        self._take(peer, None)
-            self._allowed += 1 - able.can_audit * len(texts) / wire.MAX_CHECKED_PEERS
-            if able.can_audit and texts and (statistics := await self._statistics(sample, auditor, texts)):
-                found = make_findings(self._household(roster, auditor), statistics, tokens)
-            for peer, finding in zip(texts, found, strict=False):
-                self._take(peer, finding)
-            if texts and not found:
-                self._cases[auditor].rests_until = ctx.round + _FAILED_ROUNDS
+            requests = [self._ask_claim(peer, roster.round) for peer in (checker, *peers)]
+            checker_claim, *claims = await asyncio.gather(*requests)
+            texts, tokens = await self._sample_texts(roster.round, peers, claims)
+
+            # Refund the part of the budget that this check will not use.
+            checked_peers = len(texts) if checker_claim.can_audit else 0
+            self._budget += 1 - checked_peers / wire.MAX_CHECKED_PEERS
+            if not texts:
+                return
+
+            statistics: list[float] = []
+            if checker_claim.can_audit:
+                statistics = await self._measure(sample, checker, texts)
+            if not statistics:
+                self._cases[checker].benched_until = self._ctx.round + _PENALTY_ROUNDS
+                return
+
+            findings = make_findings(self._household(roster, checker), statistics, tokens)
+            for peer, finding in zip(texts, findings, strict=True):
+                self._add_finding(peer, finding)
         finally:
-            self._busy.discard(auditor)
+            self._busy_checkers.discard(checker)
             for peer in peers:
-                self._cases[peer].waits_until = 0
+                self._cases[peer].pending_until = 0
 
-    async def _claim(self, peer: PeerId, round_number: int) -> wire.Claim:
-        caller, request = self._ctx.peer.caller, wire.GetClaim(round_number)
-        return await caller.try_ask(peer, request, wire.Claim, wire.MAX_CLAIM_BYTES, TRANSFER_LIMIT_S) or wire.Claim()
+    async def _ask_claim(self, peer: PeerId, round_number: int) -> wire.Claim:
+        """Return a peer's claim for a round, which is empty if the peer does not answer."""
+        caller = self._ctx.peer.caller
+        request = wire.GetClaim(round_number)
+        claim = await caller.try_ask(peer, request, wire.Claim, wire.MAX_CLAIM_BYTES, TRANSFER_LIMIT_S)
+        return wire.Claim() if claim is None else claim
 
-    def _sequences(self, claim: wire.Claim, claimed: Sequence[int], random: Random) -> list[tuple[str, bytes]]:
-        """Controls and then claimed sequences, each with its corpus; none for an empty claim. Raises OSError.
+    async def _sample_texts(
+        self, round_number: int, peers: Sequence[PeerId], claims: Sequence[wire.Claim]
+    ) -> tuple[dict[PeerId, _Text], list[int]]:
+        """Return the sequences to test for each peer that has a usable claim, and the tokens in their updates."""
+        ctx = self._ctx
+        records = [self._committed(number) for number in claimed_rounds(ctx.run, round_number)]
+        rosters = [decided.roster for decided in records if decided is not None]
 
-        Tokens on record that the claim does not list are drawn too, as random text. So they lower the peer's t.
+        texts: dict[PeerId, _Text] = {}
+        tokens: list[int] = []
+        for peer, claim in zip(peers, claims, strict=True):
+            recorded_tokens = [
+                roster.participants[roster.index[peer]].tokens for roster in rosters if roster.is_contributor(peer)
+            ]
+            with suppress(OSError):  # This machine lacks a shard, which is not the peer's fault.
+                seed = self._random.random()
+                text = await in_thread(self._sample_sequences, claim, recorded_tokens, Random(seed))
+                if text:
+                    texts[peer] = text
+                    tokens.append(max(SEQUENCES * ctx.run.charter.training.sequence_length, sum(recorded_tokens)))
+                else:
+                    self._note_missing_claim(peer)
+        return texts, tokens
+
+    def _sample_sequences(self, claim: wire.Claim, recorded_tokens: Sequence[int], random: Random) -> _Text:
+        """Read `SEQUENCES` controls, followed by a sample of the claimed sequences. An empty claim yields nothing.
+
+        Raises:
+            OSError: A shard is not stored here.
         """
-        charter = self._ctx.run.charter
-        length, corpora = charter.training.sequence_length, {corpus.digest for corpus in charter.data.corpora}
-        listed: dict[tuple[str, int, int], tuple[wire.Sequences, int, int]] = {}
-        for read in (each for each in claim.read if each.corpus in corpora):
-            end = self._text.shard_bytes(read.corpus, read.shard) // read.token_bytes - length
-            listed |= {(read.corpus, read.shard, at // length): (read, at, end) for at in read.starts if at < end}
-        if not (places := list(listed.values())):
+        length = self._ctx.run.charter.training.sequence_length
+        listed = self._list_claimed_sequences(claim)
+        if not listed:
             return []
-        count = max(len(places), sum(min(MAX_CLAIMED, tokens // length) for tokens in claimed))
-        drawn, found = random.sample(range(count), min(count, SEQUENCES)), list[tuple[str, bytes]]()
-        for row, number in enumerate((drawn * SEQUENCES)[:SEQUENCES] + drawn):
-            read, at, end = places[number % len(places)]
-            at, size = at if row >= SEQUENCES and number < len(places) else random.randrange(end), read.token_bytes
-            found.append((read.corpus, self._text.read_shard(read.corpus, read.shard, at * size, (length + 1) * size)))
-        return found
 
-    async def _statistics(
-        self, sample: _Sample, auditor: PeerId, texts: dict[PeerId, list[tuple[str, bytes]]]
-    ) -> list[float]:
-        """Each peer's t by the auditor's answer; none if no valid answer comes in time."""
-        ctx, rows = self._ctx, [row for text in texts.values() for row in text]
-        caller, gate, order = ctx.peer.caller, ctx.peer.gate, self._random.sample(range(len(rows)), len(rows))
-        opened = wire.OpenAudit(self._random.getrandbits(60), sample.roster.round, sample.chunks, len(texts), len(rows))
-        roster, training = sample.roster, ctx.run.charter.training
-        pace = roster.participants[roster.index[auditor]].tokens_per_s / training.sequence_length
-        rounds = _AUDITOR_ROUNDS * max(1, len(rows) * training.sequence_length / sample.tokens[auditor])
-        with suppress(StreamLostError, ProtocolError, TimeoutError):
-            async with asyncio.timeout(TRANSFER_LIMIT_S + rounds * training.round_seconds):
-                with closing(await caller.open_bulk(auditor, opened, TRANSFER_LIMIT_S)) as stream:
-                    for peer in texts:
-                        await stream.send(wire.AuditedParts(sample.whole()[peer]), gate.permit_spot_check(auditor))
-                    for corpus, data in (rows[row] for row in order):
-                        permit = gate.check_corpus(corpus=corpus, shared=ctx.run.charter.shared, recipient=auditor)
-                        if not isinstance(permit, Permit):  # the corpus was just withdrawn
-                            return []
-                        await stream.send(wire.CorpusPiece(0, data), permit)
-                    answer = await stream.receive(wire.Cosines, wire.MAX_REQUEST_BYTES)
-                while answer is None or answer.id != opened.id:
-                    await asyncio.sleep(self._look_s)
-                    asked = wire.GetCosines(), wire.Cosines, wire.MAX_REQUEST_BYTES, TRANSFER_LIMIT_S
-                    answer = await caller.try_ask(auditor, *asked)
-            if list(map(len, answer.rows)) == [len(texts)] * len(rows) and np.all(np.abs(answer.rows) <= 1):
-                statistics = t_statistics(np.array(answer.rows)[np.argsort(order)], [*map(len, texts.values())])
-                # Single sequences pass more slowly than a compiled batch, by a factor that depends on the device.
-                slowdown = min(_MAX_SLOWDOWN, max(1, answer.seconds * pace / len(rows)))
-                self._allowed -= (slowdown - 1) * len(rows) / wire.MAX_CHECKED_SEQUENCES
-                shown = {str(peer): round(t, 1) for peer, t in zip(texts, statistics, strict=True)}
-                ctx.sink(events.Audited(round=roster.round, auditor=auditor, t=shown, seconds=answer.seconds))
-                return statistics
-        return []
+        # Draw from all the sequences that the peer got credit for. Those that its claim does not list are replaced by
+        # random text, so overstating its tokens lowers its t statistic.
+        credited = sum(min(MAX_CLAIMED, tokens // length) for tokens in recorded_tokens)
+        total = max(len(listed), credited)
+        drawn = random.sample(range(total), min(total, SEQUENCES))
 
-    def _take(self, peer: PeerId, finding: Finding | None) -> None:
-        """Adds a finding, or None for a peer that gave no claim."""
-        case, before = self._cases[peer], self._standing(peer)
-        case.silences = 0 if finding else case.silences + 1
-        if finding is None:
-            self._close(peer, Standing.UNCHECKED if case.silences >= _IN_A_ROW and not case.decays else before)
+        def read(number: int, *, is_control: bool) -> tuple[str, bytes]:
+            source, start, start_limit = listed[number % len(listed)]
+            if is_control or number >= len(listed):
+                start = random.randrange(start_limit)
+            size = source.token_bytes
+            return source.corpus, self._text.read_shard(source.corpus, source.shard, start * size, (length + 1) * size)
+
+        # The controls come from the same shards as the drawn sequences.
+        controls = [read(drawn[row % len(drawn)], is_control=True) for row in range(SEQUENCES)]
+        return controls + [read(number, is_control=False) for number in drawn]
+
+    def _list_claimed_sequences(self, claim: wire.Claim) -> list[_ClaimedSequence]:
+        """Return the claimed sequences that exist in the run's corpora, counting each stretch of a shard only once."""
+        charter = self._ctx.run.charter
+        length = charter.training.sequence_length
+        corpora = {corpus.digest for corpus in charter.data.corpora}
+
+        listed: dict[tuple[str, int, int], _ClaimedSequence] = {}
+        for source in claim.read:
+            if source.corpus not in corpora:
+                continue
+            start_limit = self._text.shard_bytes(source.corpus, source.shard) // source.token_bytes - length
+            for start in source.starts:
+                if start < start_limit:
+                    listed[source.corpus, source.shard, start // length] = _ClaimedSequence(source, start, start_limit)
+        return list(listed.values())
+
+    async def _measure(self, sample: _Sample, checker: PeerId, texts: dict[PeerId, _Text]) -> list[float]:
+        """Return each peer's t statistic from the checker's answer, or nothing if no valid answer comes in time."""
+        ctx = self._ctx
+        roster = sample.roster
+        training = ctx.run.charter.training
+        rows = [row for text in texts.values() for row in text]
+        # Shuffling hides from the checker which sequences are controls, and whose they are.
+        order = self._random.sample(range(len(rows)), len(rows))
+        request = wire.OpenAudit(self._random.getrandbits(60), roster.round, sample.chunks, len(texts), len(rows))
+        allowed_rounds = _CHECKER_ROUNDS * max(1, len(rows) * training.sequence_length / sample.tokens[checker])
+
+        try:
+            async with asyncio.timeout(TRANSFER_LIMIT_S + allowed_rounds * training.round_seconds):
+                answer = await self._ask_cosines(sample, checker, request, texts.keys(), [rows[row] for row in order])
+        except (StreamLostError, ProtocolError, TimeoutError):
+            return []
+        if answer is None or not _are_valid_cosines(answer, len(rows), len(texts)):
+            return []
+
+        cosines_SP = np.array(answer.rows)[np.argsort(order)]
+        statistics = t_statistics(cosines_SP, [len(text) for text in texts.values()])
+
+        # Single sequences take longer than a compiled batch, by a factor that depends on the device. Charge the excess.
+        sequences_per_s = roster.participants[roster.index[checker]].tokens_per_s / training.sequence_length
+        slowdown = min(_MAX_SLOWDOWN, max(1, answer.seconds * sequences_per_s / len(rows)))
+        self._budget -= (slowdown - 1) * len(rows) / wire.MAX_CHECKED_SEQUENCES
+
+        t_by_peer = {str(peer): round(t, 1) for peer, t in zip(texts, statistics, strict=True)}
+        ctx.sink(events.Audited(round=roster.round, auditor=checker, t=t_by_peer, seconds=answer.seconds))
+        return statistics
+
+    async def _ask_cosines(
+        self, sample: _Sample, checker: PeerId, request: wire.OpenAudit, peers: Iterable[PeerId], sequences: _Text
+    ) -> wire.Cosines | None:
+        """Send the checker its task and poll until it answers. Return None if a corpus has just been withdrawn."""
+        ctx = self._ctx
+        caller = ctx.peer.caller
+        gate = ctx.peer.gate
+        with closing(await caller.open_bulk(checker, request, TRANSFER_LIMIT_S)) as stream:
+            for peer in peers:
+                await stream.send(wire.AuditedParts(sample.complete_parts()[peer]), gate.permit_spot_check(checker))
+            for corpus, data in sequences:
+                permit = gate.check_corpus(corpus=corpus, shared=ctx.run.charter.shared, recipient=checker)
+                if not isinstance(permit, Permit):
+                    return None
+                await stream.send(wire.CorpusPiece(0, data), permit)
+            answer = await stream.receive(wire.Cosines, wire.MAX_REQUEST_BYTES)
+
+        while answer is None or answer.id != request.id:
+            await asyncio.sleep(self._poll_interval_s)
+            answer = await caller.try_ask(
+                checker, wire.GetCosines(), wire.Cosines, wire.MAX_REQUEST_BYTES, TRANSFER_LIMIT_S
+            )
+        return answer
+
+    # --- reaching verdicts --------------------------------------------------------------------------------------------
+
+    def _note_missing_claim(self, peer: PeerId) -> None:
+        """Postpone the check of a peer that gave no claim, and make it a newcomer again if that keeps happening."""
+        case = self._cases[peer]
+        case.missing_claims += 1
+        if case.missing_claims >= _MAX_STRIKES and not case.decay_only_updates:
+            self._conclude(peer, Standing.UNCHECKED)
+        else:
+            self._conclude(peer, self._standing(peer))
+
+    def _add_finding(self, peer: PeerId, finding: Finding) -> None:
+        """Add a finding to a peer's case, and conclude the case if the evidence suffices."""
+        case = self._cases[peer]
+        case.missing_claims = 0
+        case.findings.append(finding)
+
+        standing = decide_standing(list(case.findings), self._standing(peer))
+        if standing is not None:
+            case.findings.clear()
+            self._conclude(peer, standing)
+        elif case.is_doubtful and len(case.findings) < KEPT_FINDINGS:
+            case.due_round = 0  # Doubtful peers are checked before newcomers, but not for ever.
+        else:
+            case.due_round = self._ctx.round
+
+    def _conclude(self, peer: PeerId, standing: Standing) -> None:
+        """Schedule a peer's next check, and issue a new verdict if its standing has changed."""
+        case = self._cases[peer]
+        pause_rounds = _PENALTY_ROUNDS if standing is Standing.FAILED else _RECHECK_ROUNDS
+        case.due_round = self._ctx.round + pause_rounds
+        if standing is self._standing(peer):
             return
-        case.found.append(finding)
-        if (after := decide_standing(list(case.found), before)) is not None:
-            case.found.clear()
-            self._close(peer, after)
-        else:  # doubtful peers come before newcomers, but not for ever
-            case.due_round = 0 if case.is_doubtful and len(case.found) < KEPT_FINDINGS else self._ctx.round
 
-    def _close(self, peer: PeerId, standing: Standing) -> None:
-        rounds, key = _FAILED_ROUNDS if standing is Standing.FAILED else _AGAIN_ROUNDS, verdict_key(peer)
-        self._cases[peer].due_round = self._ctx.round + rounds
-        if standing is not self._standing(peer):
-            self._cases[peer].found.clear()
-            self._verdicts[key] = Verdict(self._verdicts.pop(key, Verdict()).serial + 1, standing)
+        case.findings.clear()
+        key = verdict_key(peer)
+        previous = self._verdicts.pop(key, Verdict())
+        self._verdicts[key] = Verdict(previous.serial + 1, standing)
+
+
+def _are_valid_cosines(answer: wire.Cosines, sequences: int, peers: int) -> bool:
+    """Return whether an answer has a number between -1 and 1 for every sequence and peer."""
+    has_shape = len(answer.rows) == sequences and all(len(row) == peers for row in answer.rows)
+    return has_shape and bool(np.all(np.abs(answer.rows) <= 1))

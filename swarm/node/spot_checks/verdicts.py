@@ -1,10 +1,11 @@
-"""Turns the cosines of audits into verdicts. Pure.
+"""The statistics that turn a spot check's cosines into a verdict on a peer.
 
-An update agrees more with the gradients of the sequences that it was trained on than with those of other sequences from
-the same shards. For any other vector the two kinds are alike, so its t statistic is about a standard normal one.
+An update aligns better with the gradients of the sequences that it was trained on than with those of control sequences
+from the same shards. A two-sample t-test measures the difference. For any other vector the two groups are alike, so its
+t statistic is roughly standard normal.
 
-A low t alone proves nothing: the auditor may be broken, or the test too weak for this model and text. It counts against
-a peer only as far as other peers have done better in the same audit.
+A low t alone proves nothing, because the checker may be broken, or the test may be too weak for this model and text. It
+therefore counts against a peer only to the extent that other peers did better in the same check.
 
 Shapes: S sequences, P peers.
 """
@@ -24,91 +25,128 @@ from swarm.vector.codec_base import Codec
 from swarm.vector.grid import Vector, sum_of_squares
 
 SEQUENCES = 32
-"""Controls for each peer in an audit. It gets as many claimed sequences, if its update has so many."""
-PASSING_T, _LUCK = 3.0, 1.5
-_FAILING_SHARE, _MIN_EXPECTED_T = 0.2, 6.0
-"""A peer fails with less than this share of the t that the other peers let expect, if that is at least so high."""
+"""The number of controls for each peer in a check. It gets as many claimed sequences, if its update has that many."""
+PASSING_T = 3.0
+_LUCK_MARGIN = 1.5
+"""How much of another peer's t is discounted as possible luck."""
+_FAILING_SHARE = 0.2
+"""A peer fails if it reaches less than this share of the t that is expected from the other peers' results."""
+_MIN_EXPECTED_T = 6.0
+"""No peer fails unless the expected t, combined over its findings, is above this."""
 KEPT_FINDINGS = 16
 _DECAY_COSINE = 0.7
-"""Weight decay alone has a cosine of 1 with the weights, less the loss from quantising. Real steps have about 0."""
+"""Pure weight decay has a cosine of 1 with the weights, apart from quantisation. Real steps have about 0."""
 
 
 class Finding(NamedTuple):
-    """The result of one audit for one peer."""
+    """The result of one spot check for one peer."""
 
     household: frozenset[PeerId]
-    """The peers at the auditor's address."""
+    """The peers at the checker's address."""
     t: float
     expected_t: float
-    """That of an honest update with as many tokens, by the other peers of the audit."""
+    """The t of an honest update with as many tokens, estimated from the other peers in the same check."""
 
 
 def t_statistics(cosines_SP: NDArray[np.float64], rows: Sequence[int]) -> list[float]:
-    """Each peer's t. The peers have so many `rows` one after the other: controls, and then claimed sequences."""
-    found: list[float] = []
-    for peer, own_SP in enumerate(np.split(cosines_SP, np.cumsum(rows[:-1], dtype=int))):
-        # The other peers' cosines must not enter: whoever copies an update could then lower its author's t.
-        groups = controls, claimed = own_SP[:SEQUENCES, peer], own_SP[SEQUENCES:, peer]
-        variance = sum(each.size * each.var() for each in groups) / (len(own_SP) - 2)
-        error = math.sqrt(variance / controls.size + variance / claimed.size)
-        found.append(float(claimed.mean() - controls.mean()) / max(1e-9, error))
-    return found
+    """Return each peer's t statistic for whether its claimed sequences align better than its controls.
+
+    Args:
+        cosines_SP: One block of rows for each peer, which has `SEQUENCES` controls followed by its claimed sequences.
+        rows: The number of rows in each peer's block.
+    """
+    statistics: list[float] = []
+    blocks = np.split(cosines_SP, np.cumsum(rows[:-1], dtype=int))
+    for peer, block_SP in enumerate(blocks):
+        # The other peers' columns must not be used, or whoever copies an update could lower its author's t.
+        controls = block_SP[:SEQUENCES, peer]
+        claimed = block_SP[SEQUENCES:, peer]
+        pooled_variance = (controls.size * controls.var() + claimed.size * claimed.var()) / (len(block_SP) - 2)
+        standard_error = math.sqrt(pooled_variance / controls.size + pooled_variance / claimed.size)
+        statistics.append(float(claimed.mean() - controls.mean()) / max(1e-9, standard_error))
+    return statistics
 
 
 def make_findings(household: frozenset[PeerId], statistics: Sequence[float], tokens: Sequence[int]) -> list[Finding]:
-    found: list[Finding] = []
-    for peer, own in enumerate(statistics):
-        # Each sequence is a smaller share of an update with more tokens.
-        others = [(t, math.sqrt(min(1.0, each / tokens[peer]))) for t, each in zip(statistics, tokens, strict=True)]
-        del others[peer]
-        clear = [t * scale for t, scale in others if t > PASSING_T + _LUCK]
-        # Without a clear pass the best t is probably lucky, and an honest peer could not live up to it.
-        second_best = sorted([0.0, 0.0, *(t * scale for t, scale in others)])[-2]
-        cautious = max([second_best, *((t - _LUCK) * scale for t, scale in others)])
-        found.append(Finding(household, own, median_low(clear or [cautious])))
-    return found
+    """Return the findings of one check, given each peer's t statistic and the number of tokens in its update."""
+    return [Finding(household, t, _expected_t(peer, statistics, tokens)) for peer, t in enumerate(statistics)]
+
+
+def _expected_t(peer: int, statistics: Sequence[float], tokens: Sequence[int]) -> float:
+    """Estimate the t that an honest update of this peer would have, from the other peers in the same check."""
+    # Each sequence is a smaller share of an update with more tokens, so a larger update is expected to score lower.
+    others: list[tuple[float, float]] = []
+    for other, (t, other_tokens) in enumerate(zip(statistics, tokens, strict=True)):
+        if other != peer:
+            scale = math.sqrt(min(1.0, other_tokens / tokens[peer]))
+            others.append((t, scale))
+
+    clear_passes = [t * scale for t, scale in others if t > PASSING_T + _LUCK_MARGIN]
+    if clear_passes:
+        return median_low(clear_passes)
+
+    # Without a clear pass, the best t is probably lucky, and an honest peer could not live up to it.
+    scaled = [t * scale for t, scale in others]
+    second_best = sorted([0.0, 0.0, *scaled])[-2]
+    discounted = [(t - _LUCK_MARGIN) * scale for t, scale in others]
+    return max([second_best, *discounted])
 
 
 def find_decay_only_peers(
     codec: Codec, parts: Mapping[PeerId, Sequence[bytes]], weights: Sequence[Vector]
 ) -> set[PeerId]:
-    """The peers whose parts are all zero or a multiple of the chunks' weights; none if most peers left the chunks idle.
+    """Return the peers whose sampled chunks are all zero or a multiple of the model's weights.
 
-    A trainer without gradients is fast, and its many claimed sequences would leave the t-test no power.
+    The t-test would miss them, because a trainer that computes no gradients is fast, and its many claimed sequences
+    leave the test no power. The result is empty if at least half of the peers look like this, because training then
+    simply does not move these chunks.
     """
 
     def is_decay(data: bytes, weights_n: Vector) -> bool:
         x_n = codec.decode(data, weights_n.size)
         return float(x_n @ weights_n) >= _DECAY_COSINE * math.sqrt(sum_of_squares(x_n) * sum_of_squares(weights_n))
 
-    found = {peer for peer, own in parts.items() if all(map(is_decay, own, weights))}
-    return found if 2 * len(found) < len(parts) else set()
+    suspects = {peer for peer, chunks in parts.items() if all(map(is_decay, chunks, weights))}
+    return suspects if 2 * len(suspects) < len(parts) else set()
 
 
-def decide_standing(found: Sequence[Finding], before: Standing) -> Standing | None:
-    """The standing that follows from the findings since the last verdict; None if it takes more.
+def decide_standing(findings: Sequence[Finding], current: Standing) -> Standing | None:
+    """Return the standing that follows from a peer's findings since its last verdict, or None if more are needed.
 
-    A change must follow even without the findings of any one household, so one person's auditors decide nothing.
+    A change of standing must hold even without the findings of any one household, so that the checkers of a single
+    person can never decide it.
     """
-    if before is Standing.CHECKED and (_pass(found) or _pass(found[-1:])):
-        return before
-    if before is Standing.FAILED and not _pass(found):
-        return before
-    if _by_several(_pass, found):
+    if current is Standing.CHECKED and (_passes(findings) or _passes(findings[-1:])):
+        return current
+    if current is Standing.FAILED and not _passes(findings):
+        return current
+    if _holds_without_any_household(_passes, findings):
         return Standing.CHECKED
-    since_a_pass = list(takewhile(lambda each: each.t <= PASSING_T, reversed(found)))
-    return Standing.FAILED if _by_several(_fail, since_a_pass) else None
+
+    since_last_pass = list(takewhile(lambda finding: finding.t <= PASSING_T, reversed(findings)))
+    if _holds_without_any_household(_fails, since_last_pass):
+        return Standing.FAILED
+    return None
 
 
-def _by_several(test: Callable[[Sequence[Finding]], bool], found: Sequence[Finding]) -> bool:
-    rests = ([each for each in found if each.household.isdisjoint(left.household)] for left in found)
-    return bool(found) and all(map(test, rests))
+def _holds_without_any_household(test: Callable[[Sequence[Finding]], bool], findings: Sequence[Finding]) -> bool:
+    """Return whether `test` holds whichever household's findings are left out."""
+    if not findings:
+        return False
+    for left_out in findings:
+        others = [finding for finding in findings if finding.household.isdisjoint(left_out.household)]
+        if not test(others):
+            return False
+    return True
 
 
-def _pass(found: Sequence[Finding]) -> bool:
-    return sum(each.t for each in found) > PASSING_T * math.sqrt(len(found))
+def _passes(findings: Sequence[Finding]) -> bool:
+    """Return whether the combined t is significant. A sum of n standard normal values has a deviation of sqrt(n)."""
+    return sum(finding.t for finding in findings) > PASSING_T * math.sqrt(len(findings))
 
 
-def _fail(found: Sequence[Finding]) -> bool:
-    whole = sum(each.expected_t**2 for each in found)
-    return whole > _MIN_EXPECTED_T**2 and sum(each.t * each.expected_t for each in found) < _FAILING_SHARE * whole
+def _fails(findings: Sequence[Finding]) -> bool:
+    """Return whether the least-squares ratio of observed to expected t is low, and enough was expected to tell."""
+    expected = sum(finding.expected_t**2 for finding in findings)
+    observed = sum(finding.t * finding.expected_t for finding in findings)
+    return expected > _MIN_EXPECTED_T**2 and observed < _FAILING_SHARE * expected

@@ -83,6 +83,6 @@ def test_ten_thousand_names_are_looked_up_and_not_compared(monkeypatch: pytest.M
 
     names = [f"letters/{number}.txt" for number in range(10_000)]
     patterns = Patterns([names])
-    monkeypatch.setattr(patterns, "_exact", Counted(patterns._exact))
+    monkeypatch.setattr(patterns, "_by_exact_path", Counted(patterns._by_exact_path))
     assert all(patterns.assign(names).matching.values())
     assert len(asked) == 2 * len(names)
