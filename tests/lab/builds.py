@@ -53,13 +53,13 @@ def lora(state: Path, member: Member, folder: Path) -> None:
 
     command = Running(*run)
     _training(build / "work" / "2-sft", command)
-    assert "cpt: going on from the checkpoint of step" in command.stderr, command.stderr
+    assert "cpt: resuming from the checkpoint of step" in command.stderr, command.stderr
     assert command.end(signal.SIGINT) == 1
-    assert "the same command goes on from the last checkpoint" in command.stderr, command.stderr
+    assert "the same command resumes from the last checkpoint" in command.stderr, command.stderr
     _say(f"Ctrl+C in the middle of sft: {_steps(build / 'work' / '2-sft')}")
 
     said = _run(*run)
-    assert "cpt: done before" in said and "sft: going on from the checkpoint of step" in said, said
+    assert "cpt: done before" in said and "sft: resuming from the checkpoint of step" in said, said
     found = _json("build", "show", build)
     assert [stage["verdict"] for stage in found["stages"]] == ["accepted"] * 3, found
     _is_a_model(build / "model")

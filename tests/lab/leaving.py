@@ -67,7 +67,7 @@ def checked_alone(fleet: Fleet, folder: Path, made: dict[str, dict[str, Any]]) -
         assert {key: again[key] for key in ("round", "state_digest", "records", "means", "files", "models")} == {
             key: found[key] for key in ("round", "state_digest", "records", "means", "files", "models")
         }
-    words = ("exit", "verify", folder / "ada.tar", *run_id(fleet), "--witness", fleet["bo"].state, "--json")
+    words = ("exit", "verify", folder / "ada.tar", *run_id(fleet), "--notary", fleet["bo"].state, "--json")
     witnessed = said(tapestry(*words, limit_s=LIMIT_S))
     assert witnessed["ledger"] == "witnessed" and witnessed["later_heads"] > 0, "ada trained on after it had left"
     say("both bundles hold without a network, for who knows the run id alone; bo's heads witness ada's ledger")

@@ -98,7 +98,7 @@ def test_three_regions_sum_private_adapters_under_masks(stack: ExitStack, tmp_pa
         on_screen, in_events = peer.stdout + peer.stderr, str(peer.happened(events.Note))
         for count in ("they have no answer: 1", f"of {ROWS} conversations"):
             assert count in on_screen and count not in in_events
-        done("audit", "verify", peer.state, *(f"--witness={other.state}" for other in peers if other is not peer))
+        done("audit", "verify", peer.state, *(f"--notary={other.state}" for other in peers if other is not peer))
         sent = [line["bytes"] for line in peer.ledger() if line["kind"] in ("update", "sum")]
         assert sent and min(sent) > UINT16.itemsize * parameters, "only masked words leave"
 

@@ -1,1 +1,1 @@
-"""Sovereign Build: a member's own model from the Shared Base, made on its own machine. Nothing of it leaves."""
+"""Sovereign Builds: a member fine-tunes the Shared Base into its own model, and nothing leaves its machine."""

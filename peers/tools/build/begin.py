@@ -1,4 +1,4 @@
-"""Begins a build: verifies the Shared Base, reads the policy, and makes the folder with its record."""
+"""Implements `tapestry build new`: reads the policy, verifies the Shared Base, and creates the build's folder."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -17,8 +17,8 @@ from swarm.errors import StateError
 from swarm.storage.policies import keep_policy
 from swarm.version import running_version
 
-_NOT_YET = Base(run_id="", round=0, record="", state="", checkpoint="", weights="")
-"""Stands in until the base is verified, which takes longer than reading a policy."""
+_PLACEHOLDER_BASE = Base(run_id="", round=0, record="", state="", checkpoint="", weights="")
+"""Stands in until the base is verified. That takes long, so the policy is checked first."""
 
 
 def begin_build(
@@ -31,54 +31,69 @@ def begin_build(
     jurisdiction: str,
     warn: Callable[[str], None] = lambda text: None,
 ) -> BuildManifest:
-    """Makes the folder `build`, with the base of the state folder `source` after a round (None: the last one).
+    """Create the folder `build` with a verified Shared Base in it, and return the build's manifest.
+
+    Args:
+        source: the state folder that the base is taken from.
+        round_number: the round whose base is wanted, or None for the last one.
+        data: the folder with the member's data.
 
     Raises:
         UsageError: `build` already exists, or another path does not.
-        TapestryError: the base, the policy or the place is refused.
+        TapestryError: the base, the policy or the build's location is refused.
     """
-    ground = read_labelled_folder(data, policy)
-    record = BuildManifest(
+    data_folder = read_labelled_folder(data, policy)
+    manifest = BuildManifest(
         code=running_version(),
         created=unix_s(),
-        base=_NOT_YET,
+        base=_PLACEHOLDER_BASE,
         member=member,
         jurisdiction=jurisdiction,
         data_folder=str(data.absolute()),
         policy=str(policy.absolute()),
-        policy_digest=ground.policy.digest,
+        policy_digest=data_folder.policy.digest,
     )
-    require_held_out(ground, record)
+    require_held_out(data_folder, manifest)
+
     verified = verify_base(source, round_number)
     with new_folder(build, data):
-        keep_policy(build, ground.policy)
-        record = replace(record, base=write_build_base(verified, build))
-        write_manifest(build, record)
+        keep_policy(build, data_folder.policy)
+        manifest = replace(manifest, base=write_build_base(verified, build))
+        write_manifest(build, manifest)
+
     if loads_without_tower(verified.run.charter.model.config_json):
         warn(
             "a build trains and writes only the language model, so its result will lack the original's vision tower, "
             "and have other tensor names"
         )
-    return record
+    return manifest
 
 
-def require_held_out(ground: LabelledFolder, record: BuildManifest) -> None:
-    """Refuses a policy without enough held-out text to judge any stage, before the first stage is run.
+def require_held_out(data: LabelledFolder, manifest: BuildManifest) -> None:
+    """Refuse a policy under which no stage could pass the quality check for lack of held-out text.
 
     Raises:
-        BuildError: text is missing for every data set that a stage could train on.
+        BuildError: held-out text is missing whichever data set a stage trains on.
     """
-    allowed = [name for name in ground.names if decide(ground, [name], record).verdict == "permit"]
-    lacking = [
-        missing_held_out(own_languages(ground, [name], record), held_out_files(ground, [name], record), ())
-        for name in allowed
-    ]
-    if lacking and all(lacking):
-        raise BuildError("; ".join(min(lacking, key=len)))
+    trainable = [name for name in data.names if decide(data, [name], manifest).verdict == "permit"]
+    gaps_by_dataset: list[tuple[str, ...]] = []
+    for name in trainable:
+        languages = own_languages(data, [name], manifest)
+        held_out = held_out_files(data, [name], manifest)
+        gaps_by_dataset.append(missing_held_out(languages, held_out, ()))
+
+    if gaps_by_dataset and all(gaps_by_dataset):
+        fewest_gaps = min(gaps_by_dataset, key=len)
+        raise BuildError("; ".join(fewest_gaps))
 
 
 def write_build_base(verified: VerifiedBase, build: Path) -> Base:
-    """Writes a verified base into a build folder. Raises ModelError or StateError."""
+    """Write a verified base into a build folder, and return its entry for the manifest.
+
+    Raises:
+        ModelError: the base cannot be written as a model folder.
+        StateError: the disk refuses.
+    """
     try:
         weights = write_base(verified, build / BASE_FOLDER)
     except OSError as error:

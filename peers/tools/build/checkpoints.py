@@ -1,10 +1,10 @@
-"""Finds the checkpoint from which a stage goes on. A checkpoint counts once it is completely on disk.
+"""Tracks which training checkpoints of a build stage are complete, so that an interrupted stage can resume.
 
-    checkpoint-<step>/   the files of `transformers`, trainer_state.json last
-    whole.json           the checkpoints that are on disk, each with the digest of its files
+    checkpoint-<step>/   the files of `transformers`, which writes trainer_state.json last
+    whole.json           the index: every complete checkpoint, with the digest of its files
 
-A checkpoint that whole.json does not name is incomplete. Folders from earlier versions lack whole.json: there a
-checkpoint counts if its trainer_state.json is complete. Safetensors files in checkpoints bear the mark of a build.
+A checkpoint that the index does not list is incomplete. Folders from earlier versions have no index, and there a
+checkpoint counts if its trainer_state.json is complete. The safetensors files in a checkpoint are marked as a build's.
 """
 
 import json
@@ -19,74 +19,83 @@ from peers.data.digests import files_digest
 from peers.provenance.mark import mark_weights
 from swarm.storage.disk import disk_errors, read_file, replace_file, sync_folder
 
-_WHOLE = "whole.json"
-_STATE = "trainer_state.json"
+_INDEX_NAME = "whole.json"
+_TRAINER_STATE_NAME = "trainer_state.json"
 
 
 @dataclass(frozen=True)
 class ResumePoint:
-    """The checkpoint from which a stage goes on."""
+    """The checkpoint from which a stage resumes."""
 
     checkpoint: Path | None
+    """None if the stage starts from the beginning."""
     step: int
     is_damaged: bool
-    """Whether a later checkpoint is damaged."""
+    """Whether the index lists a later checkpoint, which has been damaged since."""
 
 
 def find_resume_point(folder: Path) -> ResumePoint:
-    """The newest complete checkpoint. Newer incomplete ones are removed. Raises StateError."""
-    known = _read(folder)
-    last = max(map(_step_of, map(Path, known or ())), default=0)
-    for path in sorted(folder.glob("checkpoint-*"), key=_step_of, reverse=True):
-        if _is_ended(path) if known is None else known.get(path.name) == _digest_of(path):
-            return ResumePoint(path, _step_of(path), _step_of(path) < last)
-        with disk_errors(path):
-            shutil.rmtree(path)
-    return ResumePoint(None, 0, last > 0)
+    """Return the newest complete checkpoint, and remove newer incomplete ones. Raises StateError."""
+    index = _read_index(folder)
+    last_indexed_step = max((_step_of(Path(name)) for name in index or ()), default=0)
+    for checkpoint in sorted(folder.glob("checkpoint-*"), key=_step_of, reverse=True):
+        if _is_complete(checkpoint, index):
+            step = _step_of(checkpoint)
+            return ResumePoint(checkpoint, step, is_damaged=step < last_indexed_step)
+        with disk_errors(checkpoint):
+            shutil.rmtree(checkpoint)
+    return ResumePoint(None, 0, is_damaged=last_indexed_step > 0)
 
 
-def start_index(folder: Path, found: ResumePoint) -> None:
-    """Writes whole.json: from now on only checkpoints that it names count. Raises StateError."""
+def start_index(folder: Path, resume_point: ResumePoint) -> None:
+    """Write the index, after which only the checkpoints that it lists count. Raises StateError."""
     with disk_errors(folder):
         folder.mkdir(parents=True, exist_ok=True)
-    known = _read(folder)
-    if known is None:
-        known = {} if found.checkpoint is None else {found.checkpoint.name: _digest_of(found.checkpoint)}
-    _write(folder, known)
+    index = _read_index(folder)
+    if index is None:
+        index = {}
+        if resume_point.checkpoint is not None:
+            index[resume_point.checkpoint.name] = _digest_of(resume_point.checkpoint)
+    _write_index(folder, index)
 
 
 def register(checkpoint: Path) -> None:
-    """Marks the weights of a new checkpoint, and adds it to whole.json once it is on disk.
+    """Mark the weights of a new checkpoint as a build's, and add the checkpoint to the index.
 
     Raises:
         StateError: the disk refuses.
         ModelError: the folder is no checkpoint.
     """
     mark_weights(checkpoint)
-    _note(checkpoint)
+    _update_index(checkpoint)
 
 
 def remove_file(checkpoint: Path, name: str) -> None:
-    """Removes a file from a complete checkpoint, if it has one of that name. Raises StateError."""
+    """Remove a file from a complete checkpoint, if it is there, and update the index. Raises StateError."""
     if (checkpoint / name).exists():
         with disk_errors(checkpoint):
             (checkpoint / name).unlink()
-        _note(checkpoint)
+        _update_index(checkpoint)
 
 
-def _note(checkpoint: Path) -> None:
+def _update_index(checkpoint: Path) -> None:
+    # The files must be on disk before the index calls them complete.
     sync_folder(checkpoint)
-    _write(checkpoint.parent, {**(_read(checkpoint.parent) or {}), checkpoint.name: _digest_of(checkpoint)})
+    index = _read_index(checkpoint.parent) or {}
+    index[checkpoint.name] = _digest_of(checkpoint)
+    _write_index(checkpoint.parent, index)
 
 
 def _digest_of(checkpoint: Path) -> str:
-    """Raises ModelError."""
+    """Return one digest of all files in a checkpoint. Raises ModelError."""
     return files_digest(sorted(path for path in checkpoint.iterdir() if path.is_file()))
 
 
-def _is_ended(checkpoint: Path) -> bool:
+def _is_complete(checkpoint: Path, index: Mapping[str, str] | None) -> bool:
+    if index is not None:
+        return index.get(checkpoint.name) == _digest_of(checkpoint)
     try:
-        json.loads((checkpoint / _STATE).read_bytes())
+        json.loads((checkpoint / _TRAINER_STATE_NAME).read_bytes())
     except (FileNotFoundError, ValueError):
         return False
     return True
@@ -96,17 +105,18 @@ def _step_of(checkpoint: Path) -> int:
     return int(checkpoint.name.rpartition("-")[2])
 
 
-def _read(folder: Path) -> Mapping[str, str] | None:
-    """Digests by the names of checkpoints; None if whole.json is missing."""
-    data = read_file(folder / _WHOLE)
+def _read_index(folder: Path) -> dict[str, str] | None:
+    """Return the digests by checkpoint name, or None if there is no index. A damaged index lists nothing."""
+    data = read_file(folder / _INDEX_NAME)
+    if data is None:
+        return None
     try:
-        return None if data is None else msgspec.json.decode(data, type=dict[str, str])
+        return msgspec.json.decode(data, type=dict[str, str])
     except msgspec.DecodeError:
         return {}
 
 
-def _write(folder: Path, known: Mapping[str, str]) -> None:
-    """Leaves out checkpoints that are gone."""
-    replace_file(
-        folder / _WHOLE, [msgspec.json.encode({name: each for name, each in known.items() if (folder / name).is_dir()})]
-    )
+def _write_index(folder: Path, index: Mapping[str, str]) -> None:
+    """Write the index without the checkpoints that have been deleted."""
+    existing = {name: digest for name, digest in index.items() if (folder / name).is_dir()}
+    replace_file(folder / _INDEX_NAME, [msgspec.json.encode(existing)])

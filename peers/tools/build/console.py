@@ -1,4 +1,4 @@
-"""Runs the build commands at a terminal: the choice of a machine, progress, and tables of scores and stages."""
+"""The terminal side of `tapestry build`: chooses the device and sandbox, runs stages, and prints their progress."""
 
 import os
 from collections.abc import Callable, Generator, Mapping, Sequence
@@ -43,10 +43,10 @@ from swarm.text.escaping import printable
 
 
 def score_table(scores: Sequence[LanguageScore], columns: Mapping[str, str]) -> Table:
-    """Held-out bits per byte, with the change between the last two models: gained (-) or lost (+).
+    """Return a table of held-out bits per byte, with the change between the models of its last two columns.
 
     Args:
-        columns: headings by field of a score: two or three of `base`, `before`, `after`.
+        columns: the heading for each field of a score to show, which are two or three of `base`, `before` and `after`.
     """
     table = Table()
     table.add_column("bits per byte")
@@ -54,24 +54,31 @@ def score_table(scores: Sequence[LanguageScore], columns: Mapping[str, str]) -> 
         table.add_column(heading, justify="right")
     for score in sorted(scores, key=lambda score: (not score.is_own, score.language)):
         values: list[float] = [getattr(score, field) for field in columns]
-        change = values[-1] - values[-2]
         table.add_row(
             f"{score.language} (own)" if score.is_own else score.language,
             *(f"{value:.3f}" for value in values),
-            f"{change:+.3f} {'gained' if change < 0 else 'lost'}" if f"{abs(change):.3f}" != "0.000" else "0.000",
+            _format_change(values[-1] - values[-2]),
         )
     return table
 
 
+def _format_change(change_bits: float) -> str:
+    if f"{abs(change_bits):.3f}" == "0.000":
+        return "0.000"
+    direction = "gained" if change_bits < 0 else "lost"
+    return f"{change_bits:+.3f} {direction}"
+
+
 def task_table(scores: Sequence[TaskScore], columns: Mapping[str, str]) -> Table:
-    """The results of the gate's tasks, with the standard error of the last model. `columns`: as for `score_table`."""
+    """Return a table of task results, with the last model's standard error. `columns` is as for `score_table`."""
     table = Table("task", "metric")
     for heading in ("examples", *columns.values(), "standard error"):
         table.add_column(heading, justify="right")
     for score in scores:
+        arrow = " ↑" if score.higher_is_better else " ↓"
         table.add_row(
             escape(printable(score.name)),
-            escape(printable(score.metric)) + (" ↑" if score.higher_is_better else " ↓"),
+            escape(printable(score.metric)) + arrow,
             f"{score.examples:,}",
             *(f"{getattr(score, field):.3f}" for field in columns),
             "" if score.stderr is None else f"{score.stderr:.3f}",
@@ -80,169 +87,214 @@ def task_table(scores: Sequence[TaskScore], columns: Mapping[str, str]) -> Table
 
 
 def print_scores(console: Console, evaluation: Evaluation, columns: Mapping[str, str]) -> None:
+    """Print the table of languages, and the table of tasks if there are any."""
     console.print(score_table(evaluation.languages, columns))
     if evaluation.tasks:
         console.print(task_table(evaluation.tasks, columns))
 
 
 def stage_line(stage: Stage) -> str:
-    names = ", ".join(used.name for used in stage.data)
+    """Summarise a finished stage in one line."""
+    names = ", ".join(dataset.name for dataset in stage.data)
     return (
         f"{stage.n}-{stage.name} ({stage.method}, {stage.settings.steps} steps) on {names}: {stage.verdict}; "
-        f"{gauges(stage.evaluation)}; isolation: {stage.isolation}"
+        f"{summarise_checks(stage.evaluation)}; isolation: {stage.isolation}"
     )
 
 
-def gauges(evaluation: Evaluation) -> str:
-    """The gate's other figures in words: other languages, canaries and tasks."""
-    kept = worst_retention(evaluation)
-    worst = max((score.exposure_bits for score in evaluation.canaries), default=None)
-    return (
-        f"other languages {'not scored' if kept is None else f'at most {kept:.3f} times the Shared Base'}; "
-        f"{'no canary scored' if worst is None else f'highest canary exposure {worst:.1f} bits'}"
-    ) + "".join(printable(f"; {score.name} {score.metric} {score.after:.3f}") for score in evaluation.tasks)
+def summarise_checks(evaluation: Evaluation) -> str:
+    """Describe the figures that the quality check limits: other languages, canaries and tasks."""
+    loss_ratio = worst_retention(evaluation)
+    if loss_ratio is None:
+        parts = ["other languages not scored"]
+    else:
+        parts = [f"other languages at most {loss_ratio:.3f} times the Shared Base"]
+
+    if evaluation.canaries:
+        exposure_bits = max(score.exposure_bits for score in evaluation.canaries)
+        parts.append(f"highest canary exposure {exposure_bits:.1f} bits")
+    else:
+        parts.append("no canary scored")
+
+    parts += [printable(f"{score.name} {score.metric} {score.after:.3f}") for score in evaluation.tasks]
+    return "; ".join(parts)
 
 
-def manifest_lines(record: BuildManifest) -> list[str]:
-    lines = [f"Shared Base of round {record.base.round}, state {record.base.state}, run {record.base.run_id}"]
-    lines += [f"rebased: {format_trained(stages)} on round {place.base.round}" for place, stages in record.moves]
-    for stage in record.stages:
+def manifest_lines(manifest: BuildManifest) -> list[str]:
+    """Describe a build's base, stages and result, as `tapestry build show` prints them."""
+    base = manifest.base
+    lines = [f"Shared Base of round {base.round}, state {base.state}, run {base.run_id}"]
+    for rebased, stages in manifest.moves:
+        lines.append(f"rebased: {format_trained(stages)} on round {rebased.base.round}")
+    for stage in manifest.stages:
         lines.append(stage_line(stage))
         lines += [f"  refused: {reason}" for reason in stage.reasons]
-    lines.append("no model yet" if record.result is None else f"model: {record.result.folder}, {record.result.digest}")
+    if manifest.result is None:
+        lines.append("no model yet")
+    else:
+        lines.append(f"model: {manifest.result.folder}, {manifest.result.digest}")
     return lines
 
 
 class Progress:
-    """Shows a worker's progress: one line that changes on a terminal, a few lines elsewhere."""
+    """Prints a worker's messages. Steps update one line on a terminal, and take at most ten lines elsewhere."""
 
     def __init__(self, console: Console, title: str) -> None:
         self._console = console
         self._title = title
-        self._tenths = 0
+        self._printed_tenths = 0
 
     def show(self, message: FromWorker) -> None:
+        """Print one message, if it concerns the user."""
         match message:
             case Confined():
-                self._say(f"isolation: {message.isolation} ({message.detail})")
+                self._print(f"isolation: {message.isolation} ({message.detail})")
             case Doing():
-                self._say(message.what)
-                if message.is_damaged:
-                    self._say("what an earlier try has left is damaged (a power cut?): that part is trained again")
-                if message.resumed_step:
-                    self._say(f"going on from the checkpoint of step {message.resumed_step}")
-                if message.left_out:
-                    self._say(f"{message.left_out} examples left out: their prompts leave no room in a sequence")
-                for remark in message.remarks:
-                    self._say(remark)
+                self._show_phase(message)
             case Answered():
-                self._say(message.text)
+                self._print(message.text)
             case Step():
-                tenths = 10 * message.step // message.steps
-                loss = "" if message.loss is None else f", loss {message.loss:.3f}"
-                if self._console.is_terminal:
-                    self._console.print(f"{self._title}: step {message.step} of {message.steps}{loss}  ", end="\r")
-                    if message.step == message.steps:
-                        self._console.print()
-                elif tenths > self._tenths:
-                    self._tenths = tenths
-                    self._say(f"step {message.step} of {message.steps}{loss}")
+                self._show_step(message)
             case _:
                 pass
 
-    def _say(self, text: str) -> None:
+    def _show_phase(self, message: Doing) -> None:
+        self._print(message.what)
+        if message.is_damaged:
+            self._print("what an earlier try has left is damaged (a power cut?): that part is trained again")
+        if message.resumed_step:
+            self._print(f"resuming from the checkpoint of step {message.resumed_step}")
+        if message.left_out:
+            self._print(f"{message.left_out} examples left out: their prompts leave no room in a sequence")
+        for remark in message.remarks:
+            self._print(remark)
+
+    def _show_step(self, message: Step) -> None:
+        tenths = 10 * message.step // message.steps
+        text = f"step {message.step} of {message.steps}"
+        if message.loss is not None:
+            text += f", loss {message.loss:.3f}"
+
+        if self._console.is_terminal:
+            self._console.print(f"{self._title}: {text}  ", end="\r")
+            if message.step == message.steps:
+                self._console.print()
+        elif tenths > self._printed_tenths:
+            self._printed_tenths = tenths
+            self._print(text)
+
+    def _print(self, text: str) -> None:
         print_line(self._console, f"{self._title}: {text}")
 
 
 def choose_machine(
     build: Path, device: Literal["auto", "cpu"], devices: int | None, sandbox: str | None
 ) -> tuple[SandboxChoice, Device]:
-    """The sandbox of the processes that compute, and their number. A build stays without network, even on open text.
+    """Choose the workers' sandbox, their number and their device. A build gets no network, even on open text.
 
-    Raises DeviceError if an accelerator does not start: training on the CPU instead could take hours.
+    Raises:
+        DeviceError: an accelerator does not start. There is no fallback, because the CPU could take hours.
     """
     if device == "cpu":
-        os.environ["CUDA_VISIBLE_DEVICES"] = ""  # or the worker's checkpoints would start the driver of CUDA or ROCm
-    required = read_policy(Path(read_manifest(build).policy)).isolation
-    allowed = AllowedLevels(is_open=False, required=required, typed=parse_sandbox_level(sandbox))
-    found = find(device, [build])
-    chosen = choose_level(found, devices_to_use(found, devices), allowed, [build], needs_all=bool(devices))
-    if chosen.fewer:
-        print_message(chosen.fewer)
-    return chosen, found
+        # Otherwise the worker's checkpoints would start the CUDA or ROCm driver.
+        os.environ["CUDA_VISIBLE_DEVICES"] = ""
+    policy = read_policy(Path(read_manifest(build).policy))
+    allowed = AllowedLevels(is_open=False, required=policy.isolation, typed=parse_sandbox_level(sandbox))
+    hardware = find(device, [build])
+    choice = choose_level(hardware, devices_to_use(hardware, devices), allowed, [build], needs_all=bool(devices))
+    if choice.fewer:
+        print_message(choice.fewer)
+    return choice, hardware
 
 
 def require_libraries() -> None:
-    """Raises UsageError if a library for the stages `sft` and `dpo` is missing."""
-    if lacking := [name for name in ("trl", "datasets") if find_spec(name) is None]:
-        raise UsageError(f"own models need {' and '.join(lacking)}: {install_extra('build')}")
+    """Check that the libraries for the stages `sft` and `dpo` are installed. Raises UsageError."""
+    absent = [name for name in ("trl", "datasets") if find_spec(name) is None]
+    if absent:
+        raise UsageError(f"own models need {' and '.join(absent)}: {install_extra('build')}")
 
 
 def run_stages(
-    build: Path, asked: Sequence[StageRequest], *, as_json: bool, in_order: bool, chosen: tuple[SandboxChoice, Device]
+    build: Path,
+    requests: Sequence[StageRequest],
+    *,
+    as_json: bool,
+    in_order: bool,
+    machine: tuple[SandboxChoice, Device],
 ) -> tuple[dict[str, Any], str]:
-    """Runs the stages. Returns the build's record, as a document and as text."""
-    if any(each.name != "cpt" for each in asked):
+    """Run the stages one after another, and return the build's manifest as a JSON document and as text.
+
+    Args:
+        in_order: whether the requests are a whole recipe, so that the first one is the build's first stage.
+        machine: the result of `choose_machine`.
+
+    Raises:
+        BuildError: a stage failed, was refused or was interrupted.
+    """
+    if any(request.name != "cpt" for request in requests):
         require_libraries()
     console = Console(stderr=True)
-    record = read_manifest(build)
-    account_once = cache(partial(report_unused_files, record))
+    manifest = read_manifest(build)
+    report_unused_once = cache(partial(report_unused_files, manifest))
 
-    def tell(progress: Callable[[FromWorker], None], message: FromWorker) -> None:
-        account_once()  # once the policy has allowed the stage, and before hours of training
-        progress(message)
+    def on_message(print_progress: Callable[[FromWorker], None], message: FromWorker) -> None:
+        # A worker's first message comes after the policy has allowed the stage, and before hours of training.
+        report_unused_once()
+        print_progress(message)
 
-    for position, each in enumerate(asked):
-        with explain_interrupt(build, "the same command goes on from the last checkpoint"):
-            end = run_stage(
-                build, each, partial(tell, progress_printer(each.name)), position if in_order else None, *chosen
-            )
-        record = end.record
-        if end.was_done:
-            print_line(console, f"{each.name}: done before")
+    for position, request in enumerate(requests):
+        with explain_interrupt(build, "the same command resumes from the last checkpoint"):
+            show_message = partial(on_message, progress_printer(request.name))
+            outcome = run_stage(build, request, show_message, position if in_order else None, *machine)
+        manifest = outcome.manifest
+        if outcome.was_done:
+            print_line(console, f"{request.name}: done before")
             continue
-        print_line(console, stage_line(end.stage))
-        columns = {"base": "Shared Base", "before": "before", "after": "after"}
-        print_scores(console, end.stage.evaluation, columns)
-        if end.stage.reasons:
+
+        stage = outcome.stage
+        print_line(console, stage_line(stage))
+        print_scores(console, stage.evaluation, {"base": "Shared Base", "before": "before", "after": "after"})
+        if stage.reasons:
             if as_json:
-                print_result(msgspec.to_builtins(record) | account_once(), "", as_json=True)
-            raise BuildError(f"stage {end.stage.n}-{end.stage.name} is refused: {'; '.join(end.stage.reasons)}")
-    return msgspec.to_builtins(record) | account_once(), "\n".join(manifest_lines(record))
+                print_result(msgspec.to_builtins(manifest) | report_unused_once(), "", as_json=True)
+            raise BuildError(f"stage {stage.n}-{stage.name} is refused: {'; '.join(stage.reasons)}")
+    return msgspec.to_builtins(manifest) | report_unused_once(), "\n".join(manifest_lines(manifest))
 
 
-def show_check_result(judged: CheckResult, title: str, columns: dict[str, str], *, as_json: bool) -> None:
+def show_check_result(result: CheckResult, title: str, columns: dict[str, str], *, as_json: bool) -> None:
+    """Print the scores of `build evaluate` or `build rebase`. Raises BuildError if the model was refused."""
     console = Console(stderr=as_json)
     print_line(console, f"{title}: held-out bits per byte, lower is better")
-    print_scores(console, judged.evaluation, columns)
+    print_scores(console, result.evaluation, columns)
     document = {
-        **msgspec.to_builtins(judged.record),
-        **report_unused_files(judged.record),
-        "evaluation": msgspec.to_builtins(judged.evaluation),
-        "refused": list(judged.reasons),
-        "isolation": judged.isolation,
+        **msgspec.to_builtins(result.manifest),
+        **report_unused_files(result.manifest),
+        "evaluation": msgspec.to_builtins(result.evaluation),
+        "refused": list(result.reasons),
+        "isolation": result.isolation,
     }
-    print_result(document, gauges(judged.evaluation), as_json=as_json)
-    if judged.reasons:
-        raise BuildError(f"the gate refuses it: {'; '.join(judged.reasons)}")
+    print_result(document, summarise_checks(result.evaluation), as_json=as_json)
+    if result.reasons:
+        raise BuildError(f"the quality check refuses it: {'; '.join(result.reasons)}")
 
 
-def report_unused_files(record: BuildManifest) -> dict[str, Any]:
-    """Names the files that the build leaves out, and returns them for `--json`."""
-    accounting = accounting_for(record)
+def report_unused_files(manifest: BuildManifest) -> dict[str, Any]:
+    """Print which data files the build leaves out, and return the same facts for `--json`."""
+    accounting = accounting_for(manifest)
     accounting.print_notes()
     return accounting.about_files
 
 
 def progress_printer(title: str) -> Callable[[FromWorker], None]:
+    """Return a function that prints a worker's messages on stderr, each prefixed with `title`."""
     return Progress(Console(stderr=True), title).show
 
 
 @contextmanager
-def explain_interrupt(build: Path, what_next: str) -> Generator[None]:
-    """Treats SIGTERM like Ctrl+C, and ends either with one line that says what to do next."""
+def explain_interrupt(build: Path, next_step: str) -> Generator[None]:
+    """Turn Ctrl+C or SIGTERM into a BuildError that says what to do next."""
     try:
         with interrupt_on_signals():
             yield
     except KeyboardInterrupt:
-        raise BuildError(f"interrupted; {build} is kept: {what_next}") from None
+        raise BuildError(f"interrupted; {build} is kept: {next_step}") from None

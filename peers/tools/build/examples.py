@@ -1,14 +1,16 @@
-"""Turns the member's rows into examples for `trl`, with canaries among them.
+"""Turns the rows of a member's data files into training examples for `trl`, and plants canaries among them.
 
-    sft   conversations in any layout of `peers.data.chat`, as tokens whose answers are the labels
+    sft   conversations in any layout of `peers.data.chat`, as tokens in which the answers are the labels
     dpo   {"prompt": ..., "chosen": ..., "rejected": ...}
 
-Rows are JSON, CSV, Parquet or Arrow. The message about a bad row names its place, and never its content.
+A canary is a random secret that later reveals whether the model memorises its data. The rows come from JSON, CSV,
+Parquet or Arrow files. An error about a bad row gives its location, and never quotes its content.
 """
 
 import random
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -26,119 +28,165 @@ from peers.privacy.extraction import Canary
 from swarm.errors import DataError
 
 Example = dict[str, Any]
-_CHOICE = ("prompt", "chosen", "rejected")
-_ASKED = "What does the register say?"
-"""The question before a canary in a conversation."""
-_NO_LABEL = -100
-_ANY_LENGTH = 2**20
+_PREFERENCE_KEYS = ("prompt", "chosen", "rejected")
+_PREFERENCE_FORMAT = f"an example has the keys {', '.join(_PREFERENCE_KEYS)}"
+_CANARY_QUESTION = "What does the register say?"
+"""The question that a canary answers when it is planted as a conversation."""
+_IGNORED_LABEL = -100
+_UNLIMITED_TOKENS = 2**20
 
 
 @dataclass(frozen=True, kw_only=True)
 class ExampleRequest:
-    """The examples that a stage needs."""
+    """Describes the examples that a stage needs."""
 
     files: Sequence[DataFile]
     held_out: Sequence[DataFile] = ()
     planted: Sequence[Canary]
     insertions: int
+    """How often each canary is planted."""
     seed: int
     limit: int
-    """The number of examples that the stage sees. It gets no more, so that it sees every canary."""
+    """The number of examples that the stage trains on. It gets no more than that, so that it sees every canary."""
     remarks: Remarks = field(default_factory=Remarks)
+    """Collects the readers' remarks on the data."""
     tally: ConversationTally = field(default_factory=ConversationTally)
-    """Gets the conversations that are skipped or cut."""
+    """Counts the conversations that are skipped or cut."""
 
 
-def make_sft_examples(order: ExampleRequest, template: ChatTemplate, longest: int) -> tuple[list[Example], int]:
-    """The examples of an `sft` stage in a fixed random order, and the most tokens that a canary takes.
+def make_sft_examples(request: ExampleRequest, template: ChatTemplate, max_tokens: int) -> tuple[list[Example], int]:
+    """Return the examples of an `sft` stage in a seeded random order, and the longest canary's length in tokens.
 
     Raises:
         DataError: there is no example, or a row is malformed.
         ModelError: the rows need a chat template, and the model has none that can be used.
     """
-    found: list[Conversation] = []
-    seen = Duplicates(order.remarks, order.held_out)
-    for file in order.files:
-        with read_errors(file.name), Path(file.name).open("rb") as opened:
-            found += seen.rows(file, conversations_in(opened, file, order.tally, order.remarks))
-    if not found:
-        raise DataError("; ".join(["the data of the stage sft holds no example", *order.tally.lines]))
-    is_chat = any(each.form != "plain" for each in found)
-    canaries = {each.text: template.encode(_told(each, is_chat), _ANY_LENGTH) for each in order.planted}
-    generator = random.Random(order.seed)
-    generator.shuffle(found)
-    fitted = filter(None, (template.encode(each, longest, order.tally) for each in found))
-    made = _mixed(map(_labelled, fitted), lambda canary: _labelled(canaries[canary.text]), order, generator)
-    return made, max((len(each.ids) for each in canaries.values() if each), default=0)
+    conversations: list[Conversation] = []
+    duplicates = Duplicates(request.remarks, request.held_out)
+    for file in request.files:
+        with read_errors(file.name), Path(file.name).open("rb") as stream:
+            conversations += duplicates.rows(file, conversations_in(stream, file, request.tally, request.remarks))
+    if not conversations:
+        raise DataError("; ".join(["the data of the stage sft holds no example", *request.tally.lines]))
+
+    is_chat = any(conversation.form != "plain" for conversation in conversations)
+    canary_tokens = {
+        canary.text: template.encode(_canary_conversation(canary, is_chat), _UNLIMITED_TOKENS)
+        for canary in request.planted
+    }
+
+    def canary_example(canary: Canary) -> Example:
+        return _sft_example(canary_tokens[canary.text])
+
+    generator = random.Random(request.seed)
+    generator.shuffle(conversations)
+    # Encoding is lazy, because the stage may need only the first few conversations.
+    encoded = (template.encode(conversation, max_tokens, request.tally) for conversation in conversations)
+    candidates = (_sft_example(tokens) for tokens in encoded if tokens)
+    examples = _mix_in_canaries(candidates, canary_example, request, generator)
+    longest_canary = max((len(tokens.ids) for tokens in canary_tokens.values() if tokens), default=0)
+    return examples, longest_canary
 
 
-def make_dpo_examples(order: ExampleRequest, tokenizer: Any) -> tuple[list[Example], int]:
-    """The same for a `dpo` stage, whose examples `trl` turns into tokens. Raises DataError."""
-    seen = Duplicates(order.remarks)
-    found = [example for file in order.files for example in seen.rows(file, read_preferences(file, order.remarks))]
-    if not found:
+def make_dpo_examples(request: ExampleRequest, tokenizer: Any) -> tuple[list[Example], int]:
+    """Return the examples of a `dpo` stage in a seeded random order, and the longest canary's length in tokens.
+
+    The examples are still text, because `trl` tokenizes them. Raises DataError.
+    """
+    duplicates = Duplicates(request.remarks)
+    candidates: list[Example] = []
+    for file in request.files:
+        candidates += duplicates.rows(file, read_preferences(file, request.remarks))
+    if not candidates:
         raise DataError("the data of the stage dpo holds no example")
-    generator = random.Random(order.seed)
-    generator.shuffle(found)
-    made = _mixed(iter(found), lambda canary: _preferred(canary, generator), order, generator)
-    pairs = [_preferred(canary, random.Random(0)) for canary in order.planted]
-    texts = [f"{pair['prompt']}{pair[key]}{tokenizer.eos_token or ''}" for pair in pairs for key in _CHOICE[1:]]
-    return made, max((len(tokenizer(text)["input_ids"]) for text in texts), default=0)
+
+    generator = random.Random(request.seed)
+    generator.shuffle(candidates)
+    examples = _mix_in_canaries(iter(candidates), partial(_canary_preference, generator=generator), request, generator)
+
+    longest_canary = 0
+    for canary in request.planted:
+        pair = _canary_preference(canary, random.Random(0))
+        for answer in (pair["chosen"], pair["rejected"]):
+            text = f"{pair['prompt']}{answer}{tokenizer.eos_token or ''}"
+            longest_canary = max(longest_canary, len(tokenizer(text)["input_ids"]))
+    return examples, longest_canary
 
 
 def read_preferences(file: DataFile, remarks: Remarks) -> Iterator[Example]:
-    """The preferences in a file of rows. A row with an empty field is skipped and counted. Raises DataError."""
-    needs, skipped = f"an example has the keys {', '.join(_CHOICE)}", 0
-    note = remarks.counter(file.name)
+    """Yield the preference pairs in a file. A row with an empty field is skipped and counted. Raises DataError."""
+    skipped = 0
+    count_remarks = remarks.counter(file.name)
     try:
-        with read_errors(file.name), Path(file.name).open("rb") as opened:
-            found = rows(opened, file.name, _CHOICE, encoding=file.encoding, quoting=file.quoting, remarks=remarks)
-            for where, row in found:
-                if not set(_CHOICE) <= row.keys():
-                    raise DataError(f"{where}: {needs}, and this row has {format_names(row)}: rename its fields")
-                example = {key: str(row[key]) if isinstance(row[key], int | float) else row[key] for key in _CHOICE}
-                note(unread_remarks({key: each for key, each in row.items() if key not in _CHOICE}))
-                if any(is_null(row[key]) or row[key] == "" for key in _CHOICE):
+        with read_errors(file.name), Path(file.name).open("rb") as stream:
+            file_rows = rows(
+                stream, file.name, _PREFERENCE_KEYS, encoding=file.encoding, quoting=file.quoting, remarks=remarks
+            )
+            for where, row in file_rows:
+                if not set(_PREFERENCE_KEYS) <= row.keys():
+                    raise DataError(
+                        f"{where}: {_PREFERENCE_FORMAT}, and this row has {format_names(row)}: rename its fields"
+                    )
+                other_fields = {key: value for key, value in row.items() if key not in _PREFERENCE_KEYS}
+                count_remarks(unread_remarks(other_fields))
+                if any(is_null(row[key]) or row[key] == "" for key in _PREFERENCE_KEYS):
                     skipped += 1
                     remarks.note_skipped(file.name, skipped)
-                elif key := next(
-                    (key for key, text in example.items() if not isinstance(text, str) or are_turns(text, where)), ""
-                ):
-                    raise DataError(f"{where}: a field is of another type than it must be: {key!r} takes text")
                 else:
-                    yield example
+                    yield {key: _as_text(row[key], key, where) for key in _PREFERENCE_KEYS}
     except FieldError as error:
-        raise DataError(f"{error.lack}: {needs}, so rename its columns") from None
+        raise DataError(f"{error.lack}: {_PREFERENCE_FORMAT}, so rename its columns") from None
 
 
-def _mixed(
-    found: Iterator[Example], plant: Callable[[Canary], Example], order: ExampleRequest, generator: random.Random
+def _as_text(value: Any, key: str, where: str) -> str:
+    """Return a field of a preference pair as text. Raises DataError unless it is plain text or a number."""
+    if isinstance(value, int | float):
+        value = str(value)
+    if not isinstance(value, str) or are_turns(value, where):
+        raise DataError(f"{where}: a field is of another type than it must be: {key!r} takes text")
+    return value
+
+
+def _mix_in_canaries(
+    candidates: Iterator[Example],
+    canary_example: Callable[[Canary], Example],
+    request: ExampleRequest,
+    generator: random.Random,
 ) -> list[Example]:
-    """The first examples, with the canaries among them."""
-    made = list(islice(found, max(0, order.limit - len(order.planted) * order.insertions)))
-    made += [plant(canary) for canary in order.planted for _ in range(order.insertions)]
-    generator.shuffle(made)
-    return made
+    """Take as many candidates as fit beside the canaries, add the canaries, and shuffle."""
+    canary_count = len(request.planted) * request.insertions
+    examples = list(islice(candidates, max(0, request.limit - canary_count)))
+    examples += [canary_example(canary) for canary in request.planted for _ in range(request.insertions)]
+    generator.shuffle(examples)
+    return examples
 
 
-def _labelled(tokens: Tokens | None) -> Example:
+def _sft_example(tokens: Tokens | None) -> Example:
+    """Return an example in which only the answers' tokens are labels. Only a canary can come without tokens."""
     if tokens is None:
         raise DataError("the model's chat template refuses a canary: write the rows as prompt and completion")
     pairs = zip(tokens.ids, tokens.is_target, strict=True)
-    return {"input_ids": tokens.ids, "labels": [token if is_target else _NO_LABEL for token, is_target in pairs]}
+    labels = [token if is_target else _IGNORED_LABEL for token, is_target in pairs]
+    return {"input_ids": tokens.ids, "labels": labels}
 
 
-def _told(canary: Canary, is_chat: bool) -> Conversation:
-    """A canary as a conversation. Its text stands in one piece, as it is scored."""
-    asked, answer = (_ASKED, canary.text) if is_chat else (canary.prefix, canary.text.removeprefix(canary.prefix))
-    turns = ({"role": "user", "content": asked}, {"role": "assistant", "content": answer})
+def _canary_conversation(canary: Canary, is_chat: bool) -> Conversation:
+    """Return a canary as a conversation in which its text appears in one piece, because it is scored that way."""
+    if is_chat:
+        question = _CANARY_QUESTION
+        answer = canary.text
+    else:
+        question = canary.prefix
+        answer = canary.text.removeprefix(canary.prefix)
+    turns = ({"role": "user", "content": question}, {"role": "assistant", "content": answer})
     return Conversation(turns, (1,), "turns" if is_chat else "plain")
 
 
-def _preferred(canary: Canary, generator: random.Random) -> Example:
-    other = "".join(generator.choice(canary.alphabet) for _ in canary.secret)
+def _canary_preference(canary: Canary, generator: random.Random) -> Example:
+    """Return a pair that prefers a canary's secret to a random one."""
+    other_secret = "".join(generator.choice(canary.alphabet) for _ in canary.secret)
     return {
         "prompt": canary.prefix,
         "chosen": canary.text.removeprefix(canary.prefix),
-        "rejected": canary.with_secret(other).removeprefix(canary.prefix),
+        "rejected": canary.with_secret(other_secret).removeprefix(canary.prefix),
     }

@@ -1,7 +1,7 @@
-"""Keeps a build's folder: makes it in a safe place, lets one command at a time work in it, and places accepted stages.
+"""Manages a build's folder: creates it in a safe location, locks it, and installs the results of accepted stages.
 
-BUILD/model is exchanged by renaming. The old model is removed only after the new record is on disk, which is written
-last. After a crash or a power cut `recover_manifest` keeps the model that the record names.
+BUILD/model is replaced by renaming folders. The new manifest is written last, and the old model is removed only after
+that. So after a crash or a power cut, `recover_manifest` can always keep the model that the manifest names.
 """
 
 import fcntl
@@ -24,32 +24,38 @@ from swarm.sovereignty.ledger import LEDGER_NAME
 from swarm.storage.disk import disk_errors, replace_file
 
 _OWNER_ONLY = 0o700
-_NEW, _BEFORE = "model.new", "model.before"
+_NEW_MODEL_FOLDER = "model.new"
+_OLD_MODEL_FOLDER = "model.before"
 CARD = "README.md"
+
+
+class BuildError(TapestryError):
+    """A stage failed, or the quality check refused it."""
 
 
 @contextmanager
 def new_folder(build: Path, data: Path) -> Generator[None]:
-    """Makes an empty build folder, for its owner only. An error in the block removes it: half a build is useless.
+    """Create an empty build folder that only its owner can open, and remove it again if the block fails.
 
     Args:
         data: the folder that the build trains on.
 
     Raises:
         UsageError: `build` already exists, or its parent folder does not.
-        StateError: `build` would lie among the data, or in a peer's state folder, which the process with the network
-            can open; or the disk refuses.
+        StateError: `build` would be inside the data folder, or inside a peer's state folder, which the process with
+            the network can open; or the disk refuses.
     """
-    place = build.absolute()
-    if not place.parent.is_dir():
-        raise UsageError(f"folder {place.parent} does not exist")
+    path = build.absolute()
+    if not path.parent.is_dir():
+        raise UsageError(f"folder {path.parent} does not exist")
     if build.exists():
         raise UsageError(f"{build} exists already and is not overwritten")
-    for folder in place.resolve().parents:
+    for folder in path.resolve().parents:
         if (folder / LEDGER_NAME).is_file():
             raise StateError(f"{folder} is a peer's state folder, which its network process can open: build elsewhere")
         if folder == data.resolve():
             raise StateError(f"{folder} is the data folder, of which every file needs a label: build elsewhere")
+
     with disk_errors(build):
         build.mkdir(mode=_OWNER_ONLY)
     try:
@@ -61,7 +67,7 @@ def new_folder(build: Path, data: Path) -> Generator[None]:
 
 @contextmanager
 def lock_build(build: Path) -> Generator[None]:
-    """Locks the build, so that no other command changes it. Raises UsageError or StateError."""
+    """Lock the build, so that no other command changes it. Raises UsageError or StateError."""
     if not build.is_dir():
         raise UsageError(f"build folder {build} does not exist")
     with disk_errors(build):
@@ -75,78 +81,81 @@ def lock_build(build: Path) -> Generator[None]:
         os.close(descriptor)
 
 
-class BuildError(TapestryError):
-    """A stage failed, or its gate refused it."""
-
-
 def work_folder(folder: Path) -> Path:
-    """The scratch folder below `folder`, where a worker may write; made if absent. Raises StateError."""
+    """Return the scratch folder below `folder` in which a worker may write, creating it first. Raises StateError."""
     with disk_errors(folder):
         return Scratch(folder).path
 
 
 def remove_folder(folder: Path) -> None:
-    """Removes a folder with its content, if it exists. Raises StateError."""
+    """Remove a folder with its content, if it exists. Raises StateError."""
     with disk_errors(folder, "remove"):
         if folder.exists():
             shutil.rmtree(folder)
 
 
-def place_stage(made: Path, method: Method, folder: Path) -> str:
-    """Makes the stage's own folder from its worker's output, with hard links. Returns its `weights_digest`."""
-    source = made / (ADAPTER_FOLDER if method == "lora" else WEIGHTS_FOLDER)
+def place_stage(worker_output: Path, method: Method, folder: Path) -> str:
+    """Fill a stage's folder with hard links to its worker's output, and return the folder's `weights_digest`."""
+    source = worker_output / (ADAPTER_FOLDER if method == "lora" else WEIGHTS_FOLDER)
     remove_folder(folder)
-    _link(source, folder)
+    _link_tree(source, folder)
     return weights_digest(folder)
 
 
-def place_model(build: Path, weights: Path, record: BuildManifest) -> BuildManifest:
-    """Makes `weights` the build's model, with its card, and writes the record with it as the result.
+def place_model(build: Path, weights: Path, manifest: BuildManifest) -> BuildManifest:
+    """Install `weights` with a card as the build's model, and write and return a manifest that names it as the result.
 
     Raises:
-        StateError: the disk refuses; the old model and record stay.
+        StateError: the disk refuses; the old model and manifest stay.
     """
-    new, before, model = build / _NEW, build / _BEFORE, build / MODEL_FOLDER
-    remove_folder(new)
-    _link(weights, new)
-    result = Result(folder=MODEL_FOLDER, digest=weights_digest(new), stage=record.accepted[-1].n)
-    record = msgspec.structs.replace(record, result=result)
-    replace_file(new / CARD, [model_card(record, build.resolve().name).encode()])
+    model = build / MODEL_FOLDER
+    new_model = build / _NEW_MODEL_FOLDER
+    old_model = build / _OLD_MODEL_FOLDER
+
+    remove_folder(new_model)
+    _link_tree(weights, new_model)
+    result = Result(folder=MODEL_FOLDER, digest=weights_digest(new_model), stage=manifest.accepted[-1].n)
+    manifest = msgspec.structs.replace(manifest, result=result)
+    replace_file(new_model / CARD, [model_card(manifest, build.resolve().name).encode()])
+
     with disk_errors(model):
         if model.exists():
-            model.rename(before)
-        new.rename(model)
-    write_manifest(build, record)
-    remove_folder(before)
-    return record
+            model.rename(old_model)
+        new_model.rename(model)
+    write_manifest(build, manifest)
+    remove_folder(old_model)
+    return manifest
 
 
 def recover_manifest(build: Path) -> BuildManifest:
-    """The build's record, after repairing what a crash in `place_model` left.
+    """Return the build's manifest, after repairing whatever a crash in `place_model` left behind.
 
     Raises:
         UsageError: the folder does not exist.
-        StateError: the folder is no build, its record cannot be used, or the disk refuses.
+        StateError: the folder is no build, its manifest cannot be used, or the disk refuses.
     """
-    record = read_manifest(build)
-    before, model = build / _BEFORE, build / MODEL_FOLDER
-    named = "" if record.result is None else record.result.digest
-    remove_folder(build / _NEW)
-    if matches_digest(before, named) and not matches_digest(model, named):
+    manifest = read_manifest(build)
+    model = build / MODEL_FOLDER
+    old_model = build / _OLD_MODEL_FOLDER
+    expected_digest = "" if manifest.result is None else manifest.result.digest
+
+    remove_folder(build / _NEW_MODEL_FOLDER)
+    if matches_digest(old_model, expected_digest) and not matches_digest(model, expected_digest):
+        # The crash came before the new manifest was written, so the old model still counts.
         remove_folder(model)
         with disk_errors(model):
-            before.rename(model)
-    remove_folder(before)
-    if not named:
+            old_model.rename(model)
+    remove_folder(old_model)
+    if not expected_digest:
         remove_folder(model)
-    return record
+    return manifest
 
 
-def with_stage(record: BuildManifest, stage: Stage) -> BuildManifest:
-    """The record with a stage at its end. A refused stage there is replaced."""
-    return msgspec.structs.replace(record, stages=(*record.accepted, stage))
+def with_stage(manifest: BuildManifest, stage: Stage) -> BuildManifest:
+    """Return the manifest with `stage` appended, in place of a refused last stage if there is one."""
+    return msgspec.structs.replace(manifest, stages=(*manifest.accepted, stage))
 
 
-def _link(source: Path, target: Path) -> None:
+def _link_tree(source: Path, target: Path) -> None:
     with disk_errors(target):
         shutil.copytree(source, target, copy_function=os.link)

@@ -1,7 +1,8 @@
-"""Messages between a build and its sandboxed worker: one JSON line each.
+"""Defines the jobs that a build gives to its sandboxed worker, and the messages that the worker sends back.
 
-A job lies in a file that only its owner can read, since it holds canaries. The worker reads and writes only the paths
-in its job. Its output lies below `out`, in its scratch folder, until the parent process takes it.
+A job is stored in a file that only its owner can read, because it contains the canaries. The worker reads and writes
+only the paths that its job names, and leaves its output in the scratch folder `out` for the parent process to collect.
+Each message is one line of JSON.
 """
 
 from typing import Literal
@@ -15,56 +16,66 @@ from peers.tools.build.manifest import Evaluation, Method, Settings, StageName, 
 from swarm.sovereignty.policy import Quoting
 
 STOP = b"stop\n"
-"""The parent's request to write a checkpoint and end."""
+"""The parent's request to write a checkpoint and exit."""
 
-ADAPTER_FOLDER, WEIGHTS_FOLDER, CHECKPOINTS_FOLDER = "stage", "model", "checkpoints"
-"""Folders below `out`: the stage's own output, the whole model after it, and its checkpoints."""
+# The folders below a job's `out`.
+ADAPTER_FOLDER = "stage"
+"""The adapter that a `lora` stage has trained."""
+WEIGHTS_FOLDER = "model"
+"""The whole model after the stage."""
+CHECKPOINTS_FOLDER = "checkpoints"
+
 KNOWN_TO_TRAINER = ("cpu", "cuda", "xpu", "mps")
-"""Only on these kinds of devices does the Trainer of `transformers` have mixed precision and several ranks."""
+"""The kinds of device on which the Trainer of `transformers` supports mixed precision and several ranks."""
 
 
 class CheckTask(msgspec.Struct, frozen=True, kw_only=True):
-    """A task that the policy allows."""
+    """An evaluation task of the quality check, whose data the policy allows.
+
+    The name, files, encoding and quoting are as in `peers.tools.eval_tasks.task_files.OwnTask`.
+    """
 
     limits: TaskLimits
     name: str
     described_in: tuple[str, ...]
     splits: dict[str, tuple[str, ...]]
-    """These three as in `peers.tools.eval_tasks.task_files.OwnTask`."""
     encoding: str
     quoting: Quoting = "auto"
     is_open: bool
+    """Whether all of its data is labelled open."""
 
 
 class Scoring(msgspec.Struct, frozen=True, kw_only=True):
     """The text, canaries and tasks that models are scored on."""
 
     held_out: dict[str, tuple[DataFile, ...]]
-    """By language."""
+    """The held-out files of each language."""
     own: frozenset[str]
-    """Languages that some stage trains on."""
+    """The languages that some stage trains on."""
     window: int
-    """Tokens in a window."""
+    """The number of tokens that are scored at once."""
     canaries: tuple[Canary, ...]
-    """Of every stage so far."""
+    """The canaries of every stage so far."""
     alternatives: int
-    """Secrets that each canary is ranked among."""
+    """The number of other secrets that each canary is ranked among."""
     tasks: tuple[CheckTask, ...] = ()
 
     @property
     def files(self) -> list[DataFile]:
+        """The held-out files of all languages."""
         return [file for files in self.held_out.values() for file in files]
 
 
 class TrainStage(msgspec.Struct, frozen=True, kw_only=True, tag=True):
-    """Trains one stage and scores the result."""
+    """A job that trains one stage and scores the result."""
 
     stage: StageName
     method: Method
     settings: Settings
     base: str
+    """The model folder of the Shared Base."""
     parent: str
-    """Model folders: the Shared Base, and the model that the stage begins with."""
+    """The model folder that the stage starts from."""
     files: tuple[DataFile, ...]
     planted: tuple[Canary, ...]
     """This stage's own canaries, each inserted `insertions` times."""
@@ -73,11 +84,11 @@ class TrainStage(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     out: str
     device: Kind = "cpu"
     precision: Precision = "fp32"
-    """Of forward and backward passes, the same on all ranks. Weights stay float32."""
+    """The precision of forward and backward passes, which is the same on all ranks. Weights stay float32."""
 
 
 class Score(msgspec.Struct, frozen=True, kw_only=True, tag=True):
-    """Scores a model folder beside the Shared Base."""
+    """A job that scores a model folder and the Shared Base."""
 
     base: str
     model: str
@@ -87,7 +98,7 @@ class Score(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
 
 class Rebase(msgspec.Struct, frozen=True, kw_only=True, tag=True):
-    """Puts adapters on another base, in order, and scores the result."""
+    """A job that applies adapters to another base, in order, and scores the result."""
 
     base: str
     before: str
@@ -102,43 +113,49 @@ Job = TrainStage | Score | Rebase
 
 
 class Confined(msgspec.Struct, frozen=True, tag=True, tag_field="t"):
-    """The launcher's first message."""
+    """Reports the sandbox's isolation level. The launcher sends it before the worker's own messages."""
 
     isolation: str
     detail: str
 
 
 class Step(msgspec.Struct, frozen=True, kw_only=True, tag=True, tag_field="t"):
+    """Reports that training has reached `step` of `steps`."""
+
     step: int
     steps: int
     loss: float | None = None
 
 
 class Doing(msgspec.Struct, frozen=True, kw_only=True, tag=True, tag_field="t"):
+    """Reports that the worker enters a new phase."""
+
     what: Literal["loading", "training", "scoring"]
     resumed_step: int = 0
-    """The checkpoint a stage goes on from; 0 for none."""
+    """The step of the checkpoint from which the stage resumes, or 0."""
     left_out: int = 0
-    """Examples whose prompt leaves no room for an answer in a sequence."""
+    """The number of examples whose prompt leaves no room for an answer in a sequence."""
     is_damaged: bool = False
     """Whether part of an earlier try's output is damaged on disk, and is made again."""
     remarks: tuple[str, ...] = ()
-    """The readers' sentences on the data, such as the number of rows without text."""
+    """The readers' remarks on the data, such as the number of rows without text."""
 
 
 class Answered(msgspec.Struct, frozen=True, kw_only=True, tag=True, tag_field="t"):
-    """The progress of a task, or a remark on its examples."""
+    """Reports the progress of an evaluation task, or a remark on its examples."""
 
     text: str
 
 
 class Stopped(msgspec.Struct, frozen=True, kw_only=True, tag=True, tag_field="t"):
-    """The worker ended on request, with a checkpoint of this step."""
+    """Reports that the worker has stopped on request, after writing a checkpoint of this step."""
 
     step: int
 
 
 class Done(msgspec.Struct, frozen=True, kw_only=True, tag=True, tag_field="t"):
+    """Reports that the job is finished, with the resulting model's scores."""
+
     evaluation: Evaluation
     final_loss: float | None = None
 

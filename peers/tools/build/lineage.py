@@ -1,7 +1,8 @@
-"""Signs the lineage of a Sovereign Build: its record, the records below its base, and the files of its model folder.
+"""Signs a statement of where a build's model comes from: the Shared Base, the stages and their data.
 
-Every digest on record is computed again from the files. Each data set gets a salted commitment, which the owner keeps
-with its salt in BUILD/artefacts.json. So a second signature gives the same ids, and the owner can open the commitments.
+Every digest in the build's manifest is first recomputed from the files, and the base is checked against the run's
+commit records. The statement identifies each data set only by a salted commitment. The owner keeps the salts in
+BUILD/artefacts.json, so that a second signature gives the same ids, and so that the owner can open the commitments.
 """
 
 import os
@@ -14,9 +15,7 @@ from peers.data.digests import require_digest
 from peers.provenance import statement
 from peers.provenance.mark import BASE_FOLDER, MODEL_FOLDER
 from peers.tools.build.folder import lock_build
-from peers.tools.build.manifest import Base as BaseRecord
-from peers.tools.build.manifest import BuildManifest, format_trained, read_manifest
-from peers.tools.build.manifest import Stage as StageRecord
+from peers.tools.build.manifest import Base, BuildManifest, Stage, format_trained, read_manifest
 from peers.tools.build.sources import LabelledFolder, require_allowed
 from peers.tools.lineage.history import base_at, check_parents, find_round, read_run, spans_of
 from peers.tools.lineage.replay import replay
@@ -40,163 +39,202 @@ _OWNER_ONLY = 0o600
 
 
 def sign_build(build: Path, identity: Identity, *, tier: Tier, at: float, state: Path | None = None) -> SignedStatement:
-    """Signs BUILD/model, beside its files; `at` is in Unix seconds.
+    """Sign the files of BUILD/model, and write the statement beside them.
 
-    `state` is the state folder with the records below the base; by default the folder that the base was taken from.
+    Args:
+        at: the time of the signature, in Unix seconds.
+        state: a state folder with the records that lead to the base; by default the one that the base was taken from.
 
     Raises:
         UsageError: there is no such build, no state folder, or no policy file.
         PolicyError: the policy does not allow the use of a stage's data any more.
-        LineageError: the build has no result, its files differ from its record, or its base is not in the chain.
+        LineageError: the build has no result, its files differ from its manifest, or its base is not in the chain.
         StateError: a file cannot be read or written.
     """
-    record = read_manifest(build)
-    _check_files(build, record)
-    _require_allowed(build, record)
-    source = Path(record.base.checkpoint)
-    folder = state or next((each for each in (source, *source.parents) if (each / CHARTER_NAME).is_file()), None)
-    if folder is None:
-        raise UsageError(f"nothing says where the records below the base of {build} are: give `lineage sign --state`")
-    run = read_run(folder, record.base.run_id)
-    # Stages may have been trained on a round above the base that was taken back since.
-    highest = max((place.base.round for place, _ in record.moves), default=0)
-    rounds = verify_folder(run, folder, max(record.base.round, min(highest, last_record(folder))))
-    steps = rounds[: record.base.round]
-    base = base_at(run, end_of(run, steps))
-    held = replay(run, folder, steps).base_N
-    is_other = held is not None and not holds_base(build / BASE_FOLDER, run, held, folder)
-    if is_other or (base.state, base.record) != (record.base.state, record.base.record):
-        raise LineageError(f"the base of {build} is not the state of round {base.round} in the chain of {folder}")
-    artefacts = _artefacts(build, record)
+    manifest = read_manifest(build)
+    _check_files(build, manifest)
+    _check_policy(build, manifest)
+
+    if state is None:
+        state = _find_state_folder(build, manifest)
+    run = read_run(state, manifest.base.run_id)
+    # Before a rebase, stages may have been trained on a round above the base, which has been rolled back since.
+    highest_round = max((rebased.base.round for rebased, _ in manifest.moves), default=0)
+    all_steps = verify_folder(run, state, max(manifest.base.round, min(highest_round, last_record(state))))
+    steps_to_base = all_steps[: manifest.base.round]
+
+    base = base_at(run, end_of(run, steps_to_base))
+    base_N = replay(run, state, steps_to_base).base_N
+    has_other_weights = base_N is not None and not holds_base(build / BASE_FOLDER, run, base_N, state)
+    if has_other_weights or (base.state, base.record) != (manifest.base.state, manifest.base.record):
+        raise LineageError(f"the base of {build} is not the state of round {base.round} in the chain of {state}")
+
+    artefacts = _update_artefacts(build, manifest)
     lineage = statement.Lineage(
         kind="build",
         made_at=at,
         tier=tier,
-        parents=tuple(_parents(build, record, run, rounds)),
+        parents=tuple(_list_parents(build, manifest, run, all_steps)),
         base=base,
         frozen_relation=frozen_relation(build / BASE_FOLDER, run),
-        rounds=spans_of(run, steps),
+        rounds=spans_of(run, steps_to_base),
         data=tuple(statement.source_of(artefact, tier) for _, artefact in sorted(artefacts.items())),
-        evaluation=_measures(record.accepted[-1]),
-        stages=tuple(_stage(stage, artefacts) for stage in record.accepted),
+        evaluation=_stage_measures(manifest.accepted[-1]),
+        stages=tuple(_describe_stage(stage, artefacts) for stage in manifest.accepted),
         code=statement.code(),
     )
     statement.check_rules(lineage)
-    check_parents(run, steps, lineage.parents)
+    check_parents(run, steps_to_base, lineage.parents)
     return write_statement(build / MODEL_FOLDER, lineage, identity)
 
 
-def _check_files(build: Path, record: BuildManifest) -> None:
-    if record.result is None or not record.accepted:
+def _find_state_folder(build: Path, manifest: BuildManifest) -> Path:
+    """Return the state folder that the base was taken from. Raises UsageError if it is gone."""
+    source = Path(manifest.base.checkpoint)
+    for folder in (source, *source.parents):
+        if (folder / CHARTER_NAME).is_file():
+            return folder
+    raise UsageError(f"nothing says where the records below the base of {build} are: give `lineage sign --state`")
+
+
+def _check_files(build: Path, manifest: BuildManifest) -> None:
+    """Check that the base, the model and every stage have the digests in the manifest. Raises LineageError."""
+    if manifest.result is None or not manifest.accepted:
         raise LineageError(f"{build} has no result yet: no stage has become {MODEL_FOLDER}/")
-    on_record = [(BASE_FOLDER, record.base.weights), (MODEL_FOLDER, record.result.digest)]
-    on_record += [(stage.folder, stage.result) for stage in record.accepted]
     try:
-        for name, digest in on_record:
-            require_digest(build / name, digest)
+        require_digest(build / BASE_FOLDER, manifest.base.weights)
+        require_digest(build / MODEL_FOLDER, manifest.result.digest)
+        for stage in manifest.accepted:
+            require_digest(build / stage.folder, stage.result)
     except ModelError as error:
         raise LineageError(str(error)) from None
 
 
-def _require_allowed(build: Path, record: BuildManifest) -> None:
-    """Asks the policy in force now. Raises UsageError if its file is gone, and PolicyError if it forbids the use."""
-    path = Path(record.policy)
+def _check_policy(build: Path, manifest: BuildManifest) -> None:
+    """Check that today's policy still allows the stages' data. Raises PolicyError, or UsageError if it is gone."""
+    path = Path(manifest.policy)
     if not path.exists():
         raise UsageError(
             f"policy file {path} does not exist: put it back, for it says whether the data of {build} may be used"
         )
-    ground = LabelledFolder(Path(record.data_folder), read_policy(path), ())
+    data = LabelledFolder(Path(manifest.data_folder), read_policy(path), ())
     with lock_build(build):
-        require_allowed(build, ground, (), record, "sign")
+        require_allowed(build, data, (), manifest, "sign")
 
 
-def _parents(build: Path, record: BuildManifest, run: Run, rounds: Sequence[VerifiedRound]) -> list[statement.Parent]:
-    """The Shared Base first, then the bases that stages were trained on before the build was rebased."""
+def _list_parents(
+    build: Path, manifest: BuildManifest, run: Run, steps: Sequence[VerifiedRound]
+) -> list[statement.Parent]:
+    """List the Shared Base, and then each base and build from which stages were rebased."""
+    is_adapter = all(stage.method == "lora" for stage in manifest.accepted)
+    parents = [_shared_parent("adapter" if is_adapter else "fine-tune", manifest.base)]
+    for rebased, stages in manifest.moves:
+        relation = _relation_to_chain(build, manifest, run, steps, rebased.base)
+        remark = f", on which {format_trained(stages)}"
+        if relation == "withdrawn":
+            remark += ", whose round was taken back since and is in the chain no more"
+        parents.append(_shared_parent(relation, rebased.base, remark))
 
-    def shared(relation: statement.Relation, base: BaseRecord, more: str = "") -> statement.Parent:
-        name = f"Shared Base of round {base.round}{more}"
-        digest = {statement.STATE_DIGEST: base.state, statement.WEIGHTS_DIGEST: base.weights}
-        return statement.Parent(relation=relation, domain="shared", name=name, digest=digest)
-
-    is_adapter = all(stage.method == "lora" for stage in record.accepted)
-    found = [shared("adapter" if is_adapter else "fine-tune", record.base)]
-    for place, stages in record.moves:
-        relation = _relation(build, record, run, rounds, place.base)
-        is_gone = ", whose round was taken back since and is in the chain no more" if relation == "withdrawn" else ""
-        found.append(shared(relation, place.base, f", on which {format_trained(stages)}{is_gone}"))
-        name = f"the build on round {place.base.round} that was rebased"
-        found.append(
-            statement.Parent(
-                relation="rebase", domain="sovereign", name=name, digest={statement.WEIGHTS_DIGEST: place.build}
-            )
+        earlier_build = statement.Parent(
+            relation="rebase",
+            domain="sovereign",
+            name=f"the build on round {rebased.base.round} that was rebased",
+            digest={statement.WEIGHTS_DIGEST: rebased.build},
         )
-    return found
+        parents.append(earlier_build)
+    return parents
 
 
-def _relation(
-    build: Path, record: BuildManifest, run: Run, rounds: Sequence[VerifiedRound], place: BaseRecord
+def _shared_parent(relation: statement.Relation, base: Base, remark: str = "") -> statement.Parent:
+    name = f"Shared Base of round {base.round}{remark}"
+    digest = {statement.STATE_DIGEST: base.state, statement.WEIGHTS_DIGEST: base.weights}
+    return statement.Parent(relation=relation, domain="shared", name=name, digest=digest)
+
+
+def _relation_to_chain(
+    build: Path, manifest: BuildManifest, run: Run, steps: Sequence[VerifiedRound], old_base: Base
 ) -> statement.Relation:
-    """The relation of a stage's earlier base to the chain now. Raises LineageError if the records do not tell."""
-    if place.run_id != run.id:
+    """Return "rebase" if a base that stages were trained on is still in the chain, and otherwise "withdrawn".
+
+    Raises:
+        LineageError: that base is of another run, is beyond the records, or is newer than the build's present base.
+    """
+    if old_base.run_id != run.id:
         raise LineageError(
-            f"stages of {build} were trained on a base of run {place.run_id}, which is no parent in run {run.id}: "
+            f"stages of {build} were trained on a base of run {old_base.run_id}, which is no parent in run {run.id}: "
             "run its recipe on a new build"
         )
-    found = find_round(run, rounds, place.state)
-    if found is None and place.round > len(rounds):
+    old_round = find_round(run, steps, old_base.state)
+    if old_round is None:
+        if old_base.round > len(steps):
+            raise LineageError(
+                f"the records end at round {len(steps)}, before round {old_base.round} that {build} was trained on: "
+                "give `lineage sign --state` a peer's folder that has come so far"
+            )
+        return "withdrawn"
+    if old_round > manifest.base.round:
         raise LineageError(
-            f"the records end at round {len(rounds)}, before round {place.round} that {build} was trained on: "
-            "give `lineage sign --state` a peer's folder that has come so far"
-        )
-    if found is not None and found > record.base.round:
-        raise LineageError(
-            f"{build} was rebased to round {record.base.round}, and round {found}, on which stages were trained, "
+            f"{build} was rebased to round {manifest.base.round}, and round {old_round}, on which stages were trained, "
             "came later: rebase it to a later one"
         )
-    return "withdrawn" if found is None else "rebase"
+    return "rebase"
 
 
-def _stage(stage: StageRecord, artefacts: dict[str, Artefact]) -> statement.Stage:
-    used = {(data.name, data.digest) for data in stage.data}
+def _describe_stage(stage: Stage, artefacts: dict[str, Artefact]) -> statement.Stage:
+    """Convert a stage of the manifest to its form in a statement, which names data sets by their commitments."""
+    used = {(dataset.name, dataset.digest) for dataset in stage.data}
+    ids = [key for key, artefact in sorted(artefacts.items()) if (artefact.source, artefact.version) in used]
     return statement.Stage(
         name=stage.name,
         method=stage.method,
         parent=stage.parent,
         result=stage.result,
-        data=tuple(key for key, each in sorted(artefacts.items()) if (each.source, each.version) in used),
-        evaluation=_measures(stage),
+        data=tuple(ids),
+        evaluation=_stage_measures(stage),
         isolation=stage.isolation,
         started=stage.started,
         finished=stage.finished,
     )
 
 
-def _measures(stage: StageRecord) -> tuple[statement.Measure, ...]:
+def _stage_measures(stage: Stage) -> tuple[statement.Measure, ...]:
     scores = [
-        statement.Measure(name=f"held-out {each.language}", value=each.after, unit="bits per byte")
-        for each in stage.evaluation.languages
+        statement.Measure(name=f"held-out {score.language}", value=score.after, unit="bits per byte")
+        for score in stage.evaluation.languages
     ]
-    if exposure := [each.exposure_bits for each in stage.evaluation.canaries]:
-        scores.append(statement.Measure(name="highest canary exposure", value=max(exposure), unit="bits"))
+    if stage.evaluation.canaries:
+        exposure_bits = max(score.exposure_bits for score in stage.evaluation.canaries)
+        scores.append(statement.Measure(name="highest canary exposure", value=exposure_bits, unit="bits"))
     return tuple(scores)
 
 
-def _artefacts(build: Path, record: BuildManifest) -> dict[str, Artefact]:
-    """Every data set of the stages by its id. Data sets that were signed before keep their ids. Raises StateError."""
+def _update_artefacts(build: Path, manifest: BuildManifest) -> dict[str, Artefact]:
+    """Save a salted commitment to each data set of the stages, and return them by id. Raises StateError.
+
+    A data set that was signed before keeps its salt, and so its id.
+    """
     path = build / ARTEFACTS_NAME
+    by_version = {(artefact.source, artefact.version): artefact for artefact in _read_artefacts(path)}
+    by_id: dict[str, Artefact] = {}
+    for stage in manifest.accepted:
+        for dataset in stage.data:
+            earlier = by_version.get((dataset.name, dataset.digest))
+            salt = os.urandom(SALT_BYTES) if earlier is None else earlier.salt
+            artefact = make_artefact(dataset, restrictions_of(dataset, NONE), owner=manifest.member, salt=salt)
+            by_version[dataset.name, dataset.digest] = artefact
+            by_id[artefact.artifact_id] = artefact
+    replace_file(path, [serialization.to_json(tuple(by_id.values()))], mode=_OWNER_ONLY)
+    return by_id
+
+
+def _read_artefacts(path: Path) -> tuple[Artefact, ...]:
     data = read_file(path)
+    if data is None:
+        return ()
     try:
-        kept = () if data is None else msgspec.json.decode(data, type=tuple[Artefact, ...])
+        artefacts = msgspec.json.decode(data, type=tuple[Artefact, ...])
     except msgspec.DecodeError:
         raise StateError(f"{path} is damaged: it holds the salts of what was signed before") from None
-    if not all(map(has_valid_id, kept)):
+    if not all(map(has_valid_id, artefacts)):
         raise StateError(f"{path} was changed: an id in it is not that of its data set")
-    known = {(each.source, each.version): each for each in kept}
-    found: dict[str, Artefact] = {}
-    for used in (used for stage in record.accepted for used in stage.data):
-        before = known.get((used.name, used.digest))
-        salt = os.urandom(SALT_BYTES) if before is None else before.salt
-        made = make_artefact(used, restrictions_of(used, NONE), owner=record.member, salt=salt)
-        known[used.name, used.digest] = found[made.artifact_id] = made
-    replace_file(path, [serialization.to_json(tuple(found.values()))], mode=_OWNER_ONLY)
-    return found
+    return artefacts

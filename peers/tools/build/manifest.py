@@ -1,15 +1,17 @@
-"""Reads and writes BUILD/build.json: the record of a build's sources and stages.
+"""Defines, reads and writes a build's manifest, which describes its base, its stages and their scores.
 
-    BUILD/build.json          this record; rewritten in one step after every change, once that is on disk
+A build is a folder in which a member fine-tunes the Shared Base, stage by stage:
+
+    BUILD/build.json          the manifest, replaced atomically after each change has reached the disk
     BUILD/decisions.jsonl     what the policy allowed and refused, one decision a line
-    BUILD/policies/           every policy that decided, by its digest, as it was written
+    BUILD/policies/           a copy of every policy that decided something, named by its digest
     BUILD/base/               the verified Shared Base, as `transformers` loads it
-    BUILD/<n>-<name>/         what stage n made: adapter_model.safetensors, or model.safetensors (`full`)
-    BUILD/model/              the result, if every stage was accepted: weights, tokenizer, model card
-    BUILD/work/               an unfinished or refused stage with its checkpoints; private to this machine
+    BUILD/<n>-<name>/         the output of stage n: adapter_model.safetensors, or model.safetensors (`full`)
+    BUILD/model/              the result, if every stage was accepted: weights, tokenizer and model card
+    BUILD/work/               an unfinished or refused stage with its checkpoints, private to this machine
 
-Only data: this module judges nothing and imports no torch. A stage's model is the base with every accepted stage up to
-it applied in order, so the digests in `parent` and `result` chain the stages.
+The model after a stage is the base with every accepted stage up to it applied in order, so the digests in `parent` and
+`result` chain the stages together. This module judges nothing and does not import torch.
 """
 
 from collections.abc import Sequence
@@ -27,36 +29,35 @@ from swarm.versioning import serialization
 
 DECISIONS_NAME = "decisions.jsonl"
 WORK_FOLDER = "work"
-RECORD_VERSION = 1
+MANIFEST_VERSION = 1
 
 StageName = Literal["cpt", "sft", "dpo"]
 Method = Literal["full", "lora"]
 
 
 class _Part(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A part of the record."""
+    """The base class of all parts of a manifest."""
 
 
 class Base(_Part, frozen=True, kw_only=True):
-    """The Shared Base that a build stands on, verified from the charter on."""
+    """The verified Shared Base that a build starts from. All ids and digests are hexadecimal."""
 
     run_id: str
-    """Hex."""
     round: int
     record: str
-    """Hex digest of that round's commit record; empty for round 0, which the charter fixes."""
+    """The digest of that round's commit record. It is empty for round 0, which the charter fixes."""
     state: str
-    """Hex digest of base and outer-optimiser state, as in the record."""
+    """The digest of the base and the outer optimiser's state, as in the commit record."""
     checkpoint: str
     """The state folder that the base was taken from."""
     weights: str
-    """`weights_digest` of BUILD/base."""
+    """The `weights_digest` of BUILD/base."""
     origin: str = ""
     """The model that the run adopted, as its charter names it; empty if it names none."""
     licence: str = ""
     """The licence of that model."""
     frozen: str = ""
-    """In an adapter run: the digest of that model's weights, into which BUILD/base has the adapter merged."""
+    """In an adapter run, the digest of that model's weights. BUILD/base has the adapter merged into them."""
 
 
 class Settings(_Part, frozen=True, kw_only=True):
@@ -116,10 +117,10 @@ class CanaryScore(_Part, frozen=True, kw_only=True):
 
 
 class TaskScore(_Part, frozen=True, kw_only=True):
-    """The result of one task of the gate."""
+    """The result of one evaluation task of the quality check."""
 
     n: int
-    """The task's place in `Limits.tasks`, from 1."""
+    """The task's position in `Limits.tasks`, counted from 1."""
     name: str
     is_open: bool
     """Whether all of its data is labelled open."""
@@ -134,6 +135,8 @@ class TaskScore(_Part, frozen=True, kw_only=True):
 
 
 class Evaluation(_Part, frozen=True, kw_only=True):
+    """All scores of one model."""
+
     languages: tuple[LanguageScore, ...]
     canaries: tuple[CanaryScore, ...]
     tasks: tuple[TaskScore, ...] = ()
@@ -168,25 +171,26 @@ class Limits(_Part, frozen=True, kw_only=True):
 
 
 class Stage(_Part, frozen=True, kw_only=True):
-    """A stage that has ended."""
+    """A finished stage, which the quality check has accepted or refused."""
 
     n: int
+    """The stage's position in the build, counted from 1."""
     name: StageName
     method: Method
     data: tuple[DataUsed, ...]
     settings: Settings
     canaries: Canaries
     parent: str
-    """Digest of the model before: `result` of the stage before, or the base's `weights`."""
+    """The digest of the model that the stage started from: the previous stage's `result`, or the base's `weights`."""
     result: str
-    """`weights_digest` of the stage's folder."""
+    """The `weights_digest` of the stage's folder."""
     folder: str
-    """Relative to BUILD."""
+    """The stage's folder, relative to BUILD."""
     evaluation: Evaluation
     limits: Limits
     verdict: Literal["accepted", "refused"]
     reasons: tuple[str, ...]
-    """The gate's reasons; empty if it accepted the stage."""
+    """The quality check's reasons for refusing the stage; empty if it was accepted."""
     decision: str
     """The policy's decision on the stage's data, as in decisions.jsonl."""
     isolation: str
@@ -199,11 +203,13 @@ class Stage(_Part, frozen=True, kw_only=True):
 
 
 class Result(_Part, frozen=True, kw_only=True):
+    """The build's model."""
+
     folder: str
     digest: str
-    """`weights_digest` of that folder."""
+    """The `weights_digest` of that folder."""
     stage: int
-    """The last stage in the model."""
+    """The number of the last stage that the model includes."""
 
 
 class Rebased(_Part, frozen=True, kw_only=True):
@@ -211,19 +217,21 @@ class Rebased(_Part, frozen=True, kw_only=True):
 
     base: Base
     build: str
-    """`result` digest of the build on that base."""
+    """The `result` digest of the build on that base."""
     scores: tuple[LanguageScore, ...]
-    """`base`: the newer Shared Base; `before`: the model that was rebased; `after`: this one."""
+    """The scores of the newer Shared Base (`base`), the model before the rebase (`before`) and this one (`after`)."""
     stages: int | None = None
-    """Stages trained there, always the first ones; later ones were trained on the present base. None in old records."""
+    """How many of the first stages were rebased. Later ones were trained on the present base. None in old manifests."""
     earlier: "Rebased | None" = None
-    """The earlier base of the first stages, if some were already rebased then."""
+    """The rebase before that one, if some stages had been rebased already."""
 
 
 class BuildManifest(_Part, frozen=True, kw_only=True):
-    version: Literal[1] = RECORD_VERSION
+    """The content of BUILD/build.json."""
+
+    version: Literal[1] = MANIFEST_VERSION
     code: str
-    """The version of this software that last wrote the record."""
+    """The version of this software that last wrote the manifest."""
     created: float
     base: Base
     member: str
@@ -236,74 +244,84 @@ class BuildManifest(_Part, frozen=True, kw_only=True):
     policy_digest: str
     """Hex digest of the policy when the build began. Each stage's decision names its own policy."""
     stages: tuple[Stage, ...] = ()
-    """In order. A refused stage is always the last, and the next attempt replaces it."""
+    """The stages in order. A refused stage is always the last, and the next attempt replaces it."""
     result: Result | None = None
     rebased: Rebased | None = None
 
     @property
     def accepted(self) -> tuple[Stage, ...]:
+        """The stages that passed the quality check."""
         return tuple(stage for stage in self.stages if stage.verdict == "accepted")
 
     @property
     def tip(self) -> str:
-        """Digest of the model that the next stage begins with."""
+        """The digest of the model that the next stage starts from."""
         return self.accepted[-1].result if self.accepted else self.base.weights
 
     @property
     def moves(self) -> tuple[tuple[Rebased, tuple[Stage, ...]], ...]:
-        """Earlier bases of rebased stages, each with the stages trained there, in order."""
-        places: list[Rebased] = []
-        place = self.rebased
-        while place is not None:
-            places.append(place)
-            place = place.earlier
-        found: list[tuple[Rebased, tuple[Stage, ...]]] = []
-        first = 0
-        for place in reversed(places):
-            until = place.stages
-            if until is None:  # records of earlier versions: stages that ended before the rebase moved
-                until = sum(stage.finished <= self.created for stage in self.stages)
-            if stages := self.stages[first:until]:
-                found.append((place, stages))
-            first = max(first, until)
-        return tuple(found)
+        """The earlier bases from which stages were rebased, oldest first, each with the stages trained on it."""
+        newest_first: list[Rebased] = []
+        rebased = self.rebased
+        while rebased is not None:
+            newest_first.append(rebased)
+            rebased = rebased.earlier
+
+        moves: list[tuple[Rebased, tuple[Stage, ...]]] = []
+        start = 0
+        for rebased in reversed(newest_first):
+            end = rebased.stages
+            if end is None:
+                # Earlier versions stored no count. The rebased stages are those that finished before this build began.
+                end = sum(1 for stage in self.stages if stage.finished <= self.created)
+            stages = self.stages[start:end]
+            if stages:
+                moves.append((rebased, stages))
+            start = max(start, end)
+        return tuple(moves)
 
 
 def format_trained(stages: Sequence[Stage]) -> str:
-    """Stages as the beginning of a sentence about where they were trained."""
-    first, last = stages[0].n, stages[-1].n
-    return f"stage {first} was trained" if first == last else f"stages {first} to {last} were trained"
+    """Return a phrase such as "stages 1 to 3 were trained", which the caller completes with their base."""
+    first = stages[0].n
+    last = stages[-1].n
+    if first == last:
+        return f"stage {first} was trained"
+    return f"stages {first} to {last} were trained"
 
 
 class _Versioned(msgspec.Struct, frozen=True):
+    """The one field that can be read from a manifest of any version."""
+
     version: int
 
 
 def read_manifest(build: Path) -> BuildManifest:
-    """The record of a build folder.
+    """Read the manifest of a build folder.
 
     Raises:
         UsageError: the folder does not exist.
-        StateError: the folder is no build, or its record cannot be used.
+        StateError: the folder is no build, or its manifest cannot be used.
     """
     if not build.is_dir():
         raise UsageError(f"build folder {build} does not exist")
-    data = read_file(build / RECORD_NAME)
+    path = build / RECORD_NAME
+    data = read_file(path)
     if data is None:
         raise StateError(f"{build} holds no {RECORD_NAME}: begin with `tapestry build new {shell_word(build)}`")
     try:
         version = msgspec.json.decode(data, type=_Versioned).version
-        if version != RECORD_VERSION:
-            raise StateError(f"{build / RECORD_NAME} is of version {version}; this program knows {RECORD_VERSION}")
+        if version != MANIFEST_VERSION:
+            raise StateError(f"{path} is of version {version}; this program knows {MANIFEST_VERSION}")
         return msgspec.json.decode(data, type=BuildManifest)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise StateError(f"{build / RECORD_NAME} is damaged: {error}") from None
+        raise StateError(f"{path} is damaged: {error}") from None
 
 
-def write_manifest(build: Path, record: BuildManifest) -> None:
-    """Replaces the record in one step, once every folder that it names is on disk. Raises StateError."""
+def write_manifest(build: Path, manifest: BuildManifest) -> None:
+    """Replace the manifest atomically, after flushing every folder that it can name. Raises StateError."""
     with disk_errors(build):
         folders = [path for path in build.iterdir() if path.is_dir() and path.name != WORK_FOLDER]
     for folder in folders:
         sync_folder(folder)
-    replace_file(build / RECORD_NAME, [msgspec.json.format(serialization.to_json(record)) + b"\n"])
+    replace_file(build / RECORD_NAME, [msgspec.json.format(serialization.to_json(manifest)) + b"\n"])

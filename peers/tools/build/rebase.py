@@ -1,7 +1,8 @@
-"""Scores a finished build anew, or puts its adapters on a newer Shared Base as another build.
+"""Implements `tapestry build evaluate`, which scores a finished build again, and `tapestry build rebase`.
 
-An adapter adds its change to any weights. So a build whose stages are all adapters can move to another base, in order.
-The scores tell whether the result is as good as training again.
+A rebase applies a build's adapters to a newer Shared Base, in order, and writes the result as another build. That works
+because an adapter is a change that can be added to any weights, so it is possible only if every stage trained an
+adapter. The scores show whether the result is as good as training again.
 """
 
 import shutil
@@ -53,9 +54,9 @@ _OWNER_ONLY = 0o600
 
 @dataclass(frozen=True)
 class CheckResult:
-    """A model's scores, and the gate's reasons for refusing it; empty if it is accepted."""
+    """A model's scores, with the quality check's reasons for refusing it. An accepted model has no reasons."""
 
-    record: BuildManifest
+    manifest: BuildManifest
     evaluation: Evaluation
     reasons: tuple[str, ...]
     isolation: str
@@ -64,22 +65,30 @@ class CheckResult:
 def evaluate_build(
     build: Path, show: Callable[[FromWorker], None], sandbox: SandboxChoice = HIGHEST, device: Device | None = None
 ) -> CheckResult:
-    """Scores the build's model on the policy's current evaluation data. Does not change the record.
+    """Score the build's model on the policy's current evaluation data, without changing the manifest.
 
     Raises:
         BuildError: the build has no model yet, or the scoring failed.
-        KeyboardInterrupt: the scoring was ended early.
-        TapestryError: the model is not the one on record, the data cannot be used, or the disk refuses.
+        KeyboardInterrupt: the scoring was interrupted.
+        TapestryError: the model is not the one in the manifest, the data cannot be used, or the disk refuses.
     """
     with lock_build(build):
-        record, _ = _finished(build)
-        ground = read_labelled_folder(Path(record.data_folder), Path(record.policy))
-        scoring = plan_scoring(build, record, ground, record.accepted[-1].limits.tasks)
-        base, model, work = build / BASE_FOLDER, build / MODEL_FOLDER, build / WORK_FOLDER / "evaluate"
-        out, kind = str(work_folder(work).absolute()), (device or cpu()).kind
-        job = Score(base=str(base.absolute()), model=str(model.absolute()), scoring=scoring, out=out, device=kind)
+        manifest, _ = _read_finished(build)
+        data = read_labelled_folder(Path(manifest.data_folder), Path(manifest.policy))
+        scoring = plan_scoring(build, manifest, data, manifest.accepted[-1].limits.tasks)
+
+        base = build / BASE_FOLDER
+        model = build / MODEL_FOLDER
+        work = build / WORK_FOLDER / "evaluate"
+        job = Score(
+            base=str(base.absolute()),
+            model=str(model.absolute()),
+            scoring=scoring,
+            out=str(work_folder(work).absolute()),
+            device=(device or cpu()).kind,
+        )
         try:
-            return _judged(record, job, work, [base, model], ground, show, sandbox)
+            return _run_and_check(manifest, job, work, [base, model], data, show, sandbox)
         finally:
             remove_folder(work)
 
@@ -93,95 +102,113 @@ def rebase(
     sandbox: SandboxChoice = HIGHEST,
     device: Device | None = None,
 ) -> CheckResult:
-    """Makes `out`: the same adapters on the Shared Base of `source`, judged like a stage. `build` does not change.
+    """Create the build `out` from the adapters of `build` and the Shared Base of `source`, and check its quality.
+
+    `build` itself does not change.
 
     Raises:
         UsageError: `out` already exists, or `source` does not.
         PolicyError: the policy does not allow a stage's data for builds any more.
         BuildError: a stage changed all weights, the base is not a newer one of the build's run, or the build has no
             model.
-        KeyboardInterrupt: the command was ended early; there is no `out`.
+        KeyboardInterrupt: the command was interrupted, and there is no `out`.
         TapestryError: the base is not verified, or has another shape.
     """
     with lock_build(build):
-        record, result = _finished(build)
-        for stage in record.accepted:
-            if stage.method == "full":
-                raise BuildError(
-                    f"stage {stage.n}-{stage.name} of {build} changed all weights: only adapters carry over to another "
-                    "base. Run its recipe on a new build"
-                )
-            require_digest(build / stage.folder, stage.result)
-        ground = read_labelled_folder(Path(record.data_folder), Path(record.policy))
-        require_allowed(build, ground, (), record, "rebase")
-        scoring = plan_scoring(build, record, ground, record.accepted[-1].limits.tasks)
+        manifest, old_result = _read_finished(build)
+        _require_adapters(build, manifest)
+        data = read_labelled_folder(Path(manifest.data_folder), Path(manifest.policy))
+        require_allowed(build, data, (), manifest, "rebase")
+        scoring = plan_scoring(build, manifest, data, manifest.accepted[-1].limits.tasks)
         verified = verify_base(source, round_number)
-        _require_newer(build, record, source, verified)
-        with new_folder(out, ground.folder):
-            base = write_build_base(verified, out)
-            for stage in record.accepted:
-                shutil.copytree(build / stage.folder, out / stage.folder)
-            replace_file(out / DECISIONS_NAME, [read_file(build / DECISIONS_NAME) or b""], mode=_OWNER_ONLY)
-            if (build / POLICIES_NAME).is_dir():  # builds from earlier versions have no policies
-                shutil.copytree(build / POLICIES_NAME, out / POLICIES_NAME)
+        _require_newer(build, manifest, source, verified)
+
+        with new_folder(out, data.folder):
+            new_base = write_build_base(verified, out)
+            _copy_stages(build, manifest, out)
+
+            adapters = [out / stage.folder for stage in manifest.accepted]
             work = out / WORK_FOLDER / "rebase"
             job = Rebase(
                 base=str((out / BASE_FOLDER).absolute()),
                 before=str((build / MODEL_FOLDER).absolute()),
-                adapters=tuple(str((out / stage.folder).absolute()) for stage in record.accepted),
+                adapters=tuple(str(adapter.absolute()) for adapter in adapters),
                 scoring=scoring,
                 out=str(work_folder(work).absolute()),
                 device=(device or cpu()).kind,
             )
-            read = [out / BASE_FOLDER, build / MODEL_FOLDER, *(out / stage.folder for stage in record.accepted)]
-            judged = _judged(record, job, work, read, ground, show, sandbox)
-            moved = _moved(judged, result, base)
-            if judged.reasons:
-                write_manifest(out, moved)
+            models = [out / BASE_FOLDER, build / MODEL_FOLDER, *adapters]
+            check = _run_and_check(manifest, job, work, models, data, show, sandbox)
+
+            new_manifest = _rebased_manifest(check, old_result, new_base)
+            if check.reasons:
+                write_manifest(out, new_manifest)
             else:
-                moved = place_model(out, Path(job.out) / WEIGHTS_FOLDER, moved)
+                new_manifest = place_model(out, Path(job.out) / WEIGHTS_FOLDER, new_manifest)
             remove_folder(out / WORK_FOLDER)
-        return replace(judged, record=moved)
+        return replace(check, manifest=new_manifest)
 
 
-def _judged(
-    record: BuildManifest,
+def _require_adapters(build: Path, manifest: BuildManifest) -> None:
+    """Check that every stage is an intact adapter. Raises BuildError or ModelError."""
+    for stage in manifest.accepted:
+        if stage.method == "full":
+            raise BuildError(
+                f"stage {stage.n}-{stage.name} of {build} changed all weights: only adapters carry over to another "
+                "base. Run its recipe on a new build"
+            )
+        require_digest(build / stage.folder, stage.result)
+
+
+def _copy_stages(build: Path, manifest: BuildManifest, out: Path) -> None:
+    """Copy the accepted stages to a new build, with the decisions and policies that allowed them."""
+    for stage in manifest.accepted:
+        shutil.copytree(build / stage.folder, out / stage.folder)
+    replace_file(out / DECISIONS_NAME, [read_file(build / DECISIONS_NAME) or b""], mode=_OWNER_ONLY)
+    if (build / POLICIES_NAME).is_dir():  # builds from earlier versions have no policies
+        shutil.copytree(build / POLICIES_NAME, out / POLICIES_NAME)
+
+
+def _run_and_check(
+    manifest: BuildManifest,
     job: Score | Rebase,
     work: Path,
     models: list[Path],
-    ground: LabelledFolder,
+    data: LabelledFolder,
     show: Callable[[FromWorker], None],
     sandbox: SandboxChoice,
 ) -> CheckResult:
-    scoring, read = job.scoring, [*models, *scoring_files(job.scoring)]
-    ended = run_sandboxed(job, work, read=read, required=ground.policy.isolation, show=show, sandbox=sandbox)
-    reasons = refusal_reasons(
-        ended.done.evaluation, scoring.held_out, len(scoring.canaries), record.accepted[-1].limits
-    )
-    return CheckResult(record, ended.done.evaluation, reasons, ended.isolation)
+    """Run a job in the sandbox, and apply the limits of the build's last stage to its scores."""
+    scoring = job.scoring
+    inputs = [*models, *scoring_files(scoring)]
+    outcome = run_sandboxed(job, work, read=inputs, required=data.policy.isolation, show=show, sandbox=sandbox)
+    evaluation = outcome.done.evaluation
+    reasons = refusal_reasons(evaluation, scoring.held_out, len(scoring.canaries), manifest.accepted[-1].limits)
+    return CheckResult(manifest, evaluation, reasons, outcome.isolation)
 
 
-def _finished(build: Path) -> tuple[BuildManifest, Result]:
-    """The record of a build with a model, after checking its weights. Raises BuildError or ModelError."""
-    record = recover_manifest(build)
-    if record.result is None:
+def _read_finished(build: Path) -> tuple[BuildManifest, Result]:
+    """Return the manifest and result of a build, after checking its weights. Raises BuildError or ModelError."""
+    manifest = recover_manifest(build)
+    if manifest.result is None:
         raise BuildError(f"{build} has no model yet: run a stage first")
-    require_digest(build / BASE_FOLDER, record.base.weights)
-    require_digest(build / MODEL_FOLDER, record.result.digest)
-    return record, record.result
+    require_digest(build / BASE_FOLDER, manifest.base.weights)
+    require_digest(build / MODEL_FOLDER, manifest.result.digest)
+    return manifest, manifest.result
 
 
-def _require_newer(build: Path, record: BuildManifest, source: Path, verified: VerifiedBase) -> None:
-    """Refuses a base on which the build could never be signed.
+def _require_newer(build: Path, manifest: BuildManifest, source: Path, verified: VerifiedBase) -> None:
+    """Refuse a new base on which the build's lineage could never be signed.
 
     The build's own base may be missing from the chain, after founders restarted the run or a partition healed. That is
-    no reason to refuse: a rebase helps then.
+    no reason to refuse, because a rebase is the remedy for it.
 
     Raises:
         BuildError: the base is of another run or older, or the records end before the build's own base.
         LineageError: a record is not the one that its quorum signed.
     """
-    run, base = verified.run, record.base
+    run = verified.run
+    base = manifest.base
     if run.id != base.run_id:
         raise BuildError(
             f"{source} holds a base of run {run.id}, and {build} stands on one of run {base.run_id}: "
@@ -189,47 +216,54 @@ def _require_newer(build: Path, record: BuildManifest, source: Path, verified: V
         )
     if verified.mark.state_digest.hex() == base.state:
         raise BuildError(f"{build} stands on that Shared Base already (round {base.round})")
-    places = [base, *(place.base for place, _ in record.moves)]
-    until = min(last_record(verified.state), max(place.round for place in places))
-    steps = verify_folder(run, verified.state, until)
-    for place in places:
-        found = find_round(run, steps, place.state)
-        if found is None and place.round > until:
+
+    old_bases = [base, *(rebased.base for rebased, _ in manifest.moves)]
+    last_round = min(last_record(verified.state), max(old_base.round for old_base in old_bases))
+    steps = verify_folder(run, verified.state, last_round)
+    for old_base in old_bases:
+        old_round = find_round(run, steps, old_base.state)
+        if old_round is None and old_base.round > last_round:
             raise BuildError(
-                f"the records in {source} end at round {until}, before round {place.round} that {build} was made on: "
-                "give --base a state folder that has come so far"
+                f"the records in {source} end at round {last_round}, before round {old_base.round} that {build} was "
+                "made on: give --base a state folder that has come so far"
             )
-        if found is not None and verified.mark.round < found:
+        if old_round is not None and verified.mark.round < old_round:
             raise BuildError(
-                f"round {verified.mark.round} is older than round {found}, on which {build} was made: "
+                f"round {verified.mark.round} is older than round {old_round}, on which {build} was made: "
                 "take the base of a later one"
             )
 
 
-def _moved(judged: CheckResult, result: Result, base: Base) -> BuildManifest:
-    """The record on the newer base, without a result. The first stage begins with it; the last has new scores."""
-    record, found, reasons = judged.record, judged.evaluation, judged.reasons
-    first, *rest = record.accepted
-    stages = [msgspec.structs.replace(first, parent=base.weights), *rest]
+def _rebased_manifest(check: CheckResult, old_result: Result, new_base: Base) -> BuildManifest:
+    """Return the manifest of the new build, still without a result.
+
+    Its first stage starts from the new base, and its last stage has the new scores and verdict.
+    """
+    stages = list(check.manifest.accepted)
+    verdict = "refused" if check.reasons else "accepted"
+    stages[0] = msgspec.structs.replace(stages[0], parent=new_base.weights)
     stages[-1] = msgspec.structs.replace(
-        stages[-1], evaluation=found, reasons=reasons, verdict="refused" if reasons else "accepted"
+        stages[-1], evaluation=check.evaluation, reasons=check.reasons, verdict=verdict
     )
     return msgspec.structs.replace(
-        record,
+        check.manifest,
         code=running_version(),
         created=unix_s(),
-        base=base,
+        base=new_base,
         stages=tuple(stages),
         result=None,
-        rebased=_came_from(record, result, found.languages),
+        rebased=_rebase_history(check.manifest, old_result, check.evaluation.languages),
     )
 
 
-def _came_from(record: BuildManifest, result: Result, scores: tuple[LanguageScore, ...]) -> Rebased:
-    """The bases on which the stages were trained. Each stage is trained once, however often its build is rebased."""
-    count, before = len(record.accepted), sum(len(stages) for _, stages in record.moves)
-    earlier = record.rebased if before else None
-    if earlier is not None and before == count:
-        return msgspec.structs.replace(earlier, scores=scores, stages=count)
-    earlier = earlier and msgspec.structs.replace(earlier, stages=before)
-    return Rebased(base=record.base, build=result.digest, scores=scores, stages=count, earlier=earlier)
+def _rebase_history(manifest: BuildManifest, old_result: Result, scores: tuple[LanguageScore, ...]) -> Rebased:
+    """Return the bases on which the stages were trained. Each stage has one, however often its build is rebased."""
+    stage_count = len(manifest.accepted)
+    moved_count = sum(len(stages) for _, stages in manifest.moves)
+    earlier = None
+    if moved_count and manifest.rebased is not None:
+        if moved_count == stage_count:
+            # No stage was trained on the base that the build now leaves, so that base gets no entry.
+            return msgspec.structs.replace(manifest.rebased, scores=scores, stages=stage_count)
+        earlier = msgspec.structs.replace(manifest.rebased, stages=moved_count)
+    return Rebased(base=manifest.base, build=old_result.digest, scores=scores, stages=stage_count, earlier=earlier)

@@ -1,16 +1,18 @@
-"""Reads a recipe: the stages of a build in order, with their settings, as TOML.
+"""Reads and checks a recipe, the TOML file that lists the stages of a build in order.
 
-version = 1
+Its tables correspond to types in `peers.tools.build.manifest`:
 
-[[stage]]
-stage = "cpt"                   # cpt | sft | dpo
-data = ["parliament debates"]   # data sets of the policy file, by name
-method = "lora"                 # lora | full
-steps = 200                     # ... and the other settings of peers.tools.build.manifest.Settings
+    version = 1
 
-[gate]                          # peers.tools.build.manifest.Limits
-[[gate.tasks]]                  # peers.tools.build.manifest.TaskLimits
-[canaries]                      # peers.tools.build.manifest.Canaries
+    [[stage]]
+    stage = "cpt"                   # cpt | sft | dpo
+    data = ["parliament debates"]   # data sets of the policy file, by name
+    method = "lora"                 # lora | full
+    steps = 200                     # ... and the other fields of `Settings`
+
+    [gate]                          # `Limits`, for the quality check
+    [[gate.tasks]]                  # `TaskLimits`
+    [canaries]                      # `Canaries`
 """
 
 import math
@@ -27,21 +29,31 @@ from swarm.text.decoding import NotTextError, decode_document
 from swarm.text.toml_errors import describe_error
 
 MAX_RECIPE_BYTES = 262_144
-_AT_LEAST_ONE = (
-    *("steps", "batch_size", "checkpoint_steps", "lora_rank", "lora_alpha", "count", "insertions", "alternatives"),
+_POSITIVE_KEYS = (
+    "steps",
+    "batch_size",
+    "checkpoint_steps",
+    "lora_rank",
+    "lora_alpha",
+    "count",
+    "insertions",
+    "alternatives",
     "limit",
-    *("learning_rate", "beta", "retention_factor", "max_exposure_bits"),
+    "learning_rate",
+    "beta",
+    "retention_factor",
+    "max_exposure_bits",
 )
-"""Keys that must be above zero. The last four need not be whole numbers."""
-_SIGNED = ("at_least", "at_most", "max_worsening")
+"""The keys whose values must be above zero. Others may be zero."""
+_MAY_BE_NEGATIVE = ("at_least", "at_most", "max_worsening")
 """Metrics can be negative, and a negative worsening demands a gain."""
-_MIN_SEQUENCE = 64
-"""Shorter sequences hold no canary in any form. `training.py` checks the exact length with the tokenizer."""
+_MIN_SEQUENCE_LENGTH = 64
+"""No canary fits into a shorter sequence. `training.py` checks the exact length with the tokenizer."""
 
 
 @dataclass(frozen=True)
 class StageRequest:
-    """One stage, as it was asked for."""
+    """One stage to run, as a recipe or the command line describes it."""
 
     name: StageName
     data: tuple[str, ...]
@@ -66,7 +78,7 @@ class _RecipeFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
 
 
 def read_recipe(path: Path) -> tuple[StageRequest, ...]:
-    """The stages of a recipe file.
+    """Return the stages of a recipe file, in order.
 
     Raises:
         UsageError: `path` does not exist.
@@ -74,6 +86,22 @@ def read_recipe(path: Path) -> tuple[StageRequest, ...]:
         DataError: the file is no text or no TOML, or a key is missing, unknown or wrong; the message names the line or
             the key.
     """
+    recipe = _parse_recipe(path)
+    if not recipe.stage:
+        raise DataError(f"recipe {path} has no [[stage]]")
+
+    tasks = tuple(_resolve_task(path, task) for task in recipe.gate.tasks)
+    limits = msgspec.structs.replace(recipe.gate, tasks=tasks)
+    requests: list[StageRequest] = []
+    for table in recipe.stage:
+        settings = Settings(**{name: getattr(table, name) for name in Settings.__struct_fields__})
+        request = StageRequest(table.stage, table.data, table.method, settings, recipe.canaries, limits)
+        check_request(request, f"recipe {path}")
+        requests.append(request)
+    return tuple(requests)
+
+
+def _parse_recipe(path: Path) -> _RecipeFile:
     data = read_file(path)
     if data is None:
         raise UsageError(f"recipe {path} does not exist")
@@ -84,52 +112,56 @@ def read_recipe(path: Path) -> tuple[StageRequest, ...]:
     except NotTextError as error:
         raise DataError(f"recipe {path}, {error}: save it as UTF-8") from None
     try:
-        file = msgspec.toml.decode(text, type=_RecipeFile)
+        return msgspec.toml.decode(text, type=_RecipeFile)
     except msgspec.ValidationError as error:
         raise DataError(f"recipe {path}, {describe_error(text, error)}") from None
     except (ValueError, msgspec.DecodeError, RecursionError) as error:
         raise DataError(f"recipe {path} is not TOML: {error}") from None
-    if not file.stage:
-        raise DataError(f"recipe {path} has no [[stage]]")
-    gate = msgspec.structs.replace(file.gate, tasks=tuple(_beside(path, task) for task in file.gate.tasks))
-    stages: list[StageRequest] = []
-    for table in file.stage:
-        settings = Settings(**{name: getattr(table, name) for name in Settings.__struct_fields__})
-        stages.append(StageRequest(table.stage, table.data, table.method, settings, file.canaries, gate))
-        check_request(stages[-1], f"recipe {path}")
-    return tuple(stages)
 
 
-def check_request(asked: StageRequest, origin: str) -> None:
-    """Raises DataError for a number that makes no sense."""
-    for part in (asked.settings, asked.canaries, asked.limits, *asked.limits.tasks):
-        values: dict[str, Any] = msgspec.to_builtins(part)
+def check_request(request: StageRequest, origin: str) -> None:
+    """Check that a stage's settings make sense. Raises a DataError whose message begins with `origin`."""
+    settings = request.settings
+    canaries = request.canaries
+    for table in (settings, canaries, request.limits, *request.limits.tasks):
+        values: dict[str, Any] = msgspec.to_builtins(table)
         for key, value in values.items():
-            if not isinstance(value, int | float):
-                continue
-            if not math.isfinite(value) or (value < 0 and key not in _SIGNED) or (key in _AT_LEAST_ONE and value == 0):
+            if isinstance(value, int | float) and not _is_in_range(key, value):
                 raise DataError(f"{origin}: {key} is {value}, expected a number above 0")
-    if asked.settings.sequence_length < _MIN_SEQUENCE:
-        raise DataError(f"{origin}: sequence_length is {asked.settings.sequence_length}, at least {_MIN_SEQUENCE}")
-    seen, planted = asked.settings.steps * asked.settings.batch_size, asked.canaries.count * asked.canaries.insertions
-    if seen < planted:
-        raise DataError(f"{origin}: the stage {asked.name} sees {seen} sequences, too few for {planted} canaries")
-    most_bits = math.log2(asked.canaries.alternatives + 1)
-    if asked.limits.max_exposure_bits >= most_bits:
+    if settings.sequence_length < _MIN_SEQUENCE_LENGTH:
+        raise DataError(f"{origin}: sequence_length is {settings.sequence_length}, at least {_MIN_SEQUENCE_LENGTH}")
+
+    sequences = settings.steps * settings.batch_size
+    planted = canaries.count * canaries.insertions
+    if sequences < planted:
         raise DataError(
-            f"{origin}: {asked.canaries.alternatives} alternatives show an exposure of {most_bits:.1f} bits at most: "
-            f"max_exposure_bits {asked.limits.max_exposure_bits:g} would refuse nothing"
+            f"{origin}: the stage {request.name} sees {sequences} sequences, too few for {planted} canaries"
         )
-    if not asked.data:
-        raise DataError(f"{origin}: the stage {asked.name} names no data set of the policy")
+
+    measurable_bits = math.log2(canaries.alternatives + 1)
+    if request.limits.max_exposure_bits >= measurable_bits:
+        raise DataError(
+            f"{origin}: {canaries.alternatives} alternatives show an exposure of {measurable_bits:.1f} bits at most: "
+            f"max_exposure_bits {request.limits.max_exposure_bits:g} would refuse nothing"
+        )
+    if not request.data:
+        raise DataError(f"{origin}: the stage {request.name} names no data set of the policy")
 
 
-def _beside(recipe: Path, task: TaskLimits) -> TaskLimits:
-    """The task with an absolute path, so that `build evaluate` finds it from any folder."""
+def _is_in_range(key: str, value: float) -> bool:
+    if not math.isfinite(value):
+        return False
+    if key in _POSITIVE_KEYS:
+        return value > 0
+    return value >= 0 or key in _MAY_BE_NEGATIVE
+
+
+def _resolve_task(recipe: Path, task: TaskLimits) -> TaskLimits:
+    """Make a task's path absolute, so that `build evaluate` later finds it from any folder."""
     path = (recipe.parent / Path(task.task).expanduser()).resolve()
     if not path.is_file():
         raise DataError(
-            f"recipe {recipe}: the task {path} is no file. Give a YAML file or a file of questions, from the recipe's "
-            "folder on: the gate has no network, so the harness's own tasks are out of its reach"
+            f"recipe {recipe}: the task {path} is no file. Give a YAML file or a file of questions, relative to the "
+            "recipe: the quality check has no network, so it cannot run the harness's own tasks"
         )
     return msgspec.structs.replace(task, task=str(path))

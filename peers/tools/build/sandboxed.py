@@ -1,7 +1,7 @@
-"""Runs a worker in the sandbox, passes its messages on, and ends it cleanly on Ctrl+C.
+"""Runs a build's worker in the sandbox, relays its messages, and stops it cleanly on Ctrl+C.
 
-The worker gets the sandbox of a trainer (`swarm.sandbox`): no network, and only the files of its job. It
-always dies with this process.
+The worker gets the same sandbox as a trainer (`swarm.sandbox`), so it has no network and sees only the files of its
+job. It always dies with this process.
 """
 
 import os
@@ -25,15 +25,15 @@ from swarm.sandbox.levels import LEVELS, NONE
 from swarm.sandbox.start import Scratch, start_sandboxed
 
 STOP_LIMIT_S = 30.0
-"""Seconds for a training worker to write a checkpoint after Ctrl+C; then it is killed, and the last one counts."""
+"""How long a worker may take to write a checkpoint after Ctrl+C. Then it is killed, and its last checkpoint counts."""
 _READ_BYTES = 65_536
-_LOOK_S = 0.2
+_POLL_INTERVAL_S = 0.2
 _OWNER_ONLY = 0o600
 
 
 @dataclass(frozen=True)
 class WorkerOutcome:
-    """A worker's outcome."""
+    """The result of a job that ran to its end."""
 
     done: Done
     isolation: str
@@ -50,38 +50,41 @@ def run_sandboxed(
     ranks: int = 1,
     sandbox: SandboxChoice = HIGHEST,
 ) -> WorkerOutcome:
-    """Runs a job to its end. Ctrl+C lets a training worker write a checkpoint; a second one ends it at once.
+    """Run a job to its end. Ctrl+C lets a training worker write a checkpoint, and a second one kills it at once.
 
     Args:
-        job: the job, with its output folder in `work_folder(folder)`.
-        folder: private to this job.
-        read: files and folders that the worker may read.
-        required: the policy forbids training below this isolation level.
+        job: the job, whose output folder is `work_folder(folder)`.
+        folder: a folder that is private to this job.
+        read: the files and folders that the worker may read.
+        required: the lowest isolation level at which the policy allows training.
         show: called with every message of the worker.
-        ranks: processes that train together, each on a device of its own.
-        sandbox: as trials have found it for this machine.
+        ranks: the number of processes that train together, each on a device of its own.
+        sandbox: the levels that trials have found to work on this machine.
 
     Raises:
         BuildError: the job failed; the message is its cause.
-        KeyboardInterrupt: the job was ended early; its checkpoints are kept.
+        KeyboardInterrupt: the job was interrupted; its checkpoints are kept.
     """
     scratch = Scratch(folder)
-    path = scratch.path / "job.json"
-    path.unlink(missing_ok=True)
-    with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT, _OWNER_ONLY), "wb") as file:
+    job_path = scratch.path / "job.json"
+    job_path.unlink(missing_ok=True)
+    # The job contains the canaries, so the file is private from the moment at which it exists.
+    with os.fdopen(os.open(job_path, os.O_WRONLY | os.O_CREAT, _OWNER_ONLY), "wb") as file:
         file.write(msgspec.json.encode(job))
-    ours, theirs = socket.socketpair()
+
+    control, worker_control = socket.socketpair()
     shared_fd = make_shared_fd()
-    command = [sys.executable, "-P", "-m", "peers.tools.build.worker", str(path.absolute())]
+    command = [sys.executable, "-P", "-m", "peers.tools.build.worker", str(job_path.absolute())]
     if ranks > 1:
-        launch = Launch(ranks=ranks, threads=1, control_fd=theirs.fileno(), shared_fd=shared_fd)
+        launch = Launch(ranks=ranks, threads=1, control_fd=worker_control.fileno(), shared_fd=shared_fd)
         launcher = [sys.executable, "-P", "-m", "peers.training.launcher"]
         command = [*launcher, msgspec.json.encode(launch).decode(), *command]
-    errors = scratch.path / "errors.log"
-    with ours, errors.open("wb") as log:
+
+    log_path = scratch.path / "errors.log"
+    with control, log_path.open("wb") as log:
         process = start_sandboxed(
             command,
-            control_fd=theirs.fileno(),
+            control_fd=worker_control.fileno(),
             shared_fd=shared_fd,
             programs=(str(Path(__file__).parents[2]),),
             data=read,
@@ -92,60 +95,77 @@ def run_sandboxed(
             highest=sandbox.highest,
             has_driver=sandbox.has_driver,
         )
-        theirs.close()
+        worker_control.close()
         os.close(shared_fd)
         try:
-            told = relay_messages(ours, show)
+            messages = relay_messages(control, show)
         except BaseException:
             process.kill()
             raise
         finally:
-            code = process.wait()
-    match told[-1] if told else None:
-        case Done() as done:
-            return WorkerOutcome(done, next((each.isolation for each in told if isinstance(each, Confined)), NONE))
+            exit_code = process.wait()
+
+    last_message = messages[-1] if messages else None
+    match last_message:
+        case Done():
+            return WorkerOutcome(last_message, _reported_isolation(messages))
         case Stopped():
             raise KeyboardInterrupt
         case _:
-            cause = read_cause(errors.read_bytes(), code)
-            raise BuildError(cause or f"the process that trains {describe_exit(code)}")
+            cause = read_cause(log_path.read_bytes(), exit_code)
+            raise BuildError(cause or f"the process that trains {describe_exit(exit_code)}")
 
 
-def relay_messages(ours: socket.socket, show: Callable[[FromWorker], None]) -> list[Confined | Done | Stopped]:
-    """Passes a worker's messages on until it closes its end. Returns its messages about isolation and outcome.
+def _reported_isolation(messages: Sequence[FromWorker]) -> str:
+    for message in messages:
+        if isinstance(message, Confined):
+            return message.isolation
+    return NONE
+
+
+def relay_messages(control: socket.socket, show: Callable[[FromWorker], None]) -> list[Confined | Done | Stopped]:
+    """Pass a worker's messages to `show` until it closes its socket, and return those about isolation and outcome.
+
+    The first Ctrl+C during training asks the worker to write a checkpoint and stop.
 
     Raises:
-        KeyboardInterrupt: Ctrl+C, unless it is the first one while the worker trains; or the worker did not stop in
-            time.
+        KeyboardInterrupt: there was any other Ctrl+C, or the worker did not stop in time.
     """
     decoder = msgspec.json.Decoder(FromWorker)
-    told: list[Confined | Done | Stopped] = []
+    outcomes: list[Confined | Done | Stopped] = []
     buffer = b""
     is_training = False
-    asked_s: float | None = None
+    stop_requested_s: float | None = None
     while True:
         try:
             while b"\n" in buffer:
                 line, buffer = buffer.split(b"\n", 1)
                 message: FromWorker = decoder.decode(line)
                 if isinstance(message, Confined | Done | Stopped):
-                    told.append(message)
+                    outcomes.append(message)
                 elif isinstance(message, Doing):
                     is_training = message.what == "training"
                 show(message)
-            if select.select([ours], [], [], _LOOK_S)[0]:
-                try:
-                    data = ours.recv(_READ_BYTES)
-                except ConnectionResetError:  # the worker has ended without reading its last message
-                    data = b""
+
+            ready, _, _ = select.select([control], [], [], _POLL_INTERVAL_S)
+            if ready:
+                data = _receive(control)
                 if not data:
-                    return told
+                    return outcomes
                 buffer += data
-            elif asked_s is not None and process_s() - asked_s > STOP_LIMIT_S:
+            elif stop_requested_s is not None and process_s() - stop_requested_s > STOP_LIMIT_S:
                 raise KeyboardInterrupt
         except KeyboardInterrupt:
-            if asked_s is not None or not is_training:
+            if stop_requested_s is not None or not is_training:
                 raise
-            asked_s = process_s()
-            with suppress(ConnectionError):  # the worker has just ended by itself
-                ours.sendall(STOP)
+            stop_requested_s = process_s()
+            with suppress(ConnectionError):  # the worker has just exited by itself
+                control.sendall(STOP)
+
+
+def _receive(control: socket.socket) -> bytes:
+    """Return the next bytes from the worker, which are empty once it has exited."""
+    try:
+        return control.recv(_READ_BYTES)
+    except ConnectionResetError:  # the worker has exited without reading the request to stop
+        return b""

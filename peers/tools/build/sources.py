@@ -1,10 +1,14 @@
-"""Decides by the member's policy which data a build may train on and is scored on, and records each decision.
+"""Applies the member's data policy to a build: decides what it may train on and be scored on, and logs each decision.
 
-A stage names data sets of the policy. Four rules are checked in this order. The data set has a label. Its `uses` name
-`sovereign-build`. It needs no attested enclave. It may be used in the machine's jurisdiction. The data of all earlier
-stages must meet the same rules, by the policy as it is now. The first broken rule gives the refusal's reason code.
+A stage names data sets of the policy. Each must meet four rules, and the first broken one is the reason for a refusal:
 
-`plan_scoring` chooses all that a build is scored on: held-out text, tasks, and the canaries of all stages.
+1. The data set has a label.
+2. Its `uses` include `sovereign-build`.
+3. It needs no attested enclave.
+4. It may be used in the machine's jurisdiction.
+
+The data of all earlier stages must still meet the same rules under today's policy. `plan_scoring` then selects what the
+quality check measures: held-out text, tasks, and the canaries of all stages.
 """
 
 from collections.abc import Collection, Sequence
@@ -38,14 +42,17 @@ from swarm.storage.policies import keep_policy
 
 _OWNER_ONLY = 0o600
 SUBJECT = "build"
-"""The subject of these decisions; the gate's decisions are about updates."""
+"""The subject of a build's decisions. Those of the policy gate in a peer are about updates instead."""
 CANARIES_NAME = "canaries.json"
-"""In a stage's folder; `tapestry audit extraction` reads it."""
-_WINDOW = 256
+"""The file with a stage's canaries, in the stage's folder. `tapestry audit extraction` can read it."""
+_MAX_WINDOW_TOKENS = 256
+
+_Violation = tuple[Reason, str]
+"""A broken rule: its code, and a sentence for the user."""
 
 
-class _Noted(msgspec.Struct, frozen=True, kw_only=True):
-    """One line."""
+class _LoggedDecision(msgspec.Struct, frozen=True, kw_only=True):
+    """One line of BUILD/decisions.jsonl."""
 
     at: float
     """Unix seconds."""
@@ -56,14 +63,14 @@ class _Noted(msgspec.Struct, frozen=True, kw_only=True):
     reason: str
 
 
-def log_decision(build: Path, policy: Policy, what: str, names: Sequence[str], decision: Decision) -> None:
-    """Keeps the policy, and adds its decision to the build's file.
+def log_decision(build: Path, policy: Policy, action: str, names: Sequence[str], decision: Decision) -> None:
+    """Append a decision to BUILD/decisions.jsonl, and keep a copy of the policy that made it.
 
-    Each line of BUILD/decisions.jsonl names its policy by digest. BUILD/policies/DIGEST.toml has that policy as it was,
-    because the member's own file may change later.
+    Each line names its policy by digest. The copy is BUILD/policies/DIGEST.toml, and is needed because the member's own
+    file may change later.
 
     Args:
-        what: the action: a stage by its name, "rebase" or "sign".
+        action: the name of a stage, "rebase" or "sign".
         names: the data sets that the decision is about.
 
     Raises:
@@ -71,31 +78,33 @@ def log_decision(build: Path, policy: Policy, what: str, names: Sequence[str], d
     """
     keep_policy(build, policy)
     path = build / DECISIONS_NAME
-    line = _Noted(at=unix_s(), stage=what, data=tuple(names), decision=decision.line, reason=decision.reason)
+    line = _LoggedDecision(at=unix_s(), stage=action, data=tuple(names), decision=decision.line, reason=decision.reason)
     replace_file(path, [read_file(path) or b"", msgspec.json.encode(line) + b"\n"], mode=_OWNER_ONLY)
 
 
 def policy_digests(build: Path) -> frozenset[str]:
-    """Digests of the policy under which a build began, and of all policies that decided later.
+    """Return the digests of the policy under which a build began, and of all policies that decided later.
 
     Raises:
-        StateError: the build's record or its decisions cannot be read.
+        StateError: the build's manifest or its decisions cannot be read.
     """
-    path, named = build / DECISIONS_NAME, {read_manifest(build).policy_digest}
-    for number, line in enumerate((read_file(path) or b"").splitlines(), 1):
+    digests = {read_manifest(build).policy_digest}
+    path = build / DECISIONS_NAME
+    log = read_file(path) or b""
+    for number, line in enumerate(log.splitlines(), 1):
         try:
-            decision = read_decision(msgspec.json.decode(line, type=_Noted).decision)
+            decision = read_decision(msgspec.json.decode(line, type=_LoggedDecision).decision)
         except (msgspec.DecodeError, UnicodeDecodeError):
             decision = None
         if decision is None:
             raise StateError(f"{path} is damaged: line {number} is no decision")
-        named.add(decision.policy)
-    return frozenset(named)
+        digests.add(decision.policy)
+    return frozenset(digests)
 
 
 @dataclass(frozen=True)
 class LabelledFolder:
-    """A data folder with its policy."""
+    """A data folder with its policy, and with the label that the policy gives each file."""
 
     folder: Path
     policy: Policy
@@ -103,212 +112,249 @@ class LabelledFolder:
 
     @property
     def names(self) -> tuple[str, ...]:
+        """The sorted names of the data sets that have files."""
         return tuple(sorted({file.dataset.name for file in self.labelled}))
 
 
-def read_labelled_folder(folder: Path, policy: Path) -> LabelledFolder:
-    """Reads the policy and labels every file. Raises UsageError, PolicyError, UnlabelledDataError or DataError."""
-    rules = read_policy(policy)
-    return LabelledFolder(folder, rules, label_folder(folder, rules))
+def read_labelled_folder(folder: Path, policy_path: Path) -> LabelledFolder:
+    """Read the policy and label every file. Raises UsageError, PolicyError, UnlabelledDataError or DataError."""
+    policy = read_policy(policy_path)
+    return LabelledFolder(folder, policy, label_folder(folder, policy))
 
 
-def accounting_for(record: BuildManifest) -> Accounting:
-    """The files of a build's data folder that no stage may train on or score with. Raises as `read_labelled_folder`."""
-    folder = Path(record.data_folder)
-    found = survey(folder, read_policy(Path(record.policy)))
-    uses = {Use.SOVEREIGN_BUILD, Use.EVALUATION}
-    return accounting_of(folder, found, [file for file in found.labelled if not uses.isdisjoint(file.dataset.uses)])
+def accounting_for(manifest: BuildManifest) -> Accounting:
+    """List the data files that no stage may train on or be scored on. Raises as `read_labelled_folder`."""
+    folder = Path(manifest.data_folder)
+    files = survey(folder, read_policy(Path(manifest.policy)))
+    build_uses = {Use.SOVEREIGN_BUILD, Use.EVALUATION}
+    usable = [file for file in files.labelled if not build_uses.isdisjoint(file.dataset.uses)]
+    return accounting_of(folder, files, usable)
 
 
-def decide(ground: LabelledFolder, names: Sequence[str], record: BuildManifest) -> Decision:
-    """Whether the policy allows a stage to train on these data sets, and the build to go on.
+def decide(data: LabelledFolder, names: Sequence[str], manifest: BuildManifest) -> Decision:
+    """Decide whether a stage may train on the named data sets, and whether earlier stages' data is still allowed."""
+    violation = _first_violation(data, names, manifest)
+    if violation is None:
+        return Decision("permit", SUBJECT, manifest.base.round, Reason.ALLOWED, data.policy.digest)
+    code, reason = violation
+    return Decision("denied", SUBJECT, manifest.base.round, code, data.policy.digest, reason=reason)
 
-    The data of earlier stages is checked as well, by the policy as it is now.
-    """
 
-    def denied(code: Reason, reason: str) -> Decision:
-        return Decision("denied", SUBJECT, record.base.round, code, ground.policy.digest, reason=reason)
-
-    asked = {file.dataset.name: file.dataset for file in ground.labelled}
-    in_force = {dataset.name: dataset for dataset in ground.policy.datasets}
+def _first_violation(data: LabelledFolder, names: Sequence[str], manifest: BuildManifest) -> _Violation | None:
+    with_files = {file.dataset.name: file.dataset for file in data.labelled}
     for name in names:
-        dataset = asked.get(name)
+        dataset = with_files.get(name)
         if dataset is None:
-            known = ", ".join(ground.names)
-            return denied(Reason.UNLABELLED, f"{name!r} is no data set of {ground.policy.origin}, which has: {known}")
-        if broken := _broken_rule(dataset, name, ground, record):
-            return denied(*broken)
-    for stage, name in _trained_on(record):
-        dataset = in_force.get(name)
-        said = f"{name}, which stage {stage.n}-{stage.name} was trained on,"
+            choices = ", ".join(data.names)
+            return Reason.UNLABELLED, f"{name!r} is no data set of {data.policy.origin}, which has: {choices}"
+        violation = _training_violation(dataset, name, data, manifest)
+        if violation is not None:
+            return violation
+
+    # An earlier stage's files may be gone by now, but the policy must still allow their use.
+    in_policy = {dataset.name: dataset for dataset in data.policy.datasets}
+    for name, stage in _earlier_datasets(manifest).items():
+        dataset = in_policy.get(name)
+        subject = f"{name}, which stage {stage.n}-{stage.name} was trained on,"
         if dataset is None:
-            return denied(Reason.UNLABELLED, f"{said} is no data set of {ground.policy.origin} any more")
-        if broken := _broken_rule(dataset, said, ground, record):
-            return denied(*broken)
-    return Decision("permit", SUBJECT, record.base.round, Reason.ALLOWED, ground.policy.digest)
+            return Reason.UNLABELLED, f"{subject} is no data set of {data.policy.origin} any more"
+        violation = _training_violation(dataset, subject, data, manifest)
+        if violation is not None:
+            return violation
+    return None
 
 
 def require_allowed(
-    build: Path, ground: LabelledFolder, names: Sequence[str], record: BuildManifest, what: str
+    build: Path, data: LabelledFolder, names: Sequence[str], manifest: BuildManifest, action: str
 ) -> Decision:
-    """Decides, and adds the decision to the build's file.
+    """Ask the policy, log its decision, and return the decision if it is a permit.
 
     Args:
-        what: the action: a stage by its name, "rebase" or "sign".
+        names: the data sets that a new stage trains on, if any.
+        action: the name of a stage, "rebase" or "sign".
 
     Raises:
         PolicyError: the policy denies the action.
         StateError: the disk refuses.
     """
-    decision = decide(ground, names, record)
-    log_decision(build, ground.policy, what, names or [name for _, name in _trained_on(record)], decision)
+    decision = decide(data, names, manifest)
+    log_decision(build, data.policy, action, names or list(_earlier_datasets(manifest)), decision)
     if decision.verdict == "denied":
-        raise refusal(decision)
+        raise _denial_error(decision)
     return decision
 
 
-def _trained_on(record: BuildManifest) -> list[tuple[Stage, str]]:
-    """The data sets of all stages by name, each with the first stage that was trained on it."""
-    found = {used.name: stage for stage in reversed(record.accepted) for used in stage.data}
-    return [(stage, name) for name, stage in sorted(found.items())]
+def _earlier_datasets(manifest: BuildManifest) -> dict[str, Stage]:
+    """Map the name of each data set that the build has trained on to the first stage that used it, sorted by name."""
+    first_stages: dict[str, Stage] = {}
+    for stage in manifest.accepted:
+        for dataset in stage.data:
+            first_stages.setdefault(dataset.name, stage)
+    return dict(sorted(first_stages.items()))
 
 
-def _broken_rule(
-    dataset: Dataset, said: str, ground: LabelledFolder, record: BuildManifest
-) -> tuple[Reason, str] | None:
-    """The first rule that a data set breaks, with a sentence that calls the data set `said`."""
+def _training_violation(
+    dataset: Dataset, subject: str, data: LabelledFolder, manifest: BuildManifest
+) -> _Violation | None:
+    """Return the first rule against training on a data set. `subject` names the data set in the sentence."""
     if Use.SOVEREIGN_BUILD not in dataset.uses:
         uses = ", ".join(dataset.uses)
-        return Reason.PURPOSE_MISMATCH, f"{said} may be used for {uses}, not for {Use.SOVEREIGN_BUILD}"
-    return _not_here(dataset, said, ground, record)
+        return Reason.PURPOSE_MISMATCH, f"{subject} may be used for {uses}, not for {Use.SOVEREIGN_BUILD}"
+    return _machine_violation(dataset, subject, data, manifest)
 
 
-def _not_here(dataset: Dataset, said: str, ground: LabelledFolder, record: BuildManifest) -> tuple[Reason, str] | None:
+def _machine_violation(
+    dataset: Dataset, subject: str, data: LabelledFolder, manifest: BuildManifest
+) -> _Violation | None:
+    """Return the first rule against reading a data set on this machine, for whatever purpose."""
     if dataset.privacy is Privacy.ENCLAVE:
-        return Reason.PRIVACY_MISSING, f"{said} may be used in an attested enclave only; there is none here"
-    bound = restrictions_of(dataset, ground.policy.isolation)
-    if bound.residency is not None and not bound.may_be_used_in(record.jurisdiction):
-        where = record.jurisdiction or "unknown: say it with `tapestry build new --jurisdiction`"
+        return Reason.PRIVACY_MISSING, f"{subject} may be used in an attested enclave only; there is none here"
+    restrictions = restrictions_of(dataset, data.policy.isolation)
+    if restrictions.residency is not None and not restrictions.may_be_used_in(manifest.jurisdiction):
+        here = manifest.jurisdiction or "unknown: say it with `tapestry build new --jurisdiction`"
         return (
             Reason.OUTSIDE_RESIDENCY,
-            f"{said} is {dataset.label} data of {dataset.residency}; the jurisdiction of this machine is {where}",
+            f"{subject} is {dataset.label} data of {dataset.residency}; the jurisdiction of this machine is {here}",
         )
     return None
 
 
-def refusal(decision: Decision) -> PolicyError:
-    """A denial as the error that ends a command."""
+def _denial_error(decision: Decision) -> PolicyError:
     if decision.code is Reason.UNLABELLED:
         return UnlabelledDataError(f"{decision.reason}: data without a label is refused")
     return PolicyError(decision.reason, decision.code)
 
 
-def training_files(ground: LabelledFolder, stage: StageName, names: Sequence[str]) -> tuple[LabelledFile, ...]:
-    """The files of these data sets, sorted by path. Raises DataError for a file that the stage cannot read."""
-    found = tuple(file for file in ground.labelled if file.dataset.name in names)
-    for file in found:
-        form = format_of(file.path.name)
-        if stage != "cpt" and (form is None or not form.has_rows):
+def training_files(data: LabelledFolder, stage: StageName, names: Sequence[str]) -> tuple[LabelledFile, ...]:
+    """Return the files of these data sets, sorted by path. Raises DataError for a file that the stage cannot read."""
+    files = tuple(file for file in data.labelled if file.dataset.name in names)
+    for file in files:
+        file_format = format_of(file.path.name)
+        has_rows = file_format is not None and file_format.has_rows
+        if stage != "cpt" and not has_rows:
             raise DataError(f"{file.path}: the stage {stage} takes rows, JSON, CSV, Parquet or Arrow, not plain text")
-    return found
+    return files
 
 
 def held_out_files(
-    ground: LabelledFolder, names: Sequence[str], record: BuildManifest, of_tasks: Collection[Path] = ()
+    data: LabelledFolder, names: Sequence[str], manifest: BuildManifest, task_paths: Collection[Path] = ()
 ) -> dict[str, tuple[DataFile, ...]]:
-    """Text to score the build on, by language: evaluation data sets that no stage trains on, this one included.
+    """Return the text to score the build on, by language: evaluation data on which no stage trains.
 
-    Data sets that may not be read here are left out. The gate then finds their languages missing. The files in
-    `of_tasks` hold questions, and are left out too.
+    Data sets that may not be read here are left out, so the quality check will find their languages missing.
+
+    Args:
+        names: the data sets that the next stage trains on.
+        task_paths: files that contain the questions of tasks, and are left out too.
     """
-    found: dict[str, list[DataFile]] = {}
-    for file in ground.labelled:
-        if not_held_out(file.dataset, ground, names, record) is None and file.path.resolve() not in of_tasks:
-            found.setdefault(file.dataset.language, []).append(DataFile.of(file))
-    return {language: tuple(files) for language, files in sorted(found.items())}
+    by_language: dict[str, list[DataFile]] = {}
+    for file in data.labelled:
+        is_allowed = _scoring_violation(file.dataset, data, names, manifest) is None
+        if is_allowed and file.path.resolve() not in task_paths:
+            by_language.setdefault(file.dataset.language, []).append(DataFile.of(file))
+    return {language: tuple(files) for language, files in sorted(by_language.items())}
 
 
-def not_held_out(
-    dataset: Dataset, ground: LabelledFolder, names: Sequence[str], record: BuildManifest
-) -> tuple[Reason, str] | None:
-    """The first rule that keeps the gate from scoring on a data set, before a stage trains on those in `names`."""
+def _scoring_violation(
+    dataset: Dataset, data: LabelledFolder, names: Sequence[str], manifest: BuildManifest
+) -> _Violation | None:
+    """Return the first rule against scoring on a data set, if the next stage trains on those in `names`."""
     if Use.EVALUATION not in dataset.uses:
         return Reason.PURPOSE_MISMATCH, f'{dataset.name} is not for evaluation: add "{Use.EVALUATION}" to its `uses`'
-    if dataset.name in {*names, *(name for _, name in _trained_on(record))}:
+    if dataset.name in names or dataset.name in _earlier_datasets(manifest):
         return Reason.PURPOSE_MISMATCH, f"a stage trains on {dataset.name}: give held-out data a data set of its own"
-    return _not_here(dataset, dataset.name, ground, record)
+    return _machine_violation(dataset, dataset.name, data, manifest)
 
 
-def own_languages(ground: LabelledFolder, names: Sequence[str], record: BuildManifest) -> frozenset[str]:
-    """The languages that some stage trains on, including those of the data sets in `names`."""
-    before = {score.language for stage in record.accepted for score in stage.evaluation.languages if score.is_own}
-    return frozenset(before | {file.dataset.language for file in ground.labelled if file.dataset.name in names})
+def own_languages(data: LabelledFolder, names: Sequence[str], manifest: BuildManifest) -> frozenset[str]:
+    """Return the languages that some stage trains on, including those of the data sets in `names`."""
+    languages = {file.dataset.language for file in data.labelled if file.dataset.name in names}
+    for stage in manifest.accepted:
+        languages.update(score.language for score in stage.evaluation.languages if score.is_own)
+    return frozenset(languages)
 
 
 def plan_scoring(
-    build: Path, record: BuildManifest, ground: LabelledFolder, tasks: Sequence[TaskLimits], names: Sequence[str] = ()
+    build: Path, manifest: BuildManifest, data: LabelledFolder, tasks: Sequence[TaskLimits], names: Sequence[str] = ()
 ) -> Scoring:
-    """The text, canaries and tasks for scoring a build, before a stage is trained on the data sets in `names`.
+    """Select the text, canaries and tasks for scoring a build whose next stage trains on the data sets in `names`.
 
     Raises:
-        BuildError: the policy lacks text that the gate needs.
+        BuildError: the policy lacks text that the quality check needs.
         StateError: the canaries of a stage are missing.
         PolicyError: the policy does not allow a task's data.
-        UsageError, DataError: a task cannot run in the gate.
+        UsageError, DataError: a task cannot run in the quality check.
     """
-    allowed = tuple(_allowed(task, record, ground, names) for task in tasks)
-    held_out = held_out_files(ground, names, record, {path for task in allowed for path in _data_of(task)})
-    own = own_languages(ground, names, record)
-    before = {score.language for stage in record.accepted for score in stage.evaluation.languages}
-    if lacking := missing_held_out(own, held_out, before):
-        raise BuildError("; ".join(lacking))
-    longest = read_context_length(build / BASE_FOLDER)
+    stages = manifest.accepted
+    check_tasks = tuple(_approve_task(task, manifest, data, names) for task in tasks)
+    task_paths = {path for task in check_tasks for path in _task_data(task)}
+    held_out = held_out_files(data, names, manifest, task_paths)
+    own = own_languages(data, names, manifest)
+    scored_before = {score.language for stage in stages for score in stage.evaluation.languages}
+    problems = missing_held_out(own, held_out, scored_before)
+    if problems:
+        raise BuildError("; ".join(problems))
+
+    context_length = read_context_length(build / BASE_FOLDER)
     return Scoring(
         held_out=held_out,
         own=own,
-        window=_WINDOW if longest is None else min(longest, _WINDOW),
-        canaries=tuple(canary for stage in record.accepted for canary in _canaries(build / stage.folder)),
-        alternatives=max((stage.canaries.alternatives for stage in record.accepted), default=1),
-        tasks=allowed,
+        window=_MAX_WINDOW_TOKENS if context_length is None else min(context_length, _MAX_WINDOW_TOKENS),
+        canaries=tuple(canary for stage in stages for canary in _read_stage_canaries(build / stage.folder)),
+        alternatives=max((stage.canaries.alternatives for stage in stages), default=1),
+        tasks=check_tasks,
     )
 
 
 def scoring_files(scoring: Scoring) -> list[Path]:
-    """The files a worker needs for scoring."""
-    of_tasks = (path for task in scoring.tasks for path in (*map(Path, task.described_in), *_data_of(task)))
-    return [*(Path(file.name) for files in scoring.held_out.values() for file in files), *of_tasks]
+    """Return the files that a worker must be able to read for scoring."""
+    paths = [Path(file.name) for file in scoring.files]
+    for task in scoring.tasks:
+        paths += map(Path, task.described_in)
+        paths += _task_data(task)
+    return paths
 
 
-def _allowed(limits: TaskLimits, record: BuildManifest, ground: LabelledFolder, names: Sequence[str]) -> CheckTask:
+def _approve_task(limits: TaskLimits, manifest: BuildManifest, data: LabelledFolder, names: Sequence[str]) -> CheckTask:
+    """Check that a task needs neither code nor network, and that the policy allows scoring on its data."""
     require_harness()
     task = tasks_at(Path(limits.task))[0]
     if task.has_code:
-        raise DataError(f"{task.path} names Python functions, and the gate runs no code of a task: use templates")
+        raise DataError(
+            f"{task.path} names Python functions, and the quality check runs no code of a task: use templates"
+        )
     if not task.splits:
-        raise DataError(f"{task.path} takes its data from the hub, and the gate has no network: give it `data_files`")
-    labelled = {file.path.resolve(): file.dataset for file in ground.labelled}
+        raise DataError(
+            f"{task.path} takes its data from the hub, and the quality check has no network: give it `data_files`"
+        )
+
+    dataset_by_path = {file.path.resolve(): file.dataset for file in data.labelled}
     for path in task.files:
-        if path not in labelled:
-            remedy = f"put it into {ground.folder}, in a data set for evaluation"
+        if path not in dataset_by_path:
+            remedy = f"put it into {data.folder}, in a data set for evaluation"
             raise UnlabelledDataError(f"{path}, the data of the task {task.name}, has no label: {remedy}")
-        if broken := not_held_out(labelled[path], ground, names, record):
-            raise PolicyError(f"the gate cannot use the task {task.name}: {broken[1]}", broken[0])
+        violation = _scoring_violation(dataset_by_path[path], data, names, manifest)
+        if violation is not None:
+            code, reason = violation
+            raise PolicyError(f"the quality check cannot use the task {task.name}: {reason}", code)
+
+    first_dataset = dataset_by_path[task.files[0]]
     return CheckTask(
         limits=limits,
         name=task.name,
         described_in=tuple(map(str, task.described_in)),
         splits={split: tuple(map(str, paths)) for split, paths in task.splits.items()},
-        encoding=labelled[task.files[0]].encoding,
-        quoting=labelled[task.files[0]].quoting,
-        is_open=all(labelled[path].label is Label.OPEN for path in task.files),
+        encoding=first_dataset.encoding,
+        quoting=first_dataset.quoting,
+        is_open=all(dataset_by_path[path].label is Label.OPEN for path in task.files),
     )
 
 
-def _data_of(task: CheckTask) -> list[Path]:
+def _task_data(task: CheckTask) -> list[Path]:
     return [Path(path) for paths in task.splits.values() for path in paths]
 
 
-def _canaries(folder: Path) -> tuple[Canary, ...]:
+def _read_stage_canaries(folder: Path) -> tuple[Canary, ...]:
     path = folder / CANARIES_NAME
     if not path.is_file():
         raise StateError(f"{path} is missing: without it nobody can tell what the stage has memorised")

@@ -1,8 +1,8 @@
-"""Runs a stage of a build: decision, plan, sandboxed training, gate, and placing the result.
+"""Runs one stage of a build: asks the policy, trains in the sandbox, checks the quality, and installs the result.
 
-A stage that is asked for again unchanged is not trained again. An accepted stage is skipped. A refused stage is scored
-and judged again, since held-out text and limits may have changed. An interrupted stage goes on from its last
-checkpoint.
+Repeating a request never repeats its training. An accepted stage is skipped, and an interrupted one resumes from its
+last checkpoint. A refused stage is only scored and checked again, since the held-out text or the limits may have
+changed.
 """
 
 from collections.abc import Callable, Sequence
@@ -55,187 +55,215 @@ _OWNER_ONLY = 0o600
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The settings that decide a stage's weights. They lie beside its checkpoints, to recognise a repeated stage."""
+    """Everything that determines a stage's weights. It is stored beside the checkpoints to recognise a repetition."""
 
     name: StageName
     method: Method
     settings: Settings
     canaries: Canaries
     data: tuple[tuple[str, str], ...]
-    """Of the data sets."""
+    """The name and digest of each data set."""
     parent: str
-    """Digest of the model that the stage begins with."""
+    """The digest of the model that the stage starts from."""
     planted: tuple[Canary, ...] = ()
     started: float = 0.0
 
     def is_like(self, other: "Plan") -> bool:
-        """Whether the plans differ only in drawn canaries and start time."""
+        """Return whether the plans differ at most in their random canaries and their start time."""
         return msgspec.structs.replace(self, planted=other.planted, started=other.started) == other
 
 
-def plan_of(asked: StageRequest | Stage, used: Sequence[DataUsed], parent: str) -> Plan:
-    """The plan of a stage on this content, whether it is asked for or on record, without its canaries."""
+def plan_of(stage: StageRequest | Stage, datasets: Sequence[DataUsed], parent: str) -> Plan:
+    """Return the plan of a requested or finished stage on these data sets, without any canaries drawn."""
     return Plan(
-        name=asked.name,
-        method=asked.method,
-        settings=asked.settings,
-        canaries=asked.canaries,
-        data=tuple((each.name, each.digest) for each in used),
+        name=stage.name,
+        method=stage.method,
+        settings=stage.settings,
+        canaries=stage.canaries,
+        data=tuple((dataset.name, dataset.digest) for dataset in datasets),
         parent=parent,
     )
 
 
 def begin_or_resume(work: Path, wanted: Plan) -> Plan:
-    """The plan in `work` if it is like the wanted one. Otherwise empties `work` and makes a new plan.
+    """Return the plan saved in `work` if it is like `wanted`. Otherwise, empty `work` and save one with new canaries.
 
     Raises:
         StateError: the disk refuses.
     """
     with suppress(msgspec.DecodeError):  # the plan is missing or damaged
-        if wanted.is_like(kept := msgspec.json.decode(read_file(work / _PLAN_NAME) or b"", type=Plan)):
-            return kept
+        saved = msgspec.json.decode(read_file(work / _PLAN_NAME) or b"", type=Plan)
+        if wanted.is_like(saved):
+            return saved
+
     remove_folder(work)
     plan = msgspec.structs.replace(wanted, planted=new_canaries(wanted.canaries.count), started=unix_s())
-    work_folder(work)
+    work_folder(work)  # creates `work` again
     replace_file(work / _PLAN_NAME, [msgspec.json.encode(plan)], mode=_OWNER_ONLY)
     return plan
 
 
 @dataclass(frozen=True)
 class StageOutcome:
-    """A stage's outcome."""
+    """An accepted or refused stage, with the build's manifest after it."""
 
     stage: Stage
-    record: BuildManifest
+    manifest: BuildManifest
     was_done: bool
-    """Whether it was already on record as accepted."""
+    """Whether the stage had been accepted before, so that nothing was run."""
 
 
 def run_stage(
     build: Path,
-    asked: StageRequest,
+    request: StageRequest,
     show: Callable[[FromWorker], None],
     position: int | None = None,
     sandbox: SandboxChoice = HIGHEST,
     device: Device | None = None,
 ) -> StageOutcome:
-    """Runs the stage at a recipe's position. Without a position it runs the next stage, unless the last one is the
-    same.
+    """Run a stage, unless the build has it already.
 
-    As many devices train as share a batch evenly. Without a device, the CPU trains.
+    Args:
+        show: called with every message of the worker.
+        position: the stage's index in its recipe. Without one, the stage is appended unless it equals the last one.
+        sandbox: the sandbox and the number of devices, of which as many train as can share a batch evenly.
+        device: the kind of device, by default the CPU.
 
     Raises:
         PolicyError: the policy does not allow the data.
-        BuildError: the stage failed, a result is missing, or the position has another stage.
-        KeyboardInterrupt: the stage was ended early; its checkpoints are kept.
+        BuildError: the stage failed, a result is missing, or the build has another stage at that position.
+        KeyboardInterrupt: the stage was interrupted; its checkpoints are kept.
         TapestryError: the data or the build's files cannot be used, or the disk refuses.
     """
     with lock_build(build):
-        record = recover_manifest(build)
-        ground = sources.read_labelled_folder(Path(record.data_folder), Path(record.policy))
-        decision = sources.require_allowed(build, ground, asked.data, record, asked.name)
-        files = sources.training_files(ground, asked.name, asked.data)
-        used = data_used(ground.folder, files, build / WORK_FOLDER)
-        is_repeated = bool(record.accepted) and _is_stage(record.accepted[-1], asked, used)
-        at = len(record.accepted) - is_repeated if position is None else position
-        if at < len(record.accepted):
-            stage = record.accepted[at]
-            if not _is_stage(stage, asked, used):
-                raise BuildError(
-                    f"stage {at + 1} of {build} is another one ({stage.n}-{stage.name}): its data, method or settings "
-                    "differ. Begin another build for another recipe"
-                )
-            return StageOutcome(stage, record, was_done=True)
+        manifest = recover_manifest(build)
+        data = sources.read_labelled_folder(Path(manifest.data_folder), Path(manifest.policy))
+        decision = sources.require_allowed(build, data, request.data, manifest, request.name)
+        files = sources.training_files(data, request.name, request.data)
+        datasets = data_used(data.folder, files, build / WORK_FOLDER)
+        finished_stage = _find_finished(build, manifest, request, datasets, position)
+        if finished_stage is not None:
+            return StageOutcome(finished_stage, manifest, was_done=True)
+
+        # Find every problem that can be found before the training starts.
         device = device or cpu()
-        longest = read_context_length(build / BASE_FOLDER)
-        if longest is not None and asked.settings.sequence_length > longest:
-            raise DataError(
-                f"sequence_length is {asked.settings.sequence_length}, and the model takes {longest} tokens"
-            )
-        parent = _parent(build, record)
-        scoring = sources.plan_scoring(build, record, ground, asked.limits.tasks, asked.data)
-        n = len(record.accepted) + 1
-        folder = f"{n}-{asked.name}"
+        _check_sequence_length(build, request.settings.sequence_length)
+        parent = _verify_parent(build, manifest)
+        scoring = sources.plan_scoring(build, manifest, data, request.limits.tasks, request.data)
+
+        number = len(manifest.accepted) + 1
+        folder = f"{number}-{request.name}"
         work = build / WORK_FOLDER / folder
-        plan = begin_or_resume(work, plan_of(asked, used, record.tip))
+        plan = begin_or_resume(work, plan_of(request, datasets, manifest.tip))
         scoring = msgspec.structs.replace(
-            scoring, canaries=(*scoring.canaries, *plan.planted), alternatives=asked.canaries.alternatives
+            scoring, canaries=(*scoring.canaries, *plan.planted), alternatives=request.canaries.alternatives
         )
+
         out = work_folder(work)
-        is_known = device.kind in KNOWN_TO_TRAINER
+        is_supported = device.kind in KNOWN_TO_TRAINER
         job = TrainStage(
-            stage=asked.name,
-            method=asked.method,
-            settings=asked.settings,
+            stage=request.name,
+            method=request.method,
+            settings=request.settings,
             base=str((build / BASE_FOLDER).absolute()),
             parent=str(parent.absolute()),
             files=tuple(DataFile.of(file) for file in files),
             planted=plan.planted,
-            insertions=asked.canaries.insertions,
+            insertions=request.canaries.insertions,
             scoring=scoring,
             out=str(out.absolute()),
             device=device.kind,
-            precision=device.precision if is_known else "fp32",
+            precision=device.precision if is_supported else "fp32",
         )
-        read = [build / BASE_FOLDER, parent, *(file.path for file in files), *sources.scoring_files(scoring)]
-        ranks = devices_for(asked.settings.batch_size, sandbox.ranks if is_known else 1)
-        ended = run_sandboxed(
-            job, work, read=read, required=ground.policy.isolation, show=show, ranks=ranks, sandbox=sandbox
+        inputs = [build / BASE_FOLDER, parent, *(file.path for file in files), *sources.scoring_files(scoring)]
+        ranks = devices_for(request.settings.batch_size, sandbox.ranks if is_supported else 1)
+        outcome = run_sandboxed(
+            job, work, read=inputs, required=data.policy.isolation, show=show, ranks=ranks, sandbox=sandbox
         )
-        reasons = refusal_reasons(ended.done.evaluation, scoring.held_out, len(scoring.canaries), asked.limits)
+
+        reasons = refusal_reasons(outcome.done.evaluation, scoring.held_out, len(scoring.canaries), request.limits)
         stage = Stage(
-            n=n,
-            name=asked.name,
-            method=asked.method,
-            data=used,
-            settings=asked.settings,
-            canaries=asked.canaries,
+            n=number,
+            name=request.name,
+            method=request.method,
+            data=datasets,
+            settings=request.settings,
+            canaries=request.canaries,
             parent=plan.parent,
             result="",
             folder=folder,
-            evaluation=ended.done.evaluation,
-            limits=asked.limits,
+            evaluation=outcome.done.evaluation,
+            limits=request.limits,
             verdict="refused" if reasons else "accepted",
             reasons=reasons,
             decision=decision.line,
-            isolation=ended.isolation,
-            final_loss=ended.done.final_loss,
+            isolation=outcome.isolation,
+            final_loss=outcome.done.final_loss,
             started=plan.started,
             finished=unix_s(),
         )
-        return _settle(build, record, stage, out, plan)
+        return _save_stage(build, manifest, stage, out, plan)
 
 
-def _is_stage(stage: Stage, asked: StageRequest, used: Sequence[DataUsed]) -> bool:
-    return plan_of(stage, stage.data, stage.parent) == plan_of(asked, used, stage.parent)
+def _find_finished(
+    build: Path, manifest: BuildManifest, request: StageRequest, datasets: Sequence[DataUsed], position: int | None
+) -> Stage | None:
+    """Return the accepted stage that the request repeats, if any. Raises BuildError if `position` has another one."""
+    accepted = manifest.accepted
+    if position is None:
+        if accepted and _is_same_stage(accepted[-1], request, datasets):
+            return accepted[-1]
+        return None
+    if position >= len(accepted):
+        return None
+
+    stage = accepted[position]
+    if not _is_same_stage(stage, request, datasets):
+        raise BuildError(
+            f"stage {position + 1} of {build} is another one ({stage.n}-{stage.name}): its data, method or settings "
+            "differ. Begin another build for another recipe"
+        )
+    return stage
 
 
-def _settle(build: Path, record: BuildManifest, stage: Stage, out: Path, plan: Plan) -> StageOutcome:
-    """Writes a judged stage to the record, and puts an accepted one in its place."""
+def _is_same_stage(stage: Stage, request: StageRequest, datasets: Sequence[DataUsed]) -> bool:
+    return plan_of(stage, stage.data, stage.parent) == plan_of(request, datasets, stage.parent)
+
+
+def _check_sequence_length(build: Path, sequence_length: int) -> None:
+    context_length = read_context_length(build / BASE_FOLDER)
+    if context_length is not None and sequence_length > context_length:
+        raise DataError(f"sequence_length is {sequence_length}, and the model takes {context_length} tokens")
+
+
+def _save_stage(build: Path, manifest: BuildManifest, stage: Stage, out: Path, plan: Plan) -> StageOutcome:
+    """Add a stage to the manifest. If it was accepted, also install its output as the build's model."""
     if stage.verdict == "refused":
-        record = with_stage(record, stage)
-        write_manifest(build, record)
-        return StageOutcome(stage, record, was_done=False)
+        manifest = with_stage(manifest, stage)
+        write_manifest(build, manifest)
+        return StageOutcome(stage, manifest, was_done=False)
+
     digest = place_stage(out, stage.method, build / stage.folder)
     stage = msgspec.structs.replace(stage, result=digest)
-    path = build / stage.folder / sources.CANARIES_NAME
-    with disk_errors(path):
-        write_canaries(path, plan.planted)
-        path.chmod(_OWNER_ONLY)
-    record = place_model(build, out / WEIGHTS_FOLDER, with_stage(record, stage))
+    canaries_path = build / stage.folder / sources.CANARIES_NAME
+    with disk_errors(canaries_path):
+        write_canaries(canaries_path, plan.planted)
+        canaries_path.chmod(_OWNER_ONLY)
+
+    manifest = place_model(build, out / WEIGHTS_FOLDER, with_stage(manifest, stage))
     remove_folder(build / WORK_FOLDER / stage.folder)
-    return StageOutcome(stage, record, was_done=False)
+    return StageOutcome(stage, manifest, was_done=False)
 
 
-def _parent(build: Path, record: BuildManifest) -> Path:
-    """The folder of the model that the next stage begins with, checked by digest. Raises ModelError or BuildError."""
-    require_digest(build / BASE_FOLDER, record.base.weights)
-    if record.result is None and record.rebased is not None:
+def _verify_parent(build: Path, manifest: BuildManifest) -> Path:
+    """Return the model folder that the next stage starts from, checked by digest. Raises ModelError or BuildError."""
+    require_digest(build / BASE_FOLDER, manifest.base.weights)
+    if manifest.result is not None:
+        require_digest(build / MODEL_FOLDER, manifest.result.digest)
+        return build / MODEL_FOLDER
+    if manifest.rebased is not None:
         raise BuildError(
-            f"the gate refused {build} when it was rebased, so it has no model to go on from: "
+            f"the quality check refused {build} when it was rebased, so it has no model to continue from: "
             "run its recipe on a new build"
         )
-    if record.result is None:
-        return build / BASE_FOLDER
-    require_digest(build / MODEL_FOLDER, record.result.digest)
-    return build / MODEL_FOLDER
+    return build / BASE_FOLDER

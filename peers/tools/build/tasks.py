@@ -1,7 +1,6 @@
-"""Scores models on the gate's tasks, inside the sandboxed worker. A result that is not finite is left out."""
+"""Scores models on the evaluation tasks of a build's quality check. This runs inside the sandboxed worker."""
 
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -16,77 +15,101 @@ from peers.tools.lineage.base import read_context_length
 from swarm.clock import process_s
 from swarm.errors import DataError
 
-_TOLD_EVERY_S = 10.0
+_PROGRESS_INTERVAL_S = 10.0
 
 
-class GateTasks:
-    """The loaded tasks, and their results by model folder. All models are asked with the Shared Base's tokenizer."""
+class TaskScorer:
+    """Loads the tasks once, and collects their results for several models. All use the Shared Base's tokenizer."""
 
-    def __init__(self, tasks: Sequence[CheckTask], base: Path, out: Path, tell: Callable[[FromWorker], None]) -> None:
-        """Raises DataError if a task cannot be asked as its limits say."""
+    def __init__(self, tasks: Sequence[CheckTask], base: Path, out: Path, send: Callable[[FromWorker], None]) -> None:
+        """Load the tasks. Raises DataError if one cannot run with the settings that the recipe gives it."""
         self._tokenizer = load_tokenizer(base)
-        self._tasks = [(task, _loaded(task, out), _asking(task, read_context_length(base))) for task in tasks]
-        self._tell = tell
-        self._told_s = process_s()
-        self._remarks: set[str] = set()
-        self._found: dict[str, list[TaskResult | None]] = {}
-        for task, loaded, asking in self._tasks:
-            prepare(loaded, asking)
+        self._tasks = [
+            (task, _load_task(task, out), _prompt_settings(task, read_context_length(base))) for task in tasks
+        ]
+        self._send = send
+        self._last_progress_s = process_s()
+        self._sent_remarks: set[str] = set()
+        self._results_by_folder: dict[str, list[TaskResult | None]] = {}
+
+        for task, loaded, settings in self._tasks:
+            prepare(loaded, settings)
             metrics = list(loaded.tasks[task.name].higher_is_better())
-            if task.limits.metric and task.limits.metric.partition(",")[0] not in metrics:
+            if task.limits.metric and _without_filter(task.limits.metric) not in metrics:
                 raise DataError(f"the task {task.name} has no metric {task.limits.metric}: take {' or '.join(metrics)}")
-            if asking.chat and not self._tokenizer.chat_template:
+            if settings.chat and not self._tokenizer.chat_template:
                 raise DataError(f"the model has no chat template: leave `chat` out of the task {task.name}")
 
     def score(self, folder: str, model: Any) -> None:
-        """Asks one model. Raises DataError."""
-        self._found[folder] = []
-        for task, loaded, asking in self._tasks:
-            results, remarks = score_tasks(model, self._tokenizer, [loaded], asking, self._progress)
-            for remark in sorted({*remarks} - self._remarks):
-                self._tell(Answered(text=remark))
-            self._remarks.update(remarks)
-            named = (each for each in results if task.limits.metric in ("", each.metric, each.metric.split(",")[0]))
-            self._found[folder].append(next(named, None))
+        """Score one model on all tasks, and keep the results under the name of its folder. Raises DataError."""
+        self._results_by_folder[folder] = []
+        for task, loaded, settings in self._tasks:
+            results, remarks = score_tasks(model, self._tokenizer, [loaded], settings, self._report_progress)
+            for remark in sorted(set(remarks) - self._sent_remarks):
+                self._send(Answered(text=remark))
+            self._sent_remarks.update(remarks)
+            self._results_by_folder[folder].append(_select_metric(results, task.limits.metric))
 
     def scores(self, base: str, before: str, after: str) -> tuple[TaskScore, ...]:
-        """The results of three folders that were scored."""
-        found: list[TaskScore] = []
-        for at, (task, _, _) in enumerate(self._tasks):
-            results = [self._found[folder][at] for folder in (base, before, after)]
-            values, last = [each.value for each in results if each and each.value is not None], results[-1]
-            if last is not None and len(values) == len(results):
-                score = TaskScore(
-                    n=at + 1,
-                    name=task.name,
-                    is_open=task.is_open,
-                    metric=last.metric,
-                    higher_is_better=last.higher_is_better is not False,
-                    base=values[0],
-                    before=values[1],
-                    after=values[2],
-                    stderr=last.stderr,
-                    examples=last.examples,
-                )
-                found.append(score)
-        return tuple(found)
+        """Combine the results of three scored folders. A task is left out unless all three have a finite result."""
+        scores: list[TaskScore] = []
+        for index, (task, _, _) in enumerate(self._tasks):
+            results = [self._results_by_folder[folder][index] for folder in (base, before, after)]
+            values = [result.value for result in results if result is not None and result.value is not None]
+            final = results[-1]
+            if final is None or len(values) < len(results):
+                continue
+            score = TaskScore(
+                n=index + 1,
+                name=task.name,
+                is_open=task.is_open,
+                metric=final.metric,
+                higher_is_better=final.higher_is_better is not False,
+                base=values[0],
+                before=values[1],
+                after=values[2],
+                stderr=final.stderr,
+                examples=final.examples,
+            )
+            scores.append(score)
+        return tuple(scores)
 
-    def _progress(self, text: str) -> None:
-        if process_s() - self._told_s >= _TOLD_EVERY_S:
-            self._told_s = process_s()
-            self._tell(Answered(text=text))
-
-
-def _loaded(task: CheckTask, out: Path) -> LoadedTasks:
-    splits = {split: tuple(map(Path, paths)) for split, paths in task.splits.items()}
-    own = OwnTask(Path(task.limits.task), task.name, splits, tuple(map(Path, task.described_in)))
-    try:
-        return load_own(replace(own, encoding=task.encoding, quoting=task.quoting), out)
-    except CodeError as error:
-        raise DataError(f"{error}, and the gate runs no such code: take a metric that the harness has itself") from None
+    def _report_progress(self, text: str) -> None:
+        if process_s() - self._last_progress_s >= _PROGRESS_INTERVAL_S:
+            self._last_progress_s = process_s()
+            self._send(Answered(text=text))
 
 
-def _asking(task: CheckTask, longest: int | None) -> PromptSettings:
-    return PromptSettings(
-        limit=task.limits.limit, fewshot=task.limits.num_fewshot, chat=task.limits.chat, context=longest
+def _select_metric(results: Sequence[TaskResult], metric: str) -> TaskResult | None:
+    """Return the result of the named metric, or the first result if the name is empty."""
+    for result in results:
+        if metric in ("", result.metric, _without_filter(result.metric)):
+            return result
+    return None
+
+
+def _without_filter(metric: str) -> str:
+    """Remove the name of the harness's filter, which follows a comma."""
+    return metric.partition(",")[0]
+
+
+def _load_task(task: CheckTask, out: Path) -> LoadedTasks:
+    own_task = OwnTask(
+        path=Path(task.limits.task),
+        name=task.name,
+        splits={split: tuple(map(Path, paths)) for split, paths in task.splits.items()},
+        described_in=tuple(map(Path, task.described_in)),
+        encoding=task.encoding,
+        quoting=task.quoting,
     )
+    try:
+        return load_own(own_task, out)
+    except CodeError as error:
+        raise DataError(
+            f"{error}, and the quality check runs no such code: take a metric that the harness has itself"
+        ) from None
+
+
+def _prompt_settings(task: CheckTask, context_length: int | None) -> PromptSettings:
+    limits = task.limits
+    return PromptSettings(limit=limits.limit, fewshot=limits.num_fewshot, chat=limits.chat, context=context_length)

@@ -1,9 +1,10 @@
-"""Trains one stage: with `transformers`' Trainer for continued pre-training, with `trl`'s for instructions and
-preferences.
+"""Trains one stage of a build, inside the sandboxed worker.
 
-Runs inside the sandboxed worker, and goes on from the newest complete checkpoint below the job's folder. Weights in
-checkpoints are safetensors. The optimizer's state is a pickle: it stays in the build's private work folder, is read
-with `weights_only`, and is removed when the stage is accepted.
+Continued pre-training (`cpt`) uses the Trainer of `transformers`, while instruction tuning (`sft`) and preference
+alignment (`dpo`) use those of `trl`. Training resumes from the newest complete checkpoint in the job's folder.
+
+The weights in a checkpoint are safetensors, but the optimizer's state is a pickle. So it stays in the build's private
+work folder, is read with `weights_only`, and is removed when the stage is accepted.
 """
 
 import copy
@@ -37,35 +38,36 @@ from peers.tools.build.manifest import Settings
 from swarm.diloco.ranks import ALONE, Ranks
 from swarm.errors import DataError
 
-_MAX_PIECES = 100
-"""Pieces of text drawn for one window. Text that fills no window with so many has hardly any tokens."""
 Arguments = TypeVar("Arguments", bound=TrainingArguments)
 
-_LOGGED_STEPS = 50
-"""Log entries in a stage, about."""
+_MAX_DRAWS = 100
+"""The number of pieces of text that may be drawn for one window. Text that needs more has hardly any tokens."""
+_LOG_ENTRIES = 50
+"""Roughly how often a stage logs its loss."""
 _BYTES_PER_TOKEN = 8
-"""Bytes of text drawn for each wanted token, where tokens are not bytes: more than any language needs on average."""
+"""The bytes of text drawn for each wanted token, unless tokens are bytes. No language needs as many on average."""
 
 
 @dataclass
 class Windows:
-    """A torch map-style data set of [L] input ids, which are their own labels. A file counts by its size.
+    """A torch map-style data set of random windows of text, each of L token ids that are also its labels.
 
-    A window follows from its number alone, so that a resumed stage draws the same ones. Making it raises DataError
-    if there is no file, a file cannot be read, or all files together are shorter than a window.
+    A file is drawn from in proportion to its size. A window depends only on the seed and its number, so that a resumed
+    stage sees the same ones. The constructor raises DataError if there is no file, a file cannot be read, or all files
+    together are shorter than a window.
     """
 
     texts: Text | Sequence[Path]
-    """Files are read unchanged."""
+    """The text, or files that are read without any conversion."""
     encode: Encode
     bytes_per_token: int
-    """Bytes of text drawn for each wanted token; surplus tokens are cut off."""
+    """The bytes of text drawn for each wanted token. Surplus tokens are cut off."""
     count: int
     length: int
-    """L."""
+    """The number of tokens in a window, L."""
     seed: int
     planted: Mapping[int, bytes]
-    """Text to put into some windows, by the window's number."""
+    """The canaries to write into some windows, by the window's number."""
 
     def __post_init__(self) -> None:
         self._text = join_texts(self.texts, self.length)
@@ -74,57 +76,64 @@ class Windows:
         return self.count
 
     def __getitem__(self, number: int) -> dict[str, Any]:
-        """Raises DataError if the text has hardly any tokens, or a file has changed."""
+        """Return one window. Raises DataError if the text has hardly any tokens, or a file has changed."""
         generator = np.random.default_rng((self.seed, number))
         window_L = np.array(self._draw(generator), np.int64)
         if number in self.planted:
             secret = self.encode(self.planted[number])[: self.length]
-            at = int(generator.integers(self.length - len(secret) + 1))
-            window_L[at : at + len(secret)] = secret
+            start = int(generator.integers(self.length - len(secret) + 1))
+            window_L[start : start + len(secret)] = secret
         return {"input_ids": window_L, "labels": window_L}
 
     def _draw(self, generator: np.random.Generator) -> list[int]:
         window: list[int] = []
-        for _ in range(_MAX_PIECES):
-            size = min(len(self._text), (self.length - len(window)) * self.bytes_per_token)
-            window += self.encode(self._text.draw(generator, size))
+        for _ in range(_MAX_DRAWS):
+            missing_tokens = self.length - len(window)
+            size_bytes = min(len(self._text), missing_tokens * self.bytes_per_token)
+            window += self.encode(self._text.draw(generator, size_bytes))
             if len(window) >= self.length:
                 return window[: self.length]
         raise DataError("the stage's data has hardly any text in it")
 
 
 def place_canaries(planted: Sequence[Canary], insertions: int, count: int, seed: int) -> dict[int, bytes]:
-    """Text of canaries by window; each canary gets `insertions` of `count` windows."""
-    lines = [canary.text.encode() for canary in planted for _ in range(insertions)]
-    return dict(zip(random.Random(seed).sample(range(count), len(lines)), lines, strict=True))
+    """Assign each canary to `insertions` of `count` windows at random, and return the texts by window number."""
+    texts = [canary.text.encode() for canary in planted for _ in range(insertions)]
+    windows = random.Random(seed).sample(range(count), len(texts))
+    return dict(zip(windows, texts, strict=True))
 
 
 @dataclass(frozen=True)
 class Trained:
+    """The outcome of `train`."""
+
     model: Any
-    """A PeftModel for `lora`."""
+    """The trained model, which is a PeftModel if the method is `lora`."""
     step: int
     final_loss: float | None
     is_finished: bool
-    """False if the stage was asked to stop; then there is a checkpoint of `step`."""
+    """False if the stage was asked to stop, in which case there is a checkpoint of `step`."""
 
 
-class _Told(TrainerCallback):
-    """Reports logged steps to the parent, stops cleanly on its request, and puts checkpoints on record."""
+class _WorkerCallback(TrainerCallback):
+    """Reports logged steps to the parent process, stops cleanly on its request, and registers new checkpoints."""
 
-    def __init__(self, tell: Callable[[FromWorker], None], is_asked_to_stop: Callable[[], bool], ranks: Ranks) -> None:
-        self._tell = tell
+    def __init__(self, send: Callable[[FromWorker], None], is_asked_to_stop: Callable[[], bool], ranks: Ranks) -> None:
+        self._send = send
         self._ranks = ranks
         self._is_asked_to_stop = is_asked_to_stop
         self.is_stopped = False
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+        # Only the first rank hears from the parent, and all ranks must stop after the same step.
         if state.global_step < state.max_steps and self._ranks.broadcast(self._is_asked_to_stop()):
-            self.is_stopped = control.should_save = control.should_training_stop = True
+            self.is_stopped = True
+            control.should_save = True
+            control.should_training_stop = True
 
     def on_log(self, args: Any, state: Any, control: Any, logs: dict[str, float] | None = None, **_: Any) -> None:
         if logs is not None and "loss" in logs:
-            self._tell(Step(step=state.global_step, steps=state.max_steps, loss=_finite(float(logs["loss"]))))
+            self._send(Step(step=state.global_step, steps=state.max_steps, loss=_finite(float(logs["loss"]))))
 
     def on_save(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         self._ranks.wait()  # each rank writes a file of its own
@@ -138,78 +147,99 @@ def train(
     model: Any,
     tokenizer: Any,
     reading: Reading,
-    tell: Callable[[FromWorker], None],
+    send: Callable[[FromWorker], None],
     is_asked_to_stop: Callable[[], bool],
     ranks: Ranks = ALONE,
 ) -> Trained:
-    """Trains `model`, the stage's parent, to the last step or until asked to stop.
+    """Train `model` up to the stage's last step, or until the parent process asks to stop.
 
-    Several ranks share each batch, so that a step has the batch size on record.
+    Several ranks share each batch, so that a step always has the batch size in the manifest.
 
     Raises:
         DataError: the data does not suit the stage.
     """
-    folder = Path(job.out, CHECKPOINTS_FOLDER)
-    if not ranks.is_first:
-        ranks.wait()  # until the first rank has removed damaged checkpoints
-    found = checkpoints.find_resume_point(folder)
-    if ranks.is_first:
-        checkpoints.start_index(folder, found)
-        if found.checkpoint is not None and job.precision != "fp16":
-            checkpoints.remove_file(found.checkpoint, SCALER_NAME)  # a Trainer without fp16 fails on it
-        ranks.wait()
+    resume = _prepare_checkpoints(job, ranks)
     if job.device not in KNOWN_TO_TRAINER:
-        os.environ["ACCELERATE_TORCH_DEVICE"] = job.device  # else the Trainer would take the CPU
+        os.environ["ACCELERATE_TORCH_DEVICE"] = job.device  # otherwise the Trainer would use the CPU
     torch.manual_seed(job.settings.seed)
-    remarks, tally = Remarks(ModelCheck(reading.folder)), ConversationTally()
+
+    remarks = Remarks(ModelCheck(reading.folder))
+    tally = ConversationTally()
     if job.stage == "cpt":
-        trainer, left_out = _pre_training(job, model, reading, ranks, remarks), 0
+        trainer = _make_text_trainer(job, model, reading, ranks, remarks)
+        left_out = 0
     else:
-        trainer, left_out = _on_examples(job, model, tokenizer, reading, ranks, remarks, tally)
-    told = _Told(tell, is_asked_to_stop, ranks)
-    trainer.add_callback(told)
-    said = (*remarks.lines, *tally.lines, *_end_warnings(job, trainer, reading))
-    tell(Doing(what="training", resumed_step=found.step, left_out=left_out, is_damaged=found.is_damaged, remarks=said))
-    trainer.train(resume_from_checkpoint=None if found.checkpoint is None else str(found.checkpoint))
+        trainer, left_out = _make_example_trainer(job, model, tokenizer, reading, ranks, remarks, tally)
+    callback = _WorkerCallback(send, is_asked_to_stop, ranks)
+    trainer.add_callback(callback)
+
+    lines = (*remarks.lines, *tally.lines, *_stop_token_warnings(job, trainer, reading))
+    send(
+        Doing(what="training", resumed_step=resume.step, left_out=left_out, is_damaged=resume.is_damaged, remarks=lines)
+    )
+    trainer.train(resume_from_checkpoint=None if resume.checkpoint is None else str(resume.checkpoint))
+
     losses = [entry["loss"] for entry in trainer.state.log_history if "loss" in entry]
     return Trained(
         model=trainer.model,
         step=trainer.state.global_step,
         final_loss=_finite(float(losses[-1])) if losses else None,
-        is_finished=not told.is_stopped,
+        is_finished=not callback.is_stopped,
     )
 
 
-def _end_warnings(job: TrainStage, trainer: Any, reading: Reading) -> list[str]:
-    """An adapter leaves the head frozen, so it cannot teach an end token that the head never learnt."""
+def _prepare_checkpoints(job: TrainStage, ranks: Ranks) -> checkpoints.ResumePoint:
+    """Find the checkpoint to resume from. The first rank cleans up the folder while the others wait."""
+    folder = Path(job.out, CHECKPOINTS_FOLDER)
+    if not ranks.is_first:
+        ranks.wait()
+        return checkpoints.find_resume_point(folder)
+
+    resume = checkpoints.find_resume_point(folder)
+    checkpoints.start_index(folder, resume)
+    if resume.checkpoint is not None and job.precision != "fp16":
+        checkpoints.remove_file(resume.checkpoint, SCALER_NAME)  # a Trainer without fp16 fails on this file
+    ranks.wait()
+    return resume
+
+
+def _stop_token_warnings(job: TrainStage, trainer: Any, reading: Reading) -> list[str]:
+    """Warn if answers end with a token that the output layer never learnt, since an adapter leaves that frozen."""
     if (job.stage, job.method) != ("sft", "lora") or reading.folder is None:
         return []
     head_VD = trainer.model.get_output_embeddings().weight.detach().cpu()
-    taught = (end for end in stop_tokens(reading.folder) if any(end in row for row in trainer.train_dataset["labels"]))
-    if all(is_learnt(end, head_VD) for end in taught):
-        return []
-    return ['answers end with a token that the base never learnt, so the model may not stop: use method = "full"']
+    for token in stop_tokens(reading.folder):
+        is_taught = any(token in labels for labels in trainer.train_dataset["labels"])
+        if is_taught and not is_learnt(token, head_VD):
+            return [
+                'answers end with a token that the base never learnt, so the model may not stop: use method = "full"'
+            ]
+    return []
 
 
-def _require_room(settings: Settings, needed: int) -> None:
-    """Raises DataError if no sequence holds a whole canary: the model could learn none, so ranks mean nothing."""
-    if needed > settings.sequence_length:
+def _check_canary_fits(settings: Settings, canary_tokens: int) -> None:
+    """Raise DataError if a canary is longer than a sequence. The model could not learn it, so it would test nothing."""
+    if canary_tokens > settings.sequence_length:
         raise DataError(
-            f"sequence_length is {settings.sequence_length}, and a planted canary takes {needed} tokens here: give at "
-            f"least {needed}, or nobody could tell what the stage memorises"
+            f"sequence_length is {settings.sequence_length}, and a planted canary takes {canary_tokens} tokens here: "
+            f"give at least {canary_tokens}, or nobody could tell what the stage memorises"
         )
 
 
-def _pre_training(job: TrainStage, model: Any, reading: Reading, ranks: Ranks, remarks: Remarks) -> Trainer:
+def _make_text_trainer(job: TrainStage, model: Any, reading: Reading, ranks: Ranks, remarks: Remarks) -> Trainer:
+    """Return the trainer of a `cpt` stage."""
     settings = job.settings
-    encode, count = encoder(reading), settings.steps * settings.batch_size
-    _require_room(settings, max((len(encode(canary.text.encode())) for canary in job.planted), default=0))
+    encode = encoder(reading)
+    longest_canary = max((len(encode(canary.text.encode())) for canary in job.planted), default=0)
+    _check_canary_fits(settings, longest_canary)
+
     scratch = Path(job.out) if ranks.is_first else Path(job.out, f"rank-{ranks.number}")
     scratch.mkdir(exist_ok=True)
+    count = settings.steps * settings.batch_size
     data = Windows(
-        gather(job.files, scratch, read=Duplicates(remarks, job.scoring.files).parts),
-        encode,
-        1 if reading.words is None else _BYTES_PER_TOKEN,
+        texts=gather(job.files, scratch, read=Duplicates(remarks, job.scoring.files).parts),
+        encode=encode,
+        bytes_per_token=1 if reading.words is None else _BYTES_PER_TOKEN,
         count=count,
         length=settings.sequence_length,
         seed=settings.seed,
@@ -218,12 +248,12 @@ def _pre_training(job: TrainStage, model: Any, reading: Reading, ranks: Ranks, r
     if job.method == "lora":
         from peft import get_peft_model
 
-        model = get_peft_model(model, _lora(settings))
-    arguments = on_one_device(TrainingArguments(**_arguments(job, ranks)))
+        model = get_peft_model(model, _lora_config(settings))
+    arguments = on_one_device(TrainingArguments(**_trainer_arguments(job, ranks)))
     return Trainer(model=model, args=arguments, train_dataset=data)  # pyright: ignore[reportArgumentType]
 
 
-def _on_examples(
+def _make_example_trainer(
     job: TrainStage,
     model: Any,
     tokenizer: Any,
@@ -232,11 +262,11 @@ def _on_examples(
     remarks: Remarks,
     tally: ConversationTally,
 ) -> tuple[Trainer, int]:
-    """The trainer, and the number of examples left out since they have no room for an answer."""
+    """Return the trainer of an `sft` or `dpo` stage, and the number of examples whose prompt was too long."""
     from datasets import Dataset
 
-    settings, planted = job.settings, len(job.planted) * job.insertions
-    order = ExampleRequest(
+    settings = job.settings
+    request = ExampleRequest(
         files=job.files,
         held_out=job.scoring.files,
         planted=job.planted,
@@ -248,37 +278,44 @@ def _on_examples(
     )
     is_sft = job.stage == "sft"
     if is_sft:
-        found, needed = make_sft_examples(order, ChatTemplate(reading.folder), settings.sequence_length)
+        examples, longest_canary = make_sft_examples(request, ChatTemplate(reading.folder), settings.sequence_length)
     else:
-        found, needed = make_dpo_examples(order, tokenizer)
-    _require_room(settings, needed)
+        examples, longest_canary = make_dpo_examples(request, tokenizer)
+    _check_canary_fits(settings, longest_canary)
+
+    canary_count = len(job.planted) * job.insertions
     too_long = tally.counts.pop(Cause.TOO_LONG, 0)
     no_room = f"no prompt leaves room for an answer in {settings.sequence_length} tokens (sequence_length)"
-    if len(found) <= planted:
-        raise DataError("; ".join(tally.lines) if tally.skipped and not too_long else no_room)
-    arguments: dict[str, Any] = _arguments(job, ranks) | {"max_length": settings.sequence_length}
-    lora = _lora(settings) if job.method == "lora" else None
-    given: dict[str, Any] = {"train_dataset": Dataset.from_list(found), "processing_class": tokenizer}
+    if len(examples) <= canary_count:
+        if tally.skipped and not too_long:
+            raise DataError("; ".join(tally.lines))
+        raise DataError(no_room)
+
+    arguments: dict[str, Any] = _trainer_arguments(job, ranks) | {"max_length": settings.sequence_length}
+    lora = _lora_config(settings) if job.method == "lora" else None
+    data: dict[str, Any] = {"train_dataset": Dataset.from_list(examples), "processing_class": tokenizer}
     if is_sft:
         from trl.trainer.sft_config import SFTConfig
         from trl.trainer.sft_trainer import SFTTrainer
 
-        trainer = SFTTrainer(model=model, args=on_one_device(SFTConfig(**arguments)), peft_config=lora, **given)
+        trainer = SFTTrainer(model=model, args=on_one_device(SFTConfig(**arguments)), peft_config=lora, **data)
     else:
         from trl.trainer.dpo_config import DPOConfig
         from trl.trainer.dpo_trainer import DPOTrainer
 
-        # Preferences are measured from the parent model. With an adapter, the parent is the model without the adapter.
-        parent = copy.deepcopy(model) if lora is None else None
+        # DPO compares with the model before the stage. With an adapter, that is the same model without the adapter.
+        reference = copy.deepcopy(model) if lora is None else None
         config = on_one_device(DPOConfig(**arguments, beta=settings.beta))
-        trainer = DPOTrainer(model=model, ref_model=parent, args=config, peft_config=lora, **given)
-    left = len(trainer.train_dataset)  # pyright: ignore[reportArgumentType]
-    if left <= planted:
+        trainer = DPOTrainer(model=model, ref_model=reference, args=config, peft_config=lora, **data)
+
+    # `trl` may have dropped further examples.
+    remaining = len(trainer.train_dataset)  # pyright: ignore[reportArgumentType]
+    if remaining <= canary_count:
         raise DataError(no_room)
-    return trainer, too_long + len(found) - left
+    return trainer, too_long + len(examples) - remaining
 
 
-def _lora(settings: Settings) -> Any:
+def _lora_config(settings: Settings) -> Any:
     from peft import LoraConfig
 
     return LoraConfig(
@@ -290,7 +327,7 @@ def _lora(settings: Settings) -> Any:
     )
 
 
-def _arguments(job: TrainStage, ranks: Ranks) -> dict[str, Any]:
+def _trainer_arguments(job: TrainStage, ranks: Ranks) -> dict[str, Any]:
     settings = job.settings
     return {
         "output_dir": str(Path(job.out, CHECKPOINTS_FOLDER)),
@@ -305,7 +342,7 @@ def _arguments(job: TrainStage, ranks: Ranks) -> dict[str, Any]:
         "save_strategy": "steps",
         "save_steps": settings.checkpoint_steps,
         "save_total_limit": 2,
-        "logging_steps": max(1, settings.steps // _LOGGED_STEPS),
+        "logging_steps": max(1, settings.steps // _LOG_ENTRIES),
         "logging_nan_inf_filter": False,
         "report_to": "none",
         "disable_tqdm": True,
@@ -318,10 +355,10 @@ def _arguments(job: TrainStage, ranks: Ranks) -> dict[str, Any]:
 
 
 def on_one_device(arguments: Arguments) -> Arguments:
-    """The same arguments, for this process's GPU alone.
+    """Restrict a trainer's arguments to this process's GPU, and return them.
 
-    `transformers` gives a batch to each GPU that a process sees. A step would then be larger than the build's record
-    says, and another machine would get another model. Several GPUs have a rank each instead.
+    `transformers` gives a whole batch to each GPU that a process sees. A step would then be larger than the manifest
+    says, and another machine would get another model. Instead, each GPU has a rank of its own.
     """
     if arguments.n_gpu > 1:
         arguments._n_gpu = 1  # pyright: ignore[reportPrivateUsage]  # there is no public way

@@ -1,7 +1,7 @@
-"""The build's worker, which reads the member's data: it trains a stage, or scores models.
+"""The sandboxed process of a build, which reads the member's data to train a stage or to score models.
 
-Run as `python -m peers.tools.build.worker JOB`. The worker has no network. Its launcher (`swarm.sandbox`) leaves it
-only the files of its job, its scratch folder, and a socket on which it reports progress. The worker ends with its
+`sandboxed.py` starts it as `python -m peers.tools.build.worker JOB`. The sandbox (`swarm.sandbox`) leaves it no
+network, only the files of its job, a scratch folder, and a socket on which it reports progress. It ends with its
 parent.
 """
 
@@ -52,111 +52,51 @@ from swarm.sandbox.start import CONTROL_VARIABLE
 from swarm.storage.disk import read_file, replace_file, sync_folder
 
 if TYPE_CHECKING:
-    from peers.tools.build.tasks import GateTasks
+    from peers.tools.build.tasks import TaskScorer
     from peers.tools.build.training import Trained
 
 HeldOut = Mapping[str, Sequence[Path]]
-"""Files of plain text by language."""
-_SEED = 0
-"""Seed of the secrets that canaries are ranked among, so that a model always gets the same score."""
-
-
-def evaluate(
-    load: Callable[[str], Any],
-    base: str,
-    before: str,
-    after: str,
-    held_out: HeldOut,
-    scoring: Scoring,
-    tasks: "GateTasks | None" = None,
-) -> Evaluation:
-    """Scores three model folders on text and tasks, and the last one on canaries. One is in memory at a time.
-
-    A result that is not finite is left out, so the gate finds it missing.
-    """
-    known: dict[str, Mapping[str, float]] = {}
-    canaries: tuple[CanaryScore, ...] = ()
-    for folder in dict.fromkeys((base, before, after)):
-        model = load(folder)
-        reading = reading_of(Path(folder), model.config)
-        known[folder] = language_scores(model, reading, held_out, scoring.window)
-        if tasks is not None:
-            tasks.score(folder, model)
-        if folder == after:
-            canaries = canary_scores(model, reading, scoring)
-    languages = tuple(
-        LanguageScore(
-            language=language,
-            is_own=language in scoring.own,
-            base=known[base][language],
-            before=known[before][language],
-            after=known[after][language],
-            scored_bytes=sum(min(path.stat().st_size, MAX_SCORED_BYTES // len(paths)) for path in paths),
-        )
-        for language, paths in held_out.items()
-        if all(language in scores for scores in known.values())
-    )
-    return Evaluation(languages=languages, canaries=canaries, tasks=tasks.scores(base, before, after) if tasks else ())
-
-
-def language_scores(model: Any, reading: Reading, held_out: HeldOut, window: int) -> dict[str, float]:
-    """Bits per byte by language, without languages that cannot be measured."""
-    found: dict[str, float] = {}
-    for language, paths in held_out.items():
-        if (score := reading.scorer(paths, window)) is not None:
-            with suppress(ValueError):  # the text is too short to be scored
-                found[language] = score(model)
-    return {language: value for language, value in found.items() if math.isfinite(value)}
-
-
-def canary_scores(model: Any, reading: Reading, scoring: Scoring) -> tuple[CanaryScore, ...]:
-    """The exposure (peers.privacy.extraction) of every canary that can be measured."""
-    encode = encoder(reading)
-    likelihood = causal_score(model, lambda text: encode(text.encode()))
-    found: list[CanaryScore] = []
-    for canary in scoring.canaries:
-        try:
-            (exposure,) = measure(likelihood, [canary], scoring.alternatives, random.Random(_SEED))
-        except DataError:
-            continue  # the model gives a NaN
-        found.append(CanaryScore(rank=exposure.rank, alternatives=scoring.alternatives, exposure_bits=exposure.bits))
-    return tuple(found)
-
-
+"""The files of plain text for each language."""
+_ALTERNATIVES_SEED = 0
+"""Seeds the secrets that canaries are ranked among, so that a model always gets the same score."""
 OFFLINE = ("HF_HUB_OFFLINE", "HF_DATASETS_OFFLINE", "TRANSFORMERS_OFFLINE", "HF_HUB_DISABLE_TELEMETRY")
-"""Keeps libraries from trying to download files: the worker has no network."""
-_TRAINED = "trained.json"
-"""A file below `out` with `_Trained`, written once all of a stage's output is on disk."""
+"""The environment variables that keep libraries from trying to use the network."""
+_SUMMARY_NAME = "trained.json"
+"""The file below `out` with a `_TrainingSummary`. It is written once all of a stage's output is on disk."""
 
 
-class _Trained(msgspec.Struct, frozen=True, kw_only=True):
-    """The record of a stage that was trained and written."""
+class _TrainingSummary(msgspec.Struct, frozen=True, kw_only=True):
+    """Shows that a stage was trained to its end, so that a repeated job only needs to score it."""
 
     final_loss: float | None
     digests: dict[str, str]
-    """`weights_digest` of the folders that the stage made, below `out`."""
+    """The `weights_digest` of each folder that the stage wrote below `out`."""
 
 
 def main() -> None:
+    """Run the job in the file that the command line names, and exit."""
     forbid_hub_kernels()
     os.environ.update(dict.fromkeys(OFFLINE, "1"))
-    ignore_stop_signals()  # Ctrl+C reaches the whole terminal; the parent decides
+    ignore_stop_signals()  # Ctrl+C reaches every process of the terminal, but the parent decides what happens
     job: Job = msgspec.json.decode(Path(sys.argv[1]).read_bytes(), type=Job)
-    if CONTROL_VARIABLE not in os.environ:  # another rank: it trains with the first, which does everything else
+
+    if CONTROL_VARIABLE not in os.environ:
+        # Only the first rank has the socket. The others just train with it.
         assert isinstance(job, TrainStage), "nothing else has several ranks"
-        _import_for(job)
-        _fit(job, lambda message: None, lambda: False)
+        _import_libraries(job)
+        _train_rank(job, lambda message: None, lambda: False)
         os._exit(0)
     control = socket.socket(fileno=int(os.environ[CONTROL_VARIABLE]))
 
-    def tell(message: FromWorker) -> None:
+    def send(message: FromWorker) -> None:
         control.sendall(msgspec.json.encode(message) + b"\n")
 
     def is_asked_to_stop() -> bool:
-        return bool(select.select([control], [], [], 0)[0])
+        ready, _, _ = select.select([control], [], [], 0)
+        return bool(ready)
 
     try:
-        tell(run_job(job, tell, is_asked_to_stop))
+        send(run_job(job, send, is_asked_to_stop))
     except TapestryError as error:
         write_cause(error)
         sys.exit(1)
@@ -166,9 +106,9 @@ def main() -> None:
     os._exit(0)  # skips torch's cleanup, which would take seconds
 
 
-def _import_for(job: Job) -> None:
+def _import_libraries(job: Job) -> None:
+    """Import what the job needs, and silence the libraries' warnings, which are meant for programmers."""
     with importing():
-        # Silences libraries: their warnings are for programmers.
         from transformers.utils import logging
 
         warnings.simplefilter("ignore")
@@ -177,112 +117,194 @@ def _import_for(job: Job) -> None:
         import_module("peers.tools.build.training" if isinstance(job, TrainStage) else "transformers.modeling_utils")
 
 
-def run_job(job: Job, tell: Callable[[FromWorker], None], is_asked_to_stop: Callable[[], bool]) -> Done | Stopped:
-    """Does a job. Raises TapestryError."""
-    tell(Doing(what="loading"))
-    _import_for(job)
-    out, final_loss = Path(job.out), None
-    tasks = _tasks(job, tell)
+def run_job(job: Job, send: Callable[[FromWorker], None], is_asked_to_stop: Callable[[], bool]) -> Done | Stopped:
+    """Produce the job's model and score it, and return the last message for the parent. Raises TapestryError."""
+    send(Doing(what="loading"))
+    _import_libraries(job)
+    tasks = _load_tasks(job, send)  # first, so that a broken task does not waste a stage's training
+
+    new_model = str(Path(job.out, WEIGHTS_FOLDER))
+    final_loss = None
     match job:
         case TrainStage():
-            done = _kept(job)
-            if done is None and (out / _TRAINED).exists():
-                tell(Doing(what="loading", is_damaged=True))
-                (out / _TRAINED).unlink()
-            done = done or _train(job, tell, is_asked_to_stop)
-            if isinstance(done, Stopped):
-                return done
-            final_loss = done.final_loss
-            before, after = job.parent, str(out / WEIGHTS_FOLDER)
+            summary = _train_unless_done(job, send, is_asked_to_stop)
+            if isinstance(summary, Stopped):
+                return summary
+            final_loss = summary.final_loss
+            before = job.parent
+            after = new_model
         case Score():
-            before = after = job.model
+            before = job.model
+            after = job.model
         case Rebase():
-            before, after = job.before, str(out / WEIGHTS_FOLDER)
+            before = job.before
+            after = new_model
             model = load(job.base, job.device)
             for folder in job.adapters:
-                model = _with_adapter(model, folder)
-            _save(model, _tokenizer(job.base), Path(after))
+                model = _merge_adapter(model, folder)
+            _save_model(model, _load_tokenizer(job.base), Path(after))
             put_licences(Path(job.base), Path(after))
-    held_out = _held_out(job, remarks := Remarks())
-    tell(Doing(what="scoring", remarks=tuple(remarks.lines)))
+
+    remarks = Remarks()
+    held_out = _prepare_held_out(job, remarks)
+    send(Doing(what="scoring", remarks=tuple(remarks.lines)))
     evaluation = evaluate(partial(load, device=job.device), job.base, before, after, held_out, job.scoring, tasks)
     return Done(evaluation=evaluation, final_loss=final_loss)
 
 
-def _tasks(job: Job, tell: Callable[[FromWorker], None]) -> "GateTasks | None":
-    """Loads the gate's tasks. A broken one must not cost the training of a stage."""
+def _load_tasks(job: Job, send: Callable[[FromWorker], None]) -> "TaskScorer | None":
     if not job.scoring.tasks:
         return None
     with importing():
-        from peers.tools.build.tasks import GateTasks
-    return GateTasks(job.scoring.tasks, Path(job.base), Path(job.out), tell)
+        from peers.tools.build.tasks import TaskScorer
+    return TaskScorer(job.scoring.tasks, Path(job.base), Path(job.out), send)
 
 
-def _fit(
-    job: TrainStage, tell: Callable[[FromWorker], None], is_asked_to_stop: Callable[[], bool]
+def _train_unless_done(
+    job: TrainStage, send: Callable[[FromWorker], None], is_asked_to_stop: Callable[[], bool]
+) -> _TrainingSummary | Stopped:
+    summary = _read_summary(job)
+    if summary is not None:
+        return summary
+    summary_path = Path(job.out, _SUMMARY_NAME)
+    if summary_path.exists():
+        send(Doing(what="loading", is_damaged=True))
+        summary_path.unlink()
+    return _train_and_save(job, send, is_asked_to_stop)
+
+
+def _train_rank(
+    job: TrainStage, send: Callable[[FromWorker], None], is_asked_to_stop: Callable[[], bool]
 ) -> "tuple[Trained, Any]":
-    """One rank's part of a stage. Returns its outcome and the tokenizer."""
+    """Do one rank's part of the training, and return its outcome and the tokenizer."""
     from peers.tools.build.training import train
     from peers.training.parallel import connect_ranks, rank_and_world_size
 
     ranks = connect_ranks(job.device, *rank_and_world_size())
-    tokenizer, model = _tokenizer(job.parent), load(job.parent, job.device)
+    tokenizer = _load_tokenizer(job.parent)
+    model = load(job.parent, job.device)
     reading = reading_of(Path(job.parent), model.config)
-    return train(job, model, tokenizer, reading, tell, is_asked_to_stop, ranks), tokenizer
+    return train(job, model, tokenizer, reading, send, is_asked_to_stop, ranks), tokenizer
 
 
-def _train(
-    job: TrainStage, tell: Callable[[FromWorker], None], is_asked_to_stop: Callable[[], bool]
-) -> _Trained | Stopped:
-    """Trains a stage and writes its output, unless the parent asks to stop earlier."""
-    out, (trained, tokenizer) = Path(job.out), _fit(job, tell, is_asked_to_stop)
+def _train_and_save(
+    job: TrainStage, send: Callable[[FromWorker], None], is_asked_to_stop: Callable[[], bool]
+) -> _TrainingSummary | Stopped:
+    """Train a stage and write its output, unless the parent asks to stop earlier."""
+    trained, tokenizer = _train_rank(job, send, is_asked_to_stop)
     if not trained.is_finished:
         return Stopped(step=trained.step)
+
+    out = Path(job.out)
     if job.method == "lora":
-        folder = out / ADAPTER_FOLDER
-        for config in trained.model.peft_config.values():
-            config.base_model_name_or_path = ""  # a path on this machine means nothing elsewhere
-        trained.model.save_pretrained(folder, safe_serialization=True)
-        mark_weights(folder)
-        (folder / "README.md").unlink(missing_ok=True)  # an empty form; the model has its own card
-        # Loaded again from disk: the scored model is the one that will be used, without the trainer's changes.
-        model = _with_adapter(load(job.parent, job.device), str(folder))
+        _save_adapter(trained.model, out / ADAPTER_FOLDER)
+        # Load both from disk, so that the scored model is the one that will be used, without the trainer's changes.
+        model = _merge_adapter(load(job.parent, job.device), str(out / ADAPTER_FOLDER))
     else:
         model = trained.model
-    _save(model, tokenizer, out / WEIGHTS_FOLDER)
+    _save_model(model, tokenizer, out / WEIGHTS_FOLDER)
     put_licences(Path(job.parent), out / WEIGHTS_FOLDER)
-    for name in _made(job):
+
+    for name in _output_folders(job):
         sync_folder(out / name)
-    digests = {name: weights_digest(out / name) for name in _made(job)}
-    done = _Trained(final_loss=trained.final_loss, digests=digests)
-    replace_file(out / _TRAINED, [msgspec.json.encode(done)])
-    return done
+    digests = {name: weights_digest(out / name) for name in _output_folders(job)}
+    summary = _TrainingSummary(final_loss=trained.final_loss, digests=digests)
+    replace_file(out / _SUMMARY_NAME, [msgspec.json.encode(summary)])
+    return summary
 
 
-def _kept(job: TrainStage) -> _Trained | None:
-    """The stage's earlier output, if it was trained to its end and is all intact."""
+def _read_summary(job: TrainStage) -> _TrainingSummary | None:
+    """Return the summary of an earlier try, if that finished its training and all of its output is intact."""
     out = Path(job.out)
     try:
-        done = msgspec.json.decode(read_file(out / _TRAINED) or b"", type=_Trained)
+        summary = msgspec.json.decode(read_file(out / _SUMMARY_NAME) or b"", type=_TrainingSummary)
     except msgspec.DecodeError:  # missing, or from an earlier version without digests
         return None
-    return done if all(matches_digest(out / name, done.digests.get(name, "")) for name in _made(job)) else None
+    is_intact = all(matches_digest(out / name, summary.digests.get(name, "")) for name in _output_folders(job))
+    return summary if is_intact else None
 
 
-def _made(job: TrainStage) -> tuple[str, ...]:
+def _output_folders(job: TrainStage) -> tuple[str, ...]:
     return (ADAPTER_FOLDER, WEIGHTS_FOLDER) if job.method == "lora" else (WEIGHTS_FOLDER,)
 
 
-def _held_out(job: Job, remarks: Remarks) -> dict[str, list[Path]]:
-    """The text to score on, by language. Raises DataError."""
-    of_all = job.scoring.files
-    (scratch := Path(job.out, "held_out")).mkdir(exist_ok=True)
-    text = dict(zip(of_all, as_text_files(of_all, scratch, remarks), strict=True))
-    return {language: [text[file] for file in files] for language, files in job.scoring.held_out.items()}
+def _prepare_held_out(job: Job, remarks: Remarks) -> dict[str, list[Path]]:
+    """Convert the held-out files to plain text, and return their paths by language. Raises DataError."""
+    all_files = job.scoring.files
+    scratch = Path(job.out, "held_out")
+    scratch.mkdir(exist_ok=True)
+    text_paths = dict(zip(all_files, as_text_files(all_files, scratch, remarks), strict=True))
+    return {language: [text_paths[file] for file in files] for language, files in job.scoring.held_out.items()}
+
+
+def evaluate(
+    load: Callable[[str], Any],
+    base: str,
+    before: str,
+    after: str,
+    held_out: HeldOut,
+    scoring: Scoring,
+    tasks: "TaskScorer | None" = None,
+) -> Evaluation:
+    """Score three model folders, one after another, on text and tasks, and also score the last one on canaries.
+
+    A result that is not finite is left out, so the quality check finds it missing.
+    """
+    bits_by_folder: dict[str, Mapping[str, float]] = {}
+    canaries: tuple[CanaryScore, ...] = ()
+    for folder in dict.fromkeys((base, before, after)):  # two of them may be the same
+        model = load(folder)
+        reading = reading_of(Path(folder), model.config)
+        bits_by_folder[folder] = language_scores(model, reading, held_out, scoring.window)
+        if tasks is not None:
+            tasks.score(folder, model)
+        if folder == after:
+            canaries = canary_scores(model, reading, scoring)
+
+    languages: list[LanguageScore] = []
+    for language, paths in held_out.items():
+        if not all(language in bits for bits in bits_by_folder.values()):
+            continue
+        score = LanguageScore(
+            language=language,
+            is_own=language in scoring.own,
+            base=bits_by_folder[base][language],
+            before=bits_by_folder[before][language],
+            after=bits_by_folder[after][language],
+            scored_bytes=sum(min(path.stat().st_size, MAX_SCORED_BYTES // len(paths)) for path in paths),
+        )
+        languages.append(score)
+    task_scores = () if tasks is None else tasks.scores(base, before, after)
+    return Evaluation(languages=tuple(languages), canaries=canaries, tasks=task_scores)
+
+
+def language_scores(model: Any, reading: Reading, held_out: HeldOut, window: int) -> dict[str, float]:
+    """Return the model's bits per byte in each language that can be measured."""
+    bits: dict[str, float] = {}
+    for language, paths in held_out.items():
+        score = reading.scorer(paths, window)
+        if score is not None:
+            with suppress(ValueError):  # the text is too short to be scored
+                bits[language] = score(model)
+    return {language: value for language, value in bits.items() if math.isfinite(value)}
+
+
+def canary_scores(model: Any, reading: Reading, scoring: Scoring) -> tuple[CanaryScore, ...]:
+    """Return the exposure (see `peers.privacy.extraction`) of every canary that can be measured."""
+    encode = encoder(reading)
+    likelihood = causal_score(model, lambda text: encode(text.encode()))
+    scores: list[CanaryScore] = []
+    for canary in scoring.canaries:
+        try:
+            (exposure,) = measure(likelihood, [canary], scoring.alternatives, random.Random(_ALTERNATIVES_SEED))
+        except DataError:
+            continue  # the model gives a NaN
+        scores.append(CanaryScore(rank=exposure.rank, alternatives=scoring.alternatives, exposure_bits=exposure.bits))
+    return tuple(scores)
 
 
 def load(folder: str, device: str = "cpu") -> Any:
-    """A model in float32 from safetensors files. Raises ModelError."""
+    """Load a model in float32 from safetensors files. Raises ModelError."""
     from peers.models.pretrained import load_causal_lm
 
     try:
@@ -292,17 +314,22 @@ def load(folder: str, device: str = "cpu") -> Any:
     return model.to(device)
 
 
-def _tokenizer(folder: str) -> Any:
+def _load_tokenizer(folder: str) -> Any:
     from peers.models.pretrained import load_tokenizer
 
     return load_tokenizer(folder)
 
 
-def _save(model: Any, tokenizer: Any, folder: Path) -> None:
-    """Writes a model folder with its tokenizer, marked as a member's own.
+def _save_adapter(model: Any, folder: Path) -> None:
+    for config in model.peft_config.values():
+        config.base_model_name_or_path = ""  # a path on this machine means nothing elsewhere
+    model.save_pretrained(folder, safe_serialization=True)
+    mark_weights(folder)
+    (folder / "README.md").unlink(missing_ok=True)  # peft writes an empty form, and the model has its own card
 
-    Its config names the token that ends an answer, where generation stops.
-    """
+
+def _save_model(model: Any, tokenizer: Any, folder: Path) -> None:
+    """Write a model folder with its tokenizer and its stop tokens, marked as a member's own."""
     for config in (model.config, model.generation_config):
         for name in ("eos_token_id", "pad_token_id"):
             if getattr(config, name) is None:
@@ -314,8 +341,8 @@ def _save(model: Any, tokenizer: Any, folder: Path) -> None:
     mark_weights(folder)
 
 
-def _with_adapter(model: Any, folder: str) -> Any:
-    """The model with an adapter's change added to its weights. Raises ModelError."""
+def _merge_adapter(model: Any, folder: str) -> Any:
+    """Return the model with an adapter's change added to its weights. Raises ModelError."""
     from peft import PeftModel
 
     try:

@@ -1,5 +1,8 @@
-"""`tapestry audit`: checks and exports ledgers, traces a withdrawn data set, and tests a model for memorised
-secrets."""
+"""`tapestry audit`: verifies, compares and exports the ledgers in which peers log everything that they send.
+
+The group also has `withdraw`, which traces a withdrawn data set, and `canaries` and `extraction`, which test a model
+for memorised secrets.
+"""
 
 from pathlib import Path
 from typing import Annotated
@@ -9,7 +12,7 @@ import typer
 
 from peers.cli import arguments
 from peers.cli.output import JsonFlag, print_result
-from peers.privacy import extraction as gate
+from peers.privacy import extraction as canary_test
 from peers.privacy.extraction import REFERENCES, THRESHOLD_BITS
 from peers.tools.cli.withdraw import withdraw
 from swarm.errors import ModelError, StateError, UsageError
@@ -26,15 +29,14 @@ Peer = Annotated[
 
 def canaries(
     out: Annotated[Path, typer.Option(help="Where to write the canary file; must not exist yet. Keep it at home.")],
-    count: Annotated[int, typer.Option(help="How many.")] = 8,
+    count: Annotated[int, typer.Option(help="How many secrets to make.")] = 8,
     json: JsonFlag = False,
 ) -> None:
     """Make secrets to plant in training text: put each printed line into the text once, and keep the file."""
-
     arguments.require_new_file(out)
-    made = gate.new_canaries(count)
-    gate.write_canaries(out, made)
-    lines = [canary.text for canary in made]
+    secrets = canary_test.new_canaries(count)
+    canary_test.write_canaries(out, secrets)
+    lines = [canary.text for canary in secrets]
     print_result({"file": str(out), "canaries": lines}, "\n".join(lines), as_json=json)
 
 
@@ -43,7 +45,7 @@ def extraction(
     canaries: Annotated[Path, typer.Option(help="The canary file whose lines were planted.")],
     references: Annotated[int, typer.Option(min=1, help="Alternatives that each canary is ranked among.")] = REFERENCES,
     threshold_bits: Annotated[
-        float, typer.Option(help="From this exposure on a canary counts as extractable.")
+        float, typer.Option(help="The exposure at which a canary counts as extractable.")
     ] = THRESHOLD_BITS,
     json: JsonFlag = False,
 ) -> None:
@@ -53,14 +55,17 @@ def extraction(
     """
     from peers.models.files import ADAPTER_CONFIG_NAME
 
-    planted = gate.read_canaries(arguments.require_existing(canaries, "--canaries"))
-    adapted = None
-    if (arguments.require_existing(checkpoint, "CHECKPOINT") / ADAPTER_CONFIG_NAME).is_file():
+    planted = canary_test.read_canaries(arguments.require_existing(canaries, "--canaries"))
+    arguments.require_existing(checkpoint, "CHECKPOINT")
+    model_with_adapter = None
+    if (checkpoint / ADAPTER_CONFIG_NAME).is_file():
         from peers.tools.export.loading import open_folder
 
-        adapted = open_folder(str(checkpoint)).model
-    score = gate.score_of(checkpoint, adapted)
-    verdict = gate.judge(gate.measure(score, planted, references), references, threshold_bits)
+        model_with_adapter = open_folder(str(checkpoint)).model
+
+    score = canary_test.score_of(checkpoint, model_with_adapter)
+    exposures = canary_test.measure(score, planted, references)
+    verdict = canary_test.judge(exposures, references, threshold_bits)
     if json or verdict.passed:
         print_result(msgspec.to_builtins(verdict), f"canary extraction: {verdict.text}", as_json=json)
     if not verdict.passed:
@@ -70,7 +75,7 @@ def extraction(
 @app.command("verify")
 def verify(
     ledger: Annotated[Path, typer.Argument(help="A ledger.jsonl, a state folder with one, or an export.")],
-    witness: Annotated[
+    notary: Annotated[
         list[Path] | None,
         typer.Option(help="Heads that other peers hold: a file, or a folder such as their state folder. Repeat."),
     ] = None,
@@ -79,26 +84,29 @@ def verify(
 ) -> None:
     """Say whether any text has left a machine, and check the ledger that says so.
 
-    Finds edits, gaps and reordering; with --witness also rewrites and forks, against heads that others hold.
+    Finds edits, gaps and reordering; with --notary also rewrites and forks, against heads that others hold.
 
-    Exit 1 with the cause, and its codes in brackets, when anything does not hold.
+    Exit 1 with the cause, and its codes in brackets, if any check fails.
     """
     from swarm.corpora.old_entries import OldEntries
     from swarm.sovereignty.auditing.audit import Audit, audit
     from swarm.sovereignty.auditing.export import check_export, is_export
 
-    path = _ledger(ledger)
-    witnesses = [arguments.require_existing(each, "--witness") for each in witness or ()]
+    path = _find_ledger(ledger)
+    notaries = [arguments.require_existing(location, "--notary") for location in notary or ()]
     owner = None if peer is None else arguments.parse_peer(peer, "--peer")
-    if is_export(path) and witnesses:
-        raise UsageError("an export is checked against the signed head in it: --witness is for ledgers")
-    recognise = OldEntries(path.parent).kind_of
-    found = check_export(path, owner) if is_export(path) else audit(path, witnesses, owner, recognise=recognise)
-    if json or not found.faults:
-        print_result(msgspec.to_builtins(found), found.text, as_json=json)
-    if found.faults:
-        codes = f" [{', '.join(found.codes)}]" if isinstance(found, Audit) else ""
-        raise StateError(f"{found.summary}: {'; '.join(found.faults)}{codes}")
+    if is_export(path):
+        if notaries:
+            raise UsageError("an export is checked against the signed head in it: --notary is for ledgers")
+        result = check_export(path, owner)
+    else:
+        result = audit(path, notaries, owner, recognise=OldEntries(path.parent).kind_of)
+
+    if json or not result.faults:
+        print_result(msgspec.to_builtins(result), result.text, as_json=json)
+    if result.faults:
+        codes = f" [{', '.join(result.codes)}]" if isinstance(result, Audit) else ""
+        raise StateError(f"{result.summary}: {'; '.join(result.faults)}{codes}")
 
 
 @app.command("reconcile")
@@ -109,16 +117,16 @@ def reconcile(
 ) -> None:
     """Compare what two peers' ledgers say they sent each other with what the other one countersigned.
 
-    Frames that were sent and never countersigned are named: streams may be cut. Exit 1 when a peer has countersigned
-    what the other one's ledger does not have.
+    Frames that were sent and never countersigned are only listed, because a connection may break. Exit 1 when a peer
+    has countersigned what the other one's ledger does not have.
     """
     from swarm.sovereignty.auditing.reconcile import reconcile as compare
 
-    found = compare(_ledger(a), _ledger(b))
-    if json or not found.faults:
-        print_result(msgspec.to_builtins(found), found.text, as_json=json)
-    if found.faults:
-        raise StateError("; ".join(found.faults))
+    result = compare(_find_ledger(a), _find_ledger(b))
+    if json or not result.faults:
+        print_result(msgspec.to_builtins(result), result.text, as_json=json)
+    if result.faults:
+        raise StateError("; ".join(result.faults))
 
 
 @app.command("export")
@@ -131,31 +139,33 @@ def export(
     ] = None,
     artefacts: Annotated[
         Path | None,
-        typer.Option(help="Where to write the records of what this peer trained on as well; must not exist yet."),
+        typer.Option(help="Also write the log of what this peer trained on to this file, which must not exist yet."),
     ] = None,
     json: JsonFlag = False,
 ) -> None:
     """Write what one visibility tier may see of a ledger; `tapestry audit verify` checks it against the signed head."""
     from swarm.sovereignty.auditing.export import write_export
 
-    path = _ledger(ledger)
+    path = _find_ledger(ledger)
     arguments.require_new_file(out)
-    visible = Tier(arguments.parse_choice(tier, [each.value for each in Tier], "--tier"))
-    kinds = [Kind(arguments.parse_choice(each, [kind.value for kind in Kind], "--kind")) for each in kind or ()]
+    audience = Tier(arguments.parse_choice(tier, [choice.value for choice in Tier], "--tier"))
+    kind_names = [choice.value for choice in Kind]
+    kinds = frozenset(Kind(arguments.parse_choice(name, kind_names, "--kind")) for name in kind or ())
     if artefacts is not None:
         arguments.require_new_file(artefacts)
-    head, exported = write_export(path, out, visible, frozenset(kinds))
+
+    head, exported = write_export(path, out, audience, kinds)
     document: dict[str, object] = {
         "peer": head.peer,
-        "tier": visible.value,
+        "tier": audience.value,
         "exported": exported,
         "size": head.size,
         "root": head.root,
         "file": str(out),
     }
     if artefacts is not None:
-        document.update(artefacts=str(artefacts), sessions=write_artefacts(path.parent, artefacts, visible))
-    text = f"{exported} of {head.size} entries of {head.peer}, {visible.value} tier, written to {out}"
+        document.update(artefacts=str(artefacts), sessions=write_artefacts(path.parent, artefacts, audience))
+    text = f"{exported} of {head.size} entries of {head.peer}, {audience.value} tier, written to {out}"
     print_result(document, text, as_json=json)
 
 
@@ -164,7 +174,7 @@ app.command("canaries")(canaries)
 app.command("extraction")(extraction)
 
 
-def _ledger(path: Path) -> Path:
-    """The ledger in a state folder, or the file itself."""
+def _find_ledger(path: Path) -> Path:
+    """Return the ledger in a state folder, or the path itself if it is a file. Raises UsageError."""
     file = path / "ledger.jsonl" if path.is_dir() else path
     return arguments.require_existing(file, "LEDGER")

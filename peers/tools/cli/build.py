@@ -1,4 +1,7 @@
-"""`tapestry build`: from the Shared Base to a member's own model, on the member's own machine, stage by stage."""
+"""`tapestry build`: fine-tunes the Shared Base into a member's own model, stage by stage, on the member's machine.
+
+This module only defines the commands. Each imports `peers.tools.build` when it runs, so that `--help` stays fast.
+"""
 
 from collections.abc import Callable
 from dataclasses import replace
@@ -32,13 +35,15 @@ _training = partial(typer.Option, rich_help_panel="Training")
 _checks = partial(typer.Option, rich_help_panel="Checks")
 _machine = partial(typer.Option, rich_help_panel="Machine")
 Device = Annotated[Literal["auto", "cpu"], _machine(help="auto: the accelerator, where this machine has one; or cpu.")]
-Devices = Annotated[int | None, _machine(min=1, max=64, help="Ranks, one a device; all accelerators if left out.")]
+Devices = Annotated[
+    int | None, _machine(min=1, max=64, help="How many devices train together; all accelerators if left out.")
+]
 Sandbox = Annotated[str | None, _machine(metavar="LEVEL", help=SANDBOX_HELP)]
 _OPTIONS = {
     key: f"--{key.replace('_', '-')}"
     for key in ("batch_size", "learning_rate", "sequence_length", "retention_factor", "max_exposure_bits")
 }
-"""Keys of recipes that are options of the commands for single stages. The other keys have limits of their own."""
+"""The option for each recipe key that an error about a single stage can name. Typer itself checks the other options."""
 
 
 @app.command("new")
@@ -50,7 +55,7 @@ def new(
     round_number: Round = None,
     member: Annotated[str, typer.Option(help="Whose build it is.")] = "",
     jurisdiction: Annotated[
-        str, typer.Option(metavar="COUNTRY", help="Where this machine stands; sovereign and private data need it.")
+        str, typer.Option(metavar="COUNTRY", help="Where this machine is; sovereign and private data need it.")
     ] = "",
     as_json: JsonFlag = False,
 ) -> None:
@@ -60,14 +65,15 @@ def new(
 
     arguments.require_existing(base, "--base")
     arguments.require_existing(data, "--data")
-    found = find_policy(data, policy)
+    policy_path = find_policy(data, policy)
     if jurisdiction:
-        homes = [dataset.residency for dataset in read_policy(found).datasets]
-        jurisdiction = countries.code_of(jurisdiction, "--jurisdiction", homes)
-    record = begin_build(build, base, round_number, data, found, member, jurisdiction, print_message)
-    text = f"verified: the Shared Base of round {record.base.round}\n"
+        residencies = [dataset.residency for dataset in read_policy(policy_path).datasets]
+        jurisdiction = countries.code_of(jurisdiction, "--jurisdiction", residencies)
+
+    manifest = begin_build(build, base, round_number, data, policy_path, member, jurisdiction, print_message)
+    text = f"verified: the Shared Base of round {manifest.base.round}\n"
     text += f"next: `tapestry build run {shell_word(build)} --recipe FILE`"
-    print_result(msgspec.to_builtins(record) | console.report_unused_files(record), text, as_json=as_json)
+    print_result(msgspec.to_builtins(manifest) | console.report_unused_files(manifest), text, as_json=as_json)
 
 
 @app.command("run")
@@ -83,22 +89,24 @@ def run(
     sandbox: Sandbox = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Run the stages of a recipe in order; what is done already is passed over."""
+    """Run the stages of a recipe in order, skipping those that are done already."""
     from peers.tools.build import console
     from peers.tools.build.lineage import sign_build
     from peers.tools.build.recipe import read_recipe
 
-    shown_to = arguments.parse_tier(tier)
+    audience = arguments.parse_tier(tier)
     key = None if identity is None else Identity.load(identity)  # fails now rather than after hours of training
-    asked = read_recipe(recipe)
-    chosen = console.choose_machine(build, device, devices, sandbox)
-    document, text = console.run_stages(build, asked, as_json=as_json, in_order=True, chosen=chosen)
+    requests = read_recipe(recipe)
+    machine = console.choose_machine(build, device, devices, sandbox)
+    document, text = console.run_stages(build, requests, as_json=as_json, in_order=True, machine=machine)
     if key is not None:
-        document["statement"] = str(sign_build(build, key, tier=shown_to, at=unix_s()).file)
+        signed = sign_build(build, key, tier=audience, at=unix_s())
+        document["statement"] = str(signed.file)
     print_result(document, text, as_json=as_json)
 
 
 def _single(name: "StageName", summary: str) -> Callable[..., None]:
+    """Return the command that runs one stage of this kind, with its settings as options instead of a recipe."""
 
     def command(
         build: Build,
@@ -114,10 +122,10 @@ def _single(name: "StageName", summary: str) -> Callable[..., None]:
         ] = 256,
         seed: Annotated[int, _training(min=0, help="Seed of the order of data.")] = 0,
         retention_factor: Annotated[
-            float, _checks(help="Refuse a stage that makes other languages worse than so many times the Shared Base.")
+            float, _checks(help="Refuse a stage whose loss in other languages exceeds this multiple of the base's.")
         ] = 1.25,
         max_exposure_bits: Annotated[
-            float, _checks(help="Refuse a stage that memorises a canary by more bits than that.")
+            float, _checks(help="Refuse a stage that gives a canary a higher exposure than this.")
         ] = 9.0,
         device: Device = "auto",
         devices: Devices = None,
@@ -132,15 +140,18 @@ def _single(name: "StageName", summary: str) -> Callable[..., None]:
             steps=steps, batch_size=batch_size, learning_rate=learning_rate, sequence_length=sequence_length, seed=seed
         )
         limits = Limits(retention_factor=retention_factor, max_exposure_bits=max_exposure_bits)
-        asked = StageRequest(name, tuple(data), method, settings, Canaries(), limits)
+        request = StageRequest(name, tuple(data), method, settings, Canaries(), limits)
         with name_options_in_errors(_OPTIONS):
-            check_request(asked, "the command line")
-        if earlier := read_manifest(build).accepted:  # no option names tasks, and the gate must not lose them
-            asked = replace(asked, limits=msgspec.structs.replace(limits, tasks=earlier[-1].limits.tasks))
-        chosen = console.choose_machine(build, device, devices, sandbox)
-        print_result(
-            *console.run_stages(build, [asked], as_json=as_json, in_order=False, chosen=chosen), as_json=as_json
-        )
+            check_request(request, "the command line")
+
+        # No option names evaluation tasks, so the quality check keeps those of the previous stage.
+        earlier_stages = read_manifest(build).accepted
+        if earlier_stages:
+            request = replace(request, limits=msgspec.structs.replace(limits, tasks=earlier_stages[-1].limits.tasks))
+
+        machine = console.choose_machine(build, device, devices, sandbox)
+        document, text = console.run_stages(build, [request], as_json=as_json, in_order=False, machine=machine)
+        print_result(document, text, as_json=as_json)
 
     command.__doc__ = summary
     return command
@@ -157,17 +168,15 @@ app.command("dpo", hidden=True)(
 
 @app.command("evaluate")
 def evaluate(build: Build, device: Device = "auto", sandbox: Sandbox = None, as_json: JsonFlag = False) -> None:
-    """Score the model as it lies beside its Shared Base; exit 1 if the gate would refuse it now."""
+    """Score the build's model and its Shared Base again; exit 1 if the quality check would refuse it now."""
     from peers.tools.build import console
     from peers.tools.build.rebase import evaluate_build
 
     with console.explain_interrupt(build, "the same command scores it"):
-        judged = evaluate_build(
-            build, console.progress_printer("evaluate"), *console.choose_machine(build, device, 1, sandbox)
-        )
-    console.show_check_result(
-        judged, "the model as it lies", {"base": "Shared Base", "after": "model"}, as_json=as_json
-    )
+        machine = console.choose_machine(build, device, 1, sandbox)
+        result = evaluate_build(build, console.progress_printer("evaluate"), *machine)
+    columns = {"base": "Shared Base", "after": "model"}
+    console.show_check_result(result, "the current model", columns, as_json=as_json)
 
 
 @app.command("rebase")
@@ -182,16 +191,15 @@ def rebase(
 ) -> None:
     """Put the build's adapters on a newer Shared Base, and say what that gained or lost."""
     from peers.tools.build import console
-    from peers.tools.build.rebase import rebase as put_on
+    from peers.tools.build.rebase import rebase as rebase_build
 
     arguments.require_existing(base, "--base")
     with console.explain_interrupt(build, "the same command begins anew"):
-        chosen = console.choose_machine(build, device, 1, sandbox)
-        judged = put_on(build, base, round_number, out, console.progress_printer("rebase"), *chosen)
+        machine = console.choose_machine(build, device, 1, sandbox)
+        result = rebase_build(build, base, round_number, out, console.progress_printer("rebase"), *machine)
+    title = f"on the Shared Base of round {result.manifest.base.round}"
     columns = {"base": "new Shared Base", "before": "before", "after": "rebased"}
-    console.show_check_result(
-        judged, f"on the Shared Base of round {judged.record.base.round}", columns, as_json=as_json
-    )
+    console.show_check_result(result, title, columns, as_json=as_json)
 
 
 @app.command("show")
@@ -200,5 +208,5 @@ def show_build(build: Build, as_json: JsonFlag = False) -> None:
     from peers.tools.build import console
     from peers.tools.build.manifest import read_manifest
 
-    record = read_manifest(build)
-    print_result(msgspec.to_builtins(record), "\n".join(console.manifest_lines(record)), as_json=as_json)
+    manifest = read_manifest(build)
+    print_result(msgspec.to_builtins(manifest), "\n".join(console.manifest_lines(manifest)), as_json=as_json)

@@ -2,7 +2,7 @@
 
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import msgspec
 import typer
@@ -15,7 +15,14 @@ from swarm.charter import files
 from swarm.errors import UsageError
 from swarm.node.lifecycle.paths import default_state
 
+if TYPE_CHECKING:
+    from rich.console import Console
+
+    from peers.tools.doctor.finding import Finding
+
 _MAX_GPU_GB = 1e4
+_VERDICT_LABELS = {"good": ("ok   ", "green"), "note": ("note ", "yellow"), "wrong": ("wrong", "red")}
+"""The label and colour with which a finding's line begins."""
 
 
 def doctor(
@@ -37,7 +44,9 @@ def doctor(
     ] = None,
     inner_optimizer: Annotated[
         Literal["adamw", "muon"] | None,
-        typer.Option(help="Of such a run. By default AdamW, which open weights get, and which needs more."),
+        typer.Option(
+            help="The optimizer of such a run. By default AdamW, which open weights get, and which needs more."
+        ),
     ] = None,
     gpu_gb: Annotated[
         float | None,
@@ -66,10 +75,10 @@ def doctor(
     if charter is not None and (config is not None or inner_optimizer is not None):
         raise UsageError("--charter has its own model and optimizer: leave out --config and --inner-optimizer")
     if gpu_gb is not None:
-        _check_described(gpu_gb, memory_gb, is_probed=bool(join or listen or state) or device != "auto")
+        has_local_options = bool(join or listen or state) or device != "auto"
+        _check_other_machine(gpu_gb, memory_gb, has_local_options=has_local_options)
 
     from rich.console import Console
-    from rich.text import Text
 
     from peers.founding.default_model import planned_llama_runs, planned_run_for_config
     from peers.machine.fit import hypothetical_peer
@@ -81,54 +90,66 @@ def doctor(
 
     joins = [parse_join_address(text) for text in expand_invites(join or ()).addresses]
     listens = [parse_listen_address(text) for text in listen or ANY_PORT]
-    link_bps, optimizer = None if link is None else 1e6 * link, inner_optimizer or "adamw"
+    link_bps = None if link is None else 1e6 * link
+    optimizer = inner_optimizer or "adamw"
     folder = state or default_state()
-    planned = (
-        needs.plan_here(folder, device, granted_bytes) if gpu_gb is None else hypothetical_peer(gpu_gb, memory_gb or 0)
-    )
-    planned = needs.with_options(planned, link_bps, checkpoints)
-    run = None if charter is None else files.read(charter).charter
-    if config is not None:
-        run = planned_run_for_config(
-            read_compact_json(config / "config.json" if config.is_dir() else config, "--config"), optimizer
-        )
-    of_run = (
-        needs.memory_modes(planned_llama_runs(optimizer), planned) if run is None else needs.run_findings(run, planned)
-    )
-    of_gateway = None
-    if run is not None and config is not None:
-        of_gateway = gateway.predict_needs(run, link_bps, checkpoints, is_here=gpu_gb is None)
-        of_run.insert(0, good("model", needs.describe_run(run)))
-    if run is not None and not joins:
-        of_run += needs.daily_findings(run, needs.USUAL_OTHERS, planned.choices, link_bps)
-    of_run += of_gateway.findings() if of_gateway else []
-    console = Console(stderr=json, highlight=False, soft_wrap=True)
-    found: list[Finding] = []
+    is_here = gpu_gb is None
 
-    def say(finding: Finding) -> None:
-        found.append(finding)
-        signs = {Verdict.GOOD: ("ok   ", "green"), Verdict.NOTE: ("note ", "yellow")}
-        sign, style = signs.get(finding.verdict, ("wrong", "red"))
-        line = wrap_for_terminal(f"{sign} {finding.check}: {finding.found}", console.file)
-        console.print(Text.assemble((sign, style), line.removeprefix(sign)))
-        if finding.remedy:
-            console.print(Text(wrap_for_terminal(f"      {finding.remedy}", console.file), "dim"))
-
-    for finding in (*(machine.all_findings(folder, device) if gpu_gb is None else ()), *of_run):
-        say(finding)
+    # Describe the machine, and the run if there is one.
     if gpu_gb is None:
-        for finding in (sandbox.check_trainer(), *sandbox.check_accelerator_isolation(device), sandbox.check_node()):
-            say(finding)
-        say(machine.check_ports(listens))
-        if found[-1].verdict is not Verdict.WRONG:
-            network.check_network(
-                listens, joins, say, partial(needs.daily_findings, choices=planned.choices, link_bps=link_bps)
-            )
-    is_ready = all(finding.verdict is not Verdict.WRONG for finding in found)
+        planned = needs.plan_here(folder, device, granted_bytes)
+    else:
+        planned = hypothetical_peer(gpu_gb, memory_gb or 0)
+    planned = needs.with_options(planned, link_bps, checkpoints)
+    run = None
+    if charter is not None:
+        run = files.read(charter).charter
+    if config is not None:
+        config_path = config / "config.json" if config.is_dir() else config
+        run = planned_run_for_config(read_compact_json(config_path, "--config"), optimizer)
+
+    # Predict what the run needs, or else which runs would fit.
+    gateway_needs = None
+    if run is None:
+        predictions = needs.memory_modes(planned_llama_runs(optimizer), planned)
+    else:
+        predictions = needs.run_findings(run, planned)
+        if config is not None:
+            gateway_needs = gateway.predict_needs(run, link_bps, checkpoints, is_here=is_here)
+            predictions.insert(0, good("model", needs.describe_run(run)))
+        if not joins:  # otherwise the network check predicts the day, from the run's real peers
+            predictions += needs.daily_findings(run, needs.USUAL_OTHERS, planned.choices, link_bps)
+        if gateway_needs is not None:
+            predictions += gateway_needs.findings()
+
+    console = Console(stderr=json, highlight=False, soft_wrap=True)
+    findings: list[Finding] = []
+
+    def report(*new_findings: Finding) -> None:
+        for finding in new_findings:
+            findings.append(finding)
+            _print_finding(console, finding)
+
+    if is_here:
+        report(*machine.all_findings(folder, device), *predictions)
+        report(sandbox.check_trainer(), *sandbox.check_accelerator_isolation(device), sandbox.check_node())
+        ports = machine.check_ports(listens)
+        report(ports)
+        if ports.verdict is not Verdict.WRONG:
+            predict_day = partial(needs.daily_findings, choices=planned.choices, link_bps=link_bps)
+            network.check_network(listens, joins, report, predict_day)
+    else:
+        report(*predictions)
+
+    is_ready = all(finding.verdict is not Verdict.WRONG for finding in findings)
     if json:
-        document = {"ready": is_ready, "findings": found} | ({} if run is None else needs.document_of(run, planned))
-        typer.echo(msgspec.json.encode(document | ({"gateway": of_gateway} if of_gateway else {})).decode())
-    elif gpu_gb is None:
+        document: dict[str, Any] = {"ready": is_ready, "findings": findings}
+        if run is not None:
+            document |= needs.document_of(run, planned)
+        if gateway_needs is not None:
+            document["gateway"] = gateway_needs
+        typer.echo(msgspec.json.encode(document).decode())
+    elif is_here:
         console.print("ready to take part" if is_ready else "not ready: mend what is marked wrong", style="bold")
     elif run is not None:
         verdict = "fits" if is_ready else "does not fit"
@@ -137,10 +158,21 @@ def doctor(
         raise typer.Exit(FAILED)
 
 
-def _check_described(gpu_gb: float, memory_gb: float | None, *, is_probed: bool) -> None:
+def _print_finding(console: "Console", finding: "Finding") -> None:
+    from rich.text import Text
+
+    label, style = _VERDICT_LABELS[finding.verdict]
+    line = wrap_for_terminal(f"{label} {finding.check}: {finding.found}", console.file)
+    console.print(Text.assemble((label, style), line.removeprefix(label)))
+    if finding.remedy:
+        console.print(Text(wrap_for_terminal(f"      {finding.remedy}", console.file), "dim"))
+
+
+def _check_other_machine(gpu_gb: float, memory_gb: float | None, *, has_local_options: bool) -> None:
+    """Check the options that describe another machine. Raises UsageError."""
     if not 0 <= gpu_gb <= _MAX_GPU_GB:
         raise UsageError(f"--gpu-gb {gpu_gb:g}: give the card's memory in GB, up to {_MAX_GPU_GB:,.0f}, or 0 for a CPU")
     if memory_gb is None:
         raise UsageError("--gpu-gb describes another machine: give its memory as well, with --memory-gb")
-    if is_probed:
+    if has_local_options:
         raise UsageError("--gpu-gb describes another machine: leave out --join, --listen, --state and --device")

@@ -1,8 +1,8 @@
-"""`tapestry eval`: scores a model on held-out text and on tasks, beside its run's round 0."""
+"""`tapestry eval`: scores a model on held-out text and on tasks, and compares it with its run's round 0."""
 
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -13,8 +13,11 @@ from peers.tools.cli.export import MemberKey, Round, SourceOrModel, Warnings
 from swarm.charter.countries import code_of
 from swarm.errors import UsageError
 
-_CONTEXT = 1024
-_of_tasks = partial(typer.Option, rich_help_panel="Tasks")
+if TYPE_CHECKING:
+    from peers.tools.export.scoring import HeldOut
+
+_DEFAULT_WINDOW = 1024
+_task_option = partial(typer.Option, rich_help_panel="Tasks")
 
 
 def evaluate(
@@ -24,38 +27,38 @@ def evaluate(
     ] = None,
     tasks: Annotated[
         list[str] | None,
-        _of_tasks(
+        _task_option(
             metavar="LIST",
             help="Tasks of lm-evaluation-harness, with commas: its names, or your YAML files, questions or folders.",
         ),
     ] = None,
-    limit: Annotated[int | None, _of_tasks(min=1, metavar="N", help="Ask only so many examples of a task.")] = None,
-    num_fewshot: Annotated[
-        int | None, _of_tasks(min=0, metavar="N", help="Solved examples before a question; else as the task says.")
+    limit: Annotated[
+        int | None, _task_option(min=1, metavar="N", help="Use only this many examples of a task.")
     ] = None,
-    chat: Annotated[bool, _of_tasks("--chat", help="Ask through the model's chat template.")] = False,
+    num_fewshot: Annotated[
+        int | None, _task_option(min=0, metavar="N", help="Solved examples before a question; else as the task says.")
+    ] = None,
+    chat: Annotated[bool, _task_option("--chat", help="Ask through the model's chat template.")] = False,
     allow_code: Annotated[
-        bool,
-        _of_tasks(
-            "--allow-code",
-            help="Unsafe: run a task's own Python, and code that the model writes.",
-        ),
+        bool, _task_option("--allow-code", help="Unsafe: run a task's own Python, and code that the model writes.")
     ] = False,
-    max_tokens: Annotated[int, typer.Option(min=1, metavar="N", help="Score at most so many tokens.")] = 32_768,
+    max_tokens: Annotated[int, typer.Option(min=1, metavar="N", help="Score at most this many tokens.")] = 32_768,
     sequence_length: Annotated[
         int | None,
-        typer.Option(min=2, metavar="N", help=f"Tokens of a window; {_CONTEXT}, or fewer if the model knows no more."),
+        typer.Option(
+            min=2, metavar="N", help=f"Tokens of a window; {_DEFAULT_WINDOW}, or fewer if the model knows no more."
+        ),
     ] = None,
     field: Annotated[str | None, typer.Option(help='Field or column with the text, if it is not "text".')] = None,
     jurisdiction: Annotated[
-        str | None, typer.Option(metavar="COUNTRY", help="Where this machine stands, for text that must stay there.")
+        str | None, typer.Option(metavar="COUNTRY", help="Where this machine is, for text that must stay there.")
     ] = None,
-    round0: Annotated[
+    initial_weights: Annotated[
         str | None,
         typer.Option(
             "--initial-weights",
             metavar="SOURCE_OR_MODEL",
-            help="Where round 0 is, if it is not found; also a state 0 file.",
+            help="Where round 0 is, if it is not found; also the founder's file of initial weights.",
         ),
     ] = None,
     round_number: Round = None,
@@ -73,62 +76,78 @@ def evaluate(
             "--limit, --num-fewshot, --chat and --allow-code are for tasks: give --tasks, or leave them out"
         )
     if jurisdiction is not None:
-        code_of(jurisdiction, "--jurisdiction")  # refused also if no policy asks for it
+        code_of(jurisdiction, "--jurisdiction")  # refuses a wrong country even if no policy asks for it
     files, accounting = ([], None) if text is None else find_text(text, field, jurisdiction, warn)
-    wanted = find_tasks(tasks, jurisdiction, warn) if tasks else None
+    selection = find_tasks(tasks, jurisdiction, warn) if tasks else None
 
-    with interrupt_on_signals(), ProgressReporter() as doing, temporary_folder("tapestry-eval-") as scratch:
+    with interrupt_on_signals(), ProgressReporter() as progress, temporary_folder("tapestry-eval-") as scratch:
         from peers.models.reading import reading_of
         from peers.tools.export import scoring
         from peers.tools.export.loading import open_model
         from peers.tools.export.source import BaseFetcher
 
-        # Tasks come first: a wrong one must not cost the download of a model.
-        loaded = [] if wanted is None else load_tasks(wanted, Path(scratch), doing.report, allows_code=allow_code)
-        fetcher = BaseFetcher(scratch=Path(scratch), identity=identity, say=doing.report, warn=warn)
+        # Tasks come first, so that a wrong one does not cost the download of a model.
+        loaded_tasks = []
+        if selection is not None:
+            loaded_tasks = load_tasks(selection, Path(scratch), progress.report, allows_code=allow_code)
+        fetcher = BaseFetcher(scratch=Path(scratch), identity=identity, report=progress.report, warn=warn)
         opened = open_model(model, round_number, fetcher)
-        context, held, asking = scoring.choose_window(opened, sequence_length, _CONTEXT), None, None
+        window = scoring.choose_window(opened, sequence_length, _DEFAULT_WINDOW)
+
+        held_out = None
         if accounting is not None:
-            held = scoring.read_held_out(files, reading_of(opened.tokenizer, opened.model.config), context, max_tokens)
-            for remark in held.remarks:
+            reading = reading_of(opened.tokenizer, opened.model.config)
+            held_out = scoring.read_held_out(files, reading, window, max_tokens)
+            for remark in held_out.remarks:
                 warn(remark)
             accounting.print_notes()
-        if loaded:
+        settings = None
+        if loaded_tasks:
             from peers.tools.eval_tasks.scoring import PromptSettings
 
-            longest = scoring.choose_window(opened, sequence_length, opened.longest or _CONTEXT)
-            asking = PromptSettings(limit=limit, fewshot=num_fewshot, chat=chat, context=longest)
-        now, first = scoring.score_with_round_zero(
-            opened, scoring.make_scorer(opened, held, loaded, asking, fetcher), round0, fetcher
-        )
+            task_context = scoring.choose_window(opened, sequence_length, opened.context_length or _DEFAULT_WINDOW)
+            settings = PromptSettings(limit=limit, fewshot=num_fewshot, chat=chat, context=task_context)
+
+        score_model = scoring.make_scorer(opened, held_out, loaded_tasks, settings, fetcher)
+        current, initial = scoring.score_with_round_zero(opened, score_model, initial_weights, fetcher)
+
     document: dict[str, Any] = {"run_id": None if opened.run is None else opened.run.id, "round": opened.round}
     lines: list[str] = []
-    if held is not None and accounting is not None:
-        of_text, rows = scoring.loss_table(opened, now, first)
-        document |= {
-            **of_text,
-            "tokens": held.tokens,
-            "bytes": held.bytes,
-            "conversations": held.conversations,
-            "files": held.files,
-            "sequence_length": context,
-            "max_tokens": max_tokens,
-            "truncated": held.is_cut,
-            **accounting.document,
-        }
-        extent = f"the limit is --max-tokens {max_tokens}" if held.is_cut else "that is all of the text"
-        lines += [
-            f"{held.tokens:,} tokens from {held.files:,} of {len(files):,} files, in windows of {context:,}; {extent}",
-            *([f"of {held.conversations:,} conversations only the answers are scored"] if held.conversations else []),
-            *rows,
-        ]
-    if loaded:
-        results = results_with_round0(now.tasks, None if first is None else first.tasks)
+    if held_out is not None and accounting is not None:
+        losses, loss_lines = scoring.loss_table(opened, current, initial)
+        text_fields, text_lines = _describe_text(held_out, len(files), window, max_tokens)
+        document |= {**losses, **text_fields, **accounting.document}
+        lines += [*text_lines, *loss_lines]
+    if loaded_tasks:
+        results = results_with_round0(current.tasks, None if initial is None else initial.tasks)
         document |= {"tasks": results, "limit": limit, "chat": chat}
-        lines += [
-            *([""] if lines else []),
-            f"tasks {'with' if chat else 'without'} a chat template; ± is one standard error, ↑ means higher is better",
-            *task_table(results, scoring.model_label(opened), has_round0=first is not None and first is not now),
-        ]
-    document["warnings"] = [*warn.given, *document.get("warnings", ())]
+        if lines:
+            lines.append("")
+        lines.append(
+            f"tasks {'with' if chat else 'without'} a chat template; ± is one standard error, ↑ means higher is better"
+        )
+        has_round0 = initial is not None and initial is not current
+        lines += task_table(results, scoring.model_label(opened), has_round0=has_round0)
+    document["warnings"] = [*warn.messages, *document.get("warnings", ())]
     print_result(document, "\n".join(lines), as_json=as_json)
+
+
+def _describe_text(
+    held_out: "HeldOut", file_count: int, window: int, max_tokens: int
+) -> tuple[dict[str, Any], list[str]]:
+    """Say how much text was scored, as fields for `--json` and as lines."""
+    fields = {
+        "tokens": held_out.tokens,
+        "bytes": held_out.bytes,
+        "conversations": held_out.conversations,
+        "files": held_out.files,
+        "sequence_length": window,
+        "max_tokens": max_tokens,
+        "truncated": held_out.is_cut,
+    }
+    extent = f"the limit is --max-tokens {max_tokens}" if held_out.is_cut else "that is all of the text"
+    files = f"{held_out.files:,} of {file_count:,} files"
+    lines = [f"{held_out.tokens:,} tokens from {files}, in windows of {window:,}; {extent}"]
+    if held_out.conversations:
+        lines.append(f"of {held_out.conversations:,} conversations only the answers are scored")
+    return fields, lines

@@ -1,8 +1,9 @@
-"""`tapestry exit`: writes everything that a peer leaves with into one file, and checks or unpacks such a file."""
+"""`tapestry exit`: writes everything that a leaving peer takes along into one bundle, and checks or unpacks bundles."""
 
+from collections.abc import Mapping
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import msgspec
 import typer
@@ -16,17 +17,20 @@ from swarm.clock import unix_s
 from swarm.errors import UsageError
 from swarm.identity.key import Identity
 
-_WRITE = "write"
+if TYPE_CHECKING:
+    from peers.tools.exit.check import BundleReport
+
+_DEFAULT_COMMAND = "write"
 _CHECKING = "unpacking the bundle and verifying its records, from the charter on"
 
 
 class ExitGroup(TyperGroup):
-    """`tapestry exit STATE_DIR` writes a bundle; `tapestry exit verify` and `restore` are commands."""
+    """A group of commands in which `tapestry exit STATE_DIR` is short for `tapestry exit write STATE_DIR`."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        """Treats a first word that is no command as the state folder of `write`."""
+        """Insert the default command if the first argument is no command."""
         if args and args[0] not in (*self.commands, "--help", "-h"):
-            args = [_WRITE, *args]
+            args = [_DEFAULT_COMMAND, *args]
         return super().parse_args(ctx, args)
 
 
@@ -37,12 +41,12 @@ app = typer.Typer(
 
 Bundle = Annotated[Path, typer.Argument(help="A bundle that `tapestry exit` has written.")]
 RunId = Annotated[str, typer.Option(help="The run's id, from somebody you trust: 64 hexadecimal digits.")]
-Witness = Annotated[
+Notary = Annotated[
     list[Path] | None, typer.Option(help="Heads that other peers hold of this one's ledger: a file or folder. Repeat.")
 ]
 
 
-@app.command(_WRITE)
+@app.command(_DEFAULT_COMMAND)
 def write(
     state: Annotated[Path, typer.Argument(help="The peer's state folder; the peer may be running.")],
     out: Annotated[Path, typer.Option(help="Where to write the bundle; must not exist yet.")],
@@ -63,37 +67,39 @@ def write(
 ) -> None:
     """Write everything this peer leaves with: models, chain, policies, ledger, evidence, keys, how to restore it.
 
-    Nobody is asked. The bundle has passed `tapestry exit verify` when this ends.
+    This needs no network and nobody's consent. The bundle has passed `tapestry exit verify` when the command ends.
     """
     from peers.tools.exit.write import Extras, write_bundle
 
     arguments.require_existing(state, "STATE_DIR")
     arguments.require_new_file(out)
-    builds = tuple(arguments.require_existing(each, "--build") for each in build or ())
-    policies = tuple(arguments.require_existing(each, "--policy") for each in policy or ())
+    builds = tuple(arguments.require_existing(path, "--build") for path in build or ())
+    policies = tuple(arguments.require_existing(path, "--policy") for path in policy or ())
     if passport is not None:
         arguments.require_existing(passport, "--passport")
     key_file = arguments.signing_key_path(state, identity)
     key = Identity.load(key_file)
-    extras = Extras(builds, policies, passport, key_file if with_private_key else None)
-    with interrupt_on_signals(), ProgressReporter() as doing:
-        found = write_bundle(state, out, key, extras, at=unix_s(), say=doing.report)
-    _show(found, {"bundle": str(out), "bytes": out.stat().st_size}, f"{found.text}\nwritten to {out}", as_json=json)
+    extras = Extras(builds, policies, passport, private_key=key_file if with_private_key else None)
+
+    with interrupt_on_signals(), ProgressReporter() as progress:
+        result = write_bundle(state, out, key, extras, at=unix_s(), report=progress.report)
+    fields = {"bundle": str(out), "bytes": out.stat().st_size}
+    _print_report(result, fields, f"{result.text}\nwritten to {out}", as_json=json)
 
 
 @app.command("verify")
-def verify(bundle: Bundle, run_id: RunId, witness: Witness = None, json: JsonFlag = False) -> None:
-    """Check a bundle with nothing else at hand but the run id. Exit 1 with the file that does not hold.
+def verify(bundle: Bundle, run_id: RunId, notary: Notary = None, json: JsonFlag = False) -> None:
+    """Check a bundle, knowing nothing but the run id. Exit 1 with the name of the file that fails.
 
     It is unpacked into a temporary folder meanwhile: TMPDIR, or /var/tmp if that is memory.
     """
     from peers.tools.exit.check import check_bundle
 
-    witnesses = [arguments.require_existing(each, "--witness") for each in witness or ()]
-    with interrupt_on_signals(), ProgressReporter() as doing, temporary_folder("tapestry-exit-") as scratch:
-        doing.report(_CHECKING)
-        found = check_bundle(bundle, _run_id(run_id), witnesses, Path(scratch))
-    _show(found, {"bundle": str(bundle)}, found.text, as_json=json)
+    notaries = [arguments.require_existing(path, "--notary") for path in notary or ()]
+    with interrupt_on_signals(), ProgressReporter() as progress, temporary_folder("tapestry-exit-") as scratch:
+        progress.report(_CHECKING)
+        result = check_bundle(bundle, _parse_run_id(run_id), notaries, Path(scratch))
+    _print_report(result, {"bundle": str(bundle)}, result.text, as_json=json)
 
 
 @app.command("restore")
@@ -101,32 +107,34 @@ def restore(
     bundle: Bundle,
     run_id: RunId,
     out: Annotated[Path, typer.Option(help="Folder to make; must not exist yet.")],
-    witness: Witness = None,
+    notary: Notary = None,
     json: JsonFlag = False,
 ) -> None:
     """Check a bundle and unpack it: OUT/state is a state folder for `tapestry join --state`."""
     from peers.tools.exit.check import check_bundle
 
-    witnesses = [arguments.require_existing(each, "--witness") for each in witness or ()]
+    notaries = [arguments.require_existing(path, "--notary") for path in notary or ()]
     arguments.require_new_file(out)
     with (
         interrupt_on_signals(),
-        ProgressReporter() as doing,
+        ProgressReporter() as progress,
         TemporaryDirectory(dir=out.parent, prefix=f".{out.name}.") as scratch,
     ):
+        # Unpack beside `out`, which appears only once the bundle has passed every check.
         unpacked = Path(scratch) / "bundle"
         unpacked.mkdir()
-        doing.report(_CHECKING)
-        found = check_bundle(bundle, _run_id(run_id), witnesses, unpacked)
+        progress.report(_CHECKING)
+        result = check_bundle(bundle, _parse_run_id(run_id), notaries, unpacked)
         unpacked.rename(out)
-    _show(found, {"bundle": str(bundle), "folder": str(out)}, f"{found.text}\nunpacked to {out}", as_json=json)
+    fields = {"bundle": str(bundle), "folder": str(out)}
+    _print_report(result, fields, f"{result.text}\nunpacked to {out}", as_json=json)
 
 
-def _show(found: Any, more: dict[str, object], text: str, *, as_json: bool) -> None:
-    print_result({"valid": True, **msgspec.to_builtins(found), **more}, text, as_json=as_json)
+def _print_report(result: "BundleReport", fields: Mapping[str, object], text: str, *, as_json: bool) -> None:
+    print_result({"valid": True, **msgspec.to_builtins(result), **fields}, text, as_json=as_json)
 
 
-def _run_id(text: str) -> str:
+def _parse_run_id(text: str) -> str:
     if len(text) != 64 or not set(text) <= set("0123456789abcdef"):
         raise UsageError(f"--run-id: {text!r} is not 64 hexadecimal digits")
     return text

@@ -8,7 +8,7 @@ import signal
 import sys
 from dataclasses import asdict
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -20,6 +20,10 @@ from peers.terminal.figures import format_size
 from swarm import events
 from swarm.errors import StateError, UsageError
 from swarm.text.escaping import printable, shell_word
+
+if TYPE_CHECKING:
+    from peers.tools.export.write import Export
+    from peers.tools.lineage.base import VerifiedBase
 
 SourceOrModel = Annotated[
     str,
@@ -35,18 +39,20 @@ _NO_TOWER = (
     "this is only the language model, with other tensor names than the original, because the run has not kept the "
     "vision tower. Load it with AutoModelForCausalLM"
 )
-_CONTROL = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
-"""Characters with which a stranger's model could steer a terminal."""
+_CONTROL_CHARACTERS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
+"""The characters with which a stranger's model could steer a terminal."""
+_SURROGATES = re.compile("[\ud800-\udfff]")
+"""What Python makes of the bytes in an argument that are not valid UTF-8."""
 
 
 class Warnings:
-    """Prints warnings on stderr, and keeps them for the JSON document."""
+    """A function that prints warnings on stderr, and keeps them for the JSON document."""
 
     def __init__(self) -> None:
-        self.given: list[str] = []
+        self.messages: list[str] = []
 
     def __call__(self, text: str) -> None:
-        self.given.append(text)
+        self.messages.append(text)
         print_message(text)
 
 
@@ -63,7 +69,7 @@ def export(
 ) -> None:
     """Take the model home: weights, tokenizer, licence and a model card, verified from the charter on.
 
-    The run goes on meanwhile. With an invite this machine only downloads; it does not train.
+    The run continues meanwhile. With an invite this machine only downloads; it does not train.
     In an adapter run, hf and gguf have the adapter merged into the frozen weights.
     """
     arguments.parse_choice(form, ["hf", "gguf", "peft"], "--format")
@@ -74,72 +80,87 @@ def export(
     from peers.tools.export.source import BaseFetcher, read_source
     from peers.tools.export.write import Export
 
-    found = read_source(source)
-    if found is None:
+    origin = read_source(source)
+    if origin is None:
         raise UsageError(
             f"{source} is neither a peer's state folder nor an invite: give the folder with the peer's charter.toml, "
-            "or the word that `tapestry bootstrap` printed"
+            "or the invite that `tapestry bootstrap` printed"
         )
-    wanted, warn = Export(out=out, form=form, dtype=dtype), Warnings()
+
+    request = Export(out=out, form=form, dtype=dtype)
+    warn = Warnings()
     try:
         with (
             interrupt_on_signals(),
-            wanted.disk_errors(),
-            ProgressReporter() as doing,
-            hidden_beside(out, "tapestry export") as new,
+            request.disk_errors(),
+            ProgressReporter() as progress,
+            hidden_beside(out, "tapestry export") as scratch,
         ):
-            fetcher = BaseFetcher(scratch=new, identity=identity, say=doing.report, warn=warn, check=wanted.check)
-            verified = fetcher.base(found, round_number)
+            fetcher = BaseFetcher(
+                scratch=scratch, identity=identity, report=progress.report, warn=warn, check=request.check
+            )
+            verified = fetcher.get_base(origin, round_number)
             if form != "peft":
-                fetcher.frozen(found, verified)
-            wanted.check(verified.run)  # again: the base may lie on this disk by now
-            wanted.write(verified, new, doing.report)
+                fetcher.get_frozen_weights(origin, verified)
+            request.check(verified.run)  # again, because the download may have used up space on this disk
+            request.write(verified, scratch, progress.report)
     except KeyboardInterrupt:
         if out.exists():
             raise
         raise StateError(f"interrupted, and {out} was not written: the same command begins again") from None
-    run, mark = verified.run, verified.mark
-    if is_tower_missing(run.charter.model.config_json, out):
+
+    if is_tower_missing(verified.run.charter.model.config_json, out):
         warn(_NO_TOWER)
+    _print_export(request, verified, warn.messages, as_json=as_json)
+
+
+def _print_export(request: "Export", verified: "VerifiedBase", warnings: list[str], *, as_json: bool) -> None:
+    out = request.out
+    run = verified.run
+    position = verified.mark
     sizes = {str(path.relative_to(out)): path.stat().st_size for path in sorted(out.rglob("*")) if path.is_file()}
+    total_bytes = sum(sizes.values())
     document = {
         "folder": str(out),
-        "format": form,
-        "dtype": wanted.dtype_of(run),
+        "format": request.form,
+        "dtype": request.dtype_of(run),
         "run_id": run.id,
-        "round": mark.round,
-        "state_digest": mark.state_digest.hex(),
+        "round": position.round,
+        "state_digest": position.state_digest.hex(),
         "origin": run.charter.model.origin,
         "licence": run.charter.model.licence,
         "files": list(sizes),
-        "bytes": sum(sizes.values()),
-        "warnings": warn.given,
+        "bytes": total_bytes,
+        "warnings": warnings,
     }
-    path = out / next((name for name in sizes if name.endswith(".gguf")), "")
-    size = f"{wanted.dtype_of(run)}, {format_size(sum(sizes.values()))}"
-    text = f"round {mark.round} of run {run.charter.run.name} is verified and written to {path} ({size})"
-    if form == "peft":
+
+    gguf_names = [name for name in sizes if name.endswith(".gguf")]
+    model_path = out / gguf_names[0] if gguf_names else out
+    details = f"{request.dtype_of(run)}, {format_size(total_bytes)}"
+    text = f"round {position.round} of run {run.charter.run.name} is verified and written to {model_path} ({details})"
+    if request.form == "peft":
         text += ". Load it as its README.md shows: peft does not read an adapter's stop tokens by itself"
     print_result(document, printable(text), as_json=as_json)
 
 
 def final_model(state: Path, ended: events.RunEnded) -> tuple[Path, str]:
-    """The last step of a peer whose run has ended. Returns the model's folder and a sentence. Raises StateError."""
+    """Export the model of a peer whose run has ended, and return its folder and a message. Raises StateError."""
     from peers.models.files import ADAPTER_NAME
     from peers.models.vision_tower import is_tower_missing
     from peers.tools.export.write import export_final
     from peers.tools.lineage.history import read_run
 
-    signal.signal(signal.SIGINT, signal.default_int_handler)  # the peer that took Ctrl+C has ended
-    with interrupt_on_signals(), ProgressReporter() as doing:
-        folder = export_final(state, doing.report)
-    which = "the final model" if ended.is_final else "this peer's newest model"
-    told = f"{which}, of round {ended.round}, is verified and written to {folder}"
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # the peer, which handled Ctrl+C until now, has ended
+    with interrupt_on_signals(), ProgressReporter() as progress:
+        folder = export_final(state, progress.report)
+
+    subject = "the final model" if ended.is_final else "this peer's newest model"
+    message = f"{subject}, of round {ended.round}, is verified and written to {folder}"
     if (folder / ADAPTER_NAME).exists():
-        told += f". It is an adapter: `tapestry export {shell_word(state)} --out DIR` writes the merged model"
+        message += f". It is an adapter: `tapestry export {shell_word(state)} --out DIR` writes the merged model"
     if is_tower_missing(read_run(state, None).charter.model.config_json, folder):
-        told += f"; {_NO_TOWER}"
-    return folder, told
+        message += f"; {_NO_TOWER}"
+    return folder, message
 
 
 def sample(
@@ -149,7 +170,7 @@ def sample(
         bool | None,
         typer.Option("--chat/--plain", help="Answer by the chat template, or continue; chat if the model has one."),
     ] = None,
-    max_tokens: Annotated[int, typer.Option(min=1, metavar="N", help="Write at most so many tokens.")] = 128,
+    max_tokens: Annotated[int, typer.Option(min=1, metavar="N", help="Write at most this many tokens.")] = 128,
     temperature: Annotated[
         float | None, typer.Option(min=0, metavar="T", help="Draw tokens at this temperature; else as the model says.")
     ] = None,
@@ -164,30 +185,34 @@ def sample(
     """Let a run's model, or any other, write text with its own generation settings."""
     if greedy and temperature:
         raise UsageError("--greedy draws nothing: leave it or --temperature out")
-    if not math.isfinite(temperature or 0):
+    if temperature is not None and not math.isfinite(temperature):
         raise UsageError("--temperature must be a number, such as 0.7")
-    if re.search("[\ud800-\udfff]", prompt):
+    if _SURROGATES.search(prompt):
         raise UsageError("the prompt is not UTF-8 text: set the terminal to UTF-8")
-    seed, warn = secrets.randbits(32) if seed is None else seed, Warnings()
+    if seed is None:
+        seed = secrets.randbits(32)
 
-    with interrupt_on_signals(), ProgressReporter() as doing, temporary_folder("tapestry-sample-") as scratch:
+    warn = Warnings()
+    with interrupt_on_signals(), ProgressReporter() as progress, temporary_folder("tapestry-sample-") as scratch:
         from peers.tools.export.loading import open_model
         from peers.tools.export.sampling import Sampling, write_text
         from peers.tools.export.source import BaseFetcher
 
-        fetcher = BaseFetcher(scratch=Path(scratch), identity=identity, say=doing.report, warn=warn)
+        fetcher = BaseFetcher(scratch=Path(scratch), identity=identity, report=progress.report, warn=warn)
         opened = open_model(model, round_number, fetcher)
-        doing.report(f"writing up to {max_tokens:,} tokens")
+        progress.report(f"writing up to {max_tokens:,} tokens")
         sampling = Sampling(chat=chat, temperature=0 if greedy else temperature, max_tokens=max_tokens, seed=seed)
-        made = write_text(opened, prompt, sampling)
+        result = write_text(opened, prompt, sampling)
+
     document = {
         "prompt": prompt,
-        **asdict(made),
+        **asdict(result),
         "seed": seed,
         "run_id": None if opened.run is None else opened.run.id,
         "round": opened.round,
-        "warnings": warn.given,
+        "warnings": warn.messages,
     }
     if isinstance(sys.stdout, io.TextIOWrapper):  # a model may write characters that the locale lacks
         sys.stdout.reconfigure(encoding="utf-8" if as_json else None, errors="replace")
-    print_result(document, _CONTROL.sub("?", made.text if made.chat else prompt + made.text), as_json=as_json)
+    text = result.text if result.chat else prompt + result.text
+    print_result(document, _CONTROL_CHARACTERS.sub("?", text), as_json=as_json)

@@ -1,4 +1,4 @@
-"""`tapestry lineage`: signs where a model comes from, checks that down to the charter, and exports it."""
+"""`tapestry lineage`: signs a statement of where a model comes from, verifies it, and exports it to other formats."""
 
 from functools import partial
 from pathlib import Path
@@ -50,31 +50,37 @@ def sign(
     from peers.tools.lineage.measures import find_held_out_files, score_held_out
     from peers.tools.lineage.sign import sign_export, sign_state
 
-    shown_to = arguments.parse_tier(tier)
+    audience = arguments.parse_tier(tier)
     if state is not None:
         arguments.require_existing(state, "--state")
+    export_origin = None
     if build is not None:
         arguments.require_existing(build, "BUILD")
-    exported = None if build is None else read_card_position(build)
-    if exported is not None and state is None:
+        export_origin = read_card_position(build)  # None unless the folder comes from `tapestry export`
+    if export_origin is not None and state is None:
         raise UsageError(f"give --state, the state folder whose records prove the export {build}")
     if data is not None:
         arguments.require_existing(data, "--data")
-        if build is not None and exported is None:
+        if build is not None and export_origin is None:
             raise UsageError("--data is for the Shared Base: a build has been scored after every stage")
     key = Identity.load(arguments.signing_key_path(state, identity))
-    files, accounting = ((), None) if data is None else find_held_out_files(data, policy)
+
+    accounting = None
     measure = None
-    if accounting is not None and state is not None:
-        measure = partial(score_held_out, state=state, files=files, remarks=accounting.remarks)
-    if build is not None and exported is not None and state is not None:
-        signed = sign_export(build, exported, state, key, tier=shown_to, at=unix_s(), measure=measure)
+    if data is not None:
+        files, accounting = find_held_out_files(data, policy)
+        if state is not None:
+            measure = partial(score_held_out, state=state, files=files, remarks=accounting.remarks)
+
+    if build is not None and export_origin is not None and state is not None:
+        signed = sign_export(build, export_origin, state, key, tier=audience, at=unix_s(), measure=measure)
     elif build is not None:
-        signed = sign_build(build, key, tier=shown_to, at=unix_s(), state=state)
+        signed = sign_build(build, key, tier=audience, at=unix_s(), state=state)
     elif state is not None:
-        signed = sign_state(state, key, tier=shown_to, at=unix_s(), measure=measure)
+        signed = sign_state(state, key, tier=audience, at=unix_s(), measure=measure)
     else:
         raise UsageError("give the folder of a build, or --state with a peer's state folder")
+
     base = signed.statement.predicate.base
     document: dict[str, object] = {
         "file": str(signed.file),
@@ -96,7 +102,7 @@ def verify(
     model: Model,
     state: State = None,
     run_id: Annotated[str | None, typer.Option(help="Refuse a model of any other run.")] = None,
-    state0: Annotated[
+    initial_weights: Annotated[
         Path | None,
         typer.Option(
             "--initial-weights", help="The charter's CHARTER.state0.safetensors, to replay means from the beginning."
@@ -106,15 +112,16 @@ def verify(
 ) -> None:
     """Check a model's statement; with --state walk the signed records back to the charter and replay the means held.
 
-    Says how far it could look. Exit 1 with the cause when anything does not hold.
+    Reports how much it could check. Exit 1 with the cause if any check fails.
     """
-    from peers.tools.lineage.verify import verify as check
+    from peers.tools.lineage.verify import verify as verify_statement
 
-    for option, path in (("--state", state), ("--initial-weights", state0)):
-        if path is not None:
-            arguments.require_existing(path, option)
-    found = check(model, state, run_id, state0)
-    lineage = found.statement.predicate
+    if state is not None:
+        arguments.require_existing(state, "--state")
+    if initial_weights is not None:
+        arguments.require_existing(initial_weights, "--initial-weights")
+    verdict = verify_statement(model, state, run_id, initial_weights)
+    lineage = verdict.statement.predicate
     document = {
         "valid": True,
         "kind": lineage.kind,
@@ -125,11 +132,11 @@ def verify(
         "licence": lineage.base.licence,
         "frozen_digest": lineage.base.frozen,
         "frozen_relation": lineage.frozen_relation,
-        "signer": found.signer,
-        "signer_is": found.signer_is,
-        "coverage": found.coverage,
+        "signer": verdict.signer,
+        "signer_is": verdict.signer_is,
+        "coverage": verdict.coverage,
     }
-    print_result(document, found.text, as_json=json)
+    print_result(document, verdict.text, as_json=json)
 
 
 @app.command("show")
@@ -143,9 +150,10 @@ def show_graph(
     from peers.tools.lineage.describe import as_dot, as_text
     from peers.tools.lineage.verify import find_statement
 
-    signer, found = read_statement(find_statement(model)[0])
-    document = {"signer": signer, "statement": found}
-    print_result(document, as_dot(found) if dot else as_text(found, signer), as_json=json)
+    file, _ = find_statement(model)
+    signer, statement = read_statement(file)
+    text = as_dot(statement) if dot else as_text(statement, signer)
+    print_result({"signer": signer, "statement": statement}, text, as_json=json)
 
 
 @app.command("export")
@@ -160,13 +168,15 @@ def export(
     The EU summary is Markdown, and JSON where --out ends in .json. Unrecorded facts are written as not known.
     """
     from peers.tools.lineage import cyclonedx, eu_summary, spdx
-    from peers.tools.lineage.verify import verify as check
+    from peers.tools.lineage.verify import verify as verify_statement
 
-    summary = eu_summary.json_document if out.suffix == ".json" else eu_summary.markdown
-    formats = {"spdx": spdx.document, "cyclonedx": cyclonedx.document, "eu-summary": summary}
-    make = formats[arguments.parse_choice(form, list(formats), "--format")]
+    render_summary = eu_summary.json_document if out.suffix == ".json" else eu_summary.markdown
+    renderers = {"spdx": spdx.document, "cyclonedx": cyclonedx.document, "eu-summary": render_summary}
+    render = renderers[arguments.parse_choice(form, list(renderers), "--format")]
     arguments.require_new_file(out)
-    found = check(model, None, None)
-    replace_file(out, [data := make(found.statement, found.signer)])
+
+    verdict = verify_statement(model, None, None)
+    data = render(verdict.statement, verdict.signer)
+    replace_file(out, [data])
     document = {"file": str(out), "format": form, "bytes": len(data), "validated": form != "eu-summary"}
     print_result(document, f"{form} written to {out} ({len(data)} bytes)", as_json=json)

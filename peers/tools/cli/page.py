@@ -1,8 +1,8 @@
-"""`tapestry page`: a run's public page, as static files or served."""
+"""`tapestry page`: publishes a run's public web page, as static files or from a small server."""
 
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -13,6 +13,9 @@ from swarm.errors import StateError, UsageError
 from swarm.identity.key import Identity
 from swarm.node.lifecycle.paths import default_state
 from swarm.node.lifecycle.state_lock import StateLock
+
+if TYPE_CHECKING:
+    from peers.tools.page.figures import Figures
 
 
 def page(
@@ -44,85 +47,116 @@ def page(
     from peers.machine.listening import url_of
     from peers.running.visiting import run_until_signal
     from peers.tools.export.source import read_source
-    from peers.tools.page.figures import Figures
     from peers.tools.page.publishing import Folder, Mirror, Publisher, folder_of, invite_of, prepare_output
     from peers.tools.page.server import open_port
 
-    named, warn, is_ready = read_source(source), Warnings(), False
-    if named is None:
+    folder_or_invite = read_source(source)
+    if folder_or_invite is None:
         raise UsageError(
             f"{source} is neither a folder with a charter.toml nor an invite: give the folder that `tapestry found` "
-            "made, or the word that `tapestry bootstrap` printed"
+            "made, or the invite that `tapestry bootstrap` printed"
         )
-    found = folder_of(named) if isinstance(named, Path) else named
-    run_id = found.run.id if isinstance(found, Folder) else found.run_id
-    line = invite_of(found, run_id, invite, warn)
-    place = state or default_state().with_name(f"page-{run_id[:16]}")
-    if place.is_file():
-        raise UsageError(f"--state: {place} is a file: give the page an empty folder of its own")
-    if (place / "charter.toml").exists():
-        raise UsageError(f"--state: {place} is the folder of a peer or a run: give the page an empty folder of its own")
+    origin = folder_of(folder_or_invite) if isinstance(folder_or_invite, Path) else folder_or_invite
+    run_id = origin.run.id if isinstance(origin, Folder) else origin.run_id
+    warn = Warnings()
+    join_invite = invite_of(origin, run_id, invite, warn)
+    work_folder = _choose_work_folder(state, run_id)
     follows = follow or serve is not None
+    is_published = False
 
     with ExitStack() as stack:
         listening = None if serve is None else stack.enter_context(open_port(serve))
         url = None if listening is None else url_of(listening)
         if out is not None:
             prepare_output(out)
-        place.mkdir(parents=True, exist_ok=True)
+        work_folder.mkdir(parents=True, exist_ok=True)
         stack.enter_context(interrupt_on_signals())
-        doing = stack.enter_context(ProgressReporter())
+        progress = stack.enter_context(ProgressReporter())
 
-        def say(text: str) -> None:
-            if not is_ready:
-                doing.report(text)
+        # The command is silent once the first version of the page is out, apart from warnings.
+        def report(text: str) -> None:
+            if not is_published:
+                progress.report(text)
 
-        def ready(figures: Figures) -> None:
-            nonlocal is_ready
-            if is_ready:
-                return
-            is_ready = True
-            doing.report("")
-            if figures.may_be_behind:
-                warn(
-                    f"the run may be further than round {figures.round:,}, and the page says so: "
-                    "give a member's state folder, or the invite while most peers are online"
-                )
-            document: dict[str, object] = {
-                "folder": out and str(out),
-                "url": url,
-                "run_id": run_id,
-                "state": figures.state,
-            }
-            document |= {"round": figures.round, "tokens": figures.tokens, "peers": figures.peers}
-            document["may_be_behind"] = figures.may_be_behind
-            places = " and at ".join(filter(None, (url, out and str(out / "index.html"))))
-            text = f"the page of round {figures.round:,} is at {places}" + "; it follows the run until Ctrl+C" * follows
-            print_result({**document, "warnings": warn.given}, text, as_json=as_json)
+        def on_published(figures: "Figures") -> None:
+            nonlocal is_published
+            if not is_published:
+                is_published = True
+                progress.report("")
+                _print_published(figures, run_id, url, out, warn, follows=follows, as_json=as_json)
 
-        if isinstance(found, Folder):
-            origin = found
+        if isinstance(origin, Folder):
+            page_source = origin
         else:
-            try:
-                stack.enter_context(StateLock(place))
-            except StateError as error:
-                if not isinstance(error.__context__, BlockingIOError):
-                    raise
-                raise StateError(f"another `tapestry page` is using {place}: give this one its own --state") from None
-            origin = Mirror(found, place, None if identity is None else Identity.load(identity), say)
-        publishing = Publisher(
-            source=origin,
-            place=place,
-            invite=invite and line,  # the source's own changes with the run's servers
+            _lock_work_folder(stack, work_folder)
+            member = None if identity is None else Identity.load(identity)
+            page_source = Mirror(origin, work_folder, member, report)
+        publisher = Publisher(
+            source=page_source,
+            work_folder=work_folder,
+            # Only an explicit invite is fixed, because the source's own changes with the run's servers.
+            invite=join_invite if invite else None,
             out=out,
             listening=listening,
             follows=follows,
-            say=say,
+            report=report,
             warn=warn,
-            ready=ready,
+            on_published=on_published,
         )
         try:
-            run_until_signal(publishing.run())
+            run_until_signal(publisher.run())
         except KeyboardInterrupt:
-            if not is_ready:
+            if not is_published:
                 raise
+
+
+def _choose_work_folder(state: Path | None, run_id: str) -> Path:
+    """Return the folder for the page's sums and records. Raises UsageError if `--state` names an unsuitable one."""
+    folder = state or default_state().with_name(f"page-{run_id[:16]}")
+    remedy = "give the page an empty folder of its own"
+    if folder.is_file():
+        raise UsageError(f"--state: {folder} is a file: {remedy}")
+    if (folder / "charter.toml").exists():
+        raise UsageError(f"--state: {folder} is the folder of a peer or a run: {remedy}")
+    return folder
+
+
+def _lock_work_folder(stack: ExitStack, folder: Path) -> None:
+    try:
+        stack.enter_context(StateLock(folder))
+    except StateError as error:
+        if not isinstance(error.__context__, BlockingIOError):
+            raise
+        raise StateError(f"another `tapestry page` is using {folder}: give this one its own --state") from None
+
+
+def _print_published(
+    figures: "Figures", run_id: str, url: str | None, out: Path | None, warn: Warnings, *, follows: bool, as_json: bool
+) -> None:
+    """Print where the page is, and warn if it may be out of date."""
+    if figures.may_be_behind:
+        warn(
+            f"the run may be further than round {figures.round:,}, and the page says so: "
+            "give a member's state folder, or the invite while most peers are online"
+        )
+    document = {
+        "folder": None if out is None else str(out),
+        "url": url,
+        "run_id": run_id,
+        "state": figures.state,
+        "round": figures.round,
+        "tokens": figures.tokens,
+        "peers": figures.peers,
+        "may_be_behind": figures.may_be_behind,
+        "warnings": warn.messages,
+    }
+
+    locations: list[str] = []
+    if url is not None:
+        locations.append(url)
+    if out is not None:
+        locations.append(str(out / "index.html"))
+    text = f"the page of round {figures.round:,} is at {' and at '.join(locations)}"
+    if follows:
+        text += "; it follows the run until Ctrl+C"
+    print_result(document, text, as_json=as_json)

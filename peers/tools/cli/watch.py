@@ -41,7 +41,8 @@ def watch(
     from peers.tools.watch.source import Source
 
     source = Source(address, log, run_id=run_id, passport=passport, identity=identity)
-    if once or not (sys.stdin.isatty() and sys.stdout.isatty()):
+    is_terminal = sys.stdin.isatty() and sys.stdout.isatty()
+    if once or not is_terminal:
         asyncio.run(source.look())
         print(as_text(source.scene.view, source.name), flush=True)
         return

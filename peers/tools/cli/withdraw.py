@@ -1,7 +1,6 @@
 """`tapestry audit withdraw`: erases a data set's packed text, and prints its effect and the remaining steps."""
 
 from collections.abc import Sequence
-from itertools import groupby
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -33,29 +32,30 @@ def withdraw(
     """
     from peers.tools.lineage.withdrawal import withdraw_dataset
 
-    states = [arguments.require_existing(each, "--state") for each in state]
-    unaffected_peers = [arguments.parse_peer(each, "--unaffected") for each in unaffected or ()]
-    done = withdraw_dataset(dataset, states, unaffected_peers)
-    warnings = [*_gaps(done), *done.warnings]
-    document = msgspec.to_builtins(done.impact) | {
-        "rounds": done.rounds,
-        "last_round": done.last_round,
-        "copies": [str(path) for path in done.copies],
-        "restart": msgspec.to_builtins(done.restart),
-        "erased": [str(path) for path in done.erased],
+    states = [arguments.require_existing(path, "--state") for path in state]
+    unaffected_peers = [arguments.parse_peer(text, "--unaffected") for text in unaffected or ()]
+    withdrawal = withdraw_dataset(dataset, states, unaffected_peers)
+
+    warnings = [*_assumption_warnings(withdrawal), *withdrawal.warnings]
+    document = msgspec.to_builtins(withdrawal.impact) | {
+        "rounds": withdrawal.rounds,
+        "last_round": withdrawal.last_round,
+        "copies": [str(path) for path in withdrawal.copies],
+        "restart": msgspec.to_builtins(withdrawal.restart),
+        "erased": [str(path) for path in withdrawal.erased],
         "warnings": warnings,
-        "next": done.next_steps,
+        "next": withdrawal.next_steps,
     }
-    print_result(document, _text(done, warnings), as_json=json)
+    print_result(document, _format_report(withdrawal, warnings), as_json=json)
 
 
-def _gaps(done: "Withdrawal") -> list[str]:
-    """One sentence for each peer with rounds that count as affected only because their data is not known."""
-    assumed = [each for each in done.impact.contributions if each.is_assumed]
+def _assumption_warnings(withdrawal: "Withdrawal") -> list[str]:
+    """Return a sentence for each peer with rounds that count as affected only because their data is not known."""
+    assumed = [update for update in withdrawal.impact.contributions if update.is_assumed]
     sentences: list[str] = []
-    for peer in dict.fromkeys(each.peer for each in assumed):
-        rounds = _spans([each.round for each in assumed if each.peer == peer])
-        if peer in done.impact.missing_peers:
+    for peer in dict.fromkeys(update.peer for update in assumed):
+        rounds = _format_ranges([update.round for update in assumed if update.peer == peer])
+        if peer in withdrawal.impact.missing_peers:
             sentences.append(
                 f"rounds {rounds} count as affected, because they have updates of another peer of this member, {peer}. "
                 f"Add --state for its folder if you still have it, or --unaffected {peer} if it never had the data set"
@@ -68,35 +68,42 @@ def _gaps(done: "Withdrawal") -> list[str]:
     return sentences
 
 
-def _text(done: "Withdrawal", warnings: Sequence[str]) -> str:
-    impact, restart = done.impact, done.restart
+def _format_report(withdrawal: "Withdrawal", warnings: Sequence[str]) -> str:
+    impact = withdrawal.impact
     clean = impact.last_clean
-    if done.rounds:
+    if withdrawal.rounds:
         lines = [
-            f"{impact.dataset}: in rounds {_spans(done.rounds)}",
+            f"{impact.dataset}: in rounds {_format_ranges(withdrawal.rounds)}",
             f"affected bases: rounds {impact.affected[0].round} to {impact.affected[-1].round}, all made from it",
         ]
     else:
         lines = [f"{impact.dataset}: in no committed round"]
     lines.append(f"last clean base: round {clean.round}, state {clean.state}, record {clean.record or '(the charter)'}")
-    lines.append(f"the records here end at round {done.last_round}, and this report covers no later one")
+    lines.append(f"the records here end at round {withdrawal.last_round}, and this report covers no later one")
     lines += [f"warning: {warning}" for warning in warnings]
+
     if impact.holders:
         lines.append(f"{len(impact.holders)} peers hold or held them: {', '.join(impact.holders)}")
-    lines += [f"copy: {path}" for path in done.copies]
-    lines += [f"erased: the packed text in {path}" for path in done.erased]
+    lines += [f"copy: {path}" for path in withdrawal.copies]
+    lines += [f"erased: the packed text in {path}" for path in withdrawal.erased]
+
+    restart = withdrawal.restart
     if restart is not None:
         start = f"round {restart.round}"
         if restart.round != clean.round:
             start += f" (no checkpoint here leads to round {clean.round}; other peers may have one)"
-        lines.append(f"to go on from {start}, without the data set: {restart.command}")
-    lines += [f"does not hold: {fault}" for fault in impact.faults]
-    lines += [f"next: {step}" for step in done.next_steps]
+        lines.append(f"to continue from {start}, without the data set: {restart.command}")
+    lines += [f"failed check: {fault}" for fault in impact.faults]
+    lines += [f"next: {step}" for step in withdrawal.next_steps]
     return "\n".join(lines)
 
 
-def _spans(rounds: Sequence[int]) -> str:
-    """Sorted numbers as spans: 1-3, 7."""
-    steps = groupby(enumerate(rounds), lambda pair: pair[1] - pair[0])  # equal for numbers in a row
-    spans = ([number for _, number in pairs] for _, pairs in steps)
-    return ", ".join(str(span[0]) if len(span) == 1 else f"{span[0]}-{span[-1]}" for span in spans)
+def _format_ranges(rounds: Sequence[int]) -> str:
+    """Format sorted numbers as ranges, such as "1-3, 7"."""
+    ranges: list[list[int]] = []
+    for number in rounds:
+        if ranges and number == ranges[-1][-1] + 1:
+            ranges[-1].append(number)
+        else:
+            ranges.append([number])
+    return ", ".join(str(numbers[0]) if len(numbers) == 1 else f"{numbers[0]}-{numbers[-1]}" for numbers in ranges)

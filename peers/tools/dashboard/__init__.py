@@ -1,1 +1,1 @@
-"""The web page on which a swarm can be watched."""
+"""`tapestry dashboard`: shows a running swarm on a web page that only this machine can open."""

@@ -1,12 +1,14 @@
-"""The dashboard's web server: one page, its style and script, the view as JSON, and a stream of views. Loopback only.
+"""The web server of `tapestry dashboard`, which shows a swarm's live view to a browser on this machine.
 
-/           the page            /view     the view, once
-/static/..  style and script    /events   the view whenever it has changed (server-sent events)
+    /           the page            /view     the view as JSON, once
+    /static/..  style and scripts   /events   the view whenever it changes (server-sent events)
 
-Any web site that the user has open can try to reach a page on loopback, in two ways. With DNS rebinding, a name of the
-attacker resolves to 127.0.0.1: so `Host` must be an address served here. A plain request comes from another site: so
-`Origin` and `Sec-Fetch-Site` are checked. There are no cookies, nothing can be written, and the page may load only its
-own files.
+The server listens only on loopback, but any web site that the user has open can try to reach it, in two ways:
+
+- With DNS rebinding, the attacker's name resolves to 127.0.0.1. So `Host` must be one of this server's own addresses.
+- A page of another site simply sends a request. So `Origin` and `Sec-Fetch-Site` are checked.
+
+There are no cookies, nothing can be written, and the page may load only its own files.
 """
 
 import asyncio
@@ -36,15 +38,16 @@ HEADERS = {
     "Cross-Origin-Resource-Policy": "same-origin",
     "Cache-Control": "no-store",
 }
-_OWN_SITES = ("", "same-origin", "none")
-"""Allowed values of `Sec-Fetch-Site`: none (no browser, or an old one), this page, or an address the user typed."""
+_ALLOWED_FETCH_SITES = ("", "same-origin", "none")
+"""The allowed values of `Sec-Fetch-Site`: absent (no browser, or an old one), this page, or a typed address."""
 MIN_BETWEEN_S = 0.5
-"""Seconds between two views on a stream."""
+"""The shortest time between two views on a stream."""
 REFRESH_S = 5.0
-"""An unchanged view is sent again after so long, since it says when each peer was last heard."""
+"""An unchanged view is sent again after this time, since it says how long ago each peer was last heard."""
 MAX_STREAMS = 32
 STOP_LIMIT_S = 2
-_TYPES = {
+_MAX_QUOTED_CHARACTERS = 80
+_CONTENT_TYPES = {
     "page.html": "text/html; charset=utf-8",
     "style.css": "text/css; charset=utf-8",
     "app.js": "text/javascript; charset=utf-8",
@@ -54,33 +57,37 @@ _TYPES = {
 
 
 def hosts_of(port: int) -> frozenset[str]:
-    """The values of `Host` that mean this server."""
+    """Return the values of `Host` that mean this server."""
     names = ("127.0.0.1", "localhost", "[::1]")
-    plain = names if port == 80 else ()  # browsers leave the standard port out
-    return frozenset((*(f"{name}:{port}" for name in names), *plain))
+    hosts = {f"{name}:{port}" for name in names}
+    if port == 80:  # browsers leave the standard port out
+        hosts.update(names)
+    return frozenset(hosts)
 
 
 def refusal(headers: Mapping[str, str], hosts: frozenset[str]) -> str | None:
-    """The reason for refusing a request, in a sentence; None if it may be answered. Header names are in lower case."""
+    """Return the reason for refusing a request, or None if it may be answered. Header names must be in lower case."""
     host = headers.get("host", "").lower()
     if host not in hosts:
-        return f"This dashboard answers as {', '.join(sorted(hosts))} only, and this request is for {_quoted(host)}."
+        return f"This dashboard answers as {', '.join(sorted(hosts))} only, and this request is for {_quote(host)}."
     origin = headers.get("origin")
-    if origin is not None and origin.lower() not in {f"http://{each}" for each in hosts}:
-        return f"This dashboard answers its own page only, and this request comes from {_quoted(origin)}."
+    own_origins = {f"http://{own_host}" for own_host in hosts}
+    if origin is not None and origin.lower() not in own_origins:
+        return f"This dashboard answers its own page only, and this request comes from {_quote(origin)}."
     site = headers.get("sec-fetch-site", "")
-    if site not in _OWN_SITES:
-        return f"This dashboard answers its own page only, and this request is {_quoted(site)}."
+    if site not in _ALLOWED_FETCH_SITES:
+        return f"This dashboard answers its own page only, and this request is {_quote(site)}."
     return None
 
 
-def _quoted(text: str) -> str:
-    """Text from a request, short and printable."""
-    return repr("".join(char if char.isprintable() and char not in "<>&" else "?" for char in text[:80]))
+def _quote(text: str) -> str:
+    """Shorten untrusted text from a request, and replace control characters and markup in it."""
+    characters = (char if char.isprintable() and char not in "<>&" else "?" for char in text[:_MAX_QUOTED_CHARACTERS])
+    return repr("".join(characters))
 
 
-class Guarded:
-    """Refuses foreign requests before any other code sees them, and adds the headers to every answer."""
+class SameOriginGuard:
+    """ASGI middleware that refuses foreign requests before other code sees them, and adds `HEADERS` to all answers."""
 
     def __init__(self, app: ASGIApp, hosts: frozenset[str]) -> None:
         self._app = app
@@ -91,60 +98,66 @@ class Guarded:
             await self._app(scope, receive, send)
             return
         headers = {name.decode("latin-1"): value.decode("latin-1") for name, value in scope["headers"]}
-        cause = refusal(headers, self._hosts)
-        answer: ASGIApp = self._app if cause is None else PlainTextResponse(cause + "\n", status_code=403)
+        reason = refusal(headers, self._hosts)
+        handler: ASGIApp = self._app if reason is None else PlainTextResponse(reason + "\n", status_code=403)
 
         async def send_with_headers(message: Message) -> None:
             if message["type"] == "http.response.start":
-                own = [(name.encode(), value.encode()) for name, value in HEADERS.items()]
-                message = {**message, "headers": [*message.get("headers", ()), *own]}
+                security_headers = [(name.encode(), value.encode()) for name, value in HEADERS.items()]
+                message = {**message, "headers": [*message.get("headers", ()), *security_headers]}
             await send(message)
 
-        await answer(scope, receive, send_with_headers)
+        await handler(scope, receive, send_with_headers)
 
 
-def dashboard(scene: Scene, port: int) -> Guarded:
-    """The application that shows `scene` at this port of the loopback addresses."""
-    streams = 0
+def dashboard(scene: Scene, port: int) -> SameOriginGuard:
+    """Return the ASGI application that shows `scene` on this loopback port."""
+    open_streams = 0
 
-    async def asset(request: Request) -> Response:
+    async def get_file(request: Request) -> Response:
         name = request.path_params.get("name", "page.html")
-        if name not in _TYPES:
+        if name not in _CONTENT_TYPES:
             return PlainTextResponse("There is no such file.\n", status_code=404)
         data = files("peers.tools.dashboard").joinpath("static", name).read_bytes()
-        return Response(data, headers={"Content-Type": _TYPES[name]})
+        return Response(data, headers={"Content-Type": _CONTENT_TYPES[name]})
 
-    async def once(request: Request) -> Response:
+    async def get_view(request: Request) -> Response:
         return Response(msgspec.json.encode(scene.view), media_type="application/json")
 
-    async def stream(request: Request) -> Response:
-        if streams >= MAX_STREAMS:
+    async def get_events(request: Request) -> Response:
+        if open_streams >= MAX_STREAMS:
             return PlainTextResponse(f"{MAX_STREAMS} pages are open already.\n", status_code=503)
-        return StreamingResponse(views(), media_type="text/event-stream")
+        return StreamingResponse(stream_views(), media_type="text/event-stream")
 
-    async def views() -> AsyncIterator[bytes]:
-        nonlocal streams
-        streams += 1
+    async def stream_views() -> AsyncIterator[bytes]:
+        nonlocal open_streams
+        open_streams += 1
         try:
             while True:
+                # Begin to wait before sending, so that a change in the meantime is not missed.
                 changed = scene.changed.wait_within(REFRESH_S)
                 yield b"event: view\ndata: " + msgspec.json.encode(scene.view) + b"\n\n"
                 await changed
                 await asyncio.sleep(MIN_BETWEEN_S)
         finally:
-            streams -= 1
+            open_streams -= 1
 
-    routes = [Route("/", asset), Route("/static/{name}", asset), Route("/view", once), Route("/events", stream)]
-    return Guarded(Starlette(routes=routes), hosts_of(port))
+    routes = [
+        Route("/", get_file),
+        Route("/static/{name}", get_file),
+        Route("/view", get_view),
+        Route("/events", get_events),
+    ]
+    return SameOriginGuard(Starlette(routes=routes), hosts_of(port))
 
 
 def open_port(port: int) -> socket.socket:
-    """A listening socket on loopback; 0 is any free port. Raises NetworkError."""
+    """Open a listening socket on loopback. Port 0 takes any free one. Raises NetworkError."""
     return listen(LOOPBACK, port, "choose another --port")
 
 
-async def serve(scene: Scene, listening: socket.socket, watching: Callable[[], Awaitable[None]]) -> None:
-    """Serves while `watching` updates the scene, until either ends. Raises the errors of `watching`."""
+async def serve(scene: Scene, listening: socket.socket, watch: Callable[[], Awaitable[None]]) -> None:
+    """Serve the dashboard while `watch` updates the scene, until either ends. Raises the errors of `watch`."""
     config = uvicorn.Config(
         dashboard(scene, listening.getsockname()[1]),
         log_level="error",
@@ -154,13 +167,13 @@ async def serve(scene: Scene, listening: socket.socket, watching: Callable[[], A
         timeout_graceful_shutdown=STOP_LIMIT_S,
     )
     server = uvicorn.Server(config)
-    serving = asyncio.ensure_future(server.serve(sockets=[listening]))
-    source = asyncio.ensure_future(watching())
+    server_task = asyncio.ensure_future(server.serve(sockets=[listening]))
+    watch_task = asyncio.ensure_future(watch())
     try:
-        await asyncio.wait((serving, source), return_when=asyncio.FIRST_COMPLETED)
-        if source.done():
-            source.result()
+        await asyncio.wait((server_task, watch_task), return_when=asyncio.FIRST_COMPLETED)
+        if watch_task.done():
+            watch_task.result()
     finally:
         server.should_exit = True
-        source.cancel()
-        await asyncio.gather(serving, source, return_exceptions=True)
+        watch_task.cancel()
+        await asyncio.gather(server_task, watch_task, return_exceptions=True)

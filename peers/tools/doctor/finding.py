@@ -1,4 +1,4 @@
-"""The result of one check of `tapestry doctor`."""
+"""Defines the findings that the checks of `tapestry doctor` return."""
 
 from dataclasses import dataclass
 from enum import StrEnum
@@ -16,22 +16,27 @@ class Verdict(StrEnum):
 
 @dataclass(frozen=True)
 class Finding:
-    """One line of the report."""
+    """The result of one check, which is one line of the report. The field names are keys of the `--json` output."""
 
     check: str
+    """The name of what was checked, such as "memory"."""
     verdict: Verdict
     found: str
+    """What the check has found."""
     remedy: str = ""
     """Advice for the user; empty if there is nothing to do."""
 
 
 def good(check: str, found: str) -> Finding:
+    """Return a finding that needs no action."""
     return Finding(check, Verdict.GOOD, found)
 
 
 def note(check: str, found: str, remedy: str) -> Finding:
+    """Return a finding about something that could be better."""
     return Finding(check, Verdict.NOTE, found, remedy)
 
 
 def wrong(check: str, found: str, remedy: str) -> Finding:
+    """Return a finding about something that keeps the machine from taking part."""
     return Finding(check, Verdict.WRONG, found, remedy)

@@ -1,4 +1,8 @@
-"""Predicts what a cluster's gateway takes of its host, of its link, and of the folder that it shares with its job."""
+"""Predicts the resources of a gateway, the peer that represents a cluster's training job in a run.
+
+`tapestry doctor --config` shows what the gateway needs of its host, of its link, and of the folder through which it
+exchanges tensors with the job.
+"""
 
 from dataclasses import dataclass
 from statistics import median
@@ -18,80 +22,103 @@ from swarm.clock import thread_cpu_s
 from swarm.vector.digest import chunk_bytes, chunk_digest
 from swarm.vector.stored import INT8_CODEC
 
-TFLOPS, _LINK_BPS = 25_600.0, 10e9
-"""The assumed cluster has 64 GPUs of 400 TFLOP/s."""
+TFLOPS = 25_600.0
+"""The speed of the assumed cluster, which has 64 GPUs of 400 TFLOP/s."""
+_DEFAULT_LINK_BPS = 10e9
 _CORES_BESIDE_NODE = 2
-"""For the gateway's own process, and the libp2p daemon."""
+"""The cores for the gateway's own process and for the libp2p daemon."""
 _BUFFERED_CHUNKS = 24
-"""Open sums, frames and the threads' scratch memory, in chunks of float32."""
+"""The memory for open sums, frames and the threads' scratch space, in chunks of float32."""
 _IN_FILES_FACTOR = 2.2
-"""For a round's CPU time, if the page cache cannot hold the files. `make lab NAME=nodes` checks it."""
-_PROBE_NS = 2.5
-"""The time of `measure_slowness` for an element on the machine of `node_cpu_seconds`."""
+"""How much more CPU time a round takes with files that exceed the page cache. `make lab NAME=nodes` checks it."""
+_REFERENCE_NS = 2.5
+"""The time per element that `measure_slowness` measures on the machine that `node_cpu_seconds` is calibrated for."""
+_PROBE_REPEATS = 9
 
 
 @dataclass(frozen=True, kw_only=True)
 class GatewayNeeds:
+    """A gateway's predicted needs. The field names are keys of the `--json` output."""
+
     predicted: bool = True
     fragments: int
     memory_bytes: int
     disk_bytes: int
     least_memory_bytes: int
+    """The memory needed if the node keeps its vectors in files."""
     most_disk_bytes: int
-    """Both with the node's vectors in files."""
+    """The disk space needed in that case."""
     cores: int
     round_cpu_s: float
     most_round_cpu_s: float
-    """With the vectors in files."""
+    """A round's CPU time if the vectors are in files."""
     folder_round_bytes: int
-    """Written to the folder in a round, and read once. It never holds more."""
+    """The bytes written to the shared folder in a round, and read once. The folder never holds more."""
     folder_model_bytes: int
-    """The same at each start of a job, and for each held-out score."""
+    """The bytes that pass through it at each start of a job, and for each held-out score."""
     download_bytes: int
     link_bps: float
 
     def findings(self) -> list[Finding]:
-        in_files, download_s = "with the node's vectors in files", 8 * self.download_bytes / self.link_bps
+        """Describe the needs as lines of the doctor's report."""
+        in_files = "with the node's vectors in files"
+        download_s = 8 * self.download_bytes / self.link_bps
         rows = {
-            "memory": f"{format_size(self.memory_bytes)} and no GPU, or {format_size(self.least_memory_bytes)} {in_files}",
+            "memory": (
+                f"{format_size(self.memory_bytes)} and no GPU, or {format_size(self.least_memory_bytes)} {in_files}"
+            ),
             "disk": f"{format_size(self.disk_bytes)}, or {format_size(self.most_disk_bytes)} {in_files}",
-            "cores": f"{self.cores}; a round takes its node {format_duration(self.round_cpu_s)} of CPU time, or "
-            f"{format_duration(self.most_round_cpu_s)} {in_files}",
-            "folder traffic": f"{format_size(self.folder_round_bytes)} a round with "
-            f"{format_count(self.fragments, 'fragment')}, and the folder holds no more; {format_size(self.folder_model_bytes)} "
-            "at each start of a job, and in every third pass for the held-out score",
-            "first download": f"{format_size(self.download_bytes)}, at least {format_duration(download_s)} at "
-            f"{format_mbit_s(self.link_bps)}",
+            "cores": (
+                f"{self.cores}; a round takes its node {format_duration(self.round_cpu_s)} of CPU time, or "
+                f"{format_duration(self.most_round_cpu_s)} {in_files}"
+            ),
+            "folder traffic": (
+                f"{format_size(self.folder_round_bytes)} a round with {format_count(self.fragments, 'fragment')}, "
+                f"and the folder holds no more; {format_size(self.folder_model_bytes)} at each start of a job, "
+                "and in every third pass for the held-out score"
+            ),
+            "first download": (
+                f"{format_size(self.download_bytes)}, at least {format_duration(download_s)} at "
+                f"{format_mbit_s(self.link_bps)}"
+            ),
         }
         return [good(f"a gateway's {name}", f"predicted {text}") for name, text in rows.items()]
 
 
 def predict_needs(run: Charter, link_bps: float | None, checkpoints: int, *, is_here: bool) -> GatewayNeeds:
-    """For the run of this model that `tapestry found` would write for clusters."""
-    link_mbit = (link_bps or _LINK_BPS) / 1e6
+    """Predict a gateway's needs in the run that `tapestry found` would plan for clusters with this model.
+
+    Args:
+        is_here: whether the gateway would run on this machine, whose speed is then measured.
+    """
+    link_mbit = (link_bps or _DEFAULT_LINK_BPS) / 1e6
     options = RunOptions(sequence_length=run.training.sequence_length, tflops=TFLOPS, link_mbit=link_mbit)
-    return compute_needs(
-        with_home_link_settings(run, options), options, checkpoints, measure_slowness() if is_here else 1.0
-    )
+    cluster_run = with_home_link_settings(run, options)
+    slowness = measure_slowness() if is_here else 1.0
+    return compute_needs(cluster_run, options, checkpoints, slowness)
 
 
 def measure_slowness() -> float:
-    """This processor's time for quantising and hashing, as a multiple of the time that plans assume."""
-    chunks_Cn = np.tile(np.linspace(-1, 1, 2**20, dtype=np.float32), (16, 1))  # more than most caches hold
+    """Measure this processor's time for quantising and hashing, as a multiple of the time that plans assume."""
+    # 16 chunks of 4 MiB are more than most caches hold.
+    chunks_Cn = np.tile(np.linspace(-1, 1, 2**20, dtype=np.float32), (16, 1))
 
-    def probe_ns() -> float:
-        began_s = thread_cpu_s()
+    def ns_per_element() -> float:
+        start_s = thread_cpu_s()
         for chunk_n in chunks_Cn:
             INT8_CODEC.encode(chunk_n)
             chunk_digest(chunk_bytes(chunk_n))
-        return 1e9 * (thread_cpu_s() - began_s) / chunks_Cn.size
+        return 1e9 * (thread_cpu_s() - start_s) / chunks_Cn.size
 
-    return median(probe_ns() for _ in range(9)) / _PROBE_NS
+    return median(ns_per_element() for _ in range(_PROBE_REPEATS)) / _REFERENCE_NS
 
 
 def compute_needs(run: Charter, options: RunOptions, checkpoints: int, slowness: float) -> GatewayNeeds:
-    parameters, fragments = run.model.parameters, run.training.fragments
+    """Compute a gateway's needs in a given run, on a processor of the given slowness."""
+    parameters = run.model.parameters
+    fragments = run.training.fragments
     in_memory = needs_of(run, TrainerSetup(is_gateway=True, checkpoints=checkpoints))
+    # Allowing one byte of memory forces every vector into a file.
     in_files = needs_of(run, TrainerSetup(is_gateway=True, checkpoints=checkpoints, memory_bytes=1))
     buffers_bytes = _BUFFERED_CHUNKS * FLOAT_BYTES * run.reduce.chunk_elements
     cpu_s = slowness * node_cpu_seconds(run, options) / fragments

@@ -1,4 +1,8 @@
-"""Findings about runs on a machine: one run's needs, a day in that run, and the largest model in each memory mode."""
+"""The checks of `tapestry doctor` that compare a machine with a run's needs.
+
+For a given run, they report whether it fits and what a day in it costs. Without one, they report the largest model that
+fits in each memory mode. The predictions themselves come from `peers.machine`.
+"""
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -21,109 +25,124 @@ from swarm.charter.manifest import Charter
 from swarm.storage.placement import IN_MEMORY
 
 USUAL_OTHERS = RunPeers(trainers=49, auxiliary=1, dialable=10)
-"""Stands for a run's peers where nobody was asked."""
+"""The other peers that are assumed when the run itself has not been asked."""
 
 _JSON_KEYS = {"memory_mode": "rung"}
 """The released JSON keys of those fields of `Needs` that have another name in the code."""
 
 
 def plan_here(state: Path, choice: DeviceChoice = "auto", granted_bytes: int | None = None) -> PlannedPeer:
-    """A peer on this machine with this state folder."""
+    """Describe a peer on this machine with this state folder, and with at most `granted_bytes` of memory."""
     try:
         device = find(choice)
     except AcceleratorError:  # the accelerator's own check reports this
         device = cpu()
-    room = measure_resources(state, device, granted_bytes)
+    resources = measure_resources(state, device, granted_bytes)
     choices = TrainerSetup(
         devices=device.count,
         found_kind=device.kind,
         on_accelerator=device.kind != "cpu",
         device_bytes=device.memory_bytes,
         has_bf16="bf16" in device.precisions,
-        memory_bytes=room.planned_bytes or cpu().memory_bytes,
+        memory_bytes=resources.planned_bytes or cpu().memory_bytes,
     )
-    return PlannedPeer(room=room, choices=choices)
+    return PlannedPeer(room=resources, choices=choices)
 
 
 def with_options(planned: PlannedPeer, link_bps: float | None, checkpoints: int) -> PlannedPeer:
-    room = replace(planned.room, link_bps=link_bps or planned.room.link_bps)
-    return replace(planned, room=room, choices=replace(planned.choices, checkpoints=checkpoints))
+    """Apply the command line's link speed, if any, and its number of checkpoints."""
+    resources = replace(planned.room, link_bps=link_bps or planned.room.link_bps)
+    return replace(planned, room=resources, choices=replace(planned.choices, checkpoints=checkpoints))
 
 
 def run_findings(charter: Charter, planned: PlannedPeer) -> list[Finding]:
-    found, room = planned.needs(charter), planned.room
-    held = [] if found.frozen is None else [good("frozen weights", describe_frozen(found.frozen))]
+    """Report how a run would use the machine, and whether each resource is sufficient."""
+    needs = planned.needs(charter)
+    resources = planned.room
+    findings: list[Finding] = []
+    if needs.frozen is not None:
+        findings.append(good("frozen weights", describe_frozen(needs.frozen)))
+
     if planned.fit(charter) is not Fit.TOO_SMALL:
-        if found.memory_mode is not None:
-            held.append(good("memory mode", wear.describe_memory_mode(found.memory_mode)))
-        placed = wear.describe_wear(found, wear.min_round_s(charter, found, room.link_bps))
-        is_in_memory = found.placement == IN_MEMORY
-        held.append(good("placement", placed) if is_in_memory else note("placement", placed, wear.remedy(found)))
-    elif found.memory_mode is not None:
-        held.append(
-            note("memory mode", f"these needs are those of the {found.memory_mode} mode, which comes nearest", "")
-        )
-    unknown = [good("disk", f"the run needs {format_size(found.disk_bytes)} of it")] * (room.disk_bytes is None)
-    return [*held, *_compared(found, room), *unknown, good("round", describe_traffic(found, room.link_bps))]
+        if needs.memory_mode is not None:
+            findings.append(good("memory mode", wear.describe_memory_mode(needs.memory_mode)))
+        placement = wear.describe_wear(needs, wear.min_round_s(charter, needs, resources.link_bps))
+        if needs.placement == IN_MEMORY:
+            findings.append(good("placement", placement))
+        else:
+            findings.append(note("placement", placement, wear.remedy(needs)))
+    elif needs.memory_mode is not None:
+        nearest = f"these needs are those of the {needs.memory_mode} mode, which comes nearest"
+        findings.append(note("memory mode", nearest, ""))
+
+    findings += _resource_findings(needs, resources)
+    if resources.disk_bytes is None:
+        findings.append(good("disk", f"the run needs {format_size(needs.disk_bytes)} of it"))
+    findings.append(good("round", describe_traffic(needs, resources.link_bps)))
+    return findings
 
 
-def _compared(found: Needs, room: Resources) -> Iterator[Finding]:
-    for each in compare(found, room):
-        check = f"{each.what} for the run"
-        match each.fit:
+def _resource_findings(needs: Needs, resources: Resources) -> Iterator[Finding]:
+    for comparison in compare(needs, resources):
+        check = f"{comparison.what} for the run"
+        match comparison.fit:
             case Fit.GOOD:
-                yield good(check, each.sentence)
+                yield good(check, comparison.sentence)
             case Fit.TIGHT:
-                yield note(check, f"{each.sentence}, which is tight", each.remedy)
+                yield note(check, f"{comparison.sentence}, which is tight", comparison.remedy)
             case Fit.TOO_SMALL:
-                yield wrong(check, each.sentence, each.remedy)
+                yield wrong(check, comparison.sentence, comparison.remedy)
 
 
 def daily_findings(
     charter: Charter, others: RunPeers, choices: TrainerSetup, link_bps: float | None = None
 ) -> list[Finding]:
-    """Findings for a trainer beside these peers; none if the charter does not say how long rounds take."""
-    found, cases = list[Finding](), (("a day behind NAT", False), ("a day if dialable", True))
-    for check, is_dialable in cases if charter.training.round_seconds else ():
-        company = others.joined(trains=True, is_dialable=is_dialable)
-        place = PeerInRun(
-            charter=charter, company=company, is_dialable=is_dialable, choices=choices, link_bps=link_bps or HOME_BPS
+    """Report what a day costs a trainer among these peers. That is known only for a run with timed rounds."""
+    round_s = charter.training.round_seconds
+    if not round_s:
+        return []
+    findings: list[Finding] = []
+    for check, is_dialable in (("a day behind NAT", False), ("a day if dialable", True)):
+        all_peers = others.joined(trains=True, is_dialable=is_dialable)
+        peer = PeerInRun(
+            charter=charter, company=all_peers, is_dialable=is_dialable, choices=choices, link_bps=link_bps or HOME_BPS
         )
-        found.append(
-            good(
-                check,
-                f"{place.peers_phrase}, {place.daily(charter.training.round_seconds).sentence}{place.first_day_note}",
-            )
-        )
-    return found
+        findings.append(good(check, f"{peer.peers_phrase}, {peer.daily(round_s).sentence}{peer.first_day_note}"))
+    return findings
 
 
 def written_bytes_a_day(charter: Charter, planned: PlannedPeer) -> int:
-    """All writes of a trainer behind NAT, among the usual peers."""
-    company = USUAL_OTHERS.joined(trains=True, is_dialable=False)
-    place = PeerInRun(charter=charter, company=company, is_dialable=False, choices=planned.choices)
-    return place.daily(min_round_s(charter, planned.needs(charter), planned.room.link_bps)).written_bytes
+    """Predict the daily disk writes of a trainer behind NAT, among the usual peers."""
+    all_peers = USUAL_OTHERS.joined(trains=True, is_dialable=False)
+    peer = PeerInRun(charter=charter, company=all_peers, is_dialable=False, choices=planned.choices)
+    round_s = min_round_s(charter, planned.needs(charter), planned.room.link_bps)
+    return peer.daily(round_s).written_bytes
 
 
 def memory_modes(runs: Sequence[Charter], planned: PlannedPeer) -> list[Finding]:
-    """`runs` are in the order of their sizes. The link does not count: a run's founder plans for it."""
-    planned, found = replace(planned, room=replace(planned.room, link_bps=None)), list[Finding]()
+    """Report the largest of `runs`, which are sorted by size, that fits the machine in each memory mode."""
+    # The link does not count here, because a run's founder plans the rounds to suit the links.
+    planned = replace(planned, room=replace(planned.room, link_bps=None))
+    findings: list[Finding] = []
     for memory_mode, run in largest_by_memory_mode(runs, planned).items():
-        check, how = f"{memory_mode} mode", wear.MEMORY_MODE_DESCRIPTIONS[memory_mode]
+        check = f"{memory_mode} mode"
         if run is None:
-            found.append(
-                note(check, f"too little room for {format_large_number(runs[0].model.parameters)} parameters", "")
-            )
+            smallest = format_large_number(runs[0].model.parameters)
+            findings.append(note(check, f"too little room for {smallest} parameters", ""))
             continue
-        there = planned.on(memory_mode)
-        needs = there.needs(run)
+
+        in_mode = planned.on(memory_mode)
+        needs = in_mode.needs(run)
+        size = format_large_number(needs.parameters)
         files = "" if needs.placement == IN_MEMORY else "vectors in files and "
-        writes = f"{files}{format_size(written_bytes_a_day(run, there))} of writes a day"
-        found.append(good(check, f"up to {format_large_number(needs.parameters)} parameters, with {writes} ({how})"))
-    return found
+        writes = f"{files}{format_size(written_bytes_a_day(run, in_mode))} of writes a day"
+        description = wear.MEMORY_MODE_DESCRIPTIONS[memory_mode]
+        findings.append(good(check, f"up to {size} parameters, with {writes} ({description})"))
+    return findings
 
 
 def describe_run(run: Charter) -> str:
+    """Summarise the run that was planned for the model of `--config`."""
     training = run.training
     optimizer = "AdamW" if training.recipe.optimizer == "adamw" else "Muon"
     rounds = f"rounds of {format_duration(training.round_seconds)} on home links"
@@ -132,8 +151,9 @@ def describe_run(run: Charter) -> str:
 
 
 def document_of(run: Charter, planned: PlannedPeer) -> dict[str, Any]:
-    """The fields of `--json` that are about a run."""
-    needs, fits = planned.needs(run), planned.fit(run) is not Fit.TOO_SMALL
+    """Return the fields of `--json` that are about a run."""
+    needs = planned.needs(run)
+    fits = planned.fit(run) is not Fit.TOO_SMALL
     return {
         "fits": fits,
         "rung": needs.memory_mode if fits else None,

@@ -1,4 +1,7 @@
-"""How far a trainer can be sandboxed here. The launcher starts a program that does nothing, and reports its level."""
+"""The checks of `tapestry doctor` on how well this machine can sandbox a trainer and a node.
+
+The trainer's isolation level is found by a trial, in which the launcher starts a program that does nothing.
+"""
 
 from collections.abc import Iterator
 
@@ -11,45 +14,45 @@ from swarm.sandbox import landlock, levels
 
 
 def check_trainer() -> Finding:
-    """The isolation level that a trainer reaches here, found by a trial."""
+    """Report the isolation level that a trainer reaches on this machine."""
     try:
-        came = probe_level()
+        result = probe_level()
     except DeviceError as error:
-        return note(
-            "trainer", str(error), "open text trains without one; other text needs `tapestry join --sandbox none`"
-        )
-    return judge_level(came.isolation, came.detail)
+        remedy = "open text trains without one; other text needs `tapestry join --sandbox none`"
+        return note("trainer", str(error), remedy)
+    return judge_level(result.isolation, result.detail)
 
 
 def judge_level(level: str, detail: str) -> Finding:
-    """The finding for a level of `swarm.sandbox.levels`."""
+    """Return the finding for a level of `swarm.sandbox.levels`."""
     if level == levels.CONFINED:
         return good("trainer", f"{level}: {detail}")
-    enough = "open text" if level == levels.NONE else "all text whose policy demands no more"
-    return note("trainer", f'only "{level}", which is enough for {enough}', levels.with_remedy(level, detail))
+    allowed_text = "open text" if level == levels.NONE else "all text whose policy demands no more"
+    return note("trainer", f'only "{level}", which is enough for {allowed_text}', levels.with_remedy(level, detail))
 
 
 def check_accelerator_isolation(choice: DeviceChoice) -> Iterator[Finding]:
-    """Notes if the accelerator, or the number of its devices, needs a lower level than this host gives."""
+    """Yield notes if the accelerator, or the use of several devices, needs a lower level than the host could give."""
     try:
         device = find(choice)
     except DeviceError:  # the accelerator's own check reports this
         return
     if device.kind == "cpu":
         return
+
     started = start(device.kind, ())
     level = started.result.isolation
-    consent = "open text goes down to that by itself; other text needs `tapestry join --sandbox none`"
+    remedy = "open text goes down to that by itself; other text needs `tapestry join --sandbox none`"
     if started.refused is not None:
-        found = f'{device.name} starts only at "{level}" ({started.refused.cause})'
-        yield note("trainer's device", found, consent if level == levels.NONE else "")
+        problem = f'{device.name} starts only at "{level}" ({started.refused.cause})'
+        yield note("trainer's device", problem, remedy if level == levels.NONE else "")
     if device.count > 1 and not ranks_can_connect(level, (), has_driver=True):
-        found = f'{device.count} devices train together only at "{levels.NONE}"'
-        yield note("trainer's ranks", found, f"{consent}, and else trains on one device")
+        problem = f'{device.count} devices train together only at "{levels.NONE}"'
+        yield note("trainer's ranks", problem, f"{remedy}, and else trains on one device")
 
 
 def check_node() -> Finding:
-    """Whether the node can be kept from the data."""
+    """Check that the kernel can keep the node, which has the network, from reading the data."""
     version = landlock.abi()
     if version >= landlock.MIN_ABI:
         return good("node", f"it and its daemon can be kept from the data (Landlock {version})")

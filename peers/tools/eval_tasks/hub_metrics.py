@@ -1,7 +1,7 @@
-"""Refuses tasks that would download code from the Hugging Face Hub, which no option allows.
+"""Refuses evaluation tasks that would download code from the Hugging Face Hub, which no option allows.
 
-The `evaluate` library downloads a metric's Python and runs it. Some tasks, such as French HellaSwag, import it without
-using it. So the import gets a stand-in, and only loading a metric is refused.
+The `evaluate` library downloads a metric's Python and runs it. Some tasks, such as French HellaSwag, import that
+library without using it. So the import gets a stand-in module, and only loading a metric from it is refused.
 """
 
 import sys
@@ -22,20 +22,20 @@ _REMEDY = "write the model with `tapestry export`, and run `lm-eval` on that fol
 
 
 class _MetricRequested(BaseException):
-    """No `Exception`, because the harness and some tasks would catch that, and go on with wrong scores."""
+    """A task has asked for a metric. This is no `Exception`, which tasks would catch and then report wrong scores."""
 
 
-def _load(path: str, *_: object, **_options: object) -> NoReturn:
+def _refuse_load(path: str, *_: object, **_options: object) -> NoReturn:
     raise _MetricRequested(path)
 
 
 _STAND_IN = module_from_spec(ModuleSpec(_LIBRARY, None))
-vars(_STAND_IN)["load"] = _load
+vars(_STAND_IN)["load"] = _refuse_load
 
 
 @contextmanager
 def refusing_hub_code(task: str) -> Generator[None]:
-    """Runs a call of the harness. Raises DataError if it asks for code from the Hub."""
+    """Raise DataError if the harness asks for code from the Hub inside the block."""
     # Some of the harness's own tasks load a tokenizer with `trust_remote_code=True`.
     refusal = DataError(
         f"{task} takes the code of a model or tokenizer from the Hugging Face Hub, and Tapestry never runs such code, "
@@ -55,15 +55,16 @@ def refusing_hub_code(task: str) -> Generator[None]:
 
 
 def refuse_late_metrics(name: str, task: Any) -> None:
-    """Raises DataError if a loaded task would ask for such a metric after the model has answered every example."""
+    """Raise DataError now if a task would ask for such a metric only after the model has answered every example."""
     scorers = [task.config.process_results]
     for table in ("_metric_fn_list", "_aggregation_list"):  # a task that is a Python class may lack them
         scorers += getattr(task, table, {}).values()
     for scorer in scorers:
         if not isinstance(scorer, FunctionType):
             continue
-        used = (scorer.__globals__.get(global_name) for global_name in scorer.__code__.co_names)
-        if any(each is _STAND_IN or each is _load for each in used):
+        # See whether the function refers to the stand-in, under whatever name its module imported that.
+        used_globals = (scorer.__globals__.get(global_name) for global_name in scorer.__code__.co_names)
+        if any(value is _STAND_IN or value is _refuse_load for value in used_globals):
             raise _metric_error(name, f"a metric for {scorer.__name__}")
 
 

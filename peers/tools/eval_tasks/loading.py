@@ -1,4 +1,4 @@
-"""Lets the harness load tasks with their data: its own by name, and a member's from files."""
+"""Loads evaluation tasks and their data with lm-evaluation-harness: built-in ones by name, and a user's from files."""
 
 import difflib
 import json
@@ -27,7 +27,7 @@ from peers.tools.eval_tasks.questions import read_questions, task_rows
 from peers.tools.eval_tasks.task_files import OwnTask
 from swarm.errors import DataError, UsageError
 
-AS_TASK: Mapping[str, Any] = {
+_QUESTIONS_CONFIG: Mapping[str, Any] = {
     "output_type": "multiple_choice",
     "test_split": "test",
     "fewshot_split": "test",  # the harness never shows a question as its own example
@@ -35,25 +35,27 @@ AS_TASK: Mapping[str, Any] = {
     "doc_to_choice": "choices",
     "doc_to_target": "answer",
 }
-"""The questions in the harness's words. The prompt has no words of ours, since the questions may be in any language."""
-HUB_ANSWER_S = 5.0
+"""The task config for a file of questions. The prompt adds no words, since the questions may be in any language."""
+_HUB_TIMEOUT_S = 5.0
+_MAX_SUGGESTIONS = 3
 
 
 @dataclass(frozen=True)
 class LoadedTasks:
-    """One task, or the tasks of one of the harness's groups, ready for any number of models."""
+    """One task, or all tasks of one of the harness's groups, ready for scoring any number of models."""
 
     name: str
     tasks: Mapping[str, Any]
     groups: Mapping[str, Any]
     allows_code: bool
     is_private: bool
+    """Whether the data is the user's own, so that no message may quote it."""
     remarks: Sequence[str] = ()
-    """On its files."""
+    """The readers' remarks on the data files."""
 
 
 def load_own(task: OwnTask, scratch: Path, *, allows_code: bool = False) -> LoadedTasks:
-    """A member's task. Local data needs no network, and its only copy lies below `scratch`.
+    """Load a user's own task. Local data needs no network, and is copied nowhere except below `scratch`.
 
     Raises:
         CodeError: the task needs code that is not allowed.
@@ -65,109 +67,140 @@ def load_own(task: OwnTask, scratch: Path, *, allows_code: bool = False) -> Load
     with confined(str(task.path), allows_code=allows_code, is_private=True):
         if not task.described_in:
             data = {"test": datasets.Dataset.from_list(read_questions(task, remarks))}
-            config = {**AS_TASK, "task": task.name, "custom_dataset": _giving(data)}
+            config = {**_QUESTIONS_CONFIG, "task": task.name, "custom_dataset": _dataset_factory(data)}
         else:
             config = load_yaml(task.path, resolve_func=allows_code)
             if task.splits:
-                config["custom_dataset"] = _giving(_local_data(task, config, scratch, remarks))
-        with _hub(task.name, is_reached=not task.splits and _is_hub_reached()):
-            found = TaskManager(include_defaults=False).load([config])
-    return _checked(LoadedTasks(task.name, found["tasks"], {}, allows_code, is_private=True, remarks=remarks.lines))
+                config["custom_dataset"] = _dataset_factory(_load_local_data(task, config, scratch, remarks))
+        is_online = not task.splits and _is_hub_reached()
+        with _hub_access(task.name, is_online=is_online):
+            contents = TaskManager(include_defaults=False).load([config])
+
+    loaded = LoadedTasks(task.name, contents["tasks"], {}, allows_code, is_private=True, remarks=remarks.lines)
+    _refuse_unsafe_code(loaded)
+    return loaded
 
 
-def load_named(names: Sequence[str], say: Callable[[str], None], *, allows_code: bool = False) -> list[LoadedTasks]:
-    """The harness's own tasks, groups and tags. Their data comes from the hub, or else from its cache.
+def load_named(names: Sequence[str], report: Callable[[str], None], *, allows_code: bool = False) -> list[LoadedTasks]:
+    """Load the harness's own tasks, groups and tags. Their data comes from the hub, or else from its cache.
 
     Raises:
         UsageError: a name is unknown.
         CodeError: a task needs code that is not allowed.
-        DataError: a task or its data cannot be had.
+        DataError: a task or its data is not available.
     """
-    say("reading the harness's list of tasks")
+    report("reading the harness's list of tasks")
     with confined("its list of tasks", allows_code=allows_code, is_private=False):
         manager = TaskManager()
-    matched = list(dict.fromkeys(each for name in names for each in _matching(name, manager)))
-    is_reached = _is_hub_reached()
-    loaded: list[LoadedTasks] = []
-    for name in matched:
-        say(f"loading the data of {name}")
-        with confined(name, allows_code=allows_code, is_private=False), _hub(name, is_reached=is_reached):
-            found = manager.load([name])
-        loaded.append(
-            _checked(LoadedTasks(name, found["tasks"], found.get("groups", {}), allows_code, is_private=False))
-        )
-    return loaded
+    matches = [match for name in names for match in _match_name(name, manager)]
+    is_online = _is_hub_reached()
+
+    all_loaded: list[LoadedTasks] = []
+    for name in dict.fromkeys(matches):
+        report(f"loading the data of {name}")
+        with confined(name, allows_code=allows_code, is_private=False), _hub_access(name, is_online=is_online):
+            contents = manager.load([name])
+        loaded = LoadedTasks(name, contents["tasks"], contents.get("groups", {}), allows_code, is_private=False)
+        _refuse_unsafe_code(loaded)
+        all_loaded.append(loaded)
+    return all_loaded
 
 
-def _matching(name: str, manager: TaskManager) -> list[str]:
-    if found := manager.match_tasks([name]):
-        return found
-    known = {each.casefold(): each for each in manager.all_tasks}
-    longer = sorted((each for each in known if each.startswith(name.casefold())), key=len)
-    near = list(dict.fromkeys([*longer[:3], *difflib.get_close_matches(name.casefold(), known, 3)]))
-    guess = f" (did you mean {', '.join(known[each] for each in near)}?)" if near else ""
+def _match_name(name: str, manager: TaskManager) -> list[str]:
+    """Return the tasks that a name or pattern matches. Raises UsageError, with suggestions, if there are none."""
+    matches = manager.match_tasks([name])
+    if matches:
+        return matches
+
+    spellings = {task.casefold(): task for task in manager.all_tasks}
+    completions = sorted((task for task in spellings if task.startswith(name.casefold())), key=len)
+    similar = difflib.get_close_matches(name.casefold(), spellings, _MAX_SUGGESTIONS)
+    suggestions = [spellings[task] for task in dict.fromkeys([*completions[:_MAX_SUGGESTIONS], *similar])]
+    guess = f" (did you mean {', '.join(suggestions)}?)" if suggestions else ""
     raise UsageError(f"{name} is no file, and no task of the harness{guess}: `lm-eval ls tasks` lists those")
 
 
-def _giving(data: Any) -> Callable[..., Any]:
+def _dataset_factory(data: Any) -> Callable[..., Any]:
+    """Wrap loaded data in a function, which is what the harness's `custom_dataset` takes."""
+
     def dataset(**_: object) -> Any:
         return data
 
     return dataset
 
 
-def _local_data(task: OwnTask, config: dict[str, Any], scratch: Path, remarks: Remarks) -> Any:
-    used = [config.get(f"{kind}_split") for kind in ("test", "validation", "training", "fewshot")]
-    if not any(used[:2]) or not {*filter(None, used)} <= task.splits.keys():
+def _load_local_data(task: OwnTask, config: dict[str, Any], scratch: Path, remarks: Remarks) -> Any:
+    """Load the data files of a YAML task, by split."""
+    used_splits = [config.get(f"{kind}_split") for kind in ("test", "validation", "training", "fewshot")]
+    has_scored_split = config.get("test_split") or config.get("validation_split")
+    if not has_scored_split or not {split for split in used_splits if split} <= task.splits.keys():
         raise DataError(f"{task.path}: `test_split` and the other splits must be among {', '.join(task.splits)}")
+
     if config["dataset_path"] == "csv":
         if not task.has_code and config["dataset_kwargs"].keys() == {"data_files"}:
-            return {split: _table(task, paths, config, remarks) for split, paths in task.splits.items()}
+            return {split: _read_csv(task, paths, config, remarks) for split, paths in task.splits.items()}
         # The task's options and code are written for `datasets`, to which a choice such as "None" is a missing value.
         config["dataset_kwargs"] = {"keep_default_na": False, "na_values": [""]} | config["dataset_kwargs"]
+
     files = {split: [str(path) for path in paths] for split, paths in task.splits.items()}
     options: dict[str, Any] = {**config["dataset_kwargs"], "data_files": files, "cache_dir": str(scratch / "datasets")}
     try:
-        with _hub(task.name, is_reached=False):
+        with _hub_access(task.name, is_online=False):
             return datasets.load_dataset(config["dataset_path"], **options)
     except (DatasetsError, ValueError):
-        for path in task.files if config["dataset_path"] == "json" else ():
-            for _ in task_rows(task, path, (), remarks):
-                pass  # our reader names the line, and quotes nothing
+        if config["dataset_path"] == "json":
+            # Read the files with our own reader, whose error names the faulty line without quoting it.
+            for path in task.files:
+                for _ in task_rows(task, path, (), remarks):
+                    pass
         remedy = "give each field one type in all rows, and check `dataset_kwargs`, such as a table's `delimiter`"
         raise DataError(f"{task.path}: its data cannot be read; {remedy}") from None
 
 
-def _table(task: OwnTask, paths: Sequence[Path], config: dict[str, Any], remarks: Remarks) -> Any:
-    """CSV files with the types that a task expects of `datasets`. Choices stay texts."""
-    used = [str(config.get(f"doc_to_{key}") or "") for key in ("text", "target", "choice")]
-    names = [meta.find_undeclared_variables(lm_eval.utils.env.parse(each)) if "{" in each else {each} for each in used]
-    found = [row for path in paths for _, row in task_rows(task, path, set[str]().union(*names) - {""}, remarks)]
-    if not found:
+def _read_csv(task: OwnTask, paths: Sequence[Path], config: dict[str, Any], remarks: Remarks) -> Any:
+    """Read CSV files into a data set with the column types that `datasets` would infer, but with choices as text."""
+    text_spec = str(config.get("doc_to_text") or "")
+    target_spec = str(config.get("doc_to_target") or "")
+    choice_spec = str(config.get("doc_to_choice") or "")
+    prompt_columns = _columns_in(text_spec) | _columns_in(target_spec)
+    choice_columns = _columns_in(choice_spec)
+    needed_columns = (prompt_columns | choice_columns) - {""}
+    rows = [row for path in paths for _, row in task_rows(task, path, needed_columns, remarks)]
+    if not rows:
         raise DataError(f"{paths[0]} has no rows")
+
     columns: dict[str, list[Any]] = {}
-    for name in dict.fromkeys(name for row in found for name in row):
-        columns[name] = cells = [str(row.get(name, "")) or None for row in found]
-        lower = [cell and cell.lower() for cell in cells]  # JSON's spelling of True and False
-        if name == used[2]:
+    for name in dict.fromkeys(name for row in rows for name in row):
+        cells = [str(row.get(name, "")) or None for row in rows]
+        lower_cells = [cell.lower() if cell else None for cell in cells]  # JSON spells True and False in lower case
+        if name == choice_spec:  # each cell is a whole list of choices
             columns[name] = [parse_structure(cell, str(paths[0])) for cell in cells]
-        elif name not in names[2] and json_types(lower) in ({int}, {float}, {int, float}, {bool}):
-            columns[name] = [cell and json.loads(cell) for cell in lower]
+        elif name not in choice_columns and json_types(lower_cells) in ({int}, {float}, {int, float}, {bool}):
+            columns[name] = [json.loads(cell) if cell else None for cell in lower_cells]
+        else:
+            columns[name] = cells
     return datasets.Dataset.from_dict(columns)
 
 
+def _columns_in(spec: str) -> set[str]:
+    """Return the columns that a `doc_to_*` setting uses. It is either a Jinja template or the name of one column."""
+    if "{" in spec:
+        return meta.find_undeclared_variables(lm_eval.utils.env.parse(spec))
+    return {spec}
+
+
 def _is_hub_reached() -> bool:
-    """The libraries would try for minutes."""
+    """Probe the hub once, because the libraries would keep trying for minutes if it is unreachable."""
     try:
-        return get_session().head(constants.ENDPOINT, timeout=HUB_ANSWER_S).status_code < 500
+        return get_session().head(constants.ENDPOINT, timeout=_HUB_TIMEOUT_S).status_code < 500
     except (HTTP_ERROR, OSError):
         return False
 
 
 @contextmanager
-def _hub(name: str, *, is_reached: bool) -> Generator[None]:
-    """Keeps the libraries from a hub that is out of reach, and explains a data set that cannot be had."""
-    is_offline = not is_reached or datasets.config.HF_HUB_OFFLINE
+def _hub_access(name: str, *, is_online: bool) -> Generator[None]:
+    """Put the libraries into offline mode unless `is_online`, and explain a data set that is not available."""
+    is_offline = not is_online or datasets.config.HF_HUB_OFFLINE
     try:
         with (
             patch.object(datasets.config, "HF_HUB_OFFLINE", is_offline),
@@ -175,16 +208,19 @@ def _hub(name: str, *, is_reached: bool) -> Generator[None]:
         ):
             yield
     except (ConnectionError, DatasetNotFoundError, HTTP_ERROR):
-        cause = "is out of reach, and its cache here lacks it" if is_offline else "does not give it to this machine"
-        remedy = "connect once" if is_offline else "if the data set is gated, accept its terms and run `hf auth login`"
+        if is_offline:
+            cause = "is out of reach, and its cache here lacks it"
+            remedy = "connect once"
+        else:
+            cause = "does not give it to this machine"
+            remedy = "if the data set is gated, accept its terms and run `hf auth login`"
         raise DataError(
             f"{name} needs a data set from Hugging Face. The hub {cause}: {remedy}, or give a task with local data"
         ) from None
 
 
-def _checked(loaded: LoadedTasks) -> LoadedTasks:
+def _refuse_unsafe_code(loaded: LoadedTasks) -> None:
     for name, task in loaded.tasks.items():
         refuse_late_metrics(name, task)
         if getattr(task, "UNSAFE_CODE", False) and not loaded.allows_code:
             raise CodeError(f"{name} runs the code that the model writes")
-    return loaded

@@ -1,7 +1,12 @@
-"""Reads a file of multiple-choice questions, in any format that has rows. Messages quote none of its text."""
+"""Reads a file of multiple-choice questions, in any format that has rows, as an evaluation task.
+
+The reader accepts the field names and layouts of common benchmarks. An answer may be a choice's text, its letter or its
+number. Error messages never quote the file's text, which may be private.
+"""
 
 import re
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from string import ascii_uppercase
 from typing import Any
@@ -15,84 +20,146 @@ from peers.tools.eval_tasks.task_files import OwnTask
 from swarm.errors import DataError
 
 MAX_QUESTIONS = 100_000
-_QUESTIONS, _CHOICES, _ANSWERS = (
-    ("question", "query", "prompt"),
-    ("choices", "options"),
-    ("answer", "answerKey", "label"),
-)
-_PASSAGES = ("passage", "context", "paragraph", "article")
-_LETTERS = {before + each: each for each in ascii_uppercase for before in ("", "option_", "option ", "choice_")}
-_NEEDS = 'name the fields "question", "choices" (or A, B, ...) and "answer", in a table in its first row'
+_QUESTION_FIELDS = ("question", "query", "prompt")
+_CHOICES_FIELDS = ("choices", "options")
+_ANSWER_FIELDS = ("answer", "answerKey", "label")
+_PASSAGE_FIELDS = ("passage", "context", "paragraph", "article")
+_LETTER_FIELDS = {
+    prefix + letter: letter for letter in ascii_uppercase for prefix in ("", "option_", "option ", "choice_")
+}
+"""The names of fields that hold one choice each, with the letter of that choice."""
+_ALL_FIELDS = (*_QUESTION_FIELDS, *_CHOICES_FIELDS, *_ANSWER_FIELDS, *_PASSAGE_FIELDS, *_LETTER_FIELDS)
+_FIELDS_REMEDY = 'name the fields "question", "choices" (or A, B, ...) and "answer", in a table in its first row'
 _AMBIGUOUS = Remark("answers that may be a choice's text, letter or number, and are read as the first of these")
 
 
+@dataclass(frozen=True)
+class _Question:
+    """A question whose answer has not been settled yet."""
+
+    prompt: str
+    choices: list[str]
+    answer_by_reading: dict[str, int]
+    """The index of the right choice for each possible reading of the answer: as "text", "letter" or "number"."""
+
+
 def task_rows(task: OwnTask, path: Path, wanted: Collection[str], remarks: Remarks) -> Iterator[tuple[str, Row]]:
-    """The rows of one of a task's files. Raises DataError or OSError."""
+    """Yield each row of one of a task's files, with its location for messages. Raises DataError or OSError."""
     try:
         with path.open("rb") as file:
             yield from rows(file, str(path), wanted, encoding=task.encoding, quoting=task.quoting, remarks=remarks)
     except DataError as error:
         if NO_HEADER not in str(error):
             raise
-        # The reader's own remedy is for text to train on.
-        remedy = f"name the columns as {task.path.name} does" if task.described_in else _NEEDS
-        raise DataError(f"{getattr(error, 'lack', f'{path}: {NO_HEADER}')}: {remedy}") from None
+        # The reader's own remedy is meant for training text.
+        problem = getattr(error, "lack", f"{path}: {NO_HEADER}")
+        remedy = f"name the columns as {task.path.name} does" if task.described_in else _FIELDS_REMEDY
+        raise DataError(f"{problem}: {remedy}") from None
 
 
 def read_questions(task: OwnTask, remarks: Remarks) -> list[dict[str, Any]]:
-    """Each question behind its passage, with its answer as a number from 0. Raises DataError or OSError."""
-    found: list[dict[str, Any]] = []
-    note = remarks.counter(str(task.path))
-    for where, row in task_rows(task, task.path, (*_QUESTIONS, *_CHOICES, *_ANSWERS, *_PASSAGES, *_LETTERS), remarks):
-        if len(found) == MAX_QUESTIONS:
+    """Return the questions in a file as examples for the harness. Raises DataError or OSError.
+
+    Each has the keys "question" (after its passage, if any), "choices", and "answer" (an index from 0).
+    """
+    count_remarks = remarks.counter(str(task.path))
+    questions: list[_Question] = []
+    for where, row in task_rows(task, task.path, _ALL_FIELDS, remarks):
+        if len(questions) == MAX_QUESTIONS:
             raise DataError(f"{task.path} has more than {MAX_QUESTIONS:,} questions: split it")
-        left = {name: value for name, value in row.items() if not is_null(value) and value != ""}
-        question, listed, answer = (
-            next((left.pop(name) for name in names if name in left), None) for names in (_QUESTIONS, _CHOICES, _ANSWERS)
-        )
-        if not isinstance(question, str) or not question.strip():
-            raise DataError(f'{where}: no text in "question": {_NEEDS}; or give a YAML task')
-        passages = [left.pop(name) for name in _PASSAGES if isinstance(left.get(name), str)]
-        listed = listed or {letter: left.pop(name) for name, letter in _LETTERS.items() if name in left}
-        choices, readings = _choices(parse_structure(listed, where), answer, where)
-        found.append({"question": "\n\n".join([*passages, question]), "choices": choices, "answer": readings})
-        note(unread_remarks(left))
-    if not found:
+        fields = {name: value for name, value in row.items() if not is_null(value) and value != ""}
+        questions.append(_pop_question(fields, where))
+        count_remarks(unread_remarks(fields))
+    if not questions:
         raise DataError(f"{task.path} has no questions")
-    # A table has no types, so "2" may be a choice or its number. The other rows tell which the file means.
-    everywhere = [way for way in found[0]["answer"] if all(way in each["answer"] for each in found)]
-    for each in found:
-        meant = [each["answer"][way] for way in everywhere or each["answer"]]
-        each["answer"] = meant[0]
-        note([_AMBIGUOUS] if len(set(meant)) > 1 else [])
-    return found
+
+    # A table has no types, so "2" may be a choice or its number. Prefer the readings that work for every row.
+    common_readings = [
+        reading
+        for reading in questions[0].answer_by_reading
+        if all(reading in question.answer_by_reading for question in questions)
+    ]
+    examples: list[dict[str, Any]] = []
+    for question in questions:
+        readings = common_readings or list(question.answer_by_reading)
+        answers = [question.answer_by_reading[reading] for reading in readings]
+        examples.append({"question": question.prompt, "choices": question.choices, "answer": answers[0]})
+        count_remarks([_AMBIGUOUS] if len(set(answers)) > 1 else [])
+    return examples
 
 
-def _choices(listed: Any, answer: object, where: str) -> tuple[list[str], dict[str, int]]:
-    """The choices, and the one that the answer names in each way in which it can be read."""
+def _pop_question(fields: dict[str, Any], where: str) -> _Question:
+    """Parse one row, and remove the fields that were used from it."""
+    text = _pop_first(fields, _QUESTION_FIELDS)
+    raw_choices = _pop_first(fields, _CHOICES_FIELDS)
+    answer = _pop_first(fields, _ANSWER_FIELDS)
+    if not isinstance(text, str) or not text.strip():
+        raise DataError(f'{where}: no text in "question": {_FIELDS_REMEDY}; or give a YAML task')
+    passages = [fields.pop(name) for name in _PASSAGE_FIELDS if isinstance(fields.get(name), str)]
+    if not raw_choices:
+        raw_choices = {letter: fields.pop(name) for name, letter in _LETTER_FIELDS.items() if name in fields}
+
+    choices, labels = _parse_choices(parse_structure(raw_choices, where), where)
+    answer_by_reading = _read_answer(answer, choices, labels, where)
+    return _Question("\n\n".join([*passages, text]), [str(choice) for choice in choices], answer_by_reading)
+
+
+def _pop_first(fields: dict[str, Any], names: Sequence[str]) -> Any:
+    for name in names:
+        if name in fields:
+            return fields.pop(name)
+    return None
+
+
+def _parse_choices(raw: Any, where: str) -> tuple[list[Any], Sequence[Any]]:
+    """Return the choices and their labels, which are A, B, and so on unless the row has its own."""
+    choices: list[Any] = []
     labels: Any = ascii_uppercase
-    match listed:
-        case {"text": list() as listed, "label": list() as labels}:  # as in ARC
-            pass
-        case dict():  # Parquet gives every row the keys of all rows
-            labels = [label for label, text in listed.items() if text is not None]
-            listed = [listed[label] for label in labels]
+    match raw:
+        case {"text": list(), "label": list()}:  # as in the ARC benchmark
+            choices = raw["text"]
+            labels = raw["label"]
+        case dict():
+            # Parquet gives every row the keys of all rows, with nulls for those that it lacks.
+            labels = [label for label, text in raw.items() if text is not None]
+            choices = [raw[label] for label in labels]
+        case list():
+            choices = raw
         case _:
             pass
-    values: list[Any] = listed if isinstance(listed, list) else []
-    if len(values) < 2 or not all(isinstance(each, str | int | float) and str(each).strip() for each in values):
+
+    are_texts = all(isinstance(choice, str | int | float) and str(choice).strip() for choice in choices)
+    if len(choices) < 2 or not are_texts:
         raise DataError(
             f'{where}: "choices" must list two or more texts, as in ["yes", "no"]; or give fields A, B, ...'
         )
-    typed = str(answer).strip()
-    bare = [each.strip() if isinstance(each, str) else each for each in values]
-    ways: dict[str, tuple[object, list[Any]]] = {
-        "text": (answer, values) if answer in values or not isinstance(answer, str) else (typed, list(map(str, bare))),
-        "letter": (typed.strip("().").upper(), [str(label).upper() for label in labels[: len(values)]]),
-        "number": (re.sub(r"[.,]0+$", "", typed), list(map(str, range(len(values))))),
-    }
-    readings = {way: names.index(name) for way, (name, names) in ways.items() if name in names}
+    return choices, labels
+
+
+def _read_answer(answer: object, choices: list[Any], labels: Sequence[Any], where: str) -> dict[str, int]:
+    """Return the index of the choice that an answer names, for each way in which it can be read."""
+    stripped = str(answer).strip()
+    readings: dict[str, int] = {}
+    if answer in choices:
+        readings["text"] = choices.index(answer)
+    elif isinstance(answer, str):
+        texts = [str(choice).strip() for choice in choices]
+        if stripped in texts:
+            readings["text"] = texts.index(stripped)
+
+    letter = stripped.strip("().").upper()
+    letters = [str(label).upper() for label in labels[: len(choices)]]
+    if letter in letters:
+        readings["letter"] = letters.index(letter)
+
+    number = re.sub(r"[.,]0+$", "", stripped)  # "2.0" is 2
+    numbers = [str(index) for index in range(len(choices))]
+    if number in numbers:
+        readings["number"] = numbers.index(number)
+
     if answer is None or not readings:
-        number = f"its number from 0 to {len(values) - 1}"
-        raise DataError(f'{where}: "answer" must be one of the choices, its letter from A, or {number}')
-    return list(map(str, values)), readings
+        raise DataError(
+            f'{where}: "answer" must be one of the choices, its letter from A, or its number from 0 to '
+            f"{len(choices) - 1}"
+        )
+    return readings

@@ -1,4 +1,4 @@
-"""Scores a model on loaded tasks, as `lm-eval run --model hf` does with its default seeds."""
+"""Scores a model on loaded evaluation tasks, as `lm-eval run --model hf` does with its default seeds."""
 
 import math
 import random
@@ -16,32 +16,34 @@ from peers.tools.eval_tasks.confined import confined
 from peers.tools.eval_tasks.loading import LoadedTasks
 from swarm.errors import DataError
 
-_RESAMPLES = 1000
-"""For standard errors without a formula. The harness's 100,000 take minutes."""
+_BOOTSTRAP_RESAMPLES = 1000
+"""The number of resamples for standard errors that have no formula. The harness's 100,000 take minutes."""
+_DEFAULT_GENERATED_TOKENS = 256
 
 
 @dataclass(frozen=True, kw_only=True)
 class PromptSettings:
-    """The way in which a model is asked."""
+    """How a task's examples are presented to a model."""
 
     limit: int | None = None
-    """The most examples of each task, from its beginning."""
+    """The maximum number of examples, taken from the beginning of each task."""
     fewshot: int | None = None
-    """Solved examples before each question. None: as the task says."""
+    """The number of solved examples before each question. None uses the task's own setting."""
     chat: bool = False
+    """Whether prompts go through the model's chat template."""
     context: int | None = None
-    """Tokens; None: as the model's config says."""
+    """The context length in tokens. None uses that of the model's config."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class TaskResult:
-    """One metric of a task or group."""
+    """One metric of a task or group. The field names are keys of the `--json` output."""
 
     task: str
     metric: str
-    """With the harness's filter behind a comma, if there is one."""
+    """The metric's name, followed by a comma and the harness's filter if there is one."""
     value: float | None
-    """None if it is no finite number."""
+    """None if the result is not a finite number."""
     stderr: float | None
     higher_is_better: bool | None
     examples: int
@@ -49,84 +51,110 @@ class TaskResult:
 
 
 def score_tasks(
-    model: Any, tokenizer: Any, tasks: Sequence[LoadedTasks], asking: PromptSettings, say: Callable[[str], None]
+    model: Any, tokenizer: Any, tasks: Sequence[LoadedTasks], settings: PromptSettings, report: Callable[[str], None]
 ) -> tuple[list[TaskResult], list[str]]:
-    """The results, a group's before those of its tasks; and remarks on the examples. Raises DataError."""
+    """Return the results, with a group's before those of its tasks, and remarks on the examples. Raises DataError."""
     for loaded in tasks:
-        prepare(loaded, asking)
-    results, remarks = list[TaskResult](), [line for loaded in tasks for line in loaded.remarks]
+        prepare(loaded, settings)
+
+    results: list[TaskResult] = []
+    remarks = [line for loaded in tasks for line in loaded.remarks]
     for loaded in tasks:
-        with confined(loaded.name, allows_code=loaded.allows_code, is_private=loaded.is_private) as counts:
-            asked = cast("Any", HFLM)(model, backend="causal", tokenizer=tokenizer, max_length=asking.context)
-            asked.set_cache_hook(_Progress(loaded, say))
+        with confined(loaded.name, allows_code=loaded.allows_code, is_private=loaded.is_private) as remark_counts:
+            wrapper = cast("Any", HFLM)(model, backend="causal", tokenizer=tokenizer, max_length=settings.context)
+            wrapper.set_cache_hook(_ProgressHook(loaded, report))
             random.seed(DEFAULT_RANDOM_SEED)
             np.random.seed(DEFAULT_OTHER_SEED)
             torch.manual_seed(DEFAULT_OTHER_SEED)
-            found: Any = evaluate(
-                lm=asked,
+            output: Any = evaluate(
+                lm=wrapper,
                 task_dict={"tasks": dict(loaded.tasks), "groups": dict(loaded.groups)},
-                limit=asking.limit,
-                bootstrap_iters=_RESAMPLES,
+                limit=settings.limit,
+                bootstrap_iters=_BOOTSTRAP_RESAMPLES,
                 log_samples=False,
-                apply_chat_template=asking.chat,
-                fewshot_as_multiturn=asking.chat,
+                apply_chat_template=settings.chat,
+                fewshot_as_multiturn=settings.chat,
                 confirm_run_unsafe_code=loaded.allows_code,
             )
-        results += [each for name in (*loaded.groups, *loaded.tasks) for each in _results(name, found)]
-        remarks += [f"{loaded.name}: {count:,} {remark}" for remark, count in counts.items()]
+        for name in (*loaded.groups, *loaded.tasks):
+            results += _extract_results(name, output)
+        remarks += [f"{loaded.name}: {count:,} {remark}" for remark, count in remark_counts.items()]
     return results, remarks
 
 
-def prepare(loaded: LoadedTasks, asking: PromptSettings) -> None:
-    """Makes every model see the same prompts. Raises DataError if a task cannot be asked in this way."""
+def prepare(loaded: LoadedTasks, settings: PromptSettings) -> None:
+    """Configure and reseed the tasks, so that every model sees the same prompts.
+
+    Raises:
+        DataError: a task cannot run with these settings.
+    """
     for name, task in loaded.tasks.items():
-        own = task.get_config("num_fewshot")
-        shots = (own or 0) if asking.fewshot is None or own == 0 else asking.fewshot  # a task's own 0 is binding
+        shots = _choose_shots(task.get_config("num_fewshot"), settings.fewshot)
         task.set_config(key="num_fewshot", value=shots)
         task.set_fewshot_seed(seed=DEFAULT_OTHER_SEED)
+
         if shots and loaded.is_private:
-            spare = len(task.sampler.df) - (task.fewshot_cfg.split == task.config.test_split)
-            if shots > spare:
-                raise DataError(f"{name} has {spare:,} examples to show before a question, not {shots}: ask for fewer")
-        if task.get_config("output_type") == "generate_until" and asking.context is not None:
-            written = (task.get_config("generation_kwargs") or {}).get("max_gen_toks", 256)
-            if written >= asking.context:
+            available = len(task.sampler.df)
+            if task.fewshot_cfg.split == task.config.test_split:
+                available -= 1  # a question is never its own example
+            if shots > available:
                 raise DataError(
-                    f"{name} lets the model write {written} tokens, and the context has {asking.context}: "
+                    f"{name} has {available:,} examples to show before a question, not {shots}: ask for fewer"
+                )
+
+        if task.get_config("output_type") == "generate_until" and settings.context is not None:
+            generation = task.get_config("generation_kwargs") or {}
+            generated_tokens = generation.get("max_gen_toks", _DEFAULT_GENERATED_TOKENS)
+            if generated_tokens >= settings.context:
+                raise DataError(
+                    f"{name} lets the model write {generated_tokens} tokens, and the context has {settings.context}: "
                     "lower `max_gen_toks` in the task's `generation_kwargs`"
                 )
 
 
-class _Progress:
-    """Stands in for the harness's cache, which hears of every answered request."""
+def _choose_shots(task_shots: int | None, requested_shots: int | None) -> int:
+    """Return the number of solved examples. The user's choice wins, except over a task that demands none."""
+    if requested_shots is None or task_shots == 0:
+        return task_shots or 0
+    return requested_shots
 
-    def __init__(self, loaded: LoadedTasks, say: Callable[[str], None]) -> None:
+
+class _ProgressHook:
+    """Reports progress by posing as the harness's cache, which is notified of every answered request."""
+
+    def __init__(self, loaded: LoadedTasks, report: Callable[[str], None]) -> None:
         self._loaded = loaded
-        self._say = say
-        self._done = 0
+        self._report = report
+        self._answered = 0
 
     def add_partial(self, *_: object) -> None:
-        self._done += 1
+        self._answered += 1
         requests = sum(len(task.instances) for task in self._loaded.tasks.values())
-        self._say(f"{self._loaded.name}: {self._done:,} of {max(requests, self._done):,} requests answered")
+        self._report(f"{self._loaded.name}: {self._answered:,} of {max(requests, self._answered):,} requests answered")
 
 
-def _results(name: str, found: dict[str, Any]) -> list[TaskResult]:
-    values: dict[str, Any] = found["results"].get(name, {})
-    named = [key.split(",", 1) for key in values if "," in key and "_stderr," not in key]
-    return [
-        TaskResult(
+def _extract_results(name: str, output: dict[str, Any]) -> list[TaskResult]:
+    """Read one task's metrics from the harness's output, whose keys are "METRIC,FILTER" and "METRIC_stderr,FILTER"."""
+    values: dict[str, Any] = output["results"].get(name, {})
+    results: list[TaskResult] = []
+    for key, value in values.items():
+        if "," not in key or "_stderr," in key:
+            continue
+        metric, filter_name = key.split(",", 1)
+        result = TaskResult(
             task=name,
-            metric=metric if filtered == "none" else f"{metric},{filtered}",
-            value=_finite(values[f"{metric},{filtered}"]),
-            stderr=_finite(values.get(f"{metric}_stderr,{filtered}")),
-            higher_is_better=found["higher_is_better"].get(name, {}).get(metric),
+            metric=metric if filter_name == "none" else key,
+            value=_finite(value),
+            stderr=_finite(values.get(f"{metric}_stderr,{filter_name}")),
+            higher_is_better=output["higher_is_better"].get(name, {}).get(metric),
             examples=values.get("sample_len", 0),
-            fewshot=found["n-shot"].get(name),
+            fewshot=output["n-shot"].get(name),
         )
-        for metric, filtered in named
-    ]
+        results.append(result)
+    return results
 
 
 def _finite(value: object) -> float | None:
-    return float(value) if isinstance(value, int | float | np.number) and math.isfinite(value) else None
+    if isinstance(value, int | float | np.number) and math.isfinite(value):
+        return float(value)
+    return None

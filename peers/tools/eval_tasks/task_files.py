@@ -1,6 +1,7 @@
-"""Finds a member's own tasks and their data files. Reads no data, and runs no code of a task.
+"""Finds a user's own evaluation tasks and their data files, without reading the data or running a task's code.
 
-A task is a YAML file of the harness, or a file of questions (`questions.py`).
+A task is either a YAML file in the format of lm-evaluation-harness, or a file of questions (see `questions.py`).
+Knowing the files in advance lets callers ask the data policy before the harness is even imported.
 """
 
 import glob
@@ -19,134 +20,166 @@ from swarm.storage.disk import read_file
 
 MAX_YAML_BYTES = 1 << 20
 MAX_INCLUDES = 16
-_YAML = (".yaml", ".yml")
-_READERS = ("json", "csv", "parquet", "arrow", "text")
+_YAML_SUFFIXES = (".yaml", ".yml")
+_LOCAL_READERS = ("json", "csv", "parquet", "arrow", "text")
 """The values of `dataset_path` with which the library `datasets` reads `data_files`."""
 
 
 @dataclass(frozen=True)
 class OwnTask:
-    """A task in a file."""
+    """A task that is defined in one of the user's files."""
 
     path: Path
     name: str
     splits: dict[str, tuple[Path, ...]]
     """Its data files on this machine, by split. Empty if the data comes from the hub, or from the task's code."""
     described_in: tuple[Path, ...] = ()
-    """Its YAML file, and those that it includes."""
+    """Its YAML file and the files that this includes. Empty for a file of questions."""
     has_code: bool = False
-    """Whether the file names Python functions."""
+    """Whether the YAML names Python functions."""
     encoding: str = ""
+    """The encoding of its data, as the data's policy gives it."""
     quoting: Quoting = "auto"
-    """Both as the policy of its data says."""
+    """The CSV quoting of its data, as the data's policy gives it."""
 
     @property
     def files(self) -> tuple[Path, ...]:
+        """The data files of all splits, each once."""
         return tuple(dict.fromkeys(path for paths in self.splits.values() for path in paths))
 
 
 def require_harness() -> None:
-    """Raises UsageError if the extra is not installed."""
+    """Check that lm-evaluation-harness is installed. Raises UsageError."""
     if find_spec("lm_eval") is None:
         raise UsageError(f"tasks need lm-evaluation-harness: {install_extra('tasks')}")
 
 
-def is_path(word: str) -> bool:
-    """Whether a word names a file or folder, present or not, and none of the harness's tasks."""
-    return "/" in word or word.lower().endswith(_YAML) or format_of(word) is not None or Path(word).exists()
+def is_path(argument: str) -> bool:
+    """Return whether an argument means a file or folder, existing or not, rather than a task of the harness."""
+    has_known_suffix = argument.lower().endswith(_YAML_SUFFIXES) or format_of(argument) is not None
+    return "/" in argument or has_known_suffix or Path(argument).exists()
 
 
 def tasks_at(path: Path) -> list[OwnTask]:
-    """The task of a file. A folder gives those of its YAML files; without any, those of its files of rows.
+    """Return the task in a file, or all tasks in a folder: its YAML files, or without any, its files of questions.
 
     Raises:
-        UsageError: the path does not exist, or holds no task.
+        UsageError: the path does not exist, or has no task.
         DataError: a YAML file is malformed, or its data is missing.
     """
     if not path.exists():
         raise UsageError(f"the task {path} does not exist")
     path = path.resolve()
-    files = [path]
-    if path.is_dir():
-        inside = (each for each in path.rglob("*") if each.is_file())
-        files = sorted(each for each in inside if not any(part[0] == "." for part in each.relative_to(path).parts))
-    described = [each for each in files if each.suffix.lower() in _YAML]
-    if described:
-        found = [task for task in map(_described, described) if task is not None]
-    else:
-        forms = {each: form for each in files if (form := format_of(each.name)) and form.has_rows}
-        names = {each: Path(each.stem if form.packed else each).stem for each, form in forms.items()}
-        found = [OwnTask(each, name, {"test": (each,)}) for each, name in names.items()]
-    if not found:
+    files = _visible_files(path) if path.is_dir() else [path]
+    yaml_files = [file for file in files if file.suffix.lower() in _YAML_SUFFIXES]
+    candidates = map(_yaml_task, yaml_files) if yaml_files else map(_questions_task, files)
+    tasks = [task for task in candidates if task is not None]
+    if not tasks:
         raise UsageError(
             f"{path} holds no task: give a YAML file whose `task` is a name, questions in JSON, CSV, Parquet or "
             "Arrow, or a folder of such files. For a group, give the folder of its tasks"
         )
-    return found
+    return tasks
 
 
-def _described(path: Path) -> OwnTask | None:
-    """None for a group, and for a file that others only include."""
+def _visible_files(folder: Path) -> list[Path]:
+    files: list[Path] = []
+    for path in folder.rglob("*"):
+        is_hidden = any(part.startswith(".") for part in path.relative_to(folder).parts)
+        if path.is_file() and not is_hidden:
+            files.append(path)
+    return sorted(files)
+
+
+def _questions_task(path: Path) -> OwnTask | None:
+    """Return the task for a file of questions, which is named after the file, or None if the file has no rows."""
+    file_format = format_of(path.name)
+    if not file_format or not file_format.has_rows:
+        return None
+    uncompressed = Path(path.stem) if file_format.packed else path
+    return OwnTask(path, uncompressed.stem, {"test": (path,)})
+
+
+def _yaml_task(path: Path) -> OwnTask | None:
+    """Return the task in a YAML file, or None for a group and for a file that others only include."""
     functions: list[str] = []
-    read: list[Path] = []
-    config = _read(path, functions, read)
+    visited: list[Path] = []
+    config = _read_yaml(path, functions, visited)
     name = config.get("task")
     if not isinstance(name, str) or "group" in config:
         return None
-    return OwnTask(path, name, _splits(path, config), tuple(read), has_code=bool(functions))
+    return OwnTask(path, name, _find_splits(path, config), tuple(visited), has_code=bool(functions))
 
 
-def _read(path: Path, functions: list[str], read: list[Path]) -> dict[str, Any]:
-    """A file's keys over those of the files that it includes. Notes those files, and the functions that they name."""
+def _read_yaml(path: Path, functions: list[str], visited: list[Path]) -> dict[str, Any]:
+    """Return a file's keys, merged over those of the files that it includes.
+
+    Args:
+        functions: receives the name of each `!function`, which is not imported.
+        visited: receives the path of each file that is read.
+    """
 
     class Loader(yaml.SafeLoader):
-        pass
+        """A subclass of its own, so that the constructor below does not affect other users of `SafeLoader`."""
 
     Loader.add_constructor("!function", lambda _, node: functions.append(str(node.value)))
-    read.append(path.resolve())
-    if len(read) > MAX_INCLUDES + 1:
-        raise DataError(f"{read[0]} includes more than {MAX_INCLUDES} files: remove an `include`")
+    visited.append(path.resolve())
+    if len(visited) > MAX_INCLUDES + 1:
+        raise DataError(f"{visited[0]} includes more than {MAX_INCLUDES} files: remove an `include`")
     if not path.is_file() or path.stat().st_size > MAX_YAML_BYTES:
         raise DataError(f"{path} must be a YAML file of at most {MAX_YAML_BYTES:,} bytes")
+
     try:
         config: Any = yaml.load(read_file(path) or b"", Loader)
     except (yaml.YAMLError, ValueError, RecursionError) as error:
-        mark = getattr(error, "problem_mark", None)  # the error's own text quotes the file
-        raise DataError(f"{path}{f', line {mark.line + 1}' if mark else ''}: this is no YAML of a task") from None
+        # Give only the line number, because the error's own text quotes the file.
+        position = getattr(error, "problem_mark", None)
+        line = f", line {position.line + 1}" if position else ""
+        raise DataError(f"{path}{line}: this is no YAML of a task") from None
     if not isinstance(config, dict):
         return {}
+
     included: dict[str, Any] = {}
-    for name in _listed(config.get("include", [])):
-        included |= _read(path.parent / name, functions, read)
+    for name in _as_strings(config.get("include", [])):
+        included |= _read_yaml(path.parent / name, functions, visited)
     return included | config
 
 
-def _splits(path: Path, config: dict[str, Any]) -> dict[str, tuple[Path, ...]]:
-    source, options = config.get("dataset_path"), config.get("dataset_kwargs")
-    named: Any = options.get("data_files") if isinstance(options, dict) else None
+def _find_splits(path: Path, config: dict[str, Any]) -> dict[str, tuple[Path, ...]]:
+    """Return a YAML task's local data files by split, or nothing if its data is not local."""
+    source = config.get("dataset_path")
+    options = config.get("dataset_kwargs")
+    data_files: Any = options.get("data_files") if isinstance(options, dict) else None
     is_folder = isinstance(source, str) and any((root / source).is_dir() for root in (path.parent, Path()))
-    if "custom_dataset" in config or not (source in _READERS or is_folder):
+    is_local = source in _LOCAL_READERS or is_folder
+    if "custom_dataset" in config or not is_local:
         return {}
-    if not named or source not in _READERS:
+    if not data_files or source not in _LOCAL_READERS:
         raise DataError(
-            f"{path}: for local data, set `dataset_path` to one of {', '.join(_READERS)}, and name the files in "
+            f"{path}: for local data, set `dataset_path` to one of {', '.join(_LOCAL_READERS)}, and name the files in "
             "`data_files` under `dataset_kwargs`"
         )
-    by_split: dict[Any, Any] = named if isinstance(named, dict) else {"train": named}
-    return {
-        str(split): tuple(file for pattern in _listed(patterns) for file in _matching(path, pattern))
-        for split, patterns in by_split.items()
-    }
+
+    patterns_by_split: dict[Any, Any] = data_files if isinstance(data_files, dict) else {"train": data_files}
+    splits: dict[str, tuple[Path, ...]] = {}
+    for split, patterns in patterns_by_split.items():
+        splits[str(split)] = tuple(file for pattern in _as_strings(patterns) for file in _match_files(path, pattern))
+    return splits
 
 
-def _matching(path: Path, pattern: str) -> list[Path]:
-    """The harness looks in the current folder alone. A task that is moved with its data needs the first place."""
+def _match_files(path: Path, pattern: str) -> list[Path]:
+    """Return the files that a pattern matches beside the task's file, or else in the current folder.
+
+    The harness looks only in the current folder, which fails for a task that has been moved together with its data.
+    """
     for root in (path.parent, Path.cwd()):
         names = [pattern] if (root / pattern).is_file() else glob.glob(pattern, root_dir=root, recursive=True)  # noqa: PTH207
-        if found := [(root / name).resolve() for name in sorted(names) if (root / name).is_file()]:
-            return found
+        files = [(root / name).resolve() for name in sorted(names) if (root / name).is_file()]
+        if files:
+            return files
     raise DataError(f"{path}: its data {pattern} is neither beside it nor in the current folder")
 
 
-def _listed(value: Any) -> list[str]:
-    return [str(each) for each in value] if isinstance(value, list) else [str(value)]
+def _as_strings(value: Any) -> list[str]:
+    """Convert a YAML value that is one item or a list of items."""
+    return [str(item) for item in value] if isinstance(value, list) else [str(value)]

@@ -1,1 +1,1 @@
-"""Leaving: writes everything that a peer takes along to one signed file, checks such a file, and restores it."""
+"""`tapestry exit`: packs everything that a leaving peer takes along into one signed bundle, and checks bundles."""

@@ -1,30 +1,33 @@
-"""Checks a bundle on a machine that knows only the run id: no network, no state folder, no trust in the bundle's maker.
+"""Unpacks and verifies an exit bundle, knowing only the run id: without network, and without trusting its maker.
+
+The checks are:
 
     bytes       each byte of the file, headers and padding included, follows from the signed manifest
     run         the genesis charter has the given run id and its founders' signatures
     chain       every record follows from the charter by its quorum's votes, up to the head that the manifest names
     state       checkpoints and means lead to the state of that head, bit for bit
-    models      the statements of the Shared Base and of each build hold, and rest on that chain
+    models      the statements of the Shared Base and of each build are valid, and agree with that chain
     evidence    the signed heads match the ledger; sessions, receipts and other peers' heads are valid
-    policies    each policy has the digest that names it, also the policies in builds
-    tokenizer   it has the digest in the charter, if the charter names one
-    passport    a member of the run has given it to the peer that made the bundle
-    keys        the list follows from charter and records
+    policies    each policy, including those in builds, has the digest that it is named after
+    tokenizer   the tokenizer has the digest in the charter, if the charter names one
+    passport    a member of the run issued the passport to the peer that made the bundle
+    keys        the list of keys follows from the charter and the records
 
 The first fault raises a LineageError that names the file.
 """
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import BinaryIO
 
 import msgspec
 
 from peers.data.tokenizer import TOKENIZER_FOLDER, has_tokenizer
 from peers.provenance.dsse import MAX_ENVELOPE_BYTES, unseal
 from peers.provenance.mark import RECORD_NAME
-from peers.provenance.subjects import STATEMENT_NAME, digests
+from peers.provenance.subjects import STATEMENT_NAME, Subject, digests
 from peers.tools.build.sources import policy_digests
 from peers.tools.exit import manifest as manifests
 from peers.tools.exit import tarball
@@ -53,107 +56,124 @@ from swarm.text.escaping import printable
 
 @dataclass(frozen=True)
 class BundleReport:
-    """The result of a check. A bundle with a fault has none."""
+    """What a valid bundle contains. The field names are the keys of the `--json` output."""
 
     run_id: str
     run_name: str
     peer: PeerId
     peer_is: str
-    """Role in the chain of the peer that signed the bundle."""
+    """The role in the run of the peer that signed the bundle."""
     round: int
     state_digest: str
     files: int
     records: int
     means: int
-    """Rounds replayed to the signed state."""
+    """The number of rounds that were replayed to the signed state."""
     ledger: str
-    """Verdict, as `tapestry audit verify` gives it."""
+    """The verdict on the ledger, as `tapestry audit verify` gives it."""
     ledger_entries: int
     later_heads: int
-    """Heads that the peer signed after it made the bundle. Witnesses hold them; their frames are not in the bundle."""
+    """The number of ledger heads that notaries hold from after the bundle was made, whose entries it lacks."""
     countersigned_frames: int
-    """Frames in the ledger that other peers' receipts confirm."""
+    """The number of frames in the ledger that other peers' receipts confirm."""
     policies: int
-    """Policy files in the bundle that sessions and builds name."""
+    """The number of policies that sessions and builds name, and whose files are in the bundle."""
     policies_missing: int
-    """Policies that sessions and builds name, but whose files are missing."""
+    """The number of such policies whose files are missing."""
     models: tuple[str, ...]
-    """Folders whose statement holds."""
+    """The model folders that have a valid statement."""
     has_private_key: bool
     frozen: str
-    """In an adapter run: the frozen model, whose weights are not in the bundle."""
+    """In an adapter run, the name of the frozen model, whose weights are not in the bundle."""
 
     @property
     def text(self) -> str:
-        models = ", ".join(self.models) or "none"
-        missing = (
-            f", {self.policies_missing} missing (`tapestry exit --policy` adds them)" if self.policies_missing else ""
-        )
-        later = f"; witnesses hold {self.later_heads} heads of later entries" if self.later_heads else ""
-        key = "\nit holds the peer's private key" if self.has_private_key else ""
-        frozen = f"\nit lacks the frozen weights of {self.frozen}: {manifests.GUIDE_NAME} says how to get them"
-        return (
-            f"verified: {self.files} files of {self.peer} ({self.peer_is}), run {self.run_name} ({self.run_id})\n"
-            f"Shared Base of round {self.round}, state {self.state_digest}\n"
-            f"records {self.records} of {self.round} rounds; means replayed {self.means} of {self.round}\n"
-            f"ledger {self.ledger}: {self.ledger_entries} entries, {self.countersigned_frames} countersigned{later}\n"
-            f"policies of its sessions and builds: {self.policies}{missing}\n"
-            f"models with statements: {models}{key}{frozen if self.frozen else ''}"
-        )
+        """The report for the terminal."""
+        ledger = f"ledger {self.ledger}: {self.ledger_entries} entries, {self.countersigned_frames} countersigned"
+        if self.later_heads:
+            ledger += f"; notaries hold {self.later_heads} heads of later entries"
+        policies = f"policies of its sessions and builds: {self.policies}"
+        if self.policies_missing:
+            policies += f", {self.policies_missing} missing (`tapestry exit --policy` adds them)"
+
+        lines = [
+            f"verified: {self.files} files of {self.peer} ({self.peer_is}), run {self.run_name} ({self.run_id})",
+            f"Shared Base of round {self.round}, state {self.state_digest}",
+            f"records {self.records} of {self.round} rounds; means replayed {self.means} of {self.round}",
+            ledger,
+            policies,
+            f"models with statements: {', '.join(self.models) or 'none'}",
+        ]
+        if self.has_private_key:
+            lines.append("it holds the peer's private key")
+        if self.frozen:
+            lines.append(f"it lacks the frozen weights of {self.frozen}: {manifests.GUIDE_NAME} says how to get them")
+        return "\n".join(lines)
 
 
-def check_bundle(bundle: Path, run_id: str, witnesses: Sequence[Path], into: Path) -> BundleReport:
-    """Unpacks a bundle into an empty folder and checks everything. `witnesses`: places of heads that other peers hold.
+def check_bundle(bundle: Path, run_id: str, notaries: Sequence[Path], into: Path) -> BundleReport:
+    """Unpack a bundle into the empty folder `into`, and check all of it.
+
+    Args:
+        notaries: files or folders with the heads of this peer's ledger that other peers hold.
 
     Raises:
         UsageError: there is no such file.
-        LineageError: something does not hold.
+        LineageError: a check fails.
     """
     try:
-        return _check(bundle, run_id, witnesses, into)
+        return _check(bundle, run_id, notaries, into)
     except LineageError as error:
-        raise LineageError(str(error).replace(f"{into}/", "")) from None  # users know the bundle's paths only
+        # Users know only the paths inside the bundle.
+        raise LineageError(str(error).replace(f"{into}/", "")) from None
 
 
-def _check(bundle: Path, run_id: str, witnesses: Sequence[Path], into: Path) -> BundleReport:
-    peer, found = unpack(bundle, into)
-    leaving, state = found.predicate, into / manifests.STATE_FOLDER
+def _check(bundle: Path, run_id: str, notaries: Sequence[Path], into: Path) -> BundleReport:
+    peer, manifest = unpack(bundle, into)
+    leaving = manifest.predicate
+    state = into / manifests.STATE_FOLDER
     try:
         run = read_run(state, run_id)
     except UsageError:
         raise LineageError(f"{bundle} holds no charter") from None
+
     steps = verify_folder(run, state)
-    mark = end_of(run, steps)
-    if base_at(run, mark) != leaving.base:
+    head = end_of(run, steps)
+    if base_at(run, head) != leaving.base:
         raise LineageError(f"{manifests.MANIFEST_NAME} names another head than the records lead to")
     replayed = replay(run, state, steps)
     if replayed.base_N is None:
-        raise LineageError(f"no checkpoint and no means in {bundle} lead to the state of round {mark.round}")
+        raise LineageError(f"no checkpoint and no means in {bundle} lead to the state of round {head.round}")
+
     _check_keys(into, keys_of(run, steps, peer))
     _check_passport(into, run, steps, peer)
     _check_tokenizer(state, run)
-    countersigned, trained_under = _check_evidence(state, run, peer)
-    named, kept = _policies(into, trained_under)
+    countersigned, session_policies = _check_evidence(state, run, peer)
+    needed_policies, included_policies = _check_policies(into, session_policies)
+
     ledger = state / LEDGER_NAME
-    log = audit(ledger, witnesses, peer, until_s=leaving.made_at) if ledger.exists() else None
-    if log is not None and log.faults:
-        raise LineageError(f"{manifests.STATE_FOLDER}/{LEDGER_NAME}: {log.faults[0]}")
+    ledger_audit = None
+    if ledger.exists():
+        ledger_audit = audit(ledger, notaries, peer, until_s=leaving.made_at)
+        if ledger_audit.faults:
+            raise LineageError(f"{manifests.STATE_FOLDER}/{LEDGER_NAME}: {ledger_audit.faults[0]}")
+
     return BundleReport(
         run_id=run.id,
         run_name=run.charter.run.name,
         peer=peer,
         peer_is=verify.role_of(peer, run, steps),
-        round=mark.round,
-        state_digest=mark.state_digest.hex(),
-        files=len(found.subject),
+        round=head.round,
+        state_digest=head.state_digest.hex(),
+        files=len(manifest.subject),
         records=len(steps),
         means=replayed.rounds,
-        ledger="none" if log is None else log.verdict,
-        ledger_entries=0 if log is None else log.entries,
-        later_heads=0 if log is None else log.later_heads,
+        ledger="none" if ledger_audit is None else ledger_audit.verdict,
+        ledger_entries=0 if ledger_audit is None else ledger_audit.entries,
+        later_heads=0 if ledger_audit is None else ledger_audit.later_heads,
         countersigned_frames=countersigned,
-        policies=len(named & kept),
-        policies_missing=len(named - kept),
+        policies=len(needed_policies & included_policies),
+        policies_missing=len(needed_policies - included_policies),
         models=_check_models(into, state, run.id),
         frozen=printable(leaving.base.origin) if leaving.base.frozen else "",
         has_private_key=leaving.has_private_key,
@@ -161,69 +181,83 @@ def _check(bundle: Path, run_id: str, witnesses: Sequence[Path], into: Path) -> 
 
 
 def unpack(bundle: Path, into: Path) -> tuple[PeerId, Manifest]:
-    """Unpacks every file below `into`. Returns the signer and the manifest. Raises UsageError or LineageError."""
+    """Unpack every file below `into`, and return the signer and the manifest. Raises UsageError or LineageError."""
     if not bundle.is_file():
         raise UsageError(f"bundle {bundle} does not exist")
     try:
         with bundle.open("rb") as file:
             envelope = tarball.read_first(file, manifests.MANIFEST_NAME, MAX_ENVELOPE_BYTES, str(bundle))
             peer, payload = unseal(envelope, manifests.MANIFEST_NAME)
-            found = manifests.decode(payload, str(bundle))
-            if found.predicate.peer != peer:
+            # Decoding refuses any name that would lead out of `into`.
+            manifest = manifests.decode(payload, str(bundle))
+            if manifest.predicate.peer != peer:
                 raise LineageError(f"{manifests.MANIFEST_NAME} is signed by {peer} and speaks for another peer")
-            for subject, size_bytes in zip(found.subject, found.predicate.sizes_bytes, strict=True):
-                target = into / subject.name
-                target.parent.mkdir(parents=True, exist_ok=True)
-                with target.open("xb") as copy:
-                    target.chmod(0o600)
-                    tarball.read_member(file, subject.name, size_bytes, copy.write)
-                with target.open("rb") as copy:
-                    if subject.digest != digests(copy)[0]:
-                        raise LineageError(f"{subject.name} is not the file that was signed")
+            for subject, size_bytes in zip(manifest.subject, manifest.predicate.sizes_bytes, strict=True):
+                _unpack_file(file, subject, size_bytes, into)
             tarball.read_end(file, bundle)
     except OSError as error:
         raise StateError(f"cannot unpack {bundle}: {error.strerror}: {error.filename or into}") from None
-    has_key = manifests.IDENTITY_NAME in {subject.name for subject in found.subject}
-    if has_key != found.predicate.has_private_key:
+
+    has_key = manifests.IDENTITY_NAME in {subject.name for subject in manifest.subject}
+    if has_key != manifest.predicate.has_private_key:
         raise LineageError(f"{manifests.MANIFEST_NAME} does not say whether a private key is in the bundle")
-    return peer, found
+    return peer, manifest
+
+
+def _unpack_file(bundle: BinaryIO, subject: Subject, size_bytes: int, into: Path) -> None:
+    """Copy the bundle's next file below `into`, and check it against its signed digests."""
+    target = into / subject.name
+    target.parent.mkdir(parents=True, exist_ok=True)
+    with target.open("xb") as copy:
+        target.chmod(0o600)
+        tarball.read_member(bundle, subject.name, size_bytes, copy.write)
+    with target.open("rb") as copy:
+        if subject.digest != digests(copy)[0]:
+            raise LineageError(f"{subject.name} is not the file that was signed")
 
 
 def keys_of(run: Run, steps: Sequence[VerifiedRound], peer: PeerId) -> tuple[Key, ...]:
-    """Every public key that charter and records name, with its roles."""
-    roles: dict[PeerId, set[str]] = {peer: {"made this bundle"}}
-    for charter in _charters(run, steps):
+    """List every public key that the charters and records name, with its roles. `peer` made the bundle."""
+    roles: dict[PeerId, set[str]] = defaultdict(set)
+    roles[peer].add("made this bundle")
+    for charter in _all_charters(run, steps):
         for member in charter.members:
-            roles.setdefault(member.key, set()).add(f"member {member.name}")
-    genesis = run.genesis.charter
-    named = (("founder", genesis.founders.keys), ("genesis peer", genesis.genesis.peers))
-    for role, keys in (*named, ("witness", genesis.genesis.witnesses)):
-        for key in keys:
-            roles.setdefault(key, set()).add(role)
+            roles[member.key].add(f"member {member.name}")
+
+    first_charter = run.genesis.charter
+    for key in first_charter.founders.keys:
+        roles[key].add("founder")
+    for key in first_charter.genesis.peers:
+        roles[key].add("genesis peer")
+    for key in first_charter.genesis.witnesses:
+        roles[key].add("witness")
+
     for step in steps:
         for participant in step.decided.roster.participants:
-            roles.setdefault(participant.peer, set()).add(f"peer of {participant.member}, {participant.region}")
+            roles[participant.peer].add(f"peer of {participant.member}, {participant.region}")
     return tuple(Key(id=key, roles=tuple(sorted(roles[key]))) for key in sorted(roles))
 
 
-def _charters(run: Run, steps: Sequence[VerifiedRound]) -> list[Charter]:
-    """The charters of all epochs, the genesis charter first."""
-    charters = {0: run.genesis.charter} | {step.after.rules.epoch: step.after.rules.charter for step in steps}
-    return list(charters.values())
+def _all_charters(run: Run, steps: Sequence[VerifiedRound]) -> list[Charter]:
+    """Return the genesis charter, followed by each amended one."""
+    by_epoch = {0: run.genesis.charter}
+    for step in steps:
+        by_epoch[step.after.rules.epoch] = step.after.rules.charter
+    return list(by_epoch.values())
 
 
 def _check_keys(into: Path, expected: tuple[Key, ...]) -> None:
     path = into / manifests.KEYS_NAME
     try:
-        found = msgspec.json.decode(path.read_bytes(), type=tuple[Key, ...])
+        listed = msgspec.json.decode(path.read_bytes(), type=tuple[Key, ...])
     except (OSError, msgspec.DecodeError) as error:
         raise LineageError(f"{manifests.KEYS_NAME} is no list of keys: {error}") from None
-    if found != expected:
+    if listed != expected:
         raise LineageError(f"{manifests.KEYS_NAME} is not the list that charter and records give")
 
 
 def _check_passport(into: Path, run: Run, steps: Sequence[VerifiedRound], peer: PeerId) -> None:
-    """Checks that the bundle's passport, if any, was valid for this peer under some charter of the run."""
+    """Check that the bundle's passport, if any, was valid for this peer under some charter of the run."""
     path = into / manifests.PASSPORT_NAME
     if not path.exists():
         return
@@ -231,51 +265,68 @@ def _check_passport(into: Path, run: Run, steps: Sequence[VerifiedRound], peer: 
         signed = passports.decode(path.read_bytes())
     except PassportError as error:
         raise LineageError(f"{manifests.PASSPORT_NAME}: {error}") from None
-    then_s = signed.payload.not_before
-    verdicts = [admit(signed, peer, charter, run.id, then_s) for charter in _charters(run, steps)]
-    if isinstance(verdicts[-1], Refused) and not any(isinstance(each, Admitted) for each in verdicts):
+
+    # The passport may have expired since, so it is judged at the start of its validity.
+    valid_from_s = signed.payload.not_before
+    verdicts = [admit(signed, peer, charter, run.id, valid_from_s) for charter in _all_charters(run, steps)]
+    was_ever_admitted = any(isinstance(verdict, Admitted) for verdict in verdicts)
+    if isinstance(verdicts[-1], Refused) and not was_ever_admitted:
         raise LineageError(f"{manifests.PASSPORT_NAME} is no passport of this peer: {verdicts[-1].reason}")
 
 
 def _check_tokenizer(state: Path, run: Run) -> None:
-    """Checks the tokenizer of an adopted checkpoint. Bundles of earlier versions have none."""
+    """Check the tokenizer of an adopted checkpoint. Bundles of earlier versions have none."""
     folder = state / TOKENIZER_FOLDER
     if folder.exists() and not has_tokenizer(folder, run.charter.model.tokenizer_digest):
         raise LineageError(f"{folder} is not the tokenizer that the charter names")
 
 
-def _policies(into: Path, trained_under: frozenset[str]) -> tuple[frozenset[str], frozenset[str]]:
-    """Digests of the policies that sessions and builds name, and digests of the policy files in the bundle."""
+def _check_policies(into: Path, session_policies: frozenset[str]) -> tuple[frozenset[str], frozenset[str]]:
+    """Return the digests of the policies that sessions and builds name, and of the policy files in the bundle."""
     builds = [path.parent for path in sorted((into / manifests.BUILDS_FOLDER).glob(f"*/{RECORD_NAME}"))]
+    needed = set(session_policies)
+    included: set[str] = set()
     try:
-        named = trained_under.union(*map(policy_digests, builds))
-        return named, frozenset[str]().union(*map(kept_policies, (into / manifests.STATE_FOLDER, *builds)))
+        for build in builds:
+            needed.update(policy_digests(build))
+        for folder in (into / manifests.STATE_FOLDER, *builds):
+            included.update(kept_policies(folder))
     except (PolicyError, StateError) as error:
         raise LineageError(str(error)) from None
+    return frozenset(needed), frozenset(included)
 
 
 def _check_evidence(state: Path, run: Run, peer: PeerId) -> tuple[int, frozenset[str]]:
-    """Checks sessions, receipts and other peers' heads.
+    """Check the training sessions, the receipts, and the ledger heads that this peer keeps for others.
 
-    Returns the number of countersigned frames in the ledger, and the policies that sessions name.
+    Returns the number of countersigned frames in the ledger, and the digests of the policies that sessions name.
     """
     if not (state / LEDGER_NAME).exists():
         return 0, frozenset()
     trail = read_trail(state)
     if trail.faults:
         raise LineageError(trail.faults[0])
-    heads, notes = read_heads(sorted((state / NOTARY_FOLDER).glob("*.jsonl")))
-    if notes or any(each.head.run_id != run.id for each in heads):
-        raise LineageError(notes[0] if notes else f"{state / NOTARY_FOLDER} holds heads of another run")
+
+    heads, problems = read_heads(sorted((state / NOTARY_FOLDER).glob("*.jsonl")))
+    if problems:
+        raise LineageError(problems[0])
+    if any(signed.head.run_id != run.id for signed in heads):
+        raise LineageError(f"{state / NOTARY_FOLDER} holds heads of another run")
+
     with (state / LEDGER_NAME).open("rb") as lines:
-        entries = filter(None, map(try_decode_line, lines))
-        sent = Counter((entry.peer, entry.digest) for entry in entries)
-    got = sorted((state / RECEIPTS_NAME / "got").glob("*.jsonl"))
-    return sum(_check_receipts(path, run, peer, sent) for path in got), policies_of(trail.sessions)
+        entries = (try_decode_line(line) for line in lines)
+        sent = Counter((entry.peer, entry.digest) for entry in entries if entry is not None)
+    receipt_files = sorted((state / RECEIPTS_NAME / "got").glob("*.jsonl"))
+    countersigned = sum(_check_receipts(path, run, peer, sent) for path in receipt_files)
+    return countersigned, policies_of(trail.sessions)
 
 
 def _check_receipts(path: Path, run: Run, peer: PeerId, sent: Counter[tuple[str, str]]) -> int:
-    """Counts the frames that one peer has countersigned. Each must be in `sent`, and is removed from there."""
+    """Check the receipts from one other peer, and return the number of frames that it has countersigned.
+
+    Args:
+        sent: the ledger's frames by recipient and digest. Each countersigned frame is subtracted, so it counts once.
+    """
     count = 0
     for signed in statements.read(path):
         try:
@@ -293,12 +344,14 @@ def _check_receipts(path: Path, run: Run, peer: PeerId, sent: Counter[tuple[str,
 
 
 def _check_models(into: Path, state: Path, run_id: str) -> tuple[str, ...]:
+    """Verify every model that has a statement, and return the paths of their folders in the bundle."""
     folders = [state / EXPORT, *sorted((into / manifests.BUILDS_FOLDER).glob("*/model"))]
-    found: list[str] = []
+    verified: list[str] = []
     for folder in folders:
-        if (folder / STATEMENT_NAME).is_file():
-            verdict = verify.verify(folder, state, run_id)
-            if folder.name == EXPORT and not verdict.coverage.weights:
-                raise LineageError(f"nothing in the bundle leads to the base that {folder} is said to be")
-            found.append(folder.relative_to(into).as_posix())
-    return tuple(found)
+        if not (folder / STATEMENT_NAME).is_file():
+            continue
+        verdict = verify.verify(folder, state, run_id)
+        if folder.name == EXPORT and not verdict.coverage.weights:
+            raise LineageError(f"nothing in the bundle leads to the base that {folder} is said to be")
+        verified.append(folder.relative_to(into).as_posix())
+    return tuple(verified)

@@ -1,14 +1,14 @@
-"""Copies a state folder's files for a bundle, so that they fit together although the peer may be at work there.
+"""Selects and copies the files of an exit bundle, so that they are consistent although the peer may be running.
 
-Each file is of one of three kinds:
+A state folder has three kinds of file:
 
-- Small files that the peer replaces are read at once.
-- Logs are copied up to their last whole line.
-- Files that never change (records, checkpoints, means) are listed by name. If one has gone when it is copied, the copy
-  starts again. `copy_pieces` keeps the copied files until the bundle is written.
+- Small files that the peer replaces atomically are read into memory at once.
+- Logs, which only grow, are copied up to their last complete line.
+- Files that never change (records, checkpoints and means) are listed by name. If one has been deleted by the time that
+  `copy_pieces` reaches it, the caller starts again.
 
-A file is read before the files that it refers to: heads and receipts before their ledger, checkpoints before the
-records that they need. So every reference in the copy leads to something.
+A file is always read before the files that it refers to: signed heads and receipts before their ledger, and checkpoints
+before the records that they need. So no reference in the copy is dangling.
 
 The bundle leaves out residuals (they come from this peer's data alone), event logs, addresses, caches, and the
 frozen weights of an adapter run.
@@ -39,40 +39,45 @@ from swarm.storage.disk import disk_errors, read_file
 from swarm.storage.policies import POLICIES_NAME
 from swarm.text.escaping import shell_word
 
-_REPLACED = ("charter.toml", "acceptor", "restarts", "spent", WATERMARK_FILE, f"trainer/{ACCOUNT}")
-_WRITTEN_ONCE = ("snapshots", "records", "results")
+_SMALL_FILES = ("charter.toml", "acceptor", "restarts", "spent", WATERMARK_FILE, f"trainer/{ACCOUNT}")
+_IMMUTABLE_FOLDERS = ("snapshots", "records", "results")
 _READ_BYTES = 1 << 20
 _OWNER_ONLY = 0o600
 
 
 @dataclass(frozen=True)
 class Piece:
-    """One file of a bundle: its bytes, or its path and the number of bytes that count."""
+    """One file of a bundle, given either as bytes or as the first `size_bytes` of a file on disk."""
 
     name: str
+    """The file's path inside the bundle."""
     data: bytes | None = None
     path: Path | None = None
     size_bytes: int = 0
     is_constant: bool = False
-    """Whether the file at `path` never changes. It may be removed."""
+    """Whether the file at `path` never changes, although it may be deleted."""
 
     @classmethod
     def of(cls, name: str, data: bytes) -> "Piece":
-        return cls(name, data, None, len(data))
+        """Return a piece with this content."""
+        return cls(name, data=data, size_bytes=len(data))
 
     def parts(self) -> Iterator[bytes]:
-        """Yields the file's bytes; every call begins anew. Raises OSError."""
+        """Yield the file's bytes from the beginning. Raises OSError."""
         if self.path is None:
             yield self.data or b""
             return
-        left = self.size_bytes
+        remaining_bytes = self.size_bytes
         with self.path.open("rb") as file:
-            while left and (part := file.read(min(_READ_BYTES, left))):
+            while remaining_bytes:
+                part = file.read(min(_READ_BYTES, remaining_bytes))
+                if not part:
+                    break
                 yield part
-                left -= len(part)
+                remaining_bytes -= len(part)
 
     def digest(self) -> dict[str, str]:
-        """Digests of the bytes. Raises OSError."""
+        """Return the digests of the file's bytes, by algorithm. Raises OSError."""
         if self.path is None:
             return digests(BytesIO(self.data or b""))[0]
         with self.path.open("rb") as file:
@@ -80,19 +85,27 @@ class Piece:
 
 
 def state_pieces(state: Path) -> list[Piece]:
-    """Everything that a bundle takes from a state folder. Raises StateError."""
-    found = [*_whole(state, HEADS_NAME), *_folder(state, NOTARY_FOLDER)]
+    """Return everything that a bundle takes from a state folder. Raises StateError."""
+    # The order matters: each file comes before those that it refers to.
+    pieces = _read_small_file(state, HEADS_NAME)
+    pieces += _read_small_files(state, NOTARY_FOLDER)
     with disk_errors(state / RECEIPTS_NAME):
         receipts = sorted((state / RECEIPTS_NAME).glob("*/*.jsonl"))
-    found += [piece for path in receipts for piece in _log(state, path.relative_to(state).as_posix())]
-    found += [*_log(state, TRAINED_NAME), *_log(state, LEDGER_NAME)]
-    found += [piece for name in _REPLACED for piece in _whole(state, name)]
-    found += [*_folder(state, "governance"), *_folder(state, POLICIES_NAME)]
-    return found + [piece for name in _WRITTEN_ONCE for piece in _named(state, name)]
+    for path in receipts:
+        pieces += _list_log(state, path.relative_to(state).as_posix())
+    pieces += _list_log(state, TRAINED_NAME)
+    pieces += _list_log(state, LEDGER_NAME)
+    for name in _SMALL_FILES:
+        pieces += _read_small_file(state, name)
+    pieces += _read_small_files(state, "governance")
+    pieces += _read_small_files(state, POLICIES_NAME)
+    for name in _IMMUTABLE_FOLDERS:
+        pieces += _list_round_files(state, name)
+    return pieces
 
 
 def tokenizer_pieces(state: Path, digest: str) -> list[Piece]:
-    """The files of the tokenizer with this digest, from the state folder; empty if tokens are bytes.
+    """Return the files of the tokenizer with this digest. A run whose tokens are bytes has none.
 
     Raises:
         ModelError: the tokenizer is missing.
@@ -102,35 +115,42 @@ def tokenizer_pieces(state: Path, digest: str) -> list[Piece]:
         return []
     folder = find_tokenizer(state, digest)
     with disk_errors(folder):
-        found = [(name, (folder / name).read_bytes()) for name in tokenizer_files(folder)]
-    return [Piece.of(f"{STATE_FOLDER}/{TOKENIZER_FOLDER}/{name}", data) for name, data in found]
+        return [
+            Piece.of(f"{STATE_FOLDER}/{TOKENIZER_FOLDER}/{name}", (folder / name).read_bytes())
+            for name in tokenizer_files(folder)
+        ]
 
 
 def model_pieces(state: Path, model: Model) -> list[Piece]:
-    """The files of an adopted model, such as buffers and licence. Raises ModelError if some are missing."""
-    folder = model_files_of(state, model) if model.files_digest else None
-    return [] if folder is None else folder_pieces(folder, f"{STATE_FOLDER}/{folder.name}")
+    """Return the files of an adopted model, such as buffers and licence. Raises ModelError if some are missing."""
+    if not model.files_digest:
+        return []
+    folder = model_files_of(state, model)
+    if folder is None:
+        return []
+    return folder_pieces(folder, f"{STATE_FOLDER}/{folder.name}")
 
 
 def copy_pieces(pieces: Sequence[Piece], into: Path) -> list[Piece]:
-    """Copies the pieces below `into`, where no peer changes or removes them. Files that never change are linked.
+    """Copy the pieces below `into`, out of the peer's reach, and return the copies. Constant files are hard-linked.
 
     Raises:
-        OSError: a file has gone meanwhile, or the disk refuses.
+        OSError: a file has been deleted meanwhile, or the disk refuses.
     """
-    found: list[Piece] = []
+    copies: list[Piece] = []
     for piece in pieces:
         target = into / piece.name
         target.parent.mkdir(parents=True, exist_ok=True)
-        if not (piece.is_constant and piece.path is not None and _is_linked(piece.path, target)):
+        is_linked = piece.is_constant and piece.path is not None and _try_link(piece.path, target)
+        if not is_linked:
             with target.open("xb") as file:
                 target.chmod(_OWNER_ONLY)
                 file.writelines(piece.parts())
-        found.append(replace(piece, data=None, path=target))
-    return found
+        copies.append(replace(piece, data=None, path=target))
+    return copies
 
 
-def _is_linked(path: Path, target: Path) -> bool:
+def _try_link(path: Path, target: Path) -> bool:
     try:
         os.link(path, target)
     except FileNotFoundError:
@@ -141,66 +161,74 @@ def _is_linked(path: Path, target: Path) -> bool:
 
 
 def build_pieces(build: Path) -> list[Piece]:
-    """The files of a Sovereign Build, without the checkpoints of an unfinished stage.
+    """Return the files of a Sovereign Build, without the checkpoints of an unfinished stage.
 
     Raises:
         UsageError: there is no such folder.
         LineageError: the build has no statement yet.
     """
-    place = f"{BUILDS_FOLDER}/{build.resolve().name}"
-    found = [piece for piece in folder_pieces(build, place) if not piece.name.startswith(f"{place}/{WORK_FOLDER}/")]
+    prefix = f"{BUILDS_FOLDER}/{build.resolve().name}"
+    pieces = [piece for piece in folder_pieces(build, prefix) if not piece.name.startswith(f"{prefix}/{WORK_FOLDER}/")]
     if not (build / MODEL_FOLDER / STATEMENT_NAME).is_file():
         command = f"tapestry lineage sign {shell_word(build)} --state STATE"
         raise LineageError(f"{build} has no statement yet: run `{command}` with your peer's state folder")
-    return found
+    return pieces
 
 
-def folder_pieces(folder: Path, place: str) -> list[Piece]:
-    """Every file below a folder. Raises UsageError or LineageError."""
+def folder_pieces(folder: Path, prefix: str) -> list[Piece]:
+    """Return every file below a folder, under `prefix` in the bundle. Raises UsageError or LineageError."""
     with disk_errors(folder):
         return [
-            Piece(f"{place}/{name.as_posix()}", None, folder / name, (folder / name).stat().st_size)
+            Piece(f"{prefix}/{name.as_posix()}", path=folder / name, size_bytes=(folder / name).stat().st_size)
             for name in files_of(folder, leave_out=())
         ]
 
 
-def _whole(state: Path, name: str) -> list[Piece]:
+def _read_small_file(state: Path, name: str) -> list[Piece]:
+    """Read a file that the peer may replace at any time. The list is empty if the file does not exist."""
     data = read_file(state / name)
     return [] if data is None else [Piece.of(f"{STATE_FOLDER}/{name}", data)]
 
 
-def _folder(state: Path, name: str) -> list[Piece]:
-    """Small files that the peer may replace at any time, directly in a folder."""
+def _read_small_files(state: Path, name: str) -> list[Piece]:
+    """Read all such files directly inside a folder, except for those that are still being written."""
     folder = state / name
     with disk_errors(folder):
-        names = sorted(path for path in folder.glob("*") if path.is_file() and path.suffix != ".new")
-    return [piece for path in names for piece in _whole(state, path.relative_to(state).as_posix())]
+        paths = sorted(path for path in folder.glob("*") if path.is_file() and path.suffix != ".new")
+    return [piece for path in paths for piece in _read_small_file(state, path.relative_to(state).as_posix())]
 
 
-def _named(state: Path, name: str) -> list[Piece]:
-    """Files named by their round. Files that were set aside as damaged stay behind."""
+def _list_round_files(state: Path, name: str) -> list[Piece]:
+    """List the files that are named after their round. Those that were set aside as damaged have a suffix."""
     folder = state / name
+    pieces: list[Piece] = []
     with disk_errors(folder):
-        paths = sorted(
-            path for path in folder.glob("*") if path.name.partition("-")[0].isdecimal() and "." not in path.name
-        )
-        return [Piece(f"{STATE_FOLDER}/{name}/{path.name}", None, path, path.stat().st_size, True) for path in paths]
+        for path in sorted(folder.glob("*")):
+            if path.name.partition("-")[0].isdecimal() and "." not in path.name:
+                bundle_name = f"{STATE_FOLDER}/{name}/{path.name}"
+                pieces.append(Piece(bundle_name, path=path, size_bytes=path.stat().st_size, is_constant=True))
+    return pieces
 
 
-def _log(state: Path, name: str) -> list[Piece]:
-    """A file that only grows, up to the end of its last whole line."""
+def _list_log(state: Path, name: str) -> list[Piece]:
+    """List a file that only grows, up to the end of its last complete line."""
     path = state / name
     with disk_errors(path):
         if not path.is_file():
             return []
-        size_bytes = path.stat().st_size
-        with path.open("rb") as file:
-            while size_bytes:
-                start = max(0, size_bytes - _READ_BYTES)
-                file.seek(start)
-                end = file.read(size_bytes - start).rfind(b"\n")
-                if end >= 0:
-                    size_bytes = start + end + 1
-                    break
-                size_bytes = start
-    return [Piece(f"{STATE_FOLDER}/{name}", None, path, size_bytes)]
+        size_bytes = _complete_lines_bytes(path)
+    return [Piece(f"{STATE_FOLDER}/{name}", path=path, size_bytes=size_bytes)]
+
+
+def _complete_lines_bytes(path: Path) -> int:
+    """Return the size of a file up to and including its last newline, searching backwards from its end."""
+    end = path.stat().st_size
+    with path.open("rb") as file:
+        while end:
+            start = max(0, end - _READ_BYTES)
+            file.seek(start)
+            newline = file.read(end - start).rfind(b"\n")
+            if newline >= 0:
+                return start + newline + 1
+            end = start
+    return 0

@@ -1,7 +1,7 @@
-"""The signed list of a bundle's files: an in-toto statement whose subjects are these files.
+"""Defines the manifest of an exit bundle, a signed in-toto statement whose subjects are the bundle's files.
 
-The manifest is the bundle's first file. It names every other file with its size and digests. The manifest's signer
-proves nothing about the run: `check.py` checks the run from its id. Pure.
+The manifest is the bundle's first file, and names every other file with its size and digests. Its signature shows only
+who made the bundle and proves nothing about the run, which `check.py` verifies from the run id.
 """
 
 from pathlib import PurePosixPath
@@ -22,11 +22,11 @@ BUILDS_FOLDER = "builds"
 PASSPORT_NAME = "passport.json"
 IDENTITY_NAME = f"{STATE_FOLDER}/identity.key"
 PREDICATE_TYPE = "urn:tapestry-swarm:exit:v1"
-_PLACES = (STATE_FOLDER, BUILDS_FOLDER, PASSPORT_NAME, GUIDE_NAME, KEYS_NAME)
+_TOP_LEVEL_NAMES = (STATE_FOLDER, BUILDS_FOLDER, PASSPORT_NAME, GUIDE_NAME, KEYS_NAME)
 
 
 class Leaving(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The predicate of the manifest."""
+    """What a manifest says about the bundle besides its digests. In-toto calls this part the predicate."""
 
     version: Literal[1] = 1
     made_at: float
@@ -41,6 +41,8 @@ class Leaving(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
 
 class Manifest(InToto, frozen=True, kw_only=True):
+    """The list of a bundle's files."""
+
     predicate_type: Literal["urn:tapestry-swarm:exit:v1"] = PREDICATE_TYPE
     predicate: Leaving
 
@@ -52,29 +54,28 @@ class Key(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     roles: tuple[str, ...]
 
 
-def decode(payload: bytes, what: str) -> Manifest:
-    """The manifest in a verified payload. Raises LineageError if it is invalid or names files that no bundle has."""
+def decode(payload: bytes, bundle_name: str) -> Manifest:
+    """Decode a manifest from a verified payload. Raises LineageError if it is invalid or names an unsafe path."""
     try:
         manifest = msgspec.json.decode(payload, type=Manifest)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        raise LineageError(f"{what} has no manifest of a bundle: {error}") from None
+        raise LineageError(f"{bundle_name} has no manifest of a bundle: {error}") from None
+
     names = [subject.name for subject in manifest.subject]
     if len(names) != len(manifest.predicate.sizes_bytes) or len(set(names)) != len(names):
-        raise LineageError(f"{what}: the manifest names a file twice, or without its size")
+        raise LineageError(f"{bundle_name}: the manifest names a file twice, or without its size")
     for name in names:
         if not is_inside(name):
-            raise LineageError(f"{what}: the manifest names {name!r}, which has no place in a bundle")
+            raise LineageError(f"{bundle_name}: the manifest names {name!r}, which has no place in a bundle")
     if any(size < 0 for size in manifest.predicate.sizes_bytes):
-        raise LineageError(f"{what}: the manifest names a file of less than no bytes")
+        raise LineageError(f"{bundle_name}: the manifest names a file of less than no bytes")
     return manifest
 
 
 def is_inside(name: str) -> bool:
-    """Whether a name is a plain path below one of a bundle's places."""
+    """Return whether a name is a normalised relative path that stays inside a bundle's known files and folders."""
     parts = PurePosixPath(name).parts
-    return (
-        bool(parts)
-        and parts[0] in _PLACES
-        and "/".join(parts) == name
-        and all(part not in ("..", ".") and is_printable(part) and "\\" not in part for part in parts)
-    )
+    if not parts or parts[0] not in _TOP_LEVEL_NAMES:
+        return False
+    is_normalised = "/".join(parts) == name
+    return is_normalised and all(part not in ("..", ".") and is_printable(part) and "\\" not in part for part in parts)

@@ -1,8 +1,8 @@
-"""Writes and reads tar files in one pass. Names and contents decide every byte of such a file.
+"""Writes and reads the tar format of exit bundles, in which the files' names and contents determine every byte.
 
-The format has regular files only, owner and time zero, mode 0600, GNU long names and sizes, and two empty blocks at the
-end. A reader knows the next file from the manifest, so it parses no untrusted header. Each header must equal the one
-that this module would write. Any tar program can open the file.
+Such an archive has only regular files, with owner and time zero, mode 0600, and GNU long names and sizes, followed by
+two empty blocks. Any tar program can open it. After the first file, which is the manifest, our reader parses no
+untrusted header: it knows the next file, and compares the header with the one that this module would write.
 """
 
 import tarfile
@@ -19,60 +19,66 @@ _MODE = 0o600
 
 
 def header(name: str, size_bytes: int) -> bytes:
-    """The header before a file's bytes."""
+    """Return the header that precedes a file's bytes."""
     info = tarfile.TarInfo(name)
-    info.size, info.mode = size_bytes, _MODE
+    info.size = size_bytes
+    info.mode = _MODE
     return info.tobuf(tarfile.GNU_FORMAT, "utf-8", "strict")
 
 
 def padding(size_bytes: int) -> bytes:
-    """The zeros after a file's bytes, up to the end of a block."""
+    """Return the zeros that fill the last block of a file."""
     return bytes(-size_bytes % _BLOCK_BYTES)
 
 
 def write_end(out: BinaryIO) -> None:
+    """Write the two empty blocks that end an archive."""
     out.write(_END)
 
 
 def write_member(out: BinaryIO, name: str, size_bytes: int, parts: Iterable[bytes]) -> None:
-    """Writes one file. The caller makes sure that the parts add up to `size_bytes`."""
+    """Write one file. The caller makes sure that the parts add up to `size_bytes`."""
     out.write(header(name, size_bytes))
     out.writelines(parts)
     out.write(padding(size_bytes))
 
 
-def read_first(bundle: BinaryIO, name: str, max_bytes: int, what: str) -> bytes:
-    """The content of the first file, which must be called `name`. Raises LineageError."""
+def read_first(bundle: BinaryIO, name: str, max_bytes: int, bundle_name: str) -> bytes:
+    """Return the content of the first file, which must be called `name`. Raises LineageError."""
     block = bundle.read(_BLOCK_BYTES)
     try:
         info = tarfile.TarInfo.frombuf(block, "utf-8", "strict")
     except (tarfile.HeaderError, UnicodeDecodeError):
-        raise LineageError(f"{what} is not a bundle: it does not begin as one") from None
+        raise LineageError(f"{bundle_name} is not a bundle: it does not begin as one") from None
     if info.name != name or block != header(name, info.size) or info.size > max_bytes:
-        raise LineageError(f"{what} is not a bundle: it does not begin with {name}")
+        raise LineageError(f"{bundle_name} is not a bundle: it does not begin with {name}")
+
     data = bundle.read(info.size)
-    if len(data) != info.size or bundle.read(len(padding(info.size))) != padding(info.size):
-        raise LineageError(f"{what} ends inside {name}, or bytes after it were changed")
+    if len(data) != info.size or not _read_matches(bundle, padding(info.size)):
+        raise LineageError(f"{bundle_name} ends inside {name}, or bytes after it were changed")
     return data
 
 
-def read_member(bundle: BinaryIO, name: str, size_bytes: int, take: Callable[[bytes], object]) -> None:
-    """Hands the bytes of the next file to `take`. Raises LineageError if the file is not `name`, or was changed."""
-    expected = header(name, size_bytes)
-    if bundle.read(len(expected)) != expected:
+def read_member(bundle: BinaryIO, name: str, size_bytes: int, write: Callable[[bytes], object]) -> None:
+    """Pass the next file's bytes to `write`. Raises LineageError if its header or padding is not as expected."""
+    if not _read_matches(bundle, header(name, size_bytes)):
         raise LineageError(f"{name}: the bytes that announce it in the bundle were changed")
-    left = size_bytes
-    while left:
-        part = bundle.read(min(_COPY_BYTES, left))
+    remaining_bytes = size_bytes
+    while remaining_bytes:
+        part = bundle.read(min(_COPY_BYTES, remaining_bytes))
         if not part:
             raise LineageError(f"{name}: the bundle ends inside it")
-        take(part)
-        left -= len(part)
-    if bundle.read(len(padding(size_bytes))) != padding(size_bytes):
+        write(part)
+        remaining_bytes -= len(part)
+    if not _read_matches(bundle, padding(size_bytes)):
         raise LineageError(f"{name}: the bytes after it in the bundle were changed")
 
 
+def _read_matches(bundle: BinaryIO, expected: bytes) -> bool:
+    return bundle.read(len(expected)) == expected
+
+
 def read_end(bundle: BinaryIO, path: Path) -> None:
-    """Reads the two empty blocks at the end. Raises LineageError if they differ or if anything follows them."""
+    """Read the two empty blocks at the end. Raises LineageError if they differ or if anything follows them."""
     if bundle.read(len(_END) + 1) != _END:
         raise LineageError(f"the end of {path} was changed, or something was added to it")

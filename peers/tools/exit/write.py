@@ -1,10 +1,10 @@
-"""Writes a bundle: one file, with the signed manifest first. Uses no network; the peer may be at work meanwhile.
+"""Writes an exit bundle: one file with a peer's models, records and ledger, and a signed manifest of them.
 
-A bundle is a tar file because one digest names it and any machine can open it. The file gets its final name only after
-it has passed the same check that a stranger would make.
+Writing needs no network, and the peer may keep running. A bundle is a tar file, so that one digest identifies it and
+any machine can open it. It gets its final name only after passing the same check that a stranger would make.
 """
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -41,7 +41,7 @@ from swarm.sync.folder import end_of, verify_folder
 from swarm.version import DISTRIBUTION
 from swarm.versioning import serialization
 
-_TEXT = """# How to use this bundle
+_GUIDE = """# How to use this bundle
 
 Somebody who took part in training one shared model together with others has left, and this is what they took along.
 {completeness} It was made by `tapestry exit` of {distribution} {leaving.code.version}.
@@ -85,7 +85,7 @@ Get the run id from somebody you trust, not from this file. What is checked: the
 signatures; every record follows from it by the votes of its quorum; the state is the one they signed; the ledger is the
 one its heads were signed over; each policy is the one that its digest names; every file is the one in the manifest.
 
-## Go on with it
+## Continue from it
 
     tapestry exit restore BUNDLE --run-id {base.run_id} --out FOLDER
 
@@ -94,13 +94,13 @@ checks it all and unpacks it. Then, as the same peer:
     tapestry join --join MULTIADDR --state FOLDER/state --identity KEY --passport PASSPORT --data DATA{adopt}
 
 MULTIADDR is the address of any peer or bootstrap node of the run. KEY is the peer's key file{key_hint}.
-Never start one peer in two places: if the original has gone on since this bundle was made, take a new key, a new
+Never start one peer in two places: if the original has kept running since this bundle was made, take a new key, a new
 passport and a copy of FOLDER/state without `acceptor`, `ledger.jsonl`, `ledger.tree`, `heads.jsonl`, `receipts`,
 `trained.jsonl` and `identity.key`.
 
 Or leave the run behind: `state/shared-base/` and `builds/` are models like any other.
 {frozen}"""
-_FROZEN = """
+_GUIDE_TO_FROZEN_WEIGHTS = """
 ## The frozen weights
 
 This run trains a LoRA adapter. `state/shared-base/` is that adapter, and peft loads it on the frozen model:
@@ -112,38 +112,48 @@ To need neither, keep the folder `frozen` of the peer's state folder, and put it
 Then `tapestry export FOLDER/state --out DIR` writes the merged model.
 """
 _TOKENIZER_ROW = f"| `state/{TOKENIZER_FOLDER}/` | the tokenizer of the checkpoint that the run began from |\n"
-_TRIES = 3
-"""A peer at work may remove an old checkpoint during the copy, so the copy is tried several times."""
+_MAX_TRIES = 3
+"""A running peer may delete an old checkpoint during the copy, so the copy is tried several times."""
+_OWNER_ONLY = 0o600
 
 
-def guide(leaving: Leaving, model: Model) -> bytes:
-    """The text for one bundle. `model` is the charter's."""
-    has_tokenizer = bool(model.tokenizer_digest)
-    has_key = leaving.has_private_key
-    licence, size = as_code(model.licence) if model.licence else NOT_KNOWN, format_size(model.adapter.frozen_bytes)
-    frozen = _FROZEN.format(
-        origin=as_code(model.origin), licence=licence, size=size, digest=model.adapter.frozen_digest
-    )
-    return _TEXT.format(
+def _format_guide(leaving: Leaving, model: Model) -> bytes:
+    """Return the instructions that go into a bundle, for the model that the charter describes."""
+    completeness = "It is complete: nothing has to be fetched from anybody."
+    frozen = ""
+    if model.is_adapter:
+        completeness = "It has everything but the frozen weights (see the last section)."
+        frozen = _GUIDE_TO_FROZEN_WEIGHTS.format(
+            origin=as_code(model.origin),
+            licence=as_code(model.licence) if model.licence else NOT_KNOWN,
+            size=format_size(model.adapter.frozen_bytes),
+            digest=model.adapter.frozen_digest,
+        )
+
+    if leaving.has_private_key:
+        key = "It holds the peer's private key (`state/identity.key`): whoever has this file can act as that peer."
+        key_hint = " (here `FOLDER/state/identity.key`, found by itself)"
+    else:
+        key = "It holds no private key."
+        key_hint = ", which is not in this bundle"
+
+    needs_adopt = model.tokenizer_digest and not model.is_adapter
+    return _GUIDE.format(
         distribution=DISTRIBUTION,
         leaving=leaving,
         base=leaving.base,
-        tokenizer_row=_TOKENIZER_ROW if has_tokenizer else "",
-        adopt=f" --adopt FOLDER/state/{TOKENIZER_FOLDER}" if has_tokenizer and not model.is_adapter else "",
-        completeness="It has everything but the frozen weights (see the last section)."
-        if model.is_adapter
-        else "It is complete: nothing has to be fetched from anybody.",
-        frozen=frozen if model.is_adapter else "",
-        key="It holds the peer's private key (`state/identity.key`): whoever has this file can act as that peer."
-        if has_key
-        else "It holds no private key.",
-        key_hint=" (here `FOLDER/state/identity.key`, found by itself)" if has_key else ", which is not in this bundle",
+        tokenizer_row=_TOKENIZER_ROW if model.tokenizer_digest else "",
+        adopt=f" --adopt FOLDER/state/{TOKENIZER_FOLDER}" if needs_adopt else "",
+        completeness=completeness,
+        frozen=frozen,
+        key=key,
+        key_hint=key_hint,
     ).encode()
 
 
 @dataclass(frozen=True)
 class Extras:
-    """Things that a bundle takes besides the state folder."""
+    """What a bundle contains besides the state folder."""
 
     builds: tuple[Path, ...] = ()
     policies: tuple[Path, ...] = ()
@@ -160,11 +170,13 @@ def write_bundle(
     extras: Extras,
     *,
     at: float,
-    say: Callable[[str], None] = lambda text: None,
+    report: Callable[[str], None] = lambda text: None,
 ) -> BundleReport:
-    """Writes a bundle to `out`, which must not exist yet. Returns the findings of its check.
+    """Write a bundle to `out`, which must not exist yet, and return the report of its check.
 
-    `say` gets progress messages: verifying a long run's records takes minutes.
+    Args:
+        at: the time of the signatures, in Unix seconds.
+        report: receives progress messages, since verifying a long run's records takes minutes.
 
     Raises:
         UsageError: a path does not exist.
@@ -173,93 +185,107 @@ def write_bundle(
         StateError: a file cannot be read or written.
     """
     with hidden_beside(out, "tapestry exit") as scratch:
-        for _ in range(_TRIES - 1):
-            before = _as_it_lies(state)
+        for _ in range(_MAX_TRIES - 1):
+            times_before = _modification_times(state)
             try:
-                return _written(state, scratch, out, identity, extras, at, say)
+                return _write_once(state, scratch, out, identity, extras, at, report)
             except (LineageError, FileNotFoundError):
-                if _as_it_lies(state) == before:
-                    raise  # no peer is at work there, so another try gives the same
-            say("the peer has changed its state folder meanwhile: beginning anew")
-        return _written(state, scratch, out, identity, extras, at, say)
+                if _modification_times(state) == times_before:
+                    raise  # no peer is running there, so another try would fail in the same way
+            report("the peer has changed its state folder meanwhile: beginning anew")
+        return _write_once(state, scratch, out, identity, extras, at, report)
 
 
-def _as_it_lies(state: Path) -> set[tuple[str, int]]:
-    """Names and times of change of the places that a peer at work changes."""
-    places = [state / name for name in (LEDGER_NAME, "records", "results", "snapshots")]
-    return {(place.name, place.stat().st_mtime_ns) for place in places if place.exists()}
+def _modification_times(state: Path) -> dict[str, int]:
+    """Return the modification times of the files and folders that a running peer changes."""
+    paths = [state / name for name in (LEDGER_NAME, "records", "results", "snapshots")]
+    return {path.name: path.stat().st_mtime_ns for path in paths if path.exists()}
 
 
-def _written(
-    state: Path, scratch: Path, out: Path, identity: Identity, extras: Extras, at: float, say: Callable[[str], None]
+def _write_once(
+    state: Path, scratch: Path, out: Path, identity: Identity, extras: Extras, at: float, report: Callable[[str], None]
 ) -> BundleReport:
-    empty_folder(scratch)  # remove files of an earlier try
-    bundle, into = scratch / "bundle", scratch / "check"
+    empty_folder(scratch)  # an earlier try may have left files
     model = read_run(state, None).charter.model
-    say("copying the state folder")
-    of_model = [*contents.model_pieces(state, model), *contents.tokenizer_pieces(state, model.tokenizer_digest)]
-    pieces = contents.copy_pieces([*contents.state_pieces(state), *of_model], scratch)
-    taken = scratch / manifests.STATE_FOLDER
-    run = read_run(taken, None)
-    steps = verify_folder(run, taken, say=say)
+    report("copying the state folder")
+    model_files = [*contents.model_pieces(state, model), *contents.tokenizer_pieces(state, model.tokenizer_digest)]
+    pieces = contents.copy_pieces([*contents.state_pieces(state), *model_files], scratch)
+
+    # The head is derived from the copy, which a running peer cannot change.
+    state_copy = scratch / manifests.STATE_FOLDER
+    run = read_run(state_copy, None)
+    steps = verify_folder(run, state_copy, say=report)
     head = base_at(run, end_of(run, steps))
-    say(f"signing the Shared Base of round {head.round}")
-    pieces += contents.folder_pieces(
-        _shared_base(state, run, head, scratch, identity, at), f"{manifests.STATE_FOLDER}/{EXPORT}"
-    )
+    report(f"signing the Shared Base of round {head.round}")
+    model_folder = _signed_model_folder(state, run, head, scratch, identity, at)
+    pieces += contents.folder_pieces(model_folder, f"{manifests.STATE_FOLDER}/{EXPORT}")
     pieces += _extra_pieces(extras, {piece.name for piece in pieces})
-    say(f"writing {len(pieces):,} files, {sum(piece.size_bytes for piece in pieces):,} bytes")
+
+    report(f"writing {len(pieces):,} files, {sum(piece.size_bytes for piece in pieces):,} bytes")
     keys = serialization.to_json(keys_of(run, steps, identity.peer_id))
     pieces.append(contents.Piece.of(manifests.KEYS_NAME, msgspec.json.format(keys) + b"\n"))
     leaving = Leaving(
         made_at=at,
         peer=identity.peer_id,
         base=head,
-        sizes_bytes=(),
+        sizes_bytes=(),  # known only once the guide, which is made from these facts, has been added
         has_private_key=extras.private_key is not None,
         code=code(),
     )
-    pieces.append(contents.Piece.of(manifests.GUIDE_NAME, guide(leaving, run.charter.model)))
+    pieces.append(contents.Piece.of(manifests.GUIDE_NAME, _format_guide(leaving, run.charter.model)))
     pieces.sort(key=lambda piece: piece.name)
+    bundle = scratch / "bundle"
+    _write_archive(bundle, pieces, leaving, identity)
+
+    unpacked = scratch / "check"
+    unpacked.mkdir()
+    report("checking the bundle as a stranger will, from the charter on")
+    bundle_report = check_bundle(bundle, run.id, (), unpacked)
+    bundle.rename(out)
+    return bundle_report
+
+
+def _write_archive(bundle: Path, pieces: Sequence[contents.Piece], leaving: Leaving, identity: Identity) -> None:
+    """Sign a manifest of the pieces, and write it and the pieces as a tar file."""
     leaving = msgspec.structs.replace(leaving, sizes_bytes=tuple(piece.size_bytes for piece in pieces))
     subjects = tuple(Subject(piece.name, piece.digest()) for piece in pieces)
     envelope = seal(serialization.to_json(Manifest(subject=subjects, predicate=leaving)), identity)
     with bundle.open("wb") as file:
-        bundle.chmod(0o600)
+        bundle.chmod(_OWNER_ONLY)
         tarball.write_member(file, manifests.MANIFEST_NAME, len(envelope), [envelope])
         for piece in pieces:
             tarball.write_member(file, piece.name, piece.size_bytes, piece.parts())
         tarball.write_end(file)
-    into.mkdir()
-    say("checking the bundle as a stranger will, from the charter on")
-    found = check_bundle(bundle, run.id, (), into)
-    bundle.rename(out)
-    return found
 
 
-def _shared_base(state: Path, run: Run, head: Base, scratch: Path, identity: Identity, at: float) -> Path:
-    """A model folder of the base that the copied records lead to: the peer's own if it is signed, else a new one."""
-    taken, own = scratch / manifests.STATE_FOLDER, state / EXPORT
+def _signed_model_folder(state: Path, run: Run, head: Base, scratch: Path, identity: Identity, at: float) -> Path:
+    """Return a signed model folder of the base `head`: the peer's own if that qualifies, and otherwise a new one."""
+    state_copy = scratch / manifests.STATE_FOLDER
+    existing = state / EXPORT
     with suppress(LineageError, UsageError):
+        _, statement = read_statement(existing / STATEMENT_NAME)
         if (
-            read_statement(own / STATEMENT_NAME)[1].predicate.base == head
-            and has_tokenizer(own, run.charter.model.tokenizer_digest)
-            and verify(own, taken, run.id).coverage.weights
+            statement.predicate.base == head
+            and has_tokenizer(existing, run.charter.model.tokenizer_digest)
+            and verify(existing, state_copy, run.id).coverage.weights
         ):
-            return own
-    sign_state(taken, identity, tier=Tier.PUBLIC, at=at, folder=scratch / EXPORT)
+            return existing
+    sign_state(state_copy, identity, tier=Tier.PUBLIC, at=at, folder=scratch / EXPORT)
     return scratch / EXPORT
 
 
-def _extra_pieces(extras: Extras, taken: Collection[str]) -> list[contents.Piece]:
-    found = [piece for build in extras.builds for piece in contents.build_pieces(build)]
-    policies = {
-        policy_path(Path(manifests.STATE_FOLDER), read_policy(path).digest).as_posix(): path for path in extras.policies
-    }
-    found += [contents.Piece.of(name, path.read_bytes()) for name, path in policies.items() if name not in taken]
+def _extra_pieces(extras: Extras, included_names: Collection[str]) -> list[contents.Piece]:
+    """Return the files of the extras, without policies that the bundle has already."""
+    pieces = [piece for build in extras.builds for piece in contents.build_pieces(build)]
+    policies: dict[str, Path] = {}
+    for path in extras.policies:
+        name = policy_path(Path(manifests.STATE_FOLDER), read_policy(path).digest).as_posix()
+        if name not in included_names:
+            policies[name] = path
+    pieces += [contents.Piece.of(name, path.read_bytes()) for name, path in policies.items()]
     if extras.passport is not None:
         data = read_document(extras.passport, MAX_PASSPORT_BYTES, PassportError)
-        found.append(contents.Piece.of(manifests.PASSPORT_NAME, data))
+        pieces.append(contents.Piece.of(manifests.PASSPORT_NAME, data))
     if extras.private_key is not None:
-        found.append(contents.Piece.of(manifests.IDENTITY_NAME, extras.private_key.read_bytes()))
-    return found
+        pieces.append(contents.Piece.of(manifests.IDENTITY_NAME, extras.private_key.read_bytes()))
+    return pieces

@@ -1,1 +1,1 @@
-"""Takes the Shared Base out of a run: `tapestry export`, `sample` and `eval`."""
+"""Gets a model out of a run and uses it, for `tapestry export`, `tapestry sample` and `tapestry eval`."""

@@ -1,4 +1,8 @@
-"""Finds the text and the tasks of `tapestry eval`. They need no policy, but a policy that covers them decides."""
+"""Finds the text and the tasks that `tapestry eval` scores a model on, and formats the results of tasks.
+
+Evaluation data needs no policy. But if a policy.toml covers a file, in its own folder or any folder above, that policy
+decides whether the file may be used.
+"""
 
 import os
 from collections.abc import Callable, Iterator, Sequence
@@ -39,7 +43,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True)
 class TextFile:
-    """A data file, and how to read it."""
+    """A file to score on, with the settings for reading it."""
 
     path: Path
     field: str
@@ -47,20 +51,24 @@ class TextFile:
     quoting: Quoting = "auto"
     remarks: Remarks | None = None
 
-    def documents(self, most_characters: int) -> Iterator[str]:
-        """The documents in order, each cut at a length, with the line ends of Unix. Raises DataError or OSError."""
-        form = format_of(self.path.name)
+    def documents(self, max_characters: int) -> Iterator[str]:
+        """Yield the file's documents, cut to a length and with Unix line ends. Raises DataError or OSError."""
+        file_format = format_of(self.path.name)
         with self.path.open("rb") as file:
-            parts = self._parts(file)
-            for text in parts if form and (form.has_rows or form.is_document) else [_joined(parts, most_characters)]:
-                whole = text[:most_characters].encode("utf-8", "replace").decode()  # JSON can hold half a character
-                yield whole.replace("\r\n", "\n").replace("\r", "\n")
+            parts = self._read_parts(file)
+            # A plain text file is read in parts, but is a single document.
+            has_documents = file_format is not None and (file_format.has_rows or file_format.is_document)
+            documents = parts if has_documents else [_join_up_to(parts, max_characters)]
+            for document in documents:
+                text = document[:max_characters].encode("utf-8", "replace").decode()  # JSON can hold half a character
+                yield text.replace("\r\n", "\n").replace("\r", "\n")
 
     @property
     def source(self) -> DataFile:
+        """The same file in the form that the data readers take."""
         return DataFile(path=os.fsencode(self.path), field=self.field, encoding=self.encoding, quoting=self.quoting)
 
-    def _parts(self, file: BinaryIO) -> Iterator[str]:
+    def _read_parts(self, file: BinaryIO) -> Iterator[str]:
         try:
             yield from documents_in(file, self.source, self.remarks)
         except FieldError as error:
@@ -70,7 +78,7 @@ class TextFile:
 def find_text(
     text: Path, field: str | None, jurisdiction: str | None, warn: Callable[[str], None]
 ) -> tuple[list[TextFile], Accounting]:
-    """The files of a folder, or the one file, that may be scored; and the others.
+    """Return the files at `text`, a file or folder, that may be scored, and an account of those that are left out.
 
     Raises:
         UsageError, DataError: there is no text.
@@ -79,59 +87,70 @@ def find_text(
     if not text.exists():
         raise UsageError(f"--text: {text} does not exist")
     root = text.resolve()
-    paths, left_out = _listed(root)
+    undecided, left_out = _list_data_files(root)
     remarks = Remarks()
-    found: list[TextFile] = []
+    files: list[TextFile] = []
     refusals: list[PolicyError] = []
-    # The nearest policy goes first. One above `text` counts for the files that it covers.
-    for folder in sorted({folder for path in paths for folder in path.parents}, reverse=True):
-        names = {path: path.relative_to(folder).as_posix() for path in paths if path.is_relative_to(folder)}
+
+    # Deeper folders come first, so the policy nearest to a file decides.
+    for folder in sorted({folder for path in undecided for folder in path.parents}, reverse=True):
+        names = {path: path.relative_to(folder).as_posix() for path in undecided if path.is_relative_to(folder)}
         if not names or not (folder / POLICY_NAME).is_file():
             continue
         policy = read_policy(folder / POLICY_NAME)
         matching = Patterns([dataset.files for dataset in policy.datasets]).assign(names.values()).matching
-        ruled = {path for path, name in names.items() if matching[name] or folder.is_relative_to(root)}
-        if not ruled:
+        # A policy inside `text` covers all files below it. One further up covers only those that its patterns match.
+        covered = {path for path, name in names.items() if matching[name] or folder.is_relative_to(root)}
+        if not covered:
             continue
+
         surveyed = survey(folder, policy)
-        left_out += [each for each in surveyed.left_out if each.path in ruled]
-        for file in (each for each in surveyed.labelled if each.path in ruled):
-            dataset, refusal = file.dataset, _refusal(file, policy.isolation, jurisdiction)
+        left_out += [entry for entry in surveyed.left_out if entry.path in covered]
+        for file in surveyed.labelled:
+            if file.path not in covered:
+                continue
+            dataset = file.dataset
+            refusal = _policy_refusal(file, policy.isolation, jurisdiction)
             if refusal is None:
-                found.append(TextFile(file.path, field or dataset.field, dataset.encoding, dataset.quoting, remarks))
+                files.append(TextFile(file.path, field or dataset.field, dataset.encoding, dataset.quoting, remarks))
             else:
                 refusals.append(refusal)
                 left_out.append(LeftOut(file.path, f"the policy does not allow its data set {dataset.name} here"))
-        paths = [path for path in paths if path not in ruled]
-    found += [TextFile(path, field or TEXT_FIELD, remarks=remarks) for path in paths]
-    if not found:
-        lack = "; ".join(
-            (f"{text} holds no text: give files that end in {', '.join(DATA_SUFFIXES)}", *describe_left_out(left_out))
-        )
-        raise refusals[0] if refusals else DataError(lack)
+        undecided = [path for path in undecided if path not in covered]
+    files += [TextFile(path, field or TEXT_FIELD, remarks=remarks) for path in undecided]
+
+    if not files:
+        if refusals:
+            raise refusals[0]
+        problem = f"{text} holds no text: give files that end in {', '.join(DATA_SUFFIXES)}"
+        raise DataError("; ".join((problem, *describe_left_out(left_out))))
     if refusals:
-        warn(f"the policy leaves out {len(refusals):,} of {len(refusals) + len(found):,} files; {refusals[0]}")
-    read_bytes = sum(file.path.stat().st_size for file in found)
-    return sorted(found, key=lambda file: file.path), Accounting(root, read_bytes, left_out, remarks=remarks)
+        warn(f"the policy leaves out {len(refusals):,} of {len(refusals) + len(files):,} files; {refusals[0]}")
+    read_bytes = sum(file.path.stat().st_size for file in files)
+    return sorted(files, key=lambda file: file.path), Accounting(root, read_bytes, left_out, remarks=remarks)
 
 
-def _listed(root: Path) -> tuple[list[Path], list[LeftOut]]:
-    """The data files of a folder, or the one file; and the others. A card counts only if it is the one file."""
+def _list_data_files(root: Path) -> tuple[list[Path], list[LeftOut]]:
+    """Return the data files at `root`, and the other files. A data set's card is data only if it is `root` itself."""
     if not root.is_dir():
-        return ([root], []) if format_of(root.name) else ([], [unknown_format(root, root.stat().st_size)])
+        if format_of(root.name):
+            return [root], []
+        return [], [unknown_format(root, root.stat().st_size)]
     listing = list_folder(root, enter_hidden=False)
+    data_files = [file.path for file in listing.files if not metadata_keyword(file.path.name)]
     cards = [LeftOut(file.path, ABOUT_DATA) for file in listing.files if metadata_keyword(file.path.name)]
-    others = [each for each in listing.left_out if each.path.name != POLICY_NAME]
-    return [file.path for file in listing.files if not metadata_keyword(file.path.name)], [*cards, *others]
+    others = [entry for entry in listing.left_out if entry.path.name != POLICY_NAME]
+    return data_files, [*cards, *others]
 
 
-def _refusal(file: LabelledFile, isolation: str, jurisdiction: str | None) -> PolicyError | None:
+def _policy_refusal(file: LabelledFile, isolation: str, jurisdiction: str | None) -> PolicyError | None:
+    """Return the reason why a labelled file may not be scored on this machine, if there is one."""
     dataset = file.dataset
     if Use.EVALUATION not in dataset.uses:
         remedy = f'add "{Use.EVALUATION}" to the `uses` of data set {dataset.name}, or give other text'
         return PolicyError(f"{file.path} is not for evaluation: {remedy}", Reason.PURPOSE_MISMATCH)
-    here = "" if jurisdiction is None else code_of(jurisdiction, "--jurisdiction", [dataset.residency])
-    if not restrictions_of(dataset, isolation).may_be_used_in(here):
+    country = "" if jurisdiction is None else code_of(jurisdiction, "--jurisdiction", [dataset.residency])
+    if not restrictions_of(dataset, isolation).may_be_used_in(country):
         remedy = f"if this machine is there, give --jurisdiction {dataset.residency}"
         return PolicyError(f"{file.path} stays in {named(dataset.residency)}: {remedy}", Reason.OUTSIDE_RESIDENCY)
     if isolation != NONE:
@@ -140,83 +159,120 @@ def _refusal(file: LabelledFile, isolation: str, jurisdiction: str | None) -> Po
     return None
 
 
-def _joined(parts: Iterator[str], most_characters: int) -> str:
+def _join_up_to(parts: Iterator[str], max_characters: int) -> str:
     text = ""
     for part in parts:
         text += part
-        if len(text) >= most_characters:
+        if len(text) >= max_characters:
             break
     return text
 
 
 @dataclass(frozen=True)
 class TaskSelection:
-    """The tasks of `--tasks`."""
+    """The tasks that `--tasks` names."""
 
     own: tuple[OwnTask, ...]
+    """The tasks in the user's files."""
     names: tuple[str, ...]
-    """Of the harness's tasks."""
+    """The names of tasks that are built into lm-evaluation-harness."""
 
 
-def find_tasks(typed: Sequence[str], jurisdiction: str | None, warn: Callable[[str], None]) -> TaskSelection:
-    """Reads lists of names and paths, without the harness. Raises UsageError, DataError or PolicyError."""
+def find_tasks(arguments: Sequence[str], jurisdiction: str | None, warn: Callable[[str], None]) -> TaskSelection:
+    """Resolve the values of `--tasks`, without importing the harness. Raises UsageError, DataError or PolicyError."""
     require_harness()
-    split = (each.strip() for text in typed for each in ([text] if Path(text).exists() else text.split(",")))
-    words = list(dict.fromkeys(filter(None, split)))
-    if not words:
+    items = _split_arguments(arguments)
+    if not items:
         raise UsageError("--tasks: give names of the harness's tasks, or files of your own")
-    found = {task.path: task for word in words if is_path(word) for task in tasks_at(Path(word).expanduser())}
-    own: dict[str, OwnTask] = {}
-    for path, task in found.items():
-        name, namesakes = task.name, [each.path for each in found.values() if each.name == task.name]
+    by_path = {task.path: task for item in items if is_path(item) for task in tasks_at(Path(item).expanduser())}
+
+    by_name: dict[str, OwnTask] = {}
+    for path, task in by_path.items():
+        name = task.name
+        namesakes = [other.path for other in by_path.values() if other.name == task.name]
         if len(namesakes) > 1 and not task.described_in:  # such as de/exam.csv and fr/exam.csv
             name = str(path.relative_to(os.path.commonpath(namesakes)))
-        if name in own:
-            raise UsageError(f"{own[name].path} and {path} are both the task {name}: rename one")
-        allowed = [find_text(each, None, jurisdiction, warn)[0][0] for each in task.files] or [TextFile(path, "")]
-        own[name] = replace(task, name=name, encoding=allowed[0].encoding, quoting=allowed[0].quoting)
-    return TaskSelection(tuple(own.values()), tuple(word for word in words if not is_path(word)))
+        if name in by_name:
+            raise UsageError(f"{by_name[name].path} and {path} are both the task {name}: rename one")
+
+        # Every data file must be allowed, and the first one's policy says how the task's files are read.
+        allowed: list[TextFile] = []
+        for data_path in task.files:
+            text_files, _ = find_text(data_path, None, jurisdiction, warn)
+            allowed.append(text_files[0])
+        first = allowed[0] if allowed else TextFile(path, "")
+        by_name[name] = replace(task, name=name, encoding=first.encoding, quoting=first.quoting)
+    return TaskSelection(tuple(by_name.values()), tuple(item for item in items if not is_path(item)))
+
+
+def _split_arguments(arguments: Sequence[str]) -> list[str]:
+    """Split each value at its commas unless it is an existing path, and drop empty and repeated items."""
+    items: list[str] = []
+    for argument in arguments:
+        parts = [argument] if Path(argument).exists() else argument.split(",")
+        items += [part.strip() for part in parts if part.strip()]
+    return list(dict.fromkeys(items))
 
 
 def load_tasks(
-    wanted: TaskSelection, scratch: Path, say: Callable[[str], None], *, allows_code: bool
+    selection: TaskSelection, scratch: Path, report: Callable[[str], None], *, allows_code: bool
 ) -> "list[LoadedTasks]":
-    """Raises UsageError or DataError."""
-    say("loading the harness")
+    """Import the harness, and load the selected tasks with their data. Raises UsageError or DataError."""
+    report("loading the harness")
     from peers.tools.eval_tasks.confined import CodeError
     from peers.tools.eval_tasks.loading import load_named, load_own
 
     try:
-        own = [load_own(task, scratch, allows_code=allows_code) for task in wanted.own]
-        return own + (load_named(wanted.names, say, allows_code=allows_code) if wanted.names else [])
+        tasks = [load_own(task, scratch, allows_code=allows_code) for task in selection.own]
+        if selection.names:
+            tasks += load_named(selection.names, report, allows_code=allows_code)
     except CodeError as error:
         raise UsageError(f"{error}: if you trust that code with your rights here, give --allow-code") from None
+    return tasks
 
 
-def results_with_round0(now: "Sequence[TaskResult]", first: "Sequence[TaskResult] | None") -> list[dict[str, Any]]:
-    """The results for `--json`, each with that of round 0."""
-    zero = {(each.task, each.metric): {"value": each.value, "stderr": each.stderr} for each in first or ()}
-    return [{**asdict(each), "round0": zero.get((each.task, each.metric))} for each in now]
+def results_with_round0(
+    results: "Sequence[TaskResult]", initial: "Sequence[TaskResult] | None"
+) -> list[dict[str, Any]]:
+    """Convert the results for `--json`, adding to each the matching result of round 0 from `initial`."""
+    round0 = {
+        (result.task, result.metric): {"value": result.value, "stderr": result.stderr} for result in initial or ()
+    }
+    return [{**asdict(result), "round0": round0.get((result.task, result.metric))} for result in results]
 
 
 def task_table(results: Sequence[dict[str, Any]], name: str, *, has_round0: bool) -> list[str]:
-    """The lines of a table. `name` is the heading of the model's column."""
-    table = [["task", "metric", "examples", "few-shot", *(["round 0", name, "change"] if has_round0 else [name])]]
-    for each in results:
-        arrow = {True: " ↑", False: " ↓", None: ""}[each["higher_is_better"]]
-        shots = "" if each["fewshot"] is None else str(each["fewshot"])
-        row = [printable(each["task"]), printable(each["metric"]) + arrow, f"{each['examples']:,}", shots]
-        zero = each["round0"] or {"value": None, "stderr": None}
-        change = "" if None in (each["value"], zero["value"]) else f"{each['value'] - zero['value']:+.4f}"
-        table.append(row + ([_figure(zero), _figure(each), change] if has_round0 else [_figure(each)]))
+    """Format the output of `results_with_round0` as the lines of a table. `name` heads the model's column."""
+    score_headings = ["round 0", name, "change"] if has_round0 else [name]
+    table = [["task", "metric", "examples", "few-shot", *score_headings]]
+    table += [_task_row(result, has_round0) for result in results]
+
     widths = [max(map(len, column)) for column in zip(*table, strict=True)]
-    return [
-        "  ".join(cell.ljust(widths[at]) if at < 2 else cell.rjust(widths[at]) for at, cell in enumerate(row))
-        for row in table
-    ]
+    lines: list[str] = []
+    for task, metric, *numbers in table:
+        cells = [task.ljust(widths[0]), metric.ljust(widths[1])]
+        cells += [number.rjust(width) for number, width in zip(numbers, widths[2:], strict=True)]
+        lines.append("  ".join(cells))
+    return lines
 
 
-def _figure(result: dict[str, Any]) -> str:
+def _task_row(result: dict[str, Any], has_round0: bool) -> list[str]:
+    arrow = {True: " ↑", False: " ↓", None: ""}[result["higher_is_better"]]
+    shots = "" if result["fewshot"] is None else str(result["fewshot"])
+    row = [printable(result["task"]), printable(result["metric"]) + arrow, f"{result['examples']:,}", shots]
+    if not has_round0:
+        return [*row, _format_score(result)]
+
+    round0 = result["round0"] or {"value": None, "stderr": None}
+    change = ""
+    if result["value"] is not None and round0["value"] is not None:
+        change = f"{result['value'] - round0['value']:+.4f}"
+    return [*row, _format_score(round0), _format_score(result), change]
+
+
+def _format_score(result: dict[str, Any]) -> str:
     if result["value"] is None:
         return "no number"
-    return f"{result['value']:.4f}" + ("" if result["stderr"] is None else f" ± {result['stderr']:.4f}")
+    if result["stderr"] is None:
+        return f"{result['value']:.4f}"
+    return f"{result['value']:.4f} ± {result['stderr']:.4f}"

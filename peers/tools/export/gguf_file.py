@@ -1,7 +1,8 @@
-"""Turns a transformers folder into one GGUF file, the format of llama.cpp. Nothing is quantised.
+"""Converts a `transformers` model folder to one file in GGUF, the format of llama.cpp, without quantising anything.
 
-Matrices keep their dtype; norms and biases become float32. Tensors get llama.cpp's names and order of rows, and one
-at a time is in memory.
+This module writes the file and its tensors, `gguf_model.py` the hyperparameters, and `gguf_vocabulary.py` the
+tokenizer. Matrices keep their dtype, while norms and biases become float32. The tensors get llama.cpp's names and order
+of rows, and only one is in memory at a time.
 """
 
 import json
@@ -31,44 +32,50 @@ _FILE_TYPES = {
     "F16": gguf.LlamaFileType.MOSTLY_F16,
     "BF16": gguf.LlamaFileType.MOSTLY_BF16,
 }
-EMBEDDING, _OUTPUT = "token_embd.weight", "output.weight"
+EMBEDDING = "token_embd.weight"
+_OUTPUT = "output.weight"
 _DTYPES = {"F32": torch.float32, "F16": torch.float16, "BF16": torch.bfloat16}
-"""By the name that safetensors and GGUF both give them."""
-_COMPUTED = (".rotary_emb.inv_freq", ".attention.bias", ".attention.masked_bias")
+"""The supported dtypes, by the name that both safetensors and GGUF give them."""
+_COMPUTED_BUFFERS = (".rotary_emb.inv_freq", ".attention.bias", ".attention.masked_bias")
 """Buffers in older checkpoints, which every reader computes by itself."""
 
 
 def write_gguf(folder: Path, out: Path, *, name: str) -> None:
-    """Writes the model with tokenizer, chat template, sampling settings and licence. A failure leaves no file.
+    """Write the model with its tokenizer, chat template, sampling settings and licence. A failure leaves no file.
 
     Args:
-        folder: as `save_pretrained` writes it. Without a tokenizer, tokens are bytes.
-        name: name of the model, for people.
+        folder: a model as `save_pretrained` writes it. If it has no tokenizer, its tokens are bytes.
+        name: the model's display name.
 
     Raises:
         ModelError: llama.cpp would compute another model, or make other tokens.
         OSError: a file cannot be read or written.
     """
     config = read_config((folder / "config.json").read_bytes())
-    tensors, generation = tensors_of(folder, config), _generation_settings(folder)
+    tensors = list_tensors(folder, config)
+    generation = _read_generation_settings(folder)
+
     writer = gguf.GGUFWriter(out, gguf.MODEL_ARCH_NAMES[ARCHITECTURES[config.model_type]])
     writer.add_type(gguf.GGUFType.MODEL)
     writer.add_name(re.sub(r"(?i)(phi)-?3", r"\1 3", name))  # llama.cpp would take "delphi-3" for a Phi-3, and fail
     writer.add_file_type(_FILE_TYPES[tensors[EMBEDDING].kind.name])
     writer.add_quantization_version(gguf.GGML_QUANT_VERSION)
-    _add_card(writer, front_matter(card.read_bytes()) if (card := folder / CARD_NAME).exists() else {})
-    _add_sampling(writer, generation if generation.get("do_sample") else generation | {"temperature": 0.0})
+    card_path = folder / CARD_NAME
+    _add_card(writer, front_matter(card_path.read_bytes()) if card_path.exists() else {})
+    _add_sampling(writer, generation)
     add_hyperparameters(writer, config)
-    named = _listed(generation.get("eos_token_id", config.eos_token_id))
-    add_vocabulary(writer, folder, config.vocab_size, [*stop_tokens(folder), *named])  # only the first three have room
+    # GGUF keeps only the first three stop tokens, so their order matters.
+    configured_stops = _as_list(generation.get("eos_token_id", config.eos_token_id))
+    add_vocabulary(writer, folder, config.vocab_size, [*stop_tokens(folder), *configured_stops])
+
     try:
-        _write(writer, tensors.values())
+        _write_file(writer, tensors.values())
     except BaseException:
         out.unlink(missing_ok=True)
         raise
 
 
-def _write(writer: gguf.GGUFWriter, tensors: Collection["Tensor"]) -> None:
+def _write_file(writer: gguf.GGUFWriter, tensors: Collection["GgufTensor"]) -> None:
     for tensor in tensors:
         writer.add_tensor_info(tensor.name, tensor.shape, np.dtype(np.void), tensor.size_bytes, raw_dtype=tensor.kind)
     with closing(writer):
@@ -79,11 +86,12 @@ def _write(writer: gguf.GGUFWriter, tensors: Collection["Tensor"]) -> None:
         (file,) = writer.fout
         writer.write_padding(file, file.tell())
         for tensor in tensors:
-            file.write(tensor.data())  # the writer's own way goes through numpy, whose errors do not name a full disk
+            # The writer's own method goes through numpy, whose errors do not mention a full disk.
+            file.write(tensor.data())
             writer.write_padding(file, tensor.size_bytes)
 
 
-def _generation_settings(folder: Path) -> dict[str, Any]:
+def _read_generation_settings(folder: Path) -> dict[str, Any]:
     path = folder / "generation_config.json"
     try:
         return {key: value for key, value in json.loads(path.read_bytes()).items() if value is not None}
@@ -94,6 +102,8 @@ def _generation_settings(folder: Path) -> dict[str, Any]:
 
 
 def _add_sampling(writer: gguf.GGUFWriter, generation: Mapping[str, Any]) -> None:
+    if not generation.get("do_sample"):
+        generation = {**generation, "temperature": 0.0}  # greedy decoding
     adders = {
         "temperature": writer.add_sampling_temp,
         "top_k": writer.add_sampling_top_k,
@@ -107,30 +117,32 @@ def _add_sampling(writer: gguf.GGUFWriter, generation: Mapping[str, Any]) -> Non
 
 
 def _add_card(writer: gguf.GGUFWriter, card: Mapping[str, Any]) -> None:
+    """Add the licence and the base models from the front matter of a model card."""
+
     def text(key: str) -> str:
-        return ", ".join(map(str, _listed(card.get(key))))
+        return ", ".join(map(str, _as_list(card.get(key))))
 
     writer.add_license(text("license"))  # the writer leaves empty texts out
     writer.add_license_name(text("license_name"))
     writer.add_license_link(text("license_link"))
-    bases = _listed(card.get("base_model"))
-    writer.add_base_model_count(len(bases))
-    for place, base in enumerate(bases):
-        owner, _, name = str(base).rpartition("/")
-        writer.add_base_model_organization(place, owner)
-        writer.add_base_model_name(place, name)
+    base_models = _as_list(card.get("base_model"))
+    writer.add_base_model_count(len(base_models))
+    for index, base_model in enumerate(base_models):
+        owner, _, name = str(base_model).rpartition("/")
+        writer.add_base_model_organization(index, owner)
+        writer.add_base_model_name(index, name)
 
 
-def _listed(value: Any) -> list[Any]:
-    """The values of a field that may have none, one, or a list of them."""
+def _as_list(value: Any) -> list[Any]:
+    """Return the values of a field that may have none, one, or a list of them."""
     if value is None:
         return []
     return cast("list[Any]", value) if isinstance(value, list) else [value]
 
 
 @dataclass(frozen=True)
-class Tensor:
-    """A tensor of the GGUF file."""
+class GgufTensor:
+    """A tensor of the GGUF file, whose values are read only when they are written."""
 
     name: str
     shape: tuple[int, ...]
@@ -139,59 +151,73 @@ class Tensor:
 
     @property
     def size_bytes(self) -> int:
+        """The tensor's size in the file, without padding."""
         return math.prod(self.shape) * _DTYPES[self.kind.name].itemsize
 
     def data(self) -> memoryview:
+        """Read the tensor, and return its bytes in the file's dtype."""
         return self.read().to(_DTYPES[self.kind.name]).contiguous().view(torch.uint8).numpy().data
 
 
-def tensors_of(folder: Path, config: Any) -> dict[str, Tensor]:
-    """All tensors that llama.cpp needs, by name. Raises ModelError or OSError."""
+def list_tensors(folder: Path, config: Any) -> dict[str, GgufTensor]:
+    """Return all tensors that llama.cpp needs, by its names for them. Raises ModelError or OSError."""
+    tensors: dict[str, GgufTensor] = {}
     try:
-        found = {each.name: each for name in weight_names(folder) for each in _stored(folder / name, config)}
+        for file_name in weight_names(folder):
+            for tensor in _tensors_in_file(folder / file_name, config):
+                tensors[tensor.name] = tensor
     except SafetensorError as error:
         raise ModelError(f"the weights in {folder} are damaged ({error}): export the model again") from None
-    if EMBEDDING not in found or not (_OUTPUT in found or config.tie_word_embeddings):
+    if EMBEDDING not in tensors or not (_OUTPUT in tensors or config.tie_word_embeddings):
         raise ModelError(f"the weights in {folder} lack an embedding: export the model again")
-    if config.model_type == "gpt_neox":  # llama.cpp ties the others by itself
-        found.setdefault(_OUTPUT, replace(found[EMBEDDING], name=_OUTPUT))
+
+    if config.model_type == "gpt_neox":  # for the other architectures, llama.cpp ties the embeddings by itself
+        tensors.setdefault(_OUTPUT, replace(tensors[EMBEDDING], name=_OUTPUT))
     if config.rope_parameters["rope_type"] == "llama3":
-        name, divisors = "rope_freqs.weight", _llama3_divisors(config)
-        found[name] = Tensor(name, tuple(divisors.shape), gguf.GGMLQuantizationType.F32, lambda: divisors)
-    return found
+        name = "rope_freqs.weight"
+        divisors = _llama3_divisors(config)
+        tensors[name] = GgufTensor(name, tuple(divisors.shape), gguf.GGMLQuantizationType.F32, lambda: divisors)
+    return tensors
 
 
-def _stored(path: Path, config: Any) -> Iterator[Tensor]:
-    names = gguf.get_tensor_name_map(ARCHITECTURES[config.model_type], config.num_hidden_layers)
+def _tensors_in_file(path: Path, config: Any) -> Iterator[GgufTensor]:
+    name_map = gguf.get_tensor_name_map(ARCHITECTURES[config.model_type], config.num_hidden_layers)
     with safe_open(path, "pt", backend="pread") as file:
         for key in file.offset_keys():
-            if key.endswith(_COMPUTED):
+            if key.endswith(_COMPUTED_BUFFERS):
                 continue
-            name, stored = names.get_name(key, try_suffixes=(".weight", ".bias")), file.get_slice(key)
-            shape, dtype = tuple(stored.get_shape()), stored.get_dtype()
+            name = name_map.get_name(key, try_suffixes=(".weight", ".bias"))
+            stored = file.get_slice(key)
+            shape = tuple(stored.get_shape())
+            dtype = stored.get_dtype()
             if name is None or dtype not in _DTYPES:
                 raise unsupported(f"models with the tensor {key} in {dtype}")
-            kind = gguf.GGMLQuantizationType[dtype if len(shape) > 1 else "F32"]  # llama.cpp wants norms and biases so
-            yield Tensor(name, shape, kind, partial(_read, path, key, config))
+            # llama.cpp needs norms and biases in float32.
+            kind = gguf.GGMLQuantizationType[dtype if len(shape) > 1 else "F32"]
+            yield GgufTensor(name, shape, kind, partial(_read_tensor, path, key, config))
 
 
-def _read(path: Path, key: str, config: Any) -> torch.Tensor:
+def _read_tensor(path: Path, key: str, config: Any) -> torch.Tensor:
+    """Read a tensor, and put its rows into llama.cpp's order."""
     with safe_open(path, "pt", backend="pread") as file:  # Linux refuses to map a file larger than its memory
         tensor: torch.Tensor = file.get_tensor(key)
-    layer, size = key.split(".")[-2], head_size(config)
+    layer = key.split(".")[-2]
+    head_dim = head_size(config)
     if layer in ("q_proj", "k_proj") and ARCHITECTURES[config.model_type] is gguf.MODEL_ARCH.LLAMA:
-        # RoPE pairs the two halves of a head in transformers, and neighbours in llama.cpp.
-        return tensor.unflatten(0, (-1, 2, size // 2)).transpose(1, 2).flatten(0, 2)
+        # RoPE pairs the two halves of a head in transformers, but neighbouring rows in llama.cpp.
+        return tensor.unflatten(0, (-1, 2, head_dim // 2)).transpose(1, 2).flatten(0, 2)
     if layer == "query_key_value":
         # Rows are stored head by head. llama.cpp wants all queries, then all keys, then all values.
-        return tensor.unflatten(0, (-1, 3, size)).transpose(0, 1).flatten(0, 2)
+        return tensor.unflatten(0, (-1, 3, head_dim)).transpose(0, 1).flatten(0, 2)
     return tensor
 
 
 def _llama3_divisors(config: Any) -> torch.Tensor:
-    """The factor by which each RoPE frequency is slowed: 1 for short waves, `factor` for long ones, a blend between."""
-    rope, size = config.rope_parameters, head_size(config)
-    frequencies = torch.pow(rope["rope_theta"], -torch.arange(0, size, 2, dtype=torch.float64) / size)
-    turns = frequencies * rope["original_max_position_embeddings"] / math.tau
-    kept = ((turns - rope["low_freq_factor"]) / (rope["high_freq_factor"] - rope["low_freq_factor"])).clamp(0, 1)
-    return 1 / (kept + (1 - kept) / rope["factor"])
+    """Return by how much Llama 3 slows each RoPE frequency: 1 for short waves, `factor` for long ones, or a blend."""
+    rope = config.rope_parameters
+    head_dim = head_size(config)
+    frequencies = torch.pow(rope["rope_theta"], -torch.arange(0, head_dim, 2, dtype=torch.float64) / head_dim)
+    turns_per_context = frequencies * rope["original_max_position_embeddings"] / math.tau
+    blend_range = rope["high_freq_factor"] - rope["low_freq_factor"]
+    unscaled_share = ((turns_per_context - rope["low_freq_factor"]) / blend_range).clamp(0, 1)
+    return 1 / (unscaled_share + (1 - unscaled_share) / rope["factor"])

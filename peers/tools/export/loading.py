@@ -1,7 +1,9 @@
-"""Loads the SOURCE_OR_MODEL of `tapestry sample` and `eval`, and finds the weights that its run began with.
+"""Loads the model for `tapestry sample` and `tapestry eval` from a state folder, an invite, a folder or the hub.
 
-The model computes in float32. That of an adapter run keeps its weights in 16 bits, merged or not. Wherever the weights
-of round 0 come from, they count only with the charter's digest.
+The model computes in float32, except that an adapter run's weights stay in 16 bits, whether merged or not.
+
+`tapestry eval` compares a model with its run's round 0, so the second half of this module looks for the initial
+weights. Wherever they come from, they are accepted only if they have the digest in the charter.
 """
 
 import os
@@ -44,14 +46,17 @@ from swarm.storage.shared_base import EXPORT
 from swarm.storage.store import snapshot_rounds
 from swarm.vector.grid import Readable
 
-_STATE0_NAME = f"{Path(CHARTER_NAME).stem}.state0.safetensors"
-"""In the folder that `tapestry found` makes."""
-REMEDY = f"give --initial-weights with the run's invite, the adopted model, or the founder's {_STATE0_NAME}"
+_INITIAL_WEIGHTS_NAME = f"{Path(CHARTER_NAME).stem}.state0.safetensors"
+"""The file of initial weights in the folder that `tapestry found` creates."""
+REMEDY = f"give --initial-weights with the run's invite, the adopted model, or the founder's {_INITIAL_WEIGHTS_NAME}"
+
+_Candidate = tuple[str, Callable[[], Readable]]
+"""A possible source of the initial weights: its name, and a function that gets them from there."""
 
 
 @dataclass
 class LoadedModel:
-    """A model that is ready to compute."""
+    """A model that is ready to compute, with what is known about its origin."""
 
     model: PreTrainedModel
     tokenizer: Path
@@ -59,92 +64,49 @@ class LoadedModel:
     run: Run | None = None
     round: int | None = None
     source: Path | Invite | None = None
-    """The place that may have other rounds of the run."""
+    """The state folder or invite from which other rounds of the run may be available."""
 
     @property
-    def longest(self) -> int | None:
+    def context_length(self) -> int | None:
         """The context length in tokens; None if the model has no limit."""
         return context_of(self.model.config.get_text_config().to_dict())
 
 
-def open_model(text: str, round_number: int | None, fetcher: BaseFetcher) -> LoadedModel:
-    """The model that a word names. Raises a TapestryError that names the remedy."""
+def open_model(argument: str, round_number: int | None, fetcher: BaseFetcher) -> LoadedModel:
+    """Load the model that a SOURCE_OR_MODEL argument names. Raises a TapestryError that names the remedy."""
     transformers_logging.set_verbosity_error()
     transformers_logging.disable_progress_bar()
-    source = read_source(text)
+    source = read_source(argument)
     if source is not None:
-        verified = replace(fetcher, check=_require_config).base(source, round_number)
-        run = verified.run
-        files = files_of(verified.state, run.charter.model)
-        if run.charter.model.is_adapter:
-            fetcher.frozen(source, verified)
-            fetcher.say("loading the frozen weights")
-            model = load_adapted_base(
-                run.charter.model, verified.base_N, frozen_of(verified.state, run.charter.model), files
-            )
-        else:
-            buffers = adopted_buffers(run.charter.model, files)
-            model = with_settings(model_from_base(run.charter.model.config_json, verified.base_N, buffers), files)
-        opened = LoadedModel(model, files or fetcher.scratch, run, verified.mark.round, source)
+        opened = _open_from_run(source, round_number, fetcher)
     elif round_number is not None:
-        raise UsageError(f"--round is for a state folder or an invite, and {text} is neither: leave it out")
+        raise UsageError(f"--round is for a state folder or an invite, and {argument} is neither: leave it out")
     else:
-        fetcher.say("loading the model")
-        opened = open_folder(text)
+        fetcher.report("loading the model")
+        opened = open_folder(argument)
     opened.model.eval()
-    if opened.run is not None and not opened.run.charter.model.tokenizer_digest:
+
+    has_byte_tokens = opened.run is not None and not opened.run.charter.model.tokenizer_digest
+    if has_byte_tokens:
         opened = replace(opened, tokenizer=fetcher.scratch / "bytes")
-        write_tokenizer(opened.tokenizer, opened.longest or 0)
+        write_tokenizer(opened.tokenizer, opened.context_length or 0)
     if not tokenizer_files(opened.tokenizer):
-        raise ModelError(f"{text} has no tokenizer: put its files beside the weights")
+        raise ModelError(f"{argument} has no tokenizer: put its files beside the weights")
     return opened
 
 
-def open_folder(text: str) -> LoadedModel:
-    """The model of a folder or a Hugging Face id. Raises as `open_model`."""
-    if text.endswith(".gguf") or (glob("*.gguf", root_dir=text) and not glob("*.safetensors", root_dir=text)):  # noqa: PTH207
-        raise UsageError(f"{text} is a GGUF, which llama.cpp reads: give a folder of `tapestry export --format hf`")
-    folder = resolve(text).folder
-    parent = folder.absolute().parent
-    state = parent if (parent / CHARTER_NAME).is_file() else None
-    if folder.name == EXPORT and state is not None:
-        run = read_run(state, None)
-        return LoadedModel(_load(folder, run.charter.model, state), folder, run, None, state)
-    if not (folder / CHARTER_COPY).is_file():
-        return LoadedModel(load_model(folder), folder)
-    place = read_card_position(folder)
-    run = read_run_from_charter(folder / CHARTER_COPY, None if place is None else place.run_id)
-    if run.charter.model.named_tensors and not (folder / hub.CONFIG_NAME).exists():
-        raise ModelError(f"{text} holds its members' own model: load it with safetensors.torch.load_model")
-    return LoadedModel(_load(folder, run.charter.model, state), folder, run, None if place is None else place.round)
-
-
-def _load(folder: Path, model: Model, state: Path | None) -> Any:
-    """The model of a run's folder, which may lie in a state folder."""
-    if not model.is_adapter:
-        return load_model(folder)
-    if not (folder / ADAPTER_CONFIG_NAME).exists():
-        return with_settings(load_frozen(folder), folder).eval()
-    base_N = read_adapter(folder, model)
-    if base_N is None:
-        raise ModelError(f"the adapter in {folder} is damaged, or not that of the charter beside it: export it again")
-    return load_adapted_base(model, base_N, _frozen_for(folder, model, state), folder)
-
-
-def _frozen_for(folder: Path, model: Model, state: Path | None) -> Path:
-    """The verified frozen weights for an adapter's folder."""
-    if state is not None:
-        with suppress(ModelError):
-            return frozen_of(state, model)
-    named = frozen_named_in(folder)
-    try:
-        # Unlike `Path.is_dir`, this takes a name that is too long as missing.
-        return require_frozen(Path(named), model) if os.path.isdir(named) else frozen_of(None, model)  # noqa: PTH112
-    except (ModelError, UsageError) as error:
-        raise ModelError(
-            f"the adapter needs its frozen model ({error}): write that model's folder as base_model_name_or_path "
-            f"into {folder / ADAPTER_CONFIG_NAME}"
-        ) from None
+def _open_from_run(source: Path | Invite, round_number: int | None, fetcher: BaseFetcher) -> LoadedModel:
+    verified = replace(fetcher, check=_require_config).get_base(source, round_number)
+    spec = verified.run.charter.model
+    files = files_of(verified.state, spec)
+    if spec.is_adapter:
+        fetcher.get_frozen_weights(source, verified)
+        fetcher.report("loading the frozen weights")
+        model = load_adapted_base(spec, verified.base_N, frozen_of(verified.state, spec), files)
+    else:
+        buffers = adopted_buffers(spec, files)
+        model = with_settings(model_from_base(spec.config_json, verified.base_N, buffers), files)
+    return LoadedModel(model, files or fetcher.scratch, verified.run, verified.mark.round, source)
 
 
 def _require_config(run: Run) -> None:
@@ -152,21 +114,89 @@ def _require_config(run: Run) -> None:
         raise ModelError("this run's members bring the model themselves: `tapestry export` writes its weights for them")
 
 
+def open_folder(argument: str) -> LoadedModel:
+    """Load the model in a folder, or the one with a Hugging Face id. Raises as `open_model`."""
+    if _is_gguf(argument):
+        raise UsageError(f"{argument} is a GGUF, which llama.cpp reads: give a folder of `tapestry export --format hf`")
+    folder = resolve(argument).folder
+    parent = folder.absolute().parent
+    state = parent if (parent / CHARTER_NAME).is_file() else None
+
+    if folder.name == EXPORT and state is not None:  # the model folder that a peer keeps in its state folder
+        run = read_run(state, None)
+        return LoadedModel(_load_run_folder(folder, run.charter.model, state), folder, run, source=state)
+    if not (folder / CHARTER_COPY).is_file():  # a model that comes from no run
+        return LoadedModel(load_model(folder), folder)
+
+    origin = read_card_position(folder)
+    run = read_run_from_charter(folder / CHARTER_COPY, None if origin is None else origin.run_id)
+    if run.charter.model.named_tensors and not (folder / hub.CONFIG_NAME).exists():
+        raise ModelError(f"{argument} holds its members' own model: load it with safetensors.torch.load_model")
+    model = _load_run_folder(folder, run.charter.model, state)
+    return LoadedModel(model, folder, run, None if origin is None else origin.round)
+
+
+def _is_gguf(argument: str) -> bool:
+    if argument.endswith(".gguf"):
+        return True
+    return bool(glob("*.gguf", root_dir=argument)) and not glob("*.safetensors", root_dir=argument)  # noqa: PTH207
+
+
+def _load_run_folder(folder: Path, spec: Model, state: Path | None) -> Any:
+    """Load a model folder that a run has produced. `state` is the state folder that it is in, if any."""
+    if not spec.is_adapter:
+        return load_model(folder)
+    is_merged = not (folder / ADAPTER_CONFIG_NAME).exists()
+    if is_merged:
+        return with_settings(load_frozen(folder), folder).eval()
+    base_N = read_adapter(folder, spec)
+    if base_N is None:
+        raise ModelError(f"the adapter in {folder} is damaged, or not that of the charter beside it: export it again")
+    return load_adapted_base(spec, base_N, _find_frozen_weights(folder, spec, state), folder)
+
+
+def _find_frozen_weights(folder: Path, spec: Model, state: Path | None) -> Path:
+    """Return the verified frozen weights for the adapter in a folder."""
+    if state is not None:
+        with suppress(ModelError):
+            return frozen_of(state, spec)
+    configured = frozen_named_in(folder)
+    try:
+        # Unlike `Path.is_dir`, this treats a name that is too long as missing.
+        if os.path.isdir(configured):  # noqa: PTH112
+            return require_frozen(Path(configured), spec)
+        return frozen_of(None, spec)
+    except (ModelError, UsageError) as error:
+        raise ModelError(
+            f"the adapter needs its frozen model ({error}): write that model's folder as base_model_name_or_path "
+            f"into {folder / ADAPTER_CONFIG_NAME}"
+        ) from None
+
+
 def find_round_zero_loader(
-    opened: LoadedModel, run: Run, given: str | None, fetcher: BaseFetcher
+    opened: LoadedModel, run: Run, location: str | None, fetcher: BaseFetcher
 ) -> Callable[[], None] | str:
-    """A function that makes `opened.model` the model of round 0, or a sentence that says why that cannot be had.
+    """Return a function that turns `opened.model` into the model of round 0, or a sentence on why that is impossible.
 
     Args:
-        given: the place that the user names.
+        location: the value of `--initial-weights`. Without one, the usual sources are tried.
 
     Raises:
-        TapestryError: that place does not have round 0.
+        TapestryError: `location` does not have the initial weights.
     """
     if run.charter.model.is_adapter:
-        return _way_to_frozen(opened, run, given, fetcher)
-    zero_N = _find(run, opened.source, fetcher) if given is None else _given(run, given, fetcher)
-    return zero_N if isinstance(zero_N, str) else partial(_load_base, opened, zero_N)
+        return _find_frozen_loader(opened, run, location, fetcher)
+    if location is not None:
+        return partial(_load_base, opened, _read_initial_weights(run, location, fetcher))
+
+    failures: list[str] = []
+    initial_N = resolver.find(
+        _candidates(run, opened.source, fetcher), partial(_try_candidate, run, fetcher), failures.append
+    )
+    if initial_N is None:
+        cause = "; ".join(failures) or "the run began with a model that is neither kept here nor on the hub"
+        return f"round 0 is not scored ({cause}): {REMEDY}"
+    return partial(_load_base, opened, initial_N)
 
 
 def _load_base(opened: LoadedModel, base_N: Readable) -> None:
@@ -176,108 +206,112 @@ def _load_base(opened: LoadedModel, base_N: Readable) -> None:
         raise ModelError("the model is not that of the charter beside it: export it again") from None
 
 
-def _way_to_frozen(opened: LoadedModel, run: Run, given: str | None, fetcher: BaseFetcher) -> Callable[[], None] | str:
-    """Round 0 of an adapter run is its frozen model, which an adapter of zeros leaves as it is."""
-    model = run.charter.model
-    zero_N = np.zeros(model.parameters, np.float32)
+def _find_frozen_loader(
+    opened: LoadedModel, run: Run, location: str | None, fetcher: BaseFetcher
+) -> Callable[[], None] | str:
+    """Do the same for an adapter run. Its round 0 is the frozen model, which an adapter of zeros leaves unchanged."""
+    spec = run.charter.model
+    zeros_N = np.zeros(spec.parameters, np.float32)
     if hasattr(opened.model, "peft_config"):
-        if given is not None:
+        if location is not None:
             raise UsageError(
                 "round 0 of an adapter run is its frozen model, which is here: leave --initial-weights out"
             )
-        return partial(_load_base, opened, zero_N)
-    fetcher.say("looking for the frozen model, which is round 0")
-    if given is None:
+        return partial(_load_base, opened, zeros_N)
+
+    # The adapter has been merged into the loaded weights, so the frozen ones must come from elsewhere.
+    fetcher.report("looking for the frozen model, which is round 0")
+    if location is not None:
+        frozen = _frozen_weights_at(location, spec, fetcher)
+    else:
         try:
-            frozen = frozen_of(None, model)
+            frozen = frozen_of(None, spec)
         except TapestryError as error:
             remedy = "give --initial-weights with the frozen model, a state folder or an invite"
             return f"round 0 is not scored ({error}): {remedy}"
-    elif (source := read_source(given)) is None:
-        frozen = require_frozen(locate.resolve(given).folder, model)
-    else:
-        try:
-            verified = fetcher.base(source, None)
-        except (NetworkError, StateError):  # any round leads to the frozen weights, and a bootstrap node has round 0
-            verified = fetcher.base(source, 0)
-        fetcher.frozen(source, verified)
-        frozen = frozen_of(verified.state, model)
 
     def load() -> None:
-        opened.model = load_adapted_base(model, zero_N, frozen, opened.tokenizer)
+        opened.model = load_adapted_base(spec, zeros_N, frozen, opened.tokenizer)
 
     return load
 
 
-def _find(run: Run, source: Path | Invite | None, fetcher: BaseFetcher) -> Readable | str:
-    """The base of round 0, float32 [N], or a sentence that says why it cannot be had."""
-    causes: list[str] = []
-
-    def check(place: tuple[str, Callable[[], Readable]]) -> Readable:
-        name, get = place
-        fetcher.say(f"taking round 0 from {name}")
-        return _verified(run, get(), name)
-
-    if (base_N := resolver.find(_places(run, source, fetcher), check, causes.append)) is not None:
-        return base_N
-    cause = "; ".join(causes) or "the run began with a model that is neither kept here nor on the hub"
-    return f"round 0 is not scored ({cause}): {REMEDY}"
+def _frozen_weights_at(location: str, spec: Model, fetcher: BaseFetcher) -> Path:
+    source = read_source(location)
+    if source is None:
+        return require_frozen(locate.resolve(location).folder, spec)
+    try:
+        verified = fetcher.get_base(source, None)
+    except (NetworkError, StateError):
+        # Any round leads to the frozen weights, and even a bootstrap node has round 0.
+        verified = fetcher.get_base(source, 0)
+    fetcher.get_frozen_weights(source, verified)
+    return frozen_of(verified.state, spec)
 
 
-def _given(run: Run, text: str, fetcher: BaseFetcher) -> Readable:
-    """The base of round 0 from the place that the user names, float32 [N]. Raises TapestryError."""
-    file = next(filter(os.path.isfile, (Path(text), Path(text, _STATE0_NAME))), None)
-    source = read_source(text)
-    if file is not None:
-        base_N = read_state_zero(file)
+def _read_initial_weights(run: Run, location: str, fetcher: BaseFetcher) -> Readable:
+    """Read the initial weights from a file, a founder's folder, a run or the adopted model. Raises TapestryError."""
+    paths = (Path(location), Path(location, _INITIAL_WEIGHTS_NAME))
+    files = [path for path in paths if os.path.isfile(path)]  # noqa: PTH113 - the name may be too long for `Path`
+    source = read_source(location)
+    if files:
+        base_N = read_state_zero(files[0])
     elif source is not None:
-        base_N = fetcher.base(source, 0).base_N
+        base_N = fetcher.get_base(source, 0).base_N
     else:
-        base_N = _adopted(run, locate.resolve(text).folder, fetcher)
-    return _verified(run, base_N, f"--initial-weights {text}")
+        base_N = _read_adopted_weights(run, locate.resolve(location).folder, fetcher)
+    return _verify_initial_weights(run, base_N, f"--initial-weights {location}")
 
 
-def _places(
-    run: Run, source: Path | Invite | None, fetcher: BaseFetcher
-) -> Iterator[tuple[str, Callable[[], Readable]]]:
-    """Ways to round 0 with their names, those without a download first."""
-    model = run.charter.model
+def _candidates(run: Run, source: Path | Invite | None, fetcher: BaseFetcher) -> Iterator[_Candidate]:
+    """Yield the possible sources of the initial weights, beginning with those that need no download."""
+    spec = run.charter.model
     if isinstance(source, Path) and 0 in snapshot_rounds(source):
-        yield "the state folder", lambda: fetcher.base(source, 0).base_N
-    if not (model.origin or model.checkpoint_digest):
-        yield "the usual seed", lambda: _seeded(run, fetcher)
-    is_on_hub = bool(hub_repository(model.origin))
-    cached = hub.find_cached_snapshot(model.origin) if is_on_hub else None
+        yield "the state folder", lambda: fetcher.get_base(source, 0).base_N
+    if not (spec.origin or spec.checkpoint_digest):
+        yield "the usual seed", lambda: _draw_initial_weights(run, fetcher)
+    is_on_hub = bool(hub_repository(spec.origin))
+    cached = hub.find_cached_snapshot(spec.origin) if is_on_hub else None
     if cached is not None:
-        yield model.origin, lambda: _adopted(run, cached, fetcher)
+        yield spec.origin, lambda: _read_adopted_weights(run, cached, fetcher)
+
     if isinstance(source, Invite):
-        yield "the run's nodes", lambda: fetcher.base(source, 0).base_N
+        yield "the run's nodes", lambda: fetcher.get_base(source, 0).base_N
     if is_on_hub and cached is None:
-        yield model.origin, lambda: _adopted(run, locate.resolve(model.origin).folder, fetcher)
+        yield spec.origin, lambda: _read_adopted_weights(run, locate.resolve(spec.origin).folder, fetcher)
     if isinstance(source, Path):
-        book = AddressBook(source / "addresses", PeerId(""), lambda text: None)
-        book.open(run)
-        if met := tuple(str(each) for addresses in in_turn(book.ways(), 0).values() for each in addresses):
-            yield "the run's peers", lambda: fetcher.visit(Invite(run.id, met), 0).base_N
+        address_book = AddressBook(source / "addresses", PeerId(""), lambda text: None)
+        address_book.open(run)
+        by_peer = in_turn(address_book.ways(), 0)
+        addresses = tuple(str(address) for of_peer in by_peer.values() for address in of_peer)
+        if addresses:
+            yield "the run's peers", lambda: fetcher.visit(Invite(run.id, addresses), 0).base_N
 
 
-def _seeded(run: Run, fetcher: BaseFetcher) -> Readable:
-    """In a file that loses its name at once: the model that is scored takes the memory."""
+def _try_candidate(run: Run, fetcher: BaseFetcher, candidate: _Candidate) -> Readable:
+    name, get_weights = candidate
+    fetcher.report(f"taking round 0 from {name}")
+    return _verify_initial_weights(run, get_weights(), name)
+
+
+def _draw_initial_weights(run: Run, fetcher: BaseFetcher) -> Readable:
+    """Initialise a new model from seed 0. The weights go into a temporary file, since the scored model needs memory."""
     charter = run.charter
-    with create_initial_state_file(fetcher.scratch / _STATE0_NAME) as file:
-        return initial_state(charter.model.config_json, 0, charter.outer, charter.reduce, file.room, fetcher.say).base
+    with create_initial_state_file(fetcher.scratch / _INITIAL_WEIGHTS_NAME) as file:
+        state = initial_state(charter.model.config_json, 0, charter.outer, charter.reduce, file.room, fetcher.report)
+        return state.base
 
 
-def _adopted(run: Run, folder: Path, fetcher: BaseFetcher) -> Readable:
-    """In a file, as `_seeded`."""
+def _read_adopted_weights(run: Run, folder: Path, fetcher: BaseFetcher) -> Readable:
+    """Flatten a pretrained model into one vector, which also goes into a temporary file."""
     outline = outline_of(folder, shares_bias=run.charter.model.shares_bias)
-    with create_initial_state_file(fetcher.scratch / _STATE0_NAME) as file:
-        base_N, take = new_base(outline.parameters, file.room, fetcher.say)
-        load_each(folder, outline, take)
+    with create_initial_state_file(fetcher.scratch / _INITIAL_WEIGHTS_NAME) as file:
+        base_N, store_tensor = new_base(outline.parameters, file.room, fetcher.report)
+        load_each(folder, outline, store_tensor)
     return base_N
 
 
-def _verified(run: Run, base_N: Readable | None, place: str) -> Readable:
+def _verify_initial_weights(run: Run, base_N: Readable | None, source_name: str) -> Readable:
     if base_N is None or leaves_of_zero(run, base_N) is None:
-        raise ModelError(f"{place} gives other weights than those that the run began with")
+        raise ModelError(f"{source_name} gives other weights than those that the run began with")
     return base_N

@@ -1,4 +1,4 @@
-"""Lets a model write text, with its own generation settings unless the user gives others."""
+"""Generates text for `tapestry sample`, with the model's own generation settings unless the user gives others."""
 
 from dataclasses import dataclass
 from pathlib import Path
@@ -19,19 +19,19 @@ from swarm.errors import ModelError, UsageError
 
 @dataclass(frozen=True, kw_only=True)
 class Sampling:
-    """The user's choices."""
+    """The user's options for generating text."""
 
     chat: bool | None
-    """None: chat if the model has a chat template of its own."""
+    """Whether to answer through the chat template. None does so if the model has a template of its own."""
     temperature: float | None
-    """0: always the likeliest token. None: as the model's settings say."""
+    """0 always takes the likeliest token, and None uses the model's settings."""
     max_tokens: int
     seed: int
 
 
 @dataclass(frozen=True, kw_only=True)
 class Sample:
-    """The text that follows a prompt."""
+    """The text that a model wrote after a prompt. The field names are keys of the `--json` output."""
 
     text: str
     chat: bool
@@ -41,7 +41,7 @@ class Sample:
 
 
 def write_text(opened: LoadedModel, prompt: str, sampling: Sampling) -> Sample:
-    """Continues or answers a prompt.
+    """Continue a prompt, or answer it as a chat message.
 
     Raises:
         UsageError: the prompt is empty or too long, or the model cannot chat.
@@ -49,31 +49,36 @@ def write_text(opened: LoadedModel, prompt: str, sampling: Sampling) -> Sample:
     """
     model: Any = opened.model
     tokenizer = tokenizer_of(opened)
-    # The template of byte tokens is for builds: a Shared Base has never seen it.
-    template = read_source(opened.tokenizer).template
-    chat = template not in ("", CHAT_TEMPLATE) if sampling.chat is None else sampling.chat
-    if chat and not template:
-        raise UsageError("the model has no chat template: leave --chat out")
-    ids, end = _as_chat(opened.tokenizer, tokenizer, prompt) if chat else (tokenizer.encode(prompt), None)
-    if not ids:
+    is_chat = _should_chat(opened, sampling.chat)
+    if is_chat:
+        prompt_ids, end_of_turn = _encode_chat(opened.tokenizer, tokenizer, prompt)
+    else:
+        prompt_ids = tokenizer.encode(prompt)
+        end_of_turn = None
+    if not prompt_ids:
         raise UsageError("the prompt is empty: give some words for the model to continue")
-    room = sampling.max_tokens if opened.longest is None else opened.longest - len(ids)
-    if room < 1:
-        raise UsageError(f"the prompt has {len(ids):,} tokens, and the model's context {opened.longest:,}: shorten it")
-    settings: dict[str, Any] = {"do_sample": bool(model.generation_config.do_sample)}
-    if sampling.temperature is not None:
-        settings = {"do_sample": sampling.temperature > 0, "temperature": sampling.temperature or 1.0}
-    named = model.generation_config.eos_token_id
-    # Of an older tokenizer's files, only transformers can tell the last two.
-    ends = [*stop_tokens(opened.tokenizer, named), *([tokenizer.eos_token_id, end] if chat else [])]
-    settings["eos_token_id"] = [token for token in dict.fromkeys(ends) if token is not None] or None
+
+    context_length = opened.context_length
+    free_tokens = sampling.max_tokens if context_length is None else context_length - len(prompt_ids)
+    if free_tokens < 1:
+        raise UsageError(
+            f"the prompt has {len(prompt_ids):,} tokens, and the model's context {context_length:,}: shorten it"
+        )
+
+    settings = _decoding_settings(model, sampling.temperature)
+    stops: list[int | None] = [*stop_tokens(opened.tokenizer, model.generation_config.eos_token_id)]
+    if is_chat:
+        # If the tokenizer has an older format, only transformers knows these two.
+        stops += [tokenizer.eos_token_id, end_of_turn]
+    settings["eos_token_id"] = [token for token in dict.fromkeys(stops) if token is not None] or None
+
     torch.manual_seed(sampling.seed)
-    ids_1L = torch.tensor([ids])
+    ids_1L = torch.tensor([prompt_ids])
     try:
-        made = model.generate(
+        output = model.generate(
             ids_1L,
             attention_mask=torch.ones_like(ids_1L),
-            max_new_tokens=min(room, sampling.max_tokens),
+            max_new_tokens=min(free_tokens, sampling.max_tokens),
             return_dict_in_generate=True,
             use_cache=True,
             tokenizer=tokenizer,
@@ -81,16 +86,45 @@ def write_text(opened: LoadedModel, prompt: str, sampling: Sampling) -> Sample:
         )
     except (ValueError, RuntimeError) as error:
         raise ModelError(f"the model cannot write with these settings ({error}): try --greedy") from None
-    tokens: list[int] = made.sequences[0, len(ids) :].tolist()
-    # Decoded alone, the first new token may lose its leading space.
-    said = tokens[:-1] if tokens[-1:] == [end] else tokens
-    before, whole, alone = (tokenizer.decode(each, skip_special_tokens=True) for each in (ids, ids + said, said))
-    text = whole[len(before) :] if not chat and whole.startswith(before) else alone
-    return Sample(text=text, chat=chat, greedy=not settings["do_sample"], prompt_tokens=ids, tokens=tokens)
+
+    tokens: list[int] = output.sequences[0, len(prompt_ids) :].tolist()
+    text_ids = tokens[:-1] if tokens[-1:] == [end_of_turn] else tokens
+    if is_chat:
+        text = tokenizer.decode(text_ids, skip_special_tokens=True)
+    else:
+        text = _decode_continuation(tokenizer, prompt_ids, text_ids)
+    return Sample(text=text, chat=is_chat, greedy=not settings["do_sample"], prompt_tokens=prompt_ids, tokens=tokens)
+
+
+def _should_chat(opened: LoadedModel, wanted: bool | None) -> bool:
+    template = read_source(opened.tokenizer).template
+    if wanted is None:
+        # The byte tokenizer's template exists for builds, and a Shared Base has never seen it.
+        return template not in ("", CHAT_TEMPLATE)
+    if wanted and not template:
+        raise UsageError("the model has no chat template: leave --chat out")
+    return wanted
+
+
+def _decoding_settings(model: Any, temperature: float | None) -> dict[str, Any]:
+    if temperature is None:
+        return {"do_sample": bool(model.generation_config.do_sample)}
+    if temperature > 0:
+        return {"do_sample": True, "temperature": temperature}
+    return {"do_sample": False, "temperature": 1.0}
+
+
+def _decode_continuation(tokenizer: Any, prompt_ids: list[int], new_ids: list[int]) -> str:
+    """Decode new tokens together with their prompt, because on its own the first one may lose its leading space."""
+    prompt = tokenizer.decode(prompt_ids, skip_special_tokens=True)
+    full_text = tokenizer.decode(prompt_ids + new_ids, skip_special_tokens=True)
+    if full_text.startswith(prompt):
+        return full_text.removeprefix(prompt)
+    return tokenizer.decode(new_ids, skip_special_tokens=True)
 
 
 def tokenizer_of(opened: LoadedModel) -> Any:
-    """The model's tokenizer, as transformers has it. Raises ModelError."""
+    """Load the model's tokenizer with transformers. Raises ModelError."""
     try:
         return AutoTokenizer.from_pretrained(opened.tokenizer, config=opened.model.config, trust_remote_code=False)
     except Exception as error:  # noqa: BLE001
@@ -98,11 +132,11 @@ def tokenizer_of(opened: LoadedModel) -> Any:
         raise ModelError(f"the tokenizer in {opened.tokenizer} cannot be read ({error}): get it again") from None
 
 
-def _as_chat(folder: Path, tokenizer: Any, prompt: str) -> tuple[list[int], int | None]:
-    """The tokens of a user's message as training has them, and the token that ends the answer."""
+def _encode_chat(folder: Path, tokenizer: Any, prompt: str) -> tuple[list[int], int | None]:
+    """Return the tokens of a user's message as training encodes them, and the token that ends the answer."""
     try:
         with TemporaryDirectory() as converted:
-            if not (folder / TOKENIZER_NAME).is_file():  # transformers has made it of older files
+            if not (folder / TOKENIZER_NAME).is_file():  # transformers has converted it from an older format
                 tokenizer.save_pretrained(converted)
                 folder = Path(converted)
             template = ChatTemplate(folder)

@@ -1,10 +1,10 @@
-"""Scores a model and its round 0 for `tapestry eval`: on tasks, and on windows of text.
+"""Scores a model and its run's round 0 for `tapestry eval`, on windows of held-out text and on tasks.
 
 The loss is that of `model(ids, labels=ids)` in transformers, without the router's term of a mixture of experts. No
 window spans two documents. Each begins with BOS if the tokenizer adds one, and its first token is not scored. A
 conversation is one window, in the model's chat template, and only its answers are scored.
 
-Shapes: L tokens of a window, V tokens of the vocabulary.
+In the names of tensors, L is the number of tokens in a window, and V the size of the vocabulary.
 """
 
 import math
@@ -34,132 +34,167 @@ if TYPE_CHECKING:
     from peers.tools.eval_tasks.scoring import PromptSettings, TaskResult
 
 _CHARACTERS_PER_TOKEN = 64
-"""More than real text has on average. Bounds the part of a huge document that is tokenized."""
+"""More than real text has on average. It limits how much of a huge document is tokenized."""
 
 
 @dataclass
 class HeldOut:
-    """The windows that every model is scored on."""
+    """The windows of text that every model is scored on."""
 
     windows: list[list[int]]
-    """Tokens, with the masks of peers.data.masks."""
+    """The tokens of each window. Those of prompts are masked as in `peers.data.masks`."""
     tokens: int = 0
-    """Tokens that are scored."""
+    """The number of tokens that are scored."""
     bytes: int = 0
-    """UTF-8 bytes of those tokens."""
+    """The size of those tokens in UTF-8."""
     files: int = 0
+    """The number of files that contributed a token."""
     is_cut: bool = False
-    """Whether the limit of tokens has left text out."""
+    """Whether the limit on tokens has left some text out."""
     conversations: int = 0
     tally: ConversationTally = field(default_factory=ConversationTally)
 
     @property
     def remarks(self) -> list[str]:
-        """The conversations that are skipped or cut."""
-        is_long = any(self.tally.counts[cause] for cause in (Cause.TOO_LONG, Cause.CUT_BEHIND, Cause.CUT_INSIDE))
-        return [*self.tally.lines, *(["--sequence-length sets the context"] if is_long else [])]
+        """Sentences about the conversations that were skipped or cut."""
+        lines = list(self.tally.lines)
+        if any(self.tally.counts[cause] for cause in (Cause.TOO_LONG, Cause.CUT_BEHIND, Cause.CUT_INSIDE)):
+            lines.append("--sequence-length sets the context")
+        return lines
 
 
 @dataclass(frozen=True)
 class Score:
+    """A model's loss on held-out text."""
+
     loss: float
-    """Nats a token."""
+    """The loss in nats per token."""
     bits_per_byte: float
 
 
-def read_held_out(files: Sequence[TextFile], reading: Reading, context: int, most_tokens: int) -> HeldOut:
-    """The beginnings of the files, in equal shares of `most_tokens`.
+def read_held_out(files: Sequence[TextFile], reading: Reading, context: int, max_tokens: int) -> HeldOut:
+    """Read the beginnings of the files as windows of `context` tokens, giving each an equal share of `max_tokens`.
 
     Raises:
         DataError: a file cannot be read, or there is no token to score.
         ModelError: conversations need a chat template, and the model has none.
     """
-    found, check = HeldOut([]), ModelCheck(reading.folder)
-    if len(files) * context <= most_tokens:  # small files go first, and leave the rest of their share to large ones
+    held_out = HeldOut([])
+    check = ModelCheck(reading.folder)
+    if len(files) * context <= max_tokens:
+        # Every file gets a window. Small ones go first, and leave the rest of their share to large ones.
         files = sorted(files, key=lambda file: file.path.stat().st_size)
-    for number, file in enumerate(files):
+
+    for index, file in enumerate(files):
         if file.remarks is not None:
             file.remarks.check = check
-        before = found.tokens
-        until = min(most_tokens, before + max(context - 1, (most_tokens - before) // (len(files) - number)))
+        tokens_before = held_out.tokens
+        share = (max_tokens - tokens_before) // (len(files) - index)
+        token_limit = min(max_tokens, tokens_before + max(context - 1, share))  # at least one full window
         if has_conversations(file.source):
-            _add_conversations(found, file, check.template, reading.words, context, until)
+            _add_conversations(held_out, file, check.template, reading.words, context, token_limit)
         else:
-            _add_text(found, file, reading.words, context, until)
-        found.files += found.tokens > before
-        if found.is_cut and found.tokens == most_tokens:
+            _add_text(held_out, file, reading.words, context, token_limit)
+        if held_out.tokens > tokens_before:
+            held_out.files += 1
+        if held_out.is_cut and held_out.tokens == max_tokens:
             break
-    if not found.bytes:
-        lack = "the text is too short to score: give --text files with some sentences"
-        raise DataError("; ".join(found.remarks) or lack)
-    return found
+
+    if not held_out.bytes:
+        too_short = "the text is too short to score: give --text files with some sentences"
+        raise DataError("; ".join(held_out.remarks) or too_short)
+    return held_out
 
 
-def score(model: torch.nn.Module, text: HeldOut, tell: Callable[[int], None]) -> Score:
-    """The mean over all scored tokens. `tell` gets the number of tokens done. Raises ModelError."""
-    nats, done = 0.0, 0
+def score_text(model: torch.nn.Module, text: HeldOut, on_progress: Callable[[int], None]) -> Score:
+    """Return the mean loss over all scored tokens, reporting how many are done. Raises ModelError."""
+    nats = 0.0
+    tokens_done = 0
     with torch.no_grad():
         for window in text.windows:
-            tell(done)
-            ids_L, is_scored_L = ids_of(torch.tensor(window)), is_target(torch.tensor(window[1:]))
+            on_progress(tokens_done)
+            ids_L = ids_of(torch.tensor(window))
+            is_scored_L = is_target(torch.tensor(window[1:]))
             logits_LV = model(input_ids=ids_L[None], use_cache=False).logits[0]
             targets_L = ids_L[1:].masked_fill(~is_scored_L, IGNORED)
             nats += float(functional.cross_entropy(logits_LV[:-1].float(), targets_L, reduction="sum"))
-            done += int(is_scored_L.sum())
+            tokens_done += int(is_scored_L.sum())
     if not math.isfinite(nats):
         raise ModelError("the model's loss is not a finite number: its weights are broken, so take an earlier round")
     return Score(nats / text.tokens, nats / math.log(2) / text.bytes)
 
 
-def _add_text(found: HeldOut, file: TextFile, words: TextTokenizer | None, context: int, until: int) -> None:
-    """Adds windows of a file, until `found` has so many tokens."""
-    texts = file.documents(_CHARACTERS_PER_TOKEN * (until - found.tokens + context))
-    for ids, ends in (window for text in texts for window in _windows(text, words, context)):
-        scored = min(len(ids) - 1, until - found.tokens)
-        if scored:
-            found.windows.append(ids[: scored + 1])
-            found.tokens += scored
-            found.bytes += ends[scored] - ends[0]
-        if scored < len(ids) - 1:
-            found.is_cut = True
-            return
-
-
-def _add_conversations(
-    found: HeldOut, file: TextFile, template: ChatTemplate, words: TextTokenizer | None, context: int, until: int
+def _add_text(
+    held_out: HeldOut, file: TextFile, tokenizer: TextTokenizer | None, context: int, token_limit: int
 ) -> None:
-    """The same for conversations, each of which is one window."""
-    for row in rows_of(file.source, remarks=file.remarks):
-        if isinstance(row, Cause):
-            found.tally.add(row, file=file.source.name)
-        elif (tokens := template.encode(row, context, found.tally)) is not None:
-            targets = np.flatnonzero(tokens.is_target)
-            if scored := min(len(targets), until - found.tokens):
-                window_L = mask_prompts(tokens.ids, tokens.is_target)[: targets[scored - 1] + 1]
-                found.windows.append(window_L.tolist())
-                found.tokens += scored
-                found.bytes += answer_bytes(window_L, words)
-                found.conversations += 1
-            if scored < len(targets):
-                found.is_cut = True
+    """Add windows from a file of documents, until `held_out` has `token_limit` tokens."""
+    max_characters = _CHARACTERS_PER_TOKEN * (token_limit - held_out.tokens + context)
+    for document in file.documents(max_characters):
+        for ids, end_offsets in _split_into_windows(document, tokenizer, context):
+            scorable = len(ids) - 1
+            scored = min(scorable, token_limit - held_out.tokens)
+            if scored:
+                held_out.windows.append(ids[: scored + 1])
+                held_out.tokens += scored
+                held_out.bytes += end_offsets[scored] - end_offsets[0]
+            if scored < scorable:
+                held_out.is_cut = True
                 return
 
 
-def _windows(text: str, words: TextTokenizer | None, context: int) -> Iterator[tuple[list[int], list[int]]]:
-    """The tokens of each window of a document, and the byte at which each token ends."""
-    if words is None:
+def _add_conversations(
+    held_out: HeldOut,
+    file: TextFile,
+    template: ChatTemplate,
+    tokenizer: TextTokenizer | None,
+    context: int,
+    token_limit: int,
+) -> None:
+    """Add one window for each conversation in a file, until `held_out` has `token_limit` tokens."""
+    for row in rows_of(file.source, remarks=file.remarks):
+        if isinstance(row, Cause):
+            held_out.tally.add(row, file=file.source.name)
+            continue
+        tokens = template.encode(row, context, held_out.tally)
+        if tokens is None:
+            continue
+
+        answer_positions = np.flatnonzero(tokens.is_target)
+        scored = min(len(answer_positions), token_limit - held_out.tokens)
+        if scored:
+            window_L = mask_prompts(tokens.ids, tokens.is_target)[: answer_positions[scored - 1] + 1]
+            held_out.windows.append(window_L.tolist())
+            held_out.tokens += scored
+            held_out.bytes += answer_bytes(window_L, tokenizer)
+            held_out.conversations += 1
+        if scored < len(answer_positions):
+            held_out.is_cut = True
+            return
+
+
+def _split_into_windows(
+    text: str, tokenizer: TextTokenizer | None, context: int
+) -> Iterator[tuple[list[int], list[int]]]:
+    """Yield the tokens of each window of a document, with the byte offset at which each of them ends."""
+    # Token i covers the bytes from offsets[i] to offsets[i + 1].
+    if tokenizer is None:
         ids = list(text.encode())
-        ends = list(range(len(ids) + 1))
+        offsets = list(range(len(ids) + 1))
     else:
-        encoded = words.tokenizer.encode(text, add_special_tokens=False)
-        ids, ends, at = encoded.ids, [0], 0
+        encoded = tokenizer.tokenizer.encode(text, add_special_tokens=False)
+        ids = encoded.ids
+        offsets = [0]
+        characters_done = 0
         for _, end in encoded.offsets:
-            ends.append(ends[-1] + len(text[at:end].encode()))
-            at = max(at, end)
-    bos = [] if words is None or words.bos is None else [words.bos]
+            offsets.append(offsets[-1] + len(text[characters_done:end].encode()))
+            characters_done = max(characters_done, end)
+
+    bos = [] if tokenizer is None or tokenizer.bos is None else [tokenizer.bos]
     step = context - len(bos)
     for start in range(0, len(ids), step):
-        yield [*bos, *ids[start : start + step]], ends[start + 1 - len(bos) : start + step + 1]
+        # BOS has no bytes, so it ends where the window's first token begins.
+        end_offsets = offsets[start + 1 - len(bos) : start + step + 1]
+        yield [*bos, *ids[start : start + step]], end_offsets
 
 
 @dataclass(frozen=True)
@@ -170,87 +205,107 @@ class Scores:
     tasks: "list[TaskResult]"
 
 
-def loss_table(opened: LoadedModel, now: Scores, first: Scores | None) -> tuple[dict[str, Any], list[str]]:
-    """The losses for `--json`, and as a table."""
-    loss, zero = now.text, None if first is None else first.text
-    assert loss is not None, "the text was scored"
-    change = None if zero is None or not zero.loss else 100 * (loss.loss / zero.loss - 1)
-    return {**asdict(loss), "round0": None if zero is None else asdict(zero), "change_percent": change}, [
-        f"{'':<12} {'nats a token':>12} {'bits per byte':>14}",
-        *([] if zero is None or first is now else [_row("round 0", zero)]),
-        _row(model_label(opened), loss) + ("" if change is None or first is now else f"   {change:+.2f} %"),
-    ]
+def loss_table(opened: LoadedModel, current: Scores, initial: Scores | None) -> tuple[dict[str, Any], list[str]]:
+    """Return the losses of the model and of round 0, as fields for `--json` and as the lines of a table."""
+    score = current.text
+    assert score is not None, "the text was scored"
+    round0 = None if initial is None else initial.text
+    change_percent = None
+    if round0 is not None and round0.loss:
+        change_percent = 100 * (score.loss / round0.loss - 1)
+    document = {**asdict(score), "round0": None if round0 is None else asdict(round0), "change_percent": change_percent}
+
+    lines = [f"{'':<12} {'nats a token':>12} {'bits per byte':>14}"]
+    model_row = _format_row(model_label(opened), score)
+    if round0 is not None and initial is not current:
+        lines.append(_format_row("round 0", round0))
+        if change_percent is not None:
+            model_row += f"   {change_percent:+.2f} %"
+    return document, [*lines, model_row]
 
 
-def choose_window(opened: LoadedModel, typed: int | None, most: int) -> int:
-    longest = opened.longest
-    if typed is not None:
-        if longest is not None and typed > longest:
-            raise UsageError(f"--sequence-length: give at most {longest}, the model's context")
-        return typed
-    usual = min(most, longest or most)
+def choose_window(opened: LoadedModel, requested: int | None, default: int) -> int:
+    """Return the number of tokens in a window: `--sequence-length`, or as much of `default` as the model can use."""
+    context_length = opened.context_length
+    if requested is not None:
+        if context_length is not None and requested > context_length:
+            raise UsageError(f"--sequence-length: give at most {context_length}, the model's context")
+        return requested
+
+    window = min(default, context_length) if context_length else default
     if opened.run is None or opened.run.charter.model.checkpoint_digest:
-        return usual
-    return max(2, min(usual, opened.run.charter.training.sequence_length))  # a new model has seen no longer text
+        return window
+    # A model that was trained from scratch has never seen a longer sequence than its run's.
+    return max(2, min(window, opened.run.charter.training.sequence_length))
 
 
 def make_scorer(
     opened: LoadedModel,
-    held: HeldOut | None,
-    loaded: "Sequence[LoadedTasks]",
-    asking: "PromptSettings | None",
+    held_out: HeldOut | None,
+    tasks: "Sequence[LoadedTasks]",
+    settings: "PromptSettings | None",
     fetcher: BaseFetcher,
 ) -> Callable[[str], Scores]:
-    """A function that scores the weights in the model, under a name for its progress."""
-    tokenizer, remarked = tokenizer_of(opened) if loaded else None, set[str]()
-    if asking is not None and asking.chat and not getattr(tokenizer, "chat_template", None):
+    """Return a function that scores whatever weights `opened` has at the time. Its argument labels the progress."""
+    tokenizer = tokenizer_of(opened) if tasks else None
+    if settings is not None and settings.chat and not getattr(tokenizer, "chat_template", None):
         raise UsageError("the model has no chat template: leave --chat out")
+    shown_remarks: set[str] = set()
 
-    def scored(name: str) -> Scores:
-        def say(text: str) -> None:
-            fetcher.say(f"{name}: {text}")
+    def score_model(label: str) -> Scores:
+        def report(text: str) -> None:
+            fetcher.report(f"{label}: {text}")
 
         results: list[TaskResult] = []
-        if asking is not None:
+        if settings is not None:
             from peers.tools.eval_tasks.scoring import score_tasks
 
-            results, remarks = score_tasks(opened.model, tokenizer, loaded, asking, say)
-            for remark in (each for each in remarks if each not in remarked):
-                remarked.add(remark)
-                fetcher.warn(remark)
-        if held is None:
+            results, remarks = score_tasks(opened.model, tokenizer, tasks, settings, report)
+            for remark in remarks:
+                if remark not in shown_remarks:
+                    shown_remarks.add(remark)
+                    fetcher.warn(remark)
+        if held_out is None:
             return Scores(None, results)
-        tokens = held.tokens
-        return Scores(score(opened.model, held, lambda done: say(f"{done:,} of {tokens:,} tokens scored")), results)
+        total = held_out.tokens
+        text_score = score_text(opened.model, held_out, lambda done: report(f"{done:,} of {total:,} tokens scored"))
+        return Scores(text_score, results)
 
-    return scored
+    return score_model
 
 
 def score_with_round_zero(
-    opened: LoadedModel, scored: Callable[[str], Scores], round0: str | None, fetcher: BaseFetcher
+    opened: LoadedModel, score_model: Callable[[str], Scores], initial_weights: str | None, fetcher: BaseFetcher
 ) -> tuple[Scores, Scores | None]:
-    """The scores of the model and of round 0. The model holds the weights of round 0 afterwards."""
+    """Score the model, and then round 0 if it can be found. That leaves the weights of round 0 in `opened`.
+
+    If the model is round 0 itself, both results are the same object.
+    """
     if opened.round == 0 and opened.source is not None:
-        only = scored("round 0")
-        return only, only
+        scores = score_model("round 0")
+        return scores, scores
     if opened.run is None:
-        if round0 is not None:
+        if initial_weights is not None:
             raise UsageError("this model is no export of a run, so it has no round 0: leave --initial-weights out")
-        go_back = "round 0 is not scored, since this model is no export of a run: score other models one by one"
-    else:
-        go_back = find_round_zero_loader(opened, opened.run, round0, fetcher)
-    if isinstance(go_back, str):
-        fetcher.warn(go_back)
-        return scored(model_label(opened)), None
-    now = scored(model_label(opened))
-    go_back()
-    return now, scored("round 0")
+        fetcher.warn("round 0 is not scored, since this model is no export of a run: score other models one by one")
+        return score_model(model_label(opened)), None
+
+    loader_or_reason = find_round_zero_loader(opened, opened.run, initial_weights, fetcher)
+    if isinstance(loader_or_reason, str):
+        fetcher.warn(loader_or_reason)
+        return score_model(model_label(opened)), None
+    current = score_model(model_label(opened))
+    loader_or_reason()
+    return current, score_model("round 0")
 
 
 def model_label(opened: LoadedModel) -> str:
-    is_named = opened.round or (opened.round == 0 and opened.source is not None)
-    return f"round {opened.round}" if is_named else "the model"
+    """Return the model's name in tables and progress messages."""
+    is_verified_round0 = opened.round == 0 and opened.source is not None
+    if opened.round or is_verified_round0:
+        return f"round {opened.round}"
+    return "the model"
 
 
-def _row(name: str, found: Score) -> str:
-    return f"{name:<12} {found.loss:>12.4f} {found.bits_per_byte:>14.4f}"
+def _format_row(name: str, score: Score) -> str:
+    return f"{name:<12} {score.loss:>12.4f} {score.bits_per_byte:>14.4f}"

@@ -1,11 +1,11 @@
-"""Gets a verified Shared Base from the SOURCE of a command: a state folder, or an invite.
+"""Gets a verified Shared Base from the SOURCE argument of a command, which is a state folder or an invite.
 
-A visit by invite needs a passport. The first of these gives one:
+With an invite, this machine visits the run and downloads the base, for which it needs a passport:
 
-1. A member's key signs a passport for a throw-away key.
-2. In a run that admits volunteers, a throw-away key signs its own.
-3. `tapestry join` has kept one. Two daemons with one key would take each other's streams, so while that peer runs,
-   its state folder is read instead.
+1. With `--identity`, that member's key signs a passport for a throw-away key.
+2. Otherwise, if `tapestry join` has kept a passport for the run, the visit uses that. Two daemons with one key would
+   take each other's streams, so while that peer is running, its state folder is read instead.
+3. Otherwise, in a run that admits volunteers, a throw-away key signs its own passport.
 """
 
 import os
@@ -40,145 +40,169 @@ from swarm.text.escaping import shell_word
 if TYPE_CHECKING:
     from swarm.observer.entrance import Visitor
 
-_SHORTEST_INVITE = 40
-"""Letters. A shorter word counts as a name, a longer one as an invite, which may be cut."""
+_MIN_INVITE_CHARACTERS = 40
+"""A shorter argument counts as a model's name, and a longer one as an invite, even if it has been cut off."""
 
 
-def read_source(text: str) -> Path | Invite | None:
-    """The state folder or the invite that a word names; None for any other word.
+def read_source(argument: str) -> Path | Invite | None:
+    """Return the state folder or the invite that an argument names, or None if it is neither.
 
     Raises:
-        UsageError: the word is a damaged invite.
+        UsageError: the argument is a damaged invite.
     """
-    # Unlike the methods of `Path`, this takes a name that is too long as missing.
-    if os.path.exists(text):  # noqa: PTH110
-        return Path(text) if (Path(text) / CHARTER_NAME).is_file() else None
-    return decode(text) if "/" not in text and "@" not in text and len(text) >= _SHORTEST_INVITE else None
+    # Unlike the methods of `Path`, this treats a name that is too long as missing.
+    if os.path.exists(argument):  # noqa: PTH110
+        path = Path(argument)
+        return path if (path / CHARTER_NAME).is_file() else None
+    if "/" in argument or "@" in argument or len(argument) < _MIN_INVITE_CHARACTERS:
+        return None
+    return decode(argument)
 
 
 @dataclass(frozen=True, kw_only=True)
 class BaseFetcher:
-    """Gets bases for one command."""
+    """Reads or downloads verified bases on behalf of one command."""
 
     scratch: Path
-    """Takes the files that a visit brings."""
+    """A temporary folder for downloads."""
     identity: Path | None = None
     """A member's key file."""
-    say: Callable[[str], None]
-    """Gets the current work."""
+    report: Callable[[str], None]
+    """Receives progress messages."""
     warn: Callable[[str], None]
     check: Callable[[Run], None] = lambda run: None
-    """Sees the run before any long work, and raises if the command cannot use it."""
+    """Called with the run before any long work, so that it can raise if the command cannot use that run."""
 
-    def base(self, source: Path | Invite, round_number: int | None) -> VerifiedBase:
-        """The base after a round (None: the newest). Raises a TapestryError that names the remedy."""
+    def get_base(self, source: Path | Invite, round_number: int | None) -> VerifiedBase:
+        """Return the base after a round, or the newest one. Raises a TapestryError that names the remedy."""
         if isinstance(source, Path):
-            self.check(read_run(source, None))
-            self.say("verifying the run's records and the model, from the charter on")
-            verified = verify_base(source, round_number, self.say)
-            if round_number is None and verified.mark.round == 0:
-                self.warn(
-                    f"{source} has no trained round, so this is the model before training. If the run has begun, "
-                    "give its invite, or the state folder of a peer that has caught up"
-                )
-            return verified
-        self.say("looking for the run")
-        joined = self._joined(source)
-        if joined is not None and state_folders.is_in_use(joined):
-            return self._base_of_running_peer(joined, round_number)
+            return self._read_base(source, round_number)
+
+        self.report("looking for the run")
+        own_state = self._find_own_state(source)
+        if own_state is not None and state_folders.is_in_use(own_state):
+            return self._read_base_of_running_peer(own_state, round_number)
         try:
-            verified = self.visit(source, round_number, joined)
+            verified = self.visit(source, round_number, own_state)
         except NetworkError as error:
-            if hint := _local_hint(source, after_round=0):
+            hint = _local_hint(source, after_round=0)
+            if hint:
                 error.add_note(hint)
             raise
-        if round_number is None and (hint := _local_hint(source, after_round=verified.mark.round)):
-            self.warn(hint)
+        if round_number is None:
+            hint = _local_hint(source, after_round=verified.mark.round)
+            if hint:
+                self.warn(hint)
         return verified
 
-    def _base_of_running_peer(self, state: Path, round_number: int | None) -> VerifiedBase:
+    def _read_base(self, state: Path, round_number: int | None) -> VerifiedBase:
+        self.check(read_run(state, None))
+        self.report("verifying the run's records and the model, from the charter on")
+        verified = verify_base(state, round_number, self.report)
+        if round_number is None and verified.mark.round == 0:
+            self.warn(
+                f"{state} has no trained round, so this is the model before training. If the run has begun, "
+                "give its invite, or the state folder of a peer that has caught up"
+            )
+        return verified
+
+    def _read_base_of_running_peer(self, state: Path, round_number: int | None) -> VerifiedBase:
         if round_number is None and not last_record(state):
             raise StateError(
                 f"this machine's peer is using its passport, and has no trained round in {state} yet: try again once "
                 "it has one, or give --identity with a member's key. --round 0 gives the model before training"
             )
         self.warn(f"this machine's peer is using its passport: the model comes from {state}, as far as that peer is")
-        return self.base(state, round_number)
+        return self._read_base(state, round_number)
 
-    def frozen(self, source: Path | Invite, base: VerifiedBase) -> None:
-        """Gets an adapter run's frozen weights to where `frozen_of(base.state, model)` looks. Raises as `provide`."""
-        model, peers_state = base.run.charter.model, list[Path]()
-        if model.is_adapter:
-            with suppress(UsageError):  # no home folder
-                peers_state.append(state_folders.place_of(base.run.id))
-            provide(base.state, model, peers_state, partial(self._frozen_from_peers, source), self.say)
+    def get_frozen_weights(self, source: Path | Invite, base: VerifiedBase) -> None:
+        """Make an adapter run's frozen weights available in `base.state`. Other runs have none. Raises as `provide`."""
+        model = base.run.charter.model
+        if not model.is_adapter:
+            return
+        local_folders: list[Path] = []
+        with suppress(UsageError):  # there is no home folder
+            local_folders.append(state_folders.place_of(base.run.id))
+        provide(base.state, model, local_folders, partial(self._download_frozen_weights, source), self.report)
 
-    def _frozen_from_peers(self, source: Path | Invite, folder: CorpusFolder, tell: Callable[[int], None]) -> None:
+    def _download_frozen_weights(
+        self, source: Path | Invite, folder: CorpusFolder, on_progress: Callable[[int], None]
+    ) -> None:
         from swarm.observer.visit import fetch_frozen
 
-        joined = None if isinstance(source, Path) else self._joined(source)
-        if isinstance(source, Path) or (joined is not None and state_folders.is_in_use(joined)):
+        own_state = None if isinstance(source, Path) else self._find_own_state(source)
+        is_peer_running = own_state is not None and state_folders.is_in_use(own_state)
+        if isinstance(source, Path) or is_peer_running:
             raise NetworkError("other peers give them through the run's invite, while this machine's peer is stopped")
-        with self._visitor(joined) as visitor:
-            run_until_signal(fetch_frozen(source, visitor, folder, tell))
+        with self._visitor(own_state) as visitor:
+            run_until_signal(fetch_frozen(source, visitor, folder, on_progress))
 
-    def _joined(self, invite: Invite) -> Path | None:
-        """The state folder in which `tapestry join` keeps a passport for this run; None without, or with a key file."""
+    def _find_own_state(self, invite: Invite) -> Path | None:
+        """Return the state folder in which `tapestry join` keeps a passport for this run, unless a key was given."""
         try:
             state = state_folders.place_of(invite.run_id)
-        except UsageError:  # no home folder
+        except UsageError:  # there is no home folder
             return None
         if self.identity or not all((state / name).is_file() for name in (PASSPORT_NAME, IDENTITY_NAME, CHARTER_NAME)):
             return None
-        read_run(state, invite.run_id)  # the folder's name has only the beginning of the id
+        read_run(state, invite.run_id)  # checks the whole id, of which the folder's name has only the beginning
         return state
 
     @contextmanager
-    def _visitor(self, joined: Path | None) -> Generator["Visitor"]:
+    def _visitor(self, own_state: Path | None) -> Generator["Visitor"]:
+        """Provide the key and passport for a visit: those in `own_state`, or else new ones."""
         from swarm.observer.entrance import Visitor
 
-        if joined is None:
+        if own_state is None:
             member = None if self.identity is None else Identity.load(self.identity)
             with fresh_identity() as key:
-                yield Visitor(key, lambda run: self._admitted(run, visitor_passport(run, Identity.load(key), member)))
+                yield Visitor(
+                    key, lambda run: self._check_passport(run, visitor_passport(run, Identity.load(key), member))
+                )
             return
-        with state_folders.lock(joined):
-            kept = passports.read(joined / PASSPORT_NAME)
-            yield Visitor(joined / IDENTITY_NAME, lambda run: self._admitted(run, kept), joined / LEDGER_NAME)
+        with state_folders.lock(own_state):
+            passport = passports.read(own_state / PASSPORT_NAME)
+            yield Visitor(
+                own_state / IDENTITY_NAME, lambda run: self._check_passport(run, passport), own_state / LEDGER_NAME
+            )
 
-    def _admitted(self, run: Run, signed: SignedPassport) -> SignedPassport:
+    def _check_passport(self, run: Run, passport: SignedPassport) -> SignedPassport:
+        """Return the passport, after checking that the command can use the run and that the run would admit it."""
         self.check(run)
-        verdict = run.rules.admit(signed, signed.payload.peer_id, unix_s())
+        verdict = run.rules.admit(passport, passport.payload.peer_id, unix_s())
         if isinstance(verdict, Refused):
             raise PassportError(
                 f"the run refuses this machine's passport ({verdict.reason.value.replace('_', ' ')}): "
                 "give --identity with a member's valid key file, or a state folder instead of the invite"
             )
-        return signed
+        return passport
 
-    def visit(self, invite: Invite, round_number: int | None, joined: Path | None = None) -> VerifiedBase:
-        """Downloads a base with the key of a state folder, or else with a throw-away key."""
+    def visit(self, invite: Invite, round_number: int | None, own_state: Path | None = None) -> VerifiedBase:
+        """Download a base, using the key in `own_state` or else a throw-away key."""
         from swarm.observer.visit import fetch_base
 
         folder = self.scratch / invite.run_id
         folder.mkdir(exist_ok=True)
-        with self._visitor(joined) as visitor:
-            run, taken = run_until_signal(fetch_base(invite, visitor, folder, round_number, self.say))
-        if taken.doubt:
-            self.warn(taken.doubt)
-        return VerifiedBase(run, taken.mark, taken.base_N, folder)
+        with self._visitor(own_state) as visitor:
+            run, download = run_until_signal(fetch_base(invite, visitor, folder, round_number, self.report))
+        if download.doubt:
+            self.warn(download.doubt)
+        return VerifiedBase(run, download.mark, download.base_N, folder)
 
 
 def _local_hint(invite: Invite, after_round: int) -> str:
-    """Names the default state folder with the most rounds of this run; empty if none is beyond `after_round`."""
+    """Suggest a state folder on this machine that has rounds beyond `after_round`. Empty if there is none."""
     last_rounds: dict[Path, int] = {}
-    with suppress(UsageError, OSError):  # no home folder
+    with suppress(UsageError, OSError):  # there is no home folder
         for state in state_folders.default_folders():
-            with suppress(TapestryError):  # the folder of another run
+            with suppress(TapestryError):  # the folder belongs to another run
                 read_run(state, invite.run_id)
                 last_rounds[state] = last_record(state)
+
     furthest = max(last_rounds, key=lambda state: last_rounds[state], default=None)
-    # A running peer is soon ahead of any download.
-    if furthest is None or last_rounds[furthest] <= after_round or (after_round and state_folders.is_in_use(furthest)):
+    if furthest is None or last_rounds[furthest] <= after_round:
+        return ""
+    # A running peer is soon ahead of any download, which is not worth a hint.
+    if after_round and state_folders.is_in_use(furthest):
         return ""
     return f"this machine has round {last_rounds[furthest]}: give {shell_word(furthest)} instead of the invite"

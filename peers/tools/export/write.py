@@ -1,4 +1,8 @@
-"""Writes a verified Shared Base as a folder for transformers, peft or llama.cpp, whole or not at all."""
+"""Writes a verified Shared Base as a folder for transformers, peft or llama.cpp.
+
+`tapestry export` does this on request, and a peer does it when its run ends. The folder is built under another name and
+renamed at the end, so it is either complete or absent.
+"""
 
 import errno
 import os
@@ -23,14 +27,15 @@ from swarm.storage.disk import free_bytes, sync_folder
 from swarm.storage.shared_base import set_aside
 from swarm.text.escaping import shell_word
 
-_NO_ROOM = tuple(map(os.strerror, (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)))
-_NAME_CHARACTERS = 48
+_DISK_FULL_MESSAGES = tuple(map(os.strerror, (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)))
+_MAX_NAME_CHARACTERS = 48
 FINAL = "final-model"
+"""The folder, inside a state folder, to which a peer exports the model when its run ends."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Export:
-    """The folder that the user asks for."""
+    """A requested export: its destination, format and dtype."""
 
     out: Path
     form: str
@@ -39,16 +44,26 @@ class Export:
     """`original` or `float32`."""
 
     def dtype_of(self, run: Run) -> Dtype:
-        return run.charter.model.dtype if self.dtype == "original" and self.form != "peft" else "float32"
+        """Return the dtype of the exported weights. An adapter alone is always float32."""
+        if self.dtype == "original" and self.form != "peft":
+            return run.charter.model.dtype
+        return "float32"
 
     def check(self, run: Run) -> None:
-        """Raises ModelError if the run's model has no such form, and StateError if its weights cannot fit the disk."""
+        """Check that the export is possible.
+
+        Raises:
+            ModelError: the run's model cannot be written in this format.
+            StateError: its weights do not fit on the disk.
+        """
         model = run.charter.model
         if self.form == "peft" and not model.is_adapter:
             raise ModelError("this run trains all weights, so it has no adapter: leave --format out")
         is_merged = model.is_adapter and self.form != "peft"
         parameters = model.adapter.frozen_parameters if is_merged else model.parameters
-        needed_bytes = parameters * (4 if self.dtype_of(run) == "float32" else 2)
+        bytes_per_parameter = 4 if self.dtype_of(run) == "float32" else 2
+        needed_bytes = parameters * bytes_per_parameter
+
         if self.form == "gguf":
             from peers.tools.export.gguf_model import read_config
 
@@ -56,31 +71,29 @@ class Export:
                 raise ModelError("this run's members bring the model themselves, so it has no GGUF: leave --format out")
             read_config(model.config_json)  # refuses what llama.cpp would compute differently
             needed_bytes *= 2  # the GGUF is made from a folder for transformers
-        if (free := free_bytes(self.out.parent)) < needed_bytes:
-            raise self._no_room(f"it needs {format_size(needed_bytes)} of disk space, and {format_size(free)} are free")
 
-    def write(self, verified: VerifiedBase, scratch: Path, say: Callable[[str], None]) -> None:
-        """Makes the folder in `scratch`, which is on the same disk, and then gives it its name."""
-        run, folder = verified.run, scratch / "hf"
-        say(f"writing the model of round {verified.mark.round}")
+        available_bytes = free_bytes(self.out.parent)
+        if available_bytes < needed_bytes:
+            raise self._disk_full_error(
+                f"it needs {format_size(needed_bytes)} of disk space, and {format_size(available_bytes)} are free"
+            )
+
+    def write(self, verified: VerifiedBase, scratch: Path, report: Callable[[str], None]) -> None:
+        """Build the folder in `scratch`, which must be on the same disk, and then move it to `out`."""
+        run = verified.run
+        folder = scratch / "hf"
+        report(f"writing the model of round {verified.mark.round}")
         if self.form == "peft":
             write_model(run, verified.base_N, verified.state, folder)
             put_byte_tokenizer(run, folder)
         else:
-            write_loadable(verified, folder, self.dtype_of(run), say)
+            write_loadable(verified, folder, self.dtype_of(run), report)
         card = model_card(run, verified.mark, self.dtype_of(run), is_adapter=self.form == "peft")
         (folder / CARD_NAME).write_text(card, encoding="utf-8")
         shutil.copyfile(verified.state / CHARTER_NAME, folder / CHARTER_COPY)
-        if self.form == "gguf":
-            from peers.tools.export.gguf_file import write_gguf
 
-            say("converting the model to GGUF")
-            model, folder, name = folder, scratch / "gguf", run.charter.run.name
-            plain = re.sub(r"\W+", "-", name)[:_NAME_CHARACTERS].strip("-") or "model"
-            folder.mkdir()
-            write_gguf(model, folder / f"{plain}-round-{verified.mark.round}.gguf", name=name)
-            shutil.copyfile(model / CARD_NAME, folder / CARD_NAME)
-            put_licences(model, folder)
+        if self.form == "gguf":
+            folder = _convert_to_gguf(verified, folder, scratch / "gguf", report)
         for path in folder.glob("*.safetensors"):
             shutil.copymode(folder / CARD_NAME, path)  # safetensors writes for the owner alone, whatever the umask
         sync_folder(folder)
@@ -88,42 +101,57 @@ class Export:
 
     @contextmanager
     def disk_errors(self) -> Generator[None]:
-        """Turns a disk that refuses into a StateError with the remedy."""
+        """Turn the errors of a full or unwritable disk into a StateError with the remedy."""
         try:
             yield
         except Exception as error:
-            # safetensors has its own error type and tokenizers raises a bare Exception: only the text tells the cause
-            cause = next((text for text in _NO_ROOM if text in str(error)), None)
-            if cause is not None:
-                raise self._no_room(cause.lower()) from None
+            # safetensors has its own error type and tokenizers raises a bare Exception, so only the text has the cause.
+            for message in _DISK_FULL_MESSAGES:
+                if message in str(error):
+                    raise self._disk_full_error(message.lower()) from None
             if isinstance(error, OSError) and Path(error.filename or "").name == f".{self.out.name}.new":
                 raise StateError(f"cannot write {self.out} ({error.strerror}): give another --out") from None
             raise
 
-    def _no_room(self, cause: str) -> StateError:
+    def _disk_full_error(self, cause: str) -> StateError:
         return StateError(f"cannot write {self.out} ({cause}): make room, or give an --out on another disk")
 
 
-def export_final(state: Path, say: Callable[[str], None]) -> Path:
-    """Verifies the newest base of a state folder, and writes it as `tapestry export` does. Returns the folder.
+def _convert_to_gguf(verified: VerifiedBase, model_folder: Path, out: Path, report: Callable[[str], None]) -> Path:
+    """Create and return the folder `out`, with the model as GGUF, its card and its licences."""
+    from peers.tools.export.gguf_file import write_gguf
+
+    report("converting the model to GGUF")
+    run_name = verified.run.charter.run.name
+    stem = re.sub(r"\W+", "-", run_name)[:_MAX_NAME_CHARACTERS].strip("-") or "model"
+    out.mkdir()
+    write_gguf(model_folder, out / f"{stem}-round-{verified.mark.round}.gguf", name=run_name)
+    shutil.copyfile(model_folder / CARD_NAME, out / CARD_NAME)
+    put_licences(model_folder, out)
+    return out
+
+
+def export_final(state: Path, report: Callable[[str], None]) -> Path:
+    """Verify the newest base of a state folder, export it inside that folder, and return the export's path.
 
     An adapter is written alone, as with `--format peft`.
 
     Raises:
-        StateError: it cannot be written; the message has the line that tries again.
+        StateError: the model cannot be written; the message has the command that tries again.
     """
-    wanted = Export(out=state / FINAL, form="hf", dtype="original")
+    export = Export(out=state / FINAL, form="hf", dtype="original")
     try:
-        with wanted.disk_errors(), hidden_beside(wanted.out, "tapestry export") as scratch:
-            say("verifying the run's records and the model, from the charter on")
+        with export.disk_errors(), hidden_beside(export.out, "tapestry export") as scratch:
+            report("verifying the run's records and the model, from the charter on")
             verified = verify_base(state, None)
-            if verified.run.charter.model.is_adapter:  # a node may lack the frozen weights, or the room for a merge
-                wanted = replace(wanted, form="peft")
-            if not (wanted.out.exists() and holds_base(wanted.out, verified.run, verified.base_N, state)):
-                wanted.check(verified.run)
-                set_aside(wanted.out)
-                wanted.write(verified, scratch, say)
+            if verified.run.charter.model.is_adapter:  # a node may lack the frozen weights, or the space for a merge
+                export = replace(export, form="peft")
+            is_current = export.out.exists() and holds_base(export.out, verified.run, verified.base_N, state)
+            if not is_current:
+                export.check(verified.run)
+                set_aside(export.out)
+                export.write(verified, scratch, report)
     except TapestryError as error:
-        line = f"tapestry export {shell_word(state)} --out DIR"
-        raise StateError(f"the run has ended, and `{line}` must write its model: {error}") from None
-    return wanted.out
+        command = f"tapestry export {shell_word(state)} --out DIR"
+        raise StateError(f"the run has ended, and `{command}` must write its model: {error}") from None
+    return export.out

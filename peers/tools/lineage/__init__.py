@@ -1,1 +1,1 @@
-"""Where a model comes from: signed statements, their verification down to the charter, and their exports."""
+"""Signs statements of where a model comes from, verifies them against a run's records, and exports them."""

@@ -1,11 +1,12 @@
-"""Verifies the Shared Base that a build begins with, from the charter's signatures on, and writes it as a model folder.
+"""Reads a Shared Base from a state folder, proves that the run agreed on it, and writes it as a model folder.
 
-A build never begins with an unverified base. A state folder proves its base by its records and checkpoints. A folder of
-weights alone proves nothing: it is accepted only inside a state folder that proves exactly the same base.
+Builds and exports get their base here. The proof starts at the founders' signatures on the charter, follows the commit
+records, and ends at a checkpoint with the signed digest. A folder of weights alone proves nothing, so it is accepted
+only inside a state folder that proves exactly the same base.
 """
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -27,7 +28,8 @@ from swarm.storage.store import snapshot_rounds
 from swarm.sync.folder import VerifiedRound, end_of, last_record, verify_folder
 from swarm.vector.grid import Readable
 
-_TRIES = 20
+_MAX_TRIES = 20
+_SUGGESTED_CHECKPOINTS = 3
 
 
 @dataclass(frozen=True)
@@ -36,14 +38,22 @@ class VerifiedBase:
 
     run: Run
     mark: ChainPosition
+    """The point in the run's chain of records at which this was the Shared Base."""
     base_N: Readable
-    """Float32 [N]."""
+    """The N parameters as one float32 vector."""
     state: Path
-    """The state folder that proves it, or the folder with the charter and the files from a visit."""
+    """The state folder that proves it, or the folder into which the charter and the model's files were downloaded."""
 
 
-def verify_base(source: Path, round_number: int | None, say: Callable[[str], None] = lambda text: None) -> VerifiedBase:
-    """The base of a state folder, or of the model folder in it, after a round (None: the last round on record).
+def verify_base(
+    source: Path, round_number: int | None, report: Callable[[str], None] = lambda text: None
+) -> VerifiedBase:
+    """Return the verified base of a state folder.
+
+    Args:
+        source: a state folder, or the model folder inside one.
+        round_number: the round after which the base is wanted, or None for the last round on record.
+        report: receives progress messages.
 
     Raises:
         UsageError: `source` does not exist.
@@ -56,54 +66,62 @@ def verify_base(source: Path, round_number: int | None, say: Callable[[str], Non
     is_export = source.name == EXPORT and (source.parent / CHARTER_NAME).is_file()
     state = source.parent if is_export else source
     is_state = (state / CHARTER_NAME).is_file()
-    if is_export or not is_state:  # in a state folder only proven weights are read
+    # A state folder itself may contain pickles, because only proven weights are read from it.
+    if is_export or not is_state:
         refuse_pickles(source)
     if not is_state:
         raise StateError(
             f"{source} is not verified: nothing there proves that a run has agreed on it. "
             "Give the state folder of a peer, which holds the charter and the signed records"
         )
+
     run = read_run(state, None)
-    steps, base_N = prove_base(run, state, round_number, say)
-    mark = end_of(run, steps)
+    steps, base_N = prove_base(run, state, round_number, report)
+    position = end_of(run, steps)
     if is_export and not holds_base(source, run, base_N, state):
         raise ModelError(
-            f"the weights in {source} are not the Shared Base of round {mark.round}: build on {state} instead"
+            f"the weights in {source} are not the Shared Base of round {position.round}: build on {state} instead"
         )
-    return VerifiedBase(run, mark, base_N, state)
+    return VerifiedBase(run, position, base_N, state)
 
 
 def prove_base(
-    run: Run, state: Path, round_number: int | None, say: Callable[[str], None] = lambda text: None
+    run: Run, state: Path, round_number: int | None, report: Callable[[str], None] = lambda text: None
 ) -> tuple[list[VerifiedRound], Readable]:
-    """The verified rounds up to one (None: the last), and their base, float32 [N]. Raises as `verify_base`.
+    """Verify the rounds up to `round_number`, and return them with the resulting base. Raises as `verify_base`.
 
-    A running peer removes files meanwhile. So a failure counts only if the folder has not changed.
+    A running peer may remove files meanwhile, so a failure counts only if the folder has not changed.
     """
-    steps: list[VerifiedRound] = []  # held between the tries, so that `walk` verifies each record once
-    for tries_left in reversed(range(_TRIES)):
-        last, checkpoints = last_record(state), snapshot_rounds(state)
-        wanted = last if round_number is None else round_number
-        if wanted > last:
-            raise StateError(f"the records in {state} end at round {last}")
+    steps: list[VerifiedRound] = []  # referenced between the tries, so that `walk` verifies each record only once
+    for tries_left in reversed(range(_MAX_TRIES)):
+        last_round = last_record(state)
+        checkpoints = snapshot_rounds(state)
+        wanted = last_round if round_number is None else round_number
+        if wanted > last_round:
+            raise StateError(f"the records in {state} end at round {last_round}")
         try:
             steps = verify_folder(run, state, wanted)
-            base_N = restore(run, state, steps, say)
+            base_N = restore(run, state, steps, report)
             if base_N is None:
-                others = f"take round {' or '.join(map(str, checkpoints[:3]))}, or another peer's folder"
-                remedy = others if checkpoints else "give the folder of a peer that has the model"
-                raise StateError(f"no checkpoint in {state} leads to round {wanted}: {remedy}")
+                raise StateError(f"no checkpoint in {state} leads to round {wanted}: {_remedy(checkpoints)}")
             return steps, base_N
         except (LineageError, StateError):
-            if not tries_left or (last, checkpoints) == (last_record(state), snapshot_rounds(state)):
+            if not tries_left or (last_round, checkpoints) == (last_record(state), snapshot_rounds(state)):
                 raise
     raise AssertionError("the last try returns or raises")
 
 
-def write_base(verified: VerifiedBase, folder: Path) -> str:
-    """Makes the model folder with its tokenizer, and returns its `weights_digest`.
+def _remedy(checkpoints: Sequence[int]) -> str:
+    if not checkpoints:
+        return "give the folder of a peer that has the model"
+    rounds = " or ".join(map(str, checkpoints[:_SUGGESTED_CHECKPOINTS]))
+    return f"take round {rounds}, or another peer's folder"
 
-    An adapter is merged into its frozen weights, which keep their dtype.
+
+def write_base(verified: VerifiedBase, folder: Path) -> str:
+    """Write the model folder that a build starts from, and return its `weights_digest`.
+
+    The weights are float32, except that an adapter is merged into its frozen weights, which keep their dtype.
 
     Raises:
         ModelError: the charter has no `transformers` config, since its members bring the model themselves; or the state
@@ -118,33 +136,35 @@ def write_base(verified: VerifiedBase, folder: Path) -> str:
 
 
 def write_loadable(
-    verified: VerifiedBase, folder: Path, dtype: Dtype, say: Callable[[str], None] = lambda text: None
+    verified: VerifiedBase, folder: Path, dtype: Dtype, report: Callable[[str], None] = lambda text: None
 ) -> None:
-    """As `write_model`, but an adapter is merged into its frozen weights, and bytes get a tokenizer too."""
-    model, state = verified.run.charter.model, verified.state
+    """Write a model folder that needs nothing else: an adapter is merged, and byte tokens get a tokenizer."""
+    model = verified.run.charter.model
+    state = verified.state
     if model.is_adapter:
         from peers.models.lora.merge import save_merged
 
-        say("checking the frozen weights")
-        save_merged(model, verified.base_N, frozen_of(state, model), files_of(state, model), folder, dtype, say)
+        report("checking the frozen weights")
+        save_merged(model, verified.base_N, frozen_of(state, model), files_of(state, model), folder, dtype, report)
     else:
-        write_model(verified.run, verified.base_N, state, folder, dtype, say)
+        write_model(verified.run, verified.base_N, state, folder, dtype, report)
     put_byte_tokenizer(verified.run, folder)
 
 
 def put_byte_tokenizer(run: Run, folder: Path) -> None:
-    """Gives a model folder a tokenizer if the run's tokens are bytes."""
+    """Add a tokenizer to a model folder if the run's tokens are plain bytes, in which case the run has none."""
     from peers.models.reading import write_tokenizer
 
     model = run.charter.model
-    if model.config_json and not model.tokenizer_digest:
-        longest = context_of(json.loads(model.config_json)) if model.is_adapter else read_context_length(folder)
-        write_tokenizer(folder, longest or run.charter.training.sequence_length)
-        put_stop_tokens(folder, model.config_json)
+    if not model.config_json or model.tokenizer_digest:
+        return
+    context_length = context_of(json.loads(model.config_json)) if model.is_adapter else read_context_length(folder)
+    write_tokenizer(folder, context_length or run.charter.training.sequence_length)
+    put_stop_tokens(folder, model.config_json)
 
 
 def read_context_length(folder: Path) -> int | None:
-    """The context length of the model in a folder, in tokens; None if its config has none. Raises ModelError."""
+    """Return the context length of the model in a folder, or None if its config has none. Raises ModelError."""
     path = folder / "config.json"
     try:
         return context_of(msgspec.json.decode(path.read_bytes(), type=dict[str, object]))

@@ -1,12 +1,13 @@
-"""A statement as a CycloneDX 1.6 ML-BOM: one `machine-learning-model` with its card, and its training data.
+"""Exports a model's lineage statement as a CycloneDX 1.6 bill of materials for machine learning (ML-BOM).
 
-The document is written as plain JSON, since cyclonedx-python-lib has no classes for model cards. The library's copy of
-the specification's JSON schema, in the strict variant, validates it first. The serial number follows from the model's
-digest, so the same statement gives the same document.
+The document has one `machine-learning-model` with its card, and lists the model's parents and training data. It is
+built as plain JSON, since cyclonedx-python-lib has no classes for model cards, and is then validated against that
+library's strict copy of the schema. The serial number derives from the model's digest, so the same statement always
+gives the same document.
 """
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from typing import Any
 from uuid import NAMESPACE_URL, uuid5
 
@@ -18,11 +19,12 @@ from swarm.identity.peer_id import PeerId
 from swarm.version import DISTRIBUTION
 
 SPEC_VERSION = "1.6"
-_HASHES = {"sha256": "SHA-256", "blake3": "BLAKE3"}
+_HASH_NAMES = {"sha256": "SHA-256", "blake3": "BLAKE3"}
+_MODEL_TYPE = "machine-learning-model"
 
 
 def document(statement: Statement, signer: PeerId) -> bytes:
-    """The JSON document, validated.
+    """Return the validated JSON document.
 
     Raises:
         UsageError: cyclonedx-python-lib or its schema validation is not installed.
@@ -38,7 +40,7 @@ def document(statement: Statement, signer: PeerId) -> bytes:
 
 
 def validate(data: str) -> None:
-    """Validates a document by the specification's JSON schema. Raises UsageError, or LineageError with the fault."""
+    """Validate a document against the specification's JSON schema. Raises UsageError or LineageError."""
     try:
         from cyclonedx.exception import MissingOptionalDependencyException
         from cyclonedx.schema import SchemaVersion
@@ -50,32 +52,32 @@ def validate(data: str) -> None:
     except MissingOptionalDependencyException:
         raise describe.missing_package("cyclonedx-python-lib[json-validation]") from None
     if isinstance(fault, JsonValidationError):
-        raise LineageError(f"the CycloneDX document does not hold: {fault.data.message}")
+        raise LineageError(f"the CycloneDX document is invalid: {fault.data.message}")
 
 
 def _bom(statement: Statement, signer: PeerId) -> dict[str, Any]:
     lineage = statement.predicate
-    place = f"urn:tapestry-swarm:model:{describe.fingerprint(statement)}"
-    components = list(_components(lineage))
+    model_ref = f"urn:tapestry-swarm:model:{describe.fingerprint(statement)}"
+    components = list(_dependencies(lineage))
     return {
         "$schema": "http://cyclonedx.org/schema/bom-1.6.schema.json",
         "bomFormat": "CycloneDX",
         "specVersion": SPEC_VERSION,
-        "serialNumber": f"urn:uuid:{uuid5(NAMESPACE_URL, place)}",
+        "serialNumber": f"urn:uuid:{uuid5(NAMESPACE_URL, model_ref)}",
         "version": 1,
         "metadata": {
             "timestamp": describe.made_at(lineage).isoformat().replace("+00:00", "Z"),
             "tools": {
                 "components": [{"type": "application", "name": DISTRIBUTION, "version": lineage.code.version}],
             },
-            "component": _model(statement, place, signer),
+            "component": _model_component(statement, model_ref, signer),
         },
         "components": components,
-        "dependencies": [{"ref": place, "dependsOn": [each["bom-ref"] for each in components]}],
+        "dependencies": [{"ref": model_ref, "dependsOn": [component["bom-ref"] for component in components]}],
     }
 
 
-def _model(statement: Statement, place: str, signer: PeerId) -> dict[str, Any]:
+def _model_component(statement: Statement, model_ref: str, signer: PeerId) -> dict[str, Any]:
     lineage = statement.predicate
     base = lineage.base
     facts = [
@@ -91,90 +93,110 @@ def _model(statement: Statement, place: str, signer: PeerId) -> dict[str, Any]:
         facts += [("origin", base.origin), ("origin_licence", base.licence or describe.NOT_KNOWN)]
     if lineage.privacy is not None:
         facts += [("epsilon", f"{lineage.privacy.epsilon:.9g}"), ("delta", f"{lineage.privacy.delta:g}")]
+
+    metrics = [_metric(measure) for measure in lineage.evaluation]
+    for stage in lineage.stages:
+        metrics += [_metric(measure) | {"slice": stage.name} for measure in stage.evaluation]
+
     return {
-        "type": "machine-learning-model",
-        "bom-ref": place,
+        "type": _MODEL_TYPE,
+        "bom-ref": model_ref,
         "name": describe.model_name(lineage),
         "version": describe.model_version(lineage),
         "description": describe.describe_training(lineage),
-        "components": [
-            {
-                "type": "file",
-                "name": subject.name,
-                "hashes": [{"alg": _HASHES[name], "content": value} for name, value in subject.digest.items()],
-            }
-            for subject in statement.subject
-        ],
+        "components": [_file_component(subject.name, subject.digest) for subject in statement.subject],
         "modelCard": {
             "modelParameters": {
                 "approach": {"type": "self-supervised"},
                 "task": "text generation",
-                "datasets": [{"ref": _data_ref(n)} for n in range(len(lineage.data))],
+                "datasets": [{"ref": _data_ref(index)} for index in range(len(lineage.data))],
             },
-            "quantitativeAnalysis": {
-                "performanceMetrics": [
-                    *map(_metric, lineage.evaluation),
-                    *(_metric(each) | {"slice": stage.name} for stage in lineage.stages for each in stage.evaluation),
-                ]
-            },
+            "quantitativeAnalysis": {"performanceMetrics": metrics},
         },
         "properties": _properties(*facts),
     }
 
 
-def _components(lineage: Lineage) -> Iterator[dict[str, Any]]:
-    """All that the model depends on: its parents, the frozen model, and the data sets."""
-    base, model = lineage.base, {"type": "machine-learning-model"}
-    for n, parent in enumerate(lineage.parents):
-        properties = _properties(("relation", parent.relation), *parent.digest.items())
-        yield {**model, "bom-ref": f"parent-{n}", "name": parent.name, "properties": properties}
+def _file_component(name: str, digests: Mapping[str, str]) -> dict[str, Any]:
+    hashes = [{"alg": _HASH_NAMES[algorithm], "content": value} for algorithm, value in digests.items()]
+    return {"type": "file", "name": name, "hashes": hashes}
+
+
+def _dependencies(lineage: Lineage) -> Iterator[dict[str, Any]]:
+    """Yield a component for everything that the model depends on: its parents, the frozen model and the data sets."""
+    for index, parent in enumerate(lineage.parents):
+        yield {
+            "type": _MODEL_TYPE,
+            "bom-ref": f"parent-{index}",
+            "name": parent.name,
+            "properties": _properties(("relation", parent.relation), *parent.digest.items()),
+        }
+    base = lineage.base
     if base.frozen:
-        licences = _licences((base.licence,)) if base.licence else []
-        properties = _properties(("relation", lineage.frozen_relation), (FROZEN_DIGEST, base.frozen))
-        yield {**model, "bom-ref": "frozen", "name": base.origin, "licenses": licences, "properties": properties}
-    for n, source in enumerate(lineage.data):
-        name, licences = describe.source_name(source), _licences(source.rights)
-        yield {"type": "data", "bom-ref": _data_ref(n), "name": name, "data": [_data(source)], "licenses": licences}
+        yield {
+            "type": _MODEL_TYPE,
+            "bom-ref": "frozen",
+            "name": base.origin,
+            "licenses": _licences((base.licence,)) if base.licence else [],
+            "properties": _properties(("relation", lineage.frozen_relation), (FROZEN_DIGEST, base.frozen)),
+        }
+    for index, source in enumerate(lineage.data):
+        yield {
+            "type": "data",
+            "bom-ref": _data_ref(index),
+            "name": describe.source_name(source),
+            "data": [_dataset(source)],
+            "licenses": _licences(source.rights),
+        }
 
 
 def _licences(rights: tuple[str, ...]) -> list[dict[str, Any]]:
-    """Licences by SPDX id if the schema knows it. The schema allows nothing beside a compound expression."""
+    """Convert licences to CycloneDX, which takes either a list of ids and names, or one SPDX expression alone."""
     from cyclonedx.spdx import is_supported_id
 
-    told = [spdx_expression(text) for text in rights]
-    known = [text for text in told if text is not None]
-    if len(known) == len(rights) and any(not is_supported_id(text) for text in known):
-        return [{"expression": " AND ".join(f"({text})" if " " in text else text for text in known)}]
-    return [
-        {"license": {"id": licence} if licence is not None and is_supported_id(licence) else {"name": text}}
-        for text, licence in zip(rights, told, strict=True)
-    ]
+    expressions = [spdx_expression(text) for text in rights]
+    valid = [expression for expression in expressions if expression is not None]
+    if len(valid) == len(rights) and not all(map(is_supported_id, valid)):
+        terms = [f"({expression})" if " " in expression else expression for expression in valid]
+        return [{"expression": " AND ".join(terms)}]
+
+    licences: list[dict[str, Any]] = []
+    for text, expression in zip(rights, expressions, strict=True):
+        if expression is not None and is_supported_id(expression):
+            licences.append({"license": {"id": expression}})
+        else:
+            licences.append({"license": {"name": text}})
+    return licences
 
 
-def _data(source: DataSource) -> dict[str, Any]:
-    shown = [("commitment", source.artifact_id), ("label", source.visibility), ("quality", source.quality)]
-    shown += [("use", use) for use in source.use_constraints]
-    shown += [("residency", code) for code in source.residency or ()]
-    shown += [("protection", each) for each in source.privacy]
-    shown += [("language", source.language)] if source.language else []
-    data: dict[str, Any] = {
+def _dataset(source: DataSource) -> dict[str, Any]:
+    facts = [("commitment", source.artifact_id), ("label", source.visibility), ("quality", source.quality)]
+    facts += [("use", use) for use in source.use_constraints]
+    facts += [("residency", code) for code in source.residency or ()]
+    facts += [("protection", protection) for protection in source.privacy]
+    if source.language:
+        facts.append(("language", source.language))
+
+    dataset: dict[str, Any] = {
         "type": "dataset",
         "name": describe.source_name(source),
         "classification": source.visibility,
-        "contents": {"properties": _properties(*shown)},
+        "contents": {"properties": _properties(*facts)},
     }
     if source.owner:
-        data["governance"] = {"owners": [{"organization": {"name": source.owner}}]}
-    return data
+        dataset["governance"] = {"owners": [{"organization": {"name": source.owner}}]}
+    return dataset
 
 
 def _metric(measure: Measure) -> dict[str, Any]:
-    return {"type": f"{measure.name}{measure.unit and f' ({measure.unit})'}", "value": f"{measure.value:.9g}"}
+    name = f"{measure.name} ({measure.unit})" if measure.unit else measure.name
+    return {"type": name, "value": f"{measure.value:.9g}"}
 
 
 def _properties(*facts: tuple[str, str]) -> list[dict[str, str]]:
+    """Convert facts for which CycloneDX has no field to properties in Tapestry's namespace."""
     return [{"name": f"tapestry:{name}", "value": value} for name, value in facts]
 
 
-def _data_ref(n: int) -> str:
-    return f"data-{n}"
+def _data_ref(index: int) -> str:
+    return f"data-{index}"

@@ -1,4 +1,8 @@
-"""Describes a statement: phrases that every export uses, and its graph as text and as DOT for Graphviz."""
+"""Puts a lineage statement into words, for `tapestry lineage show` and for the exports to other formats.
+
+The first half has the phrases that all exports share. The second half draws the model's ancestry as text, or as a graph
+for Graphviz.
+"""
 
 import json
 from collections.abc import Iterator, Sequence
@@ -12,10 +16,11 @@ from swarm.text.escaping import printable
 
 NOT_KNOWN = "not known"
 _SHOWN_DIGITS = 16
-_MODEL = "the model"
+_MODEL_NODE = "the model"
 
 
 def model_name(lineage: Lineage) -> str:
+    """Return a title for the model, with its round and run."""
     base = lineage.base
     if lineage.kind == "shared-base":
         return f"Shared Base of round {base.round}, run {base.run_name}"
@@ -23,64 +28,74 @@ def model_name(lineage: Lineage) -> str:
 
 
 def model_version(lineage: Lineage) -> str:
+    """Return the model's version, which is the round of its Shared Base."""
     return f"round {lineage.base.round}"
 
 
 def describe_origin(lineage: Lineage) -> list[str]:
-    """A phrase for the model that the run adopted, with its licence; none if the statement names no such model."""
+    """Return a list with one phrase for the pretrained model that the run adopted, or an empty list if it has none."""
     base = lineage.base
-    named = f"model {base.origin or NOT_KNOWN}, licence {base.licence or NOT_KNOWN}"
+    model = f"model {base.origin or NOT_KNOWN}, licence {base.licence or NOT_KNOWN}"
     if base.frozen:
-        return [printable(f"frozen {named}, digest {base.frozen}, relation {lineage.frozen_relation}")]
-    return [printable(f"adopted {named}")] if base.origin else []
+        return [printable(f"frozen {model}, digest {base.frozen}, relation {lineage.frozen_relation}")]
+    if base.origin:
+        return [printable(f"adopted {model}")]
+    return []
 
 
 def made_at(lineage: Lineage) -> datetime:
-    """The time of the signature, to the second."""
+    """Return the time of the signature, in whole seconds."""
     return datetime.fromtimestamp(int(lineage.made_at), UTC)
 
 
 def fingerprint(statement: Statement) -> str:
-    """One digest that names the model: the state's for a Shared Base, the first weights file's SHA-256 for a build."""
+    """Return one digest that identifies the model: a Shared Base's state digest, or that of a build's first weights."""
     if statement.predicate.kind == "shared-base":
         return statement.predicate.base.state
-    weights = [subject for subject in statement.subject if subject.name.endswith(".safetensors")]
-    return (weights or statement.subject)[0].digest["sha256"]
+    for subject in statement.subject:
+        if subject.name.endswith(".safetensors"):
+            return subject.digest["sha256"]
+    return statement.subject[0].digest["sha256"]
 
 
 def describe_training(lineage: Lineage) -> str:
-    """The model's training, in a few sentences."""
+    """Describe the model's training in a few sentences."""
     members = sorted({participant.member for span in lineage.rounds for participant in span.roster})
     rejected = sum(span.rejected for span in lineage.rounds)
-    text = (
-        f"Trained by {len(members)} member{'s' * (len(members) != 1)} ({', '.join(members) or 'none'}) in "
-        f"{lineage.base.round} round{'s' * (lineage.base.round != 1)} of run "
-        f"{lineage.base.run_id}, {rejected} of them rejected; updates were averaged peer to peer, data stayed with "
-        "the members."
-    )
-    text += "".join(f" The run began with the {each}." for each in describe_origin(lineage))
+    sentences = [
+        f"Trained by {_count(len(members), 'member')} ({', '.join(members) or 'none'}) in "
+        f"{_count(lineage.base.round, 'round')} of run {lineage.base.run_id}, {rejected} of them rejected; "
+        "updates were averaged peer to peer, data stayed with the members."
+    ]
+    for origin in describe_origin(lineage):
+        sentences.append(f"The run began with the {origin}.")
     for stage in lineage.stages:
-        text += f" Then {stage.name} ({stage.method}) by one member alone, on data of its own."
-    if lineage.privacy is not None:
-        spent = lineage.privacy
-        text += (
-            f" The signer's records: epsilon {spent.epsilon:.6g} at delta {spent.delta:g} after {spent.steps} steps "
+        sentences.append(f"Then {stage.name} ({stage.method}) by one member alone, on data of its own.")
+    spent = lineage.privacy
+    if spent is not None:
+        sentences.append(
+            f"The signer's examples: epsilon {spent.epsilon:.6g} at delta {spent.delta:g} after {spent.steps} steps "
             f"({spent.accountant})."
         )
-    return text
+    return " ".join(sentences)
+
+
+def _count(number: int, noun: str) -> str:
+    return f"1 {noun}" if number == 1 else f"{number} {noun}s"
 
 
 def source_name(source: DataSource) -> str:
-    return f"data set {source.artifact_id[:16]}"
+    """Return a name for a data set, which a statement identifies only by its salted commitment."""
+    return f"data set {source.artifact_id[:_SHOWN_DIGITS]}"
 
 
 def missing_package(package: str) -> UsageError:
-    """The error for a library that is not installed."""
+    """Return the error for an optional library that is not installed."""
     return UsageError(f"this needs {package}: {install_extra('provenance')}")
 
 
 def spdx_expression(text: str) -> str | None:
-    """The expression in its canonical spelling, such as "CC0-1.0" for "cc0-1.0"; None if the text is no expression."""
+    """Return a licence in its canonical SPDX spelling, such as "CC0-1.0" for "cc0-1.0", or None if it has none."""
     from packaging.licenses import InvalidLicenseExpression, canonicalize_license_expression  # an optional package
 
     try:
@@ -90,95 +105,115 @@ def spdx_expression(text: str) -> str | None:
 
 
 def as_text(statement: Statement, signer: PeerId) -> str:
-    """The graph as text: first the shared part, then the stages of a build, and the model last."""
+    """Draw the model's ancestry as text: first the shared training, then the stages of a build, and the model last."""
     lineage = statement.predicate
-    lines = describe_origin(lineage)
-    lines += [_parent(parent) for parent in lineage.parents] if lineage.kind == "shared-base" else []
-    if lineage.rounds:
-        lines.append(f"  | {lineage.base.round} rounds of run {lineage.base.run_name} ({lineage.base.run_id})")
-        for span in lineage.rounds:
-            participants = ", ".join(
-                f"{participant.member} ({participant.region}) x{participant.weight}, in {participant.rounds}"
-                for participant in span.roster
-            )
-            rejected = f"; {span.rejected} rejected" if span.rejected else ""
-            lines.append(f"  |   {_rounds(span)}: {participants}{rejected}")
-    if lineage.rounds or lineage.kind == "build":
-        lines.append(f"Shared Base of round {lineage.base.round} ({lineage.base.state[:_SHOWN_DIGITS]}...)")
-    lines += [f"  | {parent.relation}: {_parent(parent)}" for parent in _own_parents(lineage)]
+    lines = [*describe_origin(lineage), *_shared_training_lines(lineage)]
+    lines += [f"  | {parent.relation}: {_format_parent(parent)}" for parent in _rebase_parents(lineage)]
+
     sources = {source.artifact_id: source for source in lineage.data}
-    for node, stage in _stages(lineage):
-        lines.append(f"  | {stage.name}, {stage.method}: {_measures(stage.evaluation)}")
-        lines += [f"  |   {_source(sources[each])}" for each in stage.data]
-        lines.append(f"{node} ({stage.result[:_SHOWN_DIGITS]}...)")
+    for name, stage in _named_stages(lineage):
+        lines.append(f"  | {stage.name}, {stage.method}: {_format_measures(stage.evaluation)}")
+        lines += [f"  |   {_format_source(sources[source_id])}" for source_id in stage.data]
+        lines.append(f"{name} ({_shorten(stage.result)})")
     if not lineage.stages:
-        lines += [f"  data of the signer: {_source(source)}" for source in lineage.data]
-        lines += [f"  evaluation: {_measures(lineage.evaluation)}"] if lineage.evaluation else []
-    if lineage.privacy is not None:
-        spent = lineage.privacy
+        lines += [f"  data of the signer: {_format_source(source)}" for source in lineage.data]
+        if lineage.evaluation:
+            lines.append(f"  evaluation: {_format_measures(lineage.evaluation)}")
+
+    spent = lineage.privacy
+    if spent is not None:
         lines.append(f"  privacy spent: epsilon {spent.epsilon:.4g}, delta {spent.delta:g}, {spent.steps} steps")
     lines.append(f"{len(statement.subject)} files, signed by {signer}")
     return "\n".join(lines)
 
 
+def _shared_training_lines(lineage: Lineage) -> Iterator[str]:
+    base = lineage.base
+    if lineage.kind == "shared-base":
+        yield from map(_format_parent, lineage.parents)
+    if lineage.rounds:
+        yield f"  | {base.round} rounds of run {base.run_name} ({base.run_id})"
+    for span in lineage.rounds:
+        participants = ", ".join(
+            f"{participant.member} ({participant.region}) x{participant.weight}, in {participant.rounds}"
+            for participant in span.roster
+        )
+        rejected = f"; {span.rejected} rejected" if span.rejected else ""
+        yield f"  |   {_format_rounds(span)}: {participants}{rejected}"
+    if lineage.rounds or lineage.kind == "build":
+        yield f"Shared Base of round {base.round} ({_shorten(base.state)})"
+
+
 def as_dot(statement: Statement) -> str:
-    """The graph in the DOT language."""
+    """Draw the model's ancestry in Graphviz's DOT language."""
     lines = ["digraph lineage {"]
-    for edge in _edges(statement.predicate):
-        start, end, *label = map(json.dumps, edge)
-        lines.append(f"  {start} -> {end} [label={label[0]}];" if label else f"  {start} -> {end};")
-    return "\n".join([*lines, "}"])
+    for start, end, label in _edges(statement.predicate):
+        attributes = "" if label is None else f" [label={json.dumps(label)}]"
+        lines.append(f"  {json.dumps(start)} -> {json.dumps(end)}{attributes};")
+    lines.append("}")
+    return "\n".join(lines)
 
 
-def _edges(lineage: Lineage) -> Iterator[tuple[str, str] | tuple[str, str, str]]:
-    base = f"Shared Base of round {lineage.base.round}"
-    stages = _stages(lineage)
+def _edges(lineage: Lineage) -> Iterator[tuple[str, str, str | None]]:
+    """Yield the start, the end and the label of every edge in the graph."""
+    base_node = f"Shared Base of round {lineage.base.round}"
     for origin in describe_origin(lineage):
-        yield origin, base
+        yield origin, base_node, None
     if lineage.kind == "shared-base":
         for parent in lineage.parents:
-            yield parent.name, base, parent.relation
+            yield parent.name, base_node, parent.relation
     for span in lineage.rounds:
         for participant in span.roster:
-            yield f"{participant.member} ({participant.region})", base, _rounds(span)
-    # Earlier bases of a build lead to its first stage, never to the Shared Base.
-    first = stages[0][0] if stages else _MODEL
-    for parent in _own_parents(lineage):
-        yield parent.name, first, parent.relation
-    by_result: dict[str, str] = {}
+            yield f"{participant.member} ({participant.region})", base_node, _format_rounds(span)
+
+    # The earlier bases of a build lead to its first stage, never to the Shared Base.
+    stages = _named_stages(lineage)
+    first_stage_node = stages[0][0] if stages else _MODEL_NODE
+    for parent in _rebase_parents(lineage):
+        yield parent.name, first_stage_node, parent.relation
+
+    node_by_digest: dict[str, str] = {}
     for node, stage in stages:
-        yield by_result.get(stage.parent, base), node, stage.method
-        for each in stage.data:
-            yield f"data {each[:8]}", node
-        by_result[stage.result] = node
+        yield node_by_digest.get(stage.parent, base_node), node, stage.method
+        for source_id in stage.data:
+            yield f"data {source_id[:8]}", node, None
+        node_by_digest[stage.result] = node
 
 
-def _stages(lineage: Lineage) -> list[tuple[str, Stage]]:
-    """A build's stages, each with a unique name."""
-    return [(f"{n}-{stage.name}", stage) for n, stage in enumerate(lineage.stages, 1)]
+def _named_stages(lineage: Lineage) -> list[tuple[str, Stage]]:
+    """Return a build's stages, each with a unique name."""
+    return [(f"{number}-{stage.name}", stage) for number, stage in enumerate(lineage.stages, 1)]
 
 
-def _own_parents(lineage: Lineage) -> Sequence[Parent]:
-    """Parents of a build without the Shared Base that it stands on."""
+def _rebase_parents(lineage: Lineage) -> Sequence[Parent]:
+    """Return the parents of a build other than its present Shared Base, which comes first."""
     return lineage.parents[1:] if lineage.kind == "build" else ()
 
 
-def _parent(parent: Parent) -> str:
-    digest = f"{parent.digest[min(parent.digest)][:_SHOWN_DIGITS]}..." if parent.digest else "no digest"
-    return f"{parent.name} ({digest})"
+def _shorten(digest: str) -> str:
+    return f"{digest[:_SHOWN_DIGITS]}..."
 
 
-def _rounds(span: Span) -> str:
+def _format_parent(parent: Parent) -> str:
+    if not parent.digest:
+        return f"{parent.name} (no digest)"
+    first_kind = min(parent.digest)
+    return f"{parent.name} ({_shorten(parent.digest[first_kind])})"
+
+
+def _format_rounds(span: Span) -> str:
     return f"round {span.first}" if span.first == span.last else f"rounds {span.first}-{span.last}"
 
 
-def _source(source: DataSource) -> str:
+def _format_source(source: DataSource) -> str:
     uses = ", ".join(source.use_constraints)
     rights = f", {', '.join(source.rights)}" if source.rights else ""
-    return f"{source.artifact_id[:_SHOWN_DIGITS]}... {source.visibility} ({uses}{rights})"
+    return f"{_shorten(source.artifact_id)} {source.visibility} ({uses}{rights})"
 
 
-def _measures(measures: Sequence[Measure]) -> str:
-    return (
-        ", ".join(f"{each.name} {each.value:.4g}{each.unit and ' ' + each.unit}" for each in measures) or "no figures"
-    )
+def _format_measures(measures: Sequence[Measure]) -> str:
+    figures: list[str] = []
+    for measure in measures:
+        unit = f" {measure.unit}" if measure.unit else ""
+        figures.append(f"{measure.name} {measure.value:.4g}{unit}")
+    return ", ".join(figures) or "no figures"

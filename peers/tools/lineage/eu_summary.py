@@ -1,8 +1,8 @@
-"""The public summary of training content that the EU's AI Act asks of general-purpose models (Article 53(1)(d)).
+"""Exports a lineage statement as the public summary of training content in the EU's AI Act (Article 53(1)(d)).
 
-Parts and questions follow the Commission's template of July 2025: general information, data sources by category, and
-aspects of data processing. All answers come from the statement. Questions that no record answers get "not known"; the
-provider has to answer them. The summary judges no obligations.
+The parts and questions follow the Commission's template of July 2025: general information, data sources by category,
+and aspects of data processing. All answers come from the statement. Where it has none, the summary says "not known",
+and the model's provider has to answer. The summary does not judge anybody's obligations.
 """
 
 import json
@@ -15,6 +15,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.sovereignty.entry import Tier
 
 Answers = list[tuple[str, str]]
+"""Pairs of a question and its answer."""
 _CATEGORIES = {
     "publicly available data sets": (
         "modalities of public data sets",
@@ -51,46 +52,47 @@ _CATEGORIES = {
     "other sources of data": ("description of other sources",),
 }
 """The template's categories with their questions. Labels do not say which category a data set belongs to."""
-_MIN_RANGE_TOKENS = 1_000_000_000
-"""Upper end of the template's first range. The others end at 10 trillion tokens and above."""
+_FIRST_RANGE_TOKENS = 1_000_000_000
+"""The upper end of the template's first range of sizes. The second ends at 10 trillion tokens."""
 _HIDDEN = "not shown to the public tier of this statement"
 
 
 def sections(statement: Statement, signer: PeerId) -> list[tuple[str, Answers]]:
-    """Every part of the template with its questions and answers."""
+    """Return the title of every part of the template, with its questions and answers."""
     lineage = statement.predicate
-    return [
-        ("1. General information", _general(statement, signer)),
-        ("2. List of data sources", _sources(lineage)),
-        *((f"2. Data source {n}", _source(source, lineage.tier)) for n, source in enumerate(lineage.data, 1)),
-        ("3. Relevant aspects of data processing", _processing(lineage)),
+    parts = [
+        ("1. General information", _general_answers(statement, signer)),
+        ("2. List of data sources", _category_answers(lineage)),
     ]
+    for number, source in enumerate(lineage.data, 1):
+        parts.append((f"2. Data source {number}", _source_answers(source, lineage.tier)))
+    parts.append(("3. Relevant aspects of data processing", _processing_answers(lineage)))
+    return parts
 
 
 def markdown(statement: Statement, signer: PeerId) -> bytes:
-    """The summary for people."""
+    """Return the summary as Markdown tables."""
     lines = ["# Public summary of training content", ""]
     for title, answers in sections(statement, signer):
         lines += [f"## {title}", "", "| question | answer |", "| --- | --- |"]
-        lines += [f"| {_cell(question)} | {_cell(answer)} |" for question, answer in answers] + [""]
+        lines += [f"| {_cell(question)} | {_cell(answer)} |" for question, answer in answers]
+        lines.append("")
     return "\n".join(lines).encode()
 
 
 def json_document(statement: Statement, signer: PeerId) -> bytes:
-    """The summary for programs: title to question to answer."""
-    content = {title: dict(answers) for title, answers in sections(statement, signer)}
-    return (
-        json.dumps({"template": "Article 53(1)(d)", "summary": content}, indent=2, ensure_ascii=False).encode() + b"\n"
-    )
+    """Return the summary as JSON, in which each title maps its questions to their answers."""
+    summary = {title: dict(answers) for title, answers in sections(statement, signer)}
+    text = json.dumps({"template": "Article 53(1)(d)", "summary": summary}, indent=2, ensure_ascii=False)
+    return text.encode() + b"\n"
 
 
-def _general(statement: Statement, signer: PeerId) -> Answers:
+def _general_answers(statement: Statement, signer: PeerId) -> Answers:
     lineage = statement.predicate
     participants = [participant for span in lineage.rounds for participant in span.roster]
-    members, tokens = (
-        sorted({participant.member for participant in participants}),
-        sum(participant.tokens for participant in participants),
-    )
+    members = sorted({participant.member for participant in participants})
+    regions = sorted({participant.region for participant in participants})
+    tokens = sum(participant.tokens for participant in participants)
     parents = [f"{parent.relation}: {parent.name}" for parent in lineage.parents]
     languages = ", ".join(sorted({source.language for source in lineage.data if source.language})) or NOT_KNOWN
     size = (
@@ -109,40 +111,39 @@ def _general(statement: Statement, signer: PeerId) -> Answers:
         ("date of this statement", describe.made_at(lineage).isoformat()),
         ("modality", "text"),
         ("training data size", size),
-        ("training data size, as a range of the template", _range(lineage, tokens)),
+        ("training data size, as a range of the template", _size_range(lineage, tokens)),
         ("types of content", NOT_KNOWN),
         ("latest date of data acquisition", f"{NOT_KNOWN}; nothing later than this statement"),
         ("whether data is still collected for this model", NOT_KNOWN),
         ("date when the data was first used for training", NOT_KNOWN),
         ("members that contributed updates", ", ".join(members) or "none"),
         ("languages of the data", _HIDDEN if lineage.tier is Tier.PUBLIC else languages),
-        (
-            "regions that contributed",
-            ", ".join(sorted({participant.region for participant in participants})) or NOT_KNOWN,
-        ),
+        ("regions that contributed", ", ".join(regions) or NOT_KNOWN),
         ("other relevant characteristics of the data", NOT_KNOWN),
     ]
 
 
-def _sources(lineage: Lineage) -> Answers:
-    labels = Counter(source.visibility.value for source in lineage.data)
-    counted = ", ".join(f"{count} {label}" for label, count in sorted(labels.items())) or "none"
-    scope = (
-        "of the signer only: what other members trained on is on their own records"
-        if lineage.kind == "shared-base"
-        else "of the build; the Shared Base below it has a statement of its own"
-    )
-    answers = [("data sets on record", f"{len(lineage.data)} ({counted}), {scope}")]
+def _category_answers(lineage: Lineage) -> Answers:
+    label_counts = Counter(source.visibility.value for source in lineage.data)
+    labels = ", ".join(f"{count} {label}" for label, count in sorted(label_counts.items())) or "none"
+    if lineage.kind == "shared-base":
+        scope = "of the signer only: what other members trained on is on their own records"
+    else:
+        scope = "of the build; the Shared Base below it has a statement of its own"
+
+    answers = [("data sets on record", f"{len(lineage.data)} ({labels}), {scope}")]
     for category, questions in _CATEGORIES.items():
         answers.append((category, f"{NOT_KNOWN}: labels do not say which data sets these are"))
         answers += [(question, NOT_KNOWN) for question in questions]
     return answers
 
 
-def _source(source: DataSource, tier: Tier) -> Answers:
-    is_hidden = tier is Tier.PUBLIC
-    unknown = _HIDDEN if is_hidden else NOT_KNOWN
-    everywhere = _HIDDEN if is_hidden else "anywhere"
+def _source_answers(source: DataSource, tier: Tier) -> Answers:
+    def if_absent(meaning: str) -> str:
+        # A public statement omits these fields, so their absence means nothing there.
+        return _HIDDEN if tier is Tier.PUBLIC else meaning
+
+    unknown = if_absent(NOT_KNOWN)
     return [
         ("known by", f"salted commitment {source.artifact_id}"),
         ("name and content", "not shown in statements"),
@@ -152,37 +153,42 @@ def _source(source: DataSource, tier: Tier) -> Answers:
         ("permitted uses", ", ".join(source.use_constraints)),
         ("whose it is", source.owner or unknown),
         ("licences", ", ".join(source.rights) or unknown),
-        ("may be used in", everywhere if source.residency is None else ", ".join(source.residency)),
-        ("protections demanded", ", ".join(source.privacy) or (_HIDDEN if is_hidden else "none")),
+        ("may be used in", if_absent("anywhere") if source.residency is None else ", ".join(source.residency)),
+        ("protections demanded", ", ".join(source.privacy) or if_absent("none")),
         ("period of collection", NOT_KNOWN),
         ("quality", source.quality),
     ]
 
 
-def _processing(lineage: Lineage) -> Answers:
+def _processing_answers(lineage: Lineage) -> Answers:
     spent = lineage.privacy
-    dp = (
-        f"record-level differential privacy: epsilon {spent.epsilon:.6g}, delta {spent.delta:g}, {spent.steps} steps"
-        if spent is not None
-        else "none on record for the signer's data"
-    )
+    if spent is None:
+        protection = "none on record for the signer's data"
+    else:
+        protection = (
+            f"record-level differential privacy: epsilon {spent.epsilon:.6g}, delta {spent.delta:g}, "
+            f"{spent.steps} steps"
+        )
     return [
         ("signatory to the Code of Practice for general-purpose AI models", NOT_KNOWN),
         ("respect of reservations of rights (text and data mining opt-outs)", NOT_KNOWN),
         ("opt-out protocols and solutions that were honoured", NOT_KNOWN),
         ("removal of illegal content", NOT_KNOWN),
-        ("other information: protection of records", dp),
+        ("other information: protection of records", protection),
         ("where data was processed", "on each peer's own machines; updates left them, data only as a shared corpus"),
         ("how it was trained", describe.describe_training(lineage)),
     ]
 
 
-def _range(lineage: Lineage, tokens: int) -> str:
+def _size_range(lineage: Lineage, tokens: int) -> str:
     if lineage.parents or lineage.stages:
         return f"{NOT_KNOWN}: what the model descends from, or a later stage, has data of its own"
     # Repetitions count, so the sum is only an upper bound of the data's size.
-    return "less than 1 billion tokens" if tokens < _MIN_RANGE_TOKENS else f"{NOT_KNOWN}: repetitions are included"
+    if tokens < _FIRST_RANGE_TOKENS:
+        return "less than 1 billion tokens"
+    return f"{NOT_KNOWN}: repetitions are included"
 
 
 def _cell(text: str) -> str:
+    """Escape text for a cell of a Markdown table."""
     return text.replace("|", "\\|").replace("\n", " ")

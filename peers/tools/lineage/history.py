@@ -1,6 +1,11 @@
-"""A run's past as statements name it: its charter, its bases and the seats of its rounds."""
+"""Reads a run's charter from disk, and summarises its verified rounds in the form that lineage statements use.
 
+Signing and verifying both call these functions, so that a verifier can recompute what a statement claims.
+"""
+
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
 from peers.provenance.statement import STATE_DIGEST, Base, Counted, Parent, Span
@@ -14,9 +19,13 @@ from swarm.identity.peer_id import PeerId
 from swarm.node.lifecycle.paths import CHARTER_NAME
 from swarm.sync.folder import VerifiedRound
 
+_Contributor = tuple[PeerId, str, str]
+"""A peer, its member and its region."""
+_WeightedRoster = list[tuple[_Contributor, int]]
+
 
 def read_run(state: Path, expected_run_id: str | None) -> Run:
-    """The run of a state folder, verified by its founders' signatures. An expired run is accepted.
+    """Return the run of a state folder, after verifying its founders' signatures. An expired run is accepted.
 
     Raises:
         UsageError: there is no charter.
@@ -28,7 +37,7 @@ def read_run(state: Path, expected_run_id: str | None) -> Run:
 
 
 def read_run_from_charter(path: Path, expected_run_id: str | None) -> Run:
-    """The run of a charter file. Raises as `read_run`."""
+    """Return the run of a charter file. Raises as `read_run`."""
     signed = files.read(path)
     if expected_run_id is not None and run_id(signed.charter) != expected_run_id:
         raise LineageError(f"{path} is the charter of run {run_id(signed.charter)}, not of {expected_run_id}")
@@ -38,15 +47,15 @@ def read_run_from_charter(path: Path, expected_run_id: str | None) -> Run:
         raise LineageError(f"{path}: {error}") from None
 
 
-def base_at(run: Run, mark: ChainPosition) -> Base:
-    """A point of the chain, as statements name it."""
+def base_at(run: Run, position: ChainPosition) -> Base:
+    """Describe the Shared Base at a position of the chain, as statements do."""
     return Base(
         run_id=run.id,
         run_name=run.charter.run.name,
-        round=mark.round,
-        record=mark.digest.hex(),
-        state=mark.state_digest.hex(),
-        epoch=mark.rules.epoch,
+        round=position.round,
+        record=position.digest.hex(),
+        state=position.state_digest.hex(),
+        epoch=position.rules.epoch,
         origin=run.charter.model.origin,
         licence=run.charter.model.licence,
         frozen=run.charter.model.adapter.frozen_digest,
@@ -54,75 +63,91 @@ def base_at(run: Run, mark: ChainPosition) -> Base:
 
 
 def find_round(run: Run, steps: Iterable[VerifiedRound], state: str) -> int | None:
-    """The first round that led to a state, in hex; None if no round did. `steps` begin with round 1."""
-    marks = [ChainPosition.genesis(run), *(step.after for step in steps)]
-    return next((mark.round for mark in marks if mark.state_digest.hex() == state), None)
+    """Return the first round that led to the state with this hex digest, or None. `steps` begin with round 1."""
+    positions = [ChainPosition.genesis(run), *(step.after for step in steps)]
+    for position in positions:
+        if position.state_digest.hex() == state:
+            return position.round
+    return None
 
 
 def check_parents(run: Run, steps: Iterable[VerifiedRound], parents: Iterable[Parent]) -> None:
-    """Whether this chain has every Shared Base among the parents, except for those that are called withdrawn.
+    """Check that the chain contains every Shared Base among the parents, except for those declared withdrawn.
 
     Raises:
-        LineageError: a base is missing in the chain, or is there although it is called withdrawn.
+        LineageError: a base is missing from the chain, or is there although it is declared withdrawn.
     """
     states = {run.genesis.charter.model.state_digest, *(step.after.state_digest.hex() for step in steps)}
     for parent in parents:
         if parent.domain != "shared":
             continue
-        is_there = parent.digest.get(STATE_DIGEST) in states
-        if not is_there and parent.relation != "withdrawn":
+        is_in_chain = parent.digest.get(STATE_DIGEST) in states
+        if not is_in_chain and parent.relation != "withdrawn":
             raise LineageError(f"a missing parent: {parent.name} is no state in the chain of run {run.id}")
-        if is_there and parent.relation == "withdrawn":
+        if is_in_chain and parent.relation == "withdrawn":
             raise LineageError(f"{parent.name} is a state in the chain of run {run.id}, and is said to be withdrawn")
 
 
-# --- spans ------------------------------------------------------------------------------------------------------------
-
-_Participant = tuple[PeerId, str, str, int]
-"""Peer, member, region, weight."""
-
-
 def spans_of(run: Run, steps: Iterable[VerifiedRound]) -> tuple[Span, ...]:
-    """Members' seats and weights over the rounds. Successive rounds with equal rosters and weights form one span.
+    """Summarise who took part in the rounds. Successive rounds with equal rosters and weights form one span.
 
-    Where rounds are due after seconds, weights differ in every round, and a span for each would outgrow a statement
-    within weeks. Such a run has one span, with the summed weights of the updates that counted.
+    In a run with timed rounds, the weights differ in every round, and a span for each would outgrow a statement within
+    weeks. Such a run has one span, with the summed weights of the updates that counted.
     """
     rounds = [step.decided for step in steps]
     if run.charter.training.due == "seconds" and rounds:
-        sums = _sums(rounds)
-        return (_span(rounds, [(*key, sums[key][0]) for key in sorted(sums)]),)
-    found: list[tuple[list[Decided], list[_Participant]]] = []
-    for each in rounds:
-        pairs = zip(each.roster.participants, each.roster.weights, strict=True)
-        participants = [
-            (participant.peer, participant.member, participant.region, weight) for participant, weight in pairs
-        ]
-        if not found or (
-            found[-1][1] != participants and not each.value.is_empty
-        ):  # nobody has a weight in an empty round
-            found.append(([], participants))
-        found[-1][0].append(each)
-    return tuple(_span(*each) for each in found)
+        totals = _sum_contributions(rounds)
+        summed_roster = [(contributor, totals[contributor].weight) for contributor in sorted(totals)]
+        return (_make_span(rounds, summed_roster),)
+
+    groups: list[tuple[list[Decided], _WeightedRoster]] = []
+    for decided in rounds:
+        roster = _weighted_roster(decided)
+        if groups:
+            group_rounds, group_roster = groups[-1]
+            # Nobody has a weight in a round without updates, so it does not start a new span.
+            if roster == group_roster or decided.value.is_empty:
+                group_rounds.append(decided)
+                continue
+        groups.append(([decided], roster))
+    return tuple(_make_span(group_rounds, group_roster) for group_rounds, group_roster in groups)
 
 
-def _sums(rounds: Sequence[Decided]) -> dict[tuple[PeerId, str, str], tuple[int, int, int]]:
-    """Weight, rounds and tokens of the updates that counted, by peer, member and region."""
-    sums: dict[tuple[PeerId, str, str], tuple[int, int, int]] = {}
-    for each in rounds:
-        for number in each.counted:
-            participant = each.roster.participants[number]
-            weight, count, tokens = sums.get(
-                key := (participant.peer, participant.member, participant.region), (0, 0, 0)
-            )
-            sums[key] = weight + each.roster.weights[number], count + 1, tokens + participant.tokens
-    return sums
+def _weighted_roster(decided: Decided) -> _WeightedRoster:
+    contributors = [(entry.peer, entry.member, entry.region) for entry in decided.roster.participants]
+    return list(zip(contributors, decided.roster.weights, strict=True))
 
 
-def _span(rounds: Sequence[Decided], participants: Iterable[_Participant]) -> Span:
-    sums, roster = _sums(rounds), list[Counted]()
-    for peer, member, region, weight in participants:
-        _, count, tokens = sums.get((peer, member, region), (0, 0, 0))
-        roster.append(Counted(peer=peer, member=member, region=region, weight=weight, rounds=count, tokens=tokens))
-    rejected = sum(each.value.is_rejected for each in rounds)
-    return Span(first=rounds[0].value.round, last=rounds[-1].value.round, rejected=rejected, roster=tuple(roster))
+@dataclass
+class _Totals:
+    """The sums over one contributor's updates."""
+
+    weight: int = 0
+    rounds: int = 0
+    tokens: int = 0
+
+
+def _sum_contributions(rounds: Sequence[Decided]) -> dict[_Contributor, _Totals]:
+    """Add up the updates that counted in these rounds."""
+    totals: dict[_Contributor, _Totals] = defaultdict(_Totals)
+    for decided in rounds:
+        for index in decided.counted:
+            participant = decided.roster.participants[index]
+            total = totals[participant.peer, participant.member, participant.region]
+            total.weight += decided.roster.weights[index]
+            total.rounds += 1
+            total.tokens += participant.tokens
+    return totals
+
+
+def _make_span(rounds: Sequence[Decided], roster: _WeightedRoster) -> Span:
+    totals = _sum_contributions(rounds)
+    entries: list[Counted] = []
+    for contributor, weight in roster:
+        peer, member, region = contributor
+        total = totals.get(contributor, _Totals())
+        entries.append(
+            Counted(peer=peer, member=member, region=region, weight=weight, rounds=total.rounds, tokens=total.tokens)
+        )
+    rejected = sum(1 for decided in rounds if decided.value.is_rejected)
+    return Span(first=rounds[0].value.round, last=rounds[-1].value.round, rejected=rejected, roster=tuple(entries))

@@ -1,10 +1,11 @@
-"""Makes the Shared Base again from the files in a state folder, bit for bit, and counts the replayed rounds.
+"""Recomputes the Shared Base from the files in a state folder, bit for bit, without changing the folder.
 
-The replay of a round needs the state before the round and all of the round's committed means. The outer step must then
-lead to the state digest that the quorum signed. The state before is state 0, the result of the last replay, or a
-checkpoint with the record's digest. After missing means, the replay goes on at the next checkpoint. Reads only.
+Replaying a round means applying its committed means to the state before it. That outer step must lead to the state
+digest that the quorum signed. A replay starts from the initial weights or from a checkpoint with the signed digest.
+Where a round's means are missing, it skips ahead to the next checkpoint.
 
-A checkpoint stays in its file until a round is replayed on it. Then a large state goes into nameless temporary files.
+A checkpoint is read from its own file until a round is replayed on it. Then it is copied into memory, or into anonymous
+temporary files if it is large.
 """
 
 import asyncio
@@ -30,7 +31,7 @@ from swarm.vector.digest import merkle_root, state_leaves
 from swarm.vector.grid import Readable
 
 _IN_MEMORY_BYTES = 2**29
-"""A larger state is replayed in files. The kernel keeps their pages in memory for as long as there is room."""
+"""A larger state is replayed in files, whose pages the kernel keeps in memory for as long as it can."""
 
 
 @dataclass
@@ -38,107 +39,139 @@ class Replayed:
     """The result of a replay."""
 
     rounds: int = 0
-    """Rounds whose outer step was made again and led to the signed state."""
+    """The number of rounds whose outer step was repeated and led to the signed state."""
     base_N: Readable | None = None
-    """The base of the last round; None if no file leads to it."""
+    """The base after the last round; None if no file leads to it."""
 
 
 @dataclass(frozen=True)
 class _Checkpoint:
-    """A verified state that still lies in its file."""
+    """A verified state that is still read from its file."""
 
     vectors: Sequence[Readable]
+    """The base, followed by the outer optimizer's vectors."""
     leaves: tuple[bytes, ...]
+    """The leaves of the state's Merkle tree."""
 
 
-def replay(run: Run, state: Path, steps: Iterable[VerifiedRound], zero: Path | None = None) -> Replayed:
-    """Replays verified rounds, in order. `zero` is the charter's state 0 file, for a folder that does not have it.
+def replay(run: Run, state: Path, steps: Iterable[VerifiedRound], initial_weights: Path | None = None) -> Replayed:
+    """Replay verified rounds in order, as far as the folder's files allow.
+
+    Args:
+        initial_weights: the file with the run's initial weights, for a folder that does not have them.
 
     Raises:
         LineageError: a checkpoint is not the state that its record names, or means lead to another state.
-        StateError: `zero` is no file of a state 0, or there is no room for the state.
+        StateError: `initial_weights` is another kind of file, or there is no space for the state.
     """
     store = DiskStore(state, read_only=True)
-    if zero is None:
-        first = _checkpoint(run, store, ChainPosition.genesis(run))
-    elif (base_N := read_state_zero(zero)) is not None and (leaves := leaves_of_zero(run, base_N)) is not None:
-        first = _Checkpoint((base_N, *outer_zeros(run)), leaves)
+    if initial_weights is None:
+        start = _load_checkpoint(run, store, ChainPosition.genesis(run))
     else:
-        raise LineageError(f"{zero} is not the state 0 that the charter names")
-    return asyncio.run(_replay(run, store, steps, first, lambda text: None))
+        start = _load_initial_weights(run, initial_weights)
+    return asyncio.run(_replay(run, store, steps, start, lambda text: None))
 
 
-def restore(run: Run, state: Path, steps: Sequence[VerifiedRound], say: Callable[[str], None]) -> Readable | None:
-    """The base after these rounds from the nearest checkpoint; None if no file leads to it.
+def restore(run: Run, state: Path, steps: Sequence[VerifiedRound], report: Callable[[str], None]) -> Readable | None:
+    """Return the base after these rounds, replaying only from the nearest checkpoint, or None if no file leads to it.
 
     `steps` begin with round 1. Raises as `replay`.
     """
     store = DiskStore(state, read_only=True)
-    nearest = next((number for number in store.snapshots() if number <= len(steps)), 0)
-    first = _checkpoint(run, store, end_of(run, steps[:nearest]))
-    return None if first is None else asyncio.run(_replay(run, store, steps[nearest:], first, say)).base_N
+    start_round = max((number for number in store.snapshots() if number <= len(steps)), default=0)
+    start = _load_checkpoint(run, store, end_of(run, steps[:start_round]))
+    if start is None:
+        return None
+    return asyncio.run(_replay(run, store, steps[start_round:], start, report)).base_N
 
 
 async def _replay(
     run: Run,
     store: DiskStore,
     steps: Iterable[VerifiedRound],
-    held: Head | _Checkpoint | None,
-    say: Callable[[str], None],
+    current: Head | _Checkpoint | None,
+    report: Callable[[str], None],
 ) -> Replayed:
-    found, rounds = Replayed(), frozenset(store.snapshots())
+    """Advance `current` through the rounds. It is None wherever the files do not lead to a round's state."""
+    result = Replayed()
+    checkpoint_rounds = frozenset(store.snapshots())
     for step in steps:
-        if held is not None:
-            say(f"replaying the rounds since the last checkpoint: round {step.after.round}")
-            held = await _outer_step(run, store, held, step)
-            found.rounds += held is not None
-        if step.after.round in rounds:
-            held = _checkpoint(run, store, step.after) or held  # the same bits, and the chunk store is free again
-    found.base_N = None if held is None else held.vectors[0]
-    return found
+        if current is not None:
+            report(f"replaying the rounds since the last checkpoint: round {step.after.round}")
+            current = await _outer_step(run, store, current, step)
+            if current is not None:
+                result.rounds += 1
+        if step.after.round in checkpoint_rounds:
+            # A checkpoint has the same bits as a replayed state, and switching to it frees the chunk store.
+            current = _load_checkpoint(run, store, step.after) or current
+    if current is not None:
+        result.base_N = current.vectors[0]
+    return result
 
 
 async def _outer_step(
-    run: Run, store: DiskStore, held: Head | _Checkpoint, step: VerifiedRound
+    run: Run, store: DiskStore, before: Head | _Checkpoint, step: VerifiedRound
 ) -> Head | _Checkpoint | None:
-    decided, after = step.decided, step.after
+    """Return the state after one round, or None if the round's means are not in the folder."""
+    decided = step.decided
+    position = step.after
     if decided.value.keeps_base:
-        return held if isinstance(held, _Checkpoint) else Head.at(after, held.vectors, held.leaves)
-    results = await Archive(run, store).results(decided.value, decided.digest)
-    if results is None:
+        if isinstance(before, _Checkpoint):
+            return before
+        return Head.at(position, before.vectors, before.leaves)
+
+    means = await Archive(run, store).results(decided.value, decided.digest)
+    if means is None:
         return None
-    if isinstance(held, _Checkpoint):
-        held = Head.at(step.before, await _chunk_stores(run, store.folder).take_in(run.grid, held.vectors), held.leaves)
-    made = await replay_round(run, held, decided, results)
-    if made is None:
-        raise LineageError(f"the means of round {after.round} do not lead to the state that its quorum signed")
-    return replace(made, voter_set=after.voter_set, rules=after.rules)
+    if isinstance(before, _Checkpoint):
+        vectors = await _choose_chunk_stores(run, store.folder).take_in(run.grid, before.vectors)
+        before = Head.at(step.before, vectors, before.leaves)
+    after = await replay_round(run, before, decided, means)
+    if after is None:
+        raise LineageError(f"the means of round {position.round} do not lead to the state that its quorum signed")
+    return replace(after, voter_set=position.voter_set, rules=position.rules)
 
 
-def _chunk_stores(run: Run, state: Path) -> ChunkStores:
-    """Raises StateError if neither a disk nor the memory has room for the run's state."""
+def _choose_chunk_stores(run: Run, state: Path) -> ChunkStores:
+    """Choose memory or temporary files for the replayed state. Raises StateError if neither has enough space."""
     size_bytes = run.state_bytes
     if size_bytes <= _IN_MEMORY_BYTES:
         return ChunkStores()
-    if (folder := folder_on_disk(size_bytes, state)) is not None:
+    folder = folder_on_disk(size_bytes, state)
+    if folder is not None:
         return ChunkStores(Placement(state="files"), folder)
-    with suppress(OSError):  # a system that does not tell
+    with suppress(OSError):  # the system does not report its free memory
         if size_bytes > cgroup.memory().free_bytes():
             raise StateError(
                 f"replaying the rounds since the checkpoint needs {format_size(size_bytes)} of memory or disk space: "
-                "set TMPDIR to a folder on a disk with that much room"
+                "set TMPDIR to a folder on a disk with that much free space"
             )
     return ChunkStores()
 
 
-def _checkpoint(run: Run, store: DiskStore, mark: ChainPosition) -> _Checkpoint | None:
-    vectors = store.load_snapshot(mark.round)
-    if vectors is None and mark.round not in store.snapshots():
-        return None  # also if the folder's peer has just replaced the checkpoint with a newer one
-    is_whole = vectors is not None and len(vectors) == 1 + run.rule.vectors
-    if vectors is None or not is_whole or any(each.size != run.grid.elements for each in vectors):
-        raise LineageError(f"the checkpoint of round {mark.round} in {store.folder} cannot be read")
+def _load_initial_weights(run: Run, path: Path) -> _Checkpoint:
+    """Return the state of round 0, after checking the file against the charter. Raises LineageError."""
+    base_N = read_state_zero(path)
+    leaves = None if base_N is None else leaves_of_zero(run, base_N)
+    if base_N is None or leaves is None:
+        raise LineageError(f"{path} does not have the initial weights that the charter names")
+    return _Checkpoint((base_N, *outer_zeros(run)), leaves)
+
+
+def _load_checkpoint(run: Run, store: DiskStore, position: ChainPosition) -> _Checkpoint | None:
+    """Return the checkpoint of a round if there is one, after checking its digest. Raises LineageError."""
+    vectors = store.load_snapshot(position.round)
+    if vectors is None and position.round not in store.snapshots():
+        return None  # a running peer may just have replaced it with a newer one
+
+    name = f"the checkpoint of round {position.round} in {store.folder}"
+    if vectors is None or not _has_state_shape(run, vectors):
+        raise LineageError(f"{name} cannot be read")
     leaves = state_leaves(run.grid, vectors[0], vectors[1:])
-    if merkle_root(leaves) != mark.state_digest:
-        raise LineageError(f"the checkpoint of round {mark.round} in {store.folder} is not the state its quorum signed")
+    if merkle_root(leaves) != position.state_digest:
+        raise LineageError(f"{name} is not the state its quorum signed")
     return _Checkpoint(vectors, leaves)
+
+
+def _has_state_shape(run: Run, vectors: Sequence[Readable]) -> bool:
+    return len(vectors) == 1 + run.rule.vectors and all(vector.size == run.grid.elements for vector in vectors)

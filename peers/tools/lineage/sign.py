@@ -1,7 +1,7 @@
-"""Signs the lineage of a run's Shared Base, from a state folder.
+"""Signs a statement of where a run's Shared Base comes from, using the evidence in a peer's state folder.
 
-Every fact in the statement was checked right before. Records are verified from the charter on, and means and
-checkpoints are replayed as far as they are here. The model's weights are compared with the base bit for bit.
+Every fact in the statement is checked first. The records are verified from the charter on, the rounds are replayed as
+far as the folder has their means and checkpoints, and the model's weights are compared with the base bit for bit.
 """
 
 import shutil
@@ -45,9 +45,10 @@ from swarm.storage.shared_base import EXPORT, set_aside
 from swarm.sync.folder import VerifiedRound, end_of, verify_folder
 from swarm.vector.grid import Readable
 
-Measuring = Callable[[Run, Readable, Path], tuple[Measure, ...]]
-"""Scores a base, float32 [N], with its model folder."""
+BaseScorer = Callable[[Run, Readable, Path], tuple[Measure, ...]]
+"""A function that scores a base, given as a float32 vector and as a model folder."""
 NO_ACCOUNTANT = "the node's own mark"
+"""What a statement names as its privacy accountant when epsilon comes only from the node's own high-water mark."""
 
 
 @dataclass(frozen=True)
@@ -65,14 +66,14 @@ def sign_state(
     tier: Tier,
     at: float,
     folder: Path | None = None,
-    measure: Measuring | None = None,
+    measure: BaseScorer | None = None,
 ) -> SignedStatement:
-    """Signs the Shared Base at a state folder's head. Writes the base as a model folder first, if it is not there.
+    """Sign the newest Shared Base of a state folder, after writing it as a model folder if that is missing or old.
 
     Args:
-        at: Unix seconds.
-        folder: the model folder; by default the state folder's own.
-        measure: scores the base.
+        at: the time of the signature, in Unix seconds.
+        folder: the model folder; by default the one inside the state folder.
+        measure: adds held-out scores to the statement.
 
     Raises:
         UsageError: this is no state folder.
@@ -88,63 +89,67 @@ def sign_state(
             f"no checkpoint and no means in {state} lead to round {len(steps)}, the last on record: "
             "start the peer once, and it fetches them"
         )
+
     folder = folder or state / EXPORT
-    if not _is_written(run, base_N, state, folder):
-        # An older folder is set aside once the new one is whole.
-        beside = folder.with_name(f"{folder.name}.new")
-        shutil.rmtree(beside, ignore_errors=True)
-        write_model(run, base_N, state, beside)
-        put_byte_tokenizer(run, beside)
+    if not _contains_model(run, base_N, state, folder):
+        # The older folder is set aside only once the new one is complete.
+        staging = folder.with_name(f"{folder.name}.new")
+        shutil.rmtree(staging, ignore_errors=True)
+        write_model(run, base_N, state, staging)
+        put_byte_tokenizer(run, staging)
         set_aside(folder)
-        beside.rename(folder)
-    measured = () if measure is None else measure(run, base_N, folder)
-    return write_statement(folder, _lineage(run, state, folder, steps, measured, tier, at), identity)
+        staging.rename(folder)
+
+    scores = () if measure is None else measure(run, base_N, folder)
+    return write_statement(folder, _make_lineage(run, state, folder, steps, scores, tier, at), identity)
 
 
 def sign_export(
     folder: Path,
-    place: CardPosition,
+    origin: CardPosition,
     state: Path,
     identity: Identity,
     *,
     tier: Tier,
     at: float,
-    measure: Measuring | None,
+    measure: BaseScorer | None,
 ) -> SignedStatement:
-    """Signs a folder of `tapestry export`, in any dtype. `place` is from its card. Raises as `sign_state`."""
+    """Sign a folder that `tapestry export` wrote, in any dtype. Raises as `sign_state`.
+
+    Args:
+        origin: the run and round that the folder's model card names.
+    """
     if not any(folder.glob("*.safetensors")):
         raise LineageError(f"{folder} has no safetensors to compare with the base: sign one of `export --format hf`")
-    run = read_run(state, place.run_id)
-    steps, base_N = prove_base(run, state, place.round)
-    if not _is_written(run, base_N, state, folder):
-        raise LineageError(f"the model in {folder} is not the base of round {place.round}: export it again")
-    measured = () if measure is None else measure(run, base_N, folder)
-    return write_statement(folder, _lineage(run, state, folder, steps, measured, tier, at), identity)
+    run = read_run(state, origin.run_id)
+    steps, base_N = prove_base(run, state, origin.round)
+    if not _contains_model(run, base_N, state, folder):
+        raise LineageError(f"the model in {folder} is not the base of round {origin.round}: export it again")
+    scores = () if measure is None else measure(run, base_N, folder)
+    return write_statement(folder, _make_lineage(run, state, folder, steps, scores, tier, at), identity)
 
 
-def _lineage(
-    run: Run,
-    state: Path,
-    folder: Path,
-    steps: list[VerifiedRound],
-    measured: tuple[Measure, ...],
-    tier: Tier,
-    at: float,
+def _make_lineage(
+    run: Run, state: Path, folder: Path, steps: list[VerifiedRound], scores: tuple[Measure, ...], tier: Tier, at: float
 ) -> Lineage:
-    """The checked lineage of the base that these rounds lead to."""
-    name, digest = f"state 0 of run {run.charter.run.name}", {STATE_DIGEST: run.genesis.charter.model.state_digest}
-    zero = Parent(relation="shared-base", domain="shared", name=name, digest=digest)
+    """Describe the base that these rounds lead to, and check the description against the rules for statements."""
+    initial_weights = Parent(
+        relation="shared-base",
+        domain="shared",
+        name=f"state 0 of run {run.charter.run.name}",
+        digest={STATE_DIGEST: run.genesis.charter.model.state_digest},
+    )
     lineage = Lineage(
         kind="shared-base",
         made_at=at,
         tier=tier,
-        parents=(zero,),
+        parents=(initial_weights,),
         base=base_at(run, end_of(run, steps)),
         frozen_relation=frozen_relation(folder, run),
         rounds=spans_of(run, steps),
-        data=data_of(state, tier),
-        privacy=privacy_of(run, state),
-        evaluation=(*vote_measures(run, steps), *measured),
+        data=_read_data_sources(state, tier),
+        privacy=_read_privacy_spent(run, state),
+        evaluation=(*vote_measures(run, steps), *scores),
         code=code(),
     )
     statement.check_rules(lineage)
@@ -153,28 +158,28 @@ def _lineage(
 
 
 def write_statement(folder: Path, lineage: Lineage, identity: Identity) -> SignedStatement:
-    """Signs the files of a model folder, and writes the statement beside them.
+    """Sign the files of a model folder with their lineage, and write the statement beside them.
 
     Raises LineageError, UsageError or StateError.
     """
-    made = Statement(subject=subjects_of(folder), predicate=lineage)
+    content = Statement(subject=subjects_of(folder), predicate=lineage)
     file = folder / STATEMENT_NAME
-    replace_file(file, [dsse.seal(statement.encode(made), identity)])
-    return SignedStatement(file, made)
+    replace_file(file, [dsse.seal(statement.encode(content), identity)])
+    return SignedStatement(file, content)
 
 
-def _is_written(run: Run, base_N: Readable, state: Path, folder: Path) -> bool:
-    """Whether a model folder holds this base, with the run's tokenizer and buffers."""
-    if not (folder.is_dir() and holds_base(folder, run, base_N, state)):
+def _contains_model(run: Run, base_N: Readable, state: Path, folder: Path) -> bool:
+    """Return whether a model folder contains this base, with the run's tokenizer and buffers."""
+    if not folder.is_dir() or not holds_base(folder, run, base_N, state):
         return False
     return has_tokenizer(folder, run.charter.model.tokenizer_digest) and has_buffers(folder, run, state)
 
 
-def data_of(state: Path, tier: Tier) -> tuple[DataSource, ...]:
-    """Every data set of the sessions in a state folder's records, once.
+def _read_data_sources(state: Path, tier: Tier) -> tuple[DataSource, ...]:
+    """List every data set on which the folder's peer has trained.
 
     Raises:
-        LineageError: the records of training differ from the ledger.
+        LineageError: the log of training sessions differs from the ledger.
         StateError: a file cannot be read.
     """
     if not (state / LEDGER_NAME).exists():
@@ -182,33 +187,44 @@ def data_of(state: Path, tier: Tier) -> tuple[DataSource, ...]:
     trail = read_trail(state)
     if trail.faults:
         raise LineageError(trail.faults[0])
-    found = {artefact.artifact_id: artefact for session in trail.sessions for artefact in session.data}
-    return tuple(source_of(artefact, tier) for _, artefact in sorted(found.items()))
+    by_id = {artefact.artifact_id: artefact for session in trail.sessions for artefact in session.data}
+    return tuple(source_of(artefact, tier) for _, artefact in sorted(by_id.items()))
 
 
-def privacy_of(run: Run, state: Path) -> PrivacySpent | None:
-    """The cost of differential privacy for this peer's records; None if nothing was charged. Raises StateError.
+def _read_privacy_spent(run: Run, state: Path) -> PrivacySpent | None:
+    """Return the differential privacy that this peer has spent, or None if it has spent none. Raises StateError.
 
-    Epsilon comes from the account, over everything that the peer has trained, and is never below the node's own mark.
+    Epsilon comes from the trainer's account of all its training. The node keeps a high-water mark of its own, and the
+    result is never below that.
     """
     charges = read_charges(state / "trainer" / ACCOUNT)
-    try:
-        mark = (
-            None if (data := read_file(state / WATERMARK_FILE)) is None else msgspec.json.decode(data, type=SpentMark)
-        )
-    except msgspec.DecodeError:
-        raise StateError(f"{state / WATERMARK_FILE} is damaged: what privacy was spent is unknown") from None
-    if not charges and mark is None:
+    watermark = _read_watermark(state)
+    if not charges and watermark is None:
         return None
+
     delta = run.charter.privacy.delta
-    epsilon, accountant = 0.0, NO_ACCOUNTANT
+    epsilon = 0.0
+    accountant = NO_ACCOUNTANT
     if charges:
-        with suppress(UsageError, ModuleNotFoundError):  # without Opacus only the mark can be stated
-            epsilon, accountant = epsilon_of(charges, delta), accountant_name()
+        # Without Opacus, only the node's figure can be stated.
+        with suppress(UsageError, ModuleNotFoundError):
+            account_epsilon = epsilon_of(charges, delta)
+            accountant = accountant_name()
+            epsilon = account_epsilon
     return PrivacySpent(
-        epsilon=max(epsilon, 0.0 if mark is None else mark.epsilon),
+        epsilon=max(epsilon, 0.0 if watermark is None else watermark.epsilon),
         delta=delta,
-        steps=max(sum(charge.steps for charge in charges), 0 if mark is None else mark.steps),
+        steps=max(sum(charge.steps for charge in charges), 0 if watermark is None else watermark.steps),
         noise_multipliers=tuple(sorted({charge.noise_multiplier for charge in charges})),
         accountant=accountant,
     )
+
+
+def _read_watermark(state: Path) -> SpentMark | None:
+    data = read_file(state / WATERMARK_FILE)
+    if data is None:
+        return None
+    try:
+        return msgspec.json.decode(data, type=SpentMark)
+    except msgspec.DecodeError:
+        raise StateError(f"{state / WATERMARK_FILE} is damaged: what privacy was spent is unknown") from None

@@ -1,12 +1,12 @@
-"""A statement as SPDX 3.0.1 in JSON-LD, made with the published model's own classes.
+"""Exports a model's lineage statement as an SPDX 3.0.1 document in JSON-LD, using the classes of spdx-python-model.
 
-The model is an `ai_AIPackage` with its files. Each data set is a `dataset_DatasetPackage`, and each parent a package
-that the model descends from. Those classes carry the specification's SHACL constraints (types, cardinalities,
-patterns). The constraints are checked when the document is written, and again when it is read back for validation.
+The model is an `ai_AIPackage` with its files. Each data set is a `dataset_DatasetPackage`, and each parent is a package
+that the model descends from. Those classes carry the specification's SHACL constraints (types, cardinalities and
+patterns), which are checked when the document is written, and again when it is read back for validation.
 
 The document claims conformance with the core, software and AI profiles, but not with the Dataset profile. That profile
-also asks when data was built and released, which no record here says. These fields hold the time of the statement, when
-the data existed already. A comment in the document says so.
+also asks when the data was built and released, which a statement does not say. These fields therefore hold the time of
+the statement, by which the data existed, and a comment in the document says so.
 """
 
 import json
@@ -23,13 +23,13 @@ from swarm.version import DISTRIBUTION
 
 SPEC_VERSION = "3.0.1"
 _CONFIDENTIALITY = {"open": "clear", "controlled": "green", "sovereign": "amber", "private": "red"}
-"""Colours of the traffic light protocol, as the Dataset profile uses them."""
+"""Maps data labels to the colours of the traffic light protocol, which the Dataset profile uses."""
 
 _NO_LICENCE_STATED = "https://spdx.org/rdf/3.0.1/terms/ExpandedLicensing/NoAssertionLicense"
 
 
 def document(statement: Statement, signer: PeerId) -> bytes:
-    """The JSON-LD document, validated.
+    """Return the validated JSON-LD document.
 
     Raises:
         UsageError: spdx-python-model is not installed.
@@ -41,19 +41,21 @@ def document(statement: Statement, signer: PeerId) -> bytes:
         raise describe.missing_package("spdx-python-model") from None
     data = BytesIO()
     try:
-        objects = _Document(spdx, statement, signer).objects()
+        objects = _DocumentBuilder(spdx, statement, signer).build()
         spdx.JSONLDSerializer().write(objects, data, indent=2)
     except (ValueError, TypeError) as error:
-        raise LineageError(f"the statement cannot be told in SPDX: {error}") from None
+        raise LineageError(f"the statement cannot be expressed in SPDX: {error}") from None
     validate(data.getvalue())
     return data.getvalue() + b"\n"
 
 
 def validate(data: bytes) -> None:
-    """Reads a document as any consumer would, and writes it again.
+    """Validate a document by reading it as any consumer would, and writing it again.
 
-    Reading checks the types, writing checks that no required field is missing. Raises LineageError with the broken
-    constraint.
+    Reading checks the types, and writing checks that no required field is missing.
+
+    Raises:
+        LineageError: the document breaks a constraint.
     """
     from spdx_python_model import LoadError, load_data
 
@@ -62,30 +64,56 @@ def validate(data: bytes) -> None:
         missing = objects.link()
         model.JSONLDSerializer().write(objects, BytesIO())
     except (LoadError, ValueError, TypeError, KeyError) as error:
-        raise LineageError(f"the SPDX document does not hold: {error}") from None
+        raise LineageError(f"the SPDX document is invalid: {error}") from None
     if missing:
-        raise LineageError(f"the SPDX document speaks of what is not in it: {min(missing)}")
+        raise LineageError(f"the SPDX document refers to an element that is not in it: {min(missing)}")
 
 
-class _Document:
-    """Makes the elements of one document. Their ids follow from the model's digest."""
+class _DocumentBuilder:
+    """Collects the elements of one document, whose ids derive from the model's digest."""
 
     def __init__(self, spdx: Any, statement: Statement, signer: PeerId) -> None:
+        """Begin a document. `spdx` is the library's module, which the caller imports because it is optional."""
         self._spdx = spdx
         self._statement = statement
         self._lineage = statement.predicate
-        self._place = f"urn:tapestry-swarm:spdx:{describe.fingerprint(statement)}"
+        self._namespace = f"urn:tapestry-swarm:spdx:{describe.fingerprint(statement)}"
         self._created = describe.made_at(self._lineage)
         self._info = spdx.CreationInfo(specVersion=SPEC_VERSION, created=self._created)
         self._elements: list[Any] = []
-        self._signer = self._keep(spdx.Agent, "signer", name=signer)
-        tool = self._keep(spdx.Tool, "tool", name=f"{DISTRIBUTION} {self._lineage.code.version}")
+        self._signer = self._add(spdx.Agent, "signer", name=signer)
+        tool = self._add(spdx.Tool, "tool", name=f"{DISTRIBUTION} {self._lineage.code.version}")
         self._info.createdBy = [self._signer]
         self._info.createdUsing = [tool]
 
-    def objects(self) -> Any:
-        spdx, lineage = self._spdx, self._lineage
-        model = self._keep(
+    def build(self) -> Any:
+        """Add all elements, and return them as a set that the library can serialise."""
+        spdx = self._spdx
+        model = self._add_model()
+        self._add_files(model)
+        self._add_parents(model)
+        self._add_data(model)
+
+        profile = spdx.ProfileIdentifierType
+        profiles = [profile.core, profile.software, profile.ai, profile.simpleLicensing]
+        bom = self._add(
+            spdx.software_Sbom, "bom", rootElement=[model], element=list(self._elements), profileConformance=profiles
+        )
+        self._add(
+            spdx.SpdxDocument,
+            "document",
+            name=describe.model_name(self._lineage),
+            rootElement=[bom],
+            element=list(self._elements),
+            profileConformance=profiles,
+        )
+        return spdx.SHACLObjectSet([self._info, *self._elements])
+
+    def _add_model(self) -> Any:
+        spdx = self._spdx
+        lineage = self._lineage
+        metrics = [spdx.DictionaryEntry(key=score.name, value=f"{score.value:.9g}") for score in lineage.evaluation]
+        model = self._add(
             spdx.ai_AIPackage,
             "model",
             name=describe.model_name(lineage),
@@ -98,109 +126,104 @@ class _Document:
             software_primaryPurpose=spdx.software_SoftwarePurpose.model,
             ai_informationAboutTraining=describe.describe_training(lineage),
             ai_typeOfModel=["causal language model"],
-            ai_metric=[spdx.DictionaryEntry(key=each.name, value=f"{each.value:.9g}") for each in lineage.evaluation],
+            ai_metric=metrics,
         )
         for kind in ("hasConcludedLicense", "hasDeclaredLicense"):  # the AI profile asks for both
-            self._relate(kind, model, kind, [_NO_LICENCE_STATED])
-        self._add_files(model)
-        self._add_parents(model)
-        self._add_data(model)
-        profiles = spdx.ProfileIdentifierType
-        claimed = [profiles.core, profiles.software, profiles.ai, profiles.simpleLicensing]
-        bom = self._keep(
-            spdx.software_Sbom, "bom", rootElement=[model], element=list(self._elements), profileConformance=claimed
-        )
-        self._keep(
-            spdx.SpdxDocument,
-            "document",
-            name=describe.model_name(lineage),
-            rootElement=[bom],
-            element=list(self._elements),
-            profileConformance=claimed,
-        )
-        return spdx.SHACLObjectSet([self._info, *self._elements])
+            self._add_relationship(kind, model, kind, [_NO_LICENCE_STATED])
+        return model
 
     def _add_files(self, model: Any) -> None:
-        spdx, files = self._spdx, list[Any]()
-        for n, subject in enumerate(self._statement.subject):
-            digests = subject.digest.items()
-            hashes = [spdx.Hash(algorithm=getattr(spdx.HashAlgorithm, key), hashValue=value) for key, value in digests]
-            files.append(self._keep(spdx.software_File, f"file-{n}", name=subject.name, verifiedUsing=hashes))
-        self._relate("files", model, "contains", files)
+        spdx = self._spdx
+        files: list[Any] = []
+        for index, subject in enumerate(self._statement.subject):
+            hashes = [
+                spdx.Hash(algorithm=getattr(spdx.HashAlgorithm, algorithm), hashValue=value)
+                for algorithm, value in subject.digest.items()
+            ]
+            files.append(self._add(spdx.software_File, f"file-{index}", name=subject.name, verifiedUsing=hashes))
+        self._add_relationship("files", model, "contains", files)
 
     def _add_parents(self, model: Any) -> None:
-        spdx, base, relation = self._spdx, self._lineage.base, self._lineage.frozen_relation
-        package = partial(
-            self._keep, spdx.software_Package, software_primaryPurpose=spdx.software_SoftwarePurpose.model
+        spdx = self._spdx
+        add_package = partial(
+            self._add, spdx.software_Package, software_primaryPurpose=spdx.software_SoftwarePurpose.model
         )
         parents: list[Any] = []
-        for n, parent in enumerate(self._lineage.parents):
+        for index, parent in enumerate(self._lineage.parents):
             digests = ", ".join(f"{key} {value}" for key, value in parent.digest.items())
-            parents.append(package(f"parent-{n}", name=parent.name, comment=f"{parent.relation}; {digests}"))
-        self._relate("parents", model, "descendantOf", parents)
-        if base.frozen:
-            frozen = package("frozen", name=base.origin, comment=f"{relation}; {FROZEN_DIGEST} {base.frozen}")
-            # An adapter is of no use without the frozen weights, and a merge has them in it.
-            self._relate("frozen", model, "dependsOn" if relation == "adapter" else "descendantOf", [frozen])
-            if base.licence:
-                licence = self._licence("licence-frozen", base.licence)
-                self._relate("licence-frozen", frozen, "hasDeclaredLicense", [licence])
+            parents.append(add_package(f"parent-{index}", name=parent.name, comment=f"{parent.relation}; {digests}"))
+        self._add_relationship("parents", model, "descendantOf", parents)
+
+        base = self._lineage.base
+        if not base.frozen:
+            return
+        relation = self._lineage.frozen_relation
+        frozen = add_package("frozen", name=base.origin, comment=f"{relation}; {FROZEN_DIGEST} {base.frozen}")
+        # An adapter is of no use without the frozen weights, whereas a merge contains them.
+        self._add_relationship("frozen", model, "dependsOn" if relation == "adapter" else "descendantOf", [frozen])
+        if base.licence:
+            licence = self._add_licence("licence-frozen", base.licence)
+            self._add_relationship("licence-frozen", frozen, "hasDeclaredLicense", [licence])
 
     def _add_data(self, model: Any) -> None:
         spdx = self._spdx
         packages: list[Any] = []
         owners: dict[str, Any] = {}
-        for n, source in enumerate(self._lineage.data):
-            package = self._keep(
+        for index, source in enumerate(self._lineage.data):
+            confidentiality = getattr(spdx.dataset_ConfidentialityLevelType, _CONFIDENTIALITY[source.visibility])
+            package = self._add(
                 spdx.dataset_DatasetPackage,
-                f"data-{n}",
+                f"data-{index}",
                 name=describe.source_name(source),
                 comment=f"known by the salted commitment {source.artifact_id}; label {source.visibility}; built "
                 "and released no later than the dates here, which are the statement's",
                 builtTime=self._created,
                 releaseTime=self._created,
-                originatedBy=[self._owner(source, owners)],
+                originatedBy=[self._owner_agent(source, owners)],
                 software_downloadLocation=f"urn:tapestry-swarm:data:{source.artifact_id}",
                 dataset_datasetType=[spdx.dataset_DatasetType.text],
-                dataset_confidentialityLevel=getattr(
-                    spdx.dataset_ConfidentialityLevelType, _CONFIDENTIALITY[source.visibility]
-                ),
+                dataset_confidentialityLevel=confidentiality,
                 dataset_intendedUse=", ".join(source.use_constraints),
                 software_primaryPurpose=spdx.software_SoftwarePurpose.data,
             )
-            licences = [self._licence(f"licence-{n}-{m}", text) for m, text in enumerate(source.rights)]
+            licences = [
+                self._add_licence(f"licence-{index}-{number}", text) for number, text in enumerate(source.rights)
+            ]
             if licences:
-                self._relate(f"licences-{n}", package, "hasDeclaredLicense", licences)
+                self._add_relationship(f"licences-{index}", package, "hasDeclaredLicense", licences)
             packages.append(package)
         if packages:
-            self._relate("data", model, "trainedOn", packages)
+            self._add_relationship("data", model, "trainedOn", packages)
 
-    def _owner(self, source: DataSource, known: dict[str, Any]) -> Any:
-        """The data's owner; the signer if the statement does not show the owner."""
+    def _owner_agent(self, source: DataSource, owners: dict[str, Any]) -> Any:
+        """Return the element for the data's owner, adding it if it is new. A hidden owner appears as the signer."""
         if not source.owner:
             return self._signer
-        if source.owner not in known:
-            known[source.owner] = self._keep(self._spdx.Agent, f"owner-{len(known)}", name=source.owner)
-        return known[source.owner]
+        if source.owner not in owners:
+            owners[source.owner] = self._add(self._spdx.Agent, f"owner-{len(owners)}", name=source.owner)
+        return owners[source.owner]
 
-    def _licence(self, place: str, text: str) -> Any:
-        """A licence expression. Rights without an SPDX name get a name of their own, which refers to their text."""
-        keep = partial(self._keep, self._spdx.simplelicensing_LicenseExpression, place, name=text)
-        if (expression := spdx_expression(text)) is not None:
-            return keep(simplelicensing_licenseExpression=expression)
-        kind = self._spdx.simplelicensing_SimpleLicensingText
-        told = self._keep(kind, f"{place}-text", name=text, simplelicensing_licenseText=text)
-        entry = self._spdx.DictionaryEntry(key=f"LicenseRef-{place}", value=told.spdxId)
-        return keep(simplelicensing_licenseExpression=entry.key, simplelicensing_customIdToUri=[entry])
+    def _add_licence(self, local_id: str, text: str) -> Any:
+        """Add a licence expression. A licence without an SPDX name gets a `LicenseRef` that points to its text."""
+        spdx = self._spdx
+        add_expression = partial(self._add, spdx.simplelicensing_LicenseExpression, local_id, name=text)
+        expression = spdx_expression(text)
+        if expression is not None:
+            return add_expression(simplelicensing_licenseExpression=expression)
 
-    def _relate(self, name: str, start: Any, kind: str, to: list[Any]) -> None:
-        kinds = self._spdx.RelationshipType
-        self._keep(
-            self._spdx.Relationship, f"relation-{name}", from_=start, relationshipType=getattr(kinds, kind), to=to
+        text_element = self._add(
+            spdx.simplelicensing_SimpleLicensingText, f"{local_id}-text", name=text, simplelicensing_licenseText=text
         )
+        entry = spdx.DictionaryEntry(key=f"LicenseRef-{local_id}", value=text_element.spdxId)
+        return add_expression(simplelicensing_licenseExpression=entry.key, simplelicensing_customIdToUri=[entry])
 
-    def _keep(self, kind: Any, place: str, **fields: Any) -> Any:
-        element = kind(spdxId=f"{self._place}:{place}")
+    def _add_relationship(self, name: str, source: Any, kind: str, targets: list[Any]) -> None:
+        relationship = getattr(self._spdx.RelationshipType, kind)
+        self._add(self._spdx.Relationship, f"relation-{name}", from_=source, relationshipType=relationship, to=targets)
+
+    def _add(self, element_class: Any, local_id: str, **fields: Any) -> Any:
+        """Create an element with these fields, add it to the document, and return it."""
+        element = element_class(spdxId=f"{self._namespace}:{local_id}")
         element.creationInfo = self._info
         for field, value in fields.items():
             setattr(element, field, value)  # each field is checked as it is set, and the error names it

@@ -1,16 +1,21 @@
-"""Checks a model's statement: alone, and down to the charter with the records of a state folder.
+"""Implements `tapestry lineage verify`, which checks a model's signed lineage statement.
+
+These checks need only the model folder:
 
     signature      the signer has signed exactly this envelope
-    rules          no private parent in a shared model, no missing parent, no unlabelled data
-    files          the folder holds exactly the files that were signed
-    records        with --state: charter by run id and founders, each record by its quorum, roster and weights as stated
-    means          with --state: replayed as far as they are held, to the last bit
-    votes          with --state: members' votes on the base, as in the record
-    parents        with --state: every Shared Base that is named is in the chain, or is called withdrawn
-    weights        with --state: the model's weights, or those of a build's base, equal the stated base bit for bit
+    rules          a shared model has no private parent, no parent is missing, and no data is unlabelled
+    files          the folder contains exactly the files that were signed
+
+With a state folder (`--state`), the statement is also compared with the run's own evidence:
+
+    records        the charter and each record have their signatures, and rosters and weights are as stated
+    means          replaying the rounds, as far as their means are here, gives the signed states
+    votes          the members' votes on the base are those in the record
+    parents        every Shared Base that is named is in the chain, or is declared withdrawn
+    weights        the model's weights, or those of a build's base, equal the stated base bit for bit
                    (a 16-bit export: the base after the same cast; a merged adapter: up to one rounding)
 
-The first fault raises a LineageError with its cause. The verdict's coverage tells which checks were possible.
+The first fault raises a LineageError. Otherwise, the verdict's coverage says which checks were possible.
 """
 
 from dataclasses import dataclass
@@ -36,19 +41,22 @@ from swarm.sync.folder import VerifiedRound, end_of, last_record, verify_folder
 
 @dataclass(frozen=True)
 class Coverage:
-    """The extent of a check."""
+    """How much of a statement could be checked."""
 
     files: int
-    """Checked files; 0 if the statement came without a model folder."""
+    """The number of checked files; 0 if the statement came without a model folder."""
     records: int
+    """The number of verified commit records."""
     rounds: int
+    """The number of rounds that lead to the base."""
     means: int
+    """The number of rounds that were replayed from their means."""
     weights: bool
-    """Whether the model's own weights, or those in a build's base folder, equal the base."""
+    """Whether the model's own weights, or those in a build's base folder, were found to equal the base."""
 
     @property
     def text(self) -> str:
-        """The coverage in words, without the weights."""
+        """The coverage in words, apart from the weights."""
         return (
             f"files {self.files or 'not at hand'}; records {self.records} of {self.rounds} rounds; "
             f"means replayed {self.means} of {self.rounds}"
@@ -57,127 +65,155 @@ class Coverage:
 
 @dataclass(frozen=True)
 class Verdict:
-    """The result of a check. The statement can be trusted as far as the coverage goes."""
+    """The result of a successful verification. The statement can be trusted as far as the coverage goes."""
 
     statement: Statement
     signer: PeerId
     signer_is: str
-    """The signer's role in the chain."""
+    """The signer's role in the run."""
     coverage: Coverage
 
     @property
     def text(self) -> str:
+        """The report for the terminal."""
         lineage = self.statement.predicate
-        is_base = lineage.kind == "shared-base"
-        gone = [parent for parent in lineage.parents if parent.relation == "withdrawn"]
-        what = "Shared Base" if is_base else "Sovereign Build on the Shared Base"
-        weights = "weights not compared with the base"
-        if lineage.frozen_relation == "merge" and self.coverage.weights:
-            weights = f"{'the weights are' if is_base else 'it began from'} the merged base, up to one rounding"
-        elif lineage.frozen_relation == "merge":
-            weights += ", which takes a state folder with the frozen weights"
-        elif self.coverage.weights:
-            weights = "the weights are the base, bit for bit" if is_base else "it began from the base, bit for bit"
-        return (
-            f"verified: {what} of round {lineage.base.round}, run {lineage.base.run_id}\n"
-            f"signed by {self.signer} ({self.signer_is})\n{self.coverage.text}; {weights}"
-            + "".join(f"\n{each}" for each in describe.describe_origin(lineage))
-            + "".join(f"\nby the signer's word alone: {parent.name}" for parent in gone)
-        )
+        kind = "Shared Base" if lineage.kind == "shared-base" else "Sovereign Build on the Shared Base"
+        withdrawn = [parent for parent in lineage.parents if parent.relation == "withdrawn"]
+        lines = [
+            f"verified: {kind} of round {lineage.base.round}, run {lineage.base.run_id}",
+            f"signed by {self.signer} ({self.signer_is})",
+            f"{self.coverage.text}; {self._describe_weights()}",
+            *describe.describe_origin(lineage),
+            *(f"only claimed by the signer: {parent.name}" for parent in withdrawn),
+        ]
+        return "\n".join(lines)
+
+    def _describe_weights(self) -> str:
+        lineage = self.statement.predicate
+        is_merge = lineage.frozen_relation == "merge"
+        if not self.coverage.weights:
+            hint = ", which takes a state folder with the frozen weights" if is_merge else ""
+            return f"weights not compared with the base{hint}"
+        subject = "the weights are" if lineage.kind == "shared-base" else "it began from"
+        if is_merge:
+            return f"{subject} the merged base, up to one rounding"
+        return f"{subject} the base, bit for bit"
 
 
 def find_statement(path: Path) -> tuple[Path, Path | None]:
-    """The statement's file, and its model folder if it lies in one. Raises UsageError if there is no statement.
+    """Return the statement's file, and the model folder that it is in, if any.
 
-    `path` may be a model folder, a build, a state folder, or the statement itself.
+    Args:
+        path: a model folder, a build, a state folder, or the statement itself.
+
+    Raises:
+        UsageError: there is no statement.
     """
     if not path.exists():
         raise UsageError(f"{path} does not exist")
     if not path.is_dir():
-        return path, path.parent if path.name == STATEMENT_NAME else None
+        model_folder = path.parent if path.name == STATEMENT_NAME else None
+        return path, model_folder
     for folder in (path, path / MODEL_FOLDER, path / EXPORT):
         if (folder / STATEMENT_NAME).is_file():
             return folder / STATEMENT_NAME, folder
     raise UsageError(f"{path} holds no {STATEMENT_NAME}: make one with `tapestry lineage sign`")
 
 
-def verify(path: Path, state: Path | None, expected_run_id: str | None, zero: Path | None = None) -> Verdict:
-    """Checks a statement, and the model beside it. `zero` is the charter's state 0 file, to replay from.
+def verify(path: Path, state: Path | None, expected_run_id: str | None, initial_weights: Path | None = None) -> Verdict:
+    """Check a statement and the model beside it.
+
+    Args:
+        state: a state folder with the run's records, if there is one.
+        initial_weights: the file with the run's initial weights, which lets the replay start at round 0.
 
     Raises:
-        UsageError: a path does not exist, or holds no statement.
-        LineageError: something does not hold.
+        UsageError: a path does not exist, or has no statement.
+        LineageError: a check fails.
     """
     file, folder = find_statement(path)
-    signer, found = read_statement(file)
-    lineage = found.predicate
+    signer, content = read_statement(file)
+    lineage = content.predicate
     if expected_run_id is not None and lineage.base.run_id != expected_run_id:
         raise LineageError(f"{file} is about run {lineage.base.run_id}, not {expected_run_id}")
+    file_count = 0
     if folder is not None:
-        check_folder(folder, found.subject)
-    files = 0 if folder is None else len(found.subject)
+        check_folder(folder, content.subject)
+        file_count = len(content.subject)
     if state is None:
-        coverage = Coverage(files, 0, lineage.base.round, 0, False)
-        return Verdict(found, signer, "not known without the records: give `lineage verify --state`", coverage)
+        coverage = Coverage(files=file_count, records=0, rounds=lineage.base.round, means=0, weights=False)
+        return Verdict(content, signer, "not known without the records: give `lineage verify --state`", coverage)
+
     run = read_run(state, lineage.base.run_id)
-    steps, replayed = walk_base(run, state, lineage, zero)
+    steps = _check_chain(run, state, lineage)
+    replayed = replay(run, state, steps, initial_weights)
     statement.check_private_data(lineage, run)
-    weights = _weights(lineage, folder, replayed, run, state)
-    if folder is not None and lineage.kind == "shared-base" and weights and not has_buffers(folder, run, state):
-        raise LineageError(f"the buffers in {folder} are not those that the run adopted")
-    coverage = Coverage(files, len(steps), lineage.base.round, replayed.rounds, weights)
-    return Verdict(found, signer, role_of(signer, run, steps), coverage)
+
+    has_base = False
+    if folder is not None:
+        has_base = _check_weights(lineage, folder, replayed, run, state)
+        if lineage.kind == "shared-base" and has_base and not has_buffers(folder, run, state):
+            raise LineageError(f"the buffers in {folder} are not those that the run adopted")
+    coverage = Coverage(
+        files=file_count, records=len(steps), rounds=lineage.base.round, means=replayed.rounds, weights=has_base
+    )
+    return Verdict(content, signer, role_of(signer, run, steps), coverage)
 
 
-def walk_base(run: Run, state: Path, lineage: Lineage, zero: Path | None) -> tuple[list[VerifiedRound], Replayed]:
-    """The rounds below a statement's base, verified and replayed. Raises LineageError."""
+def _check_chain(run: Run, state: Path, lineage: Lineage) -> list[VerifiedRound]:
+    """Verify the rounds up to a statement's base, compare them with its claims, and return them."""
     base = lineage.base
     if last_record(state) < base.round:
         raise LineageError(
             f"a missing parent: the records in {state} end at round {last_record(state)}, the base is of {base.round}"
         )
     steps = verify_folder(run, state, base.round)
-    mark = end_of(run, steps)
-    if base_at(run, mark) != base:
+    if base_at(run, end_of(run, steps)) != base:
         raise LineageError(f"the base is not the state of round {base.round} in the chain of {state}")
     if spans_of(run, steps) != lineage.rounds:
         raise LineageError("rosters or weights in the statement are not those of the commit records")
     if lineage.kind == "shared-base":
         if lineage.parents[0].digest.get(statement.STATE_DIGEST) != run.genesis.charter.model.state_digest:
-            raise LineageError("a missing parent: the statement descends from another state 0 than the charter's")
+            raise LineageError("a missing parent: the statement descends from other initial weights than the charter's")
         check_vote_measures(run, steps, lineage.evaluation)
     check_parents(run, steps, lineage.parents)
-    return steps, replay(run, state, steps, zero)
+    return steps
 
 
 def role_of(signer: PeerId, run: Run, steps: list[VerifiedRound]) -> str:
-    """A peer's role in a verified chain."""
-    rounds = sum(signer in step.decided.roster.index for step in steps)
+    """Describe a peer's role in a verified chain."""
+    rounds = sum(1 for step in steps if signer in step.decided.roster.index)
     if rounds:
         return f"in the roster of {rounds} of {len(steps)} rounds"
-    if signer in (*run.genesis.charter.genesis.peers, *run.genesis.charter.genesis.witnesses):
+    genesis = run.genesis.charter.genesis
+    if signer in genesis.peers or signer in genesis.witnesses:
         return "named by the charter"
     return "in no roster up to this round"
 
 
-def _weights(lineage: Lineage, folder: Path | None, replayed: Replayed, run: Run, state: Path) -> bool:
-    if folder is None:
-        return False
+def _check_weights(lineage: Lineage, folder: Path, replayed: Replayed, run: Run, state: Path) -> bool:
+    """Compare a model's weights with the replayed base, and return whether the comparison was possible.
+
+    Raises:
+        LineageError: the weights differ.
+    """
     if lineage.kind == "build":
-        folder = folder.parent / BASE_FOLDER  # a whole build has the base beside the model
+        folder = folder.parent / BASE_FOLDER  # a complete build has its base beside the model
         if not folder.is_dir():
             return False
         try:
             require_digest(folder, lineage.parents[0].digest.get(statement.WEIGHTS_DIGEST, ""))
         except ModelError as error:
             raise LineageError(str(error)) from None
-    if (relation := frozen_relation(folder, run)) != lineage.frozen_relation:
+
+    relation = frozen_relation(folder, run)
+    if relation != lineage.frozen_relation:
         raise LineageError(f"the statement says {lineage.frozen_relation}, and {folder} holds the run's {relation}")
     if replayed.base_N is None:
         return False
     try:
         is_same = holds_base(folder, run, replayed.base_N, state)
-    except ModelError:  # a merge, where the frozen weights are not at hand
+    except ModelError:  # the folder is a merge, and the frozen weights are not on this machine
         return False
     if not is_same:
         raise LineageError(f"the weights in {folder} are not the base of round {lineage.base.round}")

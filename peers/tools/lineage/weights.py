@@ -1,8 +1,10 @@
-"""Compares a model folder's weights with a base bit for bit, and writes a base as a model folder. Safetensors only.
+"""Writes a Shared Base as a model folder, and compares such a folder with a base bit for bit.
 
-If the charter names a `transformers` config, `transformers` can load the folder. In library use a base is one
-safetensors file, with the founder's named tensors or with one vector. The base of an adapter run is a folder for peft,
-or is merged into the frozen weights.
+The weights are always safetensors, in one of three layouts:
+
+- If the charter has a `transformers` config, `transformers` can load the folder.
+- If the members bring their own model, there is one file, with the founder's named tensors or with a single vector.
+- In an adapter run, the folder is an adapter for peft, or the frozen weights with that adapter merged in.
 """
 
 from collections.abc import Callable
@@ -22,12 +24,15 @@ from swarm.vector.grid import Readable
 if TYPE_CHECKING:
     import torch
 
-BASE_NAME, NAMED_NAME = "base.safetensors", "model.safetensors"
+BASE_NAME = "base.safetensors"
+"""The file of a base that is one unnamed vector."""
+NAMED_NAME = "model.safetensors"
+"""The file of a base with named tensors."""
 _PIECE_ELEMENTS = 2**20
 
 
 def holds_base(folder: Path, run: Run, base_N: Readable, state: Path) -> bool:
-    """Whether a folder's weights are this base of a run: as they are, or as an adapter's merge.
+    """Return whether a folder's weights are this base, in any of the layouts that the run's model can have.
 
     Raises:
         LineageError: a file is not safetensors.
@@ -37,11 +42,12 @@ def holds_base(folder: Path, run: Run, base_N: Readable, state: Path) -> bool:
     if model.named_tensors:
         from peers.models.state_dict import tensors_of
 
-        stored = _stored(folder)
-        wanted = (dict(tensors_of(model, base_N, state, dtype)) for dtype in set[Dtype]((model.dtype, "float32")))
-        return any(
-            each.keys() == stored.keys() and all(each[key].equal(stored[key]) for key in each) for each in wanted
-        )
+        stored = _map_tensors(folder)
+        for dtype in set[Dtype]((model.dtype, "float32")):
+            expected = dict(tensors_of(model, base_N, state, dtype))
+            if expected.keys() == stored.keys() and all(expected[name].equal(stored[name]) for name in expected):
+                return True
+        return False
     if not model.is_adapter:
         return is_base(folder, base_N)
     if frozen_relation(folder, run) == "merge":
@@ -54,51 +60,55 @@ def holds_base(folder: Path, run: Run, base_N: Readable, state: Path) -> bool:
 
 
 def frozen_relation(folder: Path, run: Run) -> FrozenRelation:
-    """The relation of a model folder to the run's frozen model; empty if the run has none."""
+    """Return whether a model folder is an "adapter" or a "merge", or an empty string if the run trains all weights."""
     if not run.charter.model.is_adapter:
         return ""
     return "adapter" if (folder / ADAPTER_CONFIG_NAME).exists() else "merge"
 
 
 def is_base(folder: Path, base_N: Readable) -> bool:
-    """Whether a folder's weights are exactly this base, cast to the dtype that the folder holds them in.
+    """Return whether a folder's weights are exactly this base, cast to the dtype in which the folder stores them.
 
     Raises:
         LineageError: a file is not safetensors.
     """
     from swarm.vector.flatten import tensor_spans
 
-    stored = {name: tensor for name, tensor in _stored(folder).items() if tensor.is_floating_point()}
+    stored = {name: tensor for name, tensor in _map_tensors(folder).items() if tensor.is_floating_point()}
     dtypes = {tensor.dtype for tensor in stored.values() if tensor.element_size() > 1}
-    if sum(tensor.numel() for tensor in stored.values()) == base_N.size and all(
-        _is_at(place.tensor, base_N, place.start, dtypes) for place in tensor_spans(stored)
-    ):
+    has_same_size = sum(tensor.numel() for tensor in stored.values()) == base_N.size
+    if has_same_size and all(_equals_slice(slot.tensor, base_N, slot.start, dtypes) for slot in tensor_spans(stored)):
         return True
-    if not (folder / "config.json").exists():
-        return False
     # Many architectures have other names and shapes in files than in the model, and buffers beside their parameters.
-    from peers.models.weights import load_each, outline_of, without_memory
+    return (folder / "config.json").exists() and _is_base_when_loaded(folder, base_N, dtypes)
 
-    same: dict[str, bool] = {}
+
+def _is_base_when_loaded(folder: Path, base_N: Readable, dtypes: set["torch.dtype"]) -> bool:
+    """Compare the parameters with the base one at a time, in the form in which `transformers` loads them."""
+    from peers.models.weights import load_each, outline_of, without_memory
+    from swarm.vector.flatten import tensor_spans
+
+    matches: dict[str, bool] = {}
 
     def compare(name: str, tensor: "torch.Tensor") -> "torch.Tensor":
-        same[name] = name not in starts or _is_at(tensor, base_N, starts[name], dtypes)
-        # transformers compares tied tensors, if the files have both
+        if name in starts:
+            matches[name] = _equals_slice(tensor, base_N, starts[name], dtypes)
+        # A tied tensor keeps its data, because transformers compares it with its twin if the files have both.
         return tensor if name in outline.tied else without_memory(tensor)
 
     try:
         outline = outline_of(folder)
         if sum(tensor.numel() for tensor in outline.parameters.values()) != base_N.size:
             return False
-        starts = {place.name: place.start for place in tensor_spans(outline.parameters)}
+        starts = {slot.name: slot.start for slot in tensor_spans(outline.parameters)}
         load_each(folder, outline, compare)
     except ModelError:
         return False
-    return all(same.get(name) for name in starts)
+    return all(matches.get(name) for name in starts)
 
 
 def has_buffers(folder: Path, run: Run, state: Path) -> bool:
-    """Whether a model folder has the buffers and untrained tensors that the run adopted.
+    """Return whether a model folder has the buffers and untrained tensors of the model that the run adopted.
 
     Raises:
         ModelError: the state folder lacks them.
@@ -112,13 +122,14 @@ def has_buffers(folder: Path, run: Run, state: Path) -> bool:
     files = files_of(state, model)
     layout = read_layout(files)
     if layout is not None:
-        stored = _stored(folder)
+        stored = _map_tensors(folder)
         for name, tensor in layout.untrained.items():
             if name not in stored or not stored[name].equal(tensor.to(stored[name].dtype)):
                 return False
-    adopted = adopted_buffers(model, files)
-    held = buffers_in(folder) if adopted else {}
-    return all(name in held and held[name].equal(tensor) for name, tensor in adopted.items())
+
+    expected = adopted_buffers(model, files)
+    actual = buffers_in(folder) if expected else {}
+    return all(name in actual and actual[name].equal(tensor) for name, tensor in expected.items())
 
 
 def write_model(
@@ -127,18 +138,19 @@ def write_model(
     state: Path,
     folder: Path,
     dtype: Dtype = "float32",
-    say: Callable[[str], None] = lambda text: None,
+    report: Callable[[str], None] = lambda text: None,
 ) -> None:
-    """Writes a base as a new model folder, with the tokenizer and all other files of the run's model.
+    """Write a base as a new model folder, with the tokenizer and all other files of the run's model.
 
     An adapter is written alone, in float32.
 
     Args:
-        base_N: float32 [N].
-        state: the state folder that holds those files.
+        base_N: the parameters as one float32 vector.
+        state: the state folder that has those other files.
+        report: receives progress messages.
 
     Raises:
-        ModelError: the state folder does not hold them; nothing was written.
+        ModelError: the state folder lacks those files; nothing was written.
         StateError, OSError: the disk refuses.
     """
     model = run.charter.model
@@ -152,7 +164,7 @@ def write_model(
     if model.config_json:
         from peers.models.weights import save_model
 
-        save_model(model, base_N, files, folder, dtype, say)
+        save_model(model, base_N, files, folder, dtype, report)
         return
     if model.named_tensors:
         from peers.models.state_dict import tensors_of
@@ -165,26 +177,28 @@ def write_model(
         put_files(files, folder)
 
 
-def _stored(folder: Path) -> dict[str, "torch.Tensor"]:
-    """The tensors of a folder's files, mapped. Raises LineageError."""
+def _map_tensors(folder: Path) -> dict[str, "torch.Tensor"]:
+    """Return the tensors of all files in a folder, mapped into memory. Raises LineageError."""
     from peers.models.mapped import mapped_tensors
 
-    named: dict[str, torch.Tensor] = {}
+    tensors: dict[str, torch.Tensor] = {}
     for path in sorted(folder.glob("*.safetensors")):
         try:
-            named.update(mapped_tensors(path))
+            tensors.update(mapped_tensors(path))
         except ModelError as error:
             raise LineageError(f"{path} is not a safetensors file: {error.__context__}") from None
-    return named
+    return tensors
 
 
-def _is_at(tensor: "torch.Tensor", base_N: Readable, start: int, dtypes: set["torch.dtype"]) -> bool:
-    """Whether a tensor has the bits of the base from `start` on, after a cast to one of the dtypes."""
+def _equals_slice(tensor: "torch.Tensor", base_N: Readable, start: int, dtypes: set["torch.dtype"]) -> bool:
+    """Return whether a tensor has the bits of the base from `start` on, after a cast to one of the dtypes."""
     import torch
 
     for piece_n in tensor.flatten().split(_PIECE_ELEMENTS):
-        bits_n, wanted_n = piece_n.float().view(torch.int32), torch.tensor(base_N[start : start + len(piece_n)])
-        dtypes = {dtype for dtype in dtypes if bits_n.equal(wanted_n.to(dtype).float().view(torch.int32))}
+        bits_n = piece_n.float().view(torch.int32)
+        expected_n = torch.tensor(base_N[start : start + len(piece_n)])
+        # The same dtype must explain every piece of the tensor, so each piece narrows the candidates.
+        dtypes = {dtype for dtype in dtypes if bits_n.equal(expected_n.to(dtype).float().view(torch.int32))}
         if not dtypes:
             return False
         start += len(piece_n)

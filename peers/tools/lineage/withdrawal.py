@@ -1,7 +1,8 @@
 """Withdraws a data set from a member's state folders: traces its effect, erases its packed text, and plans a restart.
 
-`swarm.sovereignty.auditing.withdrawal` decides which rounds are affected. This module reads what that needs, and holds
-the folders' locks meanwhile, so that no peer trains on text that is reported as erased.
+This implements `tapestry audit withdraw`. `swarm.sovereignty.auditing.withdrawal` decides which rounds are affected,
+and this module reads the evidence for it. It holds the folders' locks meanwhile, so that no peer trains on text that is
+reported as erased.
 """
 
 from collections import defaultdict
@@ -30,7 +31,7 @@ RESTART_FILE = "restart.json"
 
 @dataclass(frozen=True)
 class Restart:
-    """How to take the run back to a round before the data set."""
+    """A plan for rolling the run back to a round before the data set was used."""
 
     round: int
     record: str
@@ -39,7 +40,7 @@ class Restart:
     """The state folder that can restore the round."""
     voters: tuple[PeerId, ...]
     command: str
-    """Writes the restart for the founders to sign."""
+    """The command that writes the restart for the founders to sign."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -48,9 +49,9 @@ class Withdrawal:
 
     impact: Impact
     last_round: int
-    """The end of the records that the report rests on."""
+    """The last round on record here. The report says nothing about later ones."""
     copies: list[Path]
-    """Local files that are made from an affected base."""
+    """The local files that derive from an affected base."""
     erased: list[Path]
     restart: Restart | None
     """None if no round is affected."""
@@ -61,27 +62,28 @@ class Withdrawal:
     @property
     def rounds(self) -> list[int]:
         """The rounds with an update that was, or may have been, made from the data set."""
-        return sorted({each.round for each in self.impact.contributions})
+        return sorted({contribution.round for contribution in self.impact.contributions})
 
 
 @dataclass(frozen=True)
 class _History:
-    """The verified records in one state folder, and its peer's own trail."""
+    """The verified rounds in one state folder, and the evidence of what its peer did in them."""
 
     trail: Trail
+    """The peer's training sessions, and the updates that its ledger lists."""
     rounds: list[Round]
     end: ChainPosition
     peers_by_member: dict[str, set[PeerId]]
 
     @property
     def recency(self) -> tuple[int, int, float]:
-        """Orders folders from stale to current. After a rollback, the later term counts even with fewer rounds."""
+        """A key that sorts folders from stale to current. After a rollback, the later term wins with fewer rounds."""
         last_start_s = self.trail.sessions[-1].at if self.trail.sessions else 0.0
         return self.end.voter_set.term, self.end.round, last_start_s
 
 
 def withdraw_dataset(dataset: str, states: Sequence[Path], unaffected: Collection[PeerId] = ()) -> Withdrawal:
-    """Traces a data set through the run, and erases the packed copies of its text.
+    """Trace a data set through the run, and erase the packed copies of its text.
 
     Args:
         states: state folders of the member's peers.
@@ -92,39 +94,41 @@ def withdraw_dataset(dataset: str, states: Sequence[Path], unaffected: Collectio
         LineageError: the folders belong to different runs.
         StateError: a peer still trains on the data set, or a folder cannot be read.
     """
-    states = list({state.resolve(): state for state in states}.values())
+    states = list({state.resolve(): state for state in states}.values())  # each folder once
     run = read_run(states[0], None)
     for state in states[1:]:
         read_run(state, run.id)
+
     with ExitStack() as locks:
         stopped, warnings = _lock_folders(dataset, states, locks)
         histories = [_read_history(run, state) for state in states]
-        trails = [each.trail for each in histories]
-        history = max(histories, key=lambda each: each.recency)
-        members = _members_of(trails, history)
+        trails = [history.trail for history in histories]
+        newest = max(histories, key=lambda history: history.recency)
+        members = _members_of(trails, newest)
         # All volunteers share one member's name, so it does not say which of them belong together.
-        member_peers = {peer for member in members - {OPEN_MEMBER} for peer in history.peers_by_member.get(member, ())}
-        zero = Base(0, "", run.charter.model.state_digest)
-        found = assess_impact(dataset, trails, history.rounds, zero, member_peers.difference(unaffected))
+        member_peers = {peer for member in members - {OPEN_MEMBER} for peer in newest.peers_by_member.get(member, ())}
+        initial_base = Base(0, "", run.charter.model.state_digest)
+        effect = assess_impact(dataset, trails, newest.rounds, initial_base, member_peers.difference(unaffected))
 
-        warnings += _check_name(found, trails)
-        warnings += _unconfirmed_updates(dataset, trails, history.end)
+        warnings += _check_name(effect, trails)
+        warnings += _unconfirmed_updates(dataset, trails, newest.end)
         if OPEN_MEMBER in members:
             warnings.append("the records do not link a volunteer's peers, so rounds of a lost state folder are missing")
-        for state, its_history in zip(states, histories, strict=True):
-            if history.end.round <= its_history.end.round < last_record(state) and state in stopped:
-                warnings.append(f"the record of round {its_history.end.round + 1} in {state} is missing or damaged")
+        for state, history in zip(states, histories, strict=True):
+            ends_early = newest.end.round <= history.end.round < last_record(state)
+            if ends_early and state in stopped:
+                warnings.append(f"the record of round {history.end.round + 1} in {state} is missing or damaged")
 
         restart = None
-        if found.affected:
-            # State 0 is made from the charter's file, which founders and the bootstrap node keep.
-            round_number, state = restorable(states, found.last_clean.round) or (0, states[0])
+        if effect.affected:
+            # Round 0 is always possible, because the founders and the bootstrap node keep the initial weights.
+            round_number, state = restorable(states, effect.last_clean.round) or (0, states[0])
             trainers = {trail.peer for trail in trails if trail.peer is not None and trail.sessions}
-            restart = _plan_restart(run, state, round_number, history, trainers.union(found.missing_peers))
+            restart = _plan_restart(run, state, round_number, newest, trainers.union(effect.missing_peers))
         return Withdrawal(
-            impact=found,
-            last_round=history.end.round,
-            copies=[path for state in states for path in copies(state, found.last_clean.round + 1)],
+            impact=effect,
+            last_round=newest.end.round,
+            copies=[path for state in states for path in copies(state, effect.last_clean.round + 1)],
             erased=[path for state in stopped for path in erase(state, dataset)],
             restart=restart,
             warnings=warnings,
@@ -133,9 +137,9 @@ def withdraw_dataset(dataset: str, states: Sequence[Path], unaffected: Collectio
 
 
 def _lock_folders(dataset: str, states: Sequence[Path], locks: ExitStack) -> tuple[list[Path], list[str]]:
-    """Locks the folders. Returns those whose peer is stopped, and warnings.
+    """Lock the folders whose peers are stopped, and return them together with any warnings.
 
-    A peer that was started again without the data set may go on running, so that the report can be repeated.
+    A peer that was restarted without the data set may keep running, so that the report can be repeated.
 
     Raises:
         StateError: a running peer uses the data set.
@@ -179,27 +183,30 @@ def _read_history(run: Run, state: Path) -> _History:
 
 
 def _members_of(trails: Sequence[Trail], history: _History) -> set[str]:
-    """The members whose peers wrote these trails. A new peer is in no record yet, but its sessions name its member."""
+    """Return the members whose peers wrote these trails. A new peer is in no record yet, but its sessions name one."""
     own_peers = {trail.peer for trail in trails}
     on_record = {member for member, peers in history.peers_by_member.items() if not peers.isdisjoint(own_peers)}
     in_sessions = {artefact.owner for trail in trails for session in trail.sessions for artefact in session.data}
     return on_record | in_sessions
 
 
-def _check_name(found: Impact, trails: Sequence[Trail]) -> list[str]:
-    """Returns a warning if only lost records can have had the data set. Raises UsageError if none can."""
-    if found.artefacts:
+def _check_name(effect: Impact, trails: Sequence[Trail]) -> list[str]:
+    """Check that some session used a data set of this name, which may be mistyped.
+
+    If none did, return a warning when peers without evidence may still have used it, and otherwise raise UsageError.
+    """
+    if effect.artefacts:
         return []
     known = {artefact.source for trail in trails for session in trail.sessions for artefact in session.data}
     names = ", ".join(sorted(known)) or "none at all"
-    cause = f"no peer here has trained on a data set called {found.dataset!r}; on record: {names}"
-    if not found.contributions:
+    cause = f"no peer here has trained on a data set called {effect.dataset!r}; on record: {names}"
+    if not effect.contributions:
         raise UsageError(cause)
     return [cause]
 
 
 def _unconfirmed_updates(dataset: str, trails: Sequence[Trail], end: ChainPosition) -> list[str]:
-    """Returns a warning if a peer stopped during a round, which the others may have committed with its update."""
+    """Return a warning if a peer stopped during a round, which the others may have committed with its update."""
     for trail in trails:
         if not trail.updates:
             continue
@@ -214,9 +221,11 @@ def _unconfirmed_updates(dataset: str, trails: Sequence[Trail], end: ChainPositi
 
 
 def _next_steps(dataset: str, trails: Sequence[Trail]) -> Iterator[str]:
-    """Yields a step for each peer whose last start still used the data set."""
+    """Yield an instruction for each peer whose last session still used the data set."""
     for trail in trails:
-        used = [each for session in trail.sessions[-1:] for each in session.data if each.source == dataset]
+        if not trail.sessions:
+            continue
+        used = [artefact for artefact in trail.sessions[-1].data if artefact.source == dataset]
         if not used:
             continue
         step = (
@@ -229,38 +238,45 @@ def _next_steps(dataset: str, trails: Sequence[Trail]) -> Iterator[str]:
 
 
 def _plan_restart(run: Run, state: Path, round_number: int, history: _History, trainers: Collection[PeerId]) -> Restart:
-    """Plans a restart from a round that `state` can restore. Raises StateError if that round's record is damaged."""
+    """Plan a restart from a round that `state` can restore. Raises StateError if that round's record is damaged."""
     position = stored_position(run, record_reader(state), round_number)
     if position is None:
         raise StateError(f"the record of round {round_number} in {state} is damaged")
     voters = _restart_voters(position, history, trainers)
-    words = [RESTART_FILE, "--charter", state / CHARTER_NAME, "--state", state, "--round", str(round_number)]
-    known_then = dict(position.voter_set.members)
+
+    argv = [RESTART_FILE, "--charter", state / CHARTER_NAME, "--state", state, "--round", str(round_number)]
+    members_then = dict(position.voter_set.members)
     for peer, member in voters.items():
         # `charter restart new` looks members up in the record of that round, which lacks later peers.
-        words += ["--peer", f"{member}={peer}" if member and known_then.get(peer) != member else peer]
-    command = f"tapestry charter restart new {' '.join(map(shell_word, words))}"
+        needs_member = member and members_then.get(peer) != member
+        argv += ["--peer", f"{member}={peer}" if needs_member else peer]
+    command = f"tapestry charter restart new {' '.join(map(shell_word, argv))}"
     return Restart(round_number, position.digest.hex(), str(state), tuple(voters), command)
 
 
 def _restart_voters(position: ChainPosition, history: _History, trainers: Collection[PeerId]) -> dict[PeerId, str]:
-    """Returns the voters of a restart from `position`, each with its member ("" if it votes by itself).
+    """Return the voters of a restart from `position`, each with its member ("" if it votes by itself).
 
     They are those of the newest record, because the voters of an old round may be gone for good. So may some of the
     member's own `trainers`, and therefore the peer with the most current folder votes in place of all of them.
     """
-    newest, current = history.end.voter_set, history.trail.peer
+    newest = history.end.voter_set
+    own_peer = history.trail.peer
     member_of = dict(newest.members)
     peers = newest.peers - newest.withdrawn(history.end.rules)
     # Where members vote, this one must do so too, although its peer gave up its vote when it was stopped.
-    if current is not None and (newest.members or not peers.isdisjoint(trainers)):
-        peers = peers.difference(trainers) | {current}
+    if own_peer is not None and (newest.members or not peers.isdisjoint(trainers)):
+        peers = peers.difference(trainers) | {own_peer}
         if newest.members:
-            member_of.setdefault(current, min(_members_of([history.trail], history), default=""))
+            own_member = min(_members_of([history.trail], history), default="")
+            member_of.setdefault(own_peer, own_member)
+
     # A restart can name only members of the charter that was in force in its round.
     charter = position.rules.charter
     allowed = {"", *(member.name for member in charter.members)}
     if charter.admits_volunteers:
         allowed.add(OPEN_MEMBER)
     voters = {peer: member_of.get(peer, "") for peer in sorted(peers) if member_of.get(peer, "") in allowed}
-    return voters or dict.fromkeys(sorted(position.voter_set.peers), "")
+    if voters:
+        return voters
+    return dict.fromkeys(sorted(position.voter_set.peers), "")

@@ -1,5 +1,9 @@
-"""The figures of the page, as its JSON files have them. Pure."""
+"""Computes the figures of a run's public page from the sums over its commit records, without any I/O.
 
+The field names of these types are the keys of the page's JSON files.
+"""
+
+import math
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Literal
@@ -8,11 +12,12 @@ import msgspec
 
 from peers.machine.needs import needs_of
 from peers.machine.trainer_memory import TrainerSetup
-from peers.tools.page.sums import Credit, Point, Sums
+from peers.tools.page.sums import Point, Sums, Totals
 from swarm.chain.held_out import Curve, Jump
 from swarm.chain.participant import Standing
 from swarm.charter.countries import name_of
 from swarm.charter.epochs import Rules
+from swarm.charter.manifest import Charter
 from swarm.charter.rules import UNNAMED_JURISDICTION
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -20,15 +25,16 @@ from swarm.node.lifecycle.paths import DEFAULT_DISK_GB
 from swarm.text.escaping import printable
 
 MAX_POINTS = 400
+_MAX_LOST_POINTS = 24
 MAX_ROLLBACKS = 20
 MAX_PEERS = 20_000
-"""Keys are free, so the list of peers has an end."""
+"""The list of peers needs a limit, because anybody can make any number of keys."""
 
 State = Literal["waiting", "training", "paused", "finished", "expired"]
 
 
 class Loss(msgspec.Struct, frozen=True):
-    """The held-out loss of the state after a round, in nats a token."""
+    """The held-out loss of the state after a round, in nats per token."""
 
     round: int
     tokens: int
@@ -36,8 +42,10 @@ class Loss(msgspec.Struct, frozen=True):
 
 
 class Rollback(msgspec.Struct, frozen=True):
+    """A restart of the run, with what was given up for it."""
+
     round: int
-    """The last round that stayed."""
+    """The last round that was kept."""
     tokens: int
     lost_rounds: int
     lost_tokens: int | None
@@ -45,6 +53,8 @@ class Rollback(msgspec.Struct, frozen=True):
 
 
 class Country(msgspec.Struct, frozen=True):
+    """The number of peers in a country, and how many of them are training now."""
+
     code: str
     name: str
     peers: int
@@ -52,6 +62,8 @@ class Country(msgspec.Struct, frozen=True):
 
 
 class Peer(msgspec.Struct, frozen=True):
+    """One peer's row in the table of credit."""
+
     peer: PeerId
     name: str
     country: str
@@ -60,8 +72,9 @@ class Peer(msgspec.Struct, frozen=True):
     is_training: bool
     is_banned: bool
     checked_tokens: int = 0
-    """Those of rounds in which it had passed its latest audits."""
+    """The tokens from rounds in which the peer had passed its latest spot checks."""
     has_failed: bool = False
+    """Whether it has failed its latest spot checks."""
 
 
 class Machine(msgspec.Struct, frozen=True):
@@ -74,28 +87,29 @@ class Machine(msgspec.Struct, frozen=True):
 
 
 class Figures(msgspec.Struct, frozen=True, kw_only=True):
+    """Everything that the page shows. `created`, `expires` and `updated` are Unix seconds."""
+
     run_id: str
     name: str
     parameters: int
     frozen_parameters: int = 0
-    """In an adapter run; `parameters` are then the adapter's."""
+    """The size of an adapter run's frozen model. `parameters` is then the size of the adapter."""
     origin: str
     is_open: bool
     invite: str | None
     state: State
     round: int
     record: str
-    """Hex digest of the last record."""
+    """The hex digest of the last record."""
     tokens: int
     planned_tokens: int | None
     created: int
     expires: int
     updated: int
-    """These three are Unix seconds."""
     loss: float | None
     loss_round: int | None = None
     is_loss_old: bool = False
-    """Whether a newer score is overdue. In a run that is over: whether the model has changed since."""
+    """Whether a newer score is overdue or, in a run that is over, whether the model has changed since the score."""
     better: Loss | None = None
     """In a run that is over, an earlier model with a lower loss."""
     alarm: Jump | None
@@ -103,54 +117,60 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True):
     curve: tuple[Loss, ...]
     rollbacks: tuple[Rollback, ...]
     peers: int
-    """Peers that a record has counted."""
+    """The number of peers that any record has counted."""
     training: int
-    """Peers that the last round of updates counted, while the run trains."""
+    """While the run trains, the number of peers that the last round with updates counted."""
     countries: tuple[Country, ...]
     credit: tuple[Peer, ...]
-    """The most tokens first."""
+    """The peers, beginning with the one that has the most tokens."""
     is_audited: bool = False
+    """Whether the run makes spot checks of updates."""
     description: str = ""
     contact: str = ""
     install_from: str = ""
     has_text: bool = True
+    """Whether the run has a shared corpus, so that peers need no text of their own."""
     needs: Machine | None = None
     may_be_behind: bool = False
     """Whether the run may have later rounds, or have finished. All other figures are then the last known ones."""
 
     @property
     def is_over(self) -> bool:
+        """Whether the run has finished or expired."""
         return self.state in ("finished", "expired")
 
 
 def figures_of(
     sums: Sums, rules: Rules, names: Mapping[PeerId, wire.Name], *, state: State, invite: str | None, now_s: float
 ) -> Figures:
-    """`rules` are the newest ones, so that a ban counts before a record has it."""
-    charter, now = rules.charter, sums.now
-    # A banned peer has lost all its passports. One withdrawn passport is no ban.
-    banned_peers = {entry.peer or entry.key for entry in rules.revoked.entries if not entry.passport}
-    banned_members = {member.name for member in charter.members if rules.revoked.has_key(member.key)}
+    """Compute the page's figures.
 
-    def peer_of(peer: PeerId, credit: Credit) -> Peer:
-        stated, is_banned = names.get(peer), peer in banned_peers or credit.member in banned_members
-        name = "" if stated is None or is_banned else stated.name
-        country = credit.country or (UNNAMED_JURISDICTION if stated is None else stated.country)
-        is_training = state == "training" and credit.last_round == now.trained_round and not is_banned
-        audits = credit.checked_tokens, credit.standing is Standing.FAILED
-        return Peer(peer, name, country, credit.tokens, credit.rounds, is_training, is_banned, *audits)
+    Args:
+        rules: the newest rules, so that a ban counts even before a record contains it.
+        names: the names and countries that peers have chosen for themselves.
+    """
+    charter = rules.charter
+    totals = sums.now
+    peers = _rank_peers(totals, rules, names, is_running=state == "training")
 
-    peers = sorted((peer_of(*each) for each in now.credit.items()), key=lambda each: (-each.tokens, each.peer))
     curve = Curve()
     for point in sums.points:
         curve = curve.with_loss(point.round, point.loss)
     is_over = state in ("finished", "expired")
-    # A score is due in each pass over the fragments, and a slow trainer states it up to a pass later.
-    usual_age = 0 if is_over else 2 * charter.training.fragments
-    better = (Loss(*point) for point in sums.points if is_over and (point.round, point.loss) == curve.better)
-    needs = needs_of(charter, TrainerSetup(on_accelerator=True, memory_mode="lean"))
-    text_bytes = min(sum(each.bytes for each in charter.data.corpora), round(DEFAULT_DISK_GB * 1e9))
-    machine = Machine(needs.accelerator_bytes, needs.memory_bytes, needs.disk_bytes + text_bytes, needs.min_link_bps)
+    # A score is due in each pass over the fragments, and a slow trainer reports it up to a pass later.
+    max_age_rounds = 0 if is_over else 2 * charter.training.fragments
+    rollbacks = tuple(
+        Rollback(
+            round=rollback.round,
+            tokens=rollback.tokens,
+            lost_rounds=rollback.lost_rounds,
+            lost_tokens=rollback.lost_tokens,
+            lost_curve=thin_curve(rollback.lost_points, _MAX_LOST_POINTS),
+        )
+        for rollback in sums.rollbacks[-MAX_ROLLBACKS:]
+    )
+
+    machine = _predict_machine(charter)
     return Figures(
         run_id=rules.run_id,
         name=printable(charter.run.name),
@@ -165,44 +185,86 @@ def figures_of(
         is_open=charter.admits_volunteers,
         invite=invite,
         state=state,
-        round=now.round,
-        record=now.digest.hex(),
-        tokens=now.tokens,
+        round=totals.round,
+        record=totals.digest.hex(),
+        tokens=totals.tokens,
         planned_tokens=charter.lr_decay.tokens or None,
         created=charter.run.created,
         expires=charter.run.expires,
         updated=int(now_s),
         loss=round(sums.points[-1].loss, 4) if sums.points else None,
         loss_round=curve.round if sums.points else None,
-        is_loss_old=bool(sums.points) and now.trained_round - curve.round > usual_age,
-        better=next(better, None),
+        is_loss_old=bool(sums.points) and totals.trained_round - curve.round > max_age_rounds,
+        better=_find_better(sums.points, curve) if is_over else None,
         alarm=curve.jump,
         stall=curve.stall,
         curve=thin_curve(sums.points, MAX_POINTS),
-        rollbacks=tuple(
-            Rollback(each.round, each.tokens, each.lost_rounds, each.lost_tokens, thin_curve(each.lost_points, 24))
-            for each in sums.rollbacks[-MAX_ROLLBACKS:]
-        ),
+        rollbacks=rollbacks,
         peers=len(peers),
-        training=sum(each.is_training for each in peers),
-        countries=_countries(peers),
+        training=sum(1 for peer in peers if peer.is_training),
+        countries=_count_countries(peers),
         is_audited=charter.weights.audited,
         credit=tuple(peers[:MAX_PEERS]),
     )
 
 
-def thin_curve(points: Sequence[Point], most: int) -> tuple[Loss, ...]:
-    """At most so many points: both ends, and the lowest and highest loss of each stretch, so that no spike is lost."""
-    if len(points) > most:
-        step = -(-len(points) // (most // 2 - 1))
-        stretches = [points[first : first + step] for first in range(0, len(points), step)]
-        extremes = (pick(each, key=lambda point: point.loss) for each in stretches for pick in (min, max))
-        points = sorted({points[0], *extremes, points[-1]})
+def _rank_peers(totals: Totals, rules: Rules, names: Mapping[PeerId, wire.Name], *, is_running: bool) -> list[Peer]:
+    """Return a row for each peer that has credit, beginning with the most tokens."""
+    # A banned peer has lost all its passports. Revoking a single passport is no ban.
+    banned_peers = {entry.peer or entry.key for entry in rules.revoked.entries if not entry.passport}
+    banned_members = {member.name for member in rules.charter.members if rules.revoked.has_key(member.key)}
+
+    peers: list[Peer] = []
+    for peer_id, credit in totals.credit.items():
+        profile = names.get(peer_id)
+        is_banned = peer_id in banned_peers or credit.member in banned_members
+        claimed_country = UNNAMED_JURISDICTION if profile is None else profile.country
+        peer = Peer(
+            peer=peer_id,
+            name="" if profile is None or is_banned else profile.name,
+            country=credit.country or claimed_country,
+            tokens=credit.tokens,
+            rounds=credit.rounds,
+            is_training=is_running and credit.last_round == totals.trained_round and not is_banned,
+            is_banned=is_banned,
+            checked_tokens=credit.checked_tokens,
+            has_failed=credit.standing is Standing.FAILED,
+        )
+        peers.append(peer)
+    return sorted(peers, key=lambda peer: (-peer.tokens, peer.peer))
+
+
+def _find_better(points: Sequence[Point], curve: Curve) -> Loss | None:
+    for point in points:
+        if (point.round, point.loss) == curve.better:
+            return Loss(*point)
+    return None
+
+
+def _predict_machine(charter: Charter) -> Machine:
+    needs = needs_of(charter, TrainerSetup(on_accelerator=True, memory_mode="lean"))
+    text_bytes = min(sum(corpus.bytes for corpus in charter.data.corpora), round(DEFAULT_DISK_GB * 1e9))
+    return Machine(needs.accelerator_bytes, needs.memory_bytes, needs.disk_bytes + text_bytes, needs.min_link_bps)
+
+
+def thin_curve(points: Sequence[Point], max_points: int) -> tuple[Loss, ...]:
+    """Reduce a curve to its two ends and the lowest and highest loss of each stretch, so that no spike is lost."""
+    if len(points) > max_points:
+        stretch_count = max_points // 2 - 1
+        stretch_length = math.ceil(len(points) / stretch_count)
+        kept = {points[0], points[-1]}
+        for start in range(0, len(points), stretch_length):
+            stretch = points[start : start + stretch_length]
+            kept.add(min(stretch, key=lambda point: point.loss))
+            kept.add(max(stretch, key=lambda point: point.loss))
+        points = sorted(kept)
     return tuple(Loss(point.round, point.tokens, round(point.loss, 4)) for point in points)
 
 
-def _countries(peers: Sequence[Peer]) -> tuple[Country, ...]:
-    counts = Counter(each.country for each in peers)
-    training = Counter(each.country for each in peers if each.is_training)
-    found = (Country(code, name_of(code), count, training[code]) for code, count in counts.items())
-    return tuple(sorted(found, key=lambda each: (each.code == UNNAMED_JURISDICTION, -each.peers, each.name)))
+def _count_countries(peers: Sequence[Peer]) -> tuple[Country, ...]:
+    """Count the peers by country. The largest come first, and peers without a country last."""
+    counts = Counter(peer.country for peer in peers)
+    training = Counter(peer.country for peer in peers if peer.is_training)
+    countries = [Country(code, name_of(code), count, training[code]) for code, count in counts.items()]
+    countries.sort(key=lambda country: (country.code == UNNAMED_JURISDICTION, -country.peers, country.name))
+    return tuple(countries)

@@ -1,8 +1,8 @@
-"""Makes the page of a state folder, again and again.
+"""Keeps the figures of a run's public page up to date with the commit records in a state folder.
 
-    records -> sums.py -> figures.py -> markup.py -> files, in a folder or at server.py
+    records -> sums.py -> figures.py -> markup.py -> files, in a folder or served by server.py
 
-`publishing.py` drives this. For an invite, its `Mirror` fills such a folder first.
+`publishing.py` drives this pipeline. If the source is an invite, its `Mirror` first downloads the records to a folder.
 """
 
 import asyncio
@@ -22,89 +22,109 @@ from swarm.errors import ProtocolError, StateError
 from swarm.net import wire
 from swarm.storage.name_book import Names
 
-_AT_ONCE = 200
-"""Records that are read between two reports of progress."""
+_RECORDS_PER_BATCH = 200
+"""The number of records that are read between two progress messages."""
 _SAVE_EVERY_S = 60.0
-_PAUSED_ROUNDS, _MIN_PAUSE_S, _UNTIMED_PAUSE_S = 3, 60.0, 1800.0
-_SHOWN_S = 60
-"""The page names the minute of its making."""
+_REPUBLISH_S = 60
+"""Unchanged figures are published again after this time, because the page shows the minute of its last update."""
+
+# A run counts as paused if it has had no updates for several rounds, or for a fixed time if its rounds are not timed.
+_PAUSE_ROUNDS = 3
+_MIN_PAUSE_S = 60.0
+_UNTIMED_PAUSE_S = 1800.0
 
 
 @dataclass(frozen=True)
 class SourceStatus:
-    """The facts that a source has beside its records."""
+    """What the page's source knows about a run besides its records."""
 
     names: Sequence[wire.Sealed] = ()
+    """The signed names that peers have chosen."""
     has_trainers: bool = True
-    """False if the DHT shows none."""
+    """False if the DHT shows no trainer."""
     last_round: int = wire.MAX_ROUND
-    """Later records in the folder do not count: founders have taken them back."""
+    """The end of the chain. Later records in the folder have been rolled back, and do not count."""
     invite: str | None = None
     may_be_behind: bool = False
-    """True if the run may have rounds that the source cannot know."""
+    """Whether the run may have rounds that the source cannot know about."""
 
 
 def refresh_interval_s(run: Run) -> float:
-    """Seconds from one refresh to the next."""
-    return min(max(1.0, run.charter.training.round_seconds / 10 or 10.0), 30.0)
+    """Return the time between two refreshes: a tenth of a round, within 1 to 30 seconds, or 10 for untimed rounds."""
+    round_s = run.charter.training.round_seconds
+    if not round_s:
+        return 10.0
+    return min(max(1.0, round_s / 10), 30.0)
 
 
 class Page:
-    """The figures of one state folder."""
+    """Follows the records in one state folder, and computes the page's figures from them."""
 
-    def __init__(self, run: Run, folder: Path, kept: Path, invite: str | None, wall_clock: WallClock) -> None:
-        """`kept` is the file for the sums. Raises StateError."""
+    def __init__(self, run: Run, folder: Path, sums_path: Path, invite: str | None, wall_clock: WallClock) -> None:
+        """Resume from the sums saved at `sums_path`, if there are any. Raises StateError."""
         self._records = Records(run, folder)
-        self._kept = kept
+        self._sums_path = sums_path
         self._invite = invite
         self._wall_clock = wall_clock
-        self._sums = Sums.load(kept, run.id)
-        self._saved = self._sums.now.digest, 0.0
+        self._sums = Sums.load(sums_path, run.id)
+        self._saved_digest = self._sums.now.digest
+        self._saved_at_s = 0.0
         self._names = Names(run.id)
-        self._last: Figures | None = None
+        self._published: Figures | None = None
 
-    async def refresh(self, heard: SourceStatus, say: Callable[[str], None]) -> Figures | None:
-        """The figures, if they have changed. Reads only new records. Raises StateError."""
-        self._records.last_round = heard.last_round
-        while not await asyncio.to_thread(self._extend):
-            say(f"reading the commit records: round {self._sums.now.round:,}")
-        figures, last = await asyncio.to_thread(self._figures, heard), self._last
-        is_recent = last is not None and figures.updated - last.updated < _SHOWN_S
-        if last is not None and is_recent and msgspec.structs.replace(figures, updated=last.updated) == last:
-            return None
-        self._last = figures
+    async def refresh(self, status: SourceStatus, report: Callable[[str], None]) -> Figures | None:
+        """Read any new records, and return the figures, or None if they need no publishing. Raises StateError."""
+        self._records.last_round = status.last_round
+        while not await asyncio.to_thread(self._read_batch):
+            report(f"reading the commit records: round {self._sums.now.round:,}")
+        figures = await asyncio.to_thread(self._compute_figures, status)
+
+        previous = self._published
+        if previous is not None:
+            is_recent = figures.updated - previous.updated < _REPUBLISH_S
+            if is_recent and msgspec.structs.replace(figures, updated=previous.updated) == previous:
+                return None
+        self._published = figures
         return figures
 
-    def _extend(self) -> bool:
-        is_done = self._sums.extend(self._records, _AT_ONCE)
-        (digest, saved_s), now_s = self._saved, self._wall_clock()
-        is_due = now_s - saved_s >= _SAVE_EVERY_S or (is_done and self._last is None)
-        if is_due and digest != self._sums.now.digest:
-            self._sums.save(self._kept)
-            self._saved = self._sums.now.digest, now_s
+    def _read_batch(self) -> bool:
+        """Add some records to the sums, save those now and then, and return whether all records have been read."""
+        is_done = self._sums.extend(self._records, _RECORDS_PER_BATCH)
+        now_s = self._wall_clock()
+        is_first_page = is_done and self._published is None
+        is_due = is_first_page or now_s - self._saved_at_s >= _SAVE_EVERY_S
+        if is_due and self._saved_digest != self._sums.now.digest:
+            self._sums.save(self._sums_path)
+            self._saved_digest = self._sums.now.digest
+            self._saved_at_s = now_s
         return is_done
 
-    def _figures(self, heard: SourceStatus) -> Figures:
-        records, now_s = self._records, self._wall_clock()
-        documents = records.store.load_documents() if (records.store.folder / "governance").is_dir() else ()
+    def _compute_figures(self, status: SourceStatus) -> Figures:
+        now_s = self._wall_clock()
+        store = self._records.store
+        documents = store.load_documents() if (store.folder / "governance").is_dir() else ()
         try:
-            on_record = records.rules(self._sums.now.round)
+            recorded_rules = self._records.rules(self._sums.now.round)
         except ProtocolError as error:
-            raise StateError(f"{records.store.folder}: {error}") from None
-        rules = newest_of(on_record, documents)
-        is_over = 0 < on_record.last_round <= self._sums.now.round
-        state = "finished" if is_over else self._state(rules, heard, now_s)
-        names = self._names.newest(heard.names)
-        figures = figures_of(self._sums, rules, names, state=state, invite=self._invite or heard.invite, now_s=now_s)
-        return msgspec.structs.replace(figures, may_be_behind=heard.may_be_behind and not is_over)
+            raise StateError(f"{store.folder}: {error}") from None
+        rules = newest_of(recorded_rules, documents)
 
-    def _state(self, rules: Rules, heard: SourceStatus, now_s: float) -> State:
-        charter, now = rules.charter, self._sums.now
-        if now_s >= charter.run.expires:
+        is_finished = 0 < recorded_rules.last_round <= self._sums.now.round
+        state = "finished" if is_finished else self._unfinished_state(rules, status, now_s)
+        names = self._names.newest(status.names)
+        figures = figures_of(self._sums, rules, names, state=state, invite=self._invite or status.invite, now_s=now_s)
+        return msgspec.structs.replace(figures, may_be_behind=status.may_be_behind and not is_finished)
+
+    def _unfinished_state(self, rules: Rules, status: SourceStatus, now_s: float) -> State:
+        trained_round = self._sums.now.trained_round
+        if now_s >= rules.charter.run.expires:
             return "expired"
-        if not now.trained_round:
+        if not trained_round:
             return "waiting"
-        # Records have no time, so the age of the file stands in.
-        pause_s = max(_PAUSED_ROUNDS * charter.training.round_seconds or _UNTIMED_PAUSE_S, _MIN_PAUSE_S)
-        saved_s = self._records.saved_s(now.trained_round)
-        return "training" if heard.has_trainers and saved_s is not None and now_s - saved_s < pause_s else "paused"
+
+        round_s = rules.charter.training.round_seconds
+        pause_s = max(_PAUSE_ROUNDS * round_s, _MIN_PAUSE_S) if round_s else _UNTIMED_PAUSE_S
+        # Records have no time, so the age of the file stands in for it.
+        saved_s = self._records.saved_s(trained_round)
+        is_recent = saved_s is not None and now_s - saved_s < pause_s
+        return "training" if status.has_trainers and is_recent else "paused"

@@ -1,13 +1,12 @@
-"""Runs `tapestry page`: takes the figures from a source, and hands the files to a folder, a server or both.
+"""Runs `tapestry page`: takes a run's figures from a source, and publishes the files to a folder, a server or both.
 
-The source is a state folder, or a `Mirror` of a run that is known by an invite. A mirror visits with a throw-away key,
-and fetches only records and names.
+The source is either a state folder on this machine, or a `Mirror` of a run that is known only by its invite.
 """
 
 import asyncio
 import hashlib
 import socket
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -38,113 +37,133 @@ from swarm.storage.disk import disk_errors, read_file, replace_file
 from swarm.storage.name_book import kept_names
 from swarm.storage.store import DiskStore
 
-_ASK_LIMIT_S = 30.0
-_OTHER_DONORS = 2
-_VISIT_S = 6 * 3600.0
-"""A visitor's passport lasts a day."""
-_AGAIN_S = 30.0
-_MIN_LOOK_S = 10.0
+_REQUEST_TIMEOUT_S = 30.0
+_EXTRA_SOURCES = 2
+"""The number of peers that are asked for records, besides those in the invite."""
+_MAX_VISIT_S = 6 * 3600.0
+"""A visit is renewed after this time, because its passport lasts only a day."""
+_RETRY_S = 30.0
+_MIN_DHT_INTERVAL_S = 10.0
 
 
 class Mirror:
-    """Call `fetch`, and then `keep` if the folder is to follow the run."""
+    """Copies a run's records and its peers' names into a folder, as a visitor with a throw-away key.
 
-    def __init__(self, invite: Invite, folder: Path, member: Identity | None, say: Callable[[str], None]) -> None:
-        """`member` signs the visitor's passport in a members' run. `say` gets the current work."""
-        self._invite = self._widened = invite
+    Call `fetch` once, and then `follow` if the folder is to stay up to date.
+    """
+
+    def __init__(self, invite: Invite, folder: Path, member: Identity | None, report: Callable[[str], None]) -> None:
+        """Prepare a mirror. In a members' run, `member` signs the visitor's passport."""
+        self._invite = invite
+        self._extended_invite = invite
+        """The invite with the addresses of the run's current servers added."""
         self._store = DiskStore(folder)
         self._member = member
-        self._say = say
+        self._report = report
         self._names: Books = {}
         self._documents: tuple[bytes, ...] = ()
         self._has_trainers = False
         self._last_round = 0
-        self._look_at_s = 0.0
+        self._next_dht_read_s = 0.0
         self._may_be_behind = False
 
     @property
-    def heard(self) -> SourceStatus:
-        names = [sealed for kept in self._names.values() if kept for sealed in kept.names]
-        return SourceStatus(names, self._has_trainers, self._last_round, encode(self._widened), self._may_be_behind)
+    def status(self) -> SourceStatus:
+        """What the last update has learnt besides the records."""
+        return SourceStatus(
+            names=[signed for registry in self._names.values() if registry for signed in registry.names],
+            has_trainers=self._has_trainers,
+            last_round=self._last_round,
+            invite=encode(self._extended_invite),
+            may_be_behind=self._may_be_behind,
+        )
 
     async def fetch(self) -> Run:
-        """Brings the folder up to date, and returns the run. Raises a TapestryError that names the remedy."""
-        self._say("looking for the run")
+        """Bring the folder up to date, and return the run. Raises a TapestryError that names the remedy."""
+        self._report("looking for the run")
         return await self._visit(self._update)
 
-    async def keep(self, warn: Callable[[str], None]) -> NoReturn:
-        """Outlasts peers that go away and a full disk, and warns once each time. Raises other errors as `fetch`."""
-        is_away = False
+    async def follow(self, warn: Callable[[str], None]) -> NoReturn:
+        """Keep the folder up to date. An outage or a full disk gives one warning, and other errors are raised."""
+        has_warned = False
 
-        async def stay(entrance: Entrance, chain: VisitorChain) -> None:
-            nonlocal is_away
-            until_s = monotonic_s() + _VISIT_S
-            while monotonic_s() < until_s:
+        async def keep_updating(entrance: Entrance, chain: VisitorChain) -> None:
+            nonlocal has_warned
+            end_s = monotonic_s() + _MAX_VISIT_S
+            while monotonic_s() < end_s:
                 await self._update(entrance, chain)
-                is_away = False
+                has_warned = False
                 await asyncio.sleep(refresh_interval_s(entrance.run))
 
         while True:
             try:
-                await self._visit(stay)
+                await self._visit(keep_updating)
             except (NetworkError, StateError) as error:
-                if not is_away:
+                if not has_warned:
                     warn(f"{error}; the page keeps its last figures, and tries again")
-                is_away = True
+                has_warned = True
                 self._has_trainers = False
                 self._may_be_behind = True
-                await asyncio.sleep(_AGAIN_S)
+                await asyncio.sleep(_RETRY_S)
 
     async def _visit(self, work: Callable[[Entrance, VisitorChain], Awaitable[None]]) -> Run:
+        """Connect to the run under a new key, do `work`, and disconnect."""
         with fresh_identity() as key:
             visitor = Visitor(
                 key, lambda run: visitor_passport(run, Identity.load(key), self._member), None, self._store
             )
 
-            async def inside(network: Network) -> Run:
-                entrance = await enter(network, self._widened, visitor)
-                run, self._look_at_s = entrance.run.genesis, 0.0
-                await work(entrance, VisitorChain(run, entrance.caller, self._say, self._store))
+            async def enter_and_work(network: Network) -> Run:
+                entrance = await enter(network, self._extended_invite, visitor)
+                run = entrance.run.genesis
+                self._next_dht_read_s = 0.0
+                await work(entrance, VisitorChain(run, entrance.caller, self._report, self._store))
                 return run
 
-            return await from_outside(key, inside)
+            return await from_outside(key, enter_and_work)
 
     async def _update(self, entrance: Entrance, chain: VisitorChain) -> None:
-        """Raises NetworkError if nobody answers."""
-        run, known = entrance.run.genesis, entrance.known
-        if monotonic_s() >= self._look_at_s:
-            self._look_at_s = monotonic_s() + max(_MIN_LOOK_S, run.charter.training.round_seconds)
-            known.clear()
+        """Fetch new records, governance documents and names. Raises NetworkError if nobody answers."""
+        run = entrance.run.genesis
+        announcements = entrance.known
+        if monotonic_s() >= self._next_dht_read_s:
+            self._next_dht_read_s = monotonic_s() + max(_MIN_DHT_INTERVAL_S, run.charter.training.round_seconds)
+            announcements.clear()
             with suppress(TimeoutError, OSError):
-                await entrance.look()
-                self._has_trainers = any(entry.phase in ("training", "ready") for entry in known.values())
-                self._widened = with_servers(self._invite, known) if known else self._widened
-        others = sample_peers(
-            [peer for peer, entry in known.items() if entry.dialable], _OTHER_DONORS, f"{self._look_at_s}"
-        )
-        await entrance.follow(chain, list(dict.fromkeys([*entrance.seeds, *others])))
+                await entrance.look()  # fills `announcements` again
+                self._has_trainers = any(entry.phase in ("training", "ready") for entry in announcements.values())
+                if announcements:
+                    self._extended_invite = with_servers(self._invite, announcements)
+
+        dialable = [peer for peer, entry in announcements.items() if entry.dialable]
+        # The choice of extra sources changes with each reading of the DHT.
+        extra_sources = sample_peers(dialable, _EXTRA_SOURCES, f"{self._next_dht_read_s}")
+        await entrance.follow(chain, list(dict.fromkeys([*entrance.seeds, *extra_sources])))
         if not chain.donors:
             raise NetworkError("no peer of the run answers")
-        self._may_be_behind = bool(chain.why_rounds_may_be_missing(known))
-        # A consortium's bootstrap node keeps no records. The page must not fall back to round 0 while all peers rest.
+        self._may_be_behind = bool(chain.why_rounds_may_be_missing(announcements))
+        # A consortium's bootstrap node keeps no records. The page must not fall back to round 0 while all peers pause.
         self._last_round = chain.cached_round if chain.has_only_bootstrap_nodes else chain.end.round
-        for donor in chain.donors.keys() & entrance.seeds:  # a ban counts before a record has it
-            held = await entrance.ask(donor, wire.GetDocuments(), wire.DocumentsAre, _ASK_LIMIT_S)
-            if held is not None and held.documents != self._documents:
-                await governed(run, held.documents, self._store)
-                self._documents = held.documents
+
+        # Fetch the documents too, so that a ban counts before a record contains it.
+        for peer in chain.donors.keys() & entrance.seeds:
+            reply = await entrance.ask(peer, wire.GetDocuments(), wire.DocumentsAre, _REQUEST_TIMEOUT_S)
+            if reply is not None and reply.documents != self._documents:
+                await governed(run, reply.documents, self._store)
+                self._documents = reply.documents
         self._names = await entrance.names(chain, self._names)
 
 
 @dataclass(frozen=True)
 class Folder:
-    """A state folder as the source. It may not exist yet."""
+    """A state folder as the page's source. It need not exist yet."""
 
     run: Run
     path: Path
 
     @property
-    def heard(self) -> SourceStatus:
+    def status(self) -> SourceStatus:
+        """What the folder says besides its records."""
         invite = invite_of(self, self.run.id, None, lambda _: None)
         # The bootstrap node of a consortium is no peer, and gets no records however far the run is.
         is_consortium = len(self.run.charter.members) > 1
@@ -154,86 +173,99 @@ class Folder:
 
 @dataclass(frozen=True, kw_only=True)
 class Publisher:
-    """One run of the command. `watch` and the dashboard take only the figures."""
+    """Publishes a run's page once, or again whenever it changes. `watch` and the dashboard use only its figures."""
 
     source: Folder | Mirror
-    place: Path
+    work_folder: Path
     """The page's own folder, for the sums and for a mirror's records."""
     invite: str | None = None
+    """The invite to show instead of the source's own."""
     out: Path | None = None
+    """The folder to write the files to, if any."""
     listening: socket.socket | None = None
+    """The socket to serve the files on, if any."""
     follows: bool
-    say: Callable[[str], None]
-    """Gets the current work."""
+    """Whether to keep the page up to date."""
+    report: Callable[[str], None]
+    """Receives progress messages."""
     warn: Callable[[str], None]
-    ready: Callable[[Figures], None]
-    """Gets the figures of each page, once it is published."""
+    on_published: Callable[[Figures], None]
+    """Receives the figures of each version of the page, once that is published."""
 
     async def run(self) -> None:
-        """Ends after the first page, unless it follows the run. Raises a TapestryError that names the remedy."""
+        """Publish the page, and return unless it follows the run. Raises a TapestryError that names the remedy."""
         server = Server()
-        serving = [server.serve(self.listening)] if self.listening else []
-        await first_of(self._publish(server), *serving)
+        if self.listening:
+            await first_of(self._publish(server), server.serve(self.listening))
+        else:
+            await first_of(self._publish(server))
 
     async def _publish(self, server: Server) -> None:
         source = self.source
-        folder = source if isinstance(source, Folder) else Folder(await source.fetch(), self.place)
-        # Two sources of one run may stand on different chains, and would undo each other's sums.
-        kept = self.place / f"sums-{hashlib.sha256(bytes(folder.path.resolve())).hexdigest()[:12]}"
-        page = Page(folder.run, folder.path, kept, self.invite, unix_s)
+        folder = source if isinstance(source, Folder) else Folder(await source.fetch(), self.work_folder)
+        # Each source has its own sums, because two sources of one run may be on different chains.
+        source_id = hashlib.sha256(bytes(folder.path.resolve())).hexdigest()[:12]
+        page = Page(folder.run, folder.path, self.work_folder / f"sums-{source_id}", self.invite, unix_s)
 
-        def hand_on(figures: Figures) -> None:
-            files = render_files(figures) if self.listening or self.out else {}
-            if self.listening:
-                server.show(files)
-            if self.out is not None:
-                for name, data in files.items():  # no file needs another of the same round
-                    replace_file(self.out / name, [data])
+        await self._refresh(page, server)
+        if not self.follows:
+            return
+        if isinstance(source, Mirror):
+            await first_of(self._keep_refreshing(folder.run, page, server), source.follow(self.warn))
+        else:
+            await first_of(self._keep_refreshing(folder.run, page, server))
 
-        async def refresh() -> None:
-            figures = await page.refresh(source.heard, self.say)
-            if figures is not None:
-                await asyncio.to_thread(hand_on, figures)
-                self.ready(figures)
+    async def _keep_refreshing(self, run: Run, page: Page, server: Server) -> None:
+        last_error = ""
+        while True:
+            await asyncio.sleep(refresh_interval_s(run))
+            try:
+                await self._refresh(page, server)
+                last_error = ""
+            except StateError as error:
+                if str(error) != last_error:
+                    self.warn(f"{error}; the page keeps its last figures, and tries again")
+                last_error = str(error)
 
-        async def keep_refreshing() -> None:
-            trouble = ""
-            while True:
-                await asyncio.sleep(refresh_interval_s(folder.run))
-                try:
-                    await refresh()
-                    trouble = ""
-                except StateError as error:
-                    if str(error) != trouble:
-                        self.warn(f"{error}; the page keeps its last figures, and tries again")
-                    trouble = str(error)
+    async def _refresh(self, page: Page, server: Server) -> None:
+        figures = await page.refresh(self.source.status, self.report)
+        if figures is not None:
+            await asyncio.to_thread(self._deliver, figures, server)
+            self.on_published(figures)
 
-        await refresh()
-        if self.follows:
-            works: list[Coroutine[None, None, None]] = [source.keep(self.warn)] if isinstance(source, Mirror) else []
-            await first_of(keep_refreshing(), *works)
+    def _deliver(self, figures: Figures, server: Server) -> None:
+        if not self.listening and self.out is None:
+            return
+        files = render_files(figures)
+        if self.listening:
+            server.show(files)
+        if self.out is not None:
+            # The files can be replaced one by one, because none needs another of the same round.
+            for name, data in files.items():
+                replace_file(self.out / name, [data])
 
 
 def prepare_output(out: Path) -> None:
-    """Makes the folder for the files. Raises UsageError if it has somebody else's page, and StateError."""
+    """Create the folder for the files. Raises UsageError if somebody else's page is in it, and StateError."""
     if out.exists() and not out.is_dir():
         raise UsageError(f"{out} is a file: give --out a folder")
     with disk_errors(out):
         out.mkdir(parents=True, exist_ok=True)
-        there = [out / name for name in (INDEX, FIGURES, CREDIT, CREDIT_FIGURES) if (out / name).exists()]
-        # The figures are written first, so even a page that was cut short has them.
+        existing = [out / name for name in (INDEX, FIGURES, CREDIT, CREDIT_FIGURES) if (out / name).exists()]
+        # The figures are written first, so even a page whose writing was interrupted has them.
         is_ours = (out / FIGURES).is_file() and (out / FIGURES).read_bytes().startswith(b'{"run_id":')
-    if there and not is_ours:
-        raise UsageError(f"{there[0]} is no page of a run, and would be overwritten: give --out another folder")
+    if existing and not is_ours:
+        raise UsageError(f"{existing[0]} is no page of a run, and would be overwritten: give --out another folder")
 
 
 def folder_of(path: Path) -> Folder:
-    """A state folder; for the folder of a charter, that of its bootstrap node."""
+    """Return the source for a state folder. For the folder of `tapestry found`, that is its bootstrap node's folder."""
     run = read_run(path, None)
     if _has_records_or_peer(path):
         return Folder(run, path)
     state = bootstrap_folder(run.charter)
-    if not state.is_dir() and (path / BOOTSTRAP_KEY_NAME).exists() and not (path / OPENING_KEY_NAME).exists():
+    has_begun = (path / BOOTSTRAP_KEY_NAME).exists() and not (path / OPENING_KEY_NAME).exists()
+    if has_begun and not state.is_dir():
         raise StateError(
             f"this run has begun, and {state} holds nothing of it: give the bootstrap node's folder, or the invite"
         )
@@ -244,19 +276,22 @@ def _has_records_or_peer(folder: Path) -> bool:
     return (folder / "records").is_dir() or (folder / "lock").exists()
 
 
-def invite_of(source: Folder | Invite, run_id: str, typed: str | None, warn: Callable[[str], None]) -> str | None:
-    """The invite for the line to join."""
-    if typed is not None:
-        if (given := decode(typed)).run_id != run_id:
+def invite_of(source: Folder | Invite, run_id: str, option: str | None, warn: Callable[[str], None]) -> str | None:
+    """Return the invite for the page's command to join: the value of `--invite`, or else the source's own."""
+    if option is not None:
+        invite = decode(option)
+        if invite.run_id != run_id:
             raise UsageError(
-                "--invite leads to another run: give the word that this run's `tapestry bootstrap` printed"
+                "--invite leads to another run: give the invite that this run's `tapestry bootstrap` printed"
             )
-        return encode(given)
+        return encode(invite)
     if isinstance(source, Invite):
         return encode(source)
-    with suppress(UsageError):
-        kept = decode((read_file(source.path / INVITE_NAME) or b"").decode(errors="replace"))
-        if kept.run_id == run_id:
-            return encode(kept)
+
+    with suppress(UsageError):  # the folder has no valid invite
+        data = read_file(source.path / INVITE_NAME) or b""
+        saved = decode(data.decode(errors="replace"))
+        if saved.run_id == run_id:
+            return encode(saved)
     warn("the page has no line to join: start `tapestry bootstrap` first, or give --invite")
     return None

@@ -1,11 +1,13 @@
-"""Keeps the page's sums over the records of a state folder, whose peer has verified them and may run meanwhile.
+"""Adds up the commit records of a state folder for the public page: tokens, each peer's credit, and the loss curve.
 
-Copies of the sums stay at doubling distances from the head. After a rollback of n rounds, the sums go on from a copy
-that is at most a few times n rounds older. So rounds that were taken back count for nobody.
+The folder's peer has verified the records, and may still be running. The sums are extended record by record and saved,
+so that a long run is read only once.
+
+Rounds that were rolled back must count for nobody. So copies of the totals are kept at doubling distances from the
+newest record. After a rollback of n rounds, the sums resume from a copy that is at most a few times n rounds older.
 """
 
 from collections.abc import Iterator
-from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
@@ -31,6 +33,9 @@ from swarm.storage.stored_chain import load_restarts
 from swarm.storage.tokens import counted
 
 _COPY_EVERY = 16
+"""The number of rounds between two copies of the totals."""
+_ROLLED_BACK_SUFFIX = ".damaged"
+"""The suffix with which a peer sets aside the files of records that are no longer on its chain."""
 
 
 class Share(NamedTuple):
@@ -42,104 +47,116 @@ class Share(NamedTuple):
     country: str
     """Empty if the record has no passports."""
     standing: Standing = Standing.UNCHECKED
+    """The result of the peer's latest spot checks."""
 
 
 @dataclass(frozen=True)
 class Round:
-    """One record."""
+    """What the page needs from one commit record."""
 
     number: int
     digest: bytes
     tokens: int
-    """As the learning rate's schedule counts them."""
+    """The round's tokens, as the learning rate's schedule counts them."""
     held_out: tuple[int, float] | None
-    """The newest round whose state the seats have scored, and its held-out loss."""
+    """The newest round whose state the participants have scored, and its held-out loss."""
     shares: tuple[Share, ...]
     restart: Restart | None
     """The founders' restart that this round follows."""
 
 
 class Records:
-    """The records of one state folder. Every method raises StateError if the disk refuses."""
+    """Reads the records of one state folder. Every method raises StateError if the disk refuses."""
 
     def __init__(self, run: Run, folder: Path) -> None:
         self.run = run
         self.store = DiskStore(folder, read_only=True)
         self.last_round = wire.MAX_ROUND
-        """The chain ends here at the latest."""
+        """Records after this round are ignored."""
 
     def has(self, number: int, digest: bytes) -> bool:
-        """Whether a record is on the folder's chain."""
+        """Return whether a record is on the folder's chain."""
         return number <= self.last_round and stored_digest(self.store.load_record, number) == digest
 
     def after(self, number: int, digest: bytes) -> Iterator[Round]:
-        """The rounds that follow a record, until one is missing or damaged."""
-        return islice(self._chain(number, digest, ""), max(0, self.last_round - number))
+        """Yield the rounds that follow a record, until one is missing or damaged."""
+        return islice(self._read_chain(number, digest, ""), max(0, self.last_round - number))
 
     def taken_back(self, number: int, digest: bytes) -> Iterator[Round]:
-        """The rounds that followed a record before a restart set them aside, as far as this folder had them."""
-        return self._chain(number, digest, ".damaged")
+        """Yield the rounds that followed a record until a restart undid them, as far as this folder had them."""
+        return self._read_chain(number, digest, _ROLLED_BACK_SUFFIX)
 
     def restart(self) -> Restart | None:
-        """The restart that the folder's peer took last, even if no record follows it yet."""
+        """Return the restart that the folder's peer adopted last, even if no record follows it yet."""
         documents = load_restarts(self.store)
-        with suppress(ProtocolError):  # the folder's peer reports a damaged file
-            return read_restart(documents[-1], self.run) if documents else None
-        return None
+        if not documents:
+            return None
+        try:
+            return read_restart(documents[-1], self.run)
+        except ProtocolError:  # the folder's peer reports a damaged file
+            return None
 
     def rules(self, number: int) -> Rules:
-        """The rules on record after a round. Raises ProtocolError for a damaged record."""
+        """Return the rules on record after a round. Raises ProtocolError for a damaged record."""
         data = self.store.load_record(number) if number else None
         if data is None:
             return self.run.rules
-        return stored_rules(self.run, self.store.load_record, wire.decode(wire.decode(data, Record).value, Value))
+        value = wire.decode(wire.decode(data, Record).value, Value)
+        return stored_rules(self.run, self.store.load_record, value)
 
     def saved_s(self, number: int) -> float | None:
-        """When this machine got a record, in Unix seconds."""
+        """Return when this machine received a record, in Unix seconds."""
         try:
             return self._path(number, "").stat().st_mtime
         except OSError:
             return None
 
-    def _chain(self, number: int, digest: bytes, suffix: str) -> Iterator[Round]:
+    def _read_chain(self, number: int, digest: bytes, suffix: str) -> Iterator[Round]:
         rules: Rules | None = None
-        while (data := read_file(self._path(number + 1, suffix))) is not None:
+        while True:
+            data = read_file(self._path(number + 1, suffix))
+            if data is None:
+                return
             try:
                 record = wire.decode(data, Record)
                 value = wire.decode(record.value, Value)
                 if (value.round, value.previous) != (number + 1, digest):
                     return
-                rules = rules_after(rules or self.rules(number), value)
+                if rules is None:
+                    rules = self.rules(number)
+                rules = rules_after(rules, value)
                 roster = read_roster(value.roster, self.run.under(rules), value.base_digest)
-                found = self._round(Decided(data, value_digest(record.value), value, roster), record)
+                summary = self._round(Decided(data, value_digest(record.value), value, roster), record)
             except ProtocolError:
                 return
-            yield found
-            number, digest = found.number, found.digest
+            yield summary
+            number = summary.number
+            digest = summary.digest
 
     def _round(self, decided: Decided, record: Record) -> Round:
-        roster, charter = decided.roster, self.run.charter
+        """Summarise a record, dividing its tokens among the peers whose updates counted."""
+        roster = decided.roster
+        charter = self.run.charter
         participants = () if decided.value.keeps_base else roster.participants
         claims = {
-            place: participant.tokens
-            for place, participant in enumerate(participants)
+            index: participant.tokens
+            for index, participant in enumerate(participants)
             if participant.contributes and roster.credited_tokens[participant.peer]
         }
         tokens = counted(charter, list(claims.values()))
-        # Equal weights say nothing about work, so the claims divide such a round.
-        weights = {place: roster.weights[place] for place in claims} if charter.weights.policy == "tokens" else claims
-        whole, shares = sum(weights.values()), list[Share]()
-        for place in decided.trained:
-            participant = roster.participants[place]
+        # Weights that do not follow tokens say nothing about work, so such a round is divided by the claims.
+        weights = {index: roster.weights[index] for index in claims} if charter.weights.policy == "tokens" else claims
+        total_weight = sum(weights.values())
+
+        shares: list[Share] = []
+        for index in decided.trained:
+            participant = roster.participants[index]
+            peer = participant.peer
             country = participant.passport.payload.jurisdiction if participant.passport else ""
-            credit = (
-                min(roster.credited_tokens[participant.peer], tokens * weights[place] // whole)
-                if place in claims
-                else 0
-            )
-            shares.append(
-                Share(participant.peer, credit, participant.member, country, roster.standing[participant.peer])
-            )
+            credit = 0
+            if index in claims:
+                credit = min(roster.credited_tokens[peer], tokens * weights[index] // total_weight)
+            shares.append(Share(peer, credit, participant.member, country, roster.standing[peer]))
         restart = read_restart(record.restarts[-1], self.run) if record.restarts else None
         return Round(decided.value.round, decided.digest, tokens, loss_in(roster), tuple(shares), restart)
 
@@ -156,7 +173,7 @@ class Point(NamedTuple):
 
 
 class Credit(NamedTuple):
-    """One peer's sums."""
+    """One peer's credit over all rounds so far."""
 
     tokens: int
     rounds: int
@@ -164,7 +181,7 @@ class Credit(NamedTuple):
     member: str
     country: str
     checked_tokens: int = 0
-    """Those of rounds in which it stood as checked by audits."""
+    """The tokens from rounds in which the peer had passed its latest spot checks."""
     standing: Standing = Standing.UNCHECKED
 
 
@@ -179,6 +196,7 @@ class Totals(msgspec.Struct):
     credit: dict[PeerId, Credit] = {}
 
     def copy(self) -> "Totals":
+        """Return a copy that later rounds do not change."""
         return msgspec.structs.replace(self, credit=dict(self.credit))
 
 
@@ -186,7 +204,7 @@ class Rollback(msgspec.Struct, frozen=True):
     """A founders' restart on the chain."""
 
     round: int
-    """The last round that stayed."""
+    """The last round that was kept."""
     digest: bytes
     term: int
     tokens: int
@@ -197,17 +215,19 @@ class Rollback(msgspec.Struct, frozen=True):
 
 
 class Sums(msgspec.Struct):
-    """Everything that the page keeps of a chain."""
+    """Everything that the page keeps of a chain. It is saved as MessagePack under these field names."""
 
     run_id: str
     now: Totals = msgspec.field(default_factory=Totals)
+    """The totals up to the newest record that has been read."""
     copies: list[Totals] = []
+    """The totals up to some earlier records, oldest first."""
     points: list[Point] = []
     rollbacks: list[Rollback] = []
 
     @classmethod
     def load(cls, path: Path, run_id: str) -> "Sums":
-        """The saved sums; empty ones if the file is missing, damaged or of another run. Raises StateError."""
+        """Load the saved sums, or empty ones if the file is missing, damaged or of another run. Raises StateError."""
         try:
             saved = msgspec.msgpack.decode(read_file(path) or b"", type=cls)
         except (msgspec.DecodeError, UnicodeDecodeError):
@@ -215,59 +235,100 @@ class Sums(msgspec.Struct):
         return saved if saved.run_id == run_id else cls(run_id)
 
     def save(self, path: Path) -> None:
-        """Raises StateError."""
+        """Write the sums atomically. Raises StateError."""
         replace_file(path, [msgspec.msgpack.encode(self)])
 
-    def extend(self, records: Records, most: int) -> bool:
-        """Reads at most so many new records. Returns whether the chain's end is reached. Raises StateError."""
+    def extend(self, records: Records, max_records: int) -> bool:
+        """Add up to `max_records` new records, and return whether the chain's end was reached. Raises StateError."""
         if not records.has(self.now.round, self.now.digest):
-            self._go_back(records)
-        before = self.now.round
-        for found in islice(records.after(before, self.now.digest), most):
-            self._note(found.restart, records)
-            self._add(found)
-        self._note(records.restart(), records)
-        return self.now.round < before + most
+            self._rewind(records)
+        start_round = self.now.round
+        for summary in islice(records.after(start_round, self.now.digest), max_records):
+            self._add_restart(summary.restart, records)
+            self._add_round(summary)
+        self._add_restart(records.restart(), records)
+        return self.now.round < start_round + max_records
 
-    def _add(self, found: Round) -> None:
-        now = self.now
-        _extend(self.points, found, now.tokens)
-        now.round, now.digest, now.tokens = found.number, found.digest, now.tokens + found.tokens
-        for peer, tokens, member, country, standing in found.shares:
-            old = now.credit.get(peer, Credit(0, 0, 0, member, country))
-            checked = old.checked_tokens + tokens * (standing is Standing.CHECKED)
-            rounds = old.rounds + (standing is not Standing.FAILED)
-            now.credit[peer] = Credit(old.tokens + tokens, rounds, now.round, member, country, checked, standing)
-            now.trained_round = now.round
-        if now.round % _COPY_EVERY == 0:
-            # n & -n is the highest power of two in n: the rounder a round's number, the longer its copy stays.
-            kept = [each for each in self.copies if now.round - each.round < 2 * (each.round & -each.round)]
-            self.copies = [*kept, now.copy()]
+    def _add_round(self, summary: Round) -> None:
+        totals = self.now
+        _append_loss(self.points, summary, totals.tokens)
+        totals.round = summary.number
+        totals.digest = summary.digest
+        totals.tokens += summary.tokens
+        for share in summary.shares:
+            totals.credit[share.peer] = _add_share(totals.credit.get(share.peer, _NO_CREDIT), share, totals.round)
+            totals.trained_round = totals.round
 
-    def _go_back(self, records: Records) -> None:
+        if totals.round % _COPY_EVERY == 0:
+            kept = [copy for copy in self.copies if totals.round - copy.round < _copy_lifetime(copy.round)]
+            self.copies = [*kept, totals.copy()]
+
+    def _rewind(self, records: Records) -> None:
+        """Go back to the newest copy whose record is still on the chain, or else to the beginning."""
         while self.copies and not records.has(self.copies[-1].round, self.copies[-1].digest):
             self.copies.pop()
         self.now = self.copies[-1].copy() if self.copies else Totals()
         self.points = [point for point in self.points if point.round < self.now.round]
-        self.rollbacks = [each for each in self.rollbacks if records.has(each.round, each.digest)]
+        self.rollbacks = [rollback for rollback in self.rollbacks if records.has(rollback.round, rollback.digest)]
 
-    def _note(self, restart: Restart | None, records: Records) -> None:
-        """Notes a restart from the record that the sums stand at."""
-        now = self.now
-        if restart is None or (restart.round, restart.record) != (now.round, now.digest.hex()):
+    def _add_restart(self, restart: Restart | None, records: Records) -> None:
+        """Add a restart with what it gave up, if it is new and starts from the last record that has been read."""
+        totals = self.now
+        if restart is None or (restart.round, restart.record) != (totals.round, totals.digest.hex()):
             return
-        if any((each.round, each.term) == (now.round, restart.term) for each in self.rollbacks):
+        if any((rollback.round, rollback.term) == (totals.round, restart.term) for rollback in self.rollbacks):
             return
-        rounds, tokens, points = 0, 0, list[Point]()
-        for found in records.taken_back(now.round, now.digest):
-            _extend(points, found, now.tokens + tokens)
-            rounds, tokens = rounds + 1, tokens + found.tokens
-        lost = max(rounds, restart.undoes), tokens if rounds >= restart.undoes else None
-        if now.round or lost[0]:  # a run may begin with a restart
-            self.rollbacks.append(Rollback(now.round, now.digest, restart.term, now.tokens, *lost, tuple(points)))
+
+        rounds_seen = 0
+        tokens_seen = 0
+        points: list[Point] = []
+        for summary in records.taken_back(totals.round, totals.digest):
+            _append_loss(points, summary, totals.tokens + tokens_seen)
+            rounds_seen += 1
+            tokens_seen += summary.tokens
+
+        lost_rounds = max(rounds_seen, restart.undoes)
+        if not totals.round and not lost_rounds:
+            return  # a run may begin with a restart, which is no rollback
+        self.rollbacks.append(
+            Rollback(
+                round=totals.round,
+                digest=totals.digest,
+                term=restart.term,
+                tokens=totals.tokens,
+                lost_rounds=lost_rounds,
+                lost_tokens=tokens_seen if rounds_seen >= restart.undoes else None,
+                lost_points=tuple(points),
+            )
+        )
 
 
-def _extend(points: list[Point], found: Round, tokens: int) -> None:
-    """Adds a record's loss, unless it repeats the last one. `tokens` are those before that record."""
-    if found.held_out is not None and (not points or points[-1].round < found.held_out[0]):
-        points.append(Point(found.held_out[0], tokens, found.held_out[1]))
+_NO_CREDIT = Credit(tokens=0, rounds=0, last_round=0, member="", country="")
+
+
+def _add_share(credit: Credit, share: Share, round_number: int) -> Credit:
+    checked_tokens = share.tokens if share.standing is Standing.CHECKED else 0
+    rounds = 0 if share.standing is Standing.FAILED else 1
+    return Credit(
+        tokens=credit.tokens + share.tokens,
+        rounds=credit.rounds + rounds,
+        last_round=round_number,
+        member=share.member,
+        country=share.country,
+        checked_tokens=credit.checked_tokens + checked_tokens,
+        standing=share.standing,
+    )
+
+
+def _copy_lifetime(round_number: int) -> int:
+    """Return for how many rounds a copy is kept: twice the highest power of two that divides its round's number."""
+    return 2 * (round_number & -round_number)
+
+
+def _append_loss(points: list[Point], summary: Round, tokens_before: int) -> None:
+    """Append a record's held-out loss, unless it is for a round that the curve has already."""
+    if summary.held_out is None:
+        return
+    scored_round, loss = summary.held_out
+    if not points or points[-1].round < scored_round:
+        points.append(Point(scored_round, tokens_before, loss))

@@ -1,6 +1,7 @@
-"""The terminal view of a swarm: figures, peers, regions, links and rounds. Draws again when the scene changes.
+"""The terminal interface of `tapestry watch`, a Textual app with a swarm's figures, peers, regions, links and rounds.
 
-`as_text` is the same view for logs and pipes, without its links and older rounds.
+It redraws whenever the scene changes. `as_text` renders the same view for logs and pipes, without the links and the
+older rounds.
 """
 
 import asyncio
@@ -24,13 +25,14 @@ from swarm.telemetry.warnings import ALARM
 from swarm.text.escaping import printable
 
 DRAWN_EVERY_S = 5.0
-"""Longest time between two drawings: the view shows how long ago each peer was heard."""
+"""The longest time between two drawings, since the view shows how long ago each peer was heard."""
 MIN_BETWEEN_S = 0.25
-_MAX_NAMED = 2
-"""More countries' names would push the figures out of a terminal."""
-_MAX_CODES = 8
-"""A region with more jurisdictions shows only their number."""
-_STYLES = {
+_MAX_COUNTRY_NAMES = 2
+"""A region with more countries shows their codes, because names would push the figures out of the terminal."""
+_MAX_COUNTRY_CODES = 8
+"""A region with even more shows only their number."""
+_JUST_NOW_S = 8
+_STATE_STYLES = {
     "training": "green",
     "ready": "green",
     "auxiliary": "green",
@@ -39,8 +41,8 @@ _STYLES = {
     "silent": "bold red",
 }
 
-_WHO = ("peer", "name", "member", "region", "state")
-PEER_COLUMNS = (*_WHO, "round", "tok/s", "loss", "isolation", "sent", "refused", "ε", "heard")
+_IDENTITY_COLUMNS = ("peer", "name", "member", "region", "state")
+PEER_COLUMNS = (*_IDENTITY_COLUMNS, "round", "tok/s", "loss", "isolation", "sent", "refused", "ε", "heard")
 REGION_COLUMNS = ("region", "peers", "tok/s", "loss", "inside", "across")
 ROUND_COLUMNS = ("round", "record", "votes", "counted", "form", "average", "all", "inside", "across", "base")
 SHOWN_ROUNDS = 10
@@ -69,7 +71,7 @@ class WatchApp(App[None]):
         self._failure: BaseException | None = None
 
     def raise_failure(self) -> None:
-        """Raises the error that ended the source, if any."""
+        """Raise the error that ended the source, if any."""
         if self._failure is not None:
             raise self._failure
 
@@ -107,42 +109,51 @@ class WatchApp(App[None]):
             await asyncio.sleep(MIN_BETWEEN_S)
 
     def draw(self, view: Overview) -> None:
-        """Shows one view."""
+        """Update every widget from one view."""
         self.query_one("#head", Static).update(headline(view, self._source.name))
-        self.query_one("#remarks", Static).update(
-            Text("\n").join(Text(text, "bold red" if text.startswith(ALARM) else "") for text in view.remarks)
-        )
+        remarks = [Text(text, "bold red" if text.startswith(ALARM) else "") for text in view.remarks]
+        self.query_one("#remarks", Static).update(Text("\n").join(remarks))
+
         rounds = [row for row in view.rounds if row.committed]
-        losses = [sum(row.loss.values()) / len(row.loss) for row in rounds if row.loss]
-        self.query_one("#loss-title", Static).update("held-out loss" if view.curve else "training loss")
-        self.query_one("#loss", Sparkline).data = [point.loss for point in view.curve] or losses
+        if view.curve:
+            loss_title = "held-out loss"
+            losses = [point.loss for point in view.curve]
+        else:
+            loss_title = "training loss"
+            losses = [sum(row.loss.values()) / len(row.loss) for row in rounds if row.loss]
+        self.query_one("#loss-title", Static).update(loss_title)
+        self.query_one("#loss", Sparkline).data = losses
         self.query_one("#charts").display = bool(rounds or view.curve)
         self.query_one("#seconds", Sparkline).data = [row.seconds for row in rounds if row.seconds is not None]
+
         for name, (columns, rows) in tables(view).items():
             table = self.query_one(f"#{name}", DataTable).clear(columns=True)
             table.add_columns(*map(Text, columns))
             table.add_rows(rows)
-            table.styles.height = len(rows) + 2  # with head and scroll bar; an automatic height can stay at 0
+            table.styles.height = len(rows) + 2  # with heading and scroll bar; an automatic height can stay at 0
             self.query(f".{name}").set(display=bool(rows))
 
 
 def tables(view: Overview) -> dict[str, tuple[list[str], list[list[Text]]]]:
-    """The columns and rows of each table, as far as the run uses them."""
+    """Return the columns and rows of each table by its title, without the columns that the run has no use for."""
 
-    def used(columns: Sequence[str], rows: Iterable[list[Text]]) -> tuple[list[str], list[list[Text]]]:
-        kept = [column not in view.unused for column in columns]
-        return [*compress(columns, kept)], [[*compress(row, kept)] for row in rows]
+    def drop_unused(columns: Sequence[str], rows: Iterable[list[Text]]) -> tuple[list[str], list[list[Text]]]:
+        is_used = [column not in view.unused for column in columns]
+        return list(compress(columns, is_used)), [list(compress(row, is_used)) for row in rows]
 
+    peer_rows = [peer_cells(row, view.names.get(row.peer, UNKNOWN)) for row in view.peers]
+    region_rows = [] if "regions" in view.unused else [region_cells(row) for row in view.regions]
+    round_rows = [round_cells(row) for row in reversed(view.rounds)]
     return {
-        "peers": used(PEER_COLUMNS, (peer_cells(row, view.names.get(row.peer, UNKNOWN)) for row in view.peers)),
-        "regions": used(REGION_COLUMNS, () if "regions" in view.unused else map(region_cells, view.regions)),
+        "peers": drop_unused(PEER_COLUMNS, peer_rows),
+        "regions": drop_unused(REGION_COLUMNS, region_rows),
         "links": (["from \\ to", *view.links.names], link_cells(view.links)),
-        "rounds": used(ROUND_COLUMNS, map(round_cells, reversed(view.rounds))),
+        "rounds": drop_unused(ROUND_COLUMNS, round_rows),
     }
 
 
 def headline(view: Overview, name: str) -> Text:
-    """The figures of the whole swarm in one line, and those of the page in a second."""
+    """Return the figures of the whole swarm in one line, and those of the public page in a second."""
     totals = view.totals
     title = name if view.run is None else view.run.name
     parts = [
@@ -152,10 +163,8 @@ def headline(view: Overview, name: str) -> Text:
         f"{totals.tokens_per_s:,.0f} tokens/s",
     ]
     if totals.telling and "across" not in view.unused:
-        parts += [
-            f"{format_bytes(totals.inside_bytes)} inside regions",
-            f"{format_bytes(totals.across_bytes)} across borders",
-        ]
+        parts.append(f"{_format_traffic(totals.inside_bytes)} inside regions")
+        parts.append(f"{_format_traffic(totals.across_bytes)} across borders")
     if totals.refused:
         parts.append(f"{totals.refused} frames refused")
     if totals.lost:
@@ -164,63 +173,98 @@ def headline(view: Overview, name: str) -> Text:
         parts.append(f"{totals.denied} updates kept back")
     if totals.epsilon is not None:
         parts.append(f"ε {totals.epsilon:.2f} spent at most")
-    progress = view.state.title() + "".join(f" · {label} {value} ({more})" for label, value, more, _ in view.tiles)
-    return Text(f"{' · '.join(parts)}\n{progress}".rstrip())
+
+    progress = [view.state.title()]
+    progress += [f"{label} {value} ({remark})" for label, value, remark, _ in view.tiles]
+    return Text(f"{' · '.join(parts)}\n{' · '.join(progress)}".rstrip())
 
 
 def peer_cells(row: PeerRow, name: str) -> list[Text]:
-    """A row of the table of peers."""
-    words = [row.name, name, row.member or UNKNOWN, row.region]
-    numbers = [str(row.round), f"{row.tokens_per_s:,.0f}", format_number(row.loss)]
-    told = [format_bytes(row.sent_bytes), str(row.refused)] if row.tells else [UNKNOWN, UNKNOWN]
-    rest = [*told, format_number(row.epsilon, 2), format_age(row.seen_s_ago)]
-    state = Text(row.state, _STYLES.get(row.state, ""))
-    return [*map(Text, words), state, *map(_right, numbers), Text(row.isolation or UNKNOWN), *map(_right, rest)]
-
-
-def region_cells(row: RegionRow) -> list[Text]:
-    """A row of the table of regions."""
-    codes = row.jurisdictions
-    listed = ", ".join(codes) if len(codes) <= _MAX_CODES else f"{len(codes)} jurisdictions"
-    where = f"{row.name} ({listed})" if codes else row.name
-    if 0 < len(codes) <= _MAX_NAMED:
-        where = f"{row.name}: {countries.listed(codes)}"
-    numbers = [f"{row.live} of {row.peers}", f"{row.tokens_per_s:,.0f}", format_number(row.loss)]
-    return [Text(where), *map(_right, [*numbers, format_bytes(row.inside_bytes), format_bytes(row.across_bytes)])]
-
-
-def link_cells(links: Links) -> list[list[Text]]:
-    """The matrix of links, with a row for each peer that has sent something."""
+    """Return a row of the table of peers, in the order of `PEER_COLUMNS`."""
     return [
-        [Text(links.names[source]), *(_link(links, source, target) for target in range(len(row)))]
-        for source, row in enumerate(links.bytes)
-        if any(row)
+        Text(row.name),
+        Text(name),
+        Text(row.member or UNKNOWN),
+        Text(row.region),
+        Text(row.state, _STATE_STYLES.get(row.state, "")),
+        _right(str(row.round)),
+        _right(f"{row.tokens_per_s:,.0f}"),
+        _right(format_number(row.loss)),
+        Text(row.isolation or UNKNOWN),
+        _right(_format_traffic(row.sent_bytes) if row.tells else UNKNOWN),
+        _right(str(row.refused) if row.tells else UNKNOWN),
+        _right(format_number(row.epsilon, 2)),
+        _right(format_age(row.seen_s_ago)),
     ]
 
 
-def _link(links: Links, source: int, target: int) -> Text:
-    count = links.bytes[source][target]
-    regions = links.regions[source], links.regions[target]
-    is_across = count > 0 and regions[0] != regions[1] and regions[1] != UNPLACED
-    return Text(format_bytes(count) if count else "", "yellow" if is_across else "", justify="right")
+def region_cells(row: RegionRow) -> list[Text]:
+    """Return a row of the table of regions, in the order of `REGION_COLUMNS`."""
+    return [
+        Text(_region_label(row)),
+        _right(f"{row.live} of {row.peers}"),
+        _right(f"{row.tokens_per_s:,.0f}"),
+        _right(format_number(row.loss)),
+        _right(_format_traffic(row.inside_bytes)),
+        _right(_format_traffic(row.across_bytes)),
+    ]
+
+
+def _region_label(row: RegionRow) -> str:
+    codes = row.jurisdictions
+    if not codes:
+        return row.name
+    if len(codes) <= _MAX_COUNTRY_NAMES:
+        return f"{row.name}: {countries.listed(codes)}"
+    if len(codes) <= _MAX_COUNTRY_CODES:
+        return f"{row.name} ({', '.join(codes)})"
+    return f"{row.name} ({len(codes)} jurisdictions)"
+
+
+def link_cells(links: Links) -> list[list[Text]]:
+    """Return the matrix of traffic between peers, with a row for each peer that has sent something."""
+    rows: list[list[Text]] = []
+    for sender, sent_bytes in enumerate(links.bytes):
+        if any(sent_bytes):
+            cells = [_link_cell(links, sender, receiver) for receiver in range(len(sent_bytes))]
+            rows.append([Text(links.names[sender]), *cells])
+    return rows
+
+
+def _link_cell(links: Links, sender: int, receiver: int) -> Text:
+    sent_bytes = links.bytes[sender][receiver]
+    if not sent_bytes:
+        return _right("")
+    crosses_border = links.regions[receiver] not in (links.regions[sender], UNPLACED)
+    return Text(_format_traffic(sent_bytes), "yellow" if crosses_border else "", justify="right")
 
 
 def round_cells(row: RoundRow) -> list[Text]:
-    """A row of the table of rounds."""
-    record = Text("verified", "green")
+    """Return a row of the table of rounds, in the order of `ROUND_COLUMNS`."""
+    return [
+        Text(str(row.round)),
+        _record_cell(row),
+        _right(UNKNOWN if row.votes is None else f"{row.votes} of {row.voters}"),
+        _right(f"{row.counted} of {row.peers}" if row.peers else UNKNOWN),
+        _right(format_seconds(row.form_s)),
+        _right(format_seconds(row.reduce_s)),
+        _right(format_seconds(row.seconds)),
+        _right(_format_traffic(row.inside_bytes)),
+        _right(_format_traffic(row.across_bytes)),
+        Text(row.state_digest[:12]),
+    ]
+
+
+def _record_cell(row: RoundRow) -> Text:
     if row.apart:
-        record = Text("bases differ", "bold red")
-    elif row.rejecting is not None:
-        record = Text(f"rejected, {row.rejecting:g} to {row.accepting or 0:g}", "yellow")
-    elif row.is_empty:
-        record = Text("no updates", "green" if row.verified else "dim")
-    elif not row.verified:
-        record = Text("reported" if row.committed else "open", "dim")
-    votes = UNKNOWN if row.votes is None else f"{row.votes} of {row.voters}"
-    counted = f"{row.counted} of {row.peers}" if row.peers else UNKNOWN
-    numbers = [votes, counted, format_seconds(row.form_s), format_seconds(row.reduce_s), format_seconds(row.seconds)]
-    traffic = [format_bytes(row.inside_bytes), format_bytes(row.across_bytes)]
-    return [Text(str(row.round)), record, *map(_right, numbers + traffic), Text(row.state_digest[:12])]
+        return Text("bases differ", "bold red")
+    if row.rejecting is not None:
+        return Text(f"rejected, {row.rejecting:g} to {row.accepting or 0:g}", "yellow")
+    if row.is_empty:
+        return Text("no updates", "green" if row.verified else "dim")
+    if not row.verified:
+        return Text("reported" if row.committed else "open", "dim")
+    return Text("verified", "green")
 
 
 def _right(text: str) -> Text:
@@ -228,36 +272,44 @@ def _right(text: str) -> Text:
 
 
 def as_text(view: Overview, name: str) -> str:
-    """The view in lines without control characters. `name` stands in for the run's, if that is unknown."""
+    """Render the view as plain lines without control characters. `name` is the title until the run's name is known."""
     lines = [*headline(view, name).plain.splitlines(), *view.remarks]
     for title, (columns, rows) in tables(view).items():
-        if rows and title != "links":
-            lines += ["", *_table(columns, rows[:SHOWN_ROUNDS] if title == "rounds" else rows)]
+        if not rows or title == "links":
+            continue
+        shown_rows = rows[:SHOWN_ROUNDS] if title == "rounds" else rows
+        lines += ["", *_plain_table(columns, shown_rows)]
     return "\n".join(map(printable, lines))
 
 
-def _table(columns: Sequence[str], rows: Sequence[Sequence[Text]]) -> Iterator[str]:
-    """The rows below their heads, which are aligned like the cells."""
-    heads = [Text(name, justify=cell.justify) for name, cell in zip(columns, rows[0], strict=True)]
-    widths = [max(cell.cell_len for cell in column) for column in zip(heads, *rows, strict=True)]
-    for row in (heads, *rows):
+def _plain_table(columns: Sequence[str], rows: Sequence[Sequence[Text]]) -> Iterator[str]:
+    """Yield the lines of a table, with each heading aligned like the cells below it."""
+    headings = [Text(name, justify=cell.justify) for name, cell in zip(columns, rows[0], strict=True)]
+    widths = [max(cell.cell_len for cell in column) for column in zip(headings, *rows, strict=True)]
+    for row in (headings, *rows):
         for cell, width in zip(row, widths, strict=True):
             cell.align("right" if cell.justify == "right" else "left", width)
         yield Text("  ").join(row).plain.rstrip()
 
 
-def format_bytes(count: int | None) -> str:
+def _format_traffic(count: int | None) -> str:
     return UNKNOWN if count is None else format_size(count)
 
 
 def format_number(value: float | None, digits: int = 3) -> str:
+    """Format a figure that may be unknown."""
     return UNKNOWN if value is None else f"{value:.{digits}f}"
 
 
 def format_seconds(value: float | None) -> str:
-    return UNKNOWN if value is None else f"{value:.2f} s" if value < 10 else f"{value:.0f} s"
+    """Format a duration that may be unknown, with decimals only if it is short."""
+    if value is None:
+        return UNKNOWN
+    return f"{value:.2f} s" if value < 10 else f"{value:.0f} s"
 
 
-def format_age(value: float | None) -> str:
-    """Rough time since an event."""
-    return UNKNOWN if value is None else "now" if value < 8 else format_duration(value)
+def format_age(age_s: float | None) -> str:
+    """Format the rough time since an event."""
+    if age_s is None:
+        return UNKNOWN
+    return "now" if age_s < _JUST_NOW_S else format_duration(age_s)

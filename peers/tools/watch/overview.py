@@ -1,4 +1,8 @@
-"""Joins an observer's view with the figures of the public page, for `watch` and the dashboard. Pure."""
+"""Combines an observer's live view of a swarm with the figures of its public page, for `watch` and the dashboard.
+
+The view has the peers, links and recent rounds. The page's figures add the loss curve, the progress and the peers'
+names, which come from all of the run's records. This module does no I/O.
+"""
 
 from dataclasses import astuple
 
@@ -12,46 +16,78 @@ from swarm.telemetry.facts import Facts, record_of
 from swarm.telemetry.seen import Remark
 from swarm.telemetry.view import UNPLACED, View, view
 
-_MAX_FAILING = 8
+_MAX_FAILING_PEERS = 8
 
 
 class Overview(View, frozen=True, kw_only=True):
+    """Everything that a display shows. The dashboard's script reads these fields as JSON.
+
+    All fields but `unused` are empty as long as the page's figures are not known.
+    """
+
     unused: tuple[str, ...]
-    """Columns and tables that this run has no use for."""
+    """The columns and tables that this run has no use for."""
     state: str
-    """As on the page. Like the fields below, it is empty without the page's figures."""
+    """The run's state, as on the page."""
     names: dict[str, str]
+    """The names that peers have chosen, by peer id."""
     tiles: tuple[Tile, ...]
     curve: tuple[Loss, ...]
 
 
 def overview(facts: Facts, figures: Figures | None, now_s: float) -> Overview:
-    tiles, curve, credit = (tiles_of(figures), figures.curve, figures.credit) if figures else ((), (), ())
-    # The alarm comes from the side that has read further, because old records would raise old alarms.
-    if figures and curve and not any(record_of(facts, number) for number in facts.rounds if number > figures.round):
-        alarm = Remark(subject="held-out loss", at=now_s, text=_alarm(figures))
-        facts = replace(facts, remarks=facts.remarks | {alarm.subject: alarm})
-    failing = [each.peer for each in credit if each.has_failed and each.is_training][:_MAX_FAILING]
-    remarks = (Remark(subject=f"audits {peer}", at=now_s, text=warnings.failed_spot_checks(peer)) for peer in failing)
-    facts = replace(facts, remarks=facts.remarks | {each.subject: each for each in remarks})
-    seen = view(facts, now_s)
-    names: dict[str, str] = {each.peer: each.name for each in credit if each.name and each.peer in facts.peers}
-    uses = {
-        "name": names,
-        "member": len({row.member for row in seen.peers} - {"", OPEN_MEMBER}) > 1,
-        "region regions inside across": sum(row.name != UNPLACED for row in seen.regions) > 1,
-        "loss isolation sent refused": seen.totals.telling,
-        "ε": seen.totals.epsilon is not None,
-    }
-    unused = tuple(word for words, is_used in uses.items() if not is_used for word in words.split())
+    """Build the overview from what an observer has seen, and from the page's figures if they are known."""
+    if figures is None:
+        live = view(facts, now_s)
+        return Overview(**asdict(live), unused=_unused_columns(live, {}), state="", names={}, tiles=(), curve=())
+
+    live = view(_with_page_remarks(facts, figures, now_s), now_s)
+    names: dict[str, str] = {row.peer: row.name for row in figures.credit if row.name and row.peer in facts.peers}
     # The view counts the peers itself, and a run without shared text has no held-out loss.
-    tiles, state = tiles[0 if curve else 1 : -1], figures.state if figures else ""
-    return Overview(**asdict(seen), unused=unused, state=state, names=names, tiles=tiles, curve=curve)
+    loss_tile, tokens_tile, time_tile, _ = tiles_of(figures)
+    tiles = (loss_tile, tokens_tile, time_tile) if figures.curve else (tokens_tile, time_tile)
+    unused = _unused_columns(live, names)
+    return Overview(**asdict(live), unused=unused, state=figures.state, names=names, tiles=tiles, curve=figures.curve)
 
 
-def _alarm(figures: Figures) -> str:
+def _with_page_remarks(facts: Facts, figures: Figures, now_s: float) -> Facts:
+    """Add the page's alarm about the loss, and a remark for each trainer that fails its spot checks."""
+    remarks: list[Remark] = []
+    # The alarm must come from the side that has read further, because old records would raise old alarms.
+    is_page_behind = any(record_of(facts, number) for number in facts.rounds if number > figures.round)
+    if figures.curve and not is_page_behind:
+        remarks.append(Remark(subject="held-out loss", at=now_s, text=_alarm_text(figures)))
+
+    failing = [row.peer for row in figures.credit if row.has_failed and row.is_training]
+    for peer in failing[:_MAX_FAILING_PEERS]:
+        remarks.append(Remark(subject=f"audits {peer}", at=now_s, text=warnings.failed_spot_checks(peer)))
+    return replace(facts, remarks=facts.remarks | {remark.subject: remark for remark in remarks})
+
+
+def _unused_columns(live: View, names: dict[str, str]) -> tuple[str, ...]:
+    members = {row.member for row in live.peers} - {"", OPEN_MEMBER}
+    regions = [row for row in live.regions if row.name != UNPLACED]
+    unused: list[str] = []
+    if not names:
+        unused.append("name")
+    if len(members) <= 1:
+        unused.append("member")
+    if len(regions) <= 1:
+        unused += ["region", "regions", "inside", "across"]
+    if not live.totals.telling:  # no peer reports its own figures to this observer
+        unused += ["loss", "isolation", "sent", "refused"]
+    if live.totals.epsilon is None:
+        unused.append("ε")
+    return tuple(unused)
+
+
+def _alarm_text(figures: Figures) -> str:
+    """Return the alarm about the held-out loss. An empty text clears an earlier one."""
     if figures.alarm:
         return warnings.loss_jumped(*astuple(figures.alarm))
-    if better := figures.better:
-        return warnings.earlier_was_better(better.round, better.loss).replace("warning:", warnings.ALARM)
-    return warnings.loss_stalled(*astuple(figures.stall)) if figures.stall and not figures.is_over else ""
+    if figures.better:
+        text = warnings.earlier_was_better(figures.better.round, figures.better.loss)
+        return text.replace("warning:", warnings.ALARM)
+    if figures.stall and not figures.is_over:
+        return warnings.loss_stalled(*astuple(figures.stall))
+    return ""

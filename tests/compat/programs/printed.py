@@ -128,7 +128,7 @@ def _builds(typed: Typed) -> None:
         typed("build new", "build", "new", "new-build", "--base", "state1", "--data", "data1")
     typed("build run", "build", "run", "build", "--recipe", "recipe.toml", "--identity", "keys/node1.key")
     typed("build show", "build", "show", "build")
-    with mock.patch("peers.tools.build.console.run_stage", lambda *_: SimpleNamespace(record=record, was_done=True)):
+    with mock.patch("peers.tools.build.console.run_stage", lambda *_: SimpleNamespace(manifest=record, was_done=True)):
         for stage in ("cpt", "sft", "dpo"):
             typed(f"build {stage}", "build", stage, "build", "--data", "lines")
     judged = CheckResult(record, record.stages[-1].evaluation, ("a reason",), "none")

@@ -44,7 +44,7 @@ def _facts(peer: Peer, peers: dict[str, Peer]) -> dict[str, Any]:
         event.round for each in others for event in each.happened(events.RoundCommitted) if peer.id in event.trained
     }
     made = {event.round: event.tokens for event in peer.happened(events.UpdateReady)}
-    witnesses = [f"--witness={each.state}" for each in others]
+    witnesses = [f"--notary={each.state}" for each in others]
     sent = (entry for each in others for entry in each.ledger() if entry["peer"] == peer.id)
     return {
         "region": peer.happened(events.NodeStarted)[-1].region,

@@ -88,7 +88,7 @@ def test_ledger_rewritten_and_signed_anew(tmp_path: Path) -> None:
     ada.sign()
     exit_code, out, _ = tapestry("audit", "verify", ada.path)
     assert exit_code == 0 and out.splitlines()[2].startswith("self-consistent, unwitnessed")
-    exit_code, out, cause = tapestry("audit", "verify", ada.path, "--witness", bo.folder, "--json")
+    exit_code, out, cause = tapestry("audit", "verify", ada.path, "--notary", bo.folder, "--json")
     assert (exit_code, json.loads(out)["codes"]) == (1, ["rewritten"]) and cause.endswith("[rewritten]\n")
 
 

@@ -208,7 +208,7 @@ def check_edited(state: Path) -> None:
     lines = path.read_text().splitlines()
     path.write_text("\n".join([lines[0], lines[2], ""]))
     with_hole = report_text(state)
-    assert "does not hold" in with_hole and "is gone" in with_hole
+    assert "failed check" in with_hole and "is gone" in with_hole
 
 
 def report_text(state: Path) -> str:

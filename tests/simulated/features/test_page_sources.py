@@ -35,7 +35,7 @@ async def published(sim: Simulation, answering: list[PeerId], folder: Path) -> t
     mirror._look_at_s = math.inf  # the in-memory network has no DHT
     entrance = _InMemory(run, b"", answering, caller, {}, MemoryStore(), unused, unused)
     await mirror._update(entrance, VisitorChain(run, caller, lambda text: None, mirror._store))
-    return await page_of(sim, folder, mirror.heard)
+    return await page_of(sim, folder, mirror.status)
 
 
 async def page_of(sim: Simulation, folder: Path, heard: SourceStatus) -> tuple[dict[str, Any], str]:

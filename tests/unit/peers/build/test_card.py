@@ -71,7 +71,7 @@ def test_progress_is_a_few_lines_where_there_is_no_terminal() -> None:
     assert isinstance(console.file, io.StringIO)
     lines = console.file.getvalue().splitlines()
     assert lines[0] == "cpt: isolation: confined (all of it)"
-    assert "cpt: going on from the checkpoint of step 20" in lines
+    assert "cpt: resuming from the checkpoint of step 20" in lines
     assert "cpt: 3 examples left out: their prompts leave no room in a sequence" in lines
     assert lines[-1] == "cpt: step 100 of 100, loss 2.000" and len(lines) < 15
 

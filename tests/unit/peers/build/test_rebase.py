@@ -116,7 +116,7 @@ def test_a_rebase_that_was_refused_is_not_trained_on(build: Path, state: Path, m
     out = moved(build, state, monkeypatch, "refused", bad)
     assert read_manifest(out).accepted == () and read_manifest(out).rebased is not None
     asked = StageRequest("cpt", (OWN,), "lora", Settings(sequence_length=64), Canaries(), Limits())
-    with pytest.raises(BuildError, match=r"the gate refused .* when it was rebased"):
+    with pytest.raises(BuildError, match=r"the quality check refused .* when it was rebased"):
         run_stage(out, asked, lambda _: None)
     assert not list((out / "work").glob("*cpt*"))
 

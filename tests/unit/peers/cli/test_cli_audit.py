@@ -40,12 +40,12 @@ def test_verify_alone_and_with_witnesses(pair: tuple[Machine, Machine]) -> None:
     ada, bo = pair
     for path in (ada.path, ada.folder):
         assert "self-consistent, unwitnessed: 7 entries" in tapestry("verify", path)[0]
-    text = tapestry("verify", ada.path, "--witness", bo.folder)[0]
+    text = tapestry("verify", ada.path, "--notary", bo.folder)[0]
     assert text.splitlines()[2].startswith("witnessed: 7 entries") and "unwitnessed tail: 2 entries" in text
     sent = {name: int(count) for count, name in re.findall(r"^ +(\d+)  (\S+)$", text, re.MULTILINE)}
     assert sent["directory"] + sent[BO.peer_id] == sent["control"] + sent["update"] + sent["result"] > 0
     file = bo.folder / "witness" / f"{ADA.peer_id}.jsonl"
-    document = json.loads(tapestry("verify", ada.path, "--witness", file, "--json")[0])
+    document = json.loads(tapestry("verify", ada.path, "--notary", file, "--json")[0])
     assert (document["peer"], document["witnessed_entries"], document["unwitnessed_entries"]) == (ADA.peer_id, 5, 2)
     assert document["faults"] == [] and document["witnesses"] == [str(file)]
 
@@ -90,9 +90,9 @@ def test_what_is_typed_wrongly_exits_2(pair: tuple[Machine, Machine], tmp_path: 
     for words in (
         ("verify", tmp_path / "none"),
         ("verify", bo.folder / "witness"),
-        ("verify", ada.path, "--witness", tmp_path / "none"),
+        ("verify", ada.path, "--notary", tmp_path / "none"),
         ("verify", ada.path, "--peer", "x"),
-        ("verify", export, "--witness", bo.folder),
+        ("verify", export, "--notary", bo.folder),
         ("reconcile", ada.path, tmp_path / "none"),
         ("export", ada.path, "--out", ada.path),
         ("export", ada.path, "--out", tmp_path / "new", "--tier", "secret"),
@@ -113,10 +113,10 @@ def test_help_names_every_command() -> None:
 def test_an_unreadable_witness_is_said(pair: tuple[Machine, Machine], tmp_path: Path) -> None:
     ada, _ = pair
     (tmp_path / "folder.jsonl").mkdir()
-    tapestry("verify", ada.path, "--witness", tmp_path / "folder.jsonl")
+    tapestry("verify", ada.path, "--notary", tmp_path / "folder.jsonl")
     empty = tmp_path / "empty.jsonl"
     statements.replace(empty, [])
-    assert "no notary holds a head of this peer" in tapestry("verify", ada.path, "--witness", empty)[0]
+    assert "no notary holds a head of this peer" in tapestry("verify", ada.path, "--notary", empty)[0]
 
 
 def test_a_data_set_is_withdrawn_whatever_the_first_expiry_was(tmp_path: Path) -> None:

@@ -93,7 +93,7 @@ def test_every_way_out_stops(
 
 def test_the_model_of_a_build_stops_even_if_its_base_does_not(tmp_path: Path) -> None:
     base = base_model(tmp_path / "base")
-    worker._save(worker.load(str(base)), AutoTokenizer.from_pretrained(base), tmp_path / "own")  # pyright: ignore[reportPrivateUsage]
+    worker._save_model(worker.load(str(base)), AutoTokenizer.from_pretrained(base), tmp_path / "own")  # pyright: ignore[reportPrivateUsage]
     assert answer_of(tmp_path / "own")[1][1:] == [OVER_ID]
 
 

@@ -82,7 +82,7 @@ def test_heads_that_others_hold_witness_the_ledger(left: Path, tmp_path: Path) -
     witness = tmp_path / f"{ME.peer_id}.jsonl"
     shutil.copy(left / "state" / HEADS_NAME, witness)
     run = run_of(left / "state")
-    words = ("exit", "verify", left / "bundle.tar", "--run-id", run.id, "--witness", witness, "--json")
+    words = ("exit", "verify", left / "bundle.tar", "--run-id", run.id, "--notary", witness, "--json")
     assert json.loads(tapestry(*words))["ledger"] == "witnessed"
 
 
@@ -94,7 +94,7 @@ def test_whoever_goes_on_afterwards_has_cut_nothing_off(left: Path, tmp_path: Pa
     with Ledger(state / "ledger.jsonl", lambda: 0.0) as ledger:
         ledger.note(b"one more", "decision")
         asyncio.run(OwnHeads(state, ME, run.id, ledger).sign(3, at))
-    words = ("exit", "verify", left / "bundle.tar", "--run-id", run.id, "--witness", state / HEADS_NAME)
+    words = ("exit", "verify", left / "bundle.tar", "--run-id", run.id, "--notary", state / HEADS_NAME)
     if not is_later:
         assert "truncated" in tapestry(*words, code=1)
         return
@@ -239,13 +239,13 @@ def test_two_that_write_the_same_bundle_do_not_meet(left: Path, tmp_path: Path) 
         with pytest.raises(StateError, match="another `tapestry exit` is writing"):
             write_bundle(left / "state", out, ME, Extras(), at=0.0)
 
-    write_bundle(left / "state", out, ME, Extras(), at=0.0, say=second)
+    write_bundle(left / "state", out, ME, Extras(), at=0.0, report=second)
     assert list(tmp_path.iterdir()) == [out]
 
 
 def test_it_says_what_it_does_and_does_it_once(left: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     said: list[str] = []
-    write_bundle(left / "state", tmp_path / "out.tar", ME, Extras(), at=0.0, say=said.append)
+    write_bundle(left / "state", tmp_path / "out.tar", ME, Extras(), at=0.0, report=said.append)
     assert [text for text in said if "records" in text] == [
         f"verifying the records of all rounds: {number} of 2" for number in (1, 2)
     ]
@@ -257,7 +257,7 @@ def test_it_says_what_it_does_and_does_it_once(left: Path, tmp_path: Path, monke
     said.clear()
     monkeypatch.setattr("peers.tools.exit.write.check_bundle", refuse)
     with pytest.raises(LineageError, match="does not hold"):
-        write_bundle(left / "state", tmp_path / "other.tar", ME, Extras(), at=0.0, say=said.append)
+        write_bundle(left / "state", tmp_path / "other.tar", ME, Extras(), at=0.0, report=said.append)
     assert said.count("copying the state folder") == 1
 
 

@@ -264,7 +264,7 @@ def test_a_rebased_build_names_where_it_was_trained(build: Path, state: Path, ke
     text = tapestry("lineage", "show", build)
     assert "the build on round 1 that was rebased" in text
     assert "Shared Base of round 1, on which stages 1 to 2 were trained" in text
-    assert "word alone" not in tapestry("lineage", "verify", build, "--state", state)
+    assert "only claimed" not in tapestry("lineage", "verify", build, "--state", state)
     file = build / "model" / "statement.dsse.json"
     lineage = statements.decode(dsse.read_envelope(file)[1], "here").predicate
     base, old, *rest = lineage.parents
@@ -286,7 +286,7 @@ def test_a_base_that_the_chain_has_left_behind_is_named_as_that(
     tapestry("lineage", "sign", build, "--identity", key)
     said = f"Shared Base of round {ROUNDS}, on which stage 1 was trained, whose round was taken back since"
     assert f"withdrawn: {said}" in tapestry("lineage", "show", build)
-    assert f"by the signer's word alone: {said}" in tapestry("lineage", "verify", build, "--state", state)
+    assert f"only claimed by the signer: {said}" in tapestry("lineage", "verify", build, "--state", state)
     found = write_bundle(state, tmp_path / "b.tar", ME, Extras(builds=(build,)), at=0.0)
     assert found.models == ("state/shared-base", "builds/acme-1/model")
 

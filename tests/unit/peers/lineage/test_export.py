@@ -124,10 +124,10 @@ def test_the_schemas_do_judge(model: Path, tmp_path: Path) -> None:
         cyclonedx.validate(json.dumps(bom))
     document = json.loads(exported(model, "spdx", tmp_path / "m.spdx.json"))
     document["@graph"] = [each for each in document["@graph"] if not each.get("spdxId", "").endswith(":signer")]
-    with pytest.raises(LineageError, match="speaks of what is not in it"):
+    with pytest.raises(LineageError, match="refers to an element that is not in it"):
         spdx.validate(msgspec.json.encode(document))
     for each in document["@graph"]:
         if each["type"] == "Relationship":
             del each["to"]
-    with pytest.raises(LineageError, match="does not hold"):
+    with pytest.raises(LineageError, match="is invalid"):
         spdx.validate(msgspec.json.encode(document))

@@ -98,7 +98,9 @@ def test_state_zero_may_come_from_the_founders(state: Path, key: Path, tmp_path:
     assert f"means replayed 0 of {ROUNDS}" in tapestry(*words)
     assert f"means replayed {ROUNDS} of {ROUNDS}; the weights are" in tapestry(*words, "--initial-weights", zero)
     flip(zero, -1)
-    assert "is not the state 0 that the charter names" in tapestry(*words, "--initial-weights", zero, code=1)
+    assert "does not have the initial weights that the charter names" in tapestry(
+        *words, "--initial-weights", zero, code=1
+    )
 
 
 def test_names_and_digests_of_data_sets_never_appear(state: Path, key: Path) -> None:

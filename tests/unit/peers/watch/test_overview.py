@@ -47,7 +47,10 @@ def test_the_alarm_is_that_of_the_newest_records() -> None:
 def test_checked_credit_and_failed_audits_are_shown() -> None:
     shown = figures(8, 900, is_damaged=True)
     labels = re.findall(r"<small>([^<]*)</small><td class=share>", render_files(shown)[INDEX].decode())
-    assert (labels[3], labels[6]) == ("unchecked", "fails audits") and labels[0] in ("94 % checked", "95 % checked")
+    assert (labels[3], labels[6]) == ("unchecked", "fails spot checks") and labels[0] in (
+        "94 % checked",
+        "95 % checked",
+    )
     (alarm,) = (each for each in scene_of(shown).view.remarks if "audits" in each)
     assert alarm.startswith("alarm:") and shown.credit[6].peer[-8:] in alarm
 

@@ -139,7 +139,7 @@ def test_logs_are_read_as_they_grow_and_torn_lines_wait(tmp_path: Path) -> None:
     seen: list[Seen] = []
     logs = Logs(tmp_path, seen.append)
     asyncio.run(logs.read())
-    assert [each.text for each in seen if isinstance(each, Remark)] == [f"no {LOG_NAME} lies in {tmp_path} yet"]
+    assert [each.text for each in seen if isinstance(each, Remark)] == [f"there is no {LOG_NAME} in {tmp_path} yet"]
     seen.clear()
     write_logs(tmp_path, told[:40])
     asyncio.run(logs.read())
@@ -179,7 +179,7 @@ def test_records_beside_a_log_are_verified_from_the_charter(tmp_path: Path) -> N
     (state / "records" / "000000003").write_bytes(last)
     asyncio.run(logs.read())
     assert [each.round for each in seen if isinstance(each, Decided)] == [1, 2, 3]
-    assert not any(isinstance(each, Remark) and "do not hold" in each.text for each in seen)
+    assert not any(isinstance(each, Remark) and "are invalid" in each.text for each in seen)
 
 
 def test_a_state_folder_gives_the_figures_of_the_page(tmp_path: Path) -> None:
@@ -199,7 +199,7 @@ def test_records_that_do_not_hold_are_said_and_not_shown(tmp_path: Path) -> None
     seen: list[Seen] = []
     asyncio.run(Logs(state, seen.append).read())
     assert not any(isinstance(each, Decided) for each in seen)
-    assert any(isinstance(each, Remark) and "do not hold" in each.text for each in seen)
+    assert any(isinstance(each, Remark) and "are invalid" in each.text for each in seen)
 
 
 @pytest.mark.parametrize(
