@@ -192,7 +192,7 @@ def play_on_files(folder: Path, say: Callable[[str], None]) -> None:
         goes_on(run.train("bo", *IN_FILES))
 
         helper = on_too_little_room(lambda: run.join("helper", "--no-trainer", "--checkpoint-disk", 0, *IN_FILES))
-        wait_for("a rest", lambda: "This peer rests" in helper.stdout or not helper.is_running)
+        wait_for("a rest", lambda: "This peer pauses" in helper.stdout or not helper.is_running)
         assert _NO_CHUNKS in helper.stdout, helper.stdout + helper.stderr
         peers[0].wait_for_round(peers[0].round + ROUNDS_ON)
         assert "room again" not in helper.stdout, helper.stdout

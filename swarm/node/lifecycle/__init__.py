@@ -1,1 +1,1 @@
-"""Starting, running and stopping the node process. Read `process.py` first."""
+"""Starts, runs and stops the node process. Read `process.py` first."""

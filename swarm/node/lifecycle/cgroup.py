@@ -1,6 +1,6 @@
-"""Free memory, within the limit of a container or a service: control groups, version 2 and 1.
+"""Measures the free memory, taking into account the limit of a container or service (cgroups version 1 and 2).
 
-Inside a container, psutil still describes the whole machine. A peer there is killed at the group's limit.
+Inside a container, psutil still describes the whole machine, but the kernel kills a peer at its group's limit.
 """
 
 import math
@@ -14,70 +14,104 @@ from swarm.errors import UsageError
 
 ROOT = Path("/sys/fs/cgroup")
 _VECTORS_SHARE = 0.5
-"""Of the free memory, beside a user's own loop. Nothing is known of it, and it may not have built its model yet."""
+"""The node's share of the free memory beside a user's own loop, whose needs are unknown and may not show yet."""
 
 
 class Memory(NamedTuple):
+    """The machine's memory, and what this process may still use of it."""
+
     available_bytes: int
     total_bytes: int
     left_bytes: int | None
-    """Within the limit of this container or service; None without a limit."""
+    """The memory left within the limit of this container or service, or None if there is no limit."""
 
     def free_bytes(self, swap_bytes: int = 0) -> int:
+        """Return the memory that this process can still allocate, if it may also use `swap_bytes` of swap."""
         free_bytes = self.available_bytes + swap_bytes
-        return free_bytes if self.left_bytes is None else min(free_bytes, self.left_bytes)
+        if self.left_bytes is None:
+            return free_bytes
+        return min(free_bytes, self.left_bytes)
+
+
+class _CgroupFiles(NamedTuple):
+    """The names under which one version of cgroups reports memory."""
+
+    limit: str
+    usage: str
+    cache_keys: tuple[str, ...]
+
+
+_VERSION_2 = _CgroupFiles("memory.max", "memory.current", ("active_file", "inactive_file"))
+_VERSION_1 = _CgroupFiles(
+    "memory.limit_in_bytes", "memory.usage_in_bytes", ("total_active_file", "total_inactive_file")
+)
 
 
 def memory() -> Memory:
-    """Raises OSError if the system does not tell."""
-    found, groups = psutil.virtual_memory(), Path("/proc/self/cgroup")
-    return Memory(found.available, found.total, left_bytes(groups.read_text()) if groups.exists() else None)
+    """Return the current memory figures, or raise `OSError` if the system does not provide them."""
+    machine = psutil.virtual_memory()
+    membership = Path("/proc/self/cgroup")
+    left = left_bytes(membership.read_text()) if membership.exists() else None
+    return Memory(machine.available, machine.total, left)
 
 
 def left_bytes(membership: str, root: Path = ROOT) -> int | None:
-    """Bytes left within the tightest limit of this process's groups; None without a limit.
+    """Return the memory left within the tightest limit of this process's groups, or None if there is no limit.
 
     Args:
-        membership: the content of /proc/self/cgroup.
-        root: where the groups are mounted.
+        membership: The content of `/proc/self/cgroup`.
+        root: The folder in which the groups are mounted.
     """
-    folders: list[Path] = []  # this process's group and those above it, in each hierarchy that counts memory
+    amounts = [_left_in_group(folder) for folder in _group_folders(membership, root)]
+    return min((amount for amount in amounts if amount is not None), default=None)
+
+
+def _group_folders(membership: str, root: Path) -> list[Path]:
+    """Return the folders of this process's group and its ancestors, in each hierarchy that accounts for memory."""
+    folders: list[Path] = []
     for line in membership.splitlines():
-        number, _, rest = line.partition(":")
-        controllers, _, path = rest.partition(":")
-        if number != "0" and "memory" not in controllers.split(","):
+        hierarchy, _, remainder = line.partition(":")
+        controllers, _, path = remainder.partition(":")
+        if hierarchy == "0":  # This is the single hierarchy of version 2.
+            mounts = [root, root / "unified"]
+        elif "memory" in controllers.split(","):
+            mounts = [root / "memory"]
+        else:
             continue
-        for base in (root, root / "unified") if number == "0" else (root / "memory",):
-            group = base / path.strip("/")
-            folders += [folder for folder in (group, *group.parents) if folder.is_relative_to(base)]
-    return min((left for left in map(_left_in, folders) if left is not None), default=None)
+
+        for mount in mounts:
+            group = mount / path.strip("/")
+            folders += [folder for folder in (group, *group.parents) if folder.is_relative_to(mount)]
+    return folders
 
 
-def _left_in(folder: Path) -> int | None:
-    for limit, used, cache in (
-        ("memory.max", "memory.current", ("active_file", "inactive_file")),
-        ("memory.limit_in_bytes", "memory.usage_in_bytes", ("total_active_file", "total_inactive_file")),
-    ):
-        with suppress(OSError, ValueError):  # "max" is no number either
-            limit_bytes, used_bytes = int((folder / limit).read_text()), int((folder / used).read_text())
-            return max(0, limit_bytes - used_bytes + _cached(folder / "memory.stat", cache))
+def _left_in_group(folder: Path) -> int | None:
+    for files in (_VERSION_2, _VERSION_1):
+        with suppress(OSError, ValueError):  # A group without a limit has the text "max" instead of a number.
+            limit_bytes = int((folder / files.limit).read_text())
+            used_bytes = int((folder / files.usage).read_text())
+            return max(0, limit_bytes - used_bytes + _reclaimable_bytes(folder / "memory.stat", files.cache_keys))
     return None
 
 
-def _cached(path: Path, names: tuple[str, ...]) -> int:
-    """Bytes of cached files, which the kernel takes back when it needs memory, also from its active list.
+def _reclaimable_bytes(path: Path, keys: tuple[str, ...]) -> int:
+    """Return the size of the file cache, which the kernel reclaims when it needs memory, even from its active list.
 
-    The figure `file` would be too large: it includes shared memory, which stays without swap.
+    The statistic called `file` would be too large, because it includes shared memory, which stays if there is no swap.
     """
     try:
         lines = path.read_text().splitlines()
     except OSError:
         return 0
-    return sum(int(line.split()[1]) for line in lines if line.partition(" ")[0] in names)
+    return sum(int(line.split()[1]) for line in lines if line.partition(" ")[0] in keys)
 
 
 def for_vectors(memory_gb: float | None) -> int | None:
-    """The bytes for a node's vectors, by `swarm.join`'s argument; None if nothing limits them. Raises UsageError."""
+    """Return the bytes that a node may use for vectors, given `swarm.join`'s `memory_gb`, or None for no limit.
+
+    Raises:
+        UsageError: `memory_gb` is negative or not finite.
+    """
     if memory_gb is None:
         try:
             return round(_VECTORS_SHARE * memory().free_bytes())

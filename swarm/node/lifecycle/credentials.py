@@ -1,7 +1,8 @@
-"""Gets the credentials that a peer needs to take part: the run's verified charter and a passport under it.
+"""Obtains the credentials that a peer needs to take part: the run's verified charter, and a passport that it accepts.
 
-The charter comes from a file, from the swarm or, with no peer to ask, from the state folder, which remembers it. A
-state folder belongs to one run for good.
+The charter comes from a file, from the swarm, or from the copy in the state folder if there is no peer to ask. That
+copy also ties a state folder to one run for good. This module further imports initial weights that are already on the
+machine.
 """
 
 import asyncio
@@ -39,63 +40,78 @@ from swarm.storage.store import Store
 from swarm.text.escaping import shell_word
 
 _SLOW_ELEMENTS = 10**8
-"""From this size on, taking state 0 in lasts seconds."""
+"""From this number of parameters onwards, importing the initial weights takes seconds, so the user is told."""
 
 
 class Credentials:
-    """One peer's charter and passport. Every refusal is an error whose message says what a person must mend."""
+    """Obtains one peer's charter and passport. Every refusal is an error whose message says what to fix."""
 
     def __init__(self, config: NodeConfig, state: Path, identity: Identity, say: Callable[[str], None]) -> None:
         self.config = config
-        self._kept = state / "charter.toml"
-        self.trust = "pinned" if config.run_id is not None else "remembered" if self._kept.exists() else "first use"
-        """Why the charter is trusted, in the words of `CharterReady`."""
+        self._stored_path = state / "charter.toml"
         self._identity = identity
         self._say = say
 
-    async def charter(self, door: AuditedTransport, joins: Sequence[Multiaddr]) -> tuple[bytes, Charter]:
-        """Returns the founding charter's bytes and payload, verified, pinned and remembered.
+        self.trust = "first use"
+        """Why the charter is trusted, as `CharterReady` reports it."""
+        if config.run_id is not None:
+            self.trust = "pinned"
+        elif self._stored_path.exists():
+            self.trust = "remembered"
 
-        `passport` checks later whether the run has expired, by the charter in force.
+    async def charter(self, transport: AuditedTransport, joins: Sequence[Multiaddr]) -> tuple[bytes, Charter]:
+        """Obtain, verify and store the founding charter, and return it both as bytes and decoded.
+
+        Whether the run has expired depends on its amendments, so `passport` checks that later.
 
         Raises:
-            CharterError: the charter is not valid, or not that of the run that --run-id names.
-            StateError: the state folder belongs to another run, or its copy is damaged.
-            NetworkError: no peer gave a charter.
+            CharterError: The charter is not valid, or is not that of the run which `--run-id` names.
+            StateError: The state folder belongs to another run, or its copy of the charter is damaged.
+            NetworkError: No peer served a charter.
         """
-        pinned = self.config.run_id
+        pinned_id = self.config.run_id
         if self.config.charter is not None:
             data, _ = files.load(Path(self.config.charter))
-            charter = verified(data, pinned)
+            charter = verified(data, pinned_id)
         elif joins:
-            data, charter = await ask_charter(Caller(door), joins, pinned, self._say)
+            data, charter = await ask_charter(Caller(transport), joins, pinned_id, self._say)
         else:
-            self._read_kept()
-            data = self._kept.read_bytes()
-            charter = verified(data, pinned)
-        if self._kept.exists() and signing.run_id(self._read_kept()) != signing.run_id(charter):
-            folder = self._kept.parent
+            self._read_stored_charter()  # This gives a damaged copy the better error message.
+            data = self._stored_path.read_bytes()
+            charter = verified(data, pinned_id)
+
+        if self._stored_path.exists() and signing.run_id(self._read_stored_charter()) != signing.run_id(charter):
+            folder = self._stored_path.parent
             raise StateError(f"the state folder {folder} belongs to another run: choose another --state")
-        write_document(self._kept, data, CharterError)
+        write_document(self._stored_path, data, CharterError)
         return data, charter
 
     def passport(self, run: Run, *, outlasts_run: bool = False) -> SignedPassport:
-        """Returns the given passport, or a volunteer's own where the run admits volunteers.
+        """Return the configured passport, or a self-signed one in an open run, if it lets this peer take part.
 
         Args:
-            run: the run under the rules in force.
-            outlasts_run: whether this node starts after the run's expiry too, to give its model.
+            run: The run under the rules in force.
+            outlasts_run: Whether this node also starts after the run has expired, to serve its model.
 
         Raises:
-            CharterError: the run has expired.
-            PassportError: there is no passport, or the charter refuses it.
-            PolicyError: the peer's policy does not allow its data in this run, or in its jurisdiction.
+            CharterError: The run has expired.
+            PassportError: There is no passport, or the charter refuses it.
+            PolicyError: The peer's policy does not allow its data in this run, or in its jurisdiction.
         """
         now_s = unix_s()
         if not outlasts_run:
             signing.check_not_expired(run.charter, now_s)
-        typed = self.config.jurisdiction or None
-        typed = typed and code_of(typed, "--jurisdiction", run.charter.jurisdictions)
+
+        signed = self._read_or_sign_passport(run, now_s)
+        self._check_data_policy(run.charter, signed.payload.jurisdiction)
+        self._check_admission(run, signed, now_s)
+        return signed
+
+    def _read_or_sign_passport(self, run: Run, now_s: float) -> SignedPassport:
+        requested = None
+        if self.config.jurisdiction:
+            requested = code_of(self.config.jurisdiction, "--jurisdiction", run.charter.jurisdictions)
+
         if self.config.passport is not None:
             path = Path(self.config.passport)
             signed = passports.read(path)
@@ -103,56 +119,72 @@ class Credentials:
                 raise PassportError(
                     f"{path} is an observer's passport: it is for `tapestry watch` and `dashboard` only"
                 )
-            if typed not in (None, says := signed.payload.jurisdiction):
-                raise PassportError(f"the passport says jurisdiction {named(says)}, not {named(typed)}")
-        elif run.charter.admits_volunteers:
-            jurisdiction = typed or _only_jurisdiction(run.charter)
-            expires_s = now_s + VOLUNTEER_S
-            signed = passports.volunteer(self._identity, run.charter, jurisdiction, expires_s, now_s, run=run.id)
-        else:
+            certified = signed.payload.jurisdiction
+            if requested is not None and requested != certified:
+                raise PassportError(f"the passport says jurisdiction {named(certified)}, not {named(requested)}")
+            return signed
+
+        if not run.charter.admits_volunteers:
             raise PassportError(f"{NO_PASSPORT}: ask one for a passport and give --passport FILE")
-        jurisdiction = signed.payload.jurisdiction
-        protections = protections_of(run.charter).union(() if self.config.dp is None else (Privacy.DP,))
-        request = WorkRequest(Use.SHARED_BASE, jurisdiction, run.charter, protections)
-        denied = check_dispatch(ActivePolicy(self.config.policy, self.config.restrictions), request)
-        if denied is not None and self.config.has_trainer:  # an auxiliary peer has no data
-            raise PolicyError(denied.reason, denied.code)
-        most, dp = run.charter.privacy.epsilon, self.config.dp
-        if most and self.config.has_trainer and (dp is None or dp.epsilon > most):
-            raise PolicyError(
-                f'the charter demands differential privacy: give the data privacy = "dp" and an epsilon of at most '
-                f"{most:g} in its policy (docs/explanations/threat-model.md), and use the built-in trainer",
-                Reason.PRIVACY_MISSING,
-            )
-        held_out = self.config.held_out
+        jurisdiction = requested or _only_jurisdiction(run.charter)
+        expires_s = now_s + VOLUNTEER_S
+        return passports.volunteer(self._identity, run.charter, jurisdiction, expires_s, now_s, run=run.id)
+
+    def _check_data_policy(self, charter: Charter, jurisdiction: str) -> None:
+        """Raise `PolicyError` unless this peer's data may be used in this run and jurisdiction."""
+        config = self.config
+        if config.has_trainer:  # An auxiliary peer has no training data.
+            protections = protections_of(charter)
+            if config.dp is not None:
+                protections |= {Privacy.DP}
+            request = WorkRequest(Use.SHARED_BASE, jurisdiction, charter, protections)
+            denied = check_dispatch(ActivePolicy(config.policy, config.restrictions), request)
+            if denied is not None:
+                raise PolicyError(denied.reason, denied.code)
+
+            max_epsilon = charter.privacy.epsilon
+            if max_epsilon and (config.dp is None or config.dp.epsilon > max_epsilon):
+                raise PolicyError(
+                    f'the charter demands differential privacy: give the data privacy = "dp" and an epsilon of at most '
+                    f"{max_epsilon:g} in its policy (docs/explanations/threat-model.md), and use the built-in trainer",
+                    Reason.PRIVACY_MISSING,
+                )
+
+        held_out = config.held_out
         if held_out is not None and not held_out.may_be_used_in(jurisdiction):
             raise PolicyError(
                 f"the policy's data for evaluation stays in {', '.join(sorted(held_out.residency or ()))}, "
                 f"and this peer is in {jurisdiction}",
                 Reason.OUTSIDE_RESIDENCY,
             )
-        verdict = run.rules.admit(signed, self._identity.peer_id, now_s)
-        if not isinstance(verdict, Admitted):
-            why = run.rules.revoked.reason_for(signed)
-            if why == LEAVES:
-                line = f"tapestry export {shell_word(Path(self.config.state))} --out DIR"
-                raise PassportError(f"{signed.payload.member} has left the run: `{line}` writes its model")
-            refusal = f"the charter refuses this passport: {verdict.reason.value.replace('_', ' ')}"
-            raise PassportError(f"{refusal}; the members have banned this peer: {why}" if why else refusal)
-        return signed
 
-    def _read_kept(self) -> Charter:
-        """The charter that the state folder remembers. Raises StateError if it is damaged."""
+    def _check_admission(self, run: Run, signed: SignedPassport, now_s: float) -> None:
+        """Raise `PassportError` with the reason if other peers would refuse this passport."""
+        verdict = run.rules.admit(signed, self._identity.peer_id, now_s)
+        if isinstance(verdict, Admitted):
+            return
+
+        revocation_reason = run.rules.revoked.reason_for(signed)
+        if revocation_reason == LEAVES:
+            command = f"tapestry export {shell_word(Path(self.config.state))} --out DIR"
+            raise PassportError(f"{signed.payload.member} has left the run: `{command}` writes its model")
+        message = f"the charter refuses this passport: {verdict.reason.value.replace('_', ' ')}"
+        if revocation_reason:
+            message += f"; the members have banned this peer: {revocation_reason}"
+        raise PassportError(message)
+
+    def _read_stored_charter(self) -> Charter:
+        """Return the charter in the state folder, or raise `StateError` if it is damaged."""
         try:
-            return files.read(self._kept).charter
+            return files.read(self._stored_path).charter
         except CharterError as error:
             raise StateError(
-                f"{self._kept} is damaged ({error}): move it away if this folder belongs to this run"
+                f"{self._stored_path} is damaged ({error}): move it away if this folder belongs to this run"
             ) from None
 
 
 def run_before(state: Path) -> Run | None:
-    """The run that this state folder belongs to; None if there is no charter in it that can be read."""
+    """Return the run that a state folder belongs to, or None if it contains no readable charter."""
     try:
         return Run(files.read(state / "charter.toml").charter)
     except (UsageError, CharterError):
@@ -160,24 +192,32 @@ def run_before(state: Path) -> Run | None:
 
 
 async def adopt_state_zero(config: NodeConfig, run: Run, store: Store, say: Callable[[str], None]) -> None:
-    """Takes state 0 from this machine, to spare a download: from beside a charter file, or from the state folder."""
+    """Import the run's initial weights from this machine if they are here, which saves a download.
+
+    They may be beside the charter file, or in the state folder, from which the file is removed afterwards.
+    """
     state = Path(config.state)
     path = state / BROUGHT_NAME if config.charter is None else Path(config.charter).with_suffix(".state0.safetensors")
-    # In threads: gigabytes are read and hashed, and others may wait for this peer's answers.
+    # Gigabytes are read and hashed in threads, because other peers may be waiting for this one's answers.
     await asyncio.to_thread(model_files.unpack, path, run.charter.model.files_digest, state)
     base_N = None if store.snapshots() else await asyncio.to_thread(read_state_zero, path)
-    if base_N is not None and base_N.size >= _SLOW_ELEMENTS:
-        say(f"checking and copying the model of round 0 ({4e-9 * base_N.size:.1f} GB)")
-    if base_N is not None and await asyncio.to_thread(leaves_of_zero, run, base_N):
-        await store.save_snapshot(0, (base_N, *outer_zeros(run)))
-    elif base_N is not None:
-        where = "on this machine" if config.charter is None else f"beside {config.charter}"
-        say(f"the state {where} is not the charter's state 0: asking the swarm for it")
+
+    if base_N is not None:
+        if base_N.size >= _SLOW_ELEMENTS:
+            say(f"checking and copying the model of round 0 ({4e-9 * base_N.size:.1f} GB)")
+        matches_charter = await asyncio.to_thread(leaves_of_zero, run, base_N)
+        if matches_charter:
+            await store.save_snapshot(0, (base_N, *outer_zeros(run)))
+        else:
+            where = "on this machine" if config.charter is None else f"beside {config.charter}"
+            say(f"the weights {where} are not the charter's initial weights: asking the swarm for them")
+
     if config.charter is None:
         path.unlink(missing_ok=True)
 
 
 def _only_jurisdiction(charter: Charter) -> str:
+    """Return the jurisdiction for a volunteer who named none, or raise `PassportError` if there is a real choice."""
     codes = charter.jurisdictions
     if len(codes) == 1:
         return codes[0]

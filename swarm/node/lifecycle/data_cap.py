@@ -1,6 +1,7 @@
-"""Counts a peer's traffic against `--monthly-gb`. The node writes each day's bytes to a file; the supervisor reads it.
+"""Counts a peer's traffic against `--monthly-gb`.
 
-Providers begin their months on different days, so the cap holds for any 31 days in a row.
+The node writes each day's bytes to a file, and the supervisor reads it.
+Internet providers start their months on different days, so the cap applies to any 31 consecutive days.
 """
 
 import asyncio
@@ -18,76 +19,98 @@ from swarm.clock import unix_s
 from swarm.errors import StateError
 from swarm.storage.disk import replace_file
 
-_OF_NODE, _OF_HUB = "traffic.json", "traffic-hub.json"
-"""The supervisor downloads from Hugging Face. Each process has its own file, so that neither needs a lock."""
-_MONTH = timedelta(days=31)
-_ON_THE_WIRE = 1.1
-"""A provider also counts headers, acknowledgements and packets that are sent again."""
-_RESTS_FROM = 0.95
-"""The remainder of the cap is for leaving the run in good order."""
-_SAVED_EVERY = 0.001
-"""As a share of the cap. A crash forgets no more than this."""
-_LOOK_EVERY_S = 0.25
-_Days = dict[date, Annotated[int, msgspec.Meta(ge=0)]]
+# The supervisor downloads from the Hugging Face Hub. It has a file of its own, so that neither process needs a lock.
+_NODE_TRAFFIC_FILE = "traffic.json"
+_HUB_TRAFFIC_FILE = "traffic-hub.json"
+_WINDOW = timedelta(days=31)
+_WIRE_OVERHEAD = 1.1
+"""A provider also counts headers, acknowledgements and retransmissions."""
+_PAUSE_THRESHOLD = 0.95
+"""A peer pauses a little before the cap, because leaving a run cleanly also takes traffic."""
+_SAVE_THRESHOLD = 0.001
+"""The share of the cap after which the count is saved, and therefore the most that a crash can forget."""
+_POLL_INTERVAL_S = 0.25
+_BytesByDay = dict[date, Annotated[int, msgspec.Meta(ge=0)]]
 
 
 @dataclass(frozen=True)
 class DataCap:
-    """The cap of the peer with this state folder, for both directions together."""
+    """The monthly cap on one peer's traffic, for both directions together."""
 
     state: Path
     monthly_bytes: int
 
     def used_bytes(self) -> int:
-        """Raises StateError if the file is damaged."""
-        return sum(self._days().values())
+        """Return the traffic of the last 31 days, or raise `StateError` if a traffic file is damaged."""
+        return sum(self._bytes_by_day().values())
 
     def rests_until(self) -> date | None:
-        """The day on which the peer may go on; None if it may now. Raises as `used_bytes`."""
+        """Return the day on which the peer may resume, or None if it is below its cap.
+
+        Raises:
+            StateError: A traffic file is damaged.
+        """
+        limit_bytes = _PAUSE_THRESHOLD * self.monthly_bytes
         used_bytes = 0
-        for day, size_bytes in sorted(self._days().items(), reverse=True):
-            if (used_bytes := used_bytes + size_bytes) >= _RESTS_FROM * self.monthly_bytes:
-                return min(day, date.max - _MONTH) + _MONTH
+        # Walk back from today. The peer may resume once the day that takes it over the limit has left the window.
+        for day, day_bytes in sorted(self._bytes_by_day().items(), reverse=True):
+            used_bytes += day_bytes
+            if used_bytes >= limit_bytes:
+                return min(day, date.max - _WINDOW) + _WINDOW
         return None
 
     async def count(self, carried_bytes: Callable[[], int]) -> None:
-        """Adds what a node carries until this is cancelled."""
-        before_bytes = 0
-        with self.counting(_OF_NODE) as add:
+        """Add the growth of a node's traffic counter to today's total, until cancelled."""
+        counted_bytes = 0
+        with self.counting(_NODE_TRAFFIC_FILE) as add:
             while True:
                 try:
-                    await asyncio.sleep(_LOOK_EVERY_S)
+                    await asyncio.sleep(_POLL_INTERVAL_S)
                 finally:
-                    add(new_bytes := carried_bytes() - before_bytes)
-                    before_bytes += new_bytes
+                    # This also runs on cancellation, so that the last moments are counted too.
+                    total_bytes = carried_bytes()
+                    add(total_bytes - counted_bytes)
+                    counted_bytes = total_bytes
 
     @contextmanager
-    def counting(self, name: str = _OF_HUB) -> Generator[Callable[[int], None]]:
-        """Gives a function that adds bytes to today's count. Without a cap it saves nothing."""
+    def counting(self, name: str = _HUB_TRAFFIC_FILE) -> Generator[Callable[[int], None]]:
+        """Yield a function that adds bytes to today's total in the file `name`. Without a cap, nothing is saved."""
         unsaved_bytes = 0
 
-        def add(size_bytes: int, least_bytes: float = _SAVED_EVERY * self.monthly_bytes) -> None:
+        def save() -> None:
             nonlocal unsaved_bytes
-            if (unsaved_bytes := unsaved_bytes + size_bytes) >= least_bytes and self.monthly_bytes:
-                with suppress(OSError, StateError):  # the next try has these bytes too
-                    days, today = self._read(name), date.fromtimestamp(unix_s())
-                    days[today] = days.get(today, 0) + round(_ON_THE_WIRE * unsaved_bytes)
-                    replace_file(self.state / name, [msgspec.json.encode(days)])
-                    unsaved_bytes = 0
+            if not self.monthly_bytes:
+                return
+            with suppress(OSError, StateError):  # After a failure, the next try includes these bytes.
+                days = self._read(name)
+                today = date.fromtimestamp(unix_s())
+                days[today] = days.get(today, 0) + round(_WIRE_OVERHEAD * unsaved_bytes)
+                replace_file(self.state / name, [msgspec.json.encode(days)])
+                unsaved_bytes = 0
+
+        def add(size_bytes: int) -> None:
+            nonlocal unsaved_bytes
+            unsaved_bytes += size_bytes
+            if unsaved_bytes >= _SAVE_THRESHOLD * self.monthly_bytes:
+                save()
 
         try:
             yield add
         finally:
-            add(0, 1)
+            if unsaved_bytes > 0:
+                save()
 
-    def _days(self) -> _Days:
-        return Counter(self._read(_OF_NODE)) + Counter(self._read(_OF_HUB))
+    def _bytes_by_day(self) -> _BytesByDay:
+        return Counter(self._read(_NODE_TRAFFIC_FILE)) + Counter(self._read(_HUB_TRAFFIC_FILE))
 
-    def _read(self, name: str) -> _Days:
+    def _read(self, name: str) -> _BytesByDay:
+        """Return the days in a traffic file that are still within the window."""
         try:
-            days = msgspec.json.decode((self.state / name).read_bytes(), type=_Days)
+            days = msgspec.json.decode((self.state / name).read_bytes(), type=_BytesByDay)
         except FileNotFoundError:
             return {}
         except (OSError, msgspec.DecodeError, UnicodeError):
             raise StateError(f"cannot read {self.state / name}; delete it to count traffic from zero") from None
-        return {day: size_bytes for day, size_bytes in days.items() if day > date.fromtimestamp(unix_s()) - _MONTH}
+
+        cutoff = date.fromtimestamp(unix_s()) - _WINDOW
+        return {day: size_bytes for day, size_bytes in days.items() if day > cutoff}

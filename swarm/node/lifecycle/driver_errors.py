@@ -10,7 +10,7 @@ _DRIVER_ERROR = re.compile(
 
 
 def is_driver_error(text: str) -> bool:
-    """Whether an error message of torch or Triton says that the driver has stopped working."""
+    """Return whether an error message from torch or Triton says that the driver has stopped working."""
     return _DRIVER_ERROR.search(text) is not None
 
 
@@ -30,6 +30,6 @@ def with_remedy(cause: str) -> str:
     if not is_driver_error(cause):
         return cause
     remedy = reset_remedy()
-    if remedy in cause:  # the launcher of several ranks has added it
+    if remedy in cause:  # The launcher of several ranks has already added it.
         return cause
     return f"the GPU's driver has stopped working, as it may after a suspend ({cause}): {remedy}"

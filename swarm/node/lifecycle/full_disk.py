@@ -1,7 +1,8 @@
-"""Lets an auxiliary peer outlast a full disk: nobody may be there to start it again.
+"""Lets an auxiliary peer recover from a full disk by itself, because nobody may be there to restart it.
 
-A node cannot send a frame that its ledger does not take, so it ends like one that has crashed. Its votes are on the
-disk. Older checkpoints are given up, and a new node begins in the same process as soon as there is room.
+A node cannot send a frame that it cannot write to its ledger, so a full disk ends it like a crash. Its votes are safe
+on disk. This module then deletes older checkpoints, and starts a new node in the same process as soon as there is
+space.
 """
 
 import asyncio
@@ -29,58 +30,70 @@ from swarm.storage.history import History, room_for_rounds
 from swarm.storage.placement import footprint
 from swarm.storage.store import DiskStore
 
-_LOOK_EVERY_S = 1.0
+_POLL_INTERVAL_S = 1.0
 
 Life = Callable[[NodeConfig, Callable[[], None]], Coroutine[None, None, None]]
-"""Runs one node to its end. It calls the function when it is told to stop."""
+"""A coroutine function that runs one node to its end, and calls its second argument if the node is asked to stop."""
 
 
-def outlast_full_disk(config: NodeConfig, life: Life, sink: events.Sink) -> None:
-    """Runs nodes until one ends for another reason. `sink` must not write to the state folder."""
-    state, stopping = Path(config.state), threading.Event()
+def outlast_full_disk(config: NodeConfig, run_node: Life, sink: events.Sink) -> None:
+    """Run one node after another, until one ends for a reason other than a full disk.
+
+    Args:
+        sink: Receives the events between nodes. It must not write to the state folder.
+    """
+    state = Path(config.state)
+    stop_requested = threading.Event()
     with StateLock(state, config.lock_fd) as lock:
-        while not stopping.is_set():
+        while not stop_requested.is_set():
+            node_config = msgspec.structs.replace(config, lock_fd=os.dup(lock.descriptor))
             try:
-                # A loop of its own: no task of a node that has failed may go on.
-                uvloop.run(life(msgspec.structs.replace(config, lock_fd=os.dup(lock.descriptor)), stopping.set))
+                # Each node gets its own event loop, so that no task of a failed node can keep running.
+                uvloop.run(run_node(node_config, stop_requested.set))
                 return
             except StateError as error:
                 run = run_before(state)
-                if run is None or stopping.is_set() or not _is_of_full_disk(error):
+                if run is None or stop_requested.is_set() or not _is_caused_by_full_disk(error):
                     raise
                 cause = str(error)
-            gc.collect()  # the next node needs the memory of this one
+
+            gc.collect()  # The next node needs this one's memory.
             for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
                 if signal.getsignal(number) is not signal.SIG_IGN:
-                    signal.signal(number, lambda number, frame: stopping.set())
-            _wait_for_room(config, run, cause, stopping, sink)
+                    signal.signal(number, lambda number, frame: stop_requested.set())
+            _wait_for_space(config, run, cause, stop_requested, sink)
 
 
-def _wait_for_room(config: NodeConfig, run: Run, cause: str, stopping: threading.Event, sink: events.Sink) -> None:
-    # The files of the chunk stores have gone with the node, and the next one needs their room again.
-    needed_bytes = room_for_rounds(run) + footprint(run.charter, config.placement, has_trainer=False).file_bytes
+def _wait_for_space(
+    config: NodeConfig, run: Run, cause: str, stop_requested: threading.Event, sink: events.Sink
+) -> None:
+    """Delete old checkpoints, and wait until the disk has enough space for a node or a stop is requested."""
+    # The chunk stores' files disappeared with the old node, but the next one will need that space again.
+    chunk_file_bytes = footprint(run.charter, config.placement, has_trainer=False).file_bytes
+    needed_bytes = room_for_rounds(run) + chunk_file_bytes
     state = Path(config.state)
-    store = DiskStore(state, kept_snapshots=config.checkpoints, read_only=True)  # it only removes files
+    store = DiskStore(state, kept_snapshots=config.checkpoints, read_only=True)  # It is only used to remove files.
     store.keeps_zero = True
 
     def free_bytes() -> int:
-        return shutil.disk_usage(state).free if _fits(state, needed_bytes) else 0
+        return shutil.disk_usage(state).free if _can_allocate(state, needed_bytes) else 0
 
     asyncio.run(History(run, store, 0, free_bytes, sink).make_room())
-    if not _fits(state, needed_bytes):
+    if not _can_allocate(state, needed_bytes):
         text = (
-            f"the disk is full ({cause}). This peer rests, and rounds pause if they need its vote. It goes on by "
+            f"the disk is full ({cause}). This peer pauses, and so do rounds that need its vote. It resumes by "
             f"itself once {state} has {needed_bytes / 1e6:,.0f} MB free"
         )
         sink(events.Note(text=text, is_warning=True, holds_up="peer"))
-    while not stopping.wait(_LOOK_EVERY_S):
-        if _fits(state, needed_bytes):
-            sink(events.Note(text="the disk has room again: this peer goes on", holds_up="peer"))
+
+    while not stop_requested.wait(_POLL_INTERVAL_S):
+        if _can_allocate(state, needed_bytes):
+            sink(events.Note(text="the disk has room again: this peer resumes", holds_up="peer"))
             return
 
 
-def _fits(folder: Path, size_bytes: int) -> bool:
-    """Takes the space for a moment, since a quota does not show in the disk's free space."""
+def _can_allocate(folder: Path, size_bytes: int) -> bool:
+    """Test for space by briefly allocating it, because a quota does not show in the disk's free space."""
     with suppress(OSError), tempfile.TemporaryFile(dir=folder) as file:
         if shutil.disk_usage(folder).free >= size_bytes:
             os.posix_fallocate(file.fileno(), 0, size_bytes)
@@ -88,7 +101,10 @@ def _fits(folder: Path, size_bytes: int) -> bool:
     return False
 
 
-def _is_of_full_disk(error: BaseException | None) -> bool:
-    while error is not None and getattr(error, "errno", 0) not in (errno.ENOSPC, errno.EDQUOT):
+def _is_caused_by_full_disk(error: BaseException | None) -> bool:
+    """Return whether an error, or any error in its chain of causes, reports a full disk or quota."""
+    while error is not None:
+        if getattr(error, "errno", 0) in (errno.ENOSPC, errno.EDQUOT):
+            return True
         error = error.__cause__ or error.__context__
-    return error is not None
+    return False

@@ -1,9 +1,11 @@
-"""Looks at a run before a newcomer takes part, with a few requests and two short trials of the newcomer's link.
+"""Inspects a run before a newcomer takes part in it, so that `tapestry join` can tell the user what to expect.
 
-    look    daemon up -> charter fetched, verified, pinned, kept -> clock, DHT, port and link looked at
-    wait    daemon up -> a passport asked for until a member has signed one -> kept
+This runs in the process that later becomes the node (see `preflight_process.py`), and does one of two things:
 
-Everything that is sent is on record in the peer's ledger. The scout has no data, and fetches nothing of the model.
+    look    fetch, verify and store the charter, then check the clock, the DHT, the port and the speed of the link
+    wait    ask for a passport until a member has signed one, and store it
+
+Everything that is sent is recorded in the peer's ledger. The process has no data, and fetches nothing of the model.
 """
 
 import asyncio
@@ -52,128 +54,170 @@ from swarm.storage.store import DiskStore
 from swarm.versioning import serialization
 
 _ASK_LIMIT_S = 5.0
-_MAX_TRIED = 2
-"""Nodes that the link is tried with. The best figure counts, since the other node's link may be the slow one."""
-_TRIALS_BYTES = 4 * _MAX_TRIED * sum(LOADS_BYTES)
-"""Two trials with each of them, both ways."""
+_MAX_TRIAL_PEERS = 2
+"""The number of peers with which the link is measured. The best result counts, since their link may be the slow one."""
+_MAX_TRIAL_BYTES = 4 * _MAX_TRIAL_PEERS * sum(LOADS_BYTES)
+"""The traffic of two trials with each of those peers, in both directions."""
 _ENOUGH_BPS = 20e6
-"""If the first trial reaches this rate both ways, no second one follows."""
+"""No further trial follows once one has reached this rate in both directions."""
 
 
 class Preflight:
-    """One look at a run, or one wait at its door."""
+    """One inspection of a run, or one wait for a passport."""
 
     def __init__(self, config: NodeConfig, *, waits: bool) -> None:
-        """`waits`: wait for a passport, after an earlier look."""
+        """Prepare to inspect the run, or with `waits` to wait for a passport after an earlier inspection."""
         self._config = config
         self._waits = waits
         self._state = Path(config.state)
-        self._key = Path(config.identity or self._state / IDENTITY_NAME)
-        self._identity = Identity.load_or_make(self._key)
-        self._joins = [parse_join_address(text) for text in config.join]
-        self._book = AddressBook(self._state / "addresses", self._identity.peer_id, quiet)
+        self._key_path = Path(config.identity or self._state / IDENTITY_NAME)
+        self._identity = Identity.load_or_make(self._key_path)
+        self._join_addresses = [parse_join_address(text) for text in config.join]
+        self._address_book = AddressBook(self._state / "addresses", self._identity.peer_id, quiet)
         self._notes: list[str] = []
 
     async def run(self) -> Found:
-        """Looks or waits. Raises TapestryError for a problem that a person must mend."""
+        """Inspect or wait, and return the findings.
+
+        Raises:
+            TapestryError: There is a problem that a person has to fix.
+        """
         with Ledger(self._state / LEDGER_NAME, unix_s) as ledger:
             if self._waits:
-                return await from_outside(self._key, partial(self._enter, ledger))
-            async with open_peer_network(self._key, self._config, self._book.port, self._notes.append) as network:
-                return await network.daemon.during(self._enter(ledger, network))
+                return await from_outside(self._key_path, partial(self._run_on_network, ledger))
+            opening = open_peer_network(self._key_path, self._config, self._address_book.port, self._notes.append)
+            async with opening as network:
+                return await network.daemon.during(self._run_on_network(ledger, network))
 
-    async def _enter(self, ledger: Ledger, network: Network) -> Found:
-        if (before := run_before(self._state)) is not None:
-            self._book.open(before)  # with peers met earlier, the run can be entered without its bootstrap node
-        transport, met_before = network.transport, dict(list(self._book.ways().items())[:MAX_REMEMBERED_DIALLED])
-        entries = await reach(transport, {**met_before, **by_peer(self._joins)})
-        if not entries and met_before:
-            return Found(peer_id=self._identity.peer_id)  # the node waits until one of them is back
-        if not entries:
+    async def _run_on_network(self, ledger: Ledger, network: Network) -> Found:
+        # Remembered peers allow entering the run even if its bootstrap node is down.
+        earlier_run = run_before(self._state)
+        if earlier_run is not None:
+            self._address_book.open(earlier_run)
+        remembered = dict(list(self._address_book.ways().items())[:MAX_REMEMBERED_DIALLED])
+
+        transport = network.transport
+        reached = await reach(transport, {**remembered, **by_peer(self._join_addresses)})
+        if not reached:
+            if remembered:
+                return Found(peer_id=self._identity.peer_id)  # The node will wait until one of them is back.
+            cause = f"nobody answers at {' or '.join(self._config.join)}"
             remedy = "this machine may be offline, the run's bootstrap node off, or the run over: ask for a new invite"
-            raise no_way_in(transport, self._joins, f"nobody answers at {' or '.join(self._config.join)}", remedy)
-        door = strangers_door(transport, ledger)
-        if self._waits:
-            return await self._wait(transport, Caller(door), [peer_of(address) for address in entries])
-        return await self._look(door, network, entries)
+            raise no_way_in(transport, self._join_addresses, cause, remedy)
 
-    async def _look(self, door: AuditedTransport, network: Network, entries: Sequence[Multiaddr]) -> Found:
-        caller, peers = Caller(door), [peer_of(address) for address in entries]
-        wrong: list[events.AnyEvent] = []
-        clocks = ClockCheck(unix_s, wrong.append)
-        await clocks.check(caller, peers)
+        audited = strangers_door(transport, ledger)
+        if self._waits:
+            return await self._wait_for_passport(transport, Caller(audited), [peer_of(address) for address in reached])
+        return await self._inspect(audited, network, reached)
+
+    async def _inspect(self, transport: AuditedTransport, network: Network, addresses: Sequence[Multiaddr]) -> Found:
+        """Fetch the charter, and collect figures on the swarm and on this machine's connection to it."""
+        me = self._identity.peer_id
+        caller = Caller(transport)
+        peers = [peer_of(address) for address in addresses]
+
+        clock_events: list[events.AnyEvent] = []
+        clock_check = ClockCheck(unix_s, clock_events.append)
+        await clock_check.check(caller, peers)
+
         settings = NodeConfig(join=self._config.join, state=self._config.state, run_id=self._config.run_id)
         credentials = Credentials(settings, self._state, self._identity, quiet)
-        with clocks.blamed():
-            _, charter = await credentials.charter(door, entries)
-            run = await governed(Run(charter), await ask_documents(caller, entries), DiskStore(self._state))
+        with clock_check.blamed():
+            _, charter = await credentials.charter(transport, addresses)
+            run = await governed(Run(charter), await ask_documents(caller, addresses), DiskStore(self._state))
             check_goes_on(run)
+
         dht = await network.join_dht(lambda: run, peers, is_dialable=False)
-        sealed, total = await dht.sample()
-        found = [read_announcement(data, run, unix_s()) for data in sealed]
-        present = [each for each in found if each is not None]
-        taking_part = [each for each in present if each.phase not in ("auxiliary", "leaving")]
-        others = [each for each in present if each.peer != self._identity.peer_id and each.phase != "leaving"]
-        heard: list[events.AnyEvent] = []
-        chosen = parse_announced(self._config.announce)
-        await Reaching(network.transport, heard.append, chosen, router_port=network.router_port).ask(peers)
+        sample, total = await dht.sample()
+        entries = [read_announcement(data, run, unix_s()) for data in sample]
+        present = [entry for entry in entries if entry is not None]
+        trainers = [entry for entry in present if entry.phase not in ("auxiliary", "leaving")]
+        others = [entry for entry in present if entry.peer != me and entry.phase != "leaving"]
+        unread_entries = max(0, total - len(sample))
+
+        reachable = await self._check_reachability(network, peers)
         cap = DataCap(self._state, self._config.monthly_bytes)
-        can_afford = not cap.monthly_bytes or cap.used_bytes() + _TRIALS_BYTES < cap.monthly_bytes
-        carried = await _link(caller, peers) if can_afford else LinkRates(0.0, 0.0)
-        if not (newest := max((each.round for each in present), default=0)):  # then a node's newest record tells
-            seen = await caller.try_ask(peers[0], wire.Observe(0), wire.Observed, MAX_SUMMARY_BYTES, _ASK_LIMIT_S)
-            newest = seen.head + 1 if seen is not None and 0 < seen.head < wire.MAX_ROUND else 0
+        can_afford_trial = not cap.monthly_bytes or cap.used_bytes() + _MAX_TRIAL_BYTES < cap.monthly_bytes
+        rates = await _link(caller, peers) if can_afford_trial else LinkRates(0.0, 0.0)
+
+        open_round = max((entry.round for entry in present), default=0)
+        if open_round == 0:
+            open_round = await _ask_open_round(caller, peers[0])
+
+        clock_warnings = [event for event in clock_events if isinstance(event, events.ClockWrong)]
         return Found(
-            peer_id=self._identity.peer_id,
-            peers=len(taking_part) + max(0, total - len(sealed)),
-            round=newest,
-            tokens_per_s=median(paces) if (paces := [each.tokens_per_s for each in taking_part]) else 0.0,
-            auxiliary=sum(each.phase == "auxiliary" for each in others),
-            dialable=sum(each.dialable for each in others),
-            reachable=next(event for event in heard if isinstance(event, events.Reachable)),
+            peer_id=me,
+            peers=len(trainers) + unread_entries,
+            round=open_round,
+            tokens_per_s=median(entry.tokens_per_s for entry in trainers) if trainers else 0.0,
+            auxiliary=len([entry for entry in others if entry.phase == "auxiliary"]),
+            dialable=len([entry for entry in others if entry.dialable]),
+            reachable=reachable,
             notes=tuple(self._notes),
-            up_bps=carried.up_bps,
-            down_bps=carried.down_bps,
-            clock=next((event for event in wrong if isinstance(event, events.ClockWrong)), None),
+            up_bps=rates.up_bps,
+            down_bps=rates.down_bps,
+            clock=clock_warnings[0] if clock_warnings else None,
         )
 
-    async def _wait(self, transport: LibP2PTransport, caller: Caller, peers: Sequence[PeerId]) -> Found:
-        """Waits until a member has signed a passport for this peer, and a peer in `join` hands it over."""
+    async def _check_reachability(self, network: Network, peers: Sequence[PeerId]) -> events.Reachable:
+        """Ask the peers to dial back, and return the event that describes the result."""
+        emitted: list[events.AnyEvent] = []
+        chosen_hosts = parse_announced(self._config.announce)
+        await Reaching(network.transport, emitted.append, chosen_hosts, router_port=network.router_port).ask(peers)
+        return next(event for event in emitted if isinstance(event, events.Reachable))
+
+    async def _wait_for_passport(self, transport: LibP2PTransport, caller: Caller, peers: Sequence[PeerId]) -> Found:
+        """Wait until a member has signed a passport for this peer, and one of the peers in `join` hands it over."""
         genesis = run_before(self._state)
-        assert genesis is not None, "a look comes before a wait"
+        assert genesis is not None, "an inspection has stored the charter"
         run = await governed(genesis, (), DiskStore(self._state))
-        clocks = ClockCheck(unix_s, lambda event: None)  # the first look has reported the clock
-        await clocks.check(caller, peers)  # peers that answer also tell what they can read
-        if all(
-            serialization.is_newer(serialization.release_of(wire.AskPassport), transport.reads(peer)) for peer in peers
-        ):
+
+        # The inspection has already reported the clock. This check also reveals which release each peer can read.
+        clock_check = ClockCheck(unix_s, lambda event: None)
+        await clock_check.check(caller, peers)
+        needed_release = serialization.release_of(wire.AskPassport)
+        if all(serialization.is_newer(needed_release, transport.reads(peer)) for peer in peers):
             raise NetworkError(
                 f"{' and '.join(self._config.join)} run a release that hands no passports over: ask a member for a "
                 "passport file, and start `tapestry join` with it"
             )
-        ways = by_peer(self._joins)
+
+        servers = by_peer(self._join_addresses)
         while True:
-            answers = await asyncio.gather(*(_ask_passport(caller, peer) for peer in ways))
-            for data in (answer.passport for answer in answers if isinstance(answer, wire.PassportIs)):
-                try:
-                    verdict = run.rules.admit(passports.decode(data), self._identity.peer_id, unix_s())
-                except PassportError:
-                    continue
-                if clocks.is_wrong and verdict in (Refused(Reason.NOT_YET_VALID), Refused(Reason.EXPIRED)):
-                    with clocks.blamed():  # or this peer would wait for a passport that is here
-                        raise PassportError(
-                            "a member has signed a passport, and it is not valid at this machine's time"
-                        )
-                if isinstance(verdict, Admitted):
-                    write_document(self._state / PASSPORT_NAME, data, PassportError)
+            answers = await asyncio.gather(*(_ask_passport(caller, peer) for peer in servers))
+            for answer in answers:
+                if isinstance(answer, wire.PassportIs) and self._is_admitted(run, answer.passport, clock_check):
+                    write_document(self._state / PASSPORT_NAME, answer.passport, PassportError)
                     return Found(peer_id=self._identity.peer_id)
-            if not any(answers):  # a node that was restarted has to be dialled anew
-                await reach(transport, ways)
+
+            if all(answer is None for answer in answers):
+                await reach(transport, servers)  # A node that was restarted has to be dialled again.
             await asyncio.sleep(ASK_EVERY_S)
+
+    def _is_admitted(self, run: Run, passport: bytes, clock_check: ClockCheck) -> bool:
+        """Return whether a passport admits this peer. Raise `PassportError` if only a wrong clock may prevent that."""
+        try:
+            verdict = run.rules.admit(passports.decode(passport), self._identity.peer_id, unix_s())
+        except PassportError:
+            return False
+
+        # Without this error, the peer would keep waiting for a passport that has already arrived.
+        if clock_check.is_wrong and verdict in (Refused(Reason.NOT_YET_VALID), Refused(Reason.EXPIRED)):
+            with clock_check.blamed():
+                raise PassportError("a member has signed a passport, and it is not valid at this machine's time")
+        return isinstance(verdict, Admitted)
+
+
+async def _ask_open_round(caller: Caller, peer: PeerId) -> int:
+    """Return the round after a peer's newest record, or 0 if it has none or does not answer."""
+    answer = await caller.try_ask(peer, wire.Observe(0), wire.Observed, MAX_SUMMARY_BYTES, _ASK_LIMIT_S)
+    if answer is None or not 0 < answer.head < wire.MAX_ROUND:
+        return 0
+    return answer.head + 1
 
 
 async def _ask_passport(caller: Caller, peer: PeerId) -> wire.PassportIs | wire.Missing | None:
-    """The peer's answer; None if it does not answer."""
+    """Ask a peer whether it has a passport for this one, and return None if it does not answer."""
     try:
         return await caller.ask(
             peer, wire.AskPassport(), wire.PassportIs | wire.Missing, wire.MAX_HELLO_BYTES, _ASK_LIMIT_S
@@ -183,23 +227,26 @@ async def _ask_passport(caller: Caller, peer: PeerId) -> wire.PassportIs | wire.
 
 
 async def _link(caller: Caller, peers: Sequence[PeerId]) -> LinkRates:
-    """The best rates that this machine's link has reached each way; zeros if no peer could try it."""
+    """Measure this machine's link, and return the best rate in each direction, or zeros if no peer could take part."""
     best = LinkRates(0.0, 0.0)
-    tried = list(peers[:_MAX_TRIED])
-    for number, peer in enumerate(tried * 2):
-        # One stall of either machine looks like a link that is too slow for the run, and would turn the peer away.
-        if number >= len(tried) and not 0 < min(best.up_bps, best.down_bps) < MEASURED_DEADLINES.slowest_bps:
+    trial_peers = list(peers[:_MAX_TRIAL_PEERS])
+    for trial, peer in enumerate(trial_peers * 2):
+        # A single stall of either machine could make the link look too slow for the run, which would turn this peer
+        # away. Only in that case does each peer get a second trial.
+        looks_too_slow = 0 < min(best.up_bps, best.down_bps) < MEASURED_DEADLINES.slowest_bps
+        if trial >= len(trial_peers) and not looks_too_slow:
             break
-        found = await try_link(caller, peer)
-        if found is not None:
-            best = LinkRates(max(best.up_bps, found.up_bps), max(best.down_bps, found.down_bps))
+
+        rates = await try_link(caller, peer)
+        if rates is not None:
+            best = LinkRates(max(best.up_bps, rates.up_bps), max(best.down_bps, rates.down_bps))
         if min(best.up_bps, best.down_bps) >= _ENOUGH_BPS:
             break
     return best
 
 
 def check_goes_on(run: Run) -> None:
-    """Raises CharterError for a run that is over, by the charter in force."""
+    """Raise `CharterError` if the run has expired according to the charter in force."""
     expires = run.charter.run.expires
     if unix_s() >= expires:
         day = datetime.fromtimestamp(expires, UTC).date().isoformat()

@@ -1,7 +1,6 @@
-"""Starts a process that looks at a run, and later becomes the peer's node.
+"""The parent's handle on the process that inspects a run (`preflight.py`) and later becomes the peer's node.
 
-The process looks at the run (`preflight.py`) and prints its findings. As it then becomes the node, it imports only
-once.
+Using one process for both means that the slow imports happen only once.
 """
 
 from collections.abc import Sequence
@@ -16,57 +15,60 @@ from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.spawn import Child, Look, describe_exit, make_shared_fd, read_cause
 
 PASSPORT_NAME = "passport"
-"""File in the state folder of a peer that a member has admitted."""
+"""The file in the state folder that holds a passport which a member has signed for this peer."""
 
 
 class Found(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of a look or a wait. The state folder then holds the charter, or the passport."""
+    """The findings of a preflight. By then, the state folder holds the charter, or after a wait the passport."""
 
     peer_id: str
     peers: int = 0
-    """Peers in the DHT that train."""
+    """The number of peers in the DHT that train."""
     auxiliary: int = 0
+    """The number of other peers without a trainer."""
     dialable: int = 0
-    """Other peers without a trainer; and other peers of both kinds that can be dialled."""
+    """The number of other peers of either kind that can be dialled."""
     reachable: events.Reachable | None = None
     notes: tuple[str, ...] = ()
-    """Sentences about the port and the router."""
+    """Sentences for the user about the port and the router."""
     round: int = 0
-    """The newest round that a peer is in."""
+    """The newest round that any peer is in."""
     tokens_per_s: float = 0.0
-    """The median peer's pace; 0 if no peer states one."""
+    """The median speed of the trainers, or 0 if none reports one."""
     up_bps: float = 0.0
     down_bps: float = 0.0
-    """Rates of this machine's link; 0 if no peer could try it."""
+    """The measured rates of this machine's link, or 0 if no peer could take part in a trial."""
     clock: events.ClockWrong | None = None
-    """None if this machine's clock agrees with the others."""
+    """The warning about this machine's clock, or None if it agrees with the others."""
 
 
 class PreflightProcess(Child, AbstractContextManager["PreflightProcess"]):
-    """The process that looks at the run, and later becomes the node. As a context manager, it ends one that has not."""
+    """A child process that is inspecting a run. Leaving the `with` block kills it, unless it has become a node."""
 
     def __init__(self, settings: NodeConfig, data: Sequence[Path]) -> None:
-        """The caller holds the state folder's lock."""
+        """Start the process and its inspection. The caller must hold the state folder's lock."""
         super().__init__(settings, data, make_shared_fd())
         self._order(Look(waits=False))
 
     def found(self) -> Found:
-        """Waits for the result of a look or a wait.
+        """Wait for the result of the last order.
 
         Raises:
-            NetworkError: the scout has failed; the message tells a person why.
+            NetworkError: The process has failed. The message tells the user why.
         """
         assert self.process.stdout is not None and self.process.stderr is not None
         for line in self.process.stdout:
             try:
                 return msgspec.json.decode(line, type=Found)
             except msgspec.DecodeError:
-                continue  # a library printed to stdout
-        errors, code = self.process.stderr.read(), self.process.wait()
-        raise NetworkError(read_cause(errors, code) or f"the look at the run {describe_exit(code)}")
+                continue  # A library has printed to stdout.
+
+        stderr = self.process.stderr.read()
+        code = self.process.wait()
+        raise NetworkError(read_cause(stderr, code) or f"the look at the run {describe_exit(code)}")
 
     def wait_for_passport(self) -> Found:
-        """Returns once a member has admitted this peer. Raises as `found`."""
+        """Wait until a member has admitted this peer. Errors are those of `found`."""
         self._order(Look(waits=True))
         return self.found()
 

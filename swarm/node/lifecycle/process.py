@@ -1,17 +1,18 @@
-"""The node process: network and ledger, no data. `tapestry join` and `swarm.join` start it as `python -m swarm.node`.
+"""The node process, which has a peer's key, ledger and network connections, but none of its training data.
 
-    daemon up -> charter fetched, verified, pinned -> DHT joined -> state verified -> rounds until told to stop
+`tapestry join` and `swarm.join` start it as `python -m swarm.node`. A node without a trainer is an auxiliary peer, and
+`tapestry bootstrap` runs one inside its own process. A node goes through these stages:
 
-Everything that happens is an event: one JSON line each on stdout and in STATE/events.jsonl. The node stops when its
-trainer goes away or on SIGTERM, and says what was saved (`stopping.py`).
+    start the daemon -> fetch, verify and pin the charter -> join the DHT -> get a verified state -> run rounds
 
-A node without a trainer is an auxiliary peer. `tapestry bootstrap` runs one in its own process.
+Everything that happens becomes an event, which is written as a JSON line to stdout and to `STATE/events.jsonl`. The
+node stops on SIGTERM or when its trainer goes away, and then reports what it has saved (`stopping.py`).
 """
 
 import asyncio
 import contextlib
 import signal
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 from functools import partial
 from pathlib import Path
 from random import SystemRandom
@@ -32,6 +33,7 @@ from swarm.corpora.uploading import HOSTED_NAME, HostedCorpora
 from swarm.errors import CharterError, ProtocolError
 from swarm.governance.board import BOARD_NAME
 from swarm.identity.key import Identity
+from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.addresses import parse_join_address, peer_of
 from swarm.net.audited import AuditedTransport, Throttle
@@ -39,6 +41,7 @@ from swarm.net.calls import Caller
 from swarm.net.libp2p import LibP2PTransport
 from swarm.net.nat.relayed import RelayedTransport
 from swarm.net.offered import parse_announced
+from swarm.net.transport import DHT
 from swarm.node import proposals, run_files
 from swarm.node.discovery.address_book import AddressBook
 from swarm.node.discovery.announcements import rest_s
@@ -78,149 +81,280 @@ from swarm.storage.tokens import TOKENS_NAME, TokensOnRecord
 
 
 class Node:
-    """The parts of one node process, in the order in which they come up."""
+    """One node process, which builds an `Engine` on the real network and disk, and runs it until it is stopped."""
 
     def __init__(
         self, config: NodeConfig, tell: Callable[[float, events.AnyEvent], None], hosting: Hosting | None = None
     ) -> None:
-        """`tell` gets every event with its time. `hosting` is for a bootstrap node."""
+        """Lock the state folder, and open the event log, the ledger and the key in it.
+
+        Args:
+            tell: Receives every event, with its Unix time.
+            hosting: The additional duties of a bootstrap node.
+        """
         self._hosting = hosting
         self._config = config
         self._state = Path(config.state)
         self._stack = contextlib.AsyncExitStack()
-        self._joins = [parse_join_address(text) for text in config.join]
-        self._announce = parse_announced(config.announce)
+        self._join_addresses = [parse_join_address(text) for text in config.join]
+        self._announced_hosts = parse_announced(config.announce)
+
+        # The lock comes first, so that nothing touches a folder which another peer is using.
         self._stack.enter_context(StateLock(self._state, config.lock_fd))
         self._log = EventLog(self._state, tell)
         self._startup = Startup(config.began_s or process_began_s(), process_s)
         self._ledger = self._stack.enter_context(Ledger(self._state / LEDGER_NAME, unix_s))
-        self._identity_path = Path(config.identity or self._state / IDENTITY_NAME)
-        self._identity = (Identity.load if config.identity else Identity.load_or_make)(self._identity_path)
-        self._book = AddressBook(self._state / "addresses", self._identity.peer_id, self._say)
-        self._entries: list[Multiaddr] = []
-        """Addresses to join through that answered."""
-        self._clocks = ClockCheck(unix_s, self._sink)
+        if config.identity:
+            self._identity_path = Path(config.identity)
+            self._identity = Identity.load(self._identity_path)
+        else:
+            self._identity_path = self._state / IDENTITY_NAME
+            self._identity = Identity.load_or_make(self._identity_path)
+
+        self._address_book = AddressBook(self._state / "addresses", self._identity.peer_id, self._note)
+        self._entry_addresses: list[Multiaddr] = []
+        """The addresses that answered when this node first dialled the swarm."""
+        self._clock_check = ClockCheck(unix_s, self._sink)
         self._run_at_start: Run | None = None
         """The run under the amendments and revocations that were known at the start."""
-        self._portrait: PeerStatus | None = None
-        """This peer's published figures, once there is a run."""
-        self._services = Services(config, self._ledger, self._say)
+        self._status: PeerStatus | None = None
+        """This peer's published figures, once the run is known."""
+        self._services = Services(config, self._ledger, self._note)
         self._private = None if config.dp is None else PrivateTraining(config.dp, self._state, self._sink)
         self._reports = Reports(self._sink, self._ledger, self._startup, self._private, is_gateway=config.is_gateway)
-        self._keeping: list[asyncio.Task[None]] = []
+        self._tasks: list[asyncio.Task[None]] = []
+        """The tasks that run beside the rounds. The node stops as soon as one of them ends."""
         self.stopping = Stopping(self._state, self._sink)
 
     async def run(self) -> None:
-        """Runs the node from start to end. Raises TapestryError for a problem that a person must mend."""
+        """Run the node from start to end.
+
+        Raises:
+            TapestryError: There is a problem that a person has to fix.
+        """
         if self._config.sandbox:
-            self._say(self._config.sandbox)
+            self._note(self._config.sandbox)
+
         async with self._stack:
-            opening = open_peer_network(self._identity_path, self._config, self._book.port, self._say)
+            opening = open_peer_network(self._identity_path, self._config, self._address_book.port, self._note)
             network = await self.stopping.unless_asked(self._stack.enter_async_context(opening))
             if network is None:
                 return
-            watching = asyncio.create_task(network.daemon.watch())
-            self._stack.callback(watching.cancel)
-            with self._clocks.blamed():
-                ready = await self.stopping.unless_asked(self._come_up(network), watching)
-            if ready is None:
+            daemon_watch = asyncio.create_task(network.daemon.watch())
+            self._stack.callback(daemon_watch.cancel)
+
+            with self._clock_check.blamed():
+                started = await self.stopping.unless_asked(self._start(network), daemon_watch)
+            if started is None:
                 self._sink(events.NodeStopped(round=0, saved="nothing new: this peer had not taken part yet"))
                 return
-            engine, link = ready
-            if self._hosting is not None and self._hosting.opened is not None:
-                serving = self._hosting.opened(engine, await network.transport.addresses(), network.outside)
-                self._keeping.append(asyncio.create_task(serving))
-                self._stack.callback(self._keeping[-1].cancel)
-            await self.stopping.after(self._rounds(engine, link), engine, link, watching, self._keeping)
+            engine, link = started
 
-    async def _come_up(self, network: Network) -> tuple[Engine, NodeEnd | None]:
-        """Goes from a running daemon to a verified state."""
+            if self._hosting is not None and self._hosting.opened is not None:
+                addresses = await network.transport.addresses()
+                self._spawn(self._hosting.opened(engine, addresses, network.outside))
+            await self.stopping.after(self._take_part(engine, link), engine, link, daemon_watch, self._tasks)
+
+    # --- starting -----------------------------------------------------------------------------------------------------
+
+    async def _start(self, network: Network) -> tuple[Engine, NodeEnd | None]:
+        """Get from a running daemon to an engine with a verified state. Also return the link to the trainer, if any."""
         await self._reach_swarm(network.transport)
         self._startup.reached()
-        credentials = Credentials(self._config, self._state, self._identity, self._say)
-        door = strangers_door(network.transport, self._ledger)
-        # Before the papers: a wrong clock may be why they are refused.
-        await self._clocks.check(Caller(door), [peer_of(address) for address in self._entries])
-        charter_bytes, charter = await credentials.charter(door, self._entries)
+
+        credentials = Credentials(self._config, self._state, self._identity, self._note)
+        transport = strangers_door(network.transport, self._ledger)
+        # The clock is checked first, because a wrong one may be the reason why the credentials are refused.
+        await self._clock_check.check(Caller(transport), self._seeds)
+        charter_bytes, charter = await credentials.charter(transport, self._entry_addresses)
         require_label(self._config.policy, charter)
         run = Run(charter)
-        documents = await ask_documents(Caller(door), self._entries, self._say)
+        documents = await ask_documents(Caller(transport), self._entry_addresses, self._note)
         self._run_at_start = await governed(run, documents, DiskStore(self._state))
+
+        # Some settings depend on the charter. It may even supply the data, which the passport check must then see.
         self._config = run_files.with_corpus_policy(self._config, self._run_at_start.charter)
         self._config = session.placed(self._config, charter, self._sink)
         run_files.reset_model_offers(self._config, charter)
-        credentials.config = self._config  # the charter may have added the data that this peer trains on
+        credentials.config = self._config
         passport = credentials.passport(self._run_at_start, outlasts_run=self._hosting is not None)
-        config, link = self._config, None
-        if config.has_trainer:
-            shared = SharedVectors.lay_out(
-                config.shared_fd, run.fragments, config.placement, config.file_fd, self._state
-            )
-            private = None if self._private is None else self._private.link_settings(charter)
-            link = await NodeEnd.open(
-                config.control_fd, shared, charter_bytes.decode(), charter.model.schema_digest, self._reports, private
-            )
-        path, parameters = str(self._state / "charter.toml"), charter.model.parameters
-        self._sink(events.CharterReady(path=path, run_id=run.id, parameters=parameters, trust=credentials.trust))
+
+        link = None
+        if self._config.has_trainer:
+            link = await self._open_trainer_link(run, charter_bytes)
+        charter_path = str(self._state / "charter.toml")
+        parameters = charter.model.parameters
+        self._sink(
+            events.CharterReady(path=charter_path, run_id=run.id, parameters=parameters, trust=credentials.trust)
+        )
+
         store = session.open_store(self._config, None if link is None else link.shared.bases)
-        engine = await self._engine(network, run, passport, charter_bytes, store)
+        engine = await self._start_engine(network, run, passport, charter_bytes, store)
         self._reports.engine = engine
         return engine, link
 
     async def _reach_swarm(self, transport: LibP2PTransport) -> None:
+        """Make the first connections, at the addresses that the user gave and those that the folder remembers."""
         transport.tunnels.warn = lambda text: self._sink(events.Note(text=text, is_warning=True))
-        if self._hosting is not None:  # all peers must be able to dial it
+        if self._hosting is not None:
+            # All peers must be able to dial a bootstrap node, so it must not retreat behind a proxy.
             transport.tunnels.stay_direct()
-        before = run_before(self._state)
-        if before is not None:
-            self._book.open(before)
-        self._entries, told = await enter(transport, self._joins, self._book.ways())
-        if told:
-            is_warning = not self._entries and bool(transport.obstacle(self._joins))
-            self._sink(events.Note(text=told, is_warning=is_warning, holds_up="" if self._entries else "peer"))
 
-    async def _engine(
+        earlier_run = run_before(self._state)
+        if earlier_run is not None:
+            self._address_book.open(earlier_run)
+        self._entry_addresses, message = await enter(transport, self._join_addresses, self._address_book.ways())
+
+        if message:
+            is_cut_off = not self._entry_addresses
+            is_warning = is_cut_off and bool(transport.obstacle(self._join_addresses))
+            self._sink(events.Note(text=message, is_warning=is_warning, holds_up="peer" if is_cut_off else ""))
+
+    @property
+    def _seeds(self) -> list[PeerId]:
+        return [peer_of(address) for address in self._entry_addresses]
+
+    def _current_run(self) -> Run:
+        """Return the run under the newest rules that are known."""
+        if self._reports.engine is not None:
+            return self._reports.engine.run_now
+        assert self._run_at_start is not None, "the charter has been fetched"
+        return self._run_at_start
+
+    async def _open_trainer_link(self, run: Run, charter_bytes: bytes) -> NodeEnd:
+        config = self._config
+        shared = SharedVectors.lay_out(config.shared_fd, run.fragments, config.placement, config.file_fd, self._state)
+        private = None if self._private is None else self._private.link_settings(run.charter)
+        return await NodeEnd.open(
+            config.control_fd, shared, charter_bytes.decode(), run.charter.model.schema_digest, self._reports, private
+        )
+
+    async def _start_engine(
         self, network: Network, run: Run, passport: SignedPassport, charter_bytes: bytes, store: DiskStore
     ) -> Engine:
+        """Join the DHT, build the engine, catch up with the swarm, and start the tasks that run beside the rounds."""
         transport = network.transport
-        await adopt_state_zero(self._config, run, store, self._say)
-        seeds = [peer_of(address) for address in self._entries]
+        payload = passport.payload
+        await adopt_state_zero(self._config, run, store, self._note)
+        seeds = self._seeds
 
-        def run_now() -> Run:
-            engine = self._reports.engine
-            return (self._run_at_start if engine is None else engine.run_now) or run
-
-        reaching = Reaching(
+        # Whether this peer can be dialled determines how it joins the DHT.
+        reachability = Reaching(
             transport,
             self._sink,
-            self._announce,
+            self._announced_hosts,
             router_port=network.router_port,
             is_entry=self._hosting is not None,
             rest_s=rest_s(run),
         )
-        reach = await reaching.ask(seeds)
-        dht = await network.join_dht(run_now, seeds, is_dialable=reach.is_dialable)
-        self._book.use_port(self._book.port or transport.port.number)  # a router may still forward the first one
-        payload = passport.payload
+        reach = await reachability.ask(seeds)
+        dht = await network.join_dht(self._current_run, seeds, is_dialable=reach.is_dialable)
+        if not self._address_book.port:
+            # Only the first port is remembered, because a router may still be forwarding it.
+            self._address_book.use_port(transport.port.number)
+
+        gate = self._open_gate(run, payload, store)
+        audited = AuditedTransport(transport, self._ledger, gate.protocol_permit, min_release(run.charter))
+        relay_caller = Caller(audited, lambda: wire.Hello(run.id, engine.passport.encoded()))
+        relayed = RelayedTransport(transport, relay_caller, self._identity, run.id)
+        relayed.lost = reachability.doubt
+        self._stack.push_async_callback(relayed.close)
+
+        engine = self._make_engine(run, passport, charter_bytes, store, gate, relayed, dht)
+        has_model_files = False
+        if self._hosting is not None:
+            has_model_files = self._set_up_hosting(self._hosting, engine, store)
+        self._report_started(run, payload, reach)
+
+        relayed.announced = engine.announced
+        engine.set_reach(reach)
+        contacts = Contacts(
+            transport=transport,
+            dht=dht,
+            engine=engine,
+            book=self._address_book,
+            joins=self._join_addresses,
+            sink=self._sink,
+        )
+        relayed.dial = contacts.dial
+        engine.naming = Naming(run, self._identity, payload.jurisdiction, self._state, unix_s(), self._note)
+        self._spawn(engine.naming.keep(engine.caller, lambda: engine.ctx))
+
+        await engine.start(seeds, contacts.enter_anew)
+        self._apply_restart_file(engine)
+        self._stack.push_async_callback(leave, engine, self._sink)
+        relayed.park_at(reach.relays, reach.host)
+
+        def on_reach_changed(new_reach: Reach) -> None:
+            engine.set_reach(new_reach)
+            relayed.park_at(new_reach.relays, new_reach.host)
+
+        clock_caller = Caller(strangers_door(transport, self._ledger))
+        coroutines: list[Coroutine[Any, Any, None]] = [
+            contacts.keep_connected(),
+            contacts.keep_entered(),
+            self._clock_check.keep_checking(clock_caller, contacts.everybody),
+            reachability.keep(contacts.dialable, on_reach_changed, contacts.undialable),
+            report_traffic(network, run.charter.training.round_seconds, self._sink),
+            contacts.keep_passing_on(),
+        ]
+        is_member = payload.member != OPEN_MEMBER
+        if is_member:
+            board = proposals.open_board(engine, self._state / BOARD_NAME)
+            coroutines.append(proposals.keep_sharing(engine, board))
+        if not has_model_files:
+            relabel = partial(self._relabel, gate, store, payload)
+            coroutines += run_files.make_tasks(self._config, engine, seeds, self._sink, relabel)
+        if is_member and not self._config.has_trainer:
+            coroutines += self._make_server_tasks(engine)
+        if self._hosting is not None and self._hosting.watch is not None:
+            coroutines.append(self._hosting.watch(engine))
+        for coroutine in coroutines:
+            self._spawn(coroutine)
+        return engine
+
+    def _open_gate(self, run: Run, passport: Passport, store: DiskStore) -> Gate:
+        """Create the policy gate, record the data that this session trains on, and start the permitted metrics."""
         budget = None if self._private is None else self._private.budget(run.charter)
-        gate = session.make_gate(self._config, run, payload.region, self._ledger, budget)
+        gate = session.make_gate(self._config, run, passport.region, self._ledger, budget)
         self._reports.attach_gate(gate)
         if self._config.has_trainer:
-            session.begin(self._config, self._ledger, store, payload.member, self._sink)
-        self._services.open(gate, run, self._identity.peer_id, payload.region)
+            session.begin(self._config, self._ledger, store, passport.member, self._sink)
+
+        self._services.open(gate, run, self._identity.peer_id, passport.region)
         self._stack.push_async_callback(self._services.close)
-        door = AuditedTransport(transport, self._ledger, gate.protocol_permit, min_release(run.charter))
-        caller = Caller(door, lambda: wire.Hello(run.id, engine.passport.encoded()))
-        relayed = RelayedTransport(transport, caller, self._identity, run.id)
-        relayed.lost = reaching.doubt
-        self._stack.push_async_callback(relayed.close)
-        self._portrait = PeerStatus(run, self._identity)
+        return gate
+
+    def _make_engine(
+        self,
+        run: Run,
+        passport: SignedPassport,
+        charter_bytes: bytes,
+        store: DiskStore,
+        gate: Gate,
+        transport: RelayedTransport,
+        dht: DHT,
+    ) -> Engine:
+        self._status = PeerStatus(run, self._identity)
         observer_service = ObserverService(
             run=run,
             gate=gate,
             head=lambda: 0 if engine.ctx is None else engine.head.round,
             load_record=store.load_record,
-            portrait=self._portrait,
+            portrait=self._status,
+            wall_clock=unix_s,
+        )
+
+        def remember_addresses(announcements: Sequence[bytes]) -> None:
+            self._address_book.learn(announcements, run, unix_s())
+
+        watched_dht = WatchedDHT(dht, self._identity.peer_id, unix_s, self._note, remember_addresses)
+        evidence = EvidenceExchange(
+            run_id=run.id,
+            identity=self._identity,
+            ledger=self._ledger,
+            folder=self._state,
+            sink=self._sink,
             wall_clock=unix_s,
         )
         engine = Engine(
@@ -228,42 +362,48 @@ class Node:
             identity=self._identity,
             passport=passport,
             charter_bytes=charter_bytes,
-            transport=relayed,
-            dht=WatchedDHT(
-                dht, self._identity.peer_id, unix_s, self._say, lambda found: self._book.learn(found, run, unix_s())
-            ),
+            transport=transport,
+            dht=watched_dht,
             ledger=self._ledger,
             gate=gate,
             store=store,
             sink=self._sink,
             wall_clock=unix_s,
             downloads=self._state / "download",
-            evidence=EvidenceExchange(
-                run_id=run.id,
-                identity=self._identity,
-                ledger=self._ledger,
-                folder=self._state,
-                sink=self._sink,
-                wall_clock=unix_s,
-            ),
+            evidence=evidence,
             observer_service=observer_service,
             throttle=Throttle(self._config.upload_bps) if self._config.upload_bps else None,
             is_part_time=self._config.is_part_time,
-            ends=relayed,
-            history=session.history(self._config, run_now(), store, self._sink),
+            ends=transport,
+            history=session.history(self._config, self._current_run(), store, self._sink),
         )
-        has_model_files = False
-        if self._hosting is not None:
-            store.keeps_zero = engine.membership.outlasts_run = True
-            has_model_files = self._hosting.keep_tokenizer(run_now().charter, self._state)
-            for corpus in self._hosting.corpora:
-                engine.corpus_server.offer(corpus)
+        return engine
+
+    def _set_up_hosting(self, hosting: Hosting, engine: Engine, store: DiskStore) -> bool:
+        """Give the engine a bootstrap node's duties, and return whether its corpora include the model's files."""
+        store.keeps_zero = True
+        engine.membership.outlasts_run = True
+        has_model_files = hosting.keep_tokenizer(self._current_run().charter, self._state)
+        for corpus in hosting.corpora:
+            engine.corpus_server.offer(corpus)
+        return has_model_files
+
+    def _make_server_tasks(self, engine: Engine) -> list[Coroutine[Any, Any, None]]:
+        """Return the tasks of a member's auxiliary peer, which hosts uploaded corpora and coordinates spot checks."""
+        assert engine.ctx is not None, "the engine has started"
+        engine.hosted = HostedCorpora(
+            self._state / HOSTED_NAME, engine.corpus_server, lambda: self._current_run().rules, self._note
+        )
+        coordinator = SpotCheckCoordinator(engine.ctx, engine.corpus_server, SystemRandom())
+        return [engine.hosted.keep(), coordinator.run()]
+
+    def _report_started(self, run: Run, passport: Passport, reach: Reach) -> None:
         self._sink(
             events.NodeStarted(
                 peer=self._identity.peer_id,
                 run_id=run.id,
-                region=payload.region,
-                member=payload.member,
+                region=passport.region,
+                member=passport.member,
                 address=reach.shown_address,
                 min_contributors=run.charter.reduce.least_members,
                 electors=len(run.charter.genesis.peers),
@@ -272,56 +412,9 @@ class Node:
                 is_auxiliary=not self._config.has_trainer,
             )
         )
-        relayed.announced = engine.announced
-        engine.set_reach(reach)
-        contacts = Contacts(
-            transport=transport, dht=dht, engine=engine, book=self._book, joins=self._joins, sink=self._sink
-        )
-        relayed.dial = contacts.dial
-        engine.naming = Naming(run, self._identity, payload.jurisdiction, self._state, unix_s(), self._say)
-        self._keeping.append(asyncio.create_task(engine.naming.keep(engine.caller, lambda: engine.ctx)))
-        self._stack.callback(self._keeping[-1].cancel)
-        await engine.start(seeds, contacts.enter_anew)
-        self._hand_restart(engine)
-        self._stack.push_async_callback(leave, engine, self._sink)
-        relayed.park_at(reach.relays, reach.host)
-        asking = self._clocks.keep_checking(Caller(strangers_door(transport, self._ledger)), contacts.everybody)
 
-        def stand(reach: Reach) -> None:
-            engine.set_reach(reach)
-            relayed.park_at(reach.relays, reach.host)
-
-        standing = reaching.keep(contacts.dialable, stand, contacts.undialable)
-        works: list[Coroutine[Any, Any, None]] = [contacts.keep_connected(), contacts.keep_entered(), asking, standing]
-        works.append(report_traffic(network, run.charter.training.round_seconds, self._sink))
-        works.append(contacts.keep_passing_on())
-        if payload.member != OPEN_MEMBER:
-            works.append(proposals.keep_sharing(engine, proposals.open_board(engine, self._state / BOARD_NAME)))
-        if not has_model_files:
-            works += run_files.make_tasks(
-                self._config, engine, seeds, self._sink, partial(self._relabel, gate, store, payload)
-            )
-        if not self._config.has_trainer and payload.member != OPEN_MEMBER:
-            engine.hosted = HostedCorpora(
-                self._state / HOSTED_NAME, engine.corpus_server, lambda: run_now().rules, self._say
-            )
-            works.append(engine.hosted.keep())
-            assert engine.ctx is not None, "it has started"
-            works.append(SpotCheckCoordinator(engine.ctx, engine.corpus_server, SystemRandom()).run())
-        if self._hosting is not None and self._hosting.watch is not None:
-            works.append(self._hosting.watch(engine))
-        for work in works:
-            self._keeping.append(asyncio.create_task(work))
-            self._stack.callback(self._keeping[-1].cancel)
-        return engine
-
-    def _relabel(self, gate: Gate, store: DiskStore, passport: Passport, config: NodeConfig) -> None:
-        """Puts other corpora of the run on record as this peer's data, before it trains on them."""
-        session.begin(config, self._ledger, store, passport.member, self._sink)
-        gate.set_policy(session.policy_of(config))
-
-    def _hand_restart(self, engine: Engine) -> None:
-        """Takes the founders' restart this peer was started with. Raises CharterError if it is not good."""
+    def _apply_restart_file(self, engine: Engine) -> None:
+        """Follow the founders' restart that this peer was started with, or raise `CharterError` if it is invalid."""
         if self._config.restart is None:
             return
         data = read_document(Path(self._config.restart), restarts.MAX_RESTART_BYTES, CharterError)
@@ -330,51 +423,75 @@ class Node:
         except ProtocolError as error:
             raise CharterError(f"{self._config.restart}: {error}") from None
 
-    async def _rounds(self, engine: Engine, link: NodeEnd | None) -> None:
-        assert engine.ctx is not None, "it has started"
-        if self._hosting is not None and handover.is_over(engine.ctx):
-            self._say(f"the run has finished with round {engine.head.round}: this node gives its model until Ctrl+C")
-            await engine.wait_for_restart()
-        if link is not None and not handover.is_over(engine.ctx):
-            charter = engine.run_info.genesis.charter
-            link.tokens_at = TokensOnRecord(charter, engine.load_record, self._state / TOKENS_NAME).at
-            link.account = lambda: Account() if engine.training is None else engine.training.account()
-            await link.hello
-        await engine.catch_up()
-        if self._private is not None:
-            await self._private.recover_from_records(engine.load_record, engine.head.round, self._identity.peer_id)
-        await engine.run(link, self._config.max_rounds)
-        if (
-            self._hosting is not None
-            and self._hosting.stays
-            and (ended := handover.run_ended_event(engine.ctx)) is not None
-        ):
+    def _spawn(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        """Run a task beside the rounds until the node ends."""
+        task = asyncio.create_task(coroutine)
+        self._tasks.append(task)
+        self._stack.callback(task.cancel)
+
+    # --- running ------------------------------------------------------------------------------------------------------
+
+    async def _take_part(self, engine: Engine, link: NodeEnd | None) -> None:
+        """Run rounds until the last one. A bootstrap node may then stay, to serve the model and await a restart."""
+        ctx = engine.ctx
+        assert ctx is not None, "the engine has started"
+        while True:
+            if self._hosting is not None and handover.is_over(ctx):
+                last_round = engine.head.round
+                self._note(f"the run has finished with round {last_round}: this node gives its model until Ctrl+C")
+                await engine.wait_for_restart()
+            if link is not None and not handover.is_over(ctx):
+                charter = engine.run_info.genesis.charter
+                link.tokens_at = TokensOnRecord(charter, engine.load_record, self._state / TOKENS_NAME).at
+                link.account = lambda: Account() if engine.training is None else engine.training.account()
+                await link.hello
+
+            await engine.catch_up()
+            if self._private is not None:
+                await self._private.recover_from_records(engine.load_record, engine.head.round, self._identity.peer_id)
+            await engine.run(link, self._config.max_rounds)
+
+            if self._hosting is None or not self._hosting.stays:
+                return
+            run_ended = handover.run_ended_event(ctx)
+            if run_ended is None:
+                return
             engine.checkpoints.keep_state(engine.head)
-            self._sink(ended)
-            await self._rounds(engine, link)
+            self._sink(run_ended)
+
+    def _relabel(self, gate: Gate, store: DiskStore, passport: Passport, config: NodeConfig) -> None:
+        """Record the run's changed corpora as this peer's data, before it trains on them."""
+        session.begin(config, self._ledger, store, passport.member, self._sink)
+        gate.set_policy(session.policy_of(config))
 
     def _sink(self, event: events.AnyEvent) -> None:
+        """Log an event, and pass it to everything that derives figures from events."""
         self._log(event)
-        if self._portrait is not None:
-            self._portrait.see(unix_s(), event)
+        if self._status is not None:
+            self._status.see(unix_s(), event)
         self._services.see(event)
-        counted = self._startup.see(event)
-        if counted is not None:
-            self._log(counted)
+        first_counted = self._startup.see(event)
+        if first_counted is not None:
+            self._log(first_counted)
 
-    def _say(self, text: str) -> None:
+    def _note(self, text: str) -> None:
         self._sink(events.Note(text=text))
 
 
 def run_node(config: NodeConfig) -> None:
-    """Runs a node for the program that has started this process."""
+    """Run a node for the program that has started this process. An auxiliary peer also recovers from a full disk."""
 
-    async def life(config: NodeConfig, on_stop: Callable[[], None] = lambda: None) -> None:
+    async def run_once(config: NodeConfig, on_stop: Callable[[], None] = lambda: None) -> None:
         node = Node(config, print_event)
-        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, lambda: (on_stop(), node.stopping.ask()))
+
+        def stop() -> None:
+            on_stop()
+            node.stopping.ask()
+
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop)
         await node.run()
 
     if config.has_trainer:
-        uvloop.run(life(config))
+        uvloop.run(run_once(config))
     else:
-        outlast_full_disk(config, life, lambda event: print_event(unix_s(), event))
+        outlast_full_disk(config, run_once, lambda event: print_event(unix_s(), event))

@@ -1,4 +1,4 @@
-"""Makes the parts that last as long as a node: its store, its gate, and the record of the data it trains on."""
+"""Builds the parts of a node that last for one session: the store, the gate and the record of its data."""
 
 import math
 import shutil
@@ -25,44 +25,48 @@ from swarm.vector.chunk_store import ChunkStore
 
 
 def placed(config: NodeConfig, charter: Charter, sink: events.Sink) -> NodeConfig:
-    """The settings with a placement that fits `vectors_bytes`, if they name that."""
+    """Choose which vectors to store in files so that the rest fit in `vectors_bytes`, if the config sets that."""
     if config.vectors_bytes is None:
         return config
+
     placement = choose(charter, config.vectors_bytes, has_trainer=config.has_trainer)
     if placement != IN_MEMORY:
-        written = footprint(charter, placement, has_trainer=config.has_trainer).written_bytes
-        whole = footprint(charter, IN_MEMORY, has_trainer=config.has_trainer).memory_bytes
+        written_bytes = footprint(charter, placement, has_trainer=config.has_trainer).written_bytes
+        needed_bytes = footprint(charter, IN_MEMORY, has_trainer=config.has_trainer).memory_bytes
+        needed_gb = math.ceil(needed_bytes / 1e8) / 10
         text = (
-            f"some of the node's vectors lie in files, which take {written / 1e9:,.3g} GB of writes a round: "
-            f"swarm.join(memory_gb={math.ceil(whole / 1e8) / 10:g}) keeps all in memory"
+            f"some of the node's vectors are stored in files, which take {written_bytes / 1e9:,.3g} GB of writes a "
+            f"round: swarm.join(memory_gb={needed_gb:g}) keeps all in memory"
         )
         sink(events.Note(text=text, is_warning=True))
     return msgspec.structs.replace(config, placement=placement)
 
 
 def open_store(config: NodeConfig, bases: ChunkStore | None = None) -> DiskStore:
-    """Opens this peer's state folder as the settings say. A trainer shares `bases`. Raises StateError."""
+    """Open the state folder, or raise `StateError`. `bases` is the chunk store that a trainer shares, if any."""
     chunks = ChunkStores(config.placement, Path(config.state), bases)
     return DiskStore(Path(config.state), kept_snapshots=config.checkpoints, archive=config.archive, chunks=chunks)
 
 
 def history(config: NodeConfig, run: Run, store: DiskStore, sink: events.Sink) -> History | None:
-    """An auxiliary peer's keeper of older checkpoints. Raises StateError."""
+    """Return the keeper of older checkpoints, which only an auxiliary peer has. Disk errors raise `StateError`."""
+    if config.has_trainer:
+        return None
 
     def free_bytes() -> int:
         with disk_errors(store.folder):
             return shutil.disk_usage(store.folder).free
 
-    return None if config.has_trainer else History(run, store, config.checkpoint_bytes, free_bytes, sink)
+    return History(run, store, config.checkpoint_bytes, free_bytes, sink)
 
 
 def policy_of(config: NodeConfig) -> ActivePolicy:
+    """Return the part of the config that the gate enforces."""
     return ActivePolicy(config.policy, config.restrictions, frozenset(config.figures_to))
 
 
 def make_gate(config: NodeConfig, run: Run, region: str, ledger: Ledger, budget: Budget | None) -> Gate:
-    """Makes the gate under this peer's policy and the run's rules. It records decisions before they take effect."""
-
+    """Create the gate for this peer's policy and the run's rules. It writes its decisions to the ledger."""
     gate = Gate(
         region=region,
         label=config.restrictions.label,
@@ -78,8 +82,8 @@ def make_gate(config: NodeConfig, run: Run, region: str, ledger: Ledger, budget:
 
 
 def begin(config: NodeConfig, ledger: Ledger, store: DiskStore, member: str, sink: events.Sink) -> None:
-    """Records the data that this peer trains on from now on, before anything made from it can leave."""
-    begun = sessions.begin_session(
+    """Record the data that this peer trains on from now on. Call this before anything made from it can leave."""
+    start = sessions.begin_session(
         Path(config.state),
         ledger,
         policy=config.policy,
@@ -88,10 +92,12 @@ def begin(config: NodeConfig, ledger: Ledger, store: DiskStore, member: str, sin
         owner=member,
         at=unix_s(),
     )
-    if begun.withdrawn:
+    if start.withdrawn:
+        # The residual is derived from the old data, and would otherwise be sent as part of the next update.
         store.drop_residual()
-        names = ", ".join(begun.withdrawn)
+        names = ", ".join(start.withdrawn)
         sink(events.Note(text=f"what was left over of updates from data that is no longer used ({names}) is dropped"))
+
     sink(
         events.PolicyInForce(
             policy=config.policy,

@@ -12,37 +12,51 @@ from typing import Any, TextIO, cast
 
 
 def stop_on_signals(stop: Callable[[], object]) -> None:
-    """From now on these signals call `stop`. A second call hurries the peer, so a closed terminal never makes one."""
+    """Call `stop` on Ctrl+C, SIGTERM and SIGHUP from now on.
+
+    A second call of `stop` cuts the clean stop short, so a closed terminal never causes one.
+    """
     is_stopping = False
 
     def handle(number: int, _: FrameType | None) -> None:
         nonlocal is_stopping
-        if number != signal.SIGHUP or not is_stopping:
-            is_stopping = True
-            stop()
+        if number == signal.SIGHUP and is_stopping:
+            return
+        is_stopping = True
+        stop()
 
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, handle)
-    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # nohup
+    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # Under nohup, the signal must stay ignored.
         signal.signal(signal.SIGHUP, handle)
 
 
 def stop_in_loop(stop: Callable[[], object]) -> None:
-    """The same for a program that runs an event loop: the loop calls `stop`."""
+    """Do the same as `stop_on_signals`, but call `stop` from the running event loop."""
     loop = asyncio.get_running_loop()
-    stop_on_signals(lambda: loop.is_closed() or loop.call_soon_threadsafe(stop))
+
+    def schedule_stop() -> None:
+        if not loop.is_closed():
+            loop.call_soon_threadsafe(stop)
+
+    stop_on_signals(schedule_stop)
 
 
 @contextmanager
 def outlasting_output() -> Generator[None]:
-    """Takes output that nobody reads any more for a hang-up. Its error would end the peer without a hand-over."""
-    out, errors = (cast(TextIO, _Outlasting(stream)) for stream in (sys.stdout, sys.stderr))
-    with redirect_stdout(out), redirect_stderr(errors):
+    """Treat a closed stdout or stderr as a hang-up, because a write error would end the peer without a hand-over."""
+    stdout = cast(TextIO, _HangUpOnClose(sys.stdout))
+    stderr = cast(TextIO, _HangUpOnClose(sys.stderr))
+    with redirect_stdout(stdout), redirect_stderr(stderr):
         yield
 
 
-class _Outlasting:
-    """A standard stream. A closed terminal fails before its SIGHUP arrives, and a closed pipe sends none."""
+class _HangUpOnClose:
+    """A wrapper for a standard stream that sends this process SIGHUP, instead of raising, once nobody reads it.
+
+    Waiting for the system's own signal is not enough: writes to a closed terminal fail before it arrives, and a closed
+    pipe sends none.
+    """
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
@@ -66,7 +80,8 @@ class _Outlasting:
         except OSError as error:
             if error.errno not in (errno.EIO, errno.EPIPE):
                 raise
-            nothing = os.open(os.devnull, os.O_WRONLY)
-            os.dup2(nothing, self._stream.fileno())
-            os.close(nothing)
+            # Later writes, including the flush at exit, must not fail again.
+            devnull = os.open(os.devnull, os.O_WRONLY)
+            os.dup2(devnull, self._stream.fileno())
+            os.close(devnull)
             os.kill(os.getpid(), signal.SIGHUP)

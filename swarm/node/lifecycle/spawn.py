@@ -1,6 +1,7 @@
-"""Starts a node process from the program that owns it, and reads its events. Imports neither torch nor hivemind.
+"""The parent's side of a node process: starting it in its sandbox, reading its events, and explaining why it ended.
 
-`python -m swarm.node` starts in its sandbox, and then follows orders from its standard input.
+The process runs `python -m swarm.node`, and follows orders from its standard input. This module imports neither torch
+nor hivemind.
 """
 
 import os
@@ -34,7 +35,7 @@ _TICK_S = 0.2
 _MFD_CLOEXEC = 1
 _KEPT_ERRORS_BYTES = 2**20
 AGAIN_AFTER_S = 1.0
-"""A second Ctrl+C after so long ends everything at once. An earlier one is the same signal by another way."""
+"""A second Ctrl+C after this time ends everything at once. An earlier one is the same signal by another route."""
 CUT_OFF = events.Note(
     text="the hand-over was cut off, so this peer may still be a voter. Committed rounds are safe. If rounds pause, "
     "start this peer again",
@@ -43,25 +44,25 @@ CUT_OFF = events.Note(
 
 
 class Look(msgspec.Struct, frozen=True, tag=True):
-    """An order to look at the run, or to wait for a passport after a look (`preflight.py`)."""
+    """The order to inspect the run, or to wait for a passport after an inspection (`preflight.py`)."""
 
     waits: bool
 
 
 class Become(msgspec.Struct, frozen=True, tag=True):
-    """The last order: to run as this node."""
+    """The final order, to run as a node with this config."""
 
     node: NodeConfig
 
 
 class Child:
-    """A process that can become a node. `control`, `shared_fd` and `file_fd` belong to that node's trainer."""
+    """A sandboxed child process that can become a node. `control`, `shared_fd` and `file_fd` are for its trainer."""
 
     def __init__(self, settings: NodeConfig, data: Sequence[Path], shared_fd: int) -> None:
-        """The process can open the files that `settings` name, and must not be able to open the folders `data`."""
+        """Start the process with access to the files that `settings` names, but not to the folders `data`."""
         temporary = sandbox.temporary_folder()
         self.file_fd = -1
-        with suppress(OSError):  # the node itself says what is wrong with the folder
+        with suppress(OSError):  # The node itself will report what is wrong with the folder.
             Path(settings.state).mkdir(parents=True, exist_ok=True)
             with tempfile.TemporaryFile(dir=settings.state) as file:
                 self.file_fd = os.dup(file.fileno())
@@ -69,112 +70,138 @@ class Child:
         self.control, node_end = socket.socketpair()
         self.shared_fd = shared_fd
         self._is_node = False
-        inherited = {"control_fd": node_end.fileno(), "shared_fd": shared_fd, "lock_fd": settings.lock_fd}
-        inherited["file_fd"] = self.file_fd
-        self._filled_in = {**inherited, "parent_pid": os.getpid(), "sandbox": self.sandbox.sentence}
-        config = msgspec.json.encode(msgspec.structs.replace(settings, **self._filled_in)).decode()
-        ruleset = self.sandbox.ruleset
-        started: Future[subprocess.Popen[bytes]] = Future()
 
-        def start() -> None:
-            try:
-                process = subprocess.Popen(
-                    # -P: scripts in the current folder must not replace the node's modules
-                    [sys.executable, "-P", "-m", "swarm.node", config],
-                    stdin=subprocess.PIPE,
-                    stdout=subprocess.PIPE,
-                    stderr=subprocess.PIPE,
-                    env={**os.environ, "TMPDIR": str(temporary), "OMP_NUM_THREADS": "1"},
-                    pass_fds=[descriptor for descriptor in inherited.values() if descriptor >= 0],
-                    preexec_fn=None if ruleset is None else partial(landlock.restrict_self, ruleset),
-                )
-            except (OSError, subprocess.SubprocessError) as error:
-                started.set_exception(error)
-            else:
-                started.set_result(process)
-                process.wait()  # the kernel kills a node whose starting thread has ended
-
-        threading.Thread(target=start, daemon=True).start()
+        descriptors = {
+            "control_fd": node_end.fileno(),
+            "shared_fd": shared_fd,
+            "lock_fd": settings.lock_fd,
+            "file_fd": self.file_fd,
+        }
+        self._parent_fields = {**descriptors, "parent_pid": os.getpid(), "sandbox": self.sandbox.sentence}
+        config = msgspec.structs.replace(settings, **self._parent_fields)
+        inherited = [descriptor for descriptor in descriptors.values() if descriptor >= 0]
         try:
-            self.process = started.result()
+            self.process = _start_process(config, inherited, temporary, self.sandbox.ruleset)
         finally:
             node_end.close()
-            if ruleset is not None:
-                os.close(ruleset)
+            if self.sandbox.ruleset is not None:
+                os.close(self.sandbox.ruleset)
 
     def become(self, settings: NodeConfig) -> subprocess.Popen[bytes]:
-        """Turns the process into a node, which the caller must end."""
+        """Turn the process into a node and return it. The caller is then responsible for ending it."""
         assert self.process.stdin is not None
         self._is_node = True
         with suppress(BrokenPipeError), self.process.stdin:
-            self._order(Become(msgspec.structs.replace(settings, **self._filled_in)))
+            self._order(Become(msgspec.structs.replace(settings, **self._parent_fields)))
         return self.process
 
     def _order(self, order: Look | Become) -> None:
         assert self.process.stdin is not None
-        with suppress(BrokenPipeError):  # the process has ended, and its output says why
+        with suppress(BrokenPipeError):  # The process has ended, and its output explains why.
             self.process.stdin.write(msgspec.json.encode(order) + b"\n")
             self.process.stdin.flush()
 
     def close(self) -> None:
-        """Ends the process, unless it has become a node."""
-        if not self._is_node:
-            with suppress(BrokenPipeError), self.process:
-                self.process.kill()
-            self.control.close()
-            self.close_vectors()
+        """Kill the process, unless it has become a node."""
+        if self._is_node:
+            return
+        with suppress(BrokenPipeError), self.process:
+            self.process.kill()
+        self.control.close()
+        self.close_vectors()
 
     def close_vectors(self) -> None:
-        """Closes this process's descriptors of the shared vectors: they keep gigabytes of memory or disk."""
-        descriptors, self.shared_fd, self.file_fd = (self.shared_fd, self.file_fd), -1, -1
+        """Close the parent's descriptors of the shared vectors, which would keep gigabytes of memory or disk in use."""
+        descriptors = (self.shared_fd, self.file_fd)
+        self.shared_fd = -1
+        self.file_fd = -1
         for descriptor in descriptors:
             if descriptor >= 0:
                 os.close(descriptor)
 
 
+def _start_process(
+    config: NodeConfig, inherited: Sequence[int], temporary: Path, ruleset: int | None
+) -> subprocess.Popen[bytes]:
+    """Start `python -m swarm.node` under a Landlock ruleset, from a thread that lives as long as the process.
+
+    The node asks the kernel to kill it when its parent dies, and for that purpose the parent is the thread that started
+    it. The caller's own thread might end too early.
+    """
+    # With -P, scripts in the current folder cannot shadow the node's modules.
+    argv = [sys.executable, "-P", "-m", "swarm.node", msgspec.json.encode(config).decode()]
+    started: Future[subprocess.Popen[bytes]] = Future()
+
+    def start_and_wait() -> None:
+        try:
+            process = subprocess.Popen(
+                argv,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.PIPE,
+                env={**os.environ, "TMPDIR": str(temporary), "OMP_NUM_THREADS": "1"},
+                pass_fds=inherited,
+                preexec_fn=None if ruleset is None else partial(landlock.restrict_self, ruleset),
+            )
+        except (OSError, subprocess.SubprocessError) as error:
+            started.set_exception(error)
+        else:
+            started.set_result(process)
+            process.wait()
+
+    threading.Thread(target=start_and_wait, daemon=True).start()
+    return started.result()
+
+
 class NodeProcess(AbstractContextManager["NodeProcess"]):
-    """A running node. `control`, `shared_fd` and `file_fd` belong to its trainer; `next_event` returns its events."""
+    """The parent's handle on a running node. `control`, `shared_fd` and `file_fd` are for the node's trainer."""
 
     def __init__(
         self, settings: NodeConfig, data: Sequence[Path] = (), required: str = levels.NONE, scout: Child | None = None
     ) -> None:
-        """Starts the node, and fills in the descriptors and the parent in `settings`.
+        """Start the node. The file descriptors and the parent's process id in `settings` are filled in here.
 
         Args:
-            data: folders that the node must not be able to open.
-            required: the isolation that a policy demands of the trainer; "confined" demands this of the node as well.
-            scout: a running process that becomes the node.
+            data: The folders that the node must not be able to open.
+            required: The isolation that the policy demands of the trainer. "confined" also applies to the node.
+            scout: A running preflight process that should become the node, instead of a new one.
 
         Raises:
-            PolicyError: the node could open the data, and the policy demands that it cannot.
+            PolicyError: The node could open the data, and the policy demands that it cannot.
         """
-        child = scout or Child(settings, data, make_shared_fd())
+        child = Child(settings, data, make_shared_fd()) if scout is None else scout
         if required == levels.CONFINED and not child.sandbox.hide_data:
             if scout is None:
                 child.close()
             cause = levels.refusal(levels.NAMESPACES, child.sandbox.sentence, required)
             raise PolicyError(cause, Reason.ISOLATION_TOO_LOW)
-        self.control, self.shared_fd, self.file_fd = child.control, child.shared_fd, child.file_fd
+
+        self.control = child.control
+        self.shared_fd = child.shared_fd
+        self.file_fd = child.file_fd
         self._child = child
         self._process = child.become(settings)
-        self._events: queue.Queue[events.Stamped | None] = queue.Queue()
-        self._errors = bytearray()
+
         self.is_handing_over = False
         self.hand_over_s = 0.0
-        """Seconds that limits on a stop must allow for the hand-over of the node's vote."""
+        """The time that any limit on stopping must allow for the hand-over of the node's vote."""
         self._saves_until_s = 0.0
         self.on_event: events.Sink = lambda event: None
-        """Sees each event as it comes, in another thread."""
-        self._readers = [threading.Thread(target=read, daemon=True) for read in (self._read_events, self._read_errors)]
-        for reader in self._readers:
-            reader.start()
+        """Called with each event as it arrives, from another thread."""
+
+        self._events: queue.Queue[events.Stamped | None] = queue.Queue()
+        self._stderr_tail = bytearray()
+        self._event_reader = threading.Thread(target=self._read_events, daemon=True)
+        self._error_reader = threading.Thread(target=self._read_errors, daemon=True)
+        self._event_reader.start()
+        self._error_reader.start()
 
     @property
     def pid(self) -> int:
         return self._process.pid
 
     def next_event(self, timeout_s: float) -> events.Stamped | None:
-        """The next event, or None after `timeout_s` without one or when the node has ended (`ended` tells which)."""
+        """Return the next event, or None if none arrives in time. `ended` tells whether any more can come."""
         try:
             return self._events.get(timeout=timeout_s)
         except queue.Empty:
@@ -182,41 +209,44 @@ class NodeProcess(AbstractContextManager["NodeProcess"]):
 
     @property
     def ended(self) -> bool:
-        """Whether the process is gone and all its events have been taken."""
-        return self._process.poll() is not None and not self._readers[0].is_alive() and self._events.empty()
+        """Whether the process has exited and all its events have been consumed."""
+        return self._process.poll() is not None and not self._event_reader.is_alive() and self._events.empty()
 
     @property
     def is_saving(self) -> bool:
-        """Whether the node may still be writing its last checkpoint. Limits on a stop wait for that."""
+        """Whether the node may still be writing its last checkpoint, in which case it must not be killed yet."""
         return process_s() < self._saves_until_s
 
     @property
     def exit_code(self) -> int | None:
-        """As `subprocess` gives it: negative for a signal, None while it runs."""
+        """The return code as `subprocess` reports it: negative after a signal, and None while the node runs."""
         return self._process.poll()
 
     def outcome(self) -> tuple[int, str]:
-        """Waits for the node's end. Returns the exit code and the cause that the node printed."""
+        """Wait for the node to end, and return its exit code and the cause that it printed."""
         code = self._process.wait()
-        for reader in self._readers:
-            reader.join()
-        return code, read_cause(bytes(self._errors), code) or f"the node process {describe_exit(code)}"
+        self._event_reader.join()
+        self._error_reader.join()
+        cause = read_cause(bytes(self._stderr_tail), code)
+        return code, cause or f"the node process {describe_exit(code)}"
 
     def ask_to_stop(self) -> None:
-        """Asks the node to leave the swarm cleanly."""
+        """Ask the node to leave the swarm cleanly."""
         self._process.terminate()
 
     def kill(self) -> None:
-        """Ends the node at once; its saved state stays."""
+        """End the node immediately. What it has saved remains valid."""
         self._process.kill()
 
     def close(self) -> None:
-        """Lets the node leave cleanly, and kills it if that takes `STOP_LIMIT_S` longer than its hand-over."""
-        self.control.close()  # the node must not wait for a step of a trainer in this process
+        """Let the node leave cleanly, and kill it if that takes `STOP_LIMIT_S` longer than its hand-over."""
+        self.control.close()  # The node must not wait for a step of a trainer that runs in this process.
         self.ask_to_stop()
+
         asked_s = process_s()
         while self._process.poll() is None:
-            if process_s() - asked_s > STOP_LIMIT_S + self.hand_over_s and not self.is_saving:
+            is_overdue = process_s() - asked_s > STOP_LIMIT_S + self.hand_over_s
+            if is_overdue and not self.is_saving:
                 self._process.kill()
             with suppress(subprocess.TimeoutExpired):
                 self._process.wait(_TICK_S)
@@ -232,26 +262,31 @@ class NodeProcess(AbstractContextManager["NodeProcess"]):
                 try:
                     stamped = events.decode_line(line)
                 except msgspec.DecodeError:
-                    continue  # a library printed to stdout
-                if isinstance(stamped.event, events.HandOverBegan):
-                    self.is_handing_over, self.hand_over_s = True, stamped.event.limit_s
-                elif isinstance(stamped.event, events.HandOverEnded):
-                    self.is_handing_over, self.hand_over_s = False, stamped.event.seconds
-                elif isinstance(stamped.event, events.LastSaveBegan):
-                    self._saves_until_s = process_s() + stamped.event.limit_s
+                    continue  # A library has printed to stdout.
+                self._update_stop_limits(stamped.event)
                 self.on_event(stamped.event)
                 self._events.put(stamped)
+
+    def _update_stop_limits(self, event: events.AnyEvent) -> None:
+        if isinstance(event, events.HandOverBegan):
+            self.is_handing_over = True
+            self.hand_over_s = event.limit_s
+        elif isinstance(event, events.HandOverEnded):
+            self.is_handing_over = False
+            self.hand_over_s = event.seconds
+        elif isinstance(event, events.LastSaveBegan):
+            self._saves_until_s = process_s() + event.limit_s
 
     def _read_errors(self) -> None:
         assert self._process.stderr is not None
         with self._process.stderr as lines:
             for line in lines:
-                self._errors += line
-                del self._errors[:-_KEPT_ERRORS_BYTES]
+                self._stderr_tail += line
+                del self._stderr_tail[:-_KEPT_ERRORS_BYTES]
 
 
 def write_cause(error: TapestryError) -> None:
-    """Prints why this process fails, marked so that its parent can tell the cause from what libraries print."""
+    """Print why this process fails, with a prefix by which its parent can tell the cause from what libraries print."""
     print(CAUSE + one_line(str(error)), file=sys.stderr, flush=True)
 
 
@@ -274,31 +309,37 @@ def read_error(stderr: bytes, code: int) -> str:
 
 
 def describe_exit(code: int) -> str:
-    """A return code of `subprocess` in words, such as "was killed (SIGKILL)"."""
-    return f"was killed ({signal.Signals(-code).name})" if code < 0 else f"ended with code {code}"
+    """Describe a return code of `subprocess` in words, such as "was killed (SIGKILL)"."""
+    if code < 0:
+        return f"was killed ({signal.Signals(-code).name})"
+    return f"ended with code {code}"
 
 
 def wait_for_charter(node: NodeProcess, timeout_s: float) -> tuple[events.CharterReady, list[events.Stamped]]:
-    """Waits until the node has verified the run's charter; also returns the events that came before it.
+    """Wait until the node has verified the run's charter, and return that event and all earlier ones.
 
     Raises:
-        NetworkError: the node ended first, with its cause as the message, or did not come up in time.
+        NetworkError: The node has ended, with its cause as the message, or has been silent for `timeout_s`.
     """
-    before: list[events.Stamped] = []
-    heard_s = process_s()
-    while process_s() - heard_s < timeout_s:
-        if stamped := node.next_event(0.1):
-            if isinstance(stamped.event, events.CharterReady):
-                return stamped.event, before
-            before.append(stamped)
-            heard_s = process_s()
-        elif node.ended:
-            raise NetworkError(node.outcome()[1])
+    earlier: list[events.Stamped] = []
+    last_event_s = process_s()
+    while process_s() - last_event_s < timeout_s:
+        stamped = node.next_event(0.1)
+        if stamped is None:
+            if node.ended:
+                _, cause = node.outcome()
+                raise NetworkError(cause)
+            continue
+
+        if isinstance(stamped.event, events.CharterReady):
+            return stamped.event, earlier
+        earlier.append(stamped)
+        last_event_s = process_s()
     raise NetworkError(f"the node did not come up within {timeout_s:.0f} s")
 
 
 def make_shared_fd() -> int:
-    """A file descriptor of anonymous memory, so that nothing is left behind when a process is killed."""
+    """Return a file descriptor of anonymous memory, which leaves nothing behind when a process is killed."""
     if sys.platform == "linux":
         # Pythons that are built for an old C library, such as conda-forge's, have no `os.memfd_create`.
         return kernel.check_result(kernel.LIBC.memfd_create(b"tapestry", _MFD_CLOEXEC), "memfd_create")

@@ -1,4 +1,4 @@
-"""Locks a state folder, which belongs to one peer at a time, before anything in it is touched."""
+"""Locks a state folder before anything in it is touched, so that only one peer at a time can use it."""
 
 import errno
 import fcntl
@@ -10,19 +10,19 @@ from pathlib import Path
 from swarm.errors import StateError
 
 _NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP)
-"""The answers of NFS without its lock service, and of Lustre without the mount option `flock`."""
+"""The errors from NFS without its lock service, and from Lustre without the mount option `flock`."""
 _LOCAL = Path("/tmp")
-"""Not TMPDIR: all processes of a machine must agree on it, and batch systems give each job its own."""
+"""The folder for fallback locks. All processes must agree on it, and batch systems give each job its own TMPDIR."""
 
 
 class StateLock(AbstractContextManager["StateLock"]):
-    """Holds a state folder until `close`, or until the last process that was handed `descriptor` has ended."""
+    """A lock on a state folder, held until `close` and until every process that inherited `descriptor` has ended."""
 
     def __init__(self, state: Path, descriptor: int = -1) -> None:
-        """Makes the folder and locks it; `descriptor` is that of a lock which this process was handed.
+        """Create and lock the folder, or take over a lock whose `descriptor` this process has inherited.
 
         Raises:
-            StateError: another peer holds the folder, or the disk refuses.
+            StateError: Another peer holds the lock, or the disk failed.
         """
         self.descriptor = descriptor
         try:
@@ -30,22 +30,26 @@ class StateLock(AbstractContextManager["StateLock"]):
                 state.mkdir(parents=True, exist_ok=True)
                 # NFS locks only files that are open for writing.
                 self.descriptor = os.open(state / "lock", os.O_WRONLY | os.O_CREAT, 0o666)
-            try:
-                fcntl.flock(self.descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            except OSError as error:
-                if error.errno not in _NO_LOCKS:
-                    raise
-                # Without locks in the file system, a local file stands in. It keeps only this machine's peers out.
-                self.close()
-                name = f"tapestry-{os.getuid()}-{hashlib.sha256(bytes(state.resolve())).hexdigest()[:16]}.lock"
-                self.descriptor = os.open(_LOCAL / name, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600)
-                fcntl.flock(self.descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            self._acquire(state)
         except BlockingIOError:
             self.close()
             raise StateError(f"another peer is using the state folder {state}: give this one its own --state") from None
         except OSError as error:
             self.close()
             raise StateError(f"cannot use the state folder {state}: {error.strerror}") from None
+
+    def _acquire(self, state: Path) -> None:
+        try:
+            fcntl.flock(self.descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except OSError as error:
+            if error.errno not in _NO_LOCKS:
+                raise
+            # This file system has no locks, so lock a local file instead, which keeps out only this machine's peers.
+            self.close()
+            path_digest = hashlib.sha256(bytes(state.resolve())).hexdigest()[:16]
+            path = _LOCAL / f"tapestry-{os.getuid()}-{path_digest}.lock"
+            self.descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+            fcntl.flock(self.descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
 
     def close(self) -> None:
         if self.descriptor >= 0:

@@ -1,4 +1,8 @@
-"""Ends a node: a voter hands its vote over, the trainer ends its step, and the peer says goodbye and what it saved."""
+"""Stops a node cleanly, so that the run continues without it and nothing is lost.
+
+First a voter hands over its vote, by staying until a record has replaced it. The trainer then finishes its step and
+gets the latest Shared Base. Finally, the peer reports what it has saved and announces its departure.
+"""
 
 import asyncio
 import contextlib
@@ -20,105 +24,116 @@ from swarm.node.training.link import NodeEnd
 from swarm.node.training.messages import LAST_ROUND
 from swarm.round import handover
 
-_SOON_S = 1.5
-"""The user is told if the trainer needs longer than this to end its step."""
-_AT_ONCE_S = 0.01
-"""A peer without a vote to hand over is done by then."""
+_SLOW_TRAINER_S = 1.5
+"""The user is told if the trainer needs longer than this to finish its step."""
+_NO_HAND_OVER_S = 0.01
+"""A peer that has no vote to hand over finishes its hand-over within this time."""
 LEAVE_LIMIT_S = 1.0
 
 T = TypeVar("T")
 
 
 class Stopping:
+    """Runs a node's stages so that a request to stop can interrupt them, and then carries out the clean stop."""
+
     def __init__(self, state: Path, sink: events.Sink) -> None:
         self._state = state
         self._sink = sink
-        self._asked = asyncio.Event()
+        self._stop_requested = asyncio.Event()
         self.is_handing_over = False
 
     def ask(self) -> None:
-        """Asks for a clean end."""
-        self._asked.set()
+        """Request a clean stop."""
+        self._stop_requested.set()
 
-    async def unless_asked(self, work: Coroutine[Any, Any, T], *watching: asyncio.Task[NoReturn]) -> T | None:
-        """The result of `work`; None if the node is told to stop first. Raises errors of `work` and `watching`."""
-        task, told = asyncio.create_task(work), asyncio.create_task(self._asked.wait())
+    async def unless_asked(self, work: Coroutine[Any, Any, T], *watchers: asyncio.Task[NoReturn]) -> T | None:
+        """Return the result of `work`, or None if a stop is requested first.
+
+        The errors of `watchers` are raised too.
+        """
+        task = asyncio.create_task(work)
+        stop_request = asyncio.create_task(self._stop_requested.wait())
         try:
-            await asyncio.wait((task, told, *watching), return_when=asyncio.FIRST_COMPLETED)
-            for watcher in watching:
-                if watcher.done() and not told.done():  # one SIGTERM to all processes ends the daemon as well
-                    watcher.result()
+            await asyncio.wait((task, stop_request, *watchers), return_when=asyncio.FIRST_COMPLETED)
+            _raise_failures(watchers, stop_request)
             return task.result() if task.done() else None
         finally:
-            await cancel_all(task, told)
+            await cancel_all(task, stop_request)
 
     async def after(
         self,
         taking_part: Coroutine[Any, Any, None],
         engine: Engine,
         link: NodeEnd | None,
-        watching: asyncio.Task[NoReturn],
-        works: Sequence[asyncio.Task[None]],
+        daemon_watch: asyncio.Task[NoReturn],
+        node_tasks: Sequence[asyncio.Task[None]],
     ) -> None:
-        """Takes part until the last round, until the trainer goes, or until a stop is asked for; then ends cleanly.
+        """Run `taking_part` until it ends, the trainer goes away or a stop is requested, and then stop cleanly.
 
-        `watching` watches the daemon. Raises its errors, and those of `taking_part` and `works`.
+        An error in the rounds or in any of the tasks is raised, after reporting what was saved.
         """
         listening = asyncio.create_task(asyncio.Event().wait() if link is None else link.listen())
         rounds = asyncio.create_task(taking_part)
-        told = asyncio.create_task(self._asked.wait())
-        tasks = (listening, rounds, told)
-        keeping = (watching, *engine.background_tasks, *works)
+        stop_request = asyncio.create_task(self._stop_requested.wait())
+        own_tasks = (listening, rounds, stop_request)
+        background = (daemon_watch, *engine.background_tasks, *node_tasks)
         try:
-            await asyncio.wait((*tasks, *keeping), return_when=asyncio.FIRST_COMPLETED)
-            ended = None
+            await asyncio.wait((*own_tasks, *background), return_when=asyncio.FIRST_COMPLETED)
+            run_ended = None
             try:
-                for task in (*keeping, listening, rounds):
-                    if task.done() and not told.done():  # one SIGTERM to all processes ends the daemon as well
-                        task.result()
+                _raise_failures((*background, listening, rounds), stop_request)
             except RunExpiredError as error:
-                ended = events.RunEnded(round=engine.head.round, is_final=False, reason=str(error))
-            reason = LAST_ROUND if rounds.done() else "asked to stop"
-            assert engine.ctx is not None, "it has started"
+                run_ended = events.RunEnded(round=engine.head.round, is_final=False, reason=str(error))
+
+            assert engine.ctx is not None, "the engine has started"
             if rounds.done():
-                ended = handover.run_ended_event(engine.ctx)
+                reason = LAST_ROUND
+                run_ended = handover.run_ended_event(engine.ctx)
             else:
-                await self._hand_over(engine, rounds, watching)
-            if ended is not None:
-                self._sink(replace(ended, round=engine.head.round))
+                reason = "asked to stop"
+                await self._hand_over(engine, rounds, daemon_watch)
+            if run_ended is not None:
+                self._sink(replace(run_ended, round=engine.head.round))
+
             if link is not None and not listening.done():
                 await cancel_all(rounds)
-                await self._end_training(link.stop(engine.head, reason, TRAINER_STOP_LIMIT_S), listening)
-            if (ended and ended.is_final) or handover.ends_as_planned(engine.ctx):
-                await self.unless_asked(handover.stay_for_stragglers(engine.ctx), watching)
+                await self._stop_trainer(link.stop(engine.head, reason, TRAINER_STOP_LIMIT_S), listening)
+
+            is_final = run_ended is not None and run_ended.is_final
+            if is_final or handover.ends_as_planned(engine.ctx):
+                await self.unless_asked(handover.stay_for_stragglers(engine.ctx), daemon_watch)
         finally:
-            await cancel_all(*tasks)
+            await cancel_all(*own_tasks)
             last = engine.head.round
             saved = f"the Shared Base of round {last}, {last} commit records, votes and ledger in {self._state}"
             self._sink(events.NodeStopped(round=last, saved=saved))
 
     async def _hand_over(self, engine: Engine, *needed: asyncio.Task[Any]) -> None:
-        """Votes on until a record has replaced this peer, or until one of the `needed` tasks ends."""
-        began_s, handing = process_s(), asyncio.create_task(engine.hand_over())
+        """Keep voting until a record has replaced this peer, or until one of the `needed` tasks ends."""
+        began_s = process_s()
+        hand_over = asyncio.create_task(engine.hand_over())
         try:
-            await asyncio.wait((handing,), timeout=_AT_ONCE_S)
-            if not handing.done():
+            await asyncio.wait((hand_over,), timeout=_NO_HAND_OVER_S)
+            if not hand_over.done():
                 self.is_handing_over = True
                 self._sink(events.HandOverBegan(limit_s=handover.handover_limit_s(engine.run_now)))
-                await asyncio.wait((handing, *needed), return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.wait((hand_over, *needed), return_when=asyncio.FIRST_COMPLETED)
                 self._sink(events.HandOverEnded(seconds=process_s() - began_s))
-            if handing.done():
-                handing.result()
+
+            if hand_over.done():
+                hand_over.result()
             else:
                 self._sink(CUT_OFF)
         finally:
             self.is_handing_over = False
-            await cancel_all(handing)
+            await cancel_all(hand_over)
 
-    async def _end_training(self, stop: Coroutine[Any, Any, None], listening: asyncio.Task[Any]) -> None:
-        """Lets the trainer end its step and take the Shared Base, unless the trainer goes away first."""
+    async def _stop_trainer(self, stop: Coroutine[Any, Any, None], listening: asyncio.Task[Any]) -> None:
+        """Let the trainer finish its step and load the Shared Base, unless it goes away first."""
         stopping = asyncio.create_task(stop)
-        done, _ = await asyncio.wait((stopping, listening), timeout=_SOON_S, return_when=asyncio.FIRST_COMPLETED)
+        done, _ = await asyncio.wait(
+            (stopping, listening), timeout=_SLOW_TRAINER_S, return_when=asyncio.FIRST_COMPLETED
+        )
         if not done:
             text = (
                 f"the trainer ends its step first, for at most {TRAINER_STOP_LIMIT_S / 60:.0f} minutes: Ctrl+C again "
@@ -129,18 +144,31 @@ class Stopping:
         await cancel_all(stopping)
 
 
-async def leave(engine: Engine, sink: events.Sink) -> None:
-    """Says goodbye, but not for long: a DHT that does not answer must not hold up a peer that leaves.
+def _raise_failures(tasks: Sequence[asyncio.Task[Any]], stop_request: asyncio.Task[Any]) -> None:
+    """Raise the error of the first task that has failed, unless a stop was requested."""
+    # A SIGTERM that is sent to all processes ends the daemon too, which is not a failure.
+    if stop_request.done():
+        return
+    for task in tasks:
+        if task.done():
+            task.result()
 
-    A peer that saves rarely waits for its disk.
+
+async def leave(engine: Engine, sink: events.Sink) -> None:
+    """Make the engine leave the swarm, under a time limit so that an unresponsive DHT cannot hold it up.
+
+    A peer that rarely saves checkpoints gets additional time to write its last one.
     """
     leaving = asyncio.create_task(engine.leave())
     await asyncio.wait((leaving,), timeout=LEAVE_LIMIT_S)
-    if not leaving.done() and (limit_s := engine.checkpoints.last_limit_s):
-        with contextlib.suppress(TimeoutError, StateError):  # a full disk refuses the event too
-            sink(events.LastSaveBegan(limit_s=limit_s))
-            await asyncio.wait_for(engine.checkpoints.finish(), limit_s)
+
+    save_limit_s = 0 if leaving.done() else engine.checkpoints.last_limit_s
+    if save_limit_s:
+        with contextlib.suppress(TimeoutError, StateError):  # On a full disk, even logging the event fails.
+            sink(events.LastSaveBegan(limit_s=save_limit_s))
+            await asyncio.wait_for(engine.checkpoints.finish(), save_limit_s)
             await asyncio.wait((leaving,), timeout=LEAVE_LIMIT_S)
+
     await cancel_all(leaving)
     if engine.ctx is not None:
         engine.ctx.close()

@@ -1,10 +1,10 @@
-"""Metrics services outside the run, as optional sinks of a peer's own figures: Weights & Biases and Trackio.
+"""Optionally sends a peer's own figures to metrics services outside the run: Weights & Biases and Trackio.
 
-    services.py    in the node: permits, figures, ledger lines
-    process.py     the metrics process, which has the network but neither the peer's key nor its state
-    reporter.py    the interface of a client, and one task for each service: waiting lines, attempts
-    wandb.py, trackio.py    the requests to each service
+    services.py            the node's side, which gets permits, computes the figures and writes the ledger entries
+    process.py             the metrics process, which has the network, but neither the peer's key nor its state
+    reporter.py            the queue and the retries for one service, and the interface of its client
+    wandb.py, trackio.py   the clients
 
-The services' own libraries are not used. They add data that nobody asked for (packages, paths, system load), in
-requests that no ledger records. `swarm.net.web` sends all requests, on record.
+The services' own libraries are not used, because they add data that nobody asked for (packages, paths, system load), in
+requests that no ledger records. Here, `swarm.net.web` sends every request, and only after it has been recorded.
 """

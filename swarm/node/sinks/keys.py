@@ -8,26 +8,30 @@ TRACKIO_ADDRESS = "TRACKIO_SERVER_URL"
 TRACKIO_TOKEN = "TRACKIO_WRITE_TOKEN"
 HUGGING_FACE_TOKEN = "HF_TOKEN"
 HOLD_KEYS = (WANDB_KEY, TRACKIO_ADDRESS, TRACKIO_TOKEN, HUGGING_FACE_TOKEN)
-_TOKEN = "write_token"
-_SPACES = ".hf.space"
-"""Ending of the names of servers in Hugging Face Spaces."""
+_TOKEN_PARAMETER = "write_token"
+_SPACES_DOMAIN = ".hf.space"
 
 
 def key_of(kind: str, environment: Mapping[str, str]) -> str:
-    """A service's key; empty if there is none."""
+    """Return the key for a kind of service, or an empty string if there is none."""
     if kind == "wandb":
         return environment.get(WANDB_KEY, "")
+
     address = environment.get(TRACKIO_ADDRESS, "")
     if is_space(address):
         return environment.get(HUGGING_FACE_TOKEN, "")
-    return dict(parse_qsl(urlsplit(address).query)).get(_TOKEN) or environment.get(TRACKIO_TOKEN, "")
+    query = dict(parse_qsl(urlsplit(address).query))
+    if _TOKEN_PARAMETER in query:
+        return query[_TOKEN_PARAMETER]
+    return environment.get(TRACKIO_TOKEN, "")
 
 
 def is_space(address: str) -> bool:
-    """Whether an address is that of a server in a Hugging Face Space."""
-    return (urlsplit(address).hostname or "").endswith(_SPACES)
+    """Return whether an address belongs to a server in a Hugging Face Space."""
+    host = urlsplit(address).hostname
+    return host is not None and host.endswith(_SPACES_DOMAIN)
 
 
 def take_keys(environment: MutableMapping[str, str]) -> dict[str, str]:
-    """Removes the variables that hold keys, and returns them."""
+    """Remove the variables that may contain keys from an environment, and return them."""
     return {name: environment.pop(name) for name in HOLD_KEYS if name in environment}

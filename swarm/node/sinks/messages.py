@@ -1,4 +1,4 @@
-"""The messages between a node and its metrics process: one typed JSON line each."""
+"""The messages between a node and its metrics process, each of which is one typed JSON line."""
 
 from typing import Annotated
 
@@ -15,44 +15,44 @@ MAX_NOTE_CHARACTERS = 500
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The process's settings, passed as one JSON argument. Keys are in its environment."""
+    """The settings of the metrics process, passed as one JSON argument. The keys are in its environment instead."""
 
     parent_pid: int
     author: Author
     services: tuple[Service, ...]
     """The services that the gate permits."""
     readable: tuple[str, ...]
-    """Folders and files that the process may read."""
+    """The folders and files that the process may read."""
 
 
 class Tell(Message, frozen=True):
-    """Send a round's figures to every service."""
+    """From the node: send a round's figures to every service."""
 
     figures: Figures
 
 
 class Answer(Message, frozen=True):
-    """The node's answer to the oldest `Ask` without one."""
+    """From the node: the answer to the oldest `Ask` that has none yet."""
 
     may_go: bool
-    """Whether the request is on record."""
+    """Whether the request has been recorded in the ledger, and may therefore be sent."""
 
 
 class End(Message, frozen=True):
-    """Send the figures that still wait, and end."""
+    """From the node: send the figures that are still queued, and exit."""
 
 
 class Ask(Message, frozen=True):
-    """Put a request on record, which leaves only after the node's answer."""
+    """To the node: record a web request in the ledger. The request is sent only after the node's answer."""
 
     address: str
     size: Annotated[int, msgspec.Meta(ge=0, le=MAX_REQUEST_BYTES)]
     digest: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{64}$")]
-    """BLAKE3 of the bytes that the ledger counts."""
+    """The BLAKE3 of the bytes that the ledger counts, in hex."""
 
 
 class Say(Message, frozen=True):
-    """A note for the user."""
+    """To the node: show the user a note."""
 
     text: Annotated[str, msgspec.Meta(max_length=MAX_NOTE_CHARACTERS)]
 

@@ -1,7 +1,7 @@
-"""The metrics process, `python -m swarm.node.sinks.process`: speaks with all metrics services of one peer.
+"""The metrics process, `python -m swarm.node.sinks.process`, which talks to all metrics services of one peer.
 
-The node starts it, with a socket to itself as standard input. The process holds neither the peer's key nor its state,
-and cannot open them where the kernel has Landlock. Each request waits until the node has it in the ledger.
+The node starts it with a socket to itself as standard input. The process has neither the peer's key nor its state, and
+cannot open them if the kernel has Landlock. Each request waits until the node has recorded it in the ledger.
 """
 
 import asyncio
@@ -29,47 +29,54 @@ from swarm.sandbox import landlock
 
 
 class NodeLink:
-    """The way to the node, which takes notes and puts requests on record."""
+    """The connection to the node, which shows notes to the user and records requests."""
 
     def __init__(self, writer: asyncio.StreamWriter) -> None:
         self._writer = writer
-        self._asked: deque[asyncio.Future[bool]] = deque()
+        self._unanswered: deque[asyncio.Future[bool]] = deque()
 
     def say(self, text: str) -> None:
+        """Have the node show the user a note."""
         self._send(messages.Say(text[: messages.MAX_NOTE_CHARACTERS]))
 
     async def record(self, address: str, content: bytes) -> None:
-        """Waits until the node has a request on record. Raises WebLostError if it has not: the request must not go."""
+        """Wait until the node has recorded a request in the ledger.
+
+        Raises:
+            WebLostError: The node has not recorded it, so the request must not be sent.
+        """
         answer = asyncio.get_running_loop().create_future()
-        self._asked.append(answer)
+        self._unanswered.append(answer)
         self._send(messages.Ask(address, len(content), blake3.blake3(content).hexdigest()))
         if not await answer:
             raise WebLostError("the ledger does not take the request")
 
     def answer(self, may_go: bool) -> None:
-        """Takes the node's answer to the oldest request without one."""
-        asked = self._asked.popleft()
-        if not asked.cancelled():
-            asked.set_result(may_go)
+        """Deliver the node's answer to the oldest request that is waiting for one."""
+        oldest = self._unanswered.popleft()
+        if not oldest.cancelled():
+            oldest.set_result(may_go)
 
     def _send(self, message: messages.FromSinks) -> None:
         self._writer.write(msgspec.json.encode(message) + b"\n")
 
 
 async def speak(settings: messages.Settings, control: socket.socket) -> None:
-    """Sends the node's figures to the services until the node says that this is the end, or is gone."""
+    """Forward the node's figures to the services, until the node sends `End` or goes away."""
     reader, writer = await asyncio.open_unix_connection(sock=control, limit=messages.MAX_LINE_BYTES)
     node = NodeLink(writer)
     reporters: list[Reporter] = []
-    for each in settings.services:
-        address = parse_address(each.address)
+    for service in settings.services:
+        address = parse_address(service.address)
         web = AuditedWeb(HttpWeb(address), node.record)
-        reporters.append(Reporter(f"{each.kind} at {address.origin}", client_of(each, settings.author), web, node.say))
-    orders = msgspec.json.Decoder(messages.FromNode)
+        client = client_of(service, settings.author)
+        reporters.append(Reporter(f"{service.kind} at {address.origin}", client, web, node.say))
+
+    decoder = msgspec.json.Decoder(messages.FromNode)
     async with asyncio.TaskGroup() as group:
         running = [group.create_task(reporter.run()) for reporter in reporters]
         while line := await reader.readline():
-            message: messages.FromNode = orders.decode(line)
+            message: messages.FromNode = decoder.decode(line)
             match message:
                 case messages.Tell(figures):
                     for reporter in reporters:
@@ -77,22 +84,23 @@ async def speak(settings: messages.Settings, control: socket.socket) -> None:
                 case messages.Answer(may_go):
                     node.answer(may_go)
                 case messages.End():
-                    group.create_task(_end(reporters, running, writer))
+                    # This loop has to continue, because the last requests need the node's answers too.
+                    group.create_task(_finish(reporters, running, writer))
         for task in running:
             task.cancel()
 
 
-async def _end(
+async def _finish(
     reporters: Sequence[Reporter], running: Sequence[asyncio.Task[NoReturn]], writer: asyncio.StreamWriter
 ) -> None:
-    """Sends waiting figures, for a short while."""
+    """Give the queued figures a short time to be sent, and then close the connection to the node."""
     await cancel_all(*running)
     await asyncio.gather(*(reporter.end() for reporter in reporters))
     writer.close()
 
 
 def client_of(service: Service, author: Author) -> Client:
-    """The client that speaks to a service."""
+    """Create the client for a service, with its key from the environment."""
     key = key_of(service.kind, os.environ)
     if service.kind == "wandb":
         return Wandb(service.project, author, key)
@@ -100,19 +108,21 @@ def client_of(service: Service, author: Author) -> Client:
 
 
 def shut_in(readable: Sequence[str]) -> None:
-    """Keeps this process from all other files, and from signals to other processes, where the kernel has Landlock."""
-    if landlock.abi() >= landlock.MIN_ABI:
-        rules = landlock.Rules(read=tuple(readable), use=("/dev/null", "/dev/urandom"), without_others=True)
-        ruleset = landlock.make_ruleset(rules)
-        landlock.restrict_self(ruleset)
-        os.close(ruleset)
+    """Prevent this process from opening any other file and from signalling other processes, if there is Landlock."""
+    if landlock.abi() < landlock.MIN_ABI:
+        return
+    rules = landlock.Rules(read=tuple(readable), use=("/dev/null", "/dev/urandom"), without_others=True)
+    ruleset = landlock.make_ruleset(rules)
+    landlock.restrict_self(ruleset)
+    os.close(ruleset)
 
 
 def main() -> None:
     settings = msgspec.json.decode(sys.argv[1], type=messages.Settings)
     die_with_parent(settings.parent_pid)
     ignore_stop_signals()
-    import_module("httpcore2")  # httpx2 would import it in the sandbox, which lacks the temporary folder for that
+    # httpx2 would import this lazily inside the sandbox, which lacks the temporary folder that the import needs.
+    import_module("httpcore2")
     shut_in(settings.readable)
     asyncio.run(speak(settings, socket.socket(fileno=0)))
 

@@ -1,8 +1,8 @@
-"""Sends one metrics service the figures of this peer's rounds. A service never holds up a round.
+"""Queues the figures of this peer's rounds for one metrics service, so that the service can never hold up a round.
 
-While the service does not answer, at most `MAX_WAITING` lines wait; the oldest go first. Attempts come at growing
-intervals. A service that refuses is not asked again. Each change is reported once, as a note. A service that takes
-silence for a crash gets an empty request every `SILENCE_S` of a long round.
+While the service does not answer, up to `MAX_WAITING` rounds are queued, the oldest are dropped, and retries back off
+exponentially. A service that refuses the figures is not asked again. Each such change is reported once, as a note. A
+service that would take silence for a crash gets an empty request every `SILENCE_S` during a long round.
 """
 
 import asyncio
@@ -10,6 +10,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import islice
 from typing import NoReturn, Protocol, runtime_checkable
 
 from swarm.net.tasks import set_within
@@ -21,14 +22,14 @@ MAX_AT_ONCE = 100
 FIRST_PAUSE_S = 5.0
 LONGEST_PAUSE_S = 600.0
 SILENCE_S = 30.0
-"""As often as W&B's own library says that a run goes on."""
+"""The interval between heartbeats, which is the same as in W&B's own library."""
 END_LIMIT_S = 1.5
-"""For the last lines, when the peer ends."""
+"""The time limit for sending the last figures when the peer stops."""
 
 
 @dataclass(frozen=True)
 class Author:
-    """The peer whose figures they are, as the service is told."""
+    """How a peer identifies itself to a service."""
 
     run_id: str
     run_name: str
@@ -37,41 +38,43 @@ class Author:
 
     @property
     def title(self) -> str:
+        """The display name of the peer's run in the service."""
         return f"{self.run_name} {self.region} {self.peer[-8:]}"
 
     @property
     def config(self) -> dict[str, str]:
+        """The metadata that the service stores with that run."""
         return {"run_id": self.run_id, "run": self.run_name, "peer": self.peer, "region": self.region}
 
 
 class Client(Protocol):
-    """The client of one service."""
+    """The client for one service's HTTP interface."""
 
     async def tell(self, web: AuditedWeb, lines: Sequence[Figures]) -> None:
-        """Sends some rounds' figures, in order. After an error the same lines may be given again.
+        """Send the figures of some rounds, in order. After an error, the same ones may be passed again.
 
         Raises:
-            WebLostError: the figures may have arrived or not.
-            WebRefusedError: the service does not take them.
+            WebLostError: The figures may or may not have arrived.
+            WebRefusedError: The service does not accept them.
         """
         ...
 
     async def end(self, web: AuditedWeb) -> None:
-        """Says that no more will come. Raises as `tell`."""
+        """Tell the service that no more figures will come. Errors are those of `tell`."""
         ...
 
 
 @runtime_checkable
 class Patient(Protocol):
-    """A client whose service takes a long silence for a crash."""
+    """A client whose service needs heartbeats, because it takes a long silence for a crash."""
 
     async def stay(self, web: AuditedWeb) -> None:
-        """Says that there is nothing new. Raises as `Client.tell`."""
+        """Send a heartbeat. Errors are those of `Client.tell`."""
         ...
 
 
 class Reporter:
-    """The figures for one service. The owner runs `run` as a task."""
+    """The queue of figures for one service. Its owner must run `run` as a task."""
 
     def __init__(self, name: str, client: Client, web: AuditedWeb, say: Callable[[str], None]) -> None:
         self._name = name
@@ -79,74 +82,84 @@ class Reporter:
         self._web = web
         self._say = say
         self._waiting: deque[Figures] = deque(maxlen=MAX_WAITING)
-        self._is_due = asyncio.Event()
+        self._has_new_figures = asyncio.Event()
         self._is_refused = False
-        self._is_lost = False
+        self._is_unreachable = False
         self._sending: asyncio.Task[bool] | None = None
 
     def tell(self, figures: Figures) -> None:
-        """Puts a round's figures in line."""
+        """Queue a round's figures."""
         if not self._is_refused:
             self._waiting.append(figures)
-            self._is_due.set()
+            self._has_new_figures.set()
 
     async def run(self) -> NoReturn:
-        """Sends waiting lines, until cancelled."""
+        """Send the queued figures, until cancelled."""
         pause_s = FIRST_PAUSE_S
         while True:
-            while isinstance(self._client, Patient) and not await set_within(self._is_due, SILENCE_S):
-                try:
-                    if not self._is_refused:
-                        await self._client.stay(self._web)
-                except WebLostError:
-                    pass  # the next lines will say so, if it lasts
-                except WebRefusedError as error:
-                    self._refuse(error)
-            await self._is_due.wait()
-            self._is_due.clear()
+            await self._wait_for_figures()
             while self._waiting and not self._is_refused:
-                # `end` waits for the answer: after a cancelled request it would send the same lines a second time.
-                self._sending = asyncio.create_task(self._send_some())
-                if await asyncio.shield(self._sending):
+                # The shield lets `end` wait for this request. If it were cancelled, `end` would send the batch again.
+                self._sending = asyncio.create_task(self._send_batch())
+                has_arrived = await asyncio.shield(self._sending)
+                if has_arrived:
                     pause_s = FIRST_PAUSE_S
                 else:
                     await asyncio.sleep(pause_s)
                     pause_s = min(2 * pause_s, LONGEST_PAUSE_S)
 
+    async def _wait_for_figures(self) -> None:
+        """Wait until new figures are queued, and meanwhile send heartbeats if the service needs them."""
+        while isinstance(self._client, Patient) and not await set_within(self._has_new_figures, SILENCE_S):
+            if self._is_refused:
+                continue
+            try:
+                await self._client.stay(self._web)
+            except WebLostError:
+                pass  # If the outage lasts, sending the next figures will report it.
+            except WebRefusedError as error:
+                self._give_up(error)
+        await self._has_new_figures.wait()
+        self._has_new_figures.clear()
+
     async def end(self) -> None:
-        """Sends the lines that still wait and says that no more will come, unless that takes long."""
+        """Send the remaining figures and tell the service that no more will come, unless that takes too long."""
         with suppress(TimeoutError, WebLostError, WebRefusedError):
             async with asyncio.timeout(END_LIMIT_S):
                 if self._sending is not None:
                     await self._sending
-                while self._waiting and not self._is_refused and await self._send_some():
-                    pass
+                while self._waiting and not self._is_refused:
+                    if not await self._send_batch():
+                        break
                 if not self._is_refused and not self._waiting:
                     await self._client.end(self._web)
 
-    async def _send_some(self) -> bool:
-        """Sends the oldest lines. Returns whether they arrived."""
-        lines = [self._waiting[number] for number in range(min(MAX_AT_ONCE, len(self._waiting)))]
+    async def _send_batch(self) -> bool:
+        """Send the oldest queued figures, and return whether they have arrived."""
+        batch = list(islice(self._waiting, MAX_AT_ONCE))
         try:
-            await self._client.tell(self._web, lines)
+            await self._client.tell(self._web, batch)
         except WebLostError as error:
-            if not self._is_lost and not self._is_refused:
+            if not self._is_unreachable and not self._is_refused:
                 self._say(f"figures for {self._name} wait: {error}")
-            self._is_lost = True
+            self._is_unreachable = True
             return False
         except WebRefusedError as error:
-            self._refuse(error)
+            self._give_up(error)
             return False
-        if self._is_lost:
+
+        if self._is_unreachable:
             self._say(f"{self._name} answers again")
-        self._is_lost = False
-        sent = set(map(id, lines))
-        while self._waiting and id(self._waiting[0]) in sent:  # some may have gone meanwhile, to make room
+        self._is_unreachable = False
+
+        # Remove the batch by identity, because a full queue may have dropped part of it during the request.
+        sent_ids = {id(figures) for figures in batch}
+        while self._waiting and id(self._waiting[0]) in sent_ids:
             self._waiting.popleft()
         return True
 
-    def _refuse(self, error: WebRefusedError) -> None:
-        """Stops sending to a service that has refused."""
+    def _give_up(self, error: WebRefusedError) -> None:
+        """Stop sending to a service that has refused."""
         self._is_refused = True
         self._waiting.clear()
         self._say(f"no more figures for {self._name}: {error}")

@@ -1,4 +1,4 @@
-"""The node's part in a peer's metrics services: it starts their process, and records each request in the ledger."""
+"""The node's side of metrics services: it starts the metrics process, feeds it figures, and records its requests."""
 
 import asyncio
 import os
@@ -33,20 +33,21 @@ _FROM_SINKS = msgspec.json.Decoder(FromSinks)
 
 
 class MetricsProcess:
-    """A running metrics process.
+    """The node's handle on a running metrics process.
 
-    It may send as many bytes as a trainer may. If it sends more, or something that is no message, the node ends it.
+    The process may send the node as many bytes as a trainer may. If it sends more, or anything that is not a valid
+    message, it is killed.
     """
 
     def __init__(
         self, settings: Settings, keys: Mapping[str, str], record: Callable[[Ask], bool], say: Callable[[str], None]
     ) -> None:
-        """Starts the process; needs a running event loop. Raises OSError.
+        """Start the process from within a running event loop, or raise `OSError`.
 
         Args:
-            keys: variables for the process's environment alone.
-            record: puts a request on record, and returns whether it may go.
-            say: takes notes for the user.
+            keys: Environment variables that only this process gets.
+            record: Records a request in the ledger, and returns whether it may be sent.
+            say: Shows the user a note.
         """
         self._record = record
         self._say = say
@@ -72,19 +73,19 @@ class MetricsProcess:
         return self._process.pid
 
     def tell(self, figures: Figures) -> None:
-        """Has a round's figures sent to every service."""
+        """Have a round's figures sent to every service."""
         self._control.grant()
         self._send(Tell(figures))
 
     async def close(self) -> None:
-        """Lets the process send waiting figures for a short while, and ends it."""
+        """Give the process a short time to send the queued figures, and then end it."""
         self._is_ending = True
         self._send(End())
         await asyncio.wait((self._listening,), timeout=_CLOSE_LIMIT_S)
         await cancel_all(self._listening)
 
     async def _listen(self) -> None:
-        """Heeds the process to its end, and says so if nobody asked for the end."""
+        """Answer the process's messages until it ends, and tell the user if it ends unexpectedly."""
         try:
             while line := await self._control.readline():
                 message: FromSinks = _FROM_SINKS.decode(line)
@@ -94,7 +95,7 @@ class MetricsProcess:
                     case Say(text):
                         self._say(printable(text))
         except (ModelError, msgspec.DecodeError):
-            pass  # it is not heeded any more
+            pass  # The process has broken the protocol, and is killed below.
         finally:
             self._control.close()
             self._process.kill()
@@ -107,10 +108,10 @@ class MetricsProcess:
 
 
 class Services:
-    """All metrics services of one peer. Give `see` every event."""
+    """All metrics services of one peer. Pass every event of the node to `see`."""
 
     def __init__(self, config: NodeConfig, ledger: Ledger, say: Callable[[str], None]) -> None:
-        """Takes the services' keys out of this process's environment, which all its children get."""
+        """Remove the services' keys from the node's environment, so that its other children do not inherit them."""
         self._config = config
         self._ledger = ledger
         self._say = say
@@ -119,19 +120,20 @@ class Services:
         self._permits: list[Permit] = []
         self._tally = Tally()
         self.process: MetricsProcess | None = None
-        """None while no service is permitted."""
+        """The metrics process, which runs only if a service is permitted."""
 
     def open(self, gate: Gate, run: Run, peer: PeerId, region: str) -> None:
-        """Asks the gate for each service, and starts the metrics process if one is permitted."""
+        """Ask the gate about each service, and start the metrics process if any is permitted."""
         self._gate = gate
         permitted: list[Service] = []
-        for each in self._config.services:
-            permit = gate.check_figures(address=parse_address(each.address).origin)
+        for service in self._config.services:
+            permit = gate.check_figures(address=parse_address(service.address).origin)
             if isinstance(permit, Denied):
                 self._say(permit.reason)
             else:
                 self._permits.append(permit)
-                permitted.append(each)
+                permitted.append(service)
+
         if permitted:
             settings = Settings(
                 parent_pid=os.getpid(),
@@ -146,6 +148,7 @@ class Services:
         self._keys.clear()
 
     def see(self, event: events.AnyEvent) -> None:
+        """Add an event to the current round's figures, and send them once they are complete."""
         if self._gate is None or self.process is None:
             return
         figures = self._tally.see(unix_s(), event, with_loss=self._gate.may_export_loss)
@@ -153,17 +156,18 @@ class Services:
             self.process.tell(figures)
 
     async def close(self) -> None:
-        """Has waiting figures sent, for a short while."""
+        """Give the queued figures a short time to be sent, and end the metrics process."""
         if self.process is not None:
             await self.process.close()
 
     def _record(self, ask: Ask) -> bool:
-        """Puts a request on record. Returns False if no permit covers it, or the ledger cannot be written."""
-        permit = next((each for each in self._permits if each.covers(Kind.FIGURES, ask.address)), None)
-        if permit is None:
-            return False
-        try:
-            self._ledger.record_digest(ask.address, Kind.FIGURES, ask.size, ask.digest, permit.id)
-        except StateError:
-            return False
-        return True
+        """Record a request in the ledger. Return False if no permit covers it, or if the ledger cannot be written."""
+        for permit in self._permits:
+            if not permit.covers(Kind.FIGURES, ask.address):
+                continue
+            try:
+                self._ledger.record_digest(ask.address, Kind.FIGURES, ask.size, ask.digest, permit.id)
+            except StateError:
+                return False
+            return True
+        return False

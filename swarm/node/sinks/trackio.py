@@ -1,9 +1,10 @@
-"""Sends figures to a Trackio server, in the form of its HTTP interface (0.43).
+"""Sends figures to a Trackio server, through the `/api/bulk_log` endpoint of its HTTP interface (version 0.43).
 
-    /api/bulk_log       lines with an id each, so that a line that is sent twice counts once
+Each log entry has an id, so one that is sent twice counts only once.
 
-A user's own server wants its write token. A server in a Hugging Face Space wants a Hugging Face token that may write to
-the Space. That token is in the request itself, as Trackio's own library sends it, and in a header for private Spaces.
+A self-hosted server requires its write token. A server in a Hugging Face Space requires a Hugging Face token that may
+write to the Space. That token goes in the request's body, as with Trackio's own library, and also in a header, which
+private Spaces need.
 """
 
 from collections.abc import Sequence
@@ -23,10 +24,10 @@ class _Answer(msgspec.Struct, frozen=True):
 
 
 class Trackio:
-    """One run of a Trackio project."""
+    """The client for one run in a Trackio project."""
 
     def __init__(self, project: str, author: Author, key: str, *, is_space: bool = False) -> None:
-        """`key` is the server's write token, or for a Space a Hugging Face token."""
+        """Create the client. `key` is the server's write token, or a Hugging Face token for a Space."""
         self._project = project
         self._author = author
         self._is_space = is_space
@@ -37,28 +38,31 @@ class Trackio:
         self._id = blake3.blake3(f"{author.run_id}/{author.peer}".encode()).hexdigest()[:_NAME_CHARACTERS]
 
     async def tell(self, web: AuditedWeb, lines: Sequence[Figures]) -> None:
+        """Send the figures of some rounds (see `Client.tell`)."""
         if self._is_space and self._hf_token is None:
             raise WebRefusedError("a Hugging Face Space wants a token that may write to it: set HF_TOKEN")
+
         logs = [
             {
                 "project": self._project,
                 "run": self._author.title,
                 "run_id": self._id,
-                "metrics": msgspec.to_builtins(each),
-                "step": each.round,
+                "metrics": msgspec.to_builtins(figures),
+                "step": figures.round,
                 "config": self._author.config,
-                "log_id": f"{self._id}/{each.round}/{each.at:.3f}",
+                "log_id": f"{self._id}/{figures.round}/{figures.at:.3f}",
             }
-            for each in lines
+            for figures in lines
         ]
-        asked = {"args": [], "kwargs": {"logs": logs, "hf_token": self._hf_token}}
-        data = await web.post(Post("/api/bulk_log", msgspec.json.encode(asked), self._headers))
+        body = {"args": [], "kwargs": {"logs": logs, "hf_token": self._hf_token}}
+        response = await web.post(Post("/api/bulk_log", msgspec.json.encode(body), self._headers))
+
         try:
-            answer = msgspec.json.decode(data, type=_Answer)
+            answer = msgspec.json.decode(response, type=_Answer)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             raise WebRefusedError("it does not answer as Trackio does") from None
         if answer.error is not None:
             raise WebRefusedError(f"Trackio says: {answer.error[:200]}")
 
     async def end(self, web: AuditedWeb) -> None:
-        """Trackio's runs have no end."""
+        """Do nothing, because Trackio's runs have no end."""

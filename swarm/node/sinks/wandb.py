@@ -1,10 +1,10 @@
-"""Sends figures to Weights & Biases, with two kinds of requests in the form of its own library (0.31).
+"""Sends figures to Weights & Biases, with two of the requests that its own library makes (version 0.31).
 
-    /graphql                                      UpsertBucket: a W&B run for this peer in this Tapestry run
-    /files/ENTITY/PROJECT/RUN/file_stream         lines of wandb-history.jsonl, and the newest as the summary
+    /graphql                                UpsertBucket creates or finds the W&B run for this peer in this Tapestry run
+    /files/ENTITY/PROJECT/RUN/file_stream   appends lines to wandb-history.jsonl, and sets the newest as the summary
 
-An empty file_stream request keeps the W&B run from being shown as crashed. A peer that comes back goes on with the same
-W&B run. The run's name is a digest, and the server says how many lines it has.
+A peer that restarts continues the same W&B run, because its name is derived from the run id and the peer id, and the
+server reports how many lines it already has.
 """
 
 import base64
@@ -26,6 +26,7 @@ _UPSERT = """mutation UpsertBucket($name: String, $project: String, $displayName
 }"""
 
 
+# The parts of the GraphQL answer to `_UPSERT` that the client reads.
 class _Named(msgspec.Struct, frozen=True):
     name: str
 
@@ -59,38 +60,42 @@ class _Answer(msgspec.Struct, frozen=True):
 
 
 class Wandb:
-    """One W&B run."""
+    """The client for one W&B run."""
 
     def __init__(self, project: str, author: Author, key: str) -> None:
         self._project = project
         self._author = author
         self._headers = {"Authorization": "Basic " + base64.b64encode(f"api:{key}".encode()).decode()}
-        self._path = ""
-        """Path of the file stream, once the W&B run is there."""
-        self._lines = 0
-        """Lines that the server has."""
+        self._stream_path = ""
+        """The path of the file stream, once the W&B run exists."""
+        self._line_count = 0
+        """The number of history lines that the server has."""
 
     async def tell(self, web: AuditedWeb, lines: Sequence[Figures]) -> None:
-        if not self._path:
-            await self._begin(web)
-        content = [_line(each, self._lines + number) for number, each in enumerate(lines)]
+        """Send the figures of some rounds (see `Client.tell`), after opening the W&B run if necessary."""
+        if not self._stream_path:
+            await self._open_run(web)
+
+        content = [_format_line(figures, step) for step, figures in enumerate(lines, self._line_count)]
         files = {
-            "wandb-history.jsonl": {"offset": self._lines, "content": content},
+            "wandb-history.jsonl": {"offset": self._line_count, "content": content},
             "wandb-summary.json": {"offset": 0, "content": content[-1:]},
         }
-        await self._stream(web, {"files": files, "uploaded": []})
-        self._lines += len(lines)
+        await self._post_to_stream(web, {"files": files, "uploaded": []})
+        self._line_count += len(lines)
 
     async def stay(self, web: AuditedWeb) -> None:
-        """Sends an empty request: after some minutes of silence W&B shows a run as crashed."""
-        if self._path:
-            await self._stream(web, {})
+        """Send an empty request, because W&B shows a run as crashed after a few minutes of silence."""
+        if self._stream_path:
+            await self._post_to_stream(web, {})
 
     async def end(self, web: AuditedWeb) -> None:
-        if self._path:
-            await self._stream(web, {"files": {}, "uploaded": [], "complete": True, "exitcode": 0})
+        """Mark the W&B run as finished."""
+        if self._stream_path:
+            await self._post_to_stream(web, {"files": {}, "uploaded": [], "complete": True, "exitcode": 0})
 
-    async def _begin(self, web: AuditedWeb) -> None:
+    async def _open_run(self, web: AuditedWeb) -> None:
+        """Create or find the W&B run, and learn its file stream and the length of its history."""
         name = blake3.blake3(f"{self._author.run_id}/{self._author.peer}".encode()).hexdigest()[:_NAME_CHARACTERS]
         config = {field: {"value": value} for field, value in self._author.config.items()}
         variables = {
@@ -99,25 +104,28 @@ class Wandb:
             "displayName": self._author.title,
             "config": msgspec.json.encode(config).decode(),
         }
-        asked = {"query": _UPSERT, "variables": variables, "operationName": "UpsertBucket"}
-        data = await web.post(Post("/graphql", msgspec.json.encode(asked), self._headers))
+        body = {"query": _UPSERT, "variables": variables, "operationName": "UpsertBucket"}
+        response = await web.post(Post("/graphql", msgspec.json.encode(body), self._headers))
+
         try:
-            answer = msgspec.json.decode(data, type=_Answer)
+            answer = msgspec.json.decode(response, type=_Answer)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             raise WebRefusedError("it does not answer as Weights & Biases does") from None
         if answer.data is None or answer.data.upsert_bucket is None:
-            said = answer.errors[0].message if answer.errors else "no run was made"
-            raise WebRefusedError(f"Weights & Biases says: {said[:200]}")
+            message = answer.errors[0].message if answer.errors else "no run was made"
+            raise WebRefusedError(f"Weights & Biases says: {message[:200]}")
+
         bucket = answer.data.upsert_bucket.bucket
         parts = (bucket.project.entity.name, bucket.project.name, bucket.name)
-        self._path = f"/files/{'/'.join(quote(part, safe='') for part in parts)}/file_stream"
-        self._lines = max(0, bucket.history_line_count or 0)
+        run_path = "/".join(quote(part, safe="") for part in parts)
+        self._stream_path = f"/files/{run_path}/file_stream"
+        self._line_count = max(0, bucket.history_line_count or 0)
 
-    async def _stream(self, web: AuditedWeb, content: object) -> None:
-        await web.post(Post(self._path, msgspec.json.encode(content), self._headers))
+    async def _post_to_stream(self, web: AuditedWeb, content: object) -> None:
+        await web.post(Post(self._stream_path, msgspec.json.encode(content), self._headers))
 
 
-def _line(figures: Figures, step: int) -> str:
-    """A line of history. `_step` counts lines, not rounds: it must always grow, and founders may take rounds back."""
-    named = {"_step": step, "_timestamp": figures.at, **msgspec.to_builtins(figures)}
-    return msgspec.json.encode(named).decode()
+def _format_line(figures: Figures, step: int) -> str:
+    """Return one line of history. `_step` counts lines, because it must always grow and rounds can be rolled back."""
+    fields = {"_step": step, "_timestamp": figures.at, **msgspec.to_builtins(figures)}
+    return msgspec.json.encode(fields).decode()
