@@ -23,7 +23,7 @@ from swarm.node.lifecycle.full_disk import outlast_full_disk
 from swarm.node.lifecycle.paths import OPENING_KEY_NAME
 from swarm.node.lifecycle.process import Node
 from swarm.node.lifecycle.signals import stop_in_loop
-from swarm.node.lifecycle.spawn import AGAIN_AFTER_S, CUT_OFF
+from swarm.node.lifecycle.spawn import CUT_OFF, SECOND_INTERRUPT_AFTER_S
 from swarm.node.run_files import Hosting
 from swarm.storage.store import snapshot_rounds
 
@@ -65,7 +65,7 @@ def serve(config: NodeConfig, hosting: Hosting, announce: Announce, sink: events
                 asked_s = process_s()
                 on_stop()
                 node.stopping.ask()
-            elif process_s() - asked_s > AGAIN_AFTER_S and node.stopping.is_handing_over:
+            elif process_s() - asked_s > SECOND_INTERRUPT_AFTER_S and node.stopping.is_handing_over:
                 sink(CUT_OFF)
                 running.cancel()
 

@@ -131,7 +131,7 @@ class BootstrapNode:
         """Checks peers' ledgers. Exists once the node listens."""
         self._donor = StateServer(self._run, self._store, unlimited_upload())
         of_model = model_files.unpack(state0, self._run.charter.model.files_digest, state)
-        self._gate = Gate(region="", label=Label.PRIVATE, min_contributors=self._run.least_members)
+        self._gate = Gate(region="", label=Label.PRIVATE, min_contributors=self._run.min_members)
         self._corpus_server = CorpusServer(self._gate, unlimited_upload(), self._log)
         if of_model is not None:
             self.serve(of_model)

@@ -10,7 +10,7 @@ from swarm.governance.draft import Draft
 from swarm.net import wire
 from swarm.net.server import HELLO_LIMIT_S
 from swarm.net.transport import Stream, StreamLostError, Transport
-from swarm.node.discovery.network import strangers_door
+from swarm.node.discovery.network import request_only_transport
 from swarm.sovereignty.ledger import Ledger
 from swarm.versioning import serialization
 
@@ -20,7 +20,7 @@ _NOT_BEGUN = wire.Refusal("draft", "the run begins when all invited members have
 async def collect_signatures(draft: Draft, transport: Transport, report: Callable[[], None]) -> None:
     """Calls `report` once it serves, and after each change. Raises StateError if the disk refuses."""
     door, news = (
-        strangers_door(transport, Ledger(None, unix_s), serialization.CURRENT_RELEASE),
+        request_only_transport(transport, Ledger(None, unix_s), serialization.CURRENT_RELEASE),
         asyncio.Queue[StateError | None](),
     )
 

@@ -37,7 +37,7 @@ from swarm.charter.manifest import (
     Weights,
 )
 from swarm.charter.model import Model
-from swarm.charter.needs import stated
+from swarm.charter.needs import with_needs
 from swarm.charter.passport import Passport, issue, volunteer
 from swarm.charter.sizes import fragments_of
 from swarm.errors import NetworkError
@@ -132,7 +132,7 @@ def clocked(
         made = msgspec.structs.replace(made, aggregation=Mean(guarded=True))
     if kind == "committee":
         made = msgspec.structs.replace(made, members=made.members[:1], admission=Admission(kind="mixed"))
-    return stated(made)
+    return with_needs(made)
 
 
 def adaptive(charter: Charter, decay: RateDecay | None = None) -> Charter:
@@ -140,7 +140,7 @@ def adaptive(charter: Charter, decay: RateDecay | None = None) -> Charter:
     run = Run(msgspec.structs.replace(charter, outer=FROM_SCRATCH_OUTER, lr_decay=decay or charter.lr_decay))
     digest = state_digest(run.grid, base_zero(run.grid.elements), run.rule.zero_state(run.grid.elements)).hex()
     model = msgspec.structs.replace(charter.model, state_digest=digest)
-    return stated(msgspec.structs.replace(run.charter, model=model))
+    return with_needs(msgspec.structs.replace(run.charter, model=model))
 
 
 def base_zero(elements: int) -> np.ndarray:
@@ -347,7 +347,7 @@ class Simulation:
         gate = Gate(
             region=passport.payload.region,
             label=Label.OPEN if policy is None else policy.restrictions.label,
-            min_contributors=self.run_info.least_members,
+            min_contributors=self.run_info.min_members,
             policy=policy,
             on_decision=lambda decision: ledger.note(decision.reason.encode(), decision.line),
         )

@@ -22,7 +22,7 @@ from swarm import events
 from swarm.chain.run import Run
 from swarm.charter import files, manifest
 from swarm.charter.manifest import BLOCK_ELEMENTS, CROSSING_MEMBERS, RESULT_CODECS, Charter, Codec, Reduce
-from swarm.charter.needs import stated
+from swarm.charter.needs import with_needs
 from swarm.charter.passport import SignedPassport, issue
 from swarm.charter.signing import SignedCharter, sign_charter, verify_charter
 from swarm.clock import unix_s
@@ -106,7 +106,7 @@ class PeerSetup:
 
     def gate(self) -> Gate:
         """The gate of a peer whose data is open."""
-        return Gate(region=self.passport.payload.region, label=Label.OPEN, min_contributors=self.run.least_members)
+        return Gate(region=self.passport.payload.region, label=Label.OPEN, min_contributors=self.run.min_members)
 
 
 async def connect_peers(
@@ -221,4 +221,4 @@ def bench_charter(context: WorkerContext, cards: list[Introduction]) -> Charter:
         founders=manifest.Founders(keys=(cards[0].member,), threshold=1),
         genesis=manifest.Genesis(peers=tuple(card.peer for card in cards if not card.is_late)),
     )
-    return stated(made)
+    return with_needs(made)

@@ -20,7 +20,7 @@ from benchmarks.workers.interface import RoundFigures, Worker, WorkerContext
 from swarm import events
 from swarm.chain.run import Run
 from swarm.charter.manifest import Charter, Mean, Nesterov
-from swarm.charter.needs import stated
+from swarm.charter.needs import with_needs
 from swarm.clock import monotonic_s, process_cpu_s, process_s, thread_cpu_s, unix_s
 from swarm.net.transport import Transport
 from swarm.node.engine import Engine
@@ -220,4 +220,4 @@ def _as_founded(context: WorkerContext, cards: list[Introduction]) -> Charter:
     charter = bench_charter(context, cards)
     training = replace(charter.training, fragments=context.plan.fragments)
     aggregation = Mean(guarded=True) if isinstance(charter.aggregation, Mean) else charter.aggregation
-    return stated(replace(charter, outer=Nesterov(), training=training, aggregation=aggregation))
+    return with_needs(replace(charter, outer=Nesterov(), training=training, aggregation=aggregation))

@@ -12,7 +12,7 @@ from peers.founding.presets import with_home_link_settings
 from swarm.chain.run import Run
 from swarm.charter import files, manifest
 from swarm.charter.manifest import Charter
-from swarm.charter.needs import stated
+from swarm.charter.needs import with_needs
 from swarm.compat.charters import auxiliary_server_ids, without_older_peers
 from swarm.errors import UsageError
 from swarm.identity.key import Identity
@@ -109,8 +109,8 @@ def with_our_keys(charter: Charter, seed: int, servers: int = 1, *, has_text: bo
     charter = replace(charter, run=ours.run, regions=ours.regions, founders=ours.founders, data=data, weights=weights)
     made = replace(charter, members=members, genesis=genesis)
     if server in auxiliary_server_ids(made):  # as `tapestry bootstrap` chooses its role
-        return without_older_peers(stated(made))
-    return stated(replace(made, genesis=replace(genesis, peers=(identity(servers, seed).peer_id,))))
+        return without_older_peers(with_needs(made))
+    return with_needs(replace(made, genesis=replace(genesis, peers=(identity(servers, seed).peer_id,))))
 
 
 def draft(parameters: int) -> Charter:

@@ -187,7 +187,7 @@ class Machine:
             transport=network.plug_in(me),
             dht=HomeDHT(network, me),
             ledger=Ledger(None, monotonic_s),
-            gate=Gate(region=admitted.payload.region, label=Label.OPEN, min_contributors=self._run.least_members),
+            gate=Gate(region=admitted.payload.region, label=Label.OPEN, min_contributors=self._run.min_members),
             store=self.disk,
             sink=self._heard,
             wall_clock=lambda: charters.CREATED_S + monotonic_s(),

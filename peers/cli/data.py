@@ -12,7 +12,7 @@ import typer
 
 from peers.cli.output import JsonFlag, print_result
 from peers.terminal.figures import format_count, format_size
-from swarm.charter.countries import TAKEN_FOR_CODES, all_codes
+from swarm.charter.countries import CODE_ALIASES, all_codes
 from swarm.errors import DataError, PolicyError, UsageError
 from swarm.sovereignty.lattice import join_all, restrictions_of
 from swarm.sovereignty.policy import POLICY_NAME
@@ -139,7 +139,7 @@ def _warnings(choice: "DataSelection") -> list[str]:
     said: list[str] = []
     for each in datasets:
         if each.residency not in all_codes() and restrictions_of(each, choice.rules.isolation).residency:
-            meant = TAKEN_FOR_CODES.get(each.residency)
+            meant = CODE_ALIASES.get(each.residency)
             said.append(f"{each.residency}, the residency of {each.name!r}, is no country's ISO 3166 code")
             said[-1] += f": write {meant}" if meant else ""
     closed = [each.name for each in datasets if each.label == "private"]

@@ -215,16 +215,18 @@ class _Enrolment:
     def _talk(self, work: Callable[[Ask], Awaitable[T]]) -> T:
         """Dials with a throw-away key, like every command that only visits a run."""
         from peers.running.visiting import run_until_signal
-        from swarm.node.discovery.entry import by_peer, no_way_in, reach
-        from swarm.node.discovery.network import Network, fresh_identity, from_outside, strangers_door
+        from swarm.node.discovery.entry import dial_all, group_by_peer, unreachable_error
+        from swarm.node.discovery.network import Network, fresh_identity, request_only_transport, run_as_client
 
         addresses = [parse_join_address(text) for text in self._invitation.invite.addresses]
 
         async def ask(network: Network, request: wire.Frame, expected: UnionType) -> Any:
-            caller = Caller(strangers_door(network.transport, Ledger(None, unix_s), serialization.CURRENT_RELEASE))
+            caller = Caller(
+                request_only_transport(network.transport, Ledger(None, unix_s), serialization.CURRENT_RELEASE)
+            )
             tries = count()
             while True:
-                for address in await reach(network.transport, by_peer(addresses)):
+                for address in await dial_all(network.transport, group_by_peer(addresses)):
                     self._has_met = True
                     with suppress(StreamLostError, ProtocolError, TimeoutError):
                         stream = await caller.open(peer_of(address), request, _LIMIT_S)
@@ -232,7 +234,7 @@ class _Enrolment:
                             return await asyncio.wait_for(stream.receive(expected, wire.MAX_CONTROL_BYTES), _LIMIT_S)
                 if not self._has_met:
                     cause = f"nobody answers at {' or '.join(map(str, addresses))}"
-                    raise no_way_in(network.transport, addresses, cause, "is the run's bootstrap node running?")
+                    raise unreachable_error(network.transport, addresses, cause, "is the run's bootstrap node running?")
                 if next(tries) >= _QUIET_TRIES:
                     self._say_once("waiting until the bootstrap node answers again; nothing is lost")
                 await asyncio.sleep(ASK_EVERY_S)
@@ -241,7 +243,7 @@ class _Enrolment:
             return await work(partial(ask, network))
 
         with fresh_identity() as key:
-            return run_until_signal(from_outside(key, inside))
+            return run_until_signal(run_as_client(key, inside))
 
 
 def _choose_text(options: PeerOptions) -> DataSelection | None:
@@ -333,5 +335,5 @@ def _readers(charter: Charter, country: str) -> str:
     if charter.reduce.single_update_may_cross:
         return "are not masked: peers in all countries can read yours"
     region = next((each.jurisdictions for each in charter.regions if country in each.jurisdictions), (country,))
-    abroad = f"; others see sums of at least {charter.reduce.least_members} members" * (len(charter.regions) > 1)
+    abroad = f"; others see sums of at least {charter.reduce.min_members} members" * (len(charter.regions) > 1)
     return f"are not masked: peers in {_countries(region)} can read yours{abroad}"

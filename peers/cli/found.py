@@ -18,7 +18,7 @@ from peers.founding.options import ChatTemplateOption, LoraOption, LoraTargetsOp
 from peers.machine.scratch import hidden_beside
 from peers.terminal.figures import format_size
 from swarm.charter import files, passport, rules
-from swarm.charter.checks import check_once, folded
+from swarm.charter.checks import check_unique, fold_name
 from swarm.charter.countries import all_codes
 from swarm.charter.documents import write_document
 from swarm.charter.manifest import Charter, Codec, Genesis, Member, Region, SecureSum
@@ -140,7 +140,7 @@ def found(
         if number is not None and math.isnan(number):
             raise UsageError(f"{typed} takes a number, such as 20")
     invited = [arguments.parse_member_country(text, "--member") for text in member or ()]
-    check_once("--member: the name", (folded(name) for name, _ in invited))
+    check_unique("--member: the name", (fold_name(name) for name, _ in invited))
     if not invited and (secure or epsilon or region or rounds):
         raise UsageError("--secure, --epsilon, --region and --rounds are for several members: give --member for each")
     if invited and (open_ or identity):

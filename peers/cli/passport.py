@@ -16,7 +16,7 @@ from swarm.charter.admission import Reason, Refused
 from swarm.charter.documents import read_document, write_document
 from swarm.charter.epochs import Rules, revocation_signers
 from swarm.charter.passport import SignedPassport
-from swarm.charter.revocation import Revocation, SignedRevocation, revocation_digest, scope
+from swarm.charter.revocation import Revocation, SignedRevocation, describe_scope, revocation_digest
 from swarm.clock import unix_s
 from swarm.errors import CharterError, PassportError, UsageError
 from swarm.identity.key import Identity
@@ -72,9 +72,9 @@ def revoke(
     else:
         arguments.require_new_file(file)
         found = [SignedRevocation(revocation=_made(rules.run_id, signer, peer, passport, member, reason))]
-    signed = [proposal.signed(each, rules, signer) for each in found]
+    signed = [proposal.add_signature(each, rules, signer) for each in found]
     write_document(file, b"".join(map(epochs.encode, signed)), CharterError)
-    revocation, scopes = signed[0].revocation, ", ".join(scope(each.revocation) for each in signed)
+    revocation, scopes = signed[0].revocation, ", ".join(describe_scope(each.revocation) for each in signed)
     valid = min(len(revocation_signers(each, rules.voters)) for each in signed)
     needed = 1 if all(each.revocation.key == signer.peer_id for each in signed) else rules.threshold
     step = f"put {file} into the STATE/governance of one peer; the others get it from there"
@@ -180,7 +180,7 @@ def _line(signed: SignedPassport) -> str:
     is_dated = payload.expires < passports.RUN_END
     until = datetime.fromtimestamp(payload.expires, UTC).date().isoformat() if is_dated else "the run ends"
     return (
-        f"{payload.peer_id} is {what} of {payload.member} in {countries.named(payload.jurisdiction)}, "
+        f"{payload.peer_id} is {what} of {payload.member} in {countries.format_country(payload.jurisdiction)}, "
         f"region {payload.region}, until {until}"
     )
 
@@ -210,6 +210,6 @@ def admit(
     signing = deliver_passport(found, lambda run: _issued(run.rules, member, peer_id, jurisdiction, valid_days))
     payload = uvloop.run(signing).payload
     document = {"peer_id": payload.peer_id, "member": payload.member, "region": payload.region}
-    where = countries.named(payload.jurisdiction)
+    where = countries.format_country(payload.jurisdiction)
     text = f"{payload.peer_id} takes part as a peer of {payload.member} from now on, under the law of {where}"
     print_result(document | {"jurisdiction": payload.jurisdiction}, text, as_json=as_json)

@@ -8,7 +8,7 @@ from peers.cli.long_work import FinalModel
 from peers.cli.output import print_result
 from peers.running.options import PeerOptions
 from swarm.errors import UsageError
-from swarm.node.lifecycle.signals import outlasting_output
+from swarm.node.lifecycle.signals import tolerate_closed_output
 from swarm.text.escaping import shell_word
 
 if TYPE_CHECKING:
@@ -37,7 +37,7 @@ cast(Any, join).__signature__ = cast(Any, peer).__signature__ = inspect.Signatur
 )
 
 
-@outlasting_output()
+@tolerate_closed_output()
 def take_part(options: PeerOptions, final_model: FinalModel, *, is_detailed: bool) -> "Totals":
     from swarm.net.invite import Invitation, decode_any, encode
 

@@ -23,7 +23,7 @@ from peers.models.lora.options import parse_lora_options
 from peers.terminal.option_names import name_options_in_errors
 from swarm.charter import files, manifest
 from swarm.charter.model import with_tokens
-from swarm.charter.needs import stated
+from swarm.charter.needs import with_needs
 from swarm.charter.rules import check_charter
 from swarm.charter.signing import SignedCharter
 from swarm.clock import unix_s
@@ -192,7 +192,7 @@ def draft_charter(options: RunOptions) -> manifest.Charter:
         founders=manifest.Founders(keys=options.founders, threshold=options.threshold or more_than_two_thirds),
         genesis=options.genesis,
     )
-    charter = stated(charter)
+    charter = with_needs(charter)
     with name_options_in_errors(OPTION_BY_KEY):
         check_charter(charter)
 

@@ -24,7 +24,7 @@ from peers.founding.options import RunOptions
 from peers.founding.pacing import fragments_by_size, with_codec
 from peers.terminal.figures import format_count, format_duration
 from swarm.charter.manifest import Charter, Deadlines, Reduce
-from swarm.charter.rules import CHUNKS_A_FRAGMENT, MAX_INNER_STEPS, MAX_ROUND_S
+from swarm.charter.rules import MAX_INNER_STEPS, MAX_ROUND_S, MIN_CHUNKS_PER_FRAGMENT
 from swarm.charter.sizes import part_bytes
 
 MAX_CHUNK_ELEMENTS = 2**22
@@ -91,7 +91,7 @@ def chunk_elements(round_elements: int, peers: float) -> int:
     Large chunks are cheaper, because every chunk has its own signatures, frames and ledger lines.
     """
     elements = Reduce().chunk_elements
-    min_chunks = max(CHUNKS_A_FRAGMENT, _CHUNKS_PER_OWNER * peers)
+    min_chunks = max(MIN_CHUNKS_PER_FRAGMENT, _CHUNKS_PER_OWNER * peers)
     while elements < MAX_CHUNK_ELEMENTS and round_elements >= 2 * elements * min_chunks:
         elements *= 2
     return elements

@@ -15,9 +15,9 @@ from peers.founding.options import RunOptions
 from peers.founding.pacing import LONG_RUN_OUTER, usual_fragments, usual_outer, with_codec
 from peers.founding.presets import Preset, with_secure_sum_ranges
 from peers.privacy.demanded import BATCH_EXAMPLES, PLANNED_EXAMPLES
-from swarm.charter.countries import named
+from swarm.charter.countries import format_country
 from swarm.charter.manifest import WARM_UP_SHARE, Charter, RateDecay, Region
-from swarm.charter.needs import stated
+from swarm.charter.needs import with_needs
 from swarm.charter.rules import MAX_FOUNDERS, MAX_NOISE, SECURE_MEMBERS
 from swarm.errors import UsageError
 from swarm.governance.draft import has_small_region, people
@@ -55,7 +55,7 @@ def with_members(options: RunOptions, countries: Mapping[str, str], regions: Seq
     is_secure = options.is_secure or has_small_region(regions, list(countries.values()))
     if is_secure and len(countries) < SECURE_MEMBERS:
         raise UsageError(
-            f"two members would read each other's updates, in {' and '.join(map(named, codes))}. If both accept that, "
+            f"two members would read each other's updates, in {' and '.join(map(format_country, codes))}. If both accept that, "
             f"make them the only region with --region both={','.join(codes)}; or else invite a third"
         )
 
@@ -92,7 +92,7 @@ def preset_for_members(preset: Preset) -> Preset:
             charter = _with_synchronous_rounds(replace(charter, weights=draft.weights), options)
         if options.epsilon:
             charter = _with_noise(charter, options)
-        return stated(charter)
+        return with_needs(charter)
 
     return preset._replace(complete=complete)
 

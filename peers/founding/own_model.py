@@ -14,7 +14,7 @@ from peers.founding.pacing import PRETRAINED_OUTER, usual_chunk_elements, usual_
 from peers.founding.presets import Preset, link_round_seconds
 from peers.models.hub import CONFIG_NAME
 from swarm.charter.manifest import Charter, Mean, Quorum, RateDecay, Weights
-from swarm.charter.needs import stated
+from swarm.charter.needs import with_needs
 from swarm.charter.rules import MAX_ROUND_S
 from swarm.errors import UsageError
 
@@ -62,7 +62,7 @@ def _complete(draft: Charter, options: RunOptions) -> Charter:
     training = replace(training, fragments=usual_fragments(charter))
     charter = with_codec(replace(charter, training=training), options.codec or "int8")
     usual_s = min(MAX_ROUND_S, max(_MIN_ROUND_S, link_round_seconds(charter, options.link_mbit)))
-    return stated(replace(charter, training=replace(training, round_seconds=options.round_seconds or usual_s)))
+    return with_needs(replace(charter, training=replace(training, round_seconds=options.round_seconds or usual_s)))
 
 
 PRESET = Preset(_complete, tries_new_models=False, saves_corpus_locations=False)

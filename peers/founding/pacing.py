@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from peers.founding.options import RunOptions
 from swarm.charter.manifest import BLOCK_ELEMENTS, RESULT_CODECS, Charter, Codec, Mean, Nesterov, Outer, Reduce
-from swarm.charter.needs import stated
-from swarm.charter.rules import CHUNKS_A_FRAGMENT, MAX_CHUNK_ELEMENTS
+from swarm.charter.needs import with_needs
+from swarm.charter.rules import MAX_CHUNK_ELEMENTS, MIN_CHUNKS_PER_FRAGMENT
 
 _MAX_WAIT_SHARE = 0.03
 """Waiting for up to this share of the inner steps' time costs less than making steps on older weights."""
@@ -53,7 +53,7 @@ def with_pacing(charter: Charter, options: RunOptions) -> Charter:
 
     training = replace(charter.training, waits=waits, fragments=fragments)
     outer = charter.outer if options.sets_outer else usual_outer(charter, options, waits=waits)
-    return stated(replace(charter, training=training, outer=outer))
+    return with_needs(replace(charter, training=training, outer=outer))
 
 
 def explain_pacing(charter: Charter, options: RunOptions) -> str:
@@ -136,7 +136,7 @@ def fragments_by_size(charter: Charter) -> int:
     parameters = charter.model.parameters
     wanted = max(_FRAGMENTS, _divide_rounding_up(parameters, _MAX_FRAGMENT_ELEMENTS))
     chunks = _divide_rounding_up(parameters, charter.reduce.chunk_elements)
-    return max(1, min(wanted, chunks // CHUNKS_A_FRAGMENT))
+    return max(1, min(wanted, chunks // MIN_CHUNKS_PER_FRAGMENT))
 
 
 def _divide_rounding_up(dividend: int, divisor: int) -> int:

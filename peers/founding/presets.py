@@ -27,7 +27,7 @@ from peers.founding.hyperparameters import (
 from peers.founding.options import RunOptions
 from peers.founding.pacing import PRETRAINED_OUTER, usual_chunk_elements, usual_fragments, with_codec, with_pacing
 from swarm.charter.manifest import MEASURED_DEADLINES, Charter, Mean, Nesterov, Quorum, SecureSum, Training, Weights
-from swarm.charter.needs import stated
+from swarm.charter.needs import with_needs
 from swarm.charter.rules import MAX_ROUND_S
 from swarm.charter.sizes import part_bytes, result_bytes
 
@@ -75,12 +75,12 @@ def with_home_link_settings(draft: Charter, options: RunOptions) -> Charter:
         quorum=Quorum(kind="committee", spread=True),
     )
     if not has_clusters:
-        return stated(_with_pc_rounds(charter, options))
+        return with_needs(_with_pc_rounds(charter, options))
 
     charter = clusters.with_cluster_rounds(charter, options)
     # Plan the tokens again, because they depend on the inner steps if trainers wait for rounds.
     options = dataclasses.replace(options, inner_steps=charter.training.inner_steps)
-    return stated(with_hyperparameters(charter, options))
+    return with_needs(with_hyperparameters(charter, options))
 
 
 def _with_pc_rounds(charter: Charter, options: RunOptions) -> Charter:

@@ -20,7 +20,7 @@ from swarm.chain.participant import COMPACT_ENTRY_BYTES, allows_compact_entries
 from swarm.chain.run import Run
 from swarm.charter.manifest import Charter
 from swarm.net.dht.listing import WHOLE_ENTRIES
-from swarm.node.discovery.announcements import rest_s
+from swarm.node.discovery.announcements import idle_period_s
 from swarm.node.discovery.clocks import CHECK_EVERY_S, MAX_ASKED
 from swarm.node.reporting.evidence import MAX_NOTARIES_PER_ROUND
 from swarm.reduce import cohorts
@@ -221,7 +221,7 @@ class PeerInRun:
         return min(MAX_NOTARIES_PER_ROUND, others) + self.is_dialable * callers
 
     def _announcements(self, round_s: float) -> float:
-        return 1 + round_s / max(5.0, rest_s(self._run))
+        return 1 + round_s / max(5.0, idle_period_s(self._run))
 
     def _record_bytes(self) -> float:
         participants = self.company.participants

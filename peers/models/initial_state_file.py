@@ -23,7 +23,7 @@ from swarm.charter.model import SHARES_BIAS, Model
 from swarm.corpora.model_files import Files, as_tensors
 from swarm.errors import StateError, TapestryError, disk_errors
 from swarm.node.lifecycle.heap import importing
-from swarm.node.lifecycle.paths import BROUGHT_NAME
+from swarm.node.lifecycle.paths import LOCAL_WEIGHTS_NAME
 from swarm.storage.disk import free_bytes
 from swarm.storage.store import snapshot_rounds
 from swarm.vector.chunk_store import write_all
@@ -97,7 +97,7 @@ def write_initial_state_from_weights(
     if weights is None or model.is_adapter or not has_weights(weights) or snapshot_rounds(state):
         return
     say(f"taking the first weights from {weights}")
-    command = [sys.executable, "-P", "-m", __name__, str(weights), str(state / BROUGHT_NAME)]
+    command = [sys.executable, "-P", "-m", __name__, str(weights), str(state / LOCAL_WEIGHTS_NAME)]
     command += [SHARES_BIAS] if model.shares_bias else []
     done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
     if done.returncode:

@@ -30,14 +30,14 @@ from peers.terminal.wrapping import clip_to_width
 from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.charter import passport as passports
-from swarm.charter.countries import code_of, listed, named
+from swarm.charter.countries import code_of, format_countries, format_country
 from swarm.charter.manifest import Charter
 from swarm.charter.model import Model
 from swarm.charter.rules import UNNAMED_JURISDICTION
 from swarm.clock import unix_s
 from swarm.errors import UsageError
 from swarm.net.invite import MAX_ADDRESSES, Invite, encode
-from swarm.node.discovery.charters import governed
+from swarm.node.discovery.charters import apply_documents
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.paths import CHARTER_NAME, INVITE_NAME
 from swarm.node.lifecycle.preflight_process import PASSPORT_NAME, Found, PreflightProcess
@@ -87,7 +87,7 @@ def enter(
         findings = preflight.found()
     founded_run = Run(files.read(state / CHARTER_NAME).charter)
     # Apply the amendments, since members may have closed the run to volunteers.
-    charter = asyncio.run(governed(founded_run, (), DiskStore(state))).charter
+    charter = asyncio.run(apply_documents(founded_run, (), DiskStore(state))).charter
     _check_options_suit_run(options, charter)
 
     known_rates_bps = [rate for rate in (findings.up_bps, findings.down_bps, node.upload_bps) if rate]
@@ -360,7 +360,7 @@ def _jurisdiction(options: PeerOptions, charter: Charter, screen: Screen) -> str
             raise UsageError(f"say whose law applies to this machine: give --jurisdiction as {_valid_answers(charter)}")
         code = guess.code
         reason = f": {guess.because}"
-    screen.detail(f"the law of {named(code)} applies here{reason} (--jurisdiction says another)")
+    screen.detail(f"the law of {format_country(code)} applies here{reason} (--jurisdiction says another)")
     return code
 
 
@@ -387,7 +387,7 @@ def _stated_jurisdiction(options: PeerOptions, charter: Charter, screen: Screen)
         screen.say(f"{default} means that you name no country; text that must stay in a country cannot be used then")
     question = "whose law applies here? Type a country"
     if default:
-        question += f" [{named(default)}]"
+        question += f" [{format_country(default)}]"
     while True:
         answer = str(typer.prompt(question, default=default, show_default=False, err=options.as_json))
         try:
@@ -406,7 +406,7 @@ def _guess_jurisdiction(options: PeerOptions, charter: Charter) -> jurisdiction.
 def _require_jurisdiction_of_run(code: str, option: str, charter: Charter) -> str:
     if code not in charter.jurisdictions:
         raise UsageError(
-            f"{named(code)} is none of the run's jurisdictions: give {option} as {_valid_answers(charter)}"
+            f"{format_country(code)} is none of the run's jurisdictions: give {option} as {_valid_answers(charter)}"
         )
     return code
 
@@ -414,7 +414,7 @@ def _require_jurisdiction_of_run(code: str, option: str, charter: Charter) -> st
 def _valid_answers(charter: Charter) -> str:
     codes = sorted(charter.jurisdictions)
     if len(codes) <= _MAX_LISTED_JURISDICTIONS:
-        return f"one of {listed(codes)}"
+        return f"one of {format_countries(codes)}"
     return "a country's name or ISO 3166 code"
 
 
@@ -430,14 +430,14 @@ def _passport(
             code = codes[0]
         else:
             code = _stated_jurisdiction(options, charter, screen)
-        hint = " and your country for COUNTRY" if code is None else f"; it puts this machine in {named(code)}"
+        hint = " and your country for COUNTRY" if code is None else f"; it puts this machine in {format_country(code)}"
         screen.say(f"members let peers into this run: send one this line. They type their key file for KEY{hint}")
         screen.say(f"tapestry admit {peer_id} --invite {invite} --identity KEY --jurisdiction {code or 'COUNTRY'}")
         screen.say("waiting until a member has typed it; Ctrl+C stops, and the same line waits on")
         preflight.wait_for_passport()
 
     signed_code = passports.read(path).payload.jurisdiction
-    screen.say(f"the law of {named(signed_code)} applies here, as the member's passport says")
+    screen.say(f"the law of {format_country(signed_code)} applies here, as the member's passport says")
     typed_code = options.country(codes)
     if typed_code not in (None, signed_code):
         screen.warn([f"--jurisdiction {typed_code} has no effect: the member's passport says {signed_code}"])

@@ -23,7 +23,7 @@ from peers.running.options import (
 )
 from swarm.charter import passport as passports
 from swarm.charter import restart
-from swarm.charter.countries import named
+from swarm.charter.countries import format_country
 from swarm.charter.documents import read_document
 from swarm.clock import unix_s
 from swarm.errors import CharterError, IdentityError, PassportError, TapestryError, UsageError
@@ -223,7 +223,9 @@ def _passport_errors(
     if unix_s() >= passport.expires:
         yield PassportError(f"{path} has expired: ask the member {passport.member} for a new one")
     if country is not None and options.country([passport.jurisdiction]) != passport.jurisdiction:
-        yield PassportError(f"the passport says jurisdiction {named(passport.jurisdiction)}, not {named(country)}")
+        yield PassportError(
+            f"the passport says jurisdiction {format_country(passport.jurisdiction)}, not {format_country(country)}"
+        )
 
     if peer_id is None and options.identity is None:
         yield PassportError(

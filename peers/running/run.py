@@ -348,7 +348,7 @@ class Schedule:
         """Return the `limit` that the cap or the hours set now, if any."""
         if self._cap is not None:
             try:
-                day = self._cap.rests_until()
+                day = self._cap.resume_date()
             except StateError as error:
                 return f"resting: {error}", ""
             if day:

@@ -6,7 +6,7 @@ from swarm.charter.manifest import Charter
 from swarm.charter.signing import run_id
 from swarm.errors import StateError
 from swarm.node.lifecycle.paths import RUN_CHARACTERS, RUN_PREFIX, default_state
-from swarm.node.lifecycle.paths import place_of as place_of
+from swarm.node.lifecycle.paths import state_folder_for as state_folder_for
 from swarm.node.lifecycle.state_lock import StateLock
 from swarm.storage.disk import replace_file
 

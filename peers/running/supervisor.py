@@ -37,8 +37,8 @@ from swarm.errors import StateError, TapestryError, UsageError
 from swarm.node.lifecycle.config import TRAINER_STOP_LIMIT_S, NodeConfig
 from swarm.node.lifecycle.paths import CORPORA_NAME
 from swarm.node.lifecycle.preflight_process import PreflightProcess
-from swarm.node.lifecycle.spawn import AGAIN_AFTER_S, CUT_OFF, NodeProcess, describe_exit, read_cause
-from swarm.node.sinks.keys import HOLD_KEYS
+from swarm.node.lifecycle.spawn import CUT_OFF, SECOND_INTERRUPT_AFTER_S, NodeProcess, describe_exit, read_cause
+from swarm.node.sinks.keys import KEY_VARIABLES
 from swarm.runtime.output_log import trim
 from swarm.sandbox.levels import LEVELS, NONE
 from swarm.sandbox.places import program_paths
@@ -177,7 +177,7 @@ class Peer:
         if not self._stopping:
             self._first_stop_s = process_s()
             self._stopping = True
-        elif process_s() - self._first_stop_s > AGAIN_AFTER_S:
+        elif process_s() - self._first_stop_s > SECOND_INTERRUPT_AFTER_S:
             self._is_hurried = True
 
     def limit_stop(self, trainer_limit_s: float | None, node_limit_s: float | None = None) -> None:
@@ -379,7 +379,7 @@ class Peer:
                 highest=training.sandbox.highest,
                 has_driver=training.sandbox.has_driver,
                 own=tuple(filter(None, (training.packed, training.cluster))),
-                withheld=() if training.command else HOLD_KEYS,
+                withheld=() if training.command else KEY_VARIABLES,
                 nice=10 if training.options.is_shared else 0,
             )
             self._output_fd = os.dup(output.fileno())

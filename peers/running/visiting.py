@@ -24,8 +24,8 @@ from swarm.net.calls import Caller
 from swarm.net.invite import Invite
 from swarm.net.transport import StreamLostError
 from swarm.node.discovery.charters import ask_run
-from swarm.node.discovery.entry import by_peer, no_way_in, reach
-from swarm.node.discovery.network import Network, fresh_identity, from_outside, strangers_door
+from swarm.node.discovery.entry import dial_all, group_by_peer, unreachable_error
+from swarm.node.discovery.network import Network, fresh_identity, request_only_transport, run_as_client
 from swarm.sovereignty.ledger import Ledger
 
 _VISITOR_PASSPORT_S = 86_400
@@ -93,18 +93,18 @@ async def deliver_passport(invite: Invite, sign: Sign) -> SignedPassport:
         PassportError: The nodes refuse the passport, or the passport's peer is not waiting there.
     """
     with fresh_identity() as key:
-        return await from_outside(key, partial(_sign_and_deliver, invite, sign))
+        return await run_as_client(key, partial(_sign_and_deliver, invite, sign))
 
 
 async def _sign_and_deliver(invite: Invite, sign: Sign, network: Network) -> SignedPassport:
     addresses = [parse_join_address(text) for text in invite.addresses]
-    entries = await reach(network.transport, by_peer(addresses))
+    entries = await dial_all(network.transport, group_by_peer(addresses))
     if not entries:
         cause = f"nobody answers at {' or '.join(invite.addresses)}"
-        raise no_way_in(network.transport, addresses, cause, "is the run's bootstrap node running?")
+        raise unreachable_error(network.transport, addresses, cause, "is the run's bootstrap node running?")
 
     with Ledger(None, unix_s) as ledger:
-        caller = Caller(strangers_door(network.transport, ledger))
+        caller = Caller(request_only_transport(network.transport, ledger))
         passport = sign(await ask_run(caller, entries, invite.run_id))
         answers = await asyncio.gather(*(_send_passport(caller, peer_of(entry), passport) for entry in entries))
 

@@ -20,7 +20,7 @@ from swarm.chain.restarts import voters_in_force
 from swarm.chain.roster import Roster, packed_bitmaps, read_roster, unpacked_bitmaps
 from swarm.chain.run import Run
 from swarm.chain.voter_set import VoterSet, check_voters_signed
-from swarm.charter.epochs import Rules, followed
+from swarm.charter.epochs import Rules, apply_record_documents
 from swarm.charter.manifest import NoFloor
 from swarm.errors import CharterError, ProtocolError
 from swarm.identity.peer_id import PeerId
@@ -191,7 +191,7 @@ def rules_after(rules: Rules, value: Value) -> Rules:
         ProtocolError: a document is not valid, or the value names another epoch than follows from the documents.
     """
     try:
-        after = followed(rules, value.documents, value.round)
+        after = apply_record_documents(rules, value.documents, value.round)
     except CharterError as error:
         raise ProtocolError(f"a value of round {value.round}: {error}") from None
     if (value.epoch, value.amended_in) != (after.epoch, rules.since):
@@ -289,12 +289,12 @@ def check_contributors(run: Run, roster: Roster, contributors: Sequence[bytes]) 
     """Refuses contributor bitmaps (one per chunk) that a committed value must not have.
 
     A committed state goes to every region, and the difference of two states is the mean between them. So if there is
-    more than one region, each region in a mean must have at least `run.least_members` members.
+    more than one region, each region in a mean must have at least `run.min_members` members.
 
     Raises:
         ProtocolError: a bitmap does not fit the roster, or a mean has too few members.
     """
-    least = run.least_members
+    least = run.min_members
     for bitmap in set(contributors):
         if not roster.may_cross(roster.contributors(bitmap), least):
             raise ProtocolError(

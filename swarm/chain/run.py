@@ -193,16 +193,16 @@ class Run:
         return isinstance(self.charter.outer, Nesterov) and self.charter.outer.schedule == "adaptive"
 
     @property
-    def least_members(self) -> int:
+    def min_members(self) -> int:
         """Members that an aggregate must hold to go to every region; 1 if there is only one region."""
         if self.secure is not None and self.secure.across_regions:
             return 1  # sums are masked among all members, so no region's part can be told
-        return self.charter.reduce.least_members if len(self.charter.regions) > 1 else 1
+        return self.charter.reduce.min_members if len(self.charter.regions) > 1 else 1
 
     @cached_property
     def border(self) -> BorderRules:
         """The charter's rules for a gate."""
-        return BorderRules(self.least_members, self.charter.data.licences)
+        return BorderRules(self.min_members, self.charter.data.licences)
 
     def check_part(self, data: Buffer, elements: int) -> None:
         """Checks the encoding and the norm of a part or a sum.

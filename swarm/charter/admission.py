@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from swarm.charter.manifest import Charter
-from swarm.charter.passport import Passport, SignedPassport, signature_holds
+from swarm.charter.passport import Passport, SignedPassport, has_valid_signature
 from swarm.charter.revocation import NOTHING_REVOKED, Revoked
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.identity.peer_id import PeerId
@@ -77,7 +77,7 @@ def admit(
         expected = next((member.key for member in charter.members if member.name == passport.member), None)
     if expected is None:
         return Refused(Reason.UNKNOWN_MEMBER)
-    if signed.signer != expected or not signature_holds(signed):
+    if signed.signer != expected or not has_valid_signature(signed):
         return Refused(Reason.BAD_SIGNATURE)
     if revoked.withdraws(signed):
         return Refused(Reason.REVOKED)

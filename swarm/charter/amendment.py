@@ -165,7 +165,7 @@ def changes(old: object, new: object, key: str = "") -> list[Change]:
     return [change for each in below for change in changes(*each)]
 
 
-def as_reason(found: list[Change]) -> str:
+def format_reason(found: list[Change]) -> str:
     """The changes as an amendment's reason, which every peer shows."""
     return "; ".join(change.text for change in found)[:MAX_REASON_CHARACTERS]
 

@@ -17,7 +17,7 @@ HEX_DIGEST = re.compile(r"[0-9a-f]{64}")
 def check_name(key: str, text: str) -> None:
     if not 1 <= len(text) <= MAX_NAME_CHARACTERS:
         raise CharterError(f"{key} must have 1 to {MAX_NAME_CHARACTERS} characters")
-    if not is_printable(text) or text != text.strip() or not folded(text).strip():
+    if not is_printable(text) or text != text.strip() or not fold_name(text).strip():
         raise CharterError(f"{key} {text!r} has control characters, or spaces at its ends")
 
 
@@ -38,7 +38,7 @@ def check_digest(key: str, text: str) -> None:
         raise CharterError(f"{key} must be 64 lowercase hexadecimal digits")
 
 
-def check_once(what: str, values: Iterable[str]) -> None:
+def check_unique(what: str, values: Iterable[str]) -> None:
     for value, count in Counter(values).items():
         if count > 1:
             raise CharterError(f"{what} {value} occurs {count} times")
@@ -67,6 +67,6 @@ def check_fraction(key: str, value: float) -> None:
         raise CharterError(f"{key} must be below 1")
 
 
-def folded(name: str) -> str:
+def fold_name(name: str) -> str:
     """A name in the form that makes two names equal if readers take them for the same."""
     return SPELLING.sub("", unicodedata.normalize("NFKC", name)).casefold()

@@ -22,7 +22,7 @@ class Signature(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """128 hexadecimal digits."""
 
 
-def holds(key: PeerId, digits: str, domain: str, message: bytes) -> bool:
+def verify_signature(key: PeerId, digits: str, domain: str, message: bytes) -> bool:
     """Whether these digits, in any spelling, are the signature of `key` over `message`. Never raises."""
     try:
         raw = bytes.fromhex(digits)
@@ -31,7 +31,7 @@ def holds(key: PeerId, digits: str, domain: str, message: bytes) -> bool:
     return verify(key, raw, domain, message)
 
 
-def is_plain(digits: str) -> bool:
+def is_canonical_hex(digits: str) -> bool:
     """Whether digits are in the one spelling that signing makes: lowercase, without spaces."""
     return _PLAIN.fullmatch(digits) is not None
 
@@ -41,7 +41,9 @@ def signers(
 ) -> frozenset[PeerId]:
     """The keys in `among` with a valid signature over `message`. Signatures of other keys are not verified."""
     return frozenset(
-        entry.key for entry in signatures if entry.key in among and holds(entry.key, entry.signature, domain, message)
+        entry.key
+        for entry in signatures
+        if entry.key in among and verify_signature(entry.key, entry.signature, domain, message)
     )
 
 

@@ -16,7 +16,7 @@ from swarm.charter.rules import UNNAMED_JURISDICTION, is_jurisdiction
 from swarm.errors import UsageError
 
 MAX_CHARACTERS = 200
-TAKEN_FOR_CODES = {"UK": "GB", "EL": "GR"}
+CODE_ALIASES = {"UK": "GB", "EL": "GR"}
 """Codes that people and the European Union use for two countries."""
 _EVERYDAY = {
     "AE": ("UAE", "Emirates"),
@@ -62,19 +62,19 @@ def code_of(text: str, option: str, known: Collection[str] = ()) -> str:
         raise UsageError(f"{option}: a country's name has at most {MAX_CHARACTERS} characters")
     key = _key(text)
     if is_jurisdiction(code := key.upper()):
-        return code if code in known else TAKEN_FOR_CODES.get(code, code)
-    if is_jurisdiction(code := text.strip()[:2].upper()) and "(" in text and key == _key(named(code)):
+        return code if code in known else CODE_ALIASES.get(code, code)
+    if is_jurisdiction(code := text.strip()[:2].upper()) and "(" in text and key == _key(format_country(code)):
         return code_of(code, option, known)  # as our own messages write it
     meant = _meant(text)
     if len(meant) == 1:
         return meant[0]
     if meant:
-        raise UsageError(f"{option}: {text!r} may be {' or '.join(map(named, meant))}: type the code")
-    advice = f"did you mean {' or '.join(map(named, alike))}?" if (alike := _alike(key)) else ""
+        raise UsageError(f"{option}: {text!r} may be {' or '.join(map(format_country, meant))}: type the code")
+    advice = f"did you mean {' or '.join(map(format_country, alike))}?" if (alike := _alike(key)) else ""
     raise UsageError(f"{option}: {text!r} is no country: {advice or 'type a name or an ISO 3166 code'}")
 
 
-def named(code: str) -> str:
+def format_country(code: str) -> str:
     """A code with its country's name, such as "DE (Germany)"; the code alone if it is no country's."""
     name = name_of(code)
     return code if name == code else f"{code} ({name})"
@@ -86,7 +86,7 @@ def name_of(code: str) -> str:
 
     if code == UNNAMED_JURISDICTION:
         return "no country named"
-    country = pycountry.countries.get(alpha_2=TAKEN_FOR_CODES.get(code, code))
+    country = pycountry.countries.get(alpha_2=CODE_ALIASES.get(code, code))
     return code if country is None else getattr(country, "common_name", country.name)
 
 
@@ -98,8 +98,8 @@ def all_codes() -> tuple[str, ...]:
     return tuple(sorted(each.alpha_2 for each in pycountry.countries))
 
 
-def listed(codes: Iterable[str]) -> str:
-    return ", ".join(map(named, codes))
+def format_countries(codes: Iterable[str]) -> str:
+    return ", ".join(map(format_country, codes))
 
 
 def _key(text: str) -> str:

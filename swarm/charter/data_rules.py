@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from swarm.charter.checks import check_count, check_digest, check_name, check_number, check_once, folded
+from swarm.charter.checks import check_count, check_digest, check_name, check_number, check_unique, fold_name
 from swarm.charter.manifest import Charter
 from swarm.errors import CharterError
 
@@ -17,7 +17,7 @@ def check_licences(key: str, licences: Sequence[str]) -> None:
     check_count(key, len(licences), 0, MAX_LICENCES)
     for licence in licences:
         check_name(key, licence)
-    check_once("licence", licences)
+    check_unique("licence", licences)
 
 
 def check_corpora(charter: Charter) -> None:
@@ -36,7 +36,7 @@ def check_corpora(charter: Charter) -> None:
             raise CharterError(f"corpus {corpus.name} has no licence: text without one cannot be passed on")
         if len(" AND ".join(corpus.licences)) > MAX_LICENCE_CHARACTERS:
             raise CharterError(f"corpus {corpus.name} is under too many licences: make several corpora of it")
-    check_once("corpus name", (folded(corpus.name) for corpus in corpora))
-    check_once("corpus digest", (corpus.digest for corpus in corpora))
+    check_unique("corpus name", (fold_name(corpus.name) for corpus in corpora))
+    check_unique("corpus digest", (corpus.digest for corpus in corpora))
     if corpora and not charter.model.tokenizer_digest:
         raise CharterError("data.corpora hold tokens, and model.tokenizer_digest does not say of which tokenizer")

@@ -28,7 +28,7 @@ from swarm.charter.amendment import (
     check_amendment,
     content_of_amendment,
 )
-from swarm.charter.cosigning import check_quorum, is_plain, signers
+from swarm.charter.cosigning import check_quorum, is_canonical_hex, signers
 from swarm.charter.documents import canonical
 from swarm.charter.manifest import Charter, RateDecay
 from swarm.charter.needs import check_readable_amendment
@@ -186,13 +186,13 @@ def digest_of(data: bytes) -> str:
 
 def amendment_signers(signed: SignedAmendment, among: Container[PeerId]) -> frozenset[PeerId]:
     """The keys in `among` with a valid signature."""
-    plain = (entry for entry in signed.signatures if is_plain(entry.signature))
+    plain = (entry for entry in signed.signatures if is_canonical_hex(entry.signature))
     return signers(plain, among, AMENDMENT_DOMAIN, amendment_bytes(signed.amendment))
 
 
 def revocation_signers(signed: SignedRevocation, among: Container[PeerId]) -> frozenset[PeerId]:
     """The keys in `among` with a valid signature."""
-    plain = (entry for entry in signed.signatures if is_plain(entry.signature))
+    plain = (entry for entry in signed.signatures if is_canonical_hex(entry.signature))
     return signers(plain, among, REVOCATION_DOMAIN, revocation_bytes(signed.revocation))
 
 
@@ -200,7 +200,7 @@ def revocation_signers(signed: SignedRevocation, among: Container[PeerId]) -> fr
 
 
 @lru_cache(_REMEMBERED)
-def plus(rules: Rules, data: bytes) -> Rules:
+def apply_document(rules: Rules, data: bytes) -> Rules:
     """The rules after a document comes into force; its `from_round` is not checked here.
 
     Raises:
@@ -255,7 +255,7 @@ def _revoked(rules: Rules, signed: SignedRevocation) -> Rules:
     return replace(rules, revoked=revoked, in_force=in_force)
 
 
-def followed(rules: Rules, documents: Sequence[bytes], round_number: int) -> Rules:
+def apply_record_documents(rules: Rules, documents: Sequence[bytes], round_number: int) -> Rules:
     """The rules of a round whose record brings these documents. Each document must change something.
 
     Raises:
@@ -263,7 +263,7 @@ def followed(rules: Rules, documents: Sequence[bytes], round_number: int) -> Rul
     """
     for data in documents:
         # `from_round` is not checked, since a rollback brings amendments early. The voters' joins name the rules.
-        rules = plus(rules, data)
+        rules = apply_document(rules, data)
         # After a rollback, one record may call a finish off and bring a new one.
         finish_from = (rules.finish_from or round_number) if rules.charter.run.final_rounds else 0
         rules = replace(rules, since=round_number, finish_from=finish_from)

@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from swarm.charter.amendment import MAX_EPOCH, SignedAmendment, amendment_digest
-from swarm.charter.epochs import Rules, amendment_signers, decode, digest_of, plus
+from swarm.charter.epochs import Rules, amendment_signers, apply_document, decode, digest_of
 from swarm.charter.revocation import MAX_REVOCATIONS
 from swarm.errors import CharterError
 from swarm.identity.peer_id import PeerId
@@ -23,7 +23,7 @@ _AT_LAST = 2**62
 
 
 def in_force_for(
-    rules: Rules, held: Iterable[bytes], round_number: int, least_epoch: int = 0
+    rules: Rules, held: Iterable[bytes], round_number: int, min_epoch: int = 0
 ) -> tuple[Rules, tuple[bytes, ...]]:
     """The rules of a round for a peer that holds these valid documents, and the documents that lead there from `rules`.
 
@@ -35,7 +35,7 @@ def in_force_for(
     for data in sorted(held, key=digest_of):
         document = decode(data)
         if isinstance(document, SignedAmendment):
-            if document.amendment.from_round <= round_number or document.amendment.epoch <= least_epoch:
+            if document.amendment.from_round <= round_number or document.amendment.epoch <= min_epoch:
                 amendments.setdefault(document.amendment.epoch, []).append(data)
         else:
             revocations.append(data)
@@ -43,11 +43,11 @@ def in_force_for(
     while True:
         for data in revocations:
             with suppress(CharterError):  # in force already, or not valid after the others
-                rules, used = plus(rules, data), [*used, data]
+                rules, used = apply_document(rules, data), [*used, data]
         before = rules
         for data in amendments.get(rules.epoch + 1, ()):
             with suppress(CharterError):
-                rules, used = plus(rules, data), [*used, data]
+                rules, used = apply_document(rules, data), [*used, data]
         if rules is before:
             return rules, tuple(used)
 
@@ -62,7 +62,7 @@ def in_force_now(rules: Rules, held: Iterable[bytes], open_round: int | None) ->
     return newest_of(rules, held) if open_round is None else in_force_for(rules, held, open_round)[0]
 
 
-def outvoted(on_record: Rules, held: Iterable[bytes]) -> list[bytes]:
+def find_outvoted(on_record: Rules, held: Iterable[bytes]) -> list[bytes]:
     """The amendments that can never count, since a record has another one of their epoch, or of one before."""
     lost: dict[str, bytes] = {}
     found = ((document.amendment, data) for data in held if isinstance(document := decode(data), SignedAmendment))
@@ -120,7 +120,7 @@ def judge(rules: Rules, held: Sequence[bytes], data: bytes) -> Taken | Known | R
     cause = ""
     for point in {newest, rules}:
         try:
-            plus(point, data)
+            apply_document(point, data)
             return Taken(data)
         except CharterError as error:
             cause = cause or str(error)
@@ -139,7 +139,7 @@ def _judge_amendment(
     if here is not None and here.digest == digest:
         return Known()
     try:
-        plus(before, data)
+        apply_document(before, data)
     except CharterError as error:
         return Rejected("refused", str(error))
     is_open = epoch > rules.epoch

@@ -184,7 +184,7 @@ class Reduce(_Part, frozen=True, kw_only=True):
     """Whether sums of fewer members may leave their region too, even a single peer's update."""
 
     @property
-    def least_members(self) -> int:
+    def min_members(self) -> int:
         """The fewest members of a sum that may cross a border, whatever the region."""
         return 1 if self.single_update_may_cross else max(CROSSING_MEMBERS, self.min_contributors)
 

@@ -8,7 +8,7 @@ from typing import Any, Literal
 
 import msgspec
 
-from swarm.charter.checks import check_count, check_digest, check_number, check_once
+from swarm.charter.checks import check_count, check_digest, check_number, check_unique
 from swarm.errors import CharterError
 
 Dtype = Literal["float32", "bfloat16", "float16"]
@@ -124,7 +124,7 @@ def check_vector(model: Model) -> None:
     check_count("model.adapter.targets", len(adapter.targets), 1, MAX_TARGETS)
     if not all(map(_TARGET.fullmatch, adapter.targets)):
         raise CharterError("model.adapter.targets must be names of layers: at most 64 letters, digits and underscores")
-    check_once("model.adapter.targets: the name", adapter.targets)
+    check_unique("model.adapter.targets: the name", adapter.targets)
     check_digest("model.adapter.frozen_digest", adapter.frozen_digest)
     check_number("model.adapter.frozen_parameters", adapter.frozen_parameters, 1, MAX_FROZEN_PARAMETERS)
     check_number("model.adapter.frozen_bytes", adapter.frozen_bytes, 1, 8 * MAX_FROZEN_PARAMETERS)

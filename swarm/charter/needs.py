@@ -1,6 +1,6 @@
 """Fills in and checks the release that a charter needs, so that an older peer names that release, not an unknown key.
 
-A charter without newer fields than the first release's needs none. `stated` fills in `needs` when a charter is made.
+A charter without newer fields than the first release's needs none. `with_needs` fills in `needs` when a charter is made.
 `check_readable` reads it before the strict decoding.
 """
 
@@ -20,7 +20,7 @@ _TAKES_CLUSTERS, EARLIER_MAX_PARAMETERS = "0.10", 10**12
 """Earlier releases refuse more parameters, and secure sums in fragments."""
 
 
-def stated(charter: Charter) -> Charter:
+def with_needs(charter: Charter) -> Charter:
     """The charter, with the oldest release that reads all of it in `needs`; empty for the first release."""
     release = serialization.required_release(msgspec.structs.replace(charter, needs=""))
     names = [charter.run.name, charter.model.origin, charter.model.licence, *charter.data.licences]
@@ -42,7 +42,7 @@ def check_needs(charter: Charter) -> None:
         CharterError: the message says what to write.
     """
     check_readable(charter.needs)
-    release = stated(charter).needs
+    release = with_needs(charter).needs
     if release and serialization.is_newer(release, charter.needs or serialization.FIRST_RELEASE):
         raise CharterError(f'the charter sets what releases before {release} cannot read: add needs = "{release}"')
 

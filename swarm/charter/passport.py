@@ -12,7 +12,7 @@ from typing import Literal
 import msgspec
 
 from swarm.charter import countries
-from swarm.charter.cosigning import holds, is_plain
+from swarm.charter.cosigning import is_canonical_hex, verify_signature
 from swarm.charter.documents import canonical, decode_as_written, read_document
 from swarm.charter.manifest import Charter
 from swarm.charter.rules import MAX_UNIX_S, OPEN_MEMBER
@@ -100,13 +100,15 @@ def volunteer(
 
 
 @lru_cache(_REMEMBERED)
-def signature_holds(signed: SignedPassport) -> bool:
+def has_valid_signature(signed: SignedPassport) -> bool:
     """Whether `signer` signed exactly this payload. Does not say whether the signer had the right to."""
     try:
         message = encode_payload(signed.payload)
     except PassportError:  # a payload without a canonical form cannot have been signed
         return False
-    return is_plain(signed.signature) and holds(signed.signer, signed.signature, PASSPORT_DOMAIN, message)
+    return is_canonical_hex(signed.signature) and verify_signature(
+        signed.signer, signed.signature, PASSPORT_DOMAIN, message
+    )
 
 
 def encode_payload(payload: Passport) -> bytes:
@@ -159,7 +161,9 @@ def _signed(
 ) -> SignedPassport:
     region = charter.region_of(jurisdiction)
     if region is None:
-        raise PassportError(f"run {charter.run.name} has no region for jurisdiction {countries.named(jurisdiction)}")
+        raise PassportError(
+            f"run {charter.run.name} has no region for jurisdiction {countries.format_country(jurisdiction)}"
+        )
     if expires_s <= now_s:
         raise PassportError("the passport would have expired before it is issued")
     try:

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from swarm.charter import epochs
 from swarm.charter import restart as restarts
 from swarm.charter.amendment import AMENDMENT_DOMAIN, Amendment, SignedAmendment, amendment_bytes, check_amendment
-from swarm.charter.cosigning import Signature, holds, is_plain, with_signature
+from swarm.charter.cosigning import Signature, is_canonical_hex, verify_signature, with_signature
 from swarm.charter.epochs import Rules, amendment_signers, revocation_signers
 from swarm.charter.manifest import Charter
 from swarm.charter.restart import SignedRestart
@@ -54,7 +54,7 @@ def decode(data: bytes) -> list[Document]:
     return [restarts.decode(line) if line.startswith(_RESTART_BEGINS) else epochs.decode(line) for line in lines]
 
 
-def signed(document: D, rules: Rules, key: Identity) -> D:
+def add_signature(document: D, rules: Rules, key: Identity) -> D:
     """The document with one more signature. Raises CharterError if it breaks a rule, or the key may not sign it."""
     if isinstance(document, SignedRestart):
         return replace(document, signatures=restarts.sign_restart(document, _founding(rules), key).signatures)
@@ -64,15 +64,15 @@ def signed(document: D, rules: Rules, key: Identity) -> D:
     return replace(document, signatures=with_signature(document.signatures, key, *_message(document)))
 
 
-def may_sign(document: Document, rules: Rules) -> frozenset[PeerId]:
+def eligible_signers(document: Document, rules: Rules) -> frozenset[PeerId]:
     return frozenset(rules.charter.founders.keys) if isinstance(document, SignedRestart) else rules.voters
 
 
-def with_valid(document: D, signatures: Iterable[Signature], among: Container[PeerId]) -> D:
+def with_valid_signatures(document: D, signatures: Iterable[Signature], among: Container[PeerId]) -> D:
     """The document with those of the signatures that hold, one for each key in `among`."""
     message = _message(document)
-    tried = (each for each in signatures if each.key in among and is_plain(each.signature))
-    valid = {each.key: each for each in tried if holds(each.key, each.signature, *message)}
+    tried = (each for each in signatures if each.key in among and is_canonical_hex(each.signature))
+    valid = {each.key: each for each in tried if verify_signature(each.key, each.signature, *message)}
     return replace(document, signatures=tuple(valid[key] for key in sorted(valid)))
 
 
@@ -114,7 +114,7 @@ def _message(document: Document) -> tuple[str, bytes]:
             return REVOCATION_DOMAIN, revocation_bytes(document.revocation)
 
 
-def count(document: Document, rules: Rules) -> tuple[int, int]:
+def count_signatures(document: Document, rules: Rules) -> tuple[int, int]:
     """The valid signatures that a document has, and those that it needs."""
     match document:
         case SignedRestart():
@@ -127,9 +127,9 @@ def count(document: Document, rules: Rules) -> tuple[int, int]:
             return len(found), 1 if document.revocation.key in found else rules.threshold
 
 
-def missing(documents: Sequence[Document], rules: Rules) -> int:
+def count_missing_signatures(documents: Sequence[Document], rules: Rules) -> int:
     """Signatures that a proposal still needs."""
-    return max(0, *(needed - valid for valid, needed in (count(document, rules) for document in documents)))
+    return max(0, *(needed - valid for valid, needed in (count_signatures(document, rules) for document in documents)))
 
 
 def _founding(rules: Rules) -> Charter:

@@ -15,7 +15,7 @@ from swarm.charter.checks import HEX_DIGEST, check_peer_id
 from swarm.charter.cosigning import Signature, check_quorum, signers, with_signature
 from swarm.charter.documents import canonical, decode_as_written
 from swarm.charter.manifest import Charter
-from swarm.charter.rules import MAX_FOUNDERS, MAX_GENESIS_PEERS, check_electors_names
+from swarm.charter.rules import MAX_FOUNDERS, MAX_GENESIS_PEERS, check_voter_member_names
 from swarm.charter.signing import run_id
 from swarm.errors import CharterError
 from swarm.identity.key import Identity
@@ -65,17 +65,17 @@ def new_restart(
     term: int,
     round_number: int,
     record: str,
-    electors: Sequence[tuple[str, PeerId]],
+    voting_peers: Sequence[tuple[str, PeerId]],
     witnesses: Sequence[PeerId],
 ) -> Restart:
     """An unsigned restart. Each elector comes after its member's name, which may be empty. Raises CharterError."""
-    members = tuple(name for name, _ in electors)
+    members = tuple(name for name, _ in voting_peers)
     restart = Restart(
         run_id=run_id(charter),
         term=term,
         round=round_number,
         record=record,
-        peers=tuple(peer for _, peer in electors),
+        peers=tuple(peer for _, peer in voting_peers),
         members=members if any(members) else (),
         witnesses=tuple(witnesses),
     )
@@ -155,7 +155,7 @@ def check_restart(restart: Restart, charter: Charter) -> None:
         raise CharterError("the restart names an elector twice")
     for peer in voters:
         check_peer_id("the restart's electorate", peer)
-    check_electors_names("the restart", restart.peers, restart.members)
+    check_voter_member_names("the restart", restart.peers, restart.members)
     if restart.witnesses and charter.quorum.kind != "majority":
         raise CharterError(
             f'quorum.kind "{charter.quorum.kind}" has no witnesses, and neither has a restart of such a run'

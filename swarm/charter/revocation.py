@@ -75,7 +75,7 @@ def check_revocation(revocation: Revocation) -> None:
     check_reason(revocation.reason)
 
 
-def scope(revocation: Revocation) -> str:
+def describe_scope(revocation: Revocation) -> str:
     """Describes the passports that a revocation withdraws, as the beginning of a sentence."""
     if revocation.passport:
         return f"passport {revocation.passport[:_SHOWN_HEX]} by {revocation.key} is"

@@ -36,11 +36,11 @@ from swarm.charter.checks import (
     check_fraction,
     check_name,
     check_number,
-    check_once,
     check_peer_id,
     check_positive,
     check_text,
-    folded,
+    check_unique,
+    fold_name,
 )
 from swarm.charter.data_rules import check_corpora, check_licences
 from swarm.charter.model import check_vector
@@ -75,7 +75,7 @@ MAX_DECAY_ROUND = 2**40
 MAX_RUN_TOKENS = 10**15
 MAX_BLOCK_ELEMENTS = 65_536
 FEW_BITS_BLOCKS = (64, 128, 256)
-CHUNKS_A_FRAGMENT = 16
+MIN_CHUNKS_PER_FRAGMENT = 16
 """At least so many, since chunks are dealt to their owners."""
 MAX_CHUNK_ELEMENTS = 16_777_216
 """64 MiB of float32: a peer must be able to buffer that much for one chunk."""
@@ -200,9 +200,9 @@ def _check_fragments(charter: manifest.Charter) -> None:
     if not training.waits and (training.mode == "gradient" or isinstance(charter.aggregation, manifest.SecureSum)):
         raise CharterError("training.waits = false is for plain means of mode diloco: leave it out")
     chunks = -(-charter.model.parameters // charter.reduce.chunk_elements)
-    if training.fragments > 1 and charter.model.parameters and chunks < CHUNKS_A_FRAGMENT * training.fragments:
+    if training.fragments > 1 and charter.model.parameters and chunks < MIN_CHUNKS_PER_FRAGMENT * training.fragments:
         raise CharterError(
-            f"training.fragments = {training.fragments} needs {CHUNKS_A_FRAGMENT * training.fragments} chunks, and the "
+            f"training.fragments = {training.fragments} needs {MIN_CHUNKS_PER_FRAGMENT * training.fragments} chunks, and the "
             f"model has {chunks} of {charter.reduce.chunk_elements:,} parameters: take fewer fragments"
         )
 
@@ -270,18 +270,18 @@ def _check_round(charter: manifest.Charter) -> None:
 def _check_people(charter: manifest.Charter) -> None:
     for member in charter.members:
         check_name("members.name", member.name)
-        if folded(member.name) == OPEN_MEMBER:
+        if fold_name(member.name) == OPEN_MEMBER:
             raise CharterError(f'no member may be called "{OPEN_MEMBER}": volunteers of an open run go by it')
         check_peer_id("members.key", member.key)
-    check_once("member name", (folded(member.name) for member in charter.members))
-    check_once("member key", (member.key for member in charter.members))
+    check_unique("member name", (fold_name(member.name) for member in charter.members))
+    check_unique("member key", (member.key for member in charter.members))
     check_number("governance.amend_threshold", charter.governance.amend_threshold, 0, len(charter.members))
 
     founders = charter.founders
     check_count("founders.keys", len(founders.keys), 1, MAX_FOUNDERS)
     for key in founders.keys:
         check_peer_id("founders.keys", key)
-    check_once("founder key", founders.keys)
+    check_unique("founder key", founders.keys)
     check_number("founders.threshold", founders.threshold, 1, len(founders.keys))
 
     genesis = charter.genesis
@@ -290,8 +290,8 @@ def _check_people(charter: manifest.Charter) -> None:
     voter_set = (*genesis.peers, *genesis.witnesses)
     for peer in voter_set:
         check_peer_id("genesis", peer)
-    check_once("genesis peer or witness", voter_set)
-    check_electors_members("genesis", genesis.peers, genesis.members, charter)
+    check_unique("genesis peer or witness", voter_set)
+    check_voter_members("genesis", genesis.peers, genesis.members, charter)
     for member in charter.members:
         if member.key in voter_set:
             raise CharterError(
@@ -300,7 +300,7 @@ def _check_people(charter: manifest.Charter) -> None:
             )
 
 
-def check_electors_names(what: str, peers: Sequence[PeerId], members: Sequence[str]) -> None:
+def check_voter_member_names(what: str, peers: Sequence[PeerId], members: Sequence[str]) -> None:
     """Raises CharterError if members of electors are named badly, or not one for each peer."""
     if members and len(members) != len(peers):
         raise CharterError(f"{what} names {len(members)} members for {len(peers)} peers: one each, or none at all")
@@ -308,11 +308,9 @@ def check_electors_names(what: str, peers: Sequence[PeerId], members: Sequence[s
         check_name(f"{what}: a member's name", name)
 
 
-def check_electors_members(
-    what: str, peers: Sequence[PeerId], members: Sequence[str], charter: manifest.Charter
-) -> None:
+def check_voter_members(what: str, peers: Sequence[PeerId], members: Sequence[str], charter: manifest.Charter) -> None:
     """Raises CharterError if members of electors are named that no passport under this charter could have."""
-    check_electors_names(what, peers, members)
+    check_voter_member_names(what, peers, members)
     known = {"", *(member.name for member in charter.members)}
     if charter.admits_volunteers:
         known.add(OPEN_MEMBER)
@@ -378,8 +376,8 @@ def _check_regions(charter: manifest.Charter) -> None:
                 raise CharterError(
                     f"{code[:16]!r} in region {region.name} is not a two-letter ISO 3166 code such as DE"
                 )
-    check_once("region name", (folded(region.name) for region in charter.regions))
-    check_once("jurisdiction", (code for region in charter.regions for code in region.jurisdictions))
+    check_unique("region name", (fold_name(region.name) for region in charter.regions))
+    check_unique("jurisdiction", (code for region in charter.regions for code in region.jurisdictions))
 
 
 def _check_borders(charter: manifest.Charter) -> None:

@@ -34,9 +34,9 @@ from swarm.diloco.handle import FirstRanksNode, SupervisedNode, Swarm, log_event
 from swarm.diloco.ranks import Ranks, discover_ranks
 from swarm.errors import CharterError, NetworkError, PolicyError, UnlabelledDataError, UsageError
 from swarm.net.invite import Invite, decode, encode, expand_invites
-from swarm.node.lifecycle.cgroup import for_vectors
+from swarm.node.lifecycle.cgroup import vector_budget_bytes
 from swarm.node.lifecycle.config import ANY_PORT, NO_PASSPORT, NodeConfig, require_label
-from swarm.node.lifecycle.paths import default_state, place_of
+from swarm.node.lifecycle.paths import default_state, state_folder_for
 from swarm.node.lifecycle.preflight_process import PASSPORT_NAME, PreflightProcess
 from swarm.node.lifecycle.spawn import NodeProcess, wait_for_charter
 from swarm.node.lifecycle.state_lock import StateLock
@@ -123,7 +123,7 @@ def join(
             charter=_existing_path(charter),
             run_id=contacts.run_id,
             max_rounds=max_rounds,
-            vectors_bytes=for_vectors(memory_gb),
+            vectors_bytes=vector_budget_bytes(memory_gb),
             needs_frozen=True,  # the node fetches frozen weights only after the loop has searched for them
             began_s=process_s(),
         )
@@ -148,7 +148,7 @@ def _choose_state_folder(state: PathText | None, invite: Invite | None) -> Path:
     if state is not None:
         return Path(state)
     if invite is not None:
-        return place_of(invite.run_id)
+        return state_folder_for(invite.run_id)
     return default_state()
 
 

@@ -13,7 +13,7 @@ from types import UnionType
 from typing import Any
 
 from swarm.charter import files
-from swarm.charter.cosigning import holds
+from swarm.charter.cosigning import verify_signature
 from swarm.charter.epochs import Rules
 from swarm.charter.holdings import newest_of
 from swarm.charter.manifest import Charter
@@ -78,7 +78,9 @@ class Applicant:
                 continue
             if rules is None and answer.charter:
                 drafted = Rules.genesis(self._checked(files.decode_bytes(answer.charter).charter))
-                if not holds(self.member.peer_id, answer.signature, CHARTER_DOMAIN, canonical_bytes(drafted.charter)):
+                if not verify_signature(
+                    self.member.peer_id, answer.signature, CHARTER_DOMAIN, canonical_bytes(drafted.charter)
+                ):
                     return drafted
                 self.agree(drafted)  # it was signed at an earlier start
             show(answer)

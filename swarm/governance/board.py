@@ -16,8 +16,8 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from swarm.charter import proposal
-from swarm.charter.checks import check_name, folded
-from swarm.charter.cosigning import Signature, is_plain
+from swarm.charter.checks import check_name, fold_name
+from swarm.charter.cosigning import Signature, is_canonical_hex
 from swarm.charter.epochs import Rules
 from swarm.charter.passport import CLOCK_SKEW_S
 from swarm.charter.restart import SignedRestart
@@ -149,7 +149,7 @@ class Board:
                 for signatures, digits in zip(found, endorsed.signatures, strict=False):
                     signatures.append(Signature(key=key, signature=digits))
         return [
-            proposal.with_valid(document, signatures, proposal.may_sign(document, rules))
+            proposal.with_valid_signatures(document, signatures, proposal.eligible_signers(document, rules))
             for document, signatures in zip(documents, found, strict=True)
         ]
 
@@ -205,7 +205,7 @@ class _Admission:
                 self._users[ticket] = author
                 return self._is_first((ticket, statement.declines))
             case wire.Endorsed(name, signatures):
-                is_whole = len(signatures) == self._documents.get(name) and all(map(is_plain, signatures))
+                is_whole = len(signatures) == self._documents.get(name) and all(map(is_canonical_hex, signatures))
                 return is_whole and author in self._authors and self._is_first((name, author))
             case _ if author not in self._authors or self._opened.count(author) >= MAX_OPEN_A_MEMBER:
                 return False
@@ -213,7 +213,7 @@ class _Admission:
                 return False
             case wire.Invited():
                 # A member that has left keeps its entry, so its first invitation does not come back to life.
-                there = (each for each in rules.charter.members if folded(each.name) == folded(statement.name))
+                there = (each for each in rules.charter.members if fold_name(each.name) == fold_name(statement.name))
                 if statement.run_id != rules.run_id or author not in self._voters:
                     return False
                 if any(each.key != statement.replaces for each in there):
@@ -221,7 +221,7 @@ class _Admission:
                 self._users.setdefault(statement.ticket, PeerId(""))
             case wire.Proposed():
                 found, _ = _parsed(statement.documents)
-                if author not in found.signers & proposal.may_sign(found.documents[0], rules):
+                if author not in found.signers & proposal.eligible_signers(found.documents[0], rules):
                     return False
                 if not _is_open(statement.documents, rules, self._term):
                     return False
@@ -257,7 +257,7 @@ def _read(sealed: wire.Sealed) -> Statement:
 def _parsed(data: bytes) -> tuple[OpenProposal, list[proposal.Document]]:
     documents = proposal.decode(data)
     claimed = documents[0].signatures
-    valid = proposal.with_valid(documents[0], claimed, {each.key for each in claimed}).signatures
+    valid = proposal.with_valid_signatures(documents[0], claimed, {each.key for each in claimed}).signatures
     bare = tuple(replace(each, signatures=()) for each in documents)
     return OpenProposal(id_of(bare), bare, frozenset(each.key for each in valid)), documents
 

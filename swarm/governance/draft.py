@@ -15,8 +15,8 @@ import msgspec
 from msgspec.structs import replace
 
 from swarm.charter import files
-from swarm.charter.checks import folded
-from swarm.charter.cosigning import Signature, holds, is_plain
+from swarm.charter.checks import fold_name
+from swarm.charter.cosigning import Signature, is_canonical_hex, verify_signature
 from swarm.charter.documents import read_document
 from swarm.charter.manifest import CROSSING_MEMBERS, Charter, Founders, Genesis, Mean, Member, Region
 from swarm.charter.rules import check_charter
@@ -82,11 +82,11 @@ class Draft:
             raise UsageError(f"{path} has no region for {lost.name}'s country {lost.country!r} in {listed}: mend one")
         # A member that an earlier start has dropped may still be on the command line.
         for name, known in (*((name, kept) for name in renew), *((name, self._drafted.members) for name in drop)):
-            if all(folded(name) != folded(each.name) for each in known):
+            if all(fold_name(name) != fold_name(each.name) for each in known):
                 raise UsageError(f"{name!r} is not invited: the members are {', '.join(each.name for each in kept)}")
-        self.invitees = [each for each in kept if folded(each.name) not in map(folded, drop)]
+        self.invitees = [each for each in kept if fold_name(each.name) not in map(fold_name, drop)]
         for at, each in enumerate(self.invitees):
-            if folded(each.name) in map(folded, renew) or self._has_expired(each):
+            if fold_name(each.name) in map(fold_name, renew) or self._has_expired(each):
                 secret, expires = secrets.token_bytes(SECRET_BYTES), int(wall_clock()) + VALID_S
                 self.invitees[at] = Invitee(name=each.name, country=each.country, secret=secret, expires=expires)
         self._tickets = {ticket_of(each.secret).peer_id: at for at, each in enumerate(self.invitees)}
@@ -118,13 +118,17 @@ class Draft:
             return USED
         if any({key, reply.peer} & {each.key, each.peer} for each in self.invitees if each is not before):
             return wire.Refusal("shared_key", "another member has these keys: give each its own --state")
-        if request.signature and not is_plain(request.signature):
+        if request.signature and not is_canonical_hex(request.signature):
             raise ProtocolError("a signature that is not 128 hexadecimal digits")
         if not self.is_signed:
             self.invitees[at] = replace(before, key=key, peer=reply.peer, declines=reply.declines)
             if (key, reply.peer) != (before.key, before.peer):
                 self._compose()
-            if self.run_id and not before.signature and holds(key, request.signature, CHARTER_DOMAIN, self._message):
+            if (
+                self.run_id
+                and not before.signature
+                and verify_signature(key, request.signature, CHARTER_DOMAIN, self._message)
+            ):
                 self.invitees[at] = replace(self.invitees[at], signature=request.signature)
             if self.invitees[at] != before:
                 self._save()
@@ -150,7 +154,7 @@ class Draft:
             self.run_id, self._message = run_id(self.charter), canonical_bytes(self.charter)
             self._text = files.encode_toml(SignedCharter(charter=self.charter)).encode()
         for at, each in enumerate(self.invitees):
-            if each.signature and not holds(each.key, each.signature, CHARTER_DOMAIN, self._message):
+            if each.signature and not verify_signature(each.key, each.signature, CHARTER_DOMAIN, self._message):
                 self.invitees[at] = replace(each, signature="")
 
     def _save(self) -> None:

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from swarm.charter import proposal
 from swarm.charter.amendment import SignedAmendment
-from swarm.charter.checks import check_peer_id, folded
+from swarm.charter.checks import check_peer_id, fold_name
 from swarm.charter.epochs import Rules
 from swarm.charter.manifest import Member, Region
 from swarm.errors import CharterError, ProtocolError
@@ -68,9 +68,11 @@ def key_fingerprint(key: PeerId) -> str:
 def admitting(rules: Rules, name: str, country: str, key: PeerId) -> SignedAmendment:
     """The amendment that adds a member. Every signer computes the same one. Raises CharterError."""
     charter, voters = rules.charter, rules.voters
-    if any(folded(each.name) == folded(name) and each.key in voters for each in charter.members):
+    if any(fold_name(each.name) == fold_name(name) and each.key in voters for each in charter.members):
         raise CharterError(f"{name} is a member already")
-    others = (each for each in charter.members if folded(each.name) != folded(name))  # one that has left may return
+    others = (
+        each for each in charter.members if fold_name(each.name) != fold_name(name)
+    )  # one that has left may return
     region = () if charter.region_of(country) else (Region(name=country.lower(), jurisdictions=(country,)),)
     amended = replace(charter, members=(*others, Member(name=name, key=key)), regions=charter.regions + region)
     return proposal.next_epoch(rules, amended, f"{name} in {country} becomes a member")

@@ -7,7 +7,7 @@ from swarm.charter import proposal
 from swarm.charter.amendment import Change, SignedAmendment, changes
 from swarm.charter.epochs import Rules
 from swarm.charter.restart import SignedRestart
-from swarm.charter.revocation import SignedRevocation, scope
+from swarm.charter.revocation import SignedRevocation, describe_scope
 from swarm.governance.board import Board, OpenProposal
 from swarm.governance.invitations import fingerprint, key_fingerprint
 from swarm.identity.peer_id import PeerId
@@ -46,7 +46,7 @@ def effects(document: proposal.Document, rules: Rules) -> list[str]:
             return [later, *lines] if amendment.from_round > 1 else lines
         case SignedRevocation(revocation=revocation):
             whose = "".join(f" (member {each.name})" for each in rules.charter.members if each.key == revocation.key)
-            return [f"{scope(revocation)} withdrawn{whose}: {revocation.reason}"]
+            return [f"{describe_scope(revocation)} withdrawn{whose}: {revocation.reason}"]
         case SignedRestart(restart=restart):
             peers = zip_longest(restart.peers, restart.members)
             voters = ", ".join(
@@ -60,14 +60,16 @@ def unsigned_by(document: proposal.Document, signers: Iterable[PeerId], rules: R
     """The names of those who may still sign."""
     gone = " (has left, and signs by file)"
     names = {each.key: each.name + gone * rules.revoked.has_key(each.key) for each in rules.charter.members}
-    return sorted(names.get(key, f"…{key[-8:]}") for key in proposal.may_sign(document, rules).difference(signers))
+    return sorted(
+        names.get(key, f"…{key[-8:]}") for key in proposal.eligible_signers(document, rules).difference(signers)
+    )
 
 
 def open_proposal(found: OpenProposal, rules: Rules) -> str:
     first = found.documents[0]
-    valid = len(found.signers & proposal.may_sign(first, rules))
+    valid = len(found.signers & proposal.eligible_signers(first, rules))
     what = some(line for document in found.documents for line in effects(document, rules))
-    count = f"{valid} of {proposal.count(first, rules)[1]} signatures"
+    count = f"{valid} of {proposal.count_signatures(first, rules)[1]} signatures"
     missing = some(unsigned_by(first, found.signers, rules)) or "nobody"
     return f"proposal {found.id[:SHORT_ID]}: {what} ({count}; not signed yet: {missing})"
 

@@ -28,7 +28,7 @@ from swarm.net.transport import DHT, Transport
 from swarm.node import lost_votes
 from swarm.node.chain_switch import ChainSwitch
 from swarm.node.chain_sync import ChainSync, Reconnect
-from swarm.node.discovery.announcements import LONGEST_REST_S
+from swarm.node.discovery.announcements import MAX_IDLE_PERIOD_S
 from swarm.node.discovery.naming import Naming
 from swarm.node.discovery.presence import LookupTransport, Presence
 from swarm.node.discovery.reachability import Reach
@@ -239,7 +239,7 @@ class Engine:
 
     def _start_background_tasks(self, ctx: Context) -> None:
         tasks = [
-            asyncio.create_task(self._presence.keep_looking(self._leads_soon, self._on_dht_read)),
+            asyncio.create_task(self._presence.keep_refreshing(self._leads_soon, self._on_dht_read)),
             asyncio.create_task(self._presence.keep_announcing()),
             asyncio.create_task(self.checkpoints.run()),
         ]
@@ -446,7 +446,7 @@ class Engine:
     def _leads_soon(self) -> bool:
         """Return whether this peer will lead a round that may be due before it would normally read the DHT again."""
         ctx = self._context
-        is_due_soon = ctx.due.left_s <= LONGEST_REST_S
+        is_due_soon = ctx.due.left_s <= MAX_IDLE_PERIOD_S
         return is_due_soon and ctx.ballot(max(1, ctx.open_round.attempt)).leader == ctx.me
 
     def _on_dht_read(self) -> None:

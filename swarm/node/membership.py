@@ -18,7 +18,7 @@ from swarm.charter.revocation import LEAVES
 from swarm.clock import WallClock, monotonic_s
 from swarm.errors import CharterError, PassportError
 from swarm.identity.peer_id import PeerId
-from swarm.node.discovery.announcements import rest_s
+from swarm.node.discovery.announcements import idle_period_s
 from swarm.round.context import Context
 from swarm.round.polling import ask_documents
 from swarm.storage.documents import Rulebook
@@ -75,7 +75,7 @@ class Membership:
                     raise _refusal_error(ctx, signed, verdict)
                 pause_s = _CHECK_INTERVAL_S
             else:
-                pause_s = max(_CHECK_INTERVAL_S, rest_s(ctx.run))
+                pause_s = max(_CHECK_INTERVAL_S, idle_period_s(ctx.run))
 
             ends_with_run = ctx.peer.passport.is_volunteer or signed.payload.expires == RUN_END
             if ends_with_run and await self._has_run_expired(ctx):

@@ -28,10 +28,10 @@ from swarm.net.nat.relayed import RelayedTransport
 from swarm.net.transport import DHT
 from swarm.node.discovery.address_book import addresses_of
 from swarm.node.discovery.announcements import read_announcement
-from swarm.node.discovery.charters import ask_charter, ask_documents, governed
-from swarm.node.discovery.entry import by_peer, connects, no_way_in, reach
+from swarm.node.discovery.charters import apply_documents, ask_charter, ask_documents
+from swarm.node.discovery.entry import dial_all, group_by_peer, try_connect, unreachable_error
 from swarm.node.discovery.naming import keepers_of
-from swarm.node.discovery.network import Network, strangers_door
+from swarm.node.discovery.network import Network, request_only_transport
 from swarm.node.lifecycle.state_lock import StateLock
 from swarm.observer.visitor_chain import VisitorChain
 from swarm.sovereignty.ledger import Ledger
@@ -118,16 +118,16 @@ class Entrance:
         entries = [self.known[peer] for peer in peers if peer in self.known]
         dialled = {peer for entry in entries for peer in ([entry.peer] if entry.dialable else entry.relays)}
         ways = (addresses_of(self.known[peer]) for peer in dialled if peer in self.known)
-        await asyncio.gather(*(connects(self._transport, addresses) for addresses in ways if addresses))
+        await asyncio.gather(*(try_connect(self._transport, addresses) for addresses in ways if addresses))
 
 
 async def enter(network: Network, invite: Invite, visitor: Visitor) -> Entrance:
     """Raises NetworkError if no node answers, and CharterError if the charter is not that of the invite."""
     transport = network.transport
     addresses = [parse_join_address(text) for text in invite.addresses]
-    entries = await reach(transport, by_peer(addresses))
+    entries = await dial_all(transport, group_by_peer(addresses))
     if not entries:
-        raise no_way_in(
+        raise unreachable_error(
             transport,
             addresses,
             f"nobody answers at {' or '.join(invite.addresses)}",
@@ -136,16 +136,16 @@ async def enter(network: Network, invite: Invite, visitor: Visitor) -> Entrance:
         )
     seeds = [peer_of(address) for address in entries]
     ledger = network.stack.enter_context(Ledger(visitor.ledger, unix_s))
-    direct = strangers_door(transport, ledger)
+    direct = request_only_transport(transport, ledger)
     data, charter = await ask_charter(Caller(direct), entries, invite.run_id)
-    run = await governed(Run(charter), await ask_documents(Caller(direct), entries), MemoryStore())
+    run = await apply_documents(Run(charter), await ask_documents(Caller(direct), entries), MemoryStore())
     hello = wire.Hello(run.id, passports.encode(visitor.passport(run)))
     relayed = RelayedTransport(transport, Caller(direct, hello), Identity.load(visitor.key), run.id)
     network.stack.push_async_callback(relayed.close)
     dht = await network.join_dht(lambda: run, seeds, is_dialable=False)
     known: dict[PeerId, wire.Announcement] = {}
     relayed.announced = lambda: known
-    caller = Caller(strangers_door(relayed, ledger, min_release(charter)), hello)
+    caller = Caller(request_only_transport(relayed, ledger, min_release(charter)), hello)
     records = visitor.records or network.stack.enter_context(cached_records(run.id))
     return Entrance(run, data, seeds, caller, known, records, transport, dht)
 

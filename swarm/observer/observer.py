@@ -24,8 +24,8 @@ from swarm.net.addresses import parse_join_address, peer_of
 from swarm.net.calls import Caller
 from swarm.net.nat.relayed import RelayedTransport
 from swarm.node.discovery.charters import ask_charter
-from swarm.node.discovery.entry import by_peer, no_way_in, reach
-from swarm.node.discovery.network import Network, fresh_identity, from_outside, strangers_door
+from swarm.node.discovery.entry import dial_all, group_by_peer, unreachable_error
+from swarm.node.discovery.network import Network, fresh_identity, request_only_transport, run_as_client
 from swarm.observer.watcher import Watcher
 from swarm.sovereignty.ledger import Ledger
 from swarm.telemetry.seen import Remark, Seen
@@ -55,12 +55,12 @@ async def observe(
 
     async def watch(key: Path, network: Network) -> None:
         transport = network.transport
-        if not (entries := await reach(transport, by_peer(joins))):
+        if not (entries := await dial_all(transport, group_by_peer(joins))):
             cause = f"cannot reach {' or '.join(map(str, joins))}"
-            raise no_way_in(transport, joins, cause, "is it running, and is the address the one it printed?")
+            raise unreachable_error(transport, joins, cause, "is it running, and is the address the one it printed?")
         seeds = [peer_of(address) for address in entries]
         ledger = network.stack.enter_context(Ledger(None, unix_s))
-        direct = strangers_door(transport, ledger)
+        direct = request_only_transport(transport, ledger)
         _, charter = await ask_charter(Caller(direct), entries, run_id)
         run = Run(charter)
         hello = wire.Hello(run.id, shown)
@@ -82,7 +82,7 @@ async def observe(
         take(Remark(subject="charter", at=unix_s(), text=f"run {run.id[:16]}, {trust}"))
         watcher = Watcher(
             run=run,
-            caller=Caller(strangers_door(relayed, ledger, min_release(run.charter)), hello),
+            caller=Caller(request_only_transport(relayed, ledger, min_release(run.charter)), hello),
             dht=dht,
             entries=seeds,
             take=take,
@@ -94,4 +94,4 @@ async def observe(
         await watcher.keep_watching(looks)
 
     with contextlib.nullcontext(identity) if identity is not None else fresh_identity() as key:
-        await from_outside(key, partial(watch, key))
+        await run_as_client(key, partial(watch, key))

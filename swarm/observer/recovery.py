@@ -82,7 +82,7 @@ class Recovery:
             term=next_term(self._run, voters.term),
             round_number=mark.round,
             record=mark.digest.hex(),
-            electors=[(self._entrance.member(peer), peer) for peer in named],
+            voting_peers=[(self._entrance.member(peer), peer) for peer in named],
             witnesses=sorted(voters.witnesses.intersection(donors).difference(named)),
         )
         claimed = [status.head for status in donors.values()] + [entry.round - 1 for entry in self._announced.values()]

@@ -14,7 +14,7 @@ def run_seen(run_id: str, charter: Charter, at: float) -> RunSeen:
         run_id=run_id,
         name=charter.run.name,
         admission=charter.admission.kind,
-        min_contributors=charter.reduce.least_members,
+        min_contributors=charter.reduce.min_members,
         parameters=charter.model.parameters,
         frozen_parameters=charter.model.adapter.frozen_parameters,
         regions={region.name: region.jurisdictions for region in charter.regions},

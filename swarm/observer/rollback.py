@@ -29,7 +29,7 @@ from swarm.errors import NetworkError, ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
-from swarm.node.discovery.charters import governed
+from swarm.node.discovery.charters import apply_documents
 from swarm.observer.entrance import ASK_LIMIT_S, Entrance
 from swarm.observer.visitor_chain import BOOTSTRAP, VisitorChain
 from swarm.storage.memory_store import MemoryStore
@@ -127,7 +127,7 @@ class Rollback:
         few = [*sample_peers(sorted(chain.donors), _MAX_HOLDERS, self._entrance.caller.peer_id), *self._entrance.seeds]
         held = (data for answer in await asyncio.gather(*map(self._entrance.documents_of, few)) for data in answer)
         valid = MemoryStore()
-        found = await governed(self._run.genesis, tuple(dict.fromkeys(held)), valid)
+        found = await apply_documents(self._run.genesis, tuple(dict.fromkeys(held)), valid)
         self._run, self._documents = found if valid.load_documents() else self._run, tuple(valid.load_documents())
 
     async def states(self, newest_until: int | None = None) -> list[Past]:
@@ -184,7 +184,7 @@ class Rollback:
             term=next_term(self._run, self._chain.voters.term),
             round_number=past.round,
             record=chain.position(past.round).digest.hex(),
-            electors=[(self._entrance.member(past.holder), past.holder)],
+            voting_peers=[(self._entrance.member(past.holder), past.holder)],
             witnesses=sorted(self.witnesses.intersection(chain.donors) - {past.holder}),
         )
         epoch = max(end.rules.epoch, 0 if chain.restart is None else chain.restart.epoch)

@@ -141,7 +141,7 @@ class Steering:
         rules = self.rules
         for data in documents:
             self._check(rules, data)
-            rules = rules if _has(rules, data) else epochs.plus(rules, data)
+            rules = rules if _has(rules, data) else epochs.apply_document(rules, data)
         shut_out, push = self._shut_out(rules), wire.PushDocuments(tuple(documents))
         staying = [peer for peer in self._in_order() if peer not in shut_out]
         for peer in staying[:_MAX_ASKED]:

@@ -23,7 +23,7 @@ from swarm.net import wire
 from swarm.net.calls import Caller
 from swarm.net.invite import Invite
 from swarm.node.chain_sync import MAX_DONORS
-from swarm.node.discovery.network import Network, from_outside
+from swarm.node.discovery.network import Network, run_as_client
 from swarm.node.lifecycle.paths import CHARTER_NAME
 from swarm.node.reporting.observer_service import MAX_SUMMARY_BYTES
 from swarm.observer.entrance import Entrance, Visitor, enter
@@ -230,7 +230,7 @@ async def fetch_base(
                 raise NetworkError(f"no node that answers gave the tokenizer: {remedy}")
         return run, taken
 
-    return await from_outside(visitor.key, over)
+    return await run_as_client(visitor.key, over)
 
 
 async def _take(entrance: Entrance, download: ModelDownload, round_number: int | None) -> Taken:
@@ -264,7 +264,7 @@ async def fetch_frozen(invite: Invite, visitor: Visitor, folder: CorpusFolder, t
         name, why = folder.files[folder.lacking()[0]].name, next(iter(faults.values()), "none has it")
         raise NetworkError(f"no peer gave {name} ({why}): try again while a peer that trains is online")
 
-    await from_outside(visitor.key, over)
+    await run_as_client(visitor.key, over)
 
 
 async def _some_donors(entrance: Entrance, salt: int) -> list[PeerId]:

@@ -89,7 +89,7 @@ class Arrivals:
             for index, participant in enumerate(roster.participants)
             if participant.contributes and index not in stragglers
         )
-        if not roster.may_cross(remaining, attempt.run.least_members):
+        if not roster.may_cross(remaining, attempt.run.min_members):
             return []
 
         for index in stragglers:

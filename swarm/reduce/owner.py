@@ -352,7 +352,7 @@ class Owner:
         """Compute, sign and store a chunk's result, as the root's owner."""
         attempt = self._attempt
         closed = self._open_sums.take(chunk, attempt.index, goes_up=False)
-        if not attempt.roster.may_cross(closed.counted, attempt.run.least_members):
+        if not attempt.roster.may_cross(closed.counted, attempt.run.min_members):
             # The result goes to every region, so a mean of too few members is replaced by an empty one.
             closed = ClosedSum(frozenset(), np.zeros_like(closed.values_n))
 

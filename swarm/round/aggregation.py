@@ -171,7 +171,7 @@ class Aggregator:
             else None
         )
         levels, fastest_bps = run.charter.reduce.levels, run.charter.deadlines.fastest_bps
-        return ReducePlan(roster, run.grid.chunks, levels, run.least_members, owning, fastest_bps)
+        return ReducePlan(roster, run.grid.chunks, levels, run.min_members, owning, fastest_bps)
 
     async def sums_of(
         self, roster: Roster, plan: ReducePlan, offer: Offer | None, limits: MeanLimits | None

@@ -12,8 +12,8 @@ from swarm import events
 from swarm.chain.run import Run
 from swarm.charter.amendment import SignedAmendment
 from swarm.charter.epochs import Rules, SignedDocument, decode, digest_of
-from swarm.charter.holdings import Equivocation, Rejected, Taken, in_force_for, judge, newest_of, outvoted
-from swarm.charter.revocation import scope
+from swarm.charter.holdings import Equivocation, Rejected, Taken, find_outvoted, in_force_for, judge, newest_of
+from swarm.charter.revocation import describe_scope
 from swarm.storage.store import Store
 
 MAX_AT_ONCE = 4_096
@@ -78,7 +78,7 @@ class DocumentStore:
         Raises:
             StateError: the disk refuses.
         """
-        for data in outvoted(on_record, self.held):
+        for data in find_outvoted(on_record, self.held):
             self.held = tuple(each for each in self.held if each != data)
             self._store.drop_document(data)
             reason = f"{describe_document(decode(data))}: another amendment is on record instead"
@@ -105,7 +105,7 @@ def describe_document(document: SignedDocument) -> str:
         amendment = document.amendment
         later = f" from round {amendment.from_round} on" if amendment.from_round > 1 else ""
         return f"epoch {amendment.epoch}{later}: {amendment.reason}"
-    return f"{scope(document.revocation)} withdrawn: {document.revocation.reason}"
+    return f"{describe_scope(document.revocation)} withdrawn: {document.revocation.reason}"
 
 
 def _kind_of(document: SignedDocument) -> str:

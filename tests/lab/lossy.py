@@ -27,7 +27,7 @@ from swarm.net.audited import AuditedTransport
 from swarm.net.calls import Caller
 from swarm.net.link_trial import LinkTrials
 from swarm.net.transport import Stream, StreamLostError
-from swarm.node.discovery.network import fresh_identity, open_network, strangers_door
+from swarm.node.discovery.network import fresh_identity, open_network, request_only_transport
 from swarm.node.lifecycle import preflight
 from swarm.sovereignty.ledger import Ledger
 from tests.summary import write_summary
@@ -74,7 +74,7 @@ async def end(way: str, address: str = "") -> None:
     """The server, which prints its address; or with that address the PC, which prints the rate."""
     with fresh_identity() as key:
         async with open_network(key, [] if address else [tcp_address(str(host_outer(0)), 0)]) as network:
-            door = strangers_door(network.transport, Ledger(None, time.time))
+            door = request_only_transport(network.transport, Ledger(None, time.time))
             if not address:
                 await network.transport.serve(partial(answer_trial, door) if way == "trial" else answer)
                 print((await network.transport.addresses())[0], flush=True)
@@ -83,7 +83,7 @@ async def end(way: str, address: str = "") -> None:
             await network.transport.connect([Multiaddr(address)])
             if way == "trial":
                 (await door.open(server := peer_of(Multiaddr(address)))).close()  # tells the server's release
-                carried = await preflight._link(Caller(door), [server])
+                carried = await preflight._measure_link(Caller(door), [server])
                 print(min(carried.up_bps, carried.down_bps) / 1e6, flush=True)
                 return
             with closing(await network.transport.open_bulk(peer_of(Multiaddr(address)))) as stream:

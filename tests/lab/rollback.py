@@ -40,7 +40,7 @@ def main() -> None:
             ctx = machines[0]._engine.ctx
             record, charter = stored_digest(ctx.replica.store.load_record, PAST).hex(), ctx.run.genesis.charter
             restart = restarts.new_restart(
-                charter, term=1, round_number=PAST, record=record, electors=[("", ctx.me)], witnesses=()
+                charter, term=1, round_number=PAST, record=record, voting_peers=[("", ctx.me)], witnesses=()
             )
             unsigned = restarts.SignedRestart(restart=replace(restart, undoes=ctx.head.round - PAST))
             ctx.replica.receive_restarts((restarts.encode(restarts.sign_restart(unsigned, charter, charters.FOUNDER)),))

@@ -12,7 +12,7 @@ import msgspec
 from swarm.charter import files, manifest
 from swarm.charter import passport as passports
 from swarm.charter.documents import write_document
-from swarm.charter.needs import stated
+from swarm.charter.needs import with_needs
 from swarm.charter.signing import SignedCharter, run_id, sign_charter
 from swarm.clock import unix_s
 from swarm.errors import PassportError
@@ -113,7 +113,7 @@ class Credentials:
                 peers=tuple(self.peers[name].peer_id for name in self.members), witnesses=(bootstrap.peer_id,)
             ),
         )
-        self.charter = stated(self.charter)
+        self.charter = with_needs(self.charter)
         self.run_id = run_id(self.charter)
         self.charter_path = folder / "charter.toml"
         self.sign(self.charter, self.charter_path)

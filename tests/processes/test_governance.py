@@ -6,7 +6,7 @@ from pathlib import Path
 from swarm import events
 from swarm.charter import passport as passports
 from swarm.charter.documents import write_document
-from swarm.charter.epochs import Rules, plus
+from swarm.charter.epochs import Rules, apply_document
 from swarm.charter.manifest import Member, Region
 from swarm.clock import unix_s
 from swarm.errors import PassportError
@@ -34,7 +34,7 @@ def test_a_member_is_admitted_and_its_peer_revoked_while_the_run_goes_on(tmp_pat
         fleet["cy"].wait_for_round(fleet["cy"].round + 1)
 
         # dee learns them through the bootstrap node, which has the founding charter and got the amendment.
-        dee, charter = credentials.peers["dee"].peer_id, plus(genesis, admits).charter
+        dee, charter = credentials.peers["dee"].peer_id, apply_document(genesis, admits).charter
         of_di = passports.issue(di, charter, dee, "DE", charter.run.expires, unix_s(), run=credentials.run_id)
         path = tmp_path / "di.passport"
         write_document(path, passports.encode(of_di), PassportError)

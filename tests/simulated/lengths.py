@@ -24,7 +24,7 @@ from swarm.chain.participant import is_proof
 from swarm.chain.run import Run
 from swarm.charter import restart as restarts
 from swarm.charter.manifest import Charter, Mean, Outer, Recipe
-from swarm.charter.needs import stated
+from swarm.charter.needs import with_needs
 from swarm.net import wire
 from swarm.node.training.interface import Update
 from swarm.reduce.guarded_sum import GuardedSum
@@ -85,7 +85,7 @@ def charter_for(base_N: Vector, chunk_elements: int, warmup_steps: int, servers:
         recipe=Recipe(beta2=0.95, warmup_steps=warmup_steps),
     )
     model = replace(made.model, config_json='{"model_type": "llama"}', state_digest=digest)
-    return stated(replace(made, training=training, model=model))
+    return with_needs(replace(made, training=training, model=model))
 
 
 class Fleet:
@@ -158,7 +158,7 @@ class Fleet:
             term=1,
             round_number=number,
             record=sim.decided(0, number).digest.hex() if number else "",
-            electors=[("", sim.peers[server].id) for server in range(SERVERS)],
+            voting_peers=[("", sim.peers[server].id) for server in range(SERVERS)],
             witnesses=(),
         )
         signed = restarts.sign_restart(restarts.SignedRestart(restart=restart), sim.charter, MEMBER_KEYS[0])

@@ -12,7 +12,7 @@ from swarm.compat.charters import min_release
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.calls import Caller
-from swarm.node.discovery.network import strangers_door
+from swarm.node.discovery.network import request_only_transport
 from swarm.observer.entrance import Entrance
 from swarm.observer.rollback import Rollback
 from swarm.sovereignty.ledger import Ledger
@@ -45,7 +45,7 @@ async def command(
     """Runs a command with a member's key and an invite to one peer. Commands at the same time need other visitors."""
     me, key = visitor_id(member, visitor), MEMBER_KEYS[member]
     passport = passports.issue(key, sim.charter, me, "DE", CREATED_S + 10**7, CREATED_S)
-    door = strangers_door(sim.network.transport(me), Ledger(None, lambda: 0.0), min_release(sim.charter))
+    door = request_only_transport(sim.network.transport(me), Ledger(None, lambda: 0.0), min_release(sim.charter))
     entrance = entrance_of(sim, Caller(door, wire.Hello(sim.run_info.id, passports.encode(passport))), through)
     try:
         return await work(Visit(entrance, key, "INVITE", lambda text: None, context(sim, through).peer.wall_clock))
@@ -60,7 +60,9 @@ def signed(sim: Simulation, restart: Restart) -> bytes:
 def caller_of(sim: Simulation, number: int) -> Caller:
     visitor = peer_identity(number)
     passport = passports.issue(MEMBER_KEYS[0], sim.charter, visitor.peer_id, "DE", CREATED_S + 10**7, CREATED_S)
-    door = strangers_door(sim.network.transport(visitor.peer_id), Ledger(None, lambda: 0.0), min_release(sim.charter))
+    door = request_only_transport(
+        sim.network.transport(visitor.peer_id), Ledger(None, lambda: 0.0), min_release(sim.charter)
+    )
     return Caller(door, wire.Hello(sim.run_info.id, passports.encode(passport)))
 
 

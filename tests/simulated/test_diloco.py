@@ -14,7 +14,7 @@ from torch import nn
 from benchmarks.memory_network import run_virtual
 from swarm.chain.run import Run
 from swarm.charter.manifest import Nesterov, RateDecay, Training, Weights
-from swarm.charter.needs import stated
+from swarm.charter.needs import with_needs
 from swarm.diloco.algorithm import DiLoCo, Replica
 from swarm.diloco.inner_steps import InnerSteps
 from swarm.node.training.interface import Update
@@ -94,7 +94,7 @@ def test_a_swarm_computes_the_base_of_the_algorithm(
     outer = Nesterov(lr=1.8, momentum=0.5, full_lr_peers=8, schedule=schedule)
     decay = RateDecay(from_round=3, rounds=40, tokens=30 * sum(SPEEDS) * STEPS * BATCH_TOKENS)
     charter = msgspec.structs.replace(charter, outer=outer, lr_decay=decay)
-    run = Run(stated(msgspec.structs.replace(charter, training=training, weights=Weights(policy="tokens"))))
+    run = Run(with_needs(msgspec.structs.replace(charter, training=training, weights=Weights(policy="tokens"))))
     monkeypatch.setattr("tests.simulation.FakeTrainer", lambda number, _: Learning(number, run, delay_steps))
 
     async def of_swarm() -> np.ndarray:

@@ -24,7 +24,7 @@ from swarm.clock import unix_s
 from swarm.errors import StateError, UsageError
 from swarm.identity.key import Identity
 from swarm.node.lifecycle import paths
-from swarm.node.lifecycle.signals import outlasting_output
+from swarm.node.lifecycle.signals import tolerate_closed_output
 from swarm.node.lifecycle.state_lock import StateLock
 from swarm.storage.disk import replace_file
 from swarm.text.escaping import shell_word
@@ -123,7 +123,7 @@ def bootstrap(
     from swarm.net.addresses import parse_listen_address
     from swarm.net.invite import expand_invites
     from swarm.net.offered import parse_announced
-    from swarm.node.discovery.charters import governed
+    from swarm.node.discovery.charters import apply_documents
     from swarm.node.discovery.network import open_network
     from swarm.node.lifecycle.config import NodeConfig
     from swarm.node.lifecycle.heap import keep_freed_chunks, leave_imports_out_of_collections
@@ -156,7 +156,7 @@ def bootstrap(
     founded, was_draft = charter.with_name(paths.BOOTSTRAP_KEY_NAME), is_draft(charter)
     if was_draft:
         try:
-            with StateLock(charter.parent), outlasting_output(), interrupt_on_signals():
+            with StateLock(charter.parent), tolerate_closed_output(), interrupt_on_signals():
                 draft = Draft(charter, unix_s, reinvite or (), without or ())
                 opening = open_network(identity or founded, [address], _say, outside=chosen, forward_port=forward_port)
                 run_until_signal(serve_draft(draft, opening, listen, as_json=as_json))
@@ -200,7 +200,7 @@ def bootstrap(
         raise UsageError(f"{option} is for an auxiliary peer, and this node only lets peers in: leave it out")
     # A second start must not touch the files that a running peer is writing.
     lock_fd = StateLock(folder).descriptor if is_peer else -1
-    named = asyncio.run(governed(run, (), DiskStore(folder))).charter.data.corpora
+    named = asyncio.run(apply_documents(run, (), DiskStore(folder))).charter.data.corpora
     served = _read_corpora(named, charter, corpus or [], folder / HOSTED_NAME) if corpus or not passport else {}
     has_frozen = point_to_frozen(charter, run.charter.model, adopt, folder, _say)
 
@@ -259,7 +259,7 @@ def bootstrap(
             placement=start.needs.placement,
             lock_fd=lock_fd,
         )
-        with outlasting_output(), founder or nullcontext():
+        with tolerate_closed_output(), founder or nullcontext():
             serve(config, Hosting(list(served.values()), stays=stay, watch=notices and notices.watch), open_door, log)
             if ended:
                 _say(final_model(folder, ended[0])[1])
@@ -276,7 +276,7 @@ def bootstrap(
         )
         for each in served.values():
             node.serve(each)
-        with outlasting_output():
+        with tolerate_closed_output():
             uvloop.run(node.run(open_door))
 
 

@@ -63,7 +63,7 @@ def sign(
 ) -> None:
     """Add a member's signature to an amendment."""
     rules = read_rules(charter, documents)
-    signed = proposal.signed(_read(file), rules, Identity.load(identity))
+    signed = proposal.add_signature(_read(file), rules, Identity.load(identity))
     write_document(file, epochs.encode(signed), CharterError)
     found = _document(signed, rules)
     print_result(found, f"signed: {found['signatures']} valid signatures, {rules.threshold} needed", as_json=json)
@@ -74,7 +74,7 @@ def verify(file: File, charter: CharterOption, documents: DocumentsOption = None
     """Print what a valid amendment is; exit 1 with the cause of an invalid one."""
     rules = read_rules(charter, documents)
     signed = _read(file)
-    epochs.plus(rules, epochs.encode(signed))
+    epochs.apply_document(rules, epochs.encode(signed))
     amendment = signed.amendment
     print_result(
         _document(signed, rules) | {"valid": True},

@@ -10,7 +10,7 @@ from peers.cli.governing import DocumentsOption, read_rules
 from peers.cli.output import JsonFlag, print_result
 from swarm.charter import files
 from swarm.charter.epochs import Rules
-from swarm.charter.revocation import revocation_digest, scope
+from swarm.charter.revocation import describe_scope, revocation_digest
 from swarm.charter.rules import check_charter
 from swarm.charter.signing import SignedCharter, check_not_expired, run_id, sign_charter, valid_signers, verify_charter
 from swarm.clock import unix_s
@@ -95,7 +95,7 @@ def _show_governed(rules: Rules, *, as_json: bool) -> None:
     print(f"epoch {rules.epoch} ({rules.digest}) of run {rules.run_id}")
     print(f"{len(revocations)} revocations, list {rules.in_force.revocations.hex() or 'empty'}")
     for entry in rules.revoked.entries:
-        print(f"  {scope(entry)} withdrawn: {entry.reason}")
+        print(f"  {describe_scope(entry)} withdrawn: {entry.reason}")
     text.print_charter(SignedCharter(charter=rules.charter), None, rules.run_id)
 
 

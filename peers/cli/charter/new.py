@@ -110,7 +110,7 @@ def _genesis(peers: list[str], witnesses: list[str]) -> manifest.Genesis:
 
 def _small_regions(charter: manifest.Charter) -> list[str]:
     """A note if the members are too few to fill every region, unless they have peers in several."""
-    least, regions, rule = charter.reduce.least_members, len(charter.regions), charter.aggregation
+    least, regions, rule = charter.reduce.min_members, len(charter.regions), charter.aggregation
     is_masked = isinstance(rule, manifest.SecureSum) and rule.across_regions
     if is_masked or 1 in (least, regions) or len(charter.members) + charter.admits_volunteers >= least * regions:
         return []

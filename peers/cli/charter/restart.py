@@ -17,7 +17,7 @@ from swarm.charter.epochs import Rules
 from swarm.charter.holdings import newest_of
 from swarm.charter.manifest import Charter
 from swarm.charter.restart import SignedRestart
-from swarm.charter.rules import check_electors_members
+from swarm.charter.rules import check_voter_members
 from swarm.charter.signing import check_not_expired, verify_charter
 from swarm.clock import unix_s
 from swarm.compat.charters import rollback_fields
@@ -85,10 +85,10 @@ def new(
         term=term or usual_term,
         round_number=number,
         record=digest,
-        electors=[(name or known.get(one, ""), one) for name, one in electors],
+        voting_peers=[(name or known.get(one, ""), one) for name, one in electors],
         witnesses=[arguments.parse_peer(text, "--witness") for text in witness or []],
     )
-    check_electors_members("--peer", document.peers, document.members, in_force)
+    check_voter_members("--peer", document.peers, document.members, in_force)
     if named := sorted(banned.intersection(document.peers)):
         raise UsageError(f"--peer {named[0]} is banned, so its vote would not count: name another peer")
     write_document(out, restarts.encode(SignedRestart(restart=replace(document, **taken_back))), CharterError)

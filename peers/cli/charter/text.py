@@ -79,7 +79,7 @@ def _rows(signed: SignedCharter, cause: str | None) -> list[tuple[str, str]]:
         step = f"AdamW, lr {outer.lr:g}, betas {outer.beta1:g} {outer.beta2:g}, decay {outer.weight_decay:g}"
     amending = f"{Rules.genesis(charter).threshold} of {len(charter.members)} members sign"
     links = f", and what links of {deadlines.slowest_bps / 1e6:g} Mbit/s need for the model"
-    crossing = "single updates may cross borders" if reduce.least_members == 1 else "to cross a border"
+    crossing = "single updates may cross borders" if reduce.min_members == 1 else "to cross a border"
     return [
         ("valid", "yes" if cause is None else f"no: {cause}"),
         *((key, text) for key in ("description", "contact", "install_from") if (text := getattr(charter.run, key))),
@@ -154,7 +154,7 @@ def _adopted(charter: Charter) -> list[tuple[str, str]]:
 def _codes(codes: Sequence[str]) -> str:
     """A region's jurisdictions; only the first few of a long list."""
     if len(codes) <= _MAX_CODES:
-        return countries.listed(codes)
+        return countries.format_countries(codes)
     return f"{', '.join(codes[:_FEW_CODES])} and {len(codes) - _FEW_CODES} more"
 
 

@@ -36,7 +36,7 @@ def describe_documents(documents: Sequence[proposal.Document], rules: Rules) -> 
     for document in documents:
         proposal.check(document, rules)  # a file may have values that cannot even be shown
         outcome.add(*effects(document, rules))
-        if document.signatures and not proposal.count(document, rules)[0]:
+        if document.signatures and not proposal.count_signatures(document, rules)[0]:
             outcome.add("warning: none of its signatures is valid, so it may have been changed since it was signed")
         if isinstance(document, SignedAmendment):
             listed = {change.key: {"old": change.old, "new": change.new} for change in changes_of(document, rules)}

@@ -21,7 +21,7 @@ from peers.cli.run.visit import (
     visit_run,
 )
 from swarm.charter import proposal
-from swarm.charter.checks import folded
+from swarm.charter.checks import fold_name
 from swarm.charter.epochs import Rules
 from swarm.charter.manifest import SecureSum
 from swarm.charter.revocation import LEAVES, Revocation, SignedRevocation
@@ -65,7 +65,7 @@ async def post_invitation(name: str, country: str, secret: bytes, at: Visit) -> 
             "`found --member` founds a run of several members"
         )
     admitting(rules, name, country, ticket)  # refuses now what the members could not sign later
-    left = next((each.key for each in charter.members if folded(each.name) == folded(name)), "")
+    left = next((each.key for each in charter.members if fold_name(each.name) == fold_name(name)), "")
     invited = wire.Invited(rules.run_id, name, country, ticket, int(at.wall_clock()) + VALID_S, left)
     if not await (await fetch_board(at, rules)).publish(wire.seal(at.key, invited), entrance.caller, entrance.seeds):
         raise NetworkError(
@@ -77,7 +77,7 @@ async def post_invitation(name: str, country: str, secret: bytes, at: Visit) -> 
     outcome.add(f"{name} must see the fingerprint {shown}: compare it in a call", fingerprint=shown)
     is_masked = isinstance(rule, SecureSum) and rule.across_regions
     if not (charter.region_of(country) or is_masked or charter.reduce.single_update_may_cross):
-        least = charter.reduce.least_members
+        least = charter.reduce.min_members
         outcome.add(f"warning: {country} becomes a new region, and a region's updates count only with {least} members")
     return outcome
 
@@ -108,7 +108,7 @@ async def leave_run(at: Visit) -> Outcome:
         )
     document = SignedRevocation(revocation=Revocation(run_id=rules.run_id, key=key, reason=LEAVES))
     # It cannot wait for the record, since peers refuse this visit from now on.
-    await steering.deliver([proposal.encode(proposal.signed(document, rules, at.key))])
+    await steering.deliver([proposal.encode(proposal.add_signature(document, rules, at.key))])
     outcome = Outcome({"run_id": rules.run_id, "left": name, "members": len(rules.voters) - 1})
     outcome.add(f"{name} has left the run. Its peers end, and keep the model, the records and their ledgers")
     outcome.add(*_costs(rules, key))

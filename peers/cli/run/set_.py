@@ -16,10 +16,10 @@ from peers.cli.run.visit import InviteArgument, KeyOption, Outcome, Visit, check
 from peers.founding.corpora import parse_corpus_option
 from peers.terminal.figures import format_count, format_size
 from swarm.charter import proposal, rules
-from swarm.charter.amendment import SignedAmendment, as_reason, changes
+from swarm.charter.amendment import SignedAmendment, changes, format_reason
 from swarm.charter.epochs import Rules
 from swarm.charter.manifest import Admission, Charter, Corpus
-from swarm.charter.needs import stated
+from swarm.charter.needs import with_needs
 from swarm.clock import unix_s
 from swarm.compat.charters import min_release, passports_end_s
 from swarm.errors import CharterError, NetworkError, ProtocolError, UsageError
@@ -109,7 +109,7 @@ async def upload_corpus(
     from swarm.net.transport import StreamLostError
 
     entrance, entry = at.entrance, text.entry
-    document = b"" if amendment is None else proposal.encode(proposal.signed(amendment, rules, at.key))
+    document = b"" if amendment is None else proposal.encode(proposal.add_signature(amendment, rules, at.key))
     hosts = at.servers
     if not hosts and rules.charter.training.due != "seconds":  # scripts of such runs copy the text themselves
         outcome.add("this run has no auxiliary peers: copy the text to its server, and give it to `bootstrap` there")
@@ -207,7 +207,7 @@ async def set_values(wanted: SetOptions, at: Visit) -> Outcome:
             f"--tokens counts the whole run, and {had:,} are on record already: give more, "
             "or end the run with `tapestry run finish`"
         )
-    amendment = proposal.next_epoch(before, charter, as_reason(found))
+    amendment = proposal.next_epoch(before, charter, format_reason(found))
     outcome = describe_documents([amendment], before)
     if wanted.text is not None:
         await upload_corpus(at, wanted.text, before, amendment, outcome)
@@ -270,7 +270,7 @@ def _readable(charter: Charter, option: str) -> Charter:
     """Raises CharterError if the oldest release that the run admits could not read the charter."""
     admitted, needed = (
         min_release(charter) or serialization.FIRST_RELEASE,
-        stated(charter).needs or serialization.FIRST_RELEASE,
+        with_needs(charter).needs or serialization.FIRST_RELEASE,
     )
     if serialization.is_newer(needed, admitted):
         raise CharterError(

@@ -93,7 +93,7 @@ async def find_open_proposal(name: str, at: Visit) -> tuple[list[proposal.Docume
     board = await fetch_board(at, rules, steering.next_term)
     listed = board.proposals(steering.end.round)
     found = [each for each in listed if not name or name.lower() in (each.id, each.id[: wording.SHORT_ID])]
-    found = [each for each in found if key in proposal.may_sign(each.documents[0], rules)]
+    found = [each for each in found if key in proposal.eligible_signers(each.documents[0], rules)]
     found = [each for each in found if key not in each.signers] or found  # signing again delivers a complete one
     if len(found) != 1:
         none = f"no open proposal{name and ' with that id'} waits for this key: it may be in force, outdated or expired"

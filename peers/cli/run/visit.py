@@ -91,7 +91,7 @@ def visit_run(
     """Runs `work` in the run of the invite. Before that, `check` raises if the key may not do this work."""
     from peers.running.visiting import run_until_signal, visitor_passport
     from swarm.net.invite import decode, encode
-    from swarm.node.discovery.network import Network, fresh_identity, from_outside
+    from swarm.node.discovery.network import Network, fresh_identity, run_as_client
     from swarm.observer.entrance import Visitor, enter
 
     found = decode(invite)
@@ -112,7 +112,7 @@ def visit_run(
             return await work(Visit(entrance, key, encode(found), doing.report))
 
         doing.report("looking for the run")
-        return run_until_signal(from_outside(visitor, inside))
+        return run_until_signal(run_as_client(visitor, inside))
 
 
 def should_ask(*, yes: bool) -> bool:
@@ -166,15 +166,15 @@ async def sign_or_propose(
     from swarm.governance.board import id_of
     from swarm.governance.wording import SHORT_ID, some, unsigned_by
 
-    signed = [proposal.signed(document, rules, at.key) for document in documents]
-    if not proposal.missing(signed, rules):
+    signed = [proposal.add_signature(document, rules, at.key) for document in documents]
+    if not proposal.count_missing_signatures(signed, rules):
         return [proposal.encode(document) for document in signed]
     board, name = await fetch_board(at, rules), id_of(signed)
     is_new = all(each.id != name for each in board.proposals())
     holders = await board.publish(board.statement_for(signed, at.key), at.entrance.caller, at.boards)
     signed = board.with_signatures(signed)  # only now, so that one of two last signers sees the other
     encoded = [proposal.encode(document) for document in signed]
-    if not (missing := proposal.missing(signed, rules)):
+    if not (missing := proposal.count_missing_signatures(signed, rules)):
         return encoded
     if file or is_new or not holders:
         data = b"".join(encoded)

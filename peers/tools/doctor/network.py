@@ -26,9 +26,9 @@ from swarm.net.calls import Caller
 from swarm.node.discovery.announcements import read_announcement
 from swarm.node.discovery.charters import ask_run
 from swarm.node.discovery.clocks import MAX_ERROR_S, ClockCheck
-from swarm.node.discovery.entry import by_peer, connects
-from swarm.node.discovery.network import Network, fresh_identity, from_outside, strangers_door
-from swarm.node.discovery.reachability import Reaching
+from swarm.node.discovery.entry import group_by_peer, try_connect
+from swarm.node.discovery.network import Network, fresh_identity, request_only_transport, run_as_client
+from swarm.node.discovery.reachability import ReachabilityCheck
 from swarm.sovereignty.ledger import Ledger
 
 Report = Callable[[Finding], None]
@@ -42,7 +42,7 @@ def check_network(
     """Report the findings one by one. Stops early if the remaining checks depend on something that is wrong."""
     with fresh_identity() as key:
         try:
-            asyncio.run(from_outside(key, partial(_check_with_daemon, joins, report, predict_day), listen))
+            asyncio.run(run_as_client(key, partial(_check_with_daemon, joins, report, predict_day), listen))
         except NetworkError as error:
             report(wrong("p2pd", str(error), "mend what its log names"))
 
@@ -60,7 +60,7 @@ async def _check_with_daemon(
 
     peers = [peer_of(address) for address in reached]
     with Ledger(None, unix_s) as ledger:
-        caller = Caller(strangers_door(network.transport, ledger))
+        caller = Caller(request_only_transport(network.transport, ledger))
         for address in reached:
             report(await check_charter(caller, address))
 
@@ -69,7 +69,7 @@ async def _check_with_daemon(
         report(judge_clock(clock_events, answers))
 
         dial_events: list[events.AnyEvent] = []
-        await Reaching(network.transport, dial_events.append).ask(peers)
+        await ReachabilityCheck(network.transport, dial_events.append).ask(peers)
         report(judge_reachability(dial_events))
 
         with suppress(NetworkError, CharterError, TimeoutError):  # the findings above name what does not answer
@@ -83,9 +83,9 @@ async def _check_with_daemon(
 async def _check_connections(joins: Sequence[Multiaddr], report: Report, network: Network) -> list[Multiaddr]:
     """Connect to each node, and return the first address of each one that answers."""
     reached: list[Multiaddr] = []
-    for addresses in by_peer(joins).values():  # an invite has several addresses of one node, and one is enough
+    for addresses in group_by_peer(joins).values():  # an invite has several addresses of one node, and one is enough
         name = " or ".join(map(str, addresses))
-        if await connects(network.transport, addresses):
+        if await try_connect(network.transport, addresses):
             reached.append(addresses[0])
             report(good("way in", f"{name} answers"))
         else:

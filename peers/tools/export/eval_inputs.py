@@ -16,7 +16,7 @@ from peers.data.formats.remarks import Remarks
 from peers.data.formats.rows import TEXT_FIELD
 from peers.data.gather import DataFile, documents_in
 from peers.tools.eval_tasks.task_files import OwnTask, is_path, require_harness, tasks_at
-from swarm.charter.countries import code_of, named
+from swarm.charter.countries import code_of, format_country
 from swarm.errors import DataError, PolicyError, UsageError
 from swarm.sandbox.levels import NONE
 from swarm.sovereignty.files.data_folder import (
@@ -152,7 +152,9 @@ def _policy_refusal(file: LabelledFile, isolation: str, jurisdiction: str | None
     country = "" if jurisdiction is None else code_of(jurisdiction, "--jurisdiction", [dataset.residency])
     if not restrictions_of(dataset, isolation).may_be_used_in(country):
         remedy = f"if this machine is there, give --jurisdiction {dataset.residency}"
-        return PolicyError(f"{file.path} stays in {named(dataset.residency)}: {remedy}", Reason.OUTSIDE_RESIDENCY)
+        return PolicyError(
+            f"{file.path} stays in {format_country(dataset.residency)}: {remedy}", Reason.OUTSIDE_RESIDENCY
+        )
     if isolation != NONE:
         cause = f"{file.path} needs isolation {isolation}, and `tapestry eval` has no sandbox"
         return PolicyError(f"{cause}: give other text", Reason.ISOLATION_TOO_LOW)

@@ -39,7 +39,7 @@ from swarm.errors import ModelError, NetworkError, StateError, TapestryError, Us
 from swarm.identity.peer_id import PeerId
 from swarm.net.invite import Invite
 from swarm.node.discovery.address_book import AddressBook
-from swarm.node.discovery.entry import in_turn
+from swarm.node.discovery.entry import select_batch
 from swarm.node.lifecycle.paths import CHARTER_NAME
 from swarm.storage.resume import leaves_of_zero, read_state_zero
 from swarm.storage.shared_base import EXPORT
@@ -282,7 +282,7 @@ def _candidates(run: Run, source: Path | Invite | None, fetcher: BaseFetcher) ->
     if isinstance(source, Path):
         address_book = AddressBook(source / "addresses", PeerId(""), lambda text: None)
         address_book.open(run)
-        by_peer = in_turn(address_book.ways(), 0)
+        by_peer = select_batch(address_book.addresses_by_peer(), 0)
         addresses = tuple(str(address) for of_peer in by_peer.values() for address in of_peer)
         if addresses:
             yield "the run's peers", lambda: fetcher.visit(Invite(run.id, addresses), 0).base_N

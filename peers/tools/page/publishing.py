@@ -27,8 +27,8 @@ from swarm.identity.key import Identity
 from swarm.net import wire
 from swarm.net.invite import Invite, decode, encode
 from swarm.net.tasks import first_of
-from swarm.node.discovery.charters import governed
-from swarm.node.discovery.network import Network, fresh_identity, from_outside
+from swarm.node.discovery.charters import apply_documents
+from swarm.node.discovery.network import Network, fresh_identity, run_as_client
 from swarm.node.discovery.servers import with_servers
 from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, INVITE_NAME, OPENING_KEY_NAME
 from swarm.observer.entrance import Books, Entrance, Visitor, enter
@@ -120,7 +120,7 @@ class Mirror:
                 await work(entrance, VisitorChain(run, entrance.caller, self._report, self._store))
                 return run
 
-            return await from_outside(key, enter_and_work)
+            return await run_as_client(key, enter_and_work)
 
     async def _update(self, entrance: Entrance, chain: VisitorChain) -> None:
         """Fetch new records, governance documents and names. Raises NetworkError if nobody answers."""
@@ -149,7 +149,7 @@ class Mirror:
         for peer in chain.donors.keys() & entrance.seeds:
             reply = await entrance.ask(peer, wire.GetDocuments(), wire.DocumentsAre, _REQUEST_TIMEOUT_S)
             if reply is not None and reply.documents != self._documents:
-                await governed(run, reply.documents, self._store)
+                await apply_documents(run, reply.documents, self._store)
                 self._documents = reply.documents
         self._names = await entrance.names(chain, self._names)
 

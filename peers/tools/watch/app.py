@@ -215,7 +215,7 @@ def _region_label(row: RegionRow) -> str:
     if not codes:
         return row.name
     if len(codes) <= _MAX_COUNTRY_NAMES:
-        return f"{row.name}: {countries.listed(codes)}"
+        return f"{row.name}: {countries.format_countries(codes)}"
     if len(codes) <= _MAX_COUNTRY_CODES:
         return f"{row.name} ({', '.join(codes)})"
     return f"{row.name} ({len(codes)} jurisdictions)"

@@ -96,7 +96,7 @@ class AddressBook:
         del self._entries[oldest.peer]
         return True
 
-    def ways(self) -> dict[PeerId, Sequence[Multiaddr]]:
+    def addresses_by_peer(self) -> dict[PeerId, Sequence[Multiaddr]]:
         """Return each remembered peer's addresses, starting with the peer that was seen most recently."""
         newest_first = sorted((entry for entry, _ in self._entries.values()), key=lambda entry: -entry.at)
         by_peer = {entry.peer: addresses_of(entry) for entry in newest_first}

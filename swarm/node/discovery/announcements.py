@@ -15,7 +15,7 @@ from swarm.sovereignty.privacy import find_fault
 
 ANNOUNCEMENT_LIFETIME_S = 30.0
 _RENEWALS_PER_ROUND = 5
-LONGEST_REST_S = 60.0
+MAX_IDLE_PERIOD_S = 60.0
 _RENEWALS_PER_LIFETIME = 3
 MAX_CLOCK_SKEW_S = 600.0
 """An entry whose time is further than this from the local clock is ignored, although its peer may still join."""
@@ -23,15 +23,15 @@ _CACHED_PER_PEER = 2
 """The number of verified entries that are cached for each peer. Most are unchanged when the DHT is next read."""
 
 
-def rest_s(run: Run) -> float:
+def idle_period_s(run: Run) -> float:
     """Return how long a peer may go without using the DHT: longer for long rounds, and 0 without `round_seconds`."""
     # The genesis charter keeps authors and DHT nodes in agreement on lifetimes while an amendment spreads.
-    return min(run.genesis.charter.training.round_seconds / _RENEWALS_PER_ROUND, LONGEST_REST_S)
+    return min(run.genesis.charter.training.round_seconds / _RENEWALS_PER_ROUND, MAX_IDLE_PERIOD_S)
 
 
 def lifetime_s(run: Run) -> float:
     """Return how long the DHT keeps an announcement."""
-    return max(ANNOUNCEMENT_LIFETIME_S, _RENEWALS_PER_LIFETIME * rest_s(run))
+    return max(ANNOUNCEMENT_LIFETIME_S, _RENEWALS_PER_LIFETIME * idle_period_s(run))
 
 
 def read_announcement(data: bytes, run: Run, now_s: float) -> wire.Announcement | None:

@@ -31,7 +31,7 @@ def quiet(text: str) -> None:
     """Discard a message. This is the default for callers that need not hear which peers did not answer."""
 
 
-def verified(data: bytes, run_id: str | None) -> Charter:
+def decode_and_verify(data: bytes, run_id: str | None) -> Charter:
     """Decode and verify a founding charter. Its expiry is not checked, because an amendment may have extended it.
 
     Raises:
@@ -67,7 +67,7 @@ async def ask_charter(
 
             unanswered.remove(address)
             try:
-                return answer.charter, verified(answer.charter, run_id)
+                return answer.charter, decode_and_verify(answer.charter, run_id)
             except CharterError as error:
                 if first_rejection is None:
                     first_rejection = error
@@ -97,7 +97,7 @@ async def ask_documents(
     return tuple(dict.fromkeys(documents))
 
 
-async def governed(run: Run, documents: Sequence[bytes], store: Store) -> Run:
+async def apply_documents(run: Run, documents: Sequence[bytes], store: Store) -> Run:
     """Save new amendments and revocations to the store, and return the run under the newest rules that it then has."""
     # This store gets no event sink, because the engine reports the documents when it reads the folder later.
     document_store = DocumentStore(store)
@@ -116,4 +116,4 @@ async def governed(run: Run, documents: Sequence[bytes], store: Store) -> Run:
 async def ask_run(caller: Caller, addresses: Sequence[Multiaddr], run_id: str | None = None) -> Run:
     """Return the run of the peers at `addresses` under its newest amendment. Errors are those of `ask_charter`."""
     _, charter = await ask_charter(caller, addresses, run_id)
-    return await governed(Run(charter), await ask_documents(caller, addresses), MemoryStore())
+    return await apply_documents(Run(charter), await ask_documents(caller, addresses), MemoryStore())

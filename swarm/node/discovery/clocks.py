@@ -45,7 +45,7 @@ class ClockCheck:
         return self._reported_error_s != 0
 
     @contextmanager
-    def blamed(self) -> Generator[None]:
+    def explain_errors(self) -> Generator[None]:
         """If the clock is wrong, name it as the likely cause of any error in the block that it could explain."""
         try:
             yield

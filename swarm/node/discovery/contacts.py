@@ -21,8 +21,8 @@ from swarm.net.addresses import parse_join_address, peer_of
 from swarm.net.dht.listing import WHOLE_ENTRIES
 from swarm.net.transport import StreamLostError
 from swarm.node.discovery.address_book import AddressBook
-from swarm.node.discovery.announcements import rest_s
-from swarm.node.discovery.entry import by_peer, connects, in_turn
+from swarm.node.discovery.announcements import idle_period_s
+from swarm.node.discovery.entry import group_by_peer, select_batch, try_connect
 from swarm.node.engine import Engine
 
 if TYPE_CHECKING:
@@ -91,14 +91,14 @@ class Contacts:
         reported_records = 0
         turn = 0
         while True:
-            await asyncio.sleep(max(_ENTER_EVERY_S, rest_s(self.engine.run_now) / _ENTRIES_PER_IDLE_PERIOD))
+            await asyncio.sleep(max(_ENTER_EVERY_S, idle_period_s(self.engine.run_now) / _ENTRIES_PER_IDLE_PERIOD))
             # A sample of the DHT lacks most peers, so it cannot show which of the remembered ones are missing.
-            remembered = {} if self.engine.is_sampled else self.book.ways()
+            remembered = {} if self.engine.is_sampled else self.book.addresses_by_peer()
             present = {self.transport.peer_id, *self.engine.announced()}
             missing = sample_peers([peer for peer in remembered if peer not in present], _MAX_REDIALS, f"{turn}")
             await asyncio.gather(
-                *(connects(self.transport, addresses) for addresses in by_peer(self.joins).values()),
-                *(connects(self.transport, remembered[peer]) for peer in missing),
+                *(try_connect(self.transport, addresses) for addresses in group_by_peer(self.joins).values()),
+                *(try_connect(self.transport, remembered[peer]) for peer in missing),
             )
             await self.dht.enter([peer for peer in self._entry_points(missing) if peer not in present])
 
@@ -115,13 +115,13 @@ class Contacts:
             clients = [peer for peer, entry in self._other_entries().items() if entry.is_proxied and me in entry.relays]
             await self.dht.pass_on(clients)
 
-    async def enter_anew(self, attempt: int) -> list[PeerId]:
+    async def reconnect(self, attempt: int) -> list[PeerId]:
         """Enter the DHT before this peer takes part in rounds, and return the peers that answered.
 
         This dials the peers given with `--join`, and a few from the address book that depend on `attempt`.
         """
-        targets = {**in_turn(self.book.ways(), attempt), **by_peer(self.joins)}
-        answers = await asyncio.gather(*(connects(self.transport, addresses) for addresses in targets.values()))
+        targets = {**select_batch(self.book.addresses_by_peer(), attempt), **group_by_peer(self.joins)}
+        answers = await asyncio.gather(*(try_connect(self.transport, addresses) for addresses in targets.values()))
         reached = [peer for peer, has_answered in zip(targets, answers, strict=True) if has_answered]
         await self.dht.enter(reached)
         return reached

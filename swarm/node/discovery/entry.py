@@ -35,7 +35,7 @@ class Dialler(Protocol):
         ...
 
 
-async def connects(dialler: Dialler, addresses: Sequence[Multiaddr]) -> bool:
+async def try_connect(dialler: Dialler, addresses: Sequence[Multiaddr]) -> bool:
     """Dial one peer, and return whether it answers at any of its addresses in time."""
     for _ in range(2):
         try:
@@ -51,9 +51,11 @@ async def connects(dialler: Dialler, addresses: Sequence[Multiaddr]) -> bool:
     return False
 
 
-async def reach(dialler: Dialler, addresses_by_peer: Mapping[PeerId, Sequence[Multiaddr]]) -> list[Multiaddr]:
+async def dial_all(dialler: Dialler, addresses_by_peer: Mapping[PeerId, Sequence[Multiaddr]]) -> list[Multiaddr]:
     """Dial all peers in parallel, and return one address of each that answers first or soon after, in order."""
-    tasks = {peer: asyncio.create_task(connects(dialler, addresses)) for peer, addresses in addresses_by_peer.items()}
+    tasks = {
+        peer: asyncio.create_task(try_connect(dialler, addresses)) for peer, addresses in addresses_by_peer.items()
+    }
 
     def reached() -> list[PeerId]:
         return [peer for peer, task in tasks.items() if task.done() and task.result()]
@@ -81,8 +83,8 @@ async def enter(
         NetworkError: No peer answered, and the state folder remembers none to wait for.
     """
     recent = dict(list(remembered.items())[:MAX_REMEMBERED_DIALLED])
-    typed_by_peer = by_peer(typed)
-    reached = await reach(dialler, {**recent, **typed_by_peer})
+    typed_by_peer = group_by_peer(typed)
+    reached = await dial_all(dialler, {**recent, **typed_by_peer})
     if not typed or any(peer_of(address) in typed_by_peer for address in reached):
         return reached, ""
 
@@ -90,7 +92,7 @@ async def enter(
     if reached:
         return reached, f"{cause}: entering through {len(reached)} of the peers met before"
     if not recent:
-        raise no_way_in(dialler, typed, cause, "is it running, and is the address the one it printed?")
+        raise unreachable_error(dialler, typed, cause, "is it running, and is the address the one it printed?")
 
     message = f"{cause}, nor the {len(recent)} peers met last: waiting for one of {len(remembered)} met before"
     obstacle = dialler.obstacle(typed)
@@ -99,7 +101,7 @@ async def enter(
     return [], message
 
 
-def no_way_in(dialler: Dialler, addresses: Sequence[Multiaddr], cause: str, remedy: str) -> NetworkError:
+def unreachable_error(dialler: Dialler, addresses: Sequence[Multiaddr], cause: str, remedy: str) -> NetworkError:
     """Return the error for addresses that do not answer. If a proxy was tried too, its advice replaces `remedy`."""
     obstacle = dialler.obstacle(addresses)
     if obstacle:
@@ -107,14 +109,14 @@ def no_way_in(dialler: Dialler, addresses: Sequence[Multiaddr], cause: str, reme
     return NetworkError(f"{cause}: {remedy}")
 
 
-def in_turn(remembered: Mapping[PeerId, Sequence[Multiaddr]], number: int) -> dict[PeerId, Sequence[Multiaddr]]:
+def select_batch(remembered: Mapping[PeerId, Sequence[Multiaddr]], number: int) -> dict[PeerId, Sequence[Multiaddr]]:
     """Return one batch of remembered peers to dial. Consecutive numbers cycle through all the batches."""
     peers = list(remembered.items())
     batches = max(1, math.ceil(len(peers) / MAX_REMEMBERED_DIALLED))
     return dict(peers[number % batches :: batches])
 
 
-def by_peer(addresses: Sequence[Multiaddr]) -> dict[PeerId, Sequence[Multiaddr]]:
+def group_by_peer(addresses: Sequence[Multiaddr]) -> dict[PeerId, Sequence[Multiaddr]]:
     """Group addresses by the peer that they name, keeping their order."""
     groups: dict[PeerId, list[Multiaddr]] = {}
     for address in addresses:

@@ -21,7 +21,7 @@ from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.net.calls import Caller
 from swarm.net.transport import StreamLostError
-from swarm.node.discovery.announcements import rest_s
+from swarm.node.discovery.announcements import idle_period_s
 from swarm.round.context import Context
 from swarm.storage.name_book import NameBook, read_name
 from swarm.text import display_names
@@ -101,7 +101,7 @@ class Naming:
             keepers = [keeper for keeper in keepers_of(self._run, self._roster) if keeper not in outdated]
             due = [keeper for keeper in keepers if self._is_due(keeper, has_counted)]
             await asyncio.gather(*(self._send_name(caller, keeper) for keeper in due))
-            await asyncio.sleep(max(_MIN_PAUSE_S, rest_s(self._run)))
+            await asyncio.sleep(max(_MIN_PAUSE_S, idle_period_s(self._run)))
 
     def _read_records(self, ctx: Context) -> bool:
         """Tell the name book whose updates the new records have counted, and return whether this peer is among them."""

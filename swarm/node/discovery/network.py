@@ -1,6 +1,6 @@
 """Starts the real network (the libp2p daemon, the transport and the DHT) for peers, servers, observers and benchmarks.
 
-A program that takes no part in a run uses `from_outside`. It dials other peers, and sends nothing but requests.
+A program that takes no part in a run uses `run_as_client`. It dials other peers, and sends nothing but requests.
 """
 
 import asyncio
@@ -191,7 +191,7 @@ async def report_traffic(network: Network, round_s: float, sink: events.Sink) ->
         sink(events.Traffic(bytes=total_bytes, bytes_per_day=bytes_per_day))
 
 
-def strangers_door(transport: Transport, ledger: Ledger, needs: str = "") -> AuditedTransport:
+def request_only_transport(transport: Transport, ledger: Ledger, needs: str = "") -> AuditedTransport:
     """Wrap a transport for a program that has no charter yet, or takes no part in its run.
 
     It can send only protocol frames such as requests, and records them in the ledger.
@@ -203,7 +203,7 @@ def strangers_door(transport: Transport, ledger: Ledger, needs: str = "") -> Aud
     return AuditedTransport(transport, ledger, gate.protocol_permit, needs)
 
 
-async def from_outside(
+async def run_as_client(
     identity: Path, work: Callable[[Network], Coroutine[Any, Any, T]], listen: Sequence[Multiaddr] = ()
 ) -> T:
     """Start a daemon with the key file `identity`, run `work` on its network, stop it again, and return the result.

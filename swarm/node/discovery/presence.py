@@ -20,15 +20,15 @@ from swarm.net.audited import AuditedDHT
 from swarm.net.dht.listing import WHOLE_ENTRIES
 from swarm.net.tasks import set_within, spawn
 from swarm.net.transport import AnnouncementSample, Stream, StreamHandler, Transport
-from swarm.node.discovery.announcements import MAX_CLOCK_SKEW_S, lifetime_s, read_announcement, rest_s
+from swarm.node.discovery.announcements import MAX_CLOCK_SKEW_S, idle_period_s, lifetime_s, read_announcement
 from swarm.round.local_peer import OwnPassport
 from swarm.sovereignty.privacy import Spent
 from swarm.storage.documents import Rulebook
 
 ANNOUNCE_EVERY_S = 5.0
-LOOK_EVERY_S = 1.0
-LONGEST_LOOK_S = 15.0
-LOOKED_AT_PER_S = 64
+MIN_READ_INTERVAL_S = 1.0
+MAX_READ_INTERVAL_S = 15.0
+ENTRIES_READ_PER_S = 64
 """The number of entries per second that a peer reads while it does not lead, so it reads a large DHT less often."""
 _LEADER_READ_FACTOR = 4
 """A leader reads the DHT this many times as often as other peers."""
@@ -43,7 +43,7 @@ _LOOKUP_LIMIT_S = 2.0
 
 
 @dataclass
-class Standing:
+class OwnAnnouncement:
     """The fields of this peer's announcement that change over time."""
 
     addresses: tuple[str, ...] = ()
@@ -70,7 +70,7 @@ class Presence:
     say: Callable[[str], None]
 
     def __post_init__(self) -> None:
-        self.mine = Standing()
+        self.mine = OwnAnnouncement()
         self.known: dict[PeerId, wire.Announcement] = {}
         self.total = 0
         """The number of entries in the DHT, including those that this peer has not read."""
@@ -116,7 +116,7 @@ class Presence:
             # Clearing the flags first means that changes during this announcement trigger another one.
             self._has_changed.clear()
             self._has_changed_urgently.clear()
-            pause_s = max(ANNOUNCE_EVERY_S, rest_s(self.rulebook.run))
+            pause_s = max(ANNOUNCE_EVERY_S, idle_period_s(self.rulebook.run))
             try:
                 await self.announce()
             except (TimeoutError, OSError) as error:
@@ -124,8 +124,8 @@ class Presence:
                 pause_s = ANNOUNCE_EVERY_S
 
             # Only an urgent change can cut the first part of the pause short, but any change ends the second part.
-            await set_within(self._has_changed_urgently, LOOK_EVERY_S)
-            await set_within(self._has_changed, pause_s - LOOK_EVERY_S)
+            await set_within(self._has_changed_urgently, MIN_READ_INTERVAL_S)
+            await set_within(self._has_changed, pause_s - MIN_READ_INTERVAL_S)
 
     async def announce(self) -> None:
         """Announce this peer now, or raise `TimeoutError` or `OSError` if the DHT does not accept the entry."""
@@ -154,7 +154,7 @@ class Presence:
         sealed = wire.encode_sealed(wire.seal(self.identity, entry))
         await self.dht.announce(sealed, lifetime_s(self.rulebook.run))
 
-    async def keep_looking(self, leads: Callable[[], bool], on_read: Callable[[], None]) -> None:
+    async def keep_refreshing(self, leads: Callable[[], bool], on_read: Callable[[], None]) -> None:
         """Read the DHT periodically, and call `on_read` each time.
 
         Args:
@@ -168,13 +168,13 @@ class Presence:
             on_read()
 
     def _read_interval_s(self, *, is_leader: bool) -> float:
-        idle_s = rest_s(self.rulebook.run)
+        idle_s = idle_period_s(self.rulebook.run)
         if self.is_sampled and not self.needs_all():
             idle_s *= _SAMPLE_INTERVAL_FACTOR
         if is_leader:
-            return max(LOOK_EVERY_S, idle_s / _LEADER_READ_FACTOR)
+            return max(MIN_READ_INTERVAL_S, idle_s / _LEADER_READ_FACTOR)
 
-        by_swarm_size_s = min(max(LOOK_EVERY_S, len(self.known) / LOOKED_AT_PER_S), LONGEST_LOOK_S)
+        by_swarm_size_s = min(max(MIN_READ_INTERVAL_S, len(self.known) / ENTRIES_READ_PER_S), MAX_READ_INTERVAL_S)
         return max(by_swarm_size_s, idle_s)
 
     async def look(self, named: Collection[PeerId] = ()) -> None:

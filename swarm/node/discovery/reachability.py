@@ -30,15 +30,15 @@ from swarm.net.offered import announced_addresses
 from swarm.net.tasks import set_within
 from swarm.net.transport import StreamLostError
 
-ASKED_AT_ONCE = 4
-AGAIN_AFTER_S = 60.0
-AGAIN_SOON_S = 5.0
+MAX_DIAL_BACKS = 4
+RECHECK_S = 60.0
+RECHECK_SOON_S = 5.0
 """The shorter interval that applies while no peer has answered yet, or after a relay has gone."""
 ARRIVAL_LIMIT_S = 30.0
 """The time that a peer behind NAT gets to read this peer's addresses and dial them."""
 
 
-class Askable(Protocol):
+class DialBackTransport(Protocol):
     """The part of a transport that a reachability check needs."""
 
     outside: Sequence[Multiaddr]
@@ -95,10 +95,10 @@ class Reach:
 
 
 @dataclass(eq=False)
-class Reaching:
+class ReachabilityCheck:
     """Determines this peer's `Reach` from other peers' dial-backs, and reports when it changes."""
 
-    transport: Askable
+    transport: DialBackTransport
     sink: events.Sink
     chosen: Sequence[Multiaddr] = ()
     """The hosts, with or without a port, at which the user says that this peer can be dialled (`parse_announced`)."""
@@ -137,7 +137,7 @@ class Reaching:
         was_dialable = self.reach.is_dialable and self._reported is not None
         if verdict is not None and not verdict.is_dialable and was_dialable:
             # A busy node or link occasionally misses a dial-back, so confirm the loss before acting on it.
-            await asyncio.sleep(AGAIN_SOON_S)
+            await asyncio.sleep(RECHECK_SOON_S)
             verdict = await self._collect_verdict(peers)
         if verdict is not None and (verdict.is_dialable or not self.is_entry):
             self._verdict = verdict
@@ -209,9 +209,9 @@ class Reaching:
             # Ask the current relays first, unless nobody answered the last time, and then peers on other machines.
             relays = previous.relays if self._responders else ()
             others = [peer for peer in dict.fromkeys(askable()) if peer not in (*relays, self.transport.peer_id)]
-            remote = sample_peers([peer for peer in others if is_remote.get(peer, True)], ASKED_AT_ONCE, f"{turn}")
-            local = sample_peers([peer for peer in others if not is_remote.get(peer, True)], ASKED_AT_ONCE, f"{turn}")
-            reach = await self.ask([*relays, *remote, *local][:ASKED_AT_ONCE])
+            remote = sample_peers([peer for peer in others if is_remote.get(peer, True)], MAX_DIAL_BACKS, f"{turn}")
+            local = sample_peers([peer for peer in others if not is_remote.get(peer, True)], MAX_DIAL_BACKS, f"{turn}")
+            reach = await self.ask([*relays, *remote, *local][:MAX_DIAL_BACKS])
             if reach != previous:
                 changed(reach)
             turn += 1
@@ -223,11 +223,11 @@ class Reaching:
     async def _until_due(self, undialable: Callable[[], Mapping[PeerId, float]]) -> None:
         """Wait for the next regular check, or less if `doubt` is called or peers behind NAT provide new evidence."""
         is_settled = self._responders or (self.is_entry and self._verdict is not None)
-        intervals = round(AGAIN_AFTER_S / AGAIN_SOON_S) if is_settled else 1
+        intervals = round(RECHECK_S / RECHECK_SOON_S) if is_settled else 1
         for _ in range(intervals):
-            await set_within(self._doubted, AGAIN_SOON_S)
+            await set_within(self._doubted, RECHECK_SOON_S)
             if self._doubted.is_set():
-                await asyncio.sleep(AGAIN_SOON_S)
+                await asyncio.sleep(RECHECK_SOON_S)
                 self._doubted.clear()
                 return
 
@@ -265,7 +265,7 @@ class Reaching:
         keeps_public_success = self._has_public_answer and self.reach.is_dialable and not remote
         self._has_public_answer = keeps_public_success or any(answer.is_from_internet for answer in remote)
 
-        nat_peers = () if self._has_public_answer else sample_peers(list(self._nat_arrivals), ASKED_AT_ONCE, "")
+        nat_peers = () if self._has_public_answer else sample_peers(list(self._nat_arrivals), MAX_DIAL_BACKS, "")
         arrived = [peer for peer in nat_peers if self._nat_arrivals[peer]]
         nat_answers = await self._ask_dial_backs(arrived)
         remote += nat_answers.values()

@@ -10,7 +10,7 @@ from swarm.net import wire
 from swarm.net.addresses import parse_join_address, scope_of
 from swarm.net.invite import MAX_ADDRESS_BYTES, MAX_ADDRESSES, Invite
 from swarm.node.discovery.address_book import addresses_of
-from swarm.node.discovery.entry import by_peer
+from swarm.node.discovery.entry import group_by_peer
 
 
 def servers_in(known: Mapping[PeerId, wire.Announcement]) -> list[PeerId]:
@@ -21,7 +21,7 @@ def servers_in(known: Mapping[PeerId, wire.Announcement]) -> list[PeerId]:
 
 def with_servers(invite: Invite, known: Mapping[PeerId, wire.Announcement]) -> Invite:
     """Return the invite with the servers that it lacks, each at its most widely reachable addresses."""
-    addresses_by_peer = by_peer([parse_join_address(text) for text in invite.addresses])
+    addresses_by_peer = group_by_peer([parse_join_address(text) for text in invite.addresses])
     for peer in servers_in(known):
         usable = [address for address in addresses_of(known[peer]) if len(address.to_bytes()) <= MAX_ADDRESS_BYTES]
         widest_scope = min(map(scope_of, usable), default=None)

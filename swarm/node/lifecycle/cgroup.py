@@ -106,7 +106,7 @@ def _reclaimable_bytes(path: Path, keys: tuple[str, ...]) -> int:
     return sum(int(line.split()[1]) for line in lines if line.partition(" ")[0] in keys)
 
 
-def for_vectors(memory_gb: float | None) -> int | None:
+def vector_budget_bytes(memory_gb: float | None) -> int | None:
     """Return the bytes that a node may use for vectors, given `swarm.join`'s `memory_gb`, or None for no limit.
 
     Raises:

@@ -15,7 +15,7 @@ from swarm.chain.run import Run
 from swarm.charter import files, signing
 from swarm.charter import passport as passports
 from swarm.charter.admission import Admitted
-from swarm.charter.countries import code_of, listed, named
+from swarm.charter.countries import code_of, format_countries, format_country
 from swarm.charter.documents import write_document
 from swarm.charter.manifest import Charter
 from swarm.charter.passport import SignedPassport
@@ -27,9 +27,9 @@ from swarm.errors import CharterError, PassportError, PolicyError, StateError, U
 from swarm.identity.key import Identity
 from swarm.net.audited import AuditedTransport
 from swarm.net.calls import Caller
-from swarm.node.discovery.charters import ask_charter, verified
+from swarm.node.discovery.charters import ask_charter, decode_and_verify
 from swarm.node.lifecycle.config import NO_PASSPORT, NodeConfig
-from swarm.node.lifecycle.paths import BROUGHT_NAME
+from swarm.node.lifecycle.paths import LOCAL_WEIGHTS_NAME
 from swarm.round.local_peer import VOLUNTEER_S
 from swarm.sovereignty.dispatch import WorkRequest, check_dispatch, protections_of
 from swarm.sovereignty.gate import ActivePolicy
@@ -72,13 +72,13 @@ class Credentials:
         pinned_id = self.config.run_id
         if self.config.charter is not None:
             data, _ = files.load(Path(self.config.charter))
-            charter = verified(data, pinned_id)
+            charter = decode_and_verify(data, pinned_id)
         elif joins:
             data, charter = await ask_charter(Caller(transport), joins, pinned_id, self._say)
         else:
             self._read_stored_charter()  # This gives a damaged copy the better error message.
             data = self._stored_path.read_bytes()
-            charter = verified(data, pinned_id)
+            charter = decode_and_verify(data, pinned_id)
 
         if self._stored_path.exists() and signing.run_id(self._read_stored_charter()) != signing.run_id(charter):
             folder = self._stored_path.parent
@@ -121,7 +121,9 @@ class Credentials:
                 )
             certified = signed.payload.jurisdiction
             if requested is not None and requested != certified:
-                raise PassportError(f"the passport says jurisdiction {named(certified)}, not {named(requested)}")
+                raise PassportError(
+                    f"the passport says jurisdiction {format_country(certified)}, not {format_country(requested)}"
+                )
             return signed
 
         if not run.charter.admits_volunteers:
@@ -183,7 +185,7 @@ class Credentials:
             ) from None
 
 
-def run_before(state: Path) -> Run | None:
+def read_stored_run(state: Path) -> Run | None:
     """Return the run that a state folder belongs to, or None if it contains no readable charter."""
     try:
         return Run(files.read(state / "charter.toml").charter)
@@ -191,13 +193,17 @@ def run_before(state: Path) -> Run | None:
         return None
 
 
-async def adopt_state_zero(config: NodeConfig, run: Run, store: Store, say: Callable[[str], None]) -> None:
+async def import_initial_weights(config: NodeConfig, run: Run, store: Store, say: Callable[[str], None]) -> None:
     """Import the run's initial weights from this machine if they are here, which saves a download.
 
     They may be beside the charter file, or in the state folder, from which the file is removed afterwards.
     """
     state = Path(config.state)
-    path = state / BROUGHT_NAME if config.charter is None else Path(config.charter).with_suffix(".state0.safetensors")
+    path = (
+        state / LOCAL_WEIGHTS_NAME
+        if config.charter is None
+        else Path(config.charter).with_suffix(".state0.safetensors")
+    )
     # Gigabytes are read and hashed in threads, because other peers may be waiting for this one's answers.
     await asyncio.to_thread(model_files.unpack, path, run.charter.model.files_digest, state)
     base_N = None if store.snapshots() else await asyncio.to_thread(read_state_zero, path)
@@ -223,4 +229,6 @@ def _only_jurisdiction(charter: Charter) -> str:
         return codes[0]
     if UNNAMED_JURISDICTION in codes:
         return UNNAMED_JURISDICTION
-    raise PassportError(f"say whose law applies to this peer's data: --jurisdiction, one of {listed(sorted(codes))}")
+    raise PassportError(
+        f"say whose law applies to this peer's data: --jurisdiction, one of {format_countries(sorted(codes))}"
+    )

@@ -44,7 +44,7 @@ class DataCap:
         """Return the traffic of the last 31 days, or raise `StateError` if a traffic file is damaged."""
         return sum(self._bytes_by_day().values())
 
-    def rests_until(self) -> date | None:
+    def resume_date(self) -> date | None:
         """Return the day on which the peer may resume, or None if it is below its cap.
 
         Raises:

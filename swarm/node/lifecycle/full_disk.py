@@ -24,7 +24,7 @@ from swarm import events
 from swarm.chain.run import Run
 from swarm.errors import StateError
 from swarm.node.lifecycle.config import NodeConfig
-from swarm.node.lifecycle.credentials import run_before
+from swarm.node.lifecycle.credentials import read_stored_run
 from swarm.node.lifecycle.state_lock import StateLock
 from swarm.storage.history import History, room_for_rounds
 from swarm.storage.placement import footprint
@@ -32,11 +32,11 @@ from swarm.storage.store import DiskStore
 
 _POLL_INTERVAL_S = 1.0
 
-Life = Callable[[NodeConfig, Callable[[], None]], Coroutine[None, None, None]]
+RunNode = Callable[[NodeConfig, Callable[[], None]], Coroutine[None, None, None]]
 """A coroutine function that runs one node to its end, and calls its second argument if the node is asked to stop."""
 
 
-def outlast_full_disk(config: NodeConfig, run_node: Life, sink: events.Sink) -> None:
+def outlast_full_disk(config: NodeConfig, run_node: RunNode, sink: events.Sink) -> None:
     """Run one node after another, until one ends for a reason other than a full disk.
 
     Args:
@@ -52,7 +52,7 @@ def outlast_full_disk(config: NodeConfig, run_node: Life, sink: events.Sink) -> 
                 uvloop.run(run_node(node_config, stop_requested.set))
                 return
             except StateError as error:
-                run = run_before(state)
+                run = read_stored_run(state)
                 if run is None or stop_requested.is_set() or not _is_caused_by_full_disk(error):
                     raise
                 cause = str(error)

@@ -10,7 +10,7 @@ CHARTER_NAME = "charter.toml"
 """The run's charter, once the peer has fetched it."""
 INVITE_NAME = "invite"
 """The invite that `tapestry bootstrap` printed or `tapestry join` was given, which `tapestry page` shows."""
-BROUGHT_NAME = "brought.safetensors"
+LOCAL_WEIGHTS_NAME = "brought.safetensors"
 """Initial weights that were found on this machine, until the node has checked and stored them."""
 IDENTITY_NAME = "identity.key"
 """The key of a peer that was started without a key file."""
@@ -32,7 +32,7 @@ RUN_PREFIX = "run-"
 RUN_CHARACTERS = 16
 
 
-def place_of(run_id: str) -> Path:
+def state_folder_for(run_id: str) -> Path:
     """Return the state folder for a run that is joined by an invite, which is beside `default_state()`."""
     return default_state().with_name(f"{RUN_PREFIX}{run_id[:RUN_CHARACTERS]}")
 

@@ -38,13 +38,13 @@ from swarm.net.server import ASK_EVERY_S
 from swarm.net.transport import StreamLostError
 from swarm.node.discovery.address_book import AddressBook
 from swarm.node.discovery.announcements import read_announcement
-from swarm.node.discovery.charters import ask_documents, governed, quiet
+from swarm.node.discovery.charters import apply_documents, ask_documents, quiet
 from swarm.node.discovery.clocks import ClockCheck
-from swarm.node.discovery.entry import MAX_REMEMBERED_DIALLED, by_peer, no_way_in, reach
-from swarm.node.discovery.network import Network, from_outside, open_peer_network, strangers_door
-from swarm.node.discovery.reachability import Reaching
+from swarm.node.discovery.entry import MAX_REMEMBERED_DIALLED, dial_all, group_by_peer, unreachable_error
+from swarm.node.discovery.network import Network, open_peer_network, request_only_transport, run_as_client
+from swarm.node.discovery.reachability import ReachabilityCheck
 from swarm.node.lifecycle.config import NodeConfig
-from swarm.node.lifecycle.credentials import Credentials, run_before
+from swarm.node.lifecycle.credentials import Credentials, read_stored_run
 from swarm.node.lifecycle.data_cap import DataCap
 from swarm.node.lifecycle.paths import IDENTITY_NAME
 from swarm.node.lifecycle.preflight_process import PASSPORT_NAME, Found
@@ -84,28 +84,28 @@ class Preflight:
         """
         with Ledger(self._state / LEDGER_NAME, unix_s) as ledger:
             if self._waits:
-                return await from_outside(self._key_path, partial(self._run_on_network, ledger))
+                return await run_as_client(self._key_path, partial(self._run_on_network, ledger))
             opening = open_peer_network(self._key_path, self._config, self._address_book.port, self._notes.append)
             async with opening as network:
                 return await network.daemon.during(self._run_on_network(ledger, network))
 
     async def _run_on_network(self, ledger: Ledger, network: Network) -> Found:
         # Remembered peers allow entering the run even if its bootstrap node is down.
-        earlier_run = run_before(self._state)
+        earlier_run = read_stored_run(self._state)
         if earlier_run is not None:
             self._address_book.open(earlier_run)
-        remembered = dict(list(self._address_book.ways().items())[:MAX_REMEMBERED_DIALLED])
+        remembered = dict(list(self._address_book.addresses_by_peer().items())[:MAX_REMEMBERED_DIALLED])
 
         transport = network.transport
-        reached = await reach(transport, {**remembered, **by_peer(self._join_addresses)})
+        reached = await dial_all(transport, {**remembered, **group_by_peer(self._join_addresses)})
         if not reached:
             if remembered:
                 return Found(peer_id=self._identity.peer_id)  # The node will wait until one of them is back.
             cause = f"nobody answers at {' or '.join(self._config.join)}"
             remedy = "this machine may be offline, the run's bootstrap node off, or the run over: ask for a new invite"
-            raise no_way_in(transport, self._join_addresses, cause, remedy)
+            raise unreachable_error(transport, self._join_addresses, cause, remedy)
 
-        audited = strangers_door(transport, ledger)
+        audited = request_only_transport(transport, ledger)
         if self._waits:
             return await self._wait_for_passport(transport, Caller(audited), [peer_of(address) for address in reached])
         return await self._inspect(audited, network, reached)
@@ -122,10 +122,10 @@ class Preflight:
 
         settings = NodeConfig(join=self._config.join, state=self._config.state, run_id=self._config.run_id)
         credentials = Credentials(settings, self._state, self._identity, quiet)
-        with clock_check.blamed():
+        with clock_check.explain_errors():
             _, charter = await credentials.charter(transport, addresses)
-            run = await governed(Run(charter), await ask_documents(caller, addresses), DiskStore(self._state))
-            check_goes_on(run)
+            run = await apply_documents(Run(charter), await ask_documents(caller, addresses), DiskStore(self._state))
+            check_not_ended(run)
 
         dht = await network.join_dht(lambda: run, peers, is_dialable=False)
         sample, total = await dht.sample()
@@ -138,7 +138,7 @@ class Preflight:
         reachable = await self._check_reachability(network, peers)
         cap = DataCap(self._state, self._config.monthly_bytes)
         can_afford_trial = not cap.monthly_bytes or cap.used_bytes() + _MAX_TRIAL_BYTES < cap.monthly_bytes
-        rates = await _link(caller, peers) if can_afford_trial else LinkRates(0.0, 0.0)
+        rates = await _measure_link(caller, peers) if can_afford_trial else LinkRates(0.0, 0.0)
 
         open_round = max((entry.round for entry in present), default=0)
         if open_round == 0:
@@ -163,14 +163,16 @@ class Preflight:
         """Ask the peers to dial back, and return the event that describes the result."""
         emitted: list[events.AnyEvent] = []
         chosen_hosts = parse_announced(self._config.announce)
-        await Reaching(network.transport, emitted.append, chosen_hosts, router_port=network.router_port).ask(peers)
+        await ReachabilityCheck(network.transport, emitted.append, chosen_hosts, router_port=network.router_port).ask(
+            peers
+        )
         return next(event for event in emitted if isinstance(event, events.Reachable))
 
     async def _wait_for_passport(self, transport: LibP2PTransport, caller: Caller, peers: Sequence[PeerId]) -> Found:
         """Wait until a member has signed a passport for this peer, and one of the peers in `join` hands it over."""
-        genesis = run_before(self._state)
+        genesis = read_stored_run(self._state)
         assert genesis is not None, "an inspection has stored the charter"
-        run = await governed(genesis, (), DiskStore(self._state))
+        run = await apply_documents(genesis, (), DiskStore(self._state))
 
         # The inspection has already reported the clock. This check also reveals which release each peer can read.
         clock_check = ClockCheck(unix_s, lambda event: None)
@@ -182,7 +184,7 @@ class Preflight:
                 "passport file, and start `tapestry join` with it"
             )
 
-        servers = by_peer(self._join_addresses)
+        servers = group_by_peer(self._join_addresses)
         while True:
             answers = await asyncio.gather(*(_ask_passport(caller, peer) for peer in servers))
             for answer in answers:
@@ -191,7 +193,7 @@ class Preflight:
                     return Found(peer_id=self._identity.peer_id)
 
             if all(answer is None for answer in answers):
-                await reach(transport, servers)  # A node that was restarted has to be dialled again.
+                await dial_all(transport, servers)  # A node that was restarted has to be dialled again.
             await asyncio.sleep(ASK_EVERY_S)
 
     def _is_admitted(self, run: Run, passport: bytes, clock_check: ClockCheck) -> bool:
@@ -203,7 +205,7 @@ class Preflight:
 
         # Without this error, the peer would keep waiting for a passport that has already arrived.
         if clock_check.is_wrong and verdict in (Refused(Reason.NOT_YET_VALID), Refused(Reason.EXPIRED)):
-            with clock_check.blamed():
+            with clock_check.explain_errors():
                 raise PassportError("a member has signed a passport, and it is not valid at this machine's time")
         return isinstance(verdict, Admitted)
 
@@ -226,7 +228,7 @@ async def _ask_passport(caller: Caller, peer: PeerId) -> wire.PassportIs | wire.
         return None
 
 
-async def _link(caller: Caller, peers: Sequence[PeerId]) -> LinkRates:
+async def _measure_link(caller: Caller, peers: Sequence[PeerId]) -> LinkRates:
     """Measure this machine's link, and return the best rate in each direction, or zeros if no peer could take part."""
     best = LinkRates(0.0, 0.0)
     trial_peers = list(peers[:_MAX_TRIAL_PEERS])
@@ -245,7 +247,7 @@ async def _link(caller: Caller, peers: Sequence[PeerId]) -> LinkRates:
     return best
 
 
-def check_goes_on(run: Run) -> None:
+def check_not_ended(run: Run) -> None:
     """Raise `CharterError` if the run has expired according to the charter in force."""
     expires = run.charter.run.expires
     if unix_s() >= expires:

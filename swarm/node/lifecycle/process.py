@@ -44,19 +44,19 @@ from swarm.net.offered import parse_announced
 from swarm.net.transport import DHT
 from swarm.node import proposals, run_files
 from swarm.node.discovery.address_book import AddressBook
-from swarm.node.discovery.announcements import rest_s
-from swarm.node.discovery.charters import ask_documents, governed
+from swarm.node.discovery.announcements import idle_period_s
+from swarm.node.discovery.charters import apply_documents, ask_documents
 from swarm.node.discovery.clocks import ClockCheck
 from swarm.node.discovery.contacts import Contacts
 from swarm.node.discovery.entry import enter
 from swarm.node.discovery.naming import Naming
-from swarm.node.discovery.network import Network, open_peer_network, report_traffic, strangers_door
-from swarm.node.discovery.reachability import Reach, Reaching
+from swarm.node.discovery.network import Network, open_peer_network, report_traffic, request_only_transport
+from swarm.node.discovery.reachability import Reach, ReachabilityCheck
 from swarm.node.discovery.watched_dht import WatchedDHT
 from swarm.node.engine import Engine
 from swarm.node.lifecycle import session
 from swarm.node.lifecycle.config import NodeConfig, require_label
-from swarm.node.lifecycle.credentials import Credentials, adopt_state_zero, run_before
+from swarm.node.lifecycle.credentials import Credentials, import_initial_weights, read_stored_run
 from swarm.node.lifecycle.full_disk import outlast_full_disk
 from swarm.node.lifecycle.paths import IDENTITY_NAME
 from swarm.node.lifecycle.startup import Startup
@@ -84,7 +84,7 @@ class Node:
     """One node process, which builds an `Engine` on the real network and disk, and runs it until it is stopped."""
 
     def __init__(
-        self, config: NodeConfig, tell: Callable[[float, events.AnyEvent], None], hosting: Hosting | None = None
+        self, config: NodeConfig, on_event: Callable[[float, events.AnyEvent], None], hosting: Hosting | None = None
     ) -> None:
         """Lock the state folder, and open the event log, the ledger and the key in it.
 
@@ -101,7 +101,7 @@ class Node:
 
         # The lock comes first, so that nothing touches a folder which another peer is using.
         self._stack.enter_context(StateLock(self._state, config.lock_fd))
-        self._log = EventLog(self._state, tell)
+        self._log = EventLog(self._state, on_event)
         self._startup = Startup(config.began_s or process_began_s(), process_s)
         self._ledger = self._stack.enter_context(Ledger(self._state / LEDGER_NAME, unix_s))
         if config.identity:
@@ -137,14 +137,14 @@ class Node:
 
         async with self._stack:
             opening = open_peer_network(self._identity_path, self._config, self._address_book.port, self._note)
-            network = await self.stopping.unless_asked(self._stack.enter_async_context(opening))
+            network = await self.stopping.unless_stopped(self._stack.enter_async_context(opening))
             if network is None:
                 return
             daemon_watch = asyncio.create_task(network.daemon.watch())
             self._stack.callback(daemon_watch.cancel)
 
-            with self._clock_check.blamed():
-                started = await self.stopping.unless_asked(self._start(network), daemon_watch)
+            with self._clock_check.explain_errors():
+                started = await self.stopping.unless_stopped(self._start(network), daemon_watch)
             if started is None:
                 self._sink(events.NodeStopped(round=0, saved="nothing new: this peer had not taken part yet"))
                 return
@@ -153,7 +153,7 @@ class Node:
             if self._hosting is not None and self._hosting.opened is not None:
                 addresses = await network.transport.addresses()
                 self._spawn(self._hosting.opened(engine, addresses, network.outside))
-            await self.stopping.after(self._take_part(engine, link), engine, link, daemon_watch, self._tasks)
+            await self.stopping.run_then_stop(self._take_part(engine, link), engine, link, daemon_watch, self._tasks)
 
     # --- starting -----------------------------------------------------------------------------------------------------
 
@@ -163,18 +163,18 @@ class Node:
         self._startup.reached()
 
         credentials = Credentials(self._config, self._state, self._identity, self._note)
-        transport = strangers_door(network.transport, self._ledger)
+        transport = request_only_transport(network.transport, self._ledger)
         # The clock is checked first, because a wrong one may be the reason why the credentials are refused.
         await self._clock_check.check(Caller(transport), self._seeds)
         charter_bytes, charter = await credentials.charter(transport, self._entry_addresses)
         require_label(self._config.policy, charter)
         run = Run(charter)
         documents = await ask_documents(Caller(transport), self._entry_addresses, self._note)
-        self._run_at_start = await governed(run, documents, DiskStore(self._state))
+        self._run_at_start = await apply_documents(run, documents, DiskStore(self._state))
 
         # Some settings depend on the charter. It may even supply the data, which the passport check must then see.
         self._config = run_files.with_corpus_policy(self._config, self._run_at_start.charter)
-        self._config = session.placed(self._config, charter, self._sink)
+        self._config = session.with_placement(self._config, charter, self._sink)
         run_files.reset_model_offers(self._config, charter)
         credentials.config = self._config
         passport = credentials.passport(self._run_at_start, outlasts_run=self._hosting is not None)
@@ -200,10 +200,12 @@ class Node:
             # All peers must be able to dial a bootstrap node, so it must not retreat behind a proxy.
             transport.tunnels.stay_direct()
 
-        earlier_run = run_before(self._state)
+        earlier_run = read_stored_run(self._state)
         if earlier_run is not None:
             self._address_book.open(earlier_run)
-        self._entry_addresses, message = await enter(transport, self._join_addresses, self._address_book.ways())
+        self._entry_addresses, message = await enter(
+            transport, self._join_addresses, self._address_book.addresses_by_peer()
+        )
 
         if message:
             is_cut_off = not self._entry_addresses
@@ -235,17 +237,17 @@ class Node:
         """Join the DHT, build the engine, catch up with the swarm, and start the tasks that run beside the rounds."""
         transport = network.transport
         payload = passport.payload
-        await adopt_state_zero(self._config, run, store, self._note)
+        await import_initial_weights(self._config, run, store, self._note)
         seeds = self._seeds
 
         # Whether this peer can be dialled determines how it joins the DHT.
-        reachability = Reaching(
+        reachability = ReachabilityCheck(
             transport,
             self._sink,
             self._announced_hosts,
             router_port=network.router_port,
             is_entry=self._hosting is not None,
-            rest_s=rest_s(run),
+            rest_s=idle_period_s(run),
         )
         reach = await reachability.ask(seeds)
         dht = await network.join_dht(self._current_run, seeds, is_dialable=reach.is_dialable)
@@ -280,7 +282,7 @@ class Node:
         engine.naming = Naming(run, self._identity, payload.jurisdiction, self._state, unix_s(), self._note)
         self._spawn(engine.naming.keep(engine.caller, lambda: engine.ctx))
 
-        await engine.start(seeds, contacts.enter_anew)
+        await engine.start(seeds, contacts.reconnect)
         self._apply_restart_file(engine)
         self._stack.push_async_callback(leave, engine, self._sink)
         relayed.park_at(reach.relays, reach.host)
@@ -289,7 +291,7 @@ class Node:
             engine.set_reach(new_reach)
             relayed.park_at(new_reach.relays, new_reach.host)
 
-        clock_caller = Caller(strangers_door(transport, self._ledger))
+        clock_caller = Caller(request_only_transport(transport, self._ledger))
         coroutines: list[Coroutine[Any, Any, None]] = [
             contacts.keep_connected(),
             contacts.keep_entered(),
@@ -375,7 +377,7 @@ class Node:
             throttle=Throttle(self._config.upload_bps) if self._config.upload_bps else None,
             is_part_time=self._config.is_part_time,
             ends=transport,
-            history=session.history(self._config, self._current_run(), store, self._sink),
+            history=session.make_history(self._config, self._current_run(), store, self._sink),
         )
         return engine
 
@@ -405,7 +407,7 @@ class Node:
                 region=passport.region,
                 member=passport.member,
                 address=reach.shown_address,
-                min_contributors=run.charter.reduce.least_members,
+                min_contributors=run.charter.reduce.min_members,
                 electors=len(run.charter.genesis.peers),
                 witnesses=len(run.charter.genesis.witnesses),
                 admission=run.charter.admission.kind,

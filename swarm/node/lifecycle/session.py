@@ -24,7 +24,7 @@ from swarm.storage.store import DiskStore
 from swarm.vector.chunk_store import ChunkStore
 
 
-def placed(config: NodeConfig, charter: Charter, sink: events.Sink) -> NodeConfig:
+def with_placement(config: NodeConfig, charter: Charter, sink: events.Sink) -> NodeConfig:
     """Choose which vectors to store in files so that the rest fit in `vectors_bytes`, if the config sets that."""
     if config.vectors_bytes is None:
         return config
@@ -48,7 +48,7 @@ def open_store(config: NodeConfig, bases: ChunkStore | None = None) -> DiskStore
     return DiskStore(Path(config.state), kept_snapshots=config.checkpoints, archive=config.archive, chunks=chunks)
 
 
-def history(config: NodeConfig, run: Run, store: DiskStore, sink: events.Sink) -> History | None:
+def make_history(config: NodeConfig, run: Run, store: DiskStore, sink: events.Sink) -> History | None:
     """Return the keeper of older checkpoints, which only an auxiliary peer has. Disk errors raise `StateError`."""
     if config.has_trainer:
         return None
@@ -70,7 +70,7 @@ def make_gate(config: NodeConfig, run: Run, region: str, ledger: Ledger, budget:
     gate = Gate(
         region=region,
         label=config.restrictions.label,
-        min_contributors=run.least_members,
+        min_contributors=run.min_members,
         policy=policy_of(config),
         budget=budget,
         on_decision=lambda decision: ledger.note(decision.reason.encode(), decision.line),

@@ -43,7 +43,7 @@ def stop_in_loop(stop: Callable[[], object]) -> None:
 
 
 @contextmanager
-def outlasting_output() -> Generator[None]:
+def tolerate_closed_output() -> Generator[None]:
     """Treat a closed stdout or stderr as a hang-up, because a write error would end the peer without a hand-over."""
     stdout = cast(TextIO, _HangUpOnClose(sys.stdout))
     stderr = cast(TextIO, _HangUpOnClose(sys.stderr))

@@ -34,7 +34,7 @@ STOP_LIMIT_S = 8.0
 _TICK_S = 0.2
 _MFD_CLOEXEC = 1
 _KEPT_ERRORS_BYTES = 2**20
-AGAIN_AFTER_S = 1.0
+SECOND_INTERRUPT_AFTER_S = 1.0
 """A second Ctrl+C after this time ends everything at once. An earlier one is the same signal by another route."""
 CUT_OFF = events.Note(
     text="the hand-over was cut off, so this peer may still be a voter. Committed rounds are safe. If rounds pause, "
@@ -157,7 +157,11 @@ class NodeProcess(AbstractContextManager["NodeProcess"]):
     """The parent's handle on a running node. `control`, `shared_fd` and `file_fd` are for the node's trainer."""
 
     def __init__(
-        self, settings: NodeConfig, data: Sequence[Path] = (), required: str = levels.NONE, scout: Child | None = None
+        self,
+        settings: NodeConfig,
+        data: Sequence[Path] = (),
+        required: str = levels.NONE,
+        preflight: Child | None = None,
     ) -> None:
         """Start the node. The file descriptors and the parent's process id in `settings` are filled in here.
 
@@ -169,9 +173,9 @@ class NodeProcess(AbstractContextManager["NodeProcess"]):
         Raises:
             PolicyError: The node could open the data, and the policy demands that it cannot.
         """
-        child = Child(settings, data, make_shared_fd()) if scout is None else scout
+        child = Child(settings, data, make_shared_fd()) if preflight is None else preflight
         if required == levels.CONFINED and not child.sandbox.hide_data:
-            if scout is None:
+            if preflight is None:
                 child.close()
             cause = levels.refusal(levels.NAMESPACES, child.sandbox.sentence, required)
             raise PolicyError(cause, Reason.ISOLATION_TOO_LOW)

@@ -46,7 +46,7 @@ class Stopping:
         """Request a clean stop."""
         self._stop_requested.set()
 
-    async def unless_asked(self, work: Coroutine[Any, Any, T], *watchers: asyncio.Task[NoReturn]) -> T | None:
+    async def unless_stopped(self, work: Coroutine[Any, Any, T], *watchers: asyncio.Task[NoReturn]) -> T | None:
         """Return the result of `work`, or None if a stop is requested first.
 
         The errors of `watchers` are raised too.
@@ -60,7 +60,7 @@ class Stopping:
         finally:
             await cancel_all(task, stop_request)
 
-    async def after(
+    async def run_then_stop(
         self,
         taking_part: Coroutine[Any, Any, None],
         engine: Engine,
@@ -101,7 +101,7 @@ class Stopping:
 
             is_final = run_ended is not None and run_ended.is_final
             if is_final or handover.ends_as_planned(engine.ctx):
-                await self.unless_asked(handover.stay_for_stragglers(engine.ctx), daemon_watch)
+                await self.unless_stopped(handover.stay_for_stragglers(engine.ctx), daemon_watch)
         finally:
             await cancel_all(*own_tasks)
             last = engine.head.round

@@ -7,7 +7,7 @@ WANDB_KEY = "WANDB_API_KEY"
 TRACKIO_ADDRESS = "TRACKIO_SERVER_URL"
 TRACKIO_TOKEN = "TRACKIO_WRITE_TOKEN"
 HUGGING_FACE_TOKEN = "HF_TOKEN"
-HOLD_KEYS = (WANDB_KEY, TRACKIO_ADDRESS, TRACKIO_TOKEN, HUGGING_FACE_TOKEN)
+KEY_VARIABLES = (WANDB_KEY, TRACKIO_ADDRESS, TRACKIO_TOKEN, HUGGING_FACE_TOKEN)
 _TOKEN_PARAMETER = "write_token"
 _SPACES_DOMAIN = ".hf.space"
 
@@ -34,4 +34,4 @@ def is_space(address: str) -> bool:
 
 def take_keys(environment: MutableMapping[str, str]) -> dict[str, str]:
     """Remove the variables that may contain keys from an environment, and return them."""
-    return {name: environment.pop(name) for name in HOLD_KEYS if name in environment}
+    return {name: environment.pop(name) for name in KEY_VARIABLES if name in environment}

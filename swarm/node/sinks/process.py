@@ -61,7 +61,7 @@ class NodeLink:
         self._writer.write(msgspec.json.encode(message) + b"\n")
 
 
-async def speak(settings: messages.Settings, control: socket.socket) -> None:
+async def forward_figures(settings: messages.Settings, control: socket.socket) -> None:
     """Forward the node's figures to the services, until the node sends `End` or goes away."""
     reader, writer = await asyncio.open_unix_connection(sock=control, limit=messages.MAX_LINE_BYTES)
     node = NodeLink(writer)
@@ -107,7 +107,7 @@ def client_of(service: Service, author: Author) -> Client:
     return Trackio(service.project, author, key, is_space=is_space(service.address))
 
 
-def shut_in(readable: Sequence[str]) -> None:
+def confine(readable: Sequence[str]) -> None:
     """Prevent this process from opening any other file and from signalling other processes, if there is Landlock."""
     if landlock.abi() < landlock.MIN_ABI:
         return
@@ -123,8 +123,8 @@ def main() -> None:
     ignore_stop_signals()
     # httpx2 would import this lazily inside the sandbox, which lacks the temporary folder that the import needs.
     import_module("httpcore2")
-    shut_in(settings.readable)
-    asyncio.run(speak(settings, socket.socket(fileno=0)))
+    confine(settings.readable)
+    asyncio.run(forward_figures(settings, socket.socket(fileno=0)))
 
 
 if __name__ == "__main__":

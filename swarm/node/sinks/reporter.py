@@ -18,7 +18,7 @@ from swarm.net.web import AuditedWeb, WebLostError, WebRefusedError
 from swarm.telemetry.figures import Figures
 
 MAX_WAITING = 1000
-MAX_AT_ONCE = 100
+MAX_BATCH = 100
 FIRST_PAUSE_S = 5.0
 LONGEST_PAUSE_S = 600.0
 SILENCE_S = 30.0
@@ -65,7 +65,7 @@ class Client(Protocol):
 
 
 @runtime_checkable
-class Patient(Protocol):
+class HeartbeatClient(Protocol):
     """A client whose service needs heartbeats, because it takes a long silence for a crash."""
 
     async def stay(self, web: AuditedWeb) -> None:
@@ -110,7 +110,7 @@ class Reporter:
 
     async def _wait_for_figures(self) -> None:
         """Wait until new figures are queued, and meanwhile send heartbeats if the service needs them."""
-        while isinstance(self._client, Patient) and not await set_within(self._has_new_figures, SILENCE_S):
+        while isinstance(self._client, HeartbeatClient) and not await set_within(self._has_new_figures, SILENCE_S):
             if self._is_refused:
                 continue
             try:
@@ -136,7 +136,7 @@ class Reporter:
 
     async def _send_batch(self) -> bool:
         """Send the oldest queued figures, and return whether they have arrived."""
-        batch = list(islice(self._waiting, MAX_AT_ONCE))
+        batch = list(islice(self._waiting, MAX_BATCH))
         try:
             await self._client.tell(self._web, batch)
         except WebLostError as error:

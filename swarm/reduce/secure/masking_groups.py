@@ -61,11 +61,11 @@ def form_masking_groups(run: Run, roster: Roster, plan: ReducePlan, ranges_K: Ve
     min_members = SECURE_MEMBERS
     if rule.across_regions:
         candidates = [frozenset[int]().union(*candidates)]
-        min_members = max(SECURE_MEMBERS, run.least_members)
+        min_members = max(SECURE_MEMBERS, run.min_members)
 
     groups = [group for group in candidates if count_members(roster, group) >= min_members]
     if not rule.across_regions:
-        groups = [group for group in groups if _may_cross(roster, group, groups, run.least_members)]
+        groups = [group for group in groups if _may_cross(roster, group, groups, run.min_members)]
     if not groups:
         raise ProtocolError(
             f"a secure sum takes updates of {min_members} distinct members at least, and this roster has them "

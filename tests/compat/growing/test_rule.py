@@ -13,7 +13,7 @@ from swarm.charter import passport
 from swarm.charter.amendment import Amendment, amendment_bytes
 from swarm.charter.files import decode_toml, encode_toml
 from swarm.charter.manifest import Charter, Reduce
-from swarm.charter.needs import stated
+from swarm.charter.needs import with_needs
 from swarm.charter.revocation import Revocation, revocation_bytes
 from swarm.charter.signing import SignedCharter, canonical_bytes, run_id
 from swarm.errors import CharterError, ProtocolError
@@ -94,9 +94,9 @@ def test_a_field_deep_in_a_charter_leaves_its_run_id_alone() -> None:
 
 
 def test_a_charter_says_which_release_it_needs() -> None:
-    assert stated(CHARTER) == CHARTER and CHARTER.needs == ""
+    assert with_needs(CHARTER) == CHARTER and CHARTER.needs == ""
     newer = msgspec.structs.replace(CHARTER, reduce=grown(CHARTER.reduce, newer=2))
-    assert stated(newer).needs == serialization.CURRENT_RELEASE
+    assert with_needs(newer).needs == serialization.CURRENT_RELEASE
     with pytest.raises(CharterError, match=f'add needs = "{serialization.CURRENT_RELEASE}"'):
         samples.signed_charter(newer, *samples.FOUNDERS)
 

@@ -7,7 +7,7 @@ from typer.testing import CliRunner
 from peers.cli.app import app
 from swarm.charter import files, passport
 from swarm.charter.admission import Admitted, Reason, Refused
-from swarm.charter.epochs import Rules, digest_of, plus
+from swarm.charter.epochs import Rules, apply_document, digest_of
 from swarm.charter.signing import verify_charter
 from swarm.sovereignty.files.labelling import label_folder
 from swarm.sovereignty.policy import read_policy
@@ -20,7 +20,7 @@ def under_its_documents(stored: Stored) -> Rules:
     """The rules once the release's amendment and its revocation count."""
     rules = Rules.genesis(stored.run.charter)
     for name in ("amendment", "revocation"):
-        rules = plus(rules, (stored.folder / f"{name}.json").read_bytes())
+        rules = apply_document(rules, (stored.folder / f"{name}.json").read_bytes())
     return rules
 
 

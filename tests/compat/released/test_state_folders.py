@@ -22,7 +22,7 @@ from swarm.clock import unix_s
 from swarm.identity.key import Identity
 from swarm.net import invite, wire
 from swarm.node.discovery.address_book import AddressBook
-from swarm.node.lifecycle.credentials import run_before
+from swarm.node.lifecycle.credentials import read_stored_run
 from swarm.round.acceptor import Acceptor
 from swarm.sovereignty import statements
 from swarm.sovereignty.artefacts import DataUsed
@@ -219,7 +219,7 @@ def test_events_say_what_they_said(peer: Path) -> None:
 
 
 def test_the_folder_belongs_to_its_run(stored: Stored, peer: Path) -> None:
-    before = run_before(peer)
+    before = read_stored_run(peer)
     assert before is not None and before.id == stored.run.id
     assert (peer / "charter.toml").read_bytes() == stored.charter_path.read_bytes()
 

@@ -16,7 +16,7 @@ from peers.founding.hyperparameters import step_seconds
 from peers.models.model import initial_state
 from swarm.charter import files, passport, signing
 from swarm.charter.manifest import Charter
-from swarm.charter.rules import CHUNKS_A_FRAGMENT
+from swarm.charter.rules import MIN_CHUNKS_PER_FRAGMENT
 from swarm.identity.key import Identity
 from tests.lab.continued.peers import typed
 from tests.lab.continued.texts import write_texts
@@ -96,7 +96,7 @@ def with_scaled_rounds(small: Charter, link_mbit: int) -> Charter:
         recipe=own.recipe,
         round_seconds=round(full.training.round_seconds * STEP_S / step_seconds(full), 2),
     )
-    most = small.model.parameters // (CHUNKS_A_FRAGMENT * training.fragments)
+    most = small.model.parameters // (MIN_CHUNKS_PER_FRAGMENT * training.fragments)
     reduce = replace(full.reduce, chunk_elements=most - most % _CHUNK_MULTIPLE)
     return replace(small, training=training, reduce=reduce, outer=full.outer)
 

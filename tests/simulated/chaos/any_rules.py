@@ -22,7 +22,7 @@ from swarm import events
 from swarm.chain.position import walk_stored_chain
 from swarm.chain.records import Record, Value, value_digest
 from swarm.charter.manifest import Admission, Charter, Quorum, RateDecay, SecureSum, Weights
-from swarm.charter.needs import stated
+from swarm.charter.needs import with_needs
 from swarm.compat.charters import without_older_peers
 from swarm.errors import NetworkError, StateError
 from swarm.identity.peer_id import PeerId
@@ -84,7 +84,7 @@ class AnyRulesSchedule(ClockedSchedule):
             made = replace(made, members=made.members[:1], admission=Admission(kind="mixed"))
         elif self.quorum == "available":
             made = replace(made, admission=Admission(kind="open"))
-        return self.for_release(stated(made))
+        return self.for_release(with_needs(made))
 
     def for_release(self, charter: Charter) -> Charter:
         """Half of the charters could be an earlier release's."""

@@ -13,8 +13,8 @@ from peers.founding.options import RunOptions
 from peers.founding.pacing import with_pacing
 from swarm.chain.run import Run
 from swarm.charter.manifest import Charter, Mean, Region
-from swarm.charter.needs import stated
-from swarm.charter.rules import CHUNKS_A_FRAGMENT
+from swarm.charter.needs import with_needs
+from swarm.charter.rules import MIN_CHUNKS_PER_FRAGMENT
 from swarm.identity.peer_id import PeerId
 from swarm.reduce.attempt import WINDOW_CHUNKS
 from swarm.reduce.plan import MAX_GROUP_PEERS
@@ -80,7 +80,7 @@ class Shape:
         if self.fragments == 1:
             return 1200
         # One short chunk more, so that the fragments differ in size.
-        return self.fragments * CHUNKS_A_FRAGMENT * self.chunk_elements + 70
+        return self.fragments * MIN_CHUNKS_PER_FRAGMENT * self.chunk_elements + 70
 
     def charter(self, genesis: int, witnesses: tuple[PeerId, ...]) -> Charter:
         made = make_charter(
@@ -105,7 +105,7 @@ class Shape:
             digest = state_digest(run.grid, base_zero(self.elements), zeros_VN).hex()
             return msgspec.structs.replace(made, model=msgspec.structs.replace(made.model, state_digest=digest))
         training = msgspec.structs.replace(made.training, fragments=self.fragments, waits=self.waits)
-        return stated(msgspec.structs.replace(made, training=training))
+        return with_needs(msgspec.structs.replace(made, training=training))
 
     def rates(self, draw: random.Random) -> tuple[int, int]:
         return (draw.choice(RATES_BPS), draw.choice(RATES_BPS)) if self.has_rates else (0, 0)

@@ -12,7 +12,7 @@ from benchmarks.shared_work import memoised
 from swarm import events
 from swarm.chain.committee import barred_owners
 from swarm.charter.manifest import Charter, Mean
-from swarm.charter.needs import stated
+from swarm.charter.needs import with_needs
 from swarm.reduce.guarded_sum import GuardedSum
 from swarm.reduce.inspector import Inspector
 from swarm.reduce.reduction import Reduction
@@ -34,7 +34,7 @@ def fault() -> Iterator[Fault]:
 
 def checked(peers: int = 1, kind: str = "committee") -> Charter:
     made = clocked(make_charter(peers, ceiling_s=10.0, chunk_elements=256), ROUND_S, kind=kind)
-    return stated(replace(made, aggregation=Mean(guarded=True, checked=True)))
+    return with_needs(replace(made, aggregation=Mean(guarded=True, checked=True)))
 
 
 @LONG

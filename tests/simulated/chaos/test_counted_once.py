@@ -143,7 +143,7 @@ async def swarm(way: tuple[bool, int], seed: int, monkeypatch: pytest.MonkeyPatc
     waits, count = way
     charter = make_charter(PEERS, codec="float32", chunk_elements=128, ceiling_s=6.0)
     training = Training(inner_steps=PLANNED * count, waits=waits, fragments=count)
-    charter = needs.stated(msgspec.structs.replace(charter, training=training))
+    charter = needs.with_needs(msgspec.structs.replace(charter, training=training))
     if round_s:  # with a fixed outer rate no peer scales its steps, so that they can be counted
         charter = msgspec.structs.replace(clocked(charter, round_s, kind="majority"), outer=charter.outer)
     sim = Simulation(charter, seed=seed, link=Link())

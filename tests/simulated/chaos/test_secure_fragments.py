@@ -19,7 +19,7 @@ from benchmarks.memory_network import run_virtual
 from benchmarks.shared_work import memoised
 from swarm import events
 from swarm.charter.manifest import QualityVotes, SecureSum, Training
-from swarm.charter.needs import stated
+from swarm.charter.needs import with_needs
 from swarm.diloco.inner_steps import InnerSteps
 from swarm.node.training.interface import Update
 from swarm.reduce.secure.driver import SecureSumDriver
@@ -68,7 +68,7 @@ class Swarm(Simulation):
         rule = SecureSum(block_elements=64, initial_rms=MOVE, floor_rms=MOVE / 4)
         charter = make_charter(peers, elements=ELEMENTS, chunk_elements=CHUNK, codec="float32", aggregation=rule)
         training = Training(inner_steps=FRAGMENTS, fragments=FRAGMENTS, fragment_layout=layout)
-        super().__init__(stated(replace(charter, training=training, quality=QualityVotes())))
+        super().__init__(with_needs(replace(charter, training=training, quality=QualityVotes())))
         self.training_s = lambda: 1.0
         self.position = Counter[int]()
         """Each peer's next batch."""

@@ -11,7 +11,7 @@ from peers.founding.options import RunOptions
 from peers.founding.presets import HOME_LINKS
 from swarm.chain.run import Run
 from swarm.charter.manifest import Charter, Data, Genesis, Member, Region
-from swarm.charter.needs import stated
+from swarm.charter.needs import with_needs
 from swarm.charter.rules import check_charter
 from swarm.compat.charters import without_older_peers
 from swarm.governance.draft import people
@@ -77,6 +77,6 @@ def shrink_charter(charter: Charter) -> Charter:
 
     run = Run(charter)
     digest = state_digest(run.grid, base_zero(elements), run.rule.zero_state(elements))
-    charter = stated(changed(run.charter, model=changed(model, state_digest=digest.hex())))
+    charter = with_needs(changed(run.charter, model=changed(model, state_digest=digest.hex())))
     check_charter(charter)
     return charter

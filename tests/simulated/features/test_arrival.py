@@ -10,7 +10,7 @@ from benchmarks.memory_network import run_virtual
 from benchmarks.shared_work import memoised
 from swarm import events
 from swarm.charter.manifest import Charter
-from swarm.charter.needs import stated
+from swarm.charter.needs import with_needs
 from swarm.net import wire
 from swarm.node.chain_sync import CATCH_UP_TRIES, MAX_DONORS, choose_donors
 from tests.simulated.home import context, counted, end, home_run, until
@@ -23,7 +23,7 @@ PIECES = 2 * CHUNKS
 def lone_run(bytes_per_s: int) -> Charter:
     made = make_charter(1, elements=CHUNKS * CHUNK_ELEMENTS, chunk_elements=CHUNK_ELEMENTS)
     training, deadlines = replace(made.training, fragments=4), replace(made.deadlines, slowest_bps=6 * bytes_per_s)
-    return stated(replace(made, training=training, deadlines=deadlines))
+    return with_needs(replace(made, training=training, deadlines=deadlines))
 
 
 @pytest.mark.parametrize("is_clocked", [True, False])

@@ -16,7 +16,7 @@ from swarm import events
 from swarm.chain.participant import Standing
 from swarm.chain.roster import Roster
 from swarm.charter.manifest import Charter, Data, Quorum, Weights
-from swarm.charter.needs import stated
+from swarm.charter.needs import with_needs
 from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
@@ -36,7 +36,7 @@ def charter() -> Charter:
     made = clocked(make_charter(1, elements=ELEMENTS, ceiling_s=10.0, regions=REGIONS[:1]), ROUND_S, is_guarded=True)
     made = replace(made, training=replace(made.training, sequence_length=LENGTH), data=Data(corpora=(TEXT,)))
     weights, quorum = Weights(policy="tokens", audited=True), Quorum(kind="committee", spread=True)
-    return stated(replace(made, weights=weights, quorum=quorum))
+    return with_needs(replace(made, weights=weights, quorum=quorum))
 
 
 def unit(x_n: np.ndarray) -> np.ndarray:

@@ -11,7 +11,7 @@ from benchmarks.memory_network import run_virtual
 from benchmarks.shared_work import memoised
 from swarm import events
 from swarm.charter.manifest import Aggregation, Mean, SecureSum, Training
-from swarm.charter.needs import stated
+from swarm.charter.needs import with_needs
 from swarm.node.training.interface import Update
 from swarm.storage.head import Head
 from swarm.storage.stored_chain import Archive
@@ -27,7 +27,7 @@ def means(
     """The length of each round's mean. `size` gives that of an update, by round and peer."""
     elements = (2 * count - 1) * CHUNK
     charter = make_charter(3, elements=elements, chunk_elements=CHUNK, codec="float32", aggregation=rule)
-    charter = stated(replace(charter, training=Training(fragments=count, fragment_layout="contiguous")))
+    charter = with_needs(replace(charter, training=Training(fragments=count, fragment_layout="contiguous")))
     signs_N = np.random.default_rng(0).choice(np.float32([-1, 1]), elements)
 
     async def main() -> list[float]:
@@ -84,7 +84,9 @@ def test_a_round_of_many_turns_survives_an_owner_with_few_events(
     monkeypatch.setattr("swarm.vector.turns._MIN_PIECE", 2**20)
 
     async def main() -> None:
-        sim = Simulation(stated(make_charter(4, elements=48 * CHUNK, chunk_elements=CHUNK, aggregation=rule)), rounds=2)
+        sim = Simulation(
+            with_needs(make_charter(4, elements=48 * CHUNK, chunk_elements=CHUNK, aggregation=rule)), rounds=2
+        )
         peers = [await sim.start(number) for number in range(4)]
         while not (reduction := peers[0].engine and peers[0].engine.ctx and peers[0].engine.ctx.aggregator.reduction):  # noqa: ASYNC110
             await asyncio.sleep(0.001)

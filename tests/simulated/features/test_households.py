@@ -12,7 +12,7 @@ from swarm.chain.committee import choose_committee
 from swarm.chain.roster import sites_of
 from swarm.chain.run import Run
 from swarm.charter.manifest import Charter, Quorum
-from swarm.charter.needs import stated
+from swarm.charter.needs import with_needs
 from swarm.errors import ProtocolError
 from swarm.round.followers import group_by_address
 from tests.simulated.home import ROUND_S, end, home_run, more_rounds, voters
@@ -22,7 +22,7 @@ from tests.unit.state.test_committee import roster_of
 
 def charter(*, spread: bool = True) -> Charter:
     made = clocked(make_charter(1, ceiling_s=10.0, regions=REGIONS[:1]), ROUND_S)
-    return stated(replace(made, quorum=Quorum(kind="committee", spread=spread)))
+    return with_needs(replace(made, quorum=Quorum(kind="committee", spread=spread)))
 
 
 @pytest.mark.parametrize("spread", [True, False])

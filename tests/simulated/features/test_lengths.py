@@ -14,7 +14,7 @@ from swarm import events
 from swarm.chain.committee import barred_owners
 from swarm.chain.lengths import MAX_REACHES
 from swarm.charter.manifest import Charter, Mean, Outer
-from swarm.charter.needs import stated
+from swarm.charter.needs import with_needs
 from swarm.node.training.interface import Update
 from swarm.storage.head import Head
 from swarm.vector.grid import Vector
@@ -52,7 +52,7 @@ def test_an_honest_run_loses_no_attempt_and_no_mean_is_scaled(outer: Outer) -> N
 @LAB
 def test_the_same_run_with_an_idle_contiguous_fragment(monkeypatch: pytest.MonkeyPatch) -> None:
     def contiguous(charter: Charter) -> Charter:
-        return stated(replace(charter, training=replace(charter.training, fragment_layout="contiguous")))
+        return with_needs(replace(charter, training=replace(charter.training, fragment_layout="contiguous")))
 
     async def main() -> None:
         fleet = Fleet(Walker(ELEMENTS), CHUNK_ELEMENTS, warmup_steps=500, outer=FROM_SCRATCH_OUTER)
@@ -182,7 +182,7 @@ def test_a_groups_mean_that_int4_rounds_up_is_not_refused(monkeypatch: pytest.Mo
 
     async def main() -> None:
         charter = make_charter(2, codec="int4", aggregation=Mean(guarded=True))
-        sim = Simulation(stated(replace(charter, reduce=replace(charter.reduce, levels=2))))
+        sim = Simulation(with_needs(replace(charter, reduce=replace(charter.reduce, levels=2))))
         for number, jurisdiction in enumerate(("DE", "JP")):
             await sim.start(number, jurisdiction=jurisdiction)
         await sim.until_round(2)

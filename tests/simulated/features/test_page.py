@@ -202,7 +202,7 @@ def test_the_page_follows_a_jump_a_rollback_a_ban_and_a_pause(tmp_path: Path) ->
         for task in scoring:
             task.cancel()
         electors, record = [("", sim.peers[0].id)], sim.decided(0, 3).digest.hex()
-        restart = new_restart(sim.charter, term=1, round_number=3, record=record, electors=electors, witnesses=())
+        restart = new_restart(sim.charter, term=1, round_number=3, record=record, voting_peers=electors, witnesses=())
         for number in sim.peers:
             context(sim, number).replica.receive_restarts((signed(sim, restart),))
         await until(lambda: all(context(sim, number).voter_set.term for number in sim.peers))

@@ -18,7 +18,7 @@ from swarm.errors import NetworkError, StateError
 from swarm.net import wire
 from swarm.net.calls import Caller
 from swarm.node import lost_votes
-from swarm.node.discovery.network import strangers_door
+from swarm.node.discovery.network import request_only_transport
 from swarm.observer.recovery import Plan, Recovery
 from swarm.sovereignty.ledger import Ledger
 from tests.long import LAB
@@ -39,14 +39,16 @@ def naming(sim: Simulation, number: int, term: int = 1) -> Restart:
         term=term,
         round_number=head.round,
         record=head.record_digest.hex(),
-        electors=electors,
+        voting_peers=electors,
         witnesses=(),
     )
 
 
 async def recover(sim: Simulation, through: int, *, anyway: bool = False) -> Plan:
     passport = passports.volunteer(VISITOR, sim.charter, "DE", CREATED_S + 10**7, CREATED_S)
-    door = strangers_door(sim.network.transport(VISITOR.peer_id), Ledger(None, lambda: 0.0), min_release(sim.charter))
+    door = request_only_transport(
+        sim.network.transport(VISITOR.peer_id), Ledger(None, lambda: 0.0), min_release(sim.charter)
+    )
     caller = Caller(door, wire.Hello(sim.run_info.id, passports.encode(passport)))
     recovery = Recovery(entrance_of(sim, caller, through), lambda text: None)
     try:

@@ -72,7 +72,7 @@ async def all_follow(sim: Simulation, winner: Restart) -> None:
 
 def govern(sim: Simulation, document: proposal.Document) -> None:
     ctx = context(sim, 0)
-    assert receive_documents(ctx, [epochs.encode(proposal.signed(document, ctx.run.rules, MEMBER_KEYS[0]))])
+    assert receive_documents(ctx, [epochs.encode(proposal.add_signature(document, ctx.run.rules, MEMBER_KEYS[0]))])
 
 
 def ban(sim: Simulation, number: int) -> None:
@@ -296,7 +296,7 @@ def test_a_banned_peer_is_no_voter_even_if_only_it_has_the_state() -> None:
         restart = await founder.plan(4)
         assert restart.peers == (sim.peers[3].id,)
         revocation = Revocation(run_id=sim.run_info.id, key=restart.peers[0], peer=restart.peers[0], reason="broken")
-        document = proposal.signed(SignedRevocation(revocation=revocation), sim.run_info.rules, MEMBER_KEYS[0])
+        document = proposal.add_signature(SignedRevocation(revocation=revocation), sim.run_info.rules, MEMBER_KEYS[0])
         context(sim, 1).replica.rulebook.document_store.hold([epochs.encode(document)])
         await founder.look()
         with pytest.raises(NetworkError, match="away or banned"):

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 
 from benchmarks.memory_network import Link, run_virtual
 from swarm import events
-from swarm.charter.needs import stated
+from swarm.charter.needs import with_needs
 from tests.long import LONG
 from tests.simulated.home import context
 from tests.simulation import REGIONS, Simulation, clocked, make_charter, peer_identity
@@ -18,7 +18,7 @@ ROUND_S, PEERS = 100.0, 4
 def test_rounds_go_on_without_a_straggler(slow: tuple[int, ...]) -> None:
     async def main() -> None:
         made = clocked(make_charter(1, elements=64 * 2048, chunk_elements=2048, regions=REGIONS[:1]), ROUND_S)
-        charter = stated(replace(made, deadlines=replace(made.deadlines, slowest_bps=50_000)))  # 21 s for an update
+        charter = with_needs(replace(made, deadlines=replace(made.deadlines, slowest_bps=50_000)))  # 21 s for an update
         sim = Simulation(charter, link=Link(window_bytes=8192))
         for number in range(PEERS):
             await sim.start(number, trains=number > 0, dialable=not number)
@@ -42,7 +42,7 @@ def test_rounds_go_on_without_a_straggler(slow: tuple[int, ...]) -> None:
 def test_a_slow_owner_steps_aside_and_owns_nothing_for_a_while() -> None:
     async def main() -> None:
         made = clocked(make_charter(1, elements=64 * 2048, chunk_elements=2048, regions=REGIONS[:1]), ROUND_S)
-        charter = stated(replace(made, deadlines=replace(made.deadlines, slowest_bps=50_000)))
+        charter = with_needs(replace(made, deadlines=replace(made.deadlines, slowest_bps=50_000)))
         sim = Simulation(charter, link=Link(window_bytes=2048))
         for number in range(5):
             rate_bps = 50_000 if number else 10**7

@@ -19,7 +19,7 @@ from peers.running.messages import describe_event
 from swarm import events
 from swarm.charter import proposal
 from swarm.charter.manifest import Charter, Data, Founders
-from swarm.charter.needs import stated
+from swarm.charter.needs import with_needs
 from swarm.node.training.updates import UpdateTracker
 from swarm.storage.head import Head
 from swarm.storage.tokens import TokensOnRecord
@@ -184,7 +184,7 @@ def test_the_final_model_is_scored_under_secure_sums(round_s: float) -> None:
 
 def test_a_run_that_older_peers_can_join_finishes_as_they_expect() -> None:
     async def main() -> None:
-        sim = await home_run(1, rounds=1, charter=stated(with_text(clocked(PLAIN, ROUND_S))))
+        sim = await home_run(1, rounds=1, charter=with_needs(with_text(clocked(PLAIN, ROUND_S))))
         said = await command(sim, partial(finish_run, 2))
         assert said.fields["changes"] == {"run.final_rounds": {"old": 0, "new": 2}}
         assert any(line.startswith("the final model gets no score") for line in said.lines)

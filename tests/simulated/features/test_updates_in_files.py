@@ -23,7 +23,7 @@ ROUNDS = 5
 
 def with_fragments(charter: Charter) -> Charter:
     training = msgspec.structs.replace(charter.training, fragments=2)
-    return needs.stated(msgspec.structs.replace(charter, training=training))
+    return needs.with_needs(msgspec.structs.replace(charter, training=training))
 
 
 CHARTERS = {

@@ -7,7 +7,7 @@ from swarm.chain.run import Run
 from swarm.charter.amendment import SignedAmendment
 from swarm.charter.cosigning import Signature, signers, with_signature
 from swarm.charter.epochs import amendment_signers, decode
-from swarm.charter.passport import issue, signature_holds
+from swarm.charter.passport import has_valid_signature, issue
 from swarm.charter.restart import Restart, SignedRestart, sign_restart, verify_restart
 from swarm.charter.signing import SignedCharter, run_id, verify_charter
 from tests.governing import amendment
@@ -58,9 +58,9 @@ def test_charters_and_restarts_take_the_spellings_that_the_first_release_took() 
 
 def test_passports_and_amendments_take_one_spelling_as_in_the_first_release() -> None:
     signed = issue(ADA, CHARTER, samples.PEERS[0].peer_id, "FR", samples.EXPIRES_S, samples.NOW_S)
-    assert signature_holds(signed)
+    assert has_valid_signature(signed)
     for other in (signed.signature.upper(), f"{signed.signature} "):
-        assert not signature_holds(msgspec.structs.replace(signed, signature=other))
+        assert not has_valid_signature(msgspec.structs.replace(signed, signature=other))
     rules = Run(CHARTER).rules
     document = decode(amendment(rules, (ADA, BO), reason="as agreed"))
     assert isinstance(document, SignedAmendment)

@@ -4,7 +4,7 @@
 import pycountry
 import pytest
 
-from swarm.charter.countries import code_of, named
+from swarm.charter.countries import code_of, format_country
 from swarm.errors import UsageError
 
 TYPED = {
@@ -68,7 +68,7 @@ def test_codes_of_released_charters_stand_for_themselves() -> None:
 
 
 def test_a_code_is_shown_with_its_country() -> None:
-    assert list(map(named, ("CC", "TW", "ZZ", "XA"))) == [
+    assert list(map(format_country, ("CC", "TW", "ZZ", "XA"))) == [
         "CC (Cocos (Keeling) Islands)",
         "TW (Taiwan)",
         "ZZ (no country named)",

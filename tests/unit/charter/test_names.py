@@ -4,8 +4,8 @@
 import pytest
 from msgspec.structs import replace
 
-from swarm.charter.checks import check_name, folded
-from swarm.charter.needs import stated
+from swarm.charter.checks import check_name, fold_name
+from swarm.charter.needs import with_needs
 from swarm.charter.rules import check_charter
 from swarm.errors import CharterError
 from swarm.text.escaping import printable
@@ -25,13 +25,13 @@ SPELLED = {
 @pytest.mark.parametrize("name", SPELLED.values(), ids=SPELLED)
 def test_a_name_that_older_peers_refuse_is_valid_and_names_this_release(name: str) -> None:
     plain = samples.charter()
-    assert stated(plain).needs == "" and printable(name) == name
+    assert with_needs(plain).needs == "" and printable(name) == name
     for charter in (
         replace(plain, run=replace(plain.run, name=name)),
         replace(plain, regions=(replace(plain.regions[0], name=name), *plain.regions[1:])),
         replace(plain, model=replace(plain.model, licence=name)),
     ):
-        check_charter(stated(charter))
+        check_charter(with_needs(charter))
         with pytest.raises(CharterError, match=r'add needs = "0\.9"'):
             check_charter(charter)
 
@@ -54,4 +54,4 @@ def test_a_name_that_cannot_be_seen_or_ends_in_a_space_is_refused(name: str) -> 
 
 
 def test_joiners_make_no_second_name() -> None:
-    assert folded("op\u200cen") == "open" and folded("a\u3000b") == folded("a b")
+    assert fold_name("op\u200cen") == "open" and fold_name("a\u3000b") == fold_name("a b")

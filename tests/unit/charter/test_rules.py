@@ -218,7 +218,7 @@ def test_a_jurisdiction_lies_in_one_region(regions: tuple[tuple[str, tuple[str, 
 def test_a_sum_of_fewer_than_three_crosses_a_border_only_masked_or_if_the_charter_says_so(least: int) -> None:
     made = charter()
     few = replace(made, reduce=replace(made.reduce, min_contributors=least, single_update_may_cross=False))
-    assert few.reduce.least_members == 3, "whatever a charter says that nobody checked"
+    assert few.reduce.min_members == 3, "whatever a charter says that nobody checked"
     _refused(few, f"min_contributors is {least}, and over several regions")
     check_charter(replace(few, regions=few.regions[:1]))
     check_charter(replace(few, reduce=replace(few.reduce, single_update_may_cross=True)))

@@ -110,11 +110,11 @@ def test_a_withdrawn_corpus_is_deleted(tmp_path: Path, monkeypatch: pytest.Monke
 
     async def work(send: Callable[[bytes], Awaitable[list[int]]]) -> None:
         keeping, before = asyncio.create_task(host.hosted.keep()), host.rules.charter.data
-        host.rules = epochs.plus(host.rules, amendment(host.rules, MEMBER_KEYS[:12], data=host.data))
+        host.rules = epochs.apply_document(host.rules, amendment(host.rules, MEMBER_KEYS[:12], data=host.data))
         await send(b"")
         await asyncio.sleep(100)
         assert host.kept.exists()
-        host.rules = epochs.plus(host.rules, amendment(host.rules, MEMBER_KEYS[:12], data=before))
+        host.rules = epochs.apply_document(host.rules, amendment(host.rules, MEMBER_KEYS[:12], data=before))
         await asyncio.sleep(100)
         keeping.cancel()
 

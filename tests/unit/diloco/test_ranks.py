@@ -12,7 +12,7 @@ import pytest
 
 from swarm.charter import files
 from swarm.charter.manifest import Training
-from swarm.charter.needs import stated
+from swarm.charter.needs import with_needs
 from swarm.diloco.ranks import ALONE, discover_ranks
 from swarm.node.training.messages import Base, Begin, TrainerHello, UpdateMade
 from swarm.sandbox.start import CONTROL_VARIABLE, SHARED_VARIABLE
@@ -30,7 +30,7 @@ ROUNDS = 4
 
 def charter_text(training: Training) -> str:
     charter = make_charter(2, elements=ELEMENTS, chunk_elements=CHUNK_ELEMENTS)
-    return files.encode_toml(samples.signed_charter(stated(msgspec.structs.replace(charter, training=training))))
+    return files.encode_toml(samples.signed_charter(with_needs(msgspec.structs.replace(charter, training=training))))
 
 
 def free_port() -> int:

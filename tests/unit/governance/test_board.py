@@ -37,7 +37,7 @@ def change(days: int = 1) -> SignedAmendment:
 
 def post(board: Board, document: proposal.Document, member: int) -> None:
     key = MEMBER_KEYS[member]
-    board.take([board.statement_for([proposal.signed(document, RULES, key)], key)])
+    board.take([board.statement_for([proposal.add_signature(document, RULES, key)], key)])
 
 
 def test_a_proposal_outlasts_a_restart_until_it_expires_or_is_outdated(tmp_path: Path) -> None:
@@ -48,7 +48,7 @@ def test_a_proposal_outlasts_a_restart_until_it_expires_or_is_outdated(tmp_path:
     assert [len(each.signers) for each in board_at(path=path).proposals()] == [3, 1]
     line = open_proposal(board.proposals()[1], RULES)
     assert "run.expires" in line and "harmless" not in line and "1 of 3 signatures; not signed yet: m1, m2" in line
-    amended = epochs.plus(RULES, proposal.encode(*board.with_signatures([change()])))
+    amended = epochs.apply_document(RULES, proposal.encode(*board.with_signatures([change()])))
     assert not board_at(amended, path=path).proposals()
     assert not board_at(now_s=CREATED_S + VALID_S, path=path).proposals()
 
@@ -57,14 +57,14 @@ def test_a_signature_from_a_file_joins_the_others_and_a_false_one_does_not() -> 
     board = board_at()
     post(board, change(), 0)
     board.take([wire.seal(key, wire.Endorsed(id_of([change()]), ("0" * 128,))) for key in (THIRD, STRANGER)])
-    assert proposal.missing(board.with_signatures([change()]), RULES) == 2
-    post(board, proposal.signed(change(), RULES, SECOND), 0)
-    assert proposal.missing(board.with_signatures([change()]), RULES) == 1
+    assert proposal.count_missing_signatures(board.with_signatures([change()]), RULES) == 2
+    post(board, proposal.add_signature(change(), RULES, SECOND), 0)
+    assert proposal.count_missing_signatures(board.with_signatures([change()]), RULES) == 1
 
 
 def test_a_member_fills_only_its_own_share_and_a_stranger_none() -> None:
     board = board_at()
-    data = proposal.encode(proposal.signed(change(), RULES, FIRST))
+    data = proposal.encode(proposal.add_signature(change(), RULES, FIRST))
     board.take([wire.seal(STRANGER, wire.Proposed(data, CREATED_S + 1)), wire.seal(STRANGER, INVITED)])
     board.take(
         [wire.seal(FIRST, wire.Proposed(data, CREATED_S + 2 * VALID_S)), wire.seal(FIRST, replace(INVITED, run_id=""))]
@@ -107,13 +107,13 @@ def test_a_signer_sees_a_delay_and_no_overtaken_recovery() -> None:
 def test_an_amendment_that_needs_no_known_release_is_refused() -> None:
     odd = SignedAmendment(amendment=replace(change().amendment, charter=replace(RULES.charter, needs="x")))
     with pytest.raises(CharterError, match="must be a release"):
-        epochs.plus(RULES, proposal.encode(odd))
+        epochs.apply_document(RULES, proposal.encode(odd))
 
 
 @given(st.integers(0, 3), st.integers(0, 5), st.text() | st.binary() | st.integers(-(2**63), 2**63 - 1))
 def test_no_statement_of_a_member_breaks_the_board(which: int, field: int, value: object) -> None:
     statements = [
-        wire.Proposed(proposal.encode(proposal.signed(change(), RULES, FIRST)), CREATED_S + 1),
+        wire.Proposed(proposal.encode(proposal.add_signature(change(), RULES, FIRST)), CREATED_S + 1),
         wire.Endorsed(id_of([change()]), ("0" * 128,)),
         INVITED,
         wire.unseal(reply_to(SECRET, FIRST, OTHER.peer_id), wire.Reply),

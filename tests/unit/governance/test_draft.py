@@ -202,7 +202,9 @@ def test_a_threshold_of_signatures_does_not_begin_the_run(tmp_path: Path) -> Non
 def test_being_named_in_an_amendment_is_not_consent() -> None:
     signed = sign_charter(SignedCharter(charter=make_charter(1, members=1)), MEMBER_KEYS[0])
     rules = Rules.genesis(signed.charter)
-    added = proposal.encode(proposal.signed(admitting(rules, "rome", "IT", STRANGER.peer_id), rules, MEMBER_KEYS[0]))
+    added = proposal.encode(
+        proposal.add_signature(admitting(rules, "rome", "IT", STRANGER.peer_id), rules, MEMBER_KEYS[0])
+    )
 
     async def ask(request: wire.Frame, _: UnionType) -> wire.Frame:
         is_charter = isinstance(request, wire.GetCharter)

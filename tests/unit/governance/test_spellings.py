@@ -29,7 +29,9 @@ def test_invitations_survive_an_editor_but_no_country_outside_the_charter(tmp_pa
 
 def test_a_signer_learns_that_a_proposal_was_edited() -> None:
     rules = Rules.genesis(make_charter(3, members=3))
-    data = proposal.encode(proposal.signed(admitting(rules, "bern", "CH", STRANGER.peer_id), rules, MEMBER_KEYS[0]))
+    data = proposal.encode(
+        proposal.add_signature(admitting(rules, "bern", "CH", STRANGER.peer_id), rules, MEMBER_KEYS[0])
+    )
     assert "warning" not in str(describe_documents(proposal.decode(data), rules).lines)
     assert (
         "may have been changed" in describe_documents(proposal.decode(data.replace(b"bern", b"Bern")), rules).lines[-1]

@@ -14,7 +14,7 @@ from swarm.net import wire
 from swarm.net.audited import AuditedStream, AuditedTransport
 from swarm.net.calls import Caller
 from swarm.net.server import Server
-from swarm.node.discovery.network import strangers_door
+from swarm.node.discovery.network import request_only_transport
 from swarm.node.reporting.observer_service import ObserverService
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
@@ -80,4 +80,4 @@ class Door:
 
 def caller(network: MemoryNetwork, identity: Identity, hello: wire.Hello) -> Caller:
     """A caller that takes no part, and may send requests only."""
-    return Caller(strangers_door(network.transport(identity.peer_id), Ledger(None, lambda: 0.0)), hello)
+    return Caller(request_only_transport(network.transport(identity.peer_id), Ledger(None, lambda: 0.0)), hello)

@@ -51,7 +51,7 @@ def book_at(path: Path, said: list[str] | None = None) -> AddressBook:
 
 
 def ways(book: AddressBook) -> dict[str, list[str]]:
-    return {peer: [str(address) for address in addresses] for peer, addresses in book.ways().items()}
+    return {peer: [str(address) for address in addresses] for peer, addresses in book.addresses_by_peer().items()}
 
 
 def saved(book: AddressBook) -> None:
@@ -61,7 +61,7 @@ def saved(book: AddressBook) -> None:
 def test_an_empty_folder_remembers_nobody(tmp_path: Path) -> None:
     book = book_at(tmp_path / "addresses")
     saved(book)
-    assert (book.ways(), book.port) == ({}, 0)
+    assert (book.addresses_by_peer(), book.port) == ({}, 0)
     assert not (tmp_path / "addresses").exists(), "nothing to write"
 
 
@@ -111,7 +111,7 @@ def test_who_says_goodbye_stays_where_it_was_met(tmp_path: Path) -> None:
 def test_what_does_not_hold_is_not_learned(tmp_path: Path, data: bytes) -> None:
     book = book_at(tmp_path / "addresses")
     book.learn([data], RUN, NOW_S)
-    assert book.ways() == {}
+    assert book.addresses_by_peer() == {}
 
 
 def test_addresses_that_lead_elsewhere_are_not_dialled(tmp_path: Path) -> None:
@@ -124,12 +124,12 @@ def test_addresses_that_lead_elsewhere_are_not_dialled(tmp_path: Path) -> None:
 def test_the_book_is_bounded_and_the_long_gone_make_room(tmp_path: Path) -> None:
     book = book_at(tmp_path / "addresses")
     book.learn([announced(number) for number in range(1, MAX_REMEMBERED + 5)], RUN, NOW_S)
-    assert len(book.ways()) == MAX_REMEMBERED
+    assert len(book.addresses_by_peer()) == MAX_REMEMBERED
     late = MAX_REMEMBERED + 9
     book.learn([announced(late, at=NOW_S + 30)], RUN, NOW_S)
-    assert peer_identity(late).peer_id not in book.ways(), "all others were heard of half a minute ago"
+    assert peer_identity(late).peer_id not in book.addresses_by_peer(), "all others were heard of half a minute ago"
     book.learn([announced(late, at=NOW_S + 100)], RUN, NOW_S)
-    assert peer_identity(late).peer_id in book.ways() and len(book.ways()) == MAX_REMEMBERED
+    assert peer_identity(late).peer_id in book.addresses_by_peer() and len(book.addresses_by_peer()) == MAX_REMEMBERED
     saved(book)
     assert (tmp_path / "addresses").stat().st_size < MAX_REMEMBERED * wire.MAX_ANNOUNCEMENT_BYTES
 
@@ -142,10 +142,10 @@ def test_a_damaged_file_is_said_and_written_anew(tmp_path: Path) -> None:
     path.write_bytes(path.read_bytes()[:-20])
     said: list[str] = []
     book = book_at(path, said)
-    assert book.ways() == {} and len(said) == 1 and "addresses" in said[0]
+    assert book.addresses_by_peer() == {} and len(said) == 1 and "addresses" in said[0]
     book.learn([announced(1)], RUN, NOW_S)
     saved(book)
-    assert len(book_at(path).ways()) == 1
+    assert len(book_at(path).addresses_by_peer()) == 1
 
 
 def test_entries_somebody_wrote_into_the_file_are_verified_again(tmp_path: Path) -> None:

@@ -58,9 +58,9 @@ def test_a_remembered_entry_ends_when_its_passport_is_withdrawn() -> None:
         revocation(RUN.id, key.peer_id, [key], peer=AUTHOR.peer_id),
         revocation(RUN.id, key.peer_id, MEMBER_KEYS[1:10]),
     ):
-        assert read_announcement(data, RUN.under(epochs.plus(RUN.rules, document)), ENTRY.at) is None
+        assert read_announcement(data, RUN.under(epochs.apply_document(RUN.rules, document)), ENTRY.at) is None
     other = revocation(RUN.id, key.peer_id, [key], peer=peer_identity(2).peer_id)
-    assert read_announcement(data, RUN.under(epochs.plus(RUN.rules, other)), ENTRY.at) == ENTRY
+    assert read_announcement(data, RUN.under(epochs.apply_document(RUN.rules, other)), ENTRY.at) == ENTRY
 
 
 def test_an_entry_holds_for_its_own_run_only_however_often_it_was_read() -> None:

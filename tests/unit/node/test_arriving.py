@@ -61,7 +61,7 @@ class Alone(Simulation):
         peer = await self.start(number)
         assert peer.task is not None and peer.engine is not None
         peer.task.cancel()
-        await peer.engine.start((), self.contacts.enter_anew)
+        await peer.engine.start((), self.contacts.reconnect)
         return peer
 
 

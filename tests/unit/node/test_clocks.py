@@ -137,6 +137,6 @@ def test_it_is_said_once_until_it_changes() -> None:
 def test_a_wrong_clock_is_named_in_the_error_that_it_may_cause(ahead_s: float, is_named: bool) -> None:
     clocks = ClockCheck(lambda: 0.0, lambda event: None)
     clocks._report_if_changed(ahead_s, 1)
-    with pytest.raises(NetworkError, match="nobody gave a state") as raised, clocks.blamed():
+    with pytest.raises(NetworkError, match="nobody gave a state") as raised, clocks.explain_errors():
         raise NetworkError("nobody gave a state")
     assert ("clock is 2.0 hours ahead of other peers': set it" in str(raised.value)) == is_named

@@ -21,5 +21,5 @@ def test_a_stall_is_no_slow_link(
         return LinkRates(1e6 * left.pop(0), 1e9)
 
     monkeypatch.setattr(preflight, "try_link", try_link)
-    assert asyncio.run(preflight._link(None, ["node"])).up_bps == 1e6 * believed
+    assert asyncio.run(preflight._measure_link(None, ["node"])).up_bps == 1e6 * believed
     assert len(mbits) - len(left) == trials

@@ -201,9 +201,9 @@ def test_a_process_that_says_something_else(
 
 _TRY = """
 import socket, ssl, subprocess, sys
-from swarm.node.sinks.process import shut_in
+from swarm.node.sinks.process import confine
 state, *readable = sys.argv[1:]
-shut_in(readable)
+confine(readable)
 def came_of(action):
     try:
         action()

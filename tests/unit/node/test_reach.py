@@ -14,7 +14,7 @@ from swarm.net.nat.dialback import DialledBack
 from swarm.net.offered import parse_announced
 from swarm.net.transport import StreamLostError
 from swarm.net.wire import MAX_RELAYS
-from swarm.node.discovery.reachability import AGAIN_AFTER_S, AGAIN_SOON_S, ARRIVAL_LIMIT_S, Reach, Reaching
+from swarm.node.discovery.reachability import ARRIVAL_LIMIT_S, RECHECK_S, RECHECK_SOON_S, Reach, ReachabilityCheck
 
 ME, *OTHERS = (Identity.generate().peer_id for _ in range(7))
 OWN = f"/ip4/192.168.1.2/tcp/31337/p2p/{ME}"
@@ -33,7 +33,7 @@ class World:
         self.answers: dict[PeerId, DialledBack] = {}
         self.asked: list[PeerId] = []
         self.seen: list[events.AnyEvent] = []
-        self.reaching = Reaching(self, self.seen.append, parse_announced(announce), is_entry=is_entry)
+        self.reaching = ReachabilityCheck(self, self.seen.append, parse_announced(announce), is_entry=is_entry)
         self.own = OWN
         self.near: set[PeerId] = set()
         self.outside: Sequence[Multiaddr] = ()
@@ -139,12 +139,12 @@ def test_silence_changes_nothing_and_a_change_is_told_once() -> None:
         await world.reaching.ask(OTHERS[:1])
         async with _Running(world.reaching.keep(lambda: OTHERS, changes.append)):
             world.answers = {}
-            await asyncio.sleep(AGAIN_AFTER_S + 1)
+            await asyncio.sleep(RECHECK_S + 1)
             assert changes == [] and world.reaching.reach.relays == (OTHERS[0],)
             world.says(YES)  # the port is forwarded now; after silence, the peer asks again soon
-            await asyncio.sleep(AGAIN_SOON_S + 1)
+            await asyncio.sleep(RECHECK_SOON_S + 1)
             assert [reach.is_dialable for reach in changes] == [True] and changes[0].relays == ()
-            await asyncio.sleep(5 * AGAIN_AFTER_S)
+            await asyncio.sleep(5 * RECHECK_S)
             assert len(changes) == 1 and world.told == ["behind NAT", "direct"]
 
     run_virtual(scenario())
@@ -161,10 +161,10 @@ def test_a_relay_whose_parked_stream_was_lost_is_replaced_soon_and_doubts_do_not
             del world.answers[OTHERS[0]]
             for _ in range(3):
                 world.reaching.doubt()
-            await asyncio.sleep(AGAIN_SOON_S + 1)
+            await asyncio.sleep(RECHECK_SOON_S + 1)
             assert len(changes) == 1 and OTHERS[0] not in changes[0].relays and changes[0].relays
             asked = len(world.asked)
-            await asyncio.sleep(AGAIN_AFTER_S - 1)
+            await asyncio.sleep(RECHECK_S - 1)
             assert len(world.asked) == asked, "the next time is in a minute again"
 
     run_virtual(scenario())
@@ -181,7 +181,7 @@ def test_relays_that_are_all_gone_at_once_are_replaced_by_others() -> None:
             for relay in gone.relays:
                 del world.answers[relay]
             world.reaching.doubt()
-            await asyncio.sleep(6 * AGAIN_SOON_S)
+            await asyncio.sleep(6 * RECHECK_SOON_S)
             assert changes and changes[0].relays and not {*changes[0].relays} & {*gone.relays}
 
     run_virtual(scenario())
@@ -215,10 +215,10 @@ def test_a_living_peer_behind_nat_corrects_the_verdict_both_ways() -> None:
             await asyncio.sleep(3 * ARRIVAL_LIMIT_S)
             assert world.told == ["unknown"], "a dead peer dials nobody"
             lives = True
-            await asyncio.sleep(5 * AGAIN_AFTER_S)
+            await asyncio.sleep(5 * RECHECK_S)
             assert world.reaching.reach == Reach(False, (OWN,), (local,))
             world.answers[friend] = YES
-            await asyncio.sleep(2 * AGAIN_SOON_S)
+            await asyncio.sleep(2 * RECHECK_SOON_S)
             assert world.told == ["unknown", "behind NAT", "direct"]
 
     run_virtual(scenario())

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import pytest
 
-from swarm.node.lifecycle.signals import outlasting_output
+from swarm.node.lifecycle.signals import tolerate_closed_output
 
 
 @pytest.mark.parametrize("opened", [pty.openpty, os.pipe])
@@ -19,7 +19,7 @@ def test_a_failed_write_is_a_hang_up(opened: Callable[[], tuple[int, int]], monk
     try:
         with os.fdopen(writer, "w") as stream, monkeypatch.context() as patch:
             patch.setattr("sys.stdout", stream)
-            with outlasting_output():
+            with tolerate_closed_output():
                 print("goodbye", flush=True)
                 print("saved", flush=True)
     finally:

@@ -9,7 +9,7 @@ from multiaddr import Multiaddr
 from benchmarks.memory_network import run_virtual
 from swarm.errors import NetworkError
 from swarm.net.transport import StreamLostError
-from swarm.node.discovery.entry import MAX_REMEMBERED_DIALLED, REACH_LIMIT_S, enter, in_turn
+from swarm.node.discovery.entry import MAX_REMEMBERED_DIALLED, REACH_LIMIT_S, enter, select_batch
 from tests.simulation import peer_identity
 
 
@@ -96,7 +96,7 @@ def test_a_long_memory_is_not_dialled_whole() -> None:
 @pytest.mark.parametrize("met", [0, 1, 8, 9, 64])
 def test_everybody_remembered_gets_a_turn_and_few_are_dialled_at_once(met: int) -> None:
     remembered = {peer_identity(number).peer_id: [address(number)] for number in range(met)}
-    goes = [in_turn(remembered, number) for number in range(8)]
+    goes = [select_batch(remembered, number) for number in range(8)]
     assert max(map(len, goes)) <= MAX_REMEMBERED_DIALLED
     assert {peer for go in goes for peer in go} == set(remembered)
 

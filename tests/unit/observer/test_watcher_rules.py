@@ -50,7 +50,7 @@ async def records() -> tuple[bytes, ...]:
 
 
 def announced_by_the_newcomer() -> bytes:
-    charter = epochs.plus(RUN.rules, AMENDED).charter
+    charter = epochs.apply_document(RUN.rules, AMENDED).charter
     shown = issue(NEW_MEMBER, charter, NEWCOMER.peer_id, "KE", FAR_S, CREATED_S, run=RUN.id)
     entry = wire.Announcement(
         run_id=RUN.id,

@@ -10,7 +10,7 @@ from peers.founding.pacing import with_codec
 from swarm.chain.participant import MAX_AGREEMENT
 from swarm.chain.run import Run
 from swarm.charter.manifest import Mean
-from swarm.charter.needs import stated
+from swarm.charter.needs import with_needs
 from swarm.charter.rules import check_charter
 from swarm.errors import CharterError, ProtocolError
 from swarm.net import wire
@@ -22,7 +22,7 @@ from swarm.vector.grid import Vector
 from tests.long import example_count
 from tests.unit.reduce.test_inspector import IDS, ROSTER, RUN, inspector
 
-CHECKED = stated(replace(RUN.charter, aggregation=Mean(guarded=True, checked=True)))
+CHECKED = with_needs(replace(RUN.charter, aggregation=Mean(guarded=True, checked=True)))
 LENGTH = RUN.grid.length(0)
 USUAL_Pn = 0.01 * np.random.default_rng(0).standard_normal((4, LENGTH), np.float32)
 

@@ -15,7 +15,7 @@ from swarm.chain.roster import Roster, read_roster, result_digest
 from swarm.chain.run import Run
 from swarm.chain.schedule import next_step
 from swarm.charter import passport as passports
-from swarm.charter.epochs import followed
+from swarm.charter.epochs import apply_record_documents
 from swarm.charter.manifest import Charter
 from swarm.charter.passport import issue
 from swarm.compat.charters import stated_release
@@ -130,7 +130,7 @@ async def make_round(
 
     `run` is under the rules after the record before; `documents` come into force with this one.
     """
-    before, run = run, run.under(followed(run.rules, documents, head.round + 1))
+    before, run = run, run.under(apply_record_documents(run.rules, documents, head.round + 1))
     ballot = ballot_of(run, head, fleet)
     sealed = sealed_roster(run, head, fleet, ballot)
     roster = read_roster(sealed, run, head.state_digest)

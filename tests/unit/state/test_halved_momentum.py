@@ -14,7 +14,7 @@ from benchmarks.memory_network import run_virtual
 from swarm import events
 from swarm.chain.run import Run
 from swarm.charter.manifest import AdamW, Charter, Nesterov, Outer
-from swarm.charter.needs import check_needs, stated
+from swarm.charter.needs import check_needs, with_needs
 from swarm.charter.sizes import state_bytes
 from swarm.errors import CharterError, StateError
 from swarm.net import wire
@@ -40,7 +40,7 @@ HALVED = Nesterov(lr=1.0, state_dtype="bfloat16", schedule="adaptive")
 def charter_of(genesis: int) -> Charter:
     run = Run(replace(make_charter(genesis, elements=ELEMENTS, chunk_elements=256, ceiling_s=10.0), outer=HALVED))
     digest = state_digest(run.grid, base_zero(ELEMENTS), run.rule.zero_state(ELEMENTS)).hex()
-    return stated(replace(run.charter, model=replace(run.charter.model, state_digest=digest)))
+    return with_needs(replace(run.charter, model=replace(run.charter.model, state_digest=digest)))
 
 
 RUN = Run(charter_of(3))

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from swarm.chain.records import Record, Value, pack_value, value_digest
 from swarm.chain.roster import read_roster
 from swarm.chain.run import Run
-from swarm.charter.epochs import followed
+from swarm.charter.epochs import apply_record_documents
 from swarm.compat.charters import ONE_PROTOCOL, without_older_peers
 from swarm.errors import ProtocolError
 from swarm.net import wire
@@ -28,7 +28,7 @@ class OldRound:
     documents: tuple[bytes, ...] = ()
 
     def value(self, **of_last_join: object) -> Value:
-        head, under = zero_head(self.run), self.run.under(followed(self.run.rules, self.documents, 1))
+        head, under = zero_head(self.run), self.run.under(apply_record_documents(self.run.rules, self.documents, 1))
         made = asyncio.run(make_round(self.run, head, FLEET, documents=self.documents))
         joins = [replace(join_of(under, head, one, made.ballot, member=n), release="") for n, one in enumerate(FLEET)]
         joins[-1] = replace(joins[-1], contributes=False, **of_last_join)

@@ -1,7 +1,7 @@
 """The rules in force at one peer: one answer, which changes when a round says so, not when a document arrives."""
 
 from swarm.chain.run import Run
-from swarm.charter.epochs import plus
+from swarm.charter.epochs import apply_document
 from swarm.storage.documents import DocumentStore, Rulebook
 from swarm.storage.memory_store import MemoryStore
 from tests.governing import amendment
@@ -10,7 +10,7 @@ from tests.unit.state.samples import small_charter
 
 RUN = Run(small_charter())
 AMENDMENT = amendment(RUN.rules, MEMBER_KEYS[:9], from_round=5, deadlines={"floor_s": 0.5})
-AMENDED = RUN.under(plus(RUN.rules, AMENDMENT))
+AMENDED = RUN.under(apply_document(RUN.rules, AMENDMENT))
 
 
 def test_documents_count_when_a_round_adopts_them_and_from_their_round_on() -> None:

@@ -36,8 +36,10 @@ from tests.unit.state.samples import (
 RUN = Run(small_charter())
 FLEET = tuple(peer_identity(number) for number in range(3))
 MEMBERS = MEMBER_KEYS[:12]
-AMENDED = RUN.under(epochs.plus(RUN.rules, amendment(RUN.rules, MEMBERS, deadlines={"floor_s": 0.5})))
-REVOKED = RUN.under(epochs.plus(RUN.rules, revocation(RUN.id, MEMBERS[2].peer_id, [MEMBERS[2]], peer=FLEET[2].peer_id)))
+AMENDED = RUN.under(epochs.apply_document(RUN.rules, amendment(RUN.rules, MEMBERS, deadlines={"floor_s": 0.5})))
+REVOKED = RUN.under(
+    epochs.apply_document(RUN.rules, revocation(RUN.id, MEMBERS[2].peer_id, [MEMBERS[2]], peer=FLEET[2].peer_id))
+)
 
 
 def roster_under(run: Run, fleet: tuple[int, ...] = (0, 1, 2), *, joins_under: Run | None = None) -> wire.Sealed:
@@ -158,7 +160,7 @@ def test_an_amended_border_rule_loosens_no_members_policy(label: Label) -> None:
     """The charter may let updates cross, but a member whose label forbids it sends none in any epoch."""
     import numpy as np
 
-    run = RUN.under(epochs.plus(RUN.rules, amendment(RUN.rules, MEMBERS, reduce={"min_contributors": 1})))
+    run = RUN.under(epochs.apply_document(RUN.rules, amendment(RUN.rules, MEMBERS, reduce={"min_contributors": 1})))
     gate = Gate(region="eu", label=label, min_contributors=3)
     gate.follow_charter(lambda: run.border)
     verdict = gate.check_update(

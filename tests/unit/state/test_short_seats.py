@@ -22,7 +22,7 @@ from swarm.chain.roster import read_join, read_roster
 from swarm.chain.run import Run
 from swarm.chain.voter_set import build_roster
 from swarm.charter import passport as passports
-from swarm.charter.epochs import followed
+from swarm.charter.epochs import apply_record_documents
 from swarm.charter.manifest import Admission, Quorum
 from swarm.errors import ProtocolError
 from swarm.net import wire
@@ -173,7 +173,7 @@ def test_a_peer_has_one_seat_and_a_banned_one_none() -> None:
     banned = unpack_entries(listed.short_seats, RUN)[0].peer
     ban = revocation(RUN.id, banned, MEMBER_KEYS[:1])
     with pytest.raises(ProtocolError, match=f"{banned}, which may not take part"):
-        unpack_entries(listed.short_seats, RUN.under(followed(RUN.rules, [ban], 1)))
+        unpack_entries(listed.short_seats, RUN.under(apply_record_documents(RUN.rules, [ban], 1)))
 
 
 @pytest.mark.parametrize(

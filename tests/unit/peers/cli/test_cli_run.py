@@ -15,7 +15,7 @@ from swarm.charter import epochs, proposal
 from swarm.charter.epochs import Rules
 from swarm.charter.manifest import MIN_SHARE
 from swarm.net.invite import Invite, encode
-from swarm.node.discovery.charters import governed
+from swarm.node.discovery.charters import apply_documents
 from swarm.storage.memory_store import MemoryStore
 from tests.governing import amendment, changed
 from tests.processes.processes import in_process
@@ -34,8 +34,8 @@ def test_only_a_tight_norm_bound_rises_with_the_rate(bound: float, rate: float, 
 
 def test_the_rate_falls_from_the_record_of_a_finish_to_the_last_round() -> None:
     document = amendment(GENESIS, FOUNDER, run={"final_rounds": 5}, training={"inner_lr": 0.01})
-    rules = epochs.followed(GENESIS, [document], 20)
-    later = epochs.followed(rules, [amendment(rules, FOUNDER, lr_decay={"tokens": 10**9})], 22)
+    rules = epochs.apply_record_documents(GENESIS, [document], 20)
+    later = epochs.apply_record_documents(rules, [amendment(rules, FOUNDER, lr_decay={"tokens": 10**9})], 22)
     assert rules.last_round == later.last_round == 24
 
     def rate(round_number: int) -> float:
@@ -49,20 +49,23 @@ def test_the_rate_falls_from_the_record_of_a_finish_to_the_last_round() -> None:
 
 
 def test_a_record_that_calls_a_finish_off_and_brings_another_begins_a_new_decay() -> None:
-    rules = epochs.followed(GENESIS, [amendment(GENESIS, FOUNDER, run={"final_rounds": 500})], 8)
+    rules = epochs.apply_record_documents(GENESIS, [amendment(GENESIS, FOUNDER, run={"final_rounds": 500})], 8)
     off = amendment(rules, FOUNDER, run={"final_rounds": 0})
-    again = amendment(epochs.plus(rules, off), FOUNDER, run={"final_rounds": 5})
-    assert epochs.followed(rules, [off, again], 13).last_round == 17
+    again = amendment(epochs.apply_document(rules, off), FOUNDER, run={"final_rounds": 5})
+    assert epochs.apply_record_documents(rules, [off, again], 13).last_round == 17
 
 
 def test_a_peer_that_left_with_the_losing_amendment_starts_under_the_winner() -> None:
     loser, winner = sorted(
         (amendment(GENESIS, FOUNDER, training={"inner_lr": rate}) for rate in (0.1, 0.2)), key=epochs.digest_of
     )
-    longer = amendment(epochs.plus(GENESIS, winner), FOUNDER, run={"expires": CHARTER.run.expires + 1})
+    longer = amendment(epochs.apply_document(GENESIS, winner), FOUNDER, run={"expires": CHARTER.run.expires + 1})
     store = MemoryStore()
     asyncio.run(store.save_document("loser", loser))
-    assert asyncio.run(governed(Run(CHARTER), [winner, longer], store)).charter.run.expires == CHARTER.run.expires + 1
+    assert (
+        asyncio.run(apply_documents(Run(CHARTER), [winner, longer], store)).charter.run.expires
+        == CHARTER.run.expires + 1
+    )
     assert loser not in store.load_documents()
 
 

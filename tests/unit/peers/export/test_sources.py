@@ -11,7 +11,7 @@ from peers.tools.export.source import BaseFetcher
 from peers.tools.lineage.base import VerifiedBase, verify_base
 from swarm.errors import NetworkError
 from swarm.net.invite import Invite, encode
-from swarm.node.lifecycle.paths import IDENTITY_NAME, place_of
+from swarm.node.lifecycle.paths import IDENTITY_NAME, state_folder_for
 from swarm.node.lifecycle.preflight_process import PASSPORT_NAME
 from swarm.node.lifecycle.state_lock import StateLock
 from tests.long import LONG
@@ -45,7 +45,7 @@ def own_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def local(of_bytes: Path, own_home: None) -> Path:
     """The state folder that `tapestry join` would have on this machine."""
-    return shutil.copytree(of_bytes, place_of(run_of(of_bytes).id))
+    return shutil.copytree(of_bytes, state_folder_for(run_of(of_bytes).id))
 
 
 def test_a_refused_export_names_the_local_folder(

@@ -14,7 +14,7 @@ from swarm.charter.manifest import Charter, Quorum
 from swarm.errors import NetworkError
 from swarm.net import wire
 from swarm.net.calls import Caller
-from swarm.node.discovery.network import strangers_door
+from swarm.node.discovery.network import request_only_transport
 from swarm.observer.visit import ModelDownload, Taken
 from swarm.sovereignty.ledger import Ledger
 from swarm.storage.resume import resume
@@ -34,7 +34,7 @@ async def played(charter: Charter, rounds: int, until: int | None = None) -> Sim
 
 def visitor(sim: Simulation) -> ModelDownload:
     passport = passports.issue(MEMBER_KEYS[0], sim.charter, VISITOR, "DE", CREATED_S + 10**7, CREATED_S)
-    door = strangers_door(sim.network.transport(VISITOR), Ledger(None, lambda: 0.0))
+    door = request_only_transport(sim.network.transport(VISITOR), Ledger(None, lambda: 0.0))
     caller = Caller(door, wire.Hello(sim.run_info.id, passports.encode(passport)))
     return ModelDownload(sim.run_info, caller, lambda text: None)
 

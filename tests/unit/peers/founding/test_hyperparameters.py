@@ -10,7 +10,7 @@ from peers.founding.hyperparameters import gpu_seconds, with_hyperparameters
 from peers.founding.options import RunOptions
 from peers.training.learning_rate import share_at
 from swarm.charter.manifest import MIN_SHARE, Charter
-from swarm.charter.needs import stated
+from swarm.charter.needs import with_needs
 from swarm.charter.rules import MAX_RUN_TOKENS, check_charter
 from swarm.errors import UsageError
 from tests.unit.charter import samples
@@ -25,7 +25,7 @@ def chosen(parameters: float, *, is_pretrained: bool = False, context: int = 819
         config_json=json.dumps({"text_config": {"max_position_embeddings": context}}),
     )
     run = replace(draft.run, expires=draft.run.created + 90 * 86_400)
-    charter = stated(with_hyperparameters(replace(draft, model=model, run=run), RunOptions(**typed)))
+    charter = with_needs(with_hyperparameters(replace(draft, model=model, run=run), RunOptions(**typed)))
     check_charter(charter)
     return charter
 

@@ -22,7 +22,7 @@ from swarm.charter import files
 from swarm.charter.manifest import Training
 from swarm.diloco.buffers import vector_by_config
 from swarm.diloco.optimizer import SwarmOptimizer
-from swarm.node.lifecycle.paths import BROUGHT_NAME
+from swarm.node.lifecycle.paths import LOCAL_WEIGHTS_NAME
 from swarm.node.training.messages import TrainerHello
 from tests.long import LONG
 from tests.processes.processes import done
@@ -78,4 +78,4 @@ def test_a_newcomer_makes_the_first_weights_from_its_own_copy(tmp_path: Path, me
     (state := tmp_path / "state").mkdir()
     write_initial_state_from_weights(weights, files.read(tmp_path / "run/charter.toml").charter.model, state, print)
     founded = load_file(tmp_path / "run/charter.state0.safetensors")
-    assert torch.equal(load_file(state / BROUGHT_NAME)["base"], founded["base"])
+    assert torch.equal(load_file(state / LOCAL_WEIGHTS_NAME)["base"], founded["base"])

@@ -20,7 +20,7 @@ from swarm import events
 from swarm.charter.manifest import Charter
 from swarm.errors import DeviceError, UsageError
 from swarm.node.lifecycle import cgroup, session
-from swarm.node.lifecycle.cgroup import for_vectors
+from swarm.node.lifecycle.cgroup import vector_budget_bytes
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.storage.placement import IN_FILES, IN_MEMORY, PLACEMENTS
 from tests.lab.sizes.cases import CASES, Case
@@ -133,16 +133,16 @@ def test_the_tightest_limit_decides_and_swap_holds_no_vectors(tmp_path: Path, mo
     assert room(None, None) == room(None, 99 * GB) == (12 * GB, 8 * GB, False, False)
     assert room(3 * GB, 5 * GB) == (3 * GB, 3 * GB, True, False)
     assert room(3 * GB, 2 * GB) == (2 * GB, 2 * GB, False, True)
-    assert for_vectors(None) == 1.5 * GB
+    assert vector_budget_bytes(None) == 1.5 * GB
 
 
 def test_the_node_of_a_loop_places_its_vectors_once_it_has_the_charter() -> None:
     said: list[events.AnyEvent] = []
-    roomy, tight = (NodeConfig(join=(), state="", vectors_bytes=for_vectors(gb)) for gb in (16, 0))
-    assert session.placed(roomy, BILLION, said.append).placement == IN_MEMORY and not said
-    assert session.placed(tight, BILLION, said.append).placement == IN_FILES and "memory_gb=" in str(said)
+    roomy, tight = (NodeConfig(join=(), state="", vectors_bytes=vector_budget_bytes(gb)) for gb in (16, 0))
+    assert session.with_placement(roomy, BILLION, said.append).placement == IN_MEMORY and not said
+    assert session.with_placement(tight, BILLION, said.append).placement == IN_FILES and "memory_gb=" in str(said)
     with pytest.raises(UsageError, match="memory_gb=nan"):
-        for_vectors(float("nan"))
+        vector_budget_bytes(float("nan"))
 
 
 def test_the_largest_model_of_a_memory_mode_is_the_last_that_fits() -> None:

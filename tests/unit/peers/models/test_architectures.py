@@ -27,7 +27,7 @@ from swarm.charter import files
 from swarm.charter.manifest import Charter
 from swarm.identity.key import Identity
 from swarm.node.lifecycle.config import NodeConfig
-from swarm.node.lifecycle.credentials import adopt_state_zero
+from swarm.node.lifecycle.credentials import import_initial_weights
 from swarm.storage.resume import read_state_zero
 from swarm.storage.store import DiskStore
 from tests.unit.peers.leaving.test_bundle import tapestry
@@ -57,7 +57,7 @@ def adopted(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
     tapestry("found", path.parent, "--name", "x", "--adopt", original, "--open")
     charter = files.read(path).charter
     config = NodeConfig(join=(), state=str(state), charter=str(path))
-    asyncio.run(adopt_state_zero(config, Run(charter), DiskStore(state), pytest.fail))
+    asyncio.run(import_initial_weights(config, Run(charter), DiskStore(state), pytest.fail))
     shutil.copy(path, state)
     Identity.generate().save(state / "identity.key")
     tapestry("export", state, "--out", folder / "export")

@@ -28,7 +28,7 @@ from peers.running.totals import Totals
 from swarm import events
 from swarm.charter import passport as passports
 from swarm.charter.manifest import Training
-from swarm.charter.needs import stated
+from swarm.charter.needs import with_needs
 from swarm.clock import unix_s
 from swarm.node.lifecycle.preflight_process import Found
 from swarm.storage.placement import IN_FILES, IN_MEMORY
@@ -38,7 +38,7 @@ from tests.unit.peers.machine.test_needs import large, written
 from tests.unit.peers.running.test_checks import JOIN, PEER
 from tests.unit.peers.running.test_joining import INVITE
 
-CHARTER = stated(msgspec.structs.replace(large(), training=Training(waits=False, round_seconds=300.0)))
+CHARTER = with_needs(msgspec.structs.replace(large(), training=Training(waits=False, round_seconds=300.0)))
 WAYS_IN = pytest.mark.parametrize("way_in", [INVITE, f"--join {JOIN}"], ids=["invite", "address"])
 
 

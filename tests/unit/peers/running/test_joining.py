@@ -25,7 +25,7 @@ from swarm.charter.manifest import Region
 from swarm.charter.rules import UNNAMED_JURISDICTION
 from swarm.errors import CharterError, DeviceError, StateError, UsageError
 from swarm.net.invite import Invite, encode
-from swarm.node.lifecycle.preflight import check_goes_on
+from swarm.node.lifecycle.preflight import check_not_ended
 from swarm.node.lifecycle.preflight_process import Found
 from tests.unit.charter import samples
 from tests.unit.peers.machine.test_needs import written
@@ -283,4 +283,4 @@ def test_text_without_a_policy_is_refused_with_one_to_save(tmp_path: Path) -> No
 def test_a_run_that_has_ended_is_no_run_to_join() -> None:
     over = msgspec.structs.replace(CHARTER.run, expires=CHARTER.run.created + 1)
     with pytest.raises(CharterError, match="ended on 20"):
-        check_goes_on(Run(msgspec.structs.replace(CHARTER, run=over)))
+        check_not_ended(Run(msgspec.structs.replace(CHARTER, run=over)))

@@ -102,7 +102,7 @@ def test_a_peer_at_its_data_cap_does_not_go_on(state: Path) -> None:
         add(900)
     with state_folders.lock(state):
         for size_bytes, said in (
-            (1000, f"until {cap.rests_until()}: the 1.0 kB of --monthly-gb"),
+            (1000, f"until {cap.resume_date()}: the 1.0 kB of --monthly-gb"),
             (2000, "resumed"),
             (0, "resumed"),
         ):

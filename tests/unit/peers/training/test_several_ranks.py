@@ -21,7 +21,7 @@ from peers.training.launcher import Launch
 from swarm.charter import files
 from swarm.charter.manifest import Recipe, Training
 from swarm.charter.model import Model
-from swarm.charter.needs import stated
+from swarm.charter.needs import with_needs
 from swarm.errors import DeviceError
 from swarm.node.training.messages import Begin, FromTrainer, HeldOut, Imported, SetUp, UpdateMade
 from swarm.sandbox.start import CONTROL_VARIABLE, SHARED_VARIABLE
@@ -65,7 +65,7 @@ def charter_text() -> str:
         config_json=CONFIG,
     )
     return files.encode_toml(
-        samples.signed_charter(stated(msgspec.structs.replace(charter, model=model, training=TRAINING)))
+        samples.signed_charter(with_needs(msgspec.structs.replace(charter, model=model, training=TRAINING)))
     )
 
 

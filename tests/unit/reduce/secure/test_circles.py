@@ -47,7 +47,7 @@ def roster_of(members: str, regions: str, weights: tuple[int, ...] | None = None
 def givers(across: bool, roster: Roster) -> frozenset[int]:
     run = run_of(across)
     return form_masking_groups(
-        run, roster, ReducePlan(roster, run.grid.chunks, 2, run.least_members), RANGES_K
+        run, roster, ReducePlan(roster, run.grid.chunks, 2, run.min_members), RANGES_K
     ).contributors
 
 
