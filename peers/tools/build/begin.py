@@ -100,9 +100,9 @@ def write_build_base(verified: VerifiedBase, build: Path) -> Base:
         raise StateError(f"cannot write {build / BASE_FOLDER}: {error.strerror or error}") from None
     return Base(
         run_id=verified.run.id,
-        round=verified.mark.round,
-        record=verified.mark.digest.hex(),
-        state=verified.mark.state_digest.hex(),
+        round=verified.position.round,
+        record=verified.position.digest.hex(),
+        state=verified.position.state_digest.hex(),
         checkpoint=str(verified.state.absolute()),
         weights=weights,
         origin=verified.run.charter.model.origin,

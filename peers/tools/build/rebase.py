@@ -214,7 +214,7 @@ def _require_newer(build: Path, manifest: BuildManifest, source: Path, verified:
             f"{source} holds a base of run {run.id}, and {build} stands on one of run {base.run_id}: "
             "run its recipe on a new build"
         )
-    if verified.mark.state_digest.hex() == base.state:
+    if verified.position.state_digest.hex() == base.state:
         raise BuildError(f"{build} stands on that Shared Base already (round {base.round})")
 
     old_bases = [base, *(rebased.base for rebased, _ in manifest.moves)]
@@ -227,9 +227,9 @@ def _require_newer(build: Path, manifest: BuildManifest, source: Path, verified:
                 f"the records in {source} end at round {last_round}, before round {old_base.round} that {build} was "
                 "made on: give --base a state folder that has come so far"
             )
-        if old_round is not None and verified.mark.round < old_round:
+        if old_round is not None and verified.position.round < old_round:
             raise BuildError(
-                f"round {verified.mark.round} is older than round {old_round}, on which {build} was made: "
+                f"round {verified.position.round} is older than round {old_round}, on which {build} was made: "
                 "take the base of a later one"
             )
 

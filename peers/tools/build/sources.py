@@ -180,7 +180,7 @@ def require_allowed(
     decision = decide(data, names, manifest)
     log_decision(build, data.policy, action, names or list(_earlier_datasets(manifest)), decision)
     if decision.verdict == "denied":
-        raise _denial_error(decision)
+        raise denial_error(decision)
     return decision
 
 
@@ -219,7 +219,8 @@ def _machine_violation(
     return None
 
 
-def _denial_error(decision: Decision) -> PolicyError:
+def denial_error(decision: Decision) -> PolicyError:
+    """Return the error with which a denied decision ends a command."""
     if decision.code is Reason.UNLABELLED:
         return UnlabelledDataError(f"{decision.reason}: data without a label is refused")
     return PolicyError(decision.reason, decision.code)

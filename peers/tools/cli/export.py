@@ -117,7 +117,7 @@ def export(
 def _print_export(request: "Export", verified: "VerifiedBase", warnings: list[str], *, as_json: bool) -> None:
     out = request.out
     run = verified.run
-    position = verified.mark
+    position = verified.position
     sizes = {str(path.relative_to(out)): path.stat().st_size for path in sorted(out.rglob("*")) if path.is_file()}
     total_bytes = sum(sizes.values())
     document = {

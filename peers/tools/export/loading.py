@@ -106,7 +106,7 @@ def _open_from_run(source: Path | Invite, round_number: int | None, fetcher: Bas
     else:
         buffers = adopted_buffers(spec, files)
         model = with_settings(model_from_base(spec.config_json, verified.base_N, buffers), files)
-    return LoadedModel(model, files or fetcher.scratch, verified.run, verified.mark.round, source)
+    return LoadedModel(model, files or fetcher.scratch, verified.run, verified.position.round, source)
 
 
 def _require_config(run: Run) -> None:

@@ -90,7 +90,7 @@ class BaseFetcher:
                 error.add_note(hint)
             raise
         if round_number is None:
-            hint = _local_hint(source, after_round=verified.mark.round)
+            hint = _local_hint(source, after_round=verified.position.round)
             if hint:
                 self.warn(hint)
         return verified
@@ -99,7 +99,7 @@ class BaseFetcher:
         self.check(read_run(state, None))
         self.report("verifying the run's records and the model, from the charter on")
         verified = verify_base(state, round_number, self.report)
-        if round_number is None and verified.mark.round == 0:
+        if round_number is None and verified.position.round == 0:
             self.warn(
                 f"{state} has no trained round, so this is the model before training. If the run has begun, "
                 "give its invite, or the state folder of a peer that has caught up"

@@ -82,13 +82,13 @@ class Export:
         """Build the folder in `scratch`, which must be on the same disk, and then move it to `out`."""
         run = verified.run
         folder = scratch / "hf"
-        report(f"writing the model of round {verified.mark.round}")
+        report(f"writing the model of round {verified.position.round}")
         if self.form == "peft":
             write_model(run, verified.base_N, verified.state, folder)
             put_byte_tokenizer(run, folder)
         else:
             write_loadable(verified, folder, self.dtype_of(run), report)
-        card = model_card(run, verified.mark, self.dtype_of(run), is_adapter=self.form == "peft")
+        card = model_card(run, verified.position, self.dtype_of(run), is_adapter=self.form == "peft")
         (folder / CARD_NAME).write_text(card, encoding="utf-8")
         shutil.copyfile(verified.state / CHARTER_NAME, folder / CHARTER_COPY)
 
@@ -125,7 +125,7 @@ def _convert_to_gguf(verified: VerifiedBase, model_folder: Path, out: Path, repo
     run_name = verified.run.charter.run.name
     stem = re.sub(r"\W+", "-", run_name)[:_MAX_NAME_CHARACTERS].strip("-") or "model"
     out.mkdir()
-    write_gguf(model_folder, out / f"{stem}-round-{verified.mark.round}.gguf", name=run_name)
+    write_gguf(model_folder, out / f"{stem}-round-{verified.position.round}.gguf", name=run_name)
     shutil.copyfile(model_folder / CARD_NAME, out / CARD_NAME)
     put_licences(model_folder, out)
     return out

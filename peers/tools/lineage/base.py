@@ -37,7 +37,7 @@ class VerifiedBase:
     """A Shared Base that the signed records of its run prove."""
 
     run: Run
-    mark: ChainPosition
+    position: ChainPosition
     """The point in the run's chain of records at which this was the Shared Base."""
     base_N: Readable
     """The N parameters as one float32 vector."""

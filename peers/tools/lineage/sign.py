@@ -136,7 +136,7 @@ def _make_lineage(
     initial_weights = Parent(
         relation="shared-base",
         domain="shared",
-        name=f"state 0 of run {run.charter.run.name}",
+        name=f"state 0 of run {run.charter.run.name}",  # signed statements keep this wording
         digest={STATE_DIGEST: run.genesis.charter.model.state_digest},
     )
     lineage = Lineage(

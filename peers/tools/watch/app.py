@@ -163,8 +163,8 @@ def headline(view: Overview, name: str) -> Text:
         f"{totals.tokens_per_s:,.0f} tokens/s",
     ]
     if totals.telling and "across" not in view.unused:
-        parts.append(f"{_format_traffic(totals.inside_bytes)} inside regions")
-        parts.append(f"{_format_traffic(totals.across_bytes)} across borders")
+        parts.append(f"{format_bytes(totals.inside_bytes)} inside regions")
+        parts.append(f"{format_bytes(totals.across_bytes)} across borders")
     if totals.refused:
         parts.append(f"{totals.refused} frames refused")
     if totals.lost:
@@ -191,7 +191,7 @@ def peer_cells(row: PeerRow, name: str) -> list[Text]:
         _right(f"{row.tokens_per_s:,.0f}"),
         _right(format_number(row.loss)),
         Text(row.isolation or UNKNOWN),
-        _right(_format_traffic(row.sent_bytes) if row.tells else UNKNOWN),
+        _right(format_bytes(row.sent_bytes) if row.tells else UNKNOWN),
         _right(str(row.refused) if row.tells else UNKNOWN),
         _right(format_number(row.epsilon, 2)),
         _right(format_age(row.seen_s_ago)),
@@ -205,8 +205,8 @@ def region_cells(row: RegionRow) -> list[Text]:
         _right(f"{row.live} of {row.peers}"),
         _right(f"{row.tokens_per_s:,.0f}"),
         _right(format_number(row.loss)),
-        _right(_format_traffic(row.inside_bytes)),
-        _right(_format_traffic(row.across_bytes)),
+        _right(format_bytes(row.inside_bytes)),
+        _right(format_bytes(row.across_bytes)),
     ]
 
 
@@ -236,7 +236,7 @@ def _link_cell(links: Links, sender: int, receiver: int) -> Text:
     if not sent_bytes:
         return _right("")
     crosses_border = links.regions[receiver] not in (links.regions[sender], UNPLACED)
-    return Text(_format_traffic(sent_bytes), "yellow" if crosses_border else "", justify="right")
+    return Text(format_bytes(sent_bytes), "yellow" if crosses_border else "", justify="right")
 
 
 def round_cells(row: RoundRow) -> list[Text]:
@@ -249,8 +249,8 @@ def round_cells(row: RoundRow) -> list[Text]:
         _right(format_seconds(row.form_s)),
         _right(format_seconds(row.reduce_s)),
         _right(format_seconds(row.seconds)),
-        _right(_format_traffic(row.inside_bytes)),
-        _right(_format_traffic(row.across_bytes)),
+        _right(format_bytes(row.inside_bytes)),
+        _right(format_bytes(row.across_bytes)),
         Text(row.state_digest[:12]),
     ]
 
@@ -292,7 +292,8 @@ def _plain_table(columns: Sequence[str], rows: Sequence[Sequence[Text]]) -> Iter
         yield Text("  ").join(row).plain.rstrip()
 
 
-def _format_traffic(count: int | None) -> str:
+def format_bytes(count: int | None) -> str:
+    """Format a number of bytes that may be unknown."""
     return UNKNOWN if count is None else format_size(count)
 
 

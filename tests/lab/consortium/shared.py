@@ -54,6 +54,6 @@ def _facts(peer: Peer, peers: dict[str, Peer]) -> dict[str, Any]:
         "file_bytes_from_peers": sum(entry["bytes"] for entry in sent if entry["kind"] == "model-files"),
         "tokens": sum(tokens for number, tokens in made.items() if number in counted),
         "late_updates": len(peer.happened(events.UpdateLate)),
-        "state_digest": verify_base(peer.state, None).mark.state_digest.hex(),
+        "state_digest": verify_base(peer.state, None).position.state_digest.hex(),
         "ledger_verifies": in_process("audit", "verify", peer.state, *witnesses).returncode == 0,
     }

@@ -24,9 +24,9 @@ def own(state: Path, tmp_path: Path) -> Path:
 
 def test_each_round_on_record_is_a_base(state: Path, tmp_path: Path) -> None:
     bases = [verify_base(state, number) for number in range(ROUNDS + 1)]
-    assert [base.mark.round for base in bases] == [0, 1, 2]
+    assert [base.position.round for base in bases] == [0, 1, 2]
     assert len({base.base_N[:].tobytes() for base in bases}) == ROUNDS + 1
-    assert verify_base(state, None).mark == bases[-1].mark
+    assert verify_base(state, None).position == bases[-1].position
     digest = write_base(bases[-1], tmp_path / "base")
     assert digest == weights_digest(tmp_path / "base") and is_base(tmp_path / "base", bases[-1].base_N)
     assert json.loads((tmp_path / "base" / "config.json").read_text())["max_position_embeddings"] == LONGEST
@@ -41,7 +41,7 @@ def test_weights_that_nothing_proves_are_refused(state: Path, own: Path, tmp_pat
         verify_base(state, ROUNDS + 1)
     export = own / "shared-base"
     write_base(verify_base(own, None), export)
-    assert verify_base(export, None).mark.round == ROUNDS
+    assert verify_base(export, None).position.round == ROUNDS
     with pytest.raises(ModelError, match="are not the Shared Base of round 1"):
         verify_base(export, 1)
     tensors = load_file(export / "model.safetensors")
@@ -70,7 +70,7 @@ def test_records_that_were_changed_prove_nothing(own: Path) -> None:
     data = bytearray(path.read_bytes())
     data[-1] ^= 1
     path.write_bytes(data)
-    assert verify_base(own, 1).mark.round == 1
+    assert verify_base(own, 1).position.round == 1
     with pytest.raises(LineageError, match="round 2"):
         verify_base(own, None)
     path.unlink()

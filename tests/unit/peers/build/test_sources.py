@@ -10,10 +10,10 @@ from peers.tools.build.manifest import BuildManifest
 from peers.tools.build.sources import (
     LabelledFolder,
     decide,
+    denial_error,
     held_out_files,
     own_languages,
     read_labelled_folder,
-    refusal,
     require_allowed,
     training_files,
 )
@@ -97,9 +97,9 @@ def test_a_decision_is_noted_before_it_ends_a_command(member: Member, tmp_path: 
 
 
 def test_a_refusal_ends_in_its_code(member: Member) -> None:
-    error = refusal(decide(ground(member), [OTHER], FRESH))
+    error = denial_error(decide(ground(member), [OTHER], FRESH))
     assert type(error) is PolicyError and str(error).endswith("[purpose_mismatch]")
-    error = refusal(decide(ground(member), ["no such data"], FRESH))
+    error = denial_error(decide(ground(member), ["no such data"], FRESH))
     assert type(error) is UnlabelledDataError and "data without a label is refused" in str(error)
 
 

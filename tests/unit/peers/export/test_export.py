@@ -52,7 +52,7 @@ def test_an_export_is_the_base_in_its_original_dtype(adopted: Path, exported: Pa
     assert settings == {"do_sample": True, "temperature": 0.9, "eos_token_id": [0]}
     matter: Any = metadata_load(exported / "README.md")
     assert (matter["base_model"], matter["license"]) == ("acme/loom", "apache-2.0")
-    assert matter["tapestry"]["state_digest"] == verified.mark.state_digest.hex()
+    assert matter["tapestry"]["state_digest"] == verified.position.state_digest.hex()
     assert len({path.stat().st_mode for path in exported.iterdir()}) == 1
 
 
@@ -113,7 +113,7 @@ def test_a_peer_that_moves_on_meanwhile_is_followed(
         monkeypatch.undo()
 
     monkeypatch.setattr(base, "restore", overtaken)
-    assert verify_base(state, None).mark.round == ROUNDS
+    assert verify_base(state, None).position.round == ROUNDS
 
 
 @pytest.mark.parametrize(

@@ -30,7 +30,7 @@ def test_only_trainers_are_credited_and_everything_verifies(tmp_path: Path) -> N
     state = tmp_path / "state"
     make_state(state, charter=clocked(make_charter(1, elements=600), 20.0), play=play)
     base = verify_base(state, None)  # where a build begins
-    steps = list(verify_folder(base.run, state, base.mark.round))
+    steps = list(verify_folder(base.run, state, base.position.round))
     assert any(step.decided.value.is_empty for step in steps)
     assert any(participant.is_auxiliary for participant in steps[-1].decided.roster.participants)
     (span,) = spans_of(base.run, steps)
