@@ -105,11 +105,11 @@ def shared_work(run: Run) -> Generator[None]:
         patch("swarm.net.wire.decode", decode_once),
         patch("swarm.round.aggregation.ReducePlan", lru_cache(8)(ReducePlan)),
         patch("swarm.round.shared_steps.reduce_limit_s", lru_cache(8)(deadlines.reduce_limit_s)),
-        patch("swarm.round.aggregation.unproven", lru_cache(8)(committee.unproven_volunteers)),
-        patch("swarm.round.aggregation.refused", lru_cache(8)(committee.refused_owners)),
-        patch("swarm.round.checks.Limits", lru_cache(8)(MeanLimits)),
-        patch("swarm.round.checks.helpers", lru_cache(8)(useful_contributors)),
-        patch("swarm.chain.voter_set.Electorate.after", lru_cache(256)(VoterSet.after)),
+        patch("swarm.round.aggregation.unproven_volunteers", lru_cache(8)(committee.unproven_volunteers)),
+        patch("swarm.round.aggregation.refused_owners", lru_cache(8)(committee.refused_owners)),
+        patch("swarm.round.checks.MeanLimits", lru_cache(8)(MeanLimits)),
+        patch("swarm.round.checks.useful_contributors", lru_cache(8)(useful_contributors)),
+        patch("swarm.chain.voter_set.VoterSet.after", lru_cache(256)(VoterSet.after)),
         patch("swarm.charter.passport.run_id", run_id),
     ):
         yield

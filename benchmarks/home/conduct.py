@@ -9,9 +9,9 @@ import msgspec
 from benchmarks.home.links import HostLink
 from peers.tools.page.sums import Records
 from swarm import events
-from swarm.chain.participant import Standing
 from swarm.chain.records import Decided, Record
 from swarm.chain.run import Run
+from swarm.chain.verdicts import Standing
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire

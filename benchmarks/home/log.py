@@ -5,8 +5,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from benchmarks.home.links import HostLink
-from swarm.chain.participant import Standing
 from swarm.chain.records import Decided
+from swarm.chain.verdicts import Standing
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.reduce.plan import ReducePlan

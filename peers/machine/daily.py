@@ -16,7 +16,7 @@ from peers.machine.trainer_memory import TrainerSetup, inner_state_bytes
 from peers.machine.wear import HOME_BPS
 from peers.terminal.figures import format_size
 from swarm.chain.committee import LARGE_ROSTER, MAX_VOTERS, VOTERS
-from swarm.chain.participant import COMPACT_ENTRY_BYTES, allows_compact_entries
+from swarm.chain.compact_entries import COMPACT_ENTRY_BYTES, allows_compact_entries
 from swarm.chain.run import Run
 from swarm.charter.manifest import Charter
 from swarm.net.dht.listing import WHOLE_ENTRIES

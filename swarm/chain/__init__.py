@@ -1,4 +1,5 @@
-"""The chain of commit records, and the voters that decide them. Everything here is pure: no disk and no network.
+"""Defines the chain of commit records, and the voters that decide them.
 
-Read `records.py` first, then `position.py`. `run.py` has everything that follows from the charter.
+Everything here is pure, without disk or network, so all peers reach the same verdict on the same bytes. Read
+`records.py` first, and then `position.py`. `run.py` has everything that follows from the charter.
 """

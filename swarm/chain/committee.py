@@ -1,165 +1,180 @@
-"""Chooses the few voters of the next round from a committed roster (quorum kind `choose_committee`). Pure.
+"""Chooses the committee that votes on the next round, and keeps count of the service by which peers are ranked for it.
 
-Three peers vote, at least two of them dialable: after the loss of any one, a quorum and a leader remain. If a roster
-has no such three, its first dialable peer votes alone. Two voters would make the run hang on both.
+With the `committee` quorum, three peers of the last committed roster vote. At least two of them are dialable, so that
+a quorum and a leader remain after the loss of any one. If a roster has no such three, its best dialable peer votes
+alone, because with two voters the run would depend on both. Peers are preferred in this order:
 
-    1. the member's auxiliary peers
-    2. the member's other peers
-    3. volunteers
+    1. members' auxiliary peers
+    2. members' other peers
+    3. volunteers, who get no vote as long as members' peers can fill a committee
 
-Within each class, peers that run at certain hours only come last. Otherwise those that have passed audits come first,
-and then the longer service. Service counts the rounds that a peer has helped in, and every record carries it.
-Identities are free, and service is not. A peer that has failed its audits neither votes nor gains service.
+Within each class, part-time peers come last. Otherwise those that have passed spot checks come first, and then those
+with the longer *service*. Service counts the rounds in which a peer has helped, and every record carries it. Unlike an
+identity, it cannot be had for free. A peer that has failed its spot checks neither votes nor gains service.
 
-Under `quorum.spread` an address without a voter comes before all of that, since a power cut takes a whole household.
-A large roster then has five voters, three of them dialable, if they run all day at five addresses. Volunteers get no
-vote while the member's own peers can fill a committee.
+With `quorum.spread`, an address that has no voter yet outranks all of that, because a power cut takes out a whole
+household. A large roster then gets five voters, three of them dialable, if it has full-time peers at five addresses.
 """
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
-from swarm.chain.participant import Participant, Standing, convicted_owners, peers_in
+from swarm.chain.compact_entries import peers_in
+from swarm.chain.owner_statements import convicted_owners
+from swarm.chain.participant import Participant
 from swarm.chain.roster import Roster
+from swarm.chain.verdicts import Standing
 from swarm.charter.rules import OPEN_MEMBER
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 
 Service = tuple[tuple[PeerId, int], ...]
-"""Rounds of service, sorted by peer; negative for a barred owner."""
-VOTERS, MAX_VOTERS = 3, 5
+"""Each peer's rounds of service, sorted by peer. A barred owner has minus the number of rounds that remain."""
+VOTERS = 3
+MAX_VOTERS = 5
 LARGE_ROSTER = 10
+"""From this many participants on, a roster may get `MAX_VOTERS`."""
 PROVEN_ROUNDS = 2
-"""The service from which a volunteer owns chunks. Guards leave noise out of most chunks by its second round."""
+"""The service from which a volunteer owns chunks. By its second round, guards keep mere noise out of most chunks."""
 
 
 def choose_committee(roster: Roster, service: Service) -> list[Participant]:
-    """The seats that vote on the round after a roster's."""
-    served = dict(service)
+    """Return the participants that vote on the round after this roster's."""
+    rounds_served = dict(service)
 
     def rank(participant: Participant) -> tuple[int, bool, int, int, PeerId]:
-        kind = 2 if participant.member == OPEN_MEMBER else 0 if participant.is_auxiliary else 1
-        return (
-            kind,
-            participant.is_part_time,
-            -roster.standing[participant.peer],
-            -served.get(participant.peer, 0),
-            participant.peer,
-        )
+        peer = participant.peer
+        standing = roster.standing[peer]
+        return _class_of(participant), participant.is_part_time, -standing, -rounds_served.get(peer, 0), peer
 
     ranked = sorted(roster.participants, key=rank)
-    staying = [
-        participant
-        for participant in ranked
-        if not participant.leaves and roster.standing[participant.peer] is not Standing.FAILED
-    ]
-    for pool in [participant for participant in staying if participant.member != OPEN_MEMBER], staying:
+    eligible = [entry for entry in ranked if not entry.leaves and roster.standing[entry.peer] is not Standing.FAILED]
+    members_peers = [entry for entry in eligible if entry.member != OPEN_MEMBER]
+
+    for pool in (members_peers, eligible):
         if len(roster.sites) >= LARGE_ROSTER:
-            five = _chosen(
-                [participant for participant in pool if not participant.is_part_time], MAX_VOTERS, roster.sites
-            )
-            if len({roster.sites[participant.peer] for participant in five}) == MAX_VOTERS:
-                return five
-        if three := _chosen(pool, VOTERS, roster.sites):
-            return three
-    return [next(participant for participant in (*staying, *ranked) if participant.dialable)]
+            full_time = [entry for entry in pool if not entry.is_part_time]
+            large_committee = _pick_voters(full_time, MAX_VOTERS, roster.sites)
+            if len({roster.sites[entry.peer] for entry in large_committee}) == MAX_VOTERS:
+                return large_committee
+        small_committee = _pick_voters(pool, VOTERS, roster.sites)
+        if small_committee:
+            return small_committee
+
+    # Every valid roster has a dialable peer, although it may be one that leaves or has failed.
+    dialable = [entry for entry in (*eligible, *ranked) if entry.dialable]
+    return [dialable[0]]
 
 
-def _chosen(ranked: Sequence[Participant], count: int, sites: Mapping[PeerId, int]) -> list[Participant]:
-    """So many seats, most of them dialable, at as many sites as possible; none if there are too few."""
-    chosen, taken = dict[PeerId, Participant](), Counter[int | None]()
-    for place in range(count):
-        left = [
-            participant
-            for participant in ranked
-            if participant.peer not in chosen and (participant.dialable or place > count // 2)
-        ]
-        if not left:
+def _class_of(participant: Participant) -> int:
+    """Return a participant's class, where lower is better."""
+    if participant.member == OPEN_MEMBER:
+        return 2
+    return 0 if participant.is_auxiliary else 1
+
+
+def _pick_voters(ranked: Sequence[Participant], count: int, sites: Mapping[PeerId, int]) -> list[Participant]:
+    """Pick `count` participants, a majority of them dialable, at as many sites as possible, or none if too few fit."""
+    picked: dict[PeerId, Participant] = {}
+    voters_per_site = Counter[int | None]()
+    for position in range(count):
+        must_be_dialable = position <= count // 2
+        candidates = [entry for entry in ranked if entry.peer not in picked]
+        if must_be_dialable:
+            candidates = [entry for entry in candidates if entry.dialable]
+        if not candidates:
             return []
-        best = min(left, key=lambda participant: taken[sites.get(participant.peer)])
-        chosen[best.peer] = best
-        taken[sites.get(best.peer)] += 1
-    return list(chosen.values())
+
+        # `min` returns the first of equals, so the ranking decides among equally used sites.
+        best = min(candidates, key=lambda entry: voters_per_site[sites.get(entry.peer)])
+        picked[best.peer] = best
+        voters_per_site[sites.get(best.peer)] += 1
+    return list(picked.values())
 
 
 def service_after(before: Service, roster: Roster, contributors: Sequence[bytes]) -> Service:
-    """The service that a value must state, given its bitmaps of contributors.
+    """Return the service that a value must state, given the contributors to each of its chunks.
 
-    A peer gains a round if it has helped, or if it is a member's auxiliary peer. Every other peer loses half of its
-    service. So one missed round does not cost all of it, and peers that are gone drop out. A proof in the roster makes
-    its author's service negative, and every round of updates pays one back.
+    A peer gains a round if its update was useful, or if it is a member's auxiliary peer. Every other peer loses half of
+    its service, so that one missed round does not cost all of it, while peers that have left drop out. A proof in the
+    roster makes its author's service negative, and every round with updates pays one round back.
     """
-    after = served = dict(before)
+    previous = dict(before)
+    after = dict(before)
     if roster.has_updates:
-        helped = {
-            peer for peer in useful_contributors(roster, contributors) if roster.standing[peer] is not Standing.FAILED
-        }
-        helped |= {
-            participant.peer
-            for participant in roster.participants
-            if participant.is_auxiliary and participant.member != OPEN_MEMBER
-        }
-        after = {peer: rounds + 1 if rounds < 0 else rounds // 2 for peer, rounds in before}
-        after |= {peer: served.get(peer, 0) + 1 for peer in helped}
-    proven = convicted_owners(roster.refused, roster.round)
-    after |= {peer: min(-rounds, after.get(peer, 0)) for peer, rounds in proven.items()}
-    return tuple(sorted(pair for pair in after.items() if pair[1]))
+        for peer, rounds in before:
+            after[peer] = rounds + 1 if rounds < 0 else rounds // 2
+
+        useful = useful_contributors(roster, contributors)
+        for participant in roster.participants:
+            peer = participant.peer
+            has_helped = peer in useful and roster.standing[peer] is not Standing.FAILED
+            is_members_server = participant.is_auxiliary and participant.member != OPEN_MEMBER
+            if has_helped or is_members_server:
+                after[peer] = previous.get(peer, 0) + 1
+
+    for peer, barred_rounds in convicted_owners(roster.refused, roster.round).items():
+        after[peer] = min(-barred_rounds, after.get(peer, 0))
+    return tuple(sorted((peer, rounds) for peer, rounds in after.items() if rounds))
 
 
 def useful_contributors(roster: Roster, contributors: Sequence[bytes]) -> set[PeerId]:
-    """Peers whose updates have tokens, and are in more than half of the results that have any update.
+    """Return the peers whose updates have tokens, and are in more than half of the chunks that have any update.
 
-    One chunk is not enough: an owner that has just started has yet to find noise, and an owner may count itself.
+    One chunk would not be enough, because a new owner has yet to recognise noise, and an owner may count itself.
     """
-    bitmaps = Counter(bitmap for bitmap in contributors if any(bitmap))
-    chunks = [0] * len(roster.participants)
-    for bitmap, count in bitmaps.items():
-        for participant in roster.contributors(bitmap):
-            chunks[participant] += count
-    total = bitmaps.total()
+    chunks_per_bitmap = Counter(bitmap for bitmap in contributors if any(bitmap))
+    chunks_per_participant = [0] * len(roster.participants)
+    for bitmap, chunks in chunks_per_bitmap.items():
+        for index in roster.contributors(bitmap):
+            chunks_per_participant[index] += chunks
+
+    total_chunks = chunks_per_bitmap.total()
     return {
         participant.peer
-        for participant, count in zip(roster.participants, chunks, strict=True)
-        if participant.tokens and 2 * count > total
+        for participant, chunks in zip(roster.participants, chunks_per_participant, strict=True)
+        if participant.tokens and 2 * chunks > total_chunks
     }
 
 
 def unproven_volunteers(roster: Roster, service: Service) -> frozenset[PeerId]:
-    """Volunteers that own chunks only if no other peer can. An owner can spoil the mean of its chunks."""
-    served = dict(service)
+    """Return the new volunteers, which own chunks only if no other peer can, because an owner can spoil its means."""
+    rounds_served = dict(service)
     volunteers = (participant.peer for participant in roster.participants if participant.member == OPEN_MEMBER)
-    return frozenset(peer for peer in volunteers if served.get(peer, 0) < PROVEN_ROUNDS)
+    return frozenset(peer for peer in volunteers if rounds_served.get(peer, 0) < PROVEN_ROUNDS)
 
 
 def barred_owners(service: Service) -> dict[PeerId, int]:
-    """Peers with a proof against them on record, and the rounds of updates for which they still own no chunks."""
+    """Return the peers with a recorded proof against them, and for how many more rounds with updates each is barred."""
     return {peer: -rounds for peer, rounds in service if rounds < 0}
 
 
 def refused_owners(roster: Roster, service: Service) -> frozenset[PeerId]:
-    """Peers that own chunks only if not even an unproven volunteer can. Members' peers may be among them."""
-    return frozenset((*barred_owners(service), *(sealed.author for sealed in roster.refused)))
+    """Return the peers, even of members, that own chunks only if not even an unproven volunteer can."""
+    return frozenset((*barred_owners(service), *(statement.author for statement in roster.refused)))
 
 
 def packed_service(service: Service, roster: wire.Sealed) -> tuple[Service, tuple[int, ...]]:
-    """The service of peers without a seat, and that of each seat."""
-    absent = dict(service)
-    seated = tuple(absent.pop(peer, 0) for peer in _peers(roster))
-    return tuple(absent.items()), seated
+    """Split service into that of peers outside the roster, and one number per participant, which needs no peer id."""
+    outside = dict(service)
+    inside = tuple(outside.pop(peer, 0) for peer in _listed_peers(roster))
+    return tuple(outside.items()), inside
 
 
-def unpacked_service(absent: Service, seated: Sequence[int], roster: wire.Sealed) -> Service | None:
-    """The service of all peers; None if `seated` is not for this roster."""
+def unpacked_service(outside: Service, inside: Sequence[int], roster: wire.Sealed) -> Service | None:
+    """Undo `packed_service`. Return None if `inside` does not fit the roster."""
     try:
-        peers = _peers(roster)
+        peers = _listed_peers(roster)
     except ProtocolError:
         return None
-    if len(peers) != len(seated):
+    if len(peers) != len(inside):
         return None
-    return tuple(sorted((*absent, *(pair for pair in zip(peers, seated, strict=True) if pair[1]))))
+    with_service = [(peer, rounds) for peer, rounds in zip(peers, inside, strict=True) if rounds]
+    return tuple(sorted((*outside, *with_service)))
 
 
-def _peers(sealed: wire.Sealed) -> list[PeerId]:
-    roster = wire.decode(sealed.payload, wire.Roster)
+def _listed_peers(signed_roster: wire.Sealed) -> list[PeerId]:
+    """Return a roster's peers in the order in which the leader listed them, without verifying anything."""
+    roster = wire.decode(signed_roster.payload, wire.Roster)
     return [*(join.author for join in roster.joins), *peers_in(roster.short_seats)]

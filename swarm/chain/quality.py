@@ -1,12 +1,12 @@
-"""The quality floor: counts members' votes on a candidate base, which they score on their own held-out data. Pure.
+"""Counts the members' quality votes on a candidate base, which each of them has scored on its own held-out data.
 
-If the charter has a `[quality]` table, a value carries signed votes of the peers in its roster. They decide whether the
-round leads to the candidate or is a *rejection*. A rejection is committed like any other round and takes its number,
-but leaves the base as it was. Every peer that reads the value counts again.
+If the charter has a `[quality]` table, a value carries signed votes from the peers in its roster. They decide whether
+the round leads to the candidate or is a *rejection*. A rejection is committed and numbered like any other round, but
+leaves the base as it was. Every peer that reads the value counts again, by these rules:
 
-    a member's voice     one, split among those of its peers that voted
-    silence              if no peer of a member voted: for or against, as the charter says
-    rejected             if more than half of the members' voices are against
+    each member     has one vote, split among those of its peers that voted
+    silence         of all of a member's peers counts for or against, as the charter says
+    rejection       takes more than half of the members' votes
 """
 
 from collections.abc import Iterable, Mapping
@@ -21,51 +21,58 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 
 MAX_CHANGE_PERCENT = 100
-"""Changes of a loss are told in whole per cent, and no larger ones than this."""
+"""The largest change in the loss that a vote may state, in whole per cent."""
 
 
 @dataclass(frozen=True)
 class Tally:
-    """The members' voices on one candidate."""
+    """The count of the members' votes on one candidate."""
 
     accepting: Fraction
     rejecting: Fraction
     silent: int
-    """Members that said nothing."""
+    """The number of members that cast no vote."""
     is_rejected: bool
 
 
 def tally(members: Mapping[PeerId, str], accepts: Mapping[PeerId, bool], rule: QualityVotes) -> Tally:
-    """Counts the votes in `accepts`; `members` names the member of every peer that may vote."""
-    by_member: dict[str, list[bool]] = {member: [] for member in members.values()}
-    for peer, is_for in accepts.items():
-        by_member[members[peer]].append(is_for)
-    zero = Fraction(0)
-    accepting = sum((Fraction(sum(said), len(said)) for said in by_member.values() if said), zero)
-    silent = sum(not said for said in by_member.values())
-    rejecting = len(by_member) - silent - accepting
-    against = rejecting + (silent if rule.silence == "reject" else 0)
-    return Tally(accepting, rejecting, silent, 2 * against > len(by_member))
+    """Count the votes in `accepts`. `members` gives the member of every peer that may vote."""
+    votes_by_member: dict[str, list[bool]] = {member: [] for member in members.values()}
+    for peer, is_in_favour in accepts.items():
+        votes_by_member[members[peer]].append(is_in_favour)
+
+    accepting = Fraction(0)
+    silent = 0
+    for votes in votes_by_member.values():
+        if votes:
+            accepting += Fraction(votes.count(True), len(votes))
+        else:
+            silent += 1
+
+    rejecting = len(votes_by_member) - silent - accepting
+    against = rejecting + silent if rule.silence == "reject" else rejecting
+    return Tally(accepting, rejecting, silent, is_rejected=2 * against > len(votes_by_member))
 
 
 def tally_of(run: Run, roster: Roster, votes: Iterable[wire.Sealed], *, base: bytes, candidate: bytes) -> Tally:
-    """The tally of sealed votes on a candidate, given the state digests before and after.
+    """Verify and count signed votes on the step from the state with digest `base` to the one with digest `candidate`.
 
     Raises:
-        ProtocolError: the charter has no quality votes, or a vote is not valid.
+        ProtocolError: The charter has no quality votes, or a vote is invalid.
     """
     rule = run.charter.quality
     if isinstance(rule, NoFloor):
         raise ProtocolError("quality votes in a run without a quality floor")
+
     members = {participant.peer: participant.member for participant in roster.participants}
     accepts: dict[PeerId, bool] = {}
-    for sealed in votes:
-        vote = wire.unseal(sealed, wire.QualityVote)
-        if sealed.author not in members or sealed.author in accepts:
+    for signed in votes:
+        vote = wire.unseal(signed, wire.QualityVote)
+        if signed.author not in members or signed.author in accepts:
             raise ProtocolError("a quality vote of somebody who has none, or has given it")
         if (vote.run_id, vote.round, vote.base_digest, vote.candidate) != (run.id, roster.round, base, candidate):
             raise ProtocolError("a quality vote on something else")
         if vote.change_percent is not None and abs(vote.change_percent) > MAX_CHANGE_PERCENT:
             raise ProtocolError("a quality vote with an impossible change of the loss")
-        accepts[sealed.author] = vote.accepts
+        accepts[signed.author] = vote.accepts
     return tally(members, accepts, rule)

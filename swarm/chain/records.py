@@ -1,8 +1,10 @@
-"""Commit records: what a round decided, with the votes that prove it. They chain by hash and verify from the charter.
+"""Defines and verifies commit records, which state what each round decided and prove it with a quorum's votes.
 
-A record's identity is the digest of its value; which votes of the quorum it carries may differ from peer to peer.
+A `Value` is what Paxos decides: the roster, the digests of the results, and the digest of the state that they lead to.
+A `Record` is an encoded value together with the votes for it. Each value names the digest of the previous one, so the
+whole chain can be verified from the charter.
 
-A result's digest covers its contributors, or two peers could agree on its bytes and still keep different residuals.
+A record's identity is the digest of its value alone, because two peers may hold different votes for the same value.
 """
 
 from collections.abc import Callable, Sequence
@@ -29,14 +31,14 @@ from swarm.vector.outer import OuterStep
 from swarm.vector.secure_codes import unpack_ranges
 
 DIGEST_BYTES = 32
-_REMEMBERED = 4
-"""Values and records that are cached: a peer reads each again when it votes on it and when it acts on it."""
-_REMEMBERED_BYTES = 8 * 1024 * 1024
-"""Longer ones are verified anew each time."""
+_CACHED = 4
+"""How many values and records are cached. A peer reads each again when it votes on it and when it acts on it."""
+_MAX_CACHED_BYTES = 8 * 1024 * 1024
+"""Longer values and records are verified anew each time."""
 NO_RECORD = b""
-"""The previous record of round 1."""
+"""The digest that round 1 names as its previous record."""
 LoadRecord = Callable[[int], bytes | None]
-"""Gives the kept record of a round, if there is one."""
+"""Returns the stored record of a round, if there is one."""
 
 
 class Value(wire.Frame, frozen=True):
@@ -44,48 +46,51 @@ class Value(wire.Frame, frozen=True):
 
     run_id: str
     epoch: int
-    """Number of the charter amendment in force; 0 until there is one. The roster names its digest as well."""
+    """The number of the amendment in force, or 0 if there is none. The roster also names its digest."""
     round: int
     previous: bytes
-    """Digest of the record before."""
+    """The digest of the previous record."""
     base_digest: bytes
-    """State digest before this round."""
+    """The digest of the state before this round."""
     roster: wire.Sealed
     weights: tuple[int, ...]
-    """Empty, except in records of earlier releases: read `Roster.weights`."""
+    """Empty, except in records of earlier releases. Read `Roster.weights` instead."""
     chunk_digests: tuple[bytes, ...]
+    """The digest of each chunk's result."""
     contributors: tuple[bytes, ...]
-    """Per chunk, a bitmap over the roster."""
+    """For each chunk, the bitmap of the participants whose updates are in its result."""
     state_digest: bytes
-    """State digest after this round."""
+    """The digest of the state after this round."""
     documents: tuple[bytes, ...] = ()
-    """Amendments and revocations that came into force with this round's roster: so records verify from the charter."""
+    """The amendments and revocations that came into force with this roster, so that the chain needs no other source."""
     candidate: bytes = b""
-    """State digest of the candidate base that the quality votes are about; empty if the charter asks for none."""
+    """The digest of the state that the quality votes are about. It is empty if the charter asks for no such votes."""
     quality: tuple[wire.Sealed, ...] = ()
-    """Members' votes on that candidate (swarm.chain.quality), by peer id."""
+    """The members' votes on that candidate (`swarm.chain.quality`), sorted by peer id."""
     is_rejected: bool = False
-    """Whether those votes leave the base as it was. Chunk digests and contributors then belong to the rejected base."""
+    """Whether those votes leave the base unchanged. Chunk digests and contributors then describe the rejected base."""
     amended_in: int = 0
-    """The last round before this one whose record has documents; 0 if none has."""
+    """The last earlier round whose record has documents, or 0 if none has."""
     ranges: bytes = b""
-    """Ranges for the next secure sums of this round's fragment, which follow from its mean; empty without such sums."""
+    """The clipping ranges for this fragment's next secure sums, which follow from its mean. Otherwise it is empty."""
     service: Service = ()
-    """Each peer's rounds of service, this one included (swarm.chain.committee)."""
+    """Each peer's rounds of service, including this one (`swarm.chain.committee`)."""
     lengths: Lengths = Lengths()
-    """The recent lengths of results, this round's included; empty under secure sums."""
+    """The recent norms of results, including this round's. It is empty with secure sums."""
     bitmap_of: tuple[int, ...] = ()
-    """Only in the bytes of `pack_value`: each chunk's place in `contributors`, which then has every bitmap once."""
+    """Only in the encoding of `pack_value`: each chunk's position in `contributors`, which has every bitmap once."""
     seated_service: tuple[int, ...] = ()
-    """Only in the bytes of `pack_value`: the service of the roster's peers, which `service` then leaves out."""
+    """Only in the encoding of `pack_value`: the service of the roster's peers, which `service` then omits."""
     step: OuterStep | None = None
-    """The latest outer step of an adaptive schedule, so that a replay needs no other record (swarm.chain.schedule)."""
+    """The latest outer step of an adaptive schedule, so that a replay needs no other record (`schedule.py`)."""
 
     def __post_init__(self) -> None:
-        """Unpacks the two short forms, so that no reader meets them. `read_value` refuses forms that do not fit."""
-        if self.bitmap_of and (bitmaps := unpacked_bitmaps(self.contributors, self.bitmap_of)):
-            force_setattr(self, "contributors", bitmaps)
-            force_setattr(self, "bitmap_of", ())
+        """Expand the two packed fields, so that no reader meets them. `read_value` refuses any that do not expand."""
+        if self.bitmap_of:
+            bitmaps = unpacked_bitmaps(self.contributors, self.bitmap_of)
+            if bitmaps:
+                force_setattr(self, "contributors", bitmaps)
+                force_setattr(self, "bitmap_of", ())
         if self.seated_service:
             service = unpacked_service(self.service, self.seated_service, self.roster)
             if service is not None:
@@ -99,102 +104,125 @@ class Value(wire.Frame, frozen=True):
 
     @property
     def keeps_base(self) -> bool:
-        """Whether the round has no outer step, and so no results."""
+        """Whether the round has no outer step, and therefore no results."""
         return self.is_rejected or self.is_empty
 
 
 class Record(wire.Frame, frozen=True):
-    """A value and a quorum of votes for it, all in one ballot."""
+    """An encoded value and a quorum of votes for it, all in one ballot."""
 
     value: bytes
     votes: tuple[wire.Sealed, ...]
     restarts: tuple[bytes, ...] = ()
-    """The founders' restarts since the last record, if any. They name the peers that vote."""
-
-
-_ROSTER_LEFT_OUT = wire.Sealed(PeerId(""), b"", b"")
-VALUE_LEFT_OUT = b""
-"""Stands for the value in records that a leader sends to peers which hold it already. All other records are whole."""
-
-
-def pack_value(value: Value) -> bytes:
-    """The bytes of a leader's new value: each bitmap once, and the service of seated peers in the order of the
-    roster."""
-    bitmaps, places = packed_bitmaps(value.contributors)
-    absent, seated = packed_service(value.service, value.roster)
-    short = msgspec.structs.replace(value, weights=(), contributors=bitmaps, service=absent)
-    return wire.with_fields(wire.encode(short), bitmap_of=places, seated_service=seated)
-
-
-def without_roster(data: bytes) -> bytes:
-    """An encoded value for peers that have its roster, which is nearly all of it."""
-    return wire.with_fields(data, roster=_ROSTER_LEFT_OUT, weights=())
-
-
-def with_roster(data: bytes, roster: wire.Sealed) -> bytes:
-    """Puts the roster back into a value that lacks it; returns other values as they are. The caller checks the digest.
-
-    Raises:
-        ProtocolError: this is no value.
-    """
-    if wire.decode(data, _RosterOf).roster != _ROSTER_LEFT_OUT:
-        return data
-    return wire.with_fields(data, roster=roster)
+    """The founders' restarts since the previous record, if any. They name the peers that vote on this one."""
 
 
 @dataclass(frozen=True)
 class Decided:
-    """A verified record."""
+    """A verified record, with its value and roster decoded."""
 
     record: bytes
     digest: bytes
     value: Value
     roster: Roster
     voters: VoterSet | None = None
-    """The electorate that decided it; None for a record read from disk, which was verified before."""
+    """The voters that decided it. It is None for a record from disk, which was verified before it was saved."""
     rules: Rules | None = None
-    """The rules in force from this record on; None likewise."""
+    """The rules in force from this record on, or likewise None."""
 
     @cached_property
     def averaged(self) -> frozenset[int]:
-        """Seats whose updates are in at least one chunk, even if the round was rejected."""
+        """The indices of the participants whose updates are in at least one chunk, even if the round was rejected."""
         bitmaps = set(self.value.contributors)
-        return frozenset(participant for bitmap in bitmaps for participant in self.roster.contributors(bitmap))
-
-    def has_left_out(self, peer: PeerId) -> bool:
-        """Whether it counts a seated peer's region, and no chunk of that peer's. A small region only waits."""
-        participants, participant = self.roster.participants, self.roster.index[peer]
-        return participant not in self.averaged and any(
-            participants[other].region == participants[participant].region for other in self.averaged
-        )
-
-    @property
-    def effective_peers(self) -> tuple[float, ...]:
-        """Of each chunk's mean, for the outer step."""
-        return self.roster.effective_peers(self.value.contributors)
+        return frozenset(index for bitmap in bitmaps for index in self.roster.contributors(bitmap))
 
     @property
     def counted(self) -> frozenset[int]:
-        """Seats whose updates are in the base from this round on; none if the round was rejected."""
+        """The indices of the participants whose updates have entered the base, which are none after a rejection."""
         return frozenset() if self.value.is_rejected else self.averaged
 
     @property
     def trained(self) -> frozenset[int]:
-        """The counted seats whose updates had tokens. A trainer that waits for memory hands in an update without."""
-        return frozenset(participant for participant in self.counted if self.roster.participants[participant].tokens)
+        """Those of `counted` whose updates had tokens. A trainer that waits for memory delivers an update without."""
+        return frozenset(index for index in self.counted if self.roster.participants[index].tokens)
+
+    @property
+    def effective_peers(self) -> tuple[float, ...]:
+        """The effective number of peers in each chunk's mean, for the outer step."""
+        return self.roster.effective_peers(self.value.contributors)
+
+    def has_left_out(self, peer: PeerId) -> bool:
+        """Return whether no chunk has a participant's update, although others from its region were averaged.
+
+        If the whole region is missing, it was too small to cross the border, which says nothing against this update.
+        """
+        own_index = self.roster.index[peer]
+        if own_index in self.averaged:
+            return False
+        participants = self.roster.participants
+        return any(participants[index].region == participants[own_index].region for index in self.averaged)
+
+
+# --- encoding ---------------------------------------------------------------------------------------------------------
+
+_ROSTER_LEFT_OUT = wire.Sealed(PeerId(""), b"", b"")
+VALUE_LEFT_OUT = b""
+"""Replaces the value in a record that a leader sends to peers which already have it. All other records are whole."""
+
+
+def pack_value(value: Value) -> bytes:
+    """Encode a leader's new value compactly, with each bitmap once, and the participants' service without their ids."""
+    bitmaps, positions = packed_bitmaps(value.contributors)
+    outside_service, roster_service = packed_service(value.service, value.roster)
+    shortened = msgspec.structs.replace(value, weights=(), contributors=bitmaps, service=outside_service)
+    return wire.with_fields(wire.encode(shortened), bitmap_of=positions, seated_service=roster_service)
+
+
+def without_roster(data: bytes) -> bytes:
+    """Remove the roster, which is by far the largest part, from an encoded value for peers that already have it."""
+    return wire.with_fields(data, roster=_ROSTER_LEFT_OUT, weights=())
+
+
+def with_roster(data: bytes, roster: wire.Sealed) -> bytes:
+    """Put the roster back into an encoded value if it is missing. The caller must check the digest of the result.
+
+    Raises:
+        ProtocolError: The data is not a value.
+    """
+    if wire.decode(data, _RosterOf).roster != _ROSTER_LEFT_OUT:
+        return data
+    return wire.with_fields(data, roster=roster)
+
+
+def value_digest(value: bytes) -> bytes:
+    """Return the 32-byte digest of an encoded value, which identifies its record."""
+    return blake3.blake3(value).digest()
+
+
+def value_in(record: bytes) -> Value:
+    """Return a record's value without verifying it. Raises `ProtocolError` if it cannot be decoded."""
+    return wire.decode(wire.decode(record, Record).value, Value)
+
+
+def round_of(record: bytes) -> int:
+    """Return the round that a record names, without verifying it. Raises `ProtocolError` if it names none."""
+    return wire.decode(wire.decode(record, _RecordHead).value, _ValueHead).round
+
+
+# --- verifying a value ------------------------------------------------------------------------------------------------
 
 
 def rules_after(rules: Rules, value: Value) -> Rules:
-    """The rules that a value was made under, given the rules in force after the last record.
+    """Return the rules that a value was made under, given the rules in force after the previous record.
 
     Raises:
-        ProtocolError: a document is not valid, or the value names another epoch than follows from the documents.
+        ProtocolError: A document is invalid, or the value names another epoch than follows from its documents.
     """
     try:
         after = apply_record_documents(rules, value.documents, value.round)
     except CharterError as error:
         raise ProtocolError(f"a value of round {value.round}: {error}") from None
-    if (value.epoch, value.amended_in) != (after.epoch, rules.since):
+    if value.epoch != after.epoch or value.amended_in != rules.since:
         raise ProtocolError(
             f"a value of round {value.round} of epoch {value.epoch}, amended in round {value.amended_in}; it follows "
             f"rules of epoch {after.epoch}, amended in round {rules.since}"
@@ -202,20 +230,22 @@ def rules_after(rules: Rules, value: Value) -> Rules:
     return after
 
 
-def value_digest(value: bytes) -> bytes:
-    """Digest of an encoded value: the identity of its record. 32 bytes."""
-    return blake3.blake3(value).digest()
-
-
 def read_value(
     data: bytes, run: Run, voter_set: VoterSet, *, round_number: int, previous: bytes, base_digest: bytes
 ) -> tuple[Value, Roster]:
-    """Decodes a value that may follow the given head. Raises ProtocolError if it may not.
+    """Decode a value, and check everything about it that needs neither its results nor the state.
 
-    Its roster must be one that a leader of this electorate may close. The electorate computes its ballot, and a quorum
-    of voters is present (witnesses count without a seat). A pure function of its arguments, so good values are cached.
+    This is a pure function, so valid values are cached.
+
+    Args:
+        voter_set: The voters of round `round_number`.
+        previous: The digest of the record that the value must follow.
+        base_digest: The digest of the state after that record.
+
+    Raises:
+        ProtocolError: The value may not follow that record.
     """
-    read = _remembered_value if len(data) <= _REMEMBERED_BYTES else _read_value
+    read = _remembered_value if len(data) <= _MAX_CACHED_BYTES else _read_value
     return read(data, run, voter_set, round_number, previous, base_digest)
 
 
@@ -223,110 +253,113 @@ def _read_value(
     data: bytes, run: Run, voter_set: VoterSet, round_number: int, previous: bytes, base_digest: bytes
 ) -> tuple[Value, Roster]:
     value = wire.decode(data, Value)
-    if (value.run_id, value.round) != (run.id, round_number):
+    if value.run_id != run.id or value.round != round_number:
         raise ProtocolError(f"a value of another run or round (wanted round {round_number}, got {value.round})")
     if value.previous != previous or value.base_digest != base_digest:
         raise ProtocolError(f"a value of round {round_number} that follows another history")
+
     run = run.under(rules_after(run.rules, value)).of_round(round_number)
     roster = read_roster(value.roster, run, base_digest)
     if roster.round != round_number or value.weights not in ((), roster.weights):
         raise ProtocolError("a value whose weights are not its roster's by the charter's policy")
-    closed_by = voter_set.of_term(roster.ballot.term)
-    if closed_by is None or not closed_by.has_ballot(run.id, round_number, roster.ballot):
-        raise ProtocolError(f"a value whose roster is of a ballot that no attempt of round {round_number} has")
-    if not closed_by.may_close(roster.peers):
-        raise ProtocolError(f"a value whose roster has no quorum of round {round_number}'s electorate in it")
-    check_voters_signed(closed_by, roster)
+    _check_closing(run, voter_set, roster)
+
     if value.bitmap_of or value.seated_service:
         raise ProtocolError("a value with short forms that do not fit its bitmaps or its roster")
     _check_ranges(run, value)
     roster.format.check_value(data, roster.weights)
+    # Service decides who votes next, so a leader must have no say in it.
     if value.service != roster.format.service(service_after(voter_set.origin.service, roster, value.contributors)):
         raise ProtocolError("a value with another service than follows from the last record")
-    if not any(roster.weights):  # so there is no mean
-        has_results = any((value.chunk_digests, value.contributors, value.candidate, value.quality, value.is_rejected))
-        if has_results or value.state_digest != value.base_digest:
-            raise ProtocolError("a value that has results or changes the base, and no update in its roster")
-        return value, roster
-    if not len(value.chunk_digests) == len(value.contributors) == run.grid.chunks:
-        raise ProtocolError("a value with the wrong number of chunks")
-    if {len(digest) for digest in (*value.chunk_digests, value.state_digest)} != {DIGEST_BYTES}:
-        raise ProtocolError("a value with a digest of the wrong length")
-    check_contributors(run, roster, value.contributors)
-    _check_quality(run, roster, value)
+
+    if any(roster.weights):
+        _check_results(run, roster, value)
+    else:
+        _check_no_results(value)
     return value, roster
 
 
+def _check_closing(run: Run, voter_set: VoterSet, roster: Roster) -> None:
+    """Check that the rightful leader of an attempt has closed this roster, with a quorum of its term present."""
+    voters_of_term = voter_set.of_term(roster.ballot.term)
+    if voters_of_term is None or not voters_of_term.has_ballot(run.id, roster.round, roster.ballot):
+        raise ProtocolError(f"a value whose roster is of a ballot that no attempt of round {roster.round} has")
+    if not voters_of_term.may_close(roster.peers):
+        raise ProtocolError(f"a value whose roster has no quorum of round {roster.round}'s electorate in it")
+    check_voters_signed(voters_of_term, roster)
+
+
 def _check_ranges(run: Run, value: Value) -> None:
+    """Check that a value has clipping ranges exactly if its sums are secure, and then one set of contributors."""
     if run.secure is not None:
-        unpack_ranges(value.ranges, run.secure_codes.blocks(run.grid.elements))
+        unpack_ranges(value.ranges, run.secure_codes.blocks(run.grid.elements))  # raises if they are malformed
         if len(set(value.contributors)) > 1:
             raise ProtocolError("a value of secure sums whose chunks hold different peers")
     elif value.ranges:
         raise ProtocolError("a value with ranges where no sums are secure")
 
 
-def _check_quality(run: Run, roster: Roster, value: Value) -> None:
-    """Refuses a value that does not follow from the quality votes in it.
+def _check_no_results(value: Value) -> None:
+    """Check that a value whose roster has no update leaves the state unchanged."""
+    has_results = any((value.chunk_digests, value.contributors, value.candidate, value.quality, value.is_rejected))
+    if has_results or value.state_digest != value.base_digest:
+        raise ProtocolError("a value that has results or changes the base, and no update in its roster")
 
-    Raises:
-        ProtocolError: the value does not follow, or a vote is not valid.
-    """
+
+def _check_results(run: Run, roster: Roster, value: Value) -> None:
+    """Check that a value with updates describes one permissible result for each chunk."""
+    if not len(value.chunk_digests) == len(value.contributors) == run.grid.chunks:
+        raise ProtocolError("a value with the wrong number of chunks")
+    if any(len(digest) != DIGEST_BYTES for digest in (*value.chunk_digests, value.state_digest)):
+        raise ProtocolError("a value with a digest of the wrong length")
+    check_contributors(run, roster, value.contributors)
+    _check_quality(run, roster, value)
+
+
+def _check_quality(run: Run, roster: Roster, value: Value) -> None:
+    """Check that a value's quality votes are valid, and that its outcome follows from them."""
     if isinstance(run.charter.quality, NoFloor):
         if value.quality or value.candidate or value.is_rejected:
             raise ProtocolError("quality votes in a run without a quality floor")
         return
+
     if len(value.quality) > len(roster.participants):
         raise ProtocolError("more quality votes than there are peers in the roster")
-    found = tally_of(run, roster, value.quality, base=value.base_digest, candidate=value.candidate)
-    if value.is_rejected != found.is_rejected:
+    tally = tally_of(run, roster, value.quality, base=value.base_digest, candidate=value.candidate)
+    if value.is_rejected != tally.is_rejected:
         raise ProtocolError("a value that does not follow from its quality votes")
-    if value.state_digest != (value.base_digest if value.is_rejected else value.candidate):
+    expected_digest = value.base_digest if value.is_rejected else value.candidate
+    if value.state_digest != expected_digest:
         raise ProtocolError("a value that leads to another state than its quality votes say")
 
 
 def check_contributors(run: Run, roster: Roster, contributors: Sequence[bytes]) -> None:
-    """Refuses contributor bitmaps (one per chunk) that a committed value must not have.
+    """Check that means with these contributors, one bitmap per chunk, may be committed.
 
-    A committed state goes to every region, and the difference of two states is the mean between them. So if there is
-    more than one region, each region in a mean must have at least `run.min_members` members.
+    A committed state goes to every region, and the difference between two states reveals the mean that separates them.
+    So if there are several regions, each region in a mean must have at least `run.min_members` members.
 
     Raises:
-        ProtocolError: a bitmap does not fit the roster, or a mean has too few members.
+        ProtocolError: A bitmap does not fit the roster, or a mean has too few members.
     """
-    least = run.min_members
+    min_members = run.min_members
     for bitmap in set(contributors):
-        if not roster.may_cross(roster.contributors(bitmap), least):
+        if not roster.may_cross(roster.contributors(bitmap), min_members):
             raise ProtocolError(
-                f"a chunk is a mean in which some region has fewer than the {least} members that may cross a border"
+                f"a chunk is a mean in which some region has fewer than the {min_members} members that may cross a "
+                "border"
             )
 
 
-def value_in(record: bytes) -> Value:
-    """A record's value, with nothing verified. Raises ProtocolError."""
-    return wire.decode(wire.decode(record, Record).value, Value)
-
-
-def round_of(record: bytes) -> int:
-    """The round that a record names, with nothing verified. Raises ProtocolError if it names none."""
-    return wire.decode(wire.decode(record, _RecordHead).value, _ValueHead).round
-
-
-def count_votes(
-    votes: Sequence[wire.Sealed], run: Run, round_number: int, digest: bytes
-) -> dict[wire.Ballot, frozenset[PeerId]]:
-    """The voters for the value with this digest, by ballot. Raises ProtocolError for a vote that is not valid."""
-    by_ballot: dict[wire.Ballot, frozenset[PeerId]] = {}
-    for sealed in votes:
-        vote = wire.unseal(sealed, wire.Vote)
-        if (vote.run_id, vote.round, vote.value_digest) != (run.id, round_number, digest):
-            raise ProtocolError("a vote for something else")
-        by_ballot[vote.ballot] = by_ballot.get(vote.ballot, frozenset()) | {sealed.author}
-    return by_ballot
+# --- verifying a record -----------------------------------------------------------------------------------------------
 
 
 def read_record(data: bytes) -> Record:
-    """Decodes another peer's record. Raises ProtocolError for padding: peers keep the bytes, and pass them on."""
+    """Decode another peer's record without verifying its votes.
+
+    Raises:
+        ProtocolError: The record is malformed or padded. Peers store and forward its bytes, so padding would spread.
+    """
     record = wire.decode(data, Record)
     if len(data) > len(wire.encode(record)):
         raise ProtocolError("a record with more bytes than its fields need")
@@ -336,14 +369,14 @@ def read_record(data: bytes) -> Record:
 def verify_record(
     data: bytes, run: Run, voter_set: VoterSet, *, round_number: int, previous: bytes, base_digest: bytes
 ) -> Decided:
-    """Verifies that a record follows the given head and that a quorum of `electorate` signed it.
+    """Verify that a record's value is valid (see `read_value`), and that a quorum of `voter_set` has voted for it.
 
-    A pure function of its arguments, so good records are cached.
+    This is a pure function, so valid records are cached.
 
     Raises:
-        ProtocolError: the record is not valid.
+        ProtocolError: The record is invalid.
     """
-    verify = _remembered if len(data) <= _REMEMBERED_BYTES else _verify
+    verify = _remembered if len(data) <= _MAX_CACHED_BYTES else _verify
     return verify(data, run, voter_set, round_number, previous, base_digest)
 
 
@@ -361,28 +394,59 @@ def _verify(
     return Decided(data, digest, value, roster, voter_set, rules)
 
 
+def count_votes(
+    votes: Sequence[wire.Sealed], run: Run, round_number: int, digest: bytes
+) -> dict[wire.Ballot, frozenset[PeerId]]:
+    """Verify votes for the value with this digest, and return their authors by ballot.
+
+    Raises:
+        ProtocolError: A vote is forged, or is for another run, round or value.
+    """
+    voters_by_ballot: dict[wire.Ballot, frozenset[PeerId]] = {}
+    for signed in votes:
+        vote = wire.unseal(signed, wire.Vote)
+        if (vote.run_id, vote.round, vote.value_digest) != (run.id, round_number, digest):
+            raise ProtocolError("a vote for something else")
+        voters_by_ballot[vote.ballot] = voters_by_ballot.get(vote.ballot, frozenset()) | {signed.author}
+    return voters_by_ballot
+
+
 def check_votes(
     votes: Sequence[wire.Sealed], run: Run, voter_set: VoterSet, rules: Rules, roster: Roster, digest: bytes
 ) -> None:
-    """Raises ProtocolError unless a quorum voted for the value with this digest, roster and rules."""
+    """Check that a quorum has voted for the value with this digest, roster and rules.
+
+    Raises:
+        ProtocolError: There is no such quorum, or a vote does not belong in the record.
+    """
     if len(votes) > len(voter_set.voters):
         raise ProtocolError("a record with more votes than there are electors")
-    silent = voter_set.withdrawn(rules).difference(roster.peers)  # peers with a seat have another passport by now
-    by_ballot = count_votes(votes, run, roster.round, digest)
-    in_term = [voters - silent for ballot, voters in by_ballot.items() if ballot.term == voter_set.term]
-    if not any(voter_set.decides(voters, roster.peers) for voters in in_term):
-        most = float(max((voter_set.vote_weights.count(voters) for voters in in_term), default=0))
-        raise ProtocolError(
-            f"a record of round {roster.round} with votes of {most:.3g} of {voter_set.vote_weights.total} voices: no quorum"
-            + (", those of peers whose passports are withdrawn left out" if silent else "")
-        )
-    # No signature covers the list of votes, and a kept record's term is read from it (`swarm.chain.position`).
-    if any(ballot.term != voter_set.term or not voters <= voter_set.voters for ballot, voters in by_ballot.items()):
-        raise ProtocolError(f"a record of round {roster.round} with a vote of another term, or of a stranger")
+
+    # A voter whose old passport is withdrawn still counts if it is in the roster, where it has shown a valid one.
+    disqualified = voter_set.withdrawn(rules).difference(roster.peers)
+    voters_by_ballot = count_votes(votes, run, roster.round, digest)
+
+    # The quorum must lie within one ballot. Votes from different ballots do not add up to a decision in Paxos.
+    groups = [voters - disqualified for ballot, voters in voters_by_ballot.items() if ballot.term == voter_set.term]
+    if not any(voter_set.decides(voters, roster.peers) for voters in groups):
+        weights = voter_set.vote_weights
+        best = float(max((weights.count(voters) for voters in groups), default=0))
+        message = f"a record of round {roster.round} with votes of {best:.3g} of {weights.total} voices: no quorum"
+        if disqualified:
+            message += ", those of peers whose passports are withdrawn left out"
+        raise ProtocolError(message)
+
+    # No signature covers the list of votes, so anybody could add to it, and a stored record's term is read from it
+    # (`position.py`). Surplus votes must therefore be harmless too.
+    for ballot, voters in voters_by_ballot.items():
+        if ballot.term != voter_set.term or not voters <= voter_set.voters:
+            raise ProtocolError(f"a record of round {roster.round} with a vote of another term, or of a stranger")
 
 
-_remembered = lru_cache(_REMEMBERED)(_verify)
-_remembered_value = lru_cache(_REMEMBERED)(_read_value)
+_remembered = lru_cache(_CACHED)(_verify)
+_remembered_value = lru_cache(_CACHED)(_read_value)
+
+# These types decode a single field of a record or value, and skip the rest.
 
 
 class _RecordHead(msgspec.Struct):

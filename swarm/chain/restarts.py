@@ -1,15 +1,15 @@
-"""Applies founders' restarts: each names a record and the electorate that follows it. No I/O.
+"""Applies the founders' restarts, with which they recover a run that has lost its quorum, or roll it back.
 
-The rules are checked in this order, and the error says which one is broken:
+A restart names a record and the voters of the round after it, and begins a new *term*. It is checked against these
+rules in order, and the error says which one is broken:
 
- 1. the document is of this run and signed by enough founders, and by nobody else;
- 2. it names the very record that this point of the chain stands at;
- 3. its term is above the one in force: the higher term wins.
+ 1. It belongs to this run, and is signed by enough founders and by nobody else.
+ 2. It names the very record that the chain has reached.
+ 3. Its term is above the one in force, so the highest term wins.
 
-A restarted electorate keeps the documents until a record carries them. It also keeps the electorate that it replaced.
-
-A term may have several restarts, since a founder may recover a run on both sides of a partition. Their digests order
-them (`ballot_term`). Voters give up their open votes of an earlier term.
+The new `VoterSet` keeps the restarts until a record carries them, and also keeps the voter set that it replaced. Voters
+abandon their open votes of earlier terms. One term may have several restarts, because a founder may recover a run on
+both sides of a partition. Their digests then put them in order (`ballot_term`).
 """
 
 from collections.abc import Sequence
@@ -18,33 +18,34 @@ from functools import lru_cache
 
 from swarm.chain.run import Run
 from swarm.chain.voter_set import VoterSet, named_members
-from swarm.charter import restart as documents_of_founders
+from swarm.charter import restart as restart_documents
 from swarm.charter.restart import Restart
 from swarm.compat.charters import restart_ranks
 from swarm.errors import CharterError, ProtocolError
 
 MAX_PENDING = 16
-"""Restarts that may follow one record. Founders try again if they lose the new electorate as well."""
-_REMEMBERED = 64
+"""How many restarts may follow one record. Founders try again if they lose the new voters as well."""
+_CACHED_RESTARTS = 64
 
 
 def ballot_term(run: Run, restart: Restart) -> int:
-    """The term of ballots, electorates and statuses under a restart.
+    """Return the term that ballots, voter sets and statuses have under a restart.
 
-    Its last digits come from the restart's digest. So Paxos treats two restarts of
-    one term as two terms, and every peer takes the same one as the later.
+    Its last digits come from the restart's digest. Paxos therefore treats two restarts of the same term as two terms,
+    and every peer regards the same one as the later.
     """
     ranks = restart_ranks(run.charter)
-    return restart.term * ranks + int.from_bytes(documents_of_founders.restart_digest(restart)) % ranks
+    rank = int.from_bytes(restart_documents.restart_digest(restart)) % ranks
+    return restart.term * ranks + rank
 
 
-def next_term(run: Run, in_ballots: int) -> int:
-    """The term for a new restart, given the `ballot_term` in force."""
-    return 1 + in_ballots // restart_ranks(run.charter)
+def next_term(run: Run, current_ballot_term: int) -> int:
+    """Return the term for a new restart, given the `ballot_term` in force."""
+    return 1 + current_ballot_term // restart_ranks(run.charter)
 
 
 def voters_named_by(run: Run, restart: Restart) -> VoterSet:
-    """The voters that a restart names."""
+    """Return the voters that a restart names."""
     return VoterSet(
         frozenset(restart.peers),
         frozenset(restart.witnesses),
@@ -53,66 +54,80 @@ def voters_named_by(run: Run, restart: Restart) -> VoterSet:
     )
 
 
-@lru_cache(_REMEMBERED)
+@lru_cache(_CACHED_RESTARTS)
 def read_restart(document: bytes, run: Run) -> Restart:
-    """Decodes and verifies a founders' restart of this run. Raises ProtocolError."""
+    """Decode a restart, and verify that this run's founders have signed it. Raises `ProtocolError` otherwise."""
     try:
-        return documents_of_founders.verify_restart(documents_of_founders.decode(document), run.genesis.charter)
+        return restart_documents.verify_restart(restart_documents.decode(document), run.genesis.charter)
     except CharterError as error:
         raise ProtocolError(str(error)) from None
 
 
 def read_restarts(documents: Sequence[bytes], run: Run) -> Restart:
-    """Decodes restarts after one record, each of a higher term, and returns the newest. Raises ProtocolError."""
+    """Verify a sequence of restarts, and return the newest.
+
+    Raises:
+        ProtocolError: One is invalid, they name different records, or their terms do not strictly rise.
+    """
     if not 1 <= len(documents) <= MAX_PENDING:
         raise ProtocolError(f"{len(documents)} restarts at once, expected 1 to {MAX_PENDING}")
-    read = [read_restart(document, run) for document in documents]
-    terms = [ballot_term(run, restart) for restart in read]
-    if terms != sorted(set(terms)) or len({(restart.round, restart.record) for restart in read}) > 1:
+    restarts = [read_restart(document, run) for document in documents]
+    terms = [ballot_term(run, restart) for restart in restarts]
+    named_records = {(restart.round, restart.record) for restart in restarts}
+    if terms != sorted(set(terms)) or len(named_records) > 1:
         raise ProtocolError("restarts that do not follow one record in the order of their terms")
-    return read[-1]
+    return restarts[-1]
 
 
 def apply_restarts(
     run: Run, voter_set: VoterSet, documents: Sequence[bytes], *, round_number: int, record: bytes
 ) -> VoterSet:
-    """The electorate of the round after `round_number`, whose record has the digest `record`.
+    """Return the voters after applying restarts to round `round_number`, whose record has the digest `record`.
+
+    Restarts that `voter_set` already includes are skipped.
 
     Raises:
-        ProtocolError: one of the rules above is broken; says which.
+        ProtocolError: One of the rules in this module's docstring is broken.
     """
     read_restarts(documents, run)
     for document in documents:
         restart = read_restart(document, run)
-        if restart in [read_restart(taken, run) for taken in voter_set.restarts]:
+        if restart in [read_restart(applied, run) for applied in voter_set.restarts]:
             continue
-        if (restart.round, restart.record) != (round_number, record.hex()):
+
+        if restart.round != round_number or restart.record != record.hex():
             raise ProtocolError(
                 f"a restart of term {restart.term} after round {restart.round} names an unknown record "
-                f"({restart.record[:16] or 'state 0'}): here round {round_number} has {record.hex()[:16] or 'state 0'}"
+                f"({_describe_record(restart.record)}): here round {round_number} has {_describe_record(record.hex())}"
             )
-        named = voters_named_by(run, restart)
-        if named.term <= voter_set.term:
-            is_second = named.term == voter_set.term
-            raise ProtocolError(
-                f"a second restart of term {restart.term}: that term's electorate is in force already"
-                if is_second
-                else f"a restart of term {restart.term}, and term {voter_set.term} is in force"
-            )
-        voter_set = replace(named, restarts=(*voter_set.restarts, document), replaced=voter_set)
+        new_voters = voters_named_by(run, restart)
+        if new_voters.term == voter_set.term:
+            raise ProtocolError(f"a second restart of term {restart.term}: that term's electorate is in force already")
+        if new_voters.term < voter_set.term:
+            raise ProtocolError(f"a restart of term {restart.term}, and term {voter_set.term} is in force")
+        voter_set = replace(new_voters, restarts=(*voter_set.restarts, document), replaced=voter_set)
     return voter_set
+
+
+def _describe_record(digest_hex: str) -> str:
+    return digest_hex[:16] if digest_hex else "state 0"
 
 
 def voters_in_force(
     run: Run, voter_set: VoterSet, documents: Sequence[bytes], *, round_number: int, record: bytes
 ) -> VoterSet:
-    """The electorate that voted on a record with these restarts (`documents`); `electorate` is the one known so far.
+    """Return the voters of a record that carries the restarts `documents`, where this peer knew of `voter_set`.
+
+    `round_number` and `record` identify the previous record.
 
     Raises:
-        ProtocolError: the record's term is not the one in force, or a restart is not valid.
+        ProtocolError: A restart is invalid, or the record belongs to a term that this peer knows to have ended.
     """
-    origin = voter_set.origin
-    voters = apply_restarts(run, origin, documents, round_number=round_number, record=record) if documents else origin
+    # Start from before the restarts that this peer knows, because a record must prove its voters by itself.
+    voters = voter_set.origin
+    if documents:
+        voters = apply_restarts(run, voters, documents, round_number=round_number, record=record)
+
     if voters.term < voter_set.term:
         raise ProtocolError(
             f"a record of term {voters.term}, which the founders' restart of term {voter_set.term} has ended"

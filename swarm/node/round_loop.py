@@ -12,9 +12,9 @@ from functools import partial
 
 from swarm import events
 from swarm.chain.held_out import Curve, curve_at
-from swarm.chain.participant import Standing
 from swarm.chain.records import Decided
 from swarm.chain.run import Run
+from swarm.chain.verdicts import Standing
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.net import tasks

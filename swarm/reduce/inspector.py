@@ -21,7 +21,7 @@ import msgspec
 import numpy as np
 
 from swarm.chain.lengths import ZERO_RMS, MeanLimits
-from swarm.chain.participant import is_proof, read_statement
+from swarm.chain.owner_statements import is_proof, read_statement
 from swarm.chain.roster import Roster, result_digest
 from swarm.chain.run import Run, max_quantised_norm
 from swarm.errors import ProtocolError

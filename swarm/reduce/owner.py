@@ -17,7 +17,7 @@ from collections.abc import Callable, Coroutine, Iterable, Sequence, Set
 
 import numpy as np
 
-from swarm.chain.participant import is_proof
+from swarm.chain.owner_statements import is_proof
 from swarm.clock import monotonic_s
 from swarm.errors import ProtocolError
 from swarm.net import wire

@@ -1,5 +1,6 @@
-"""A round on one peer: an attempt forms a group under a leader, reduces its updates, and votes on the result.
+"""Runs the rounds on one peer.
 
-This package decides which peers are in a round and what a round commits. `swarm.reduce` has the arithmetic of the mean,
-`swarm.storage` the state that a peer stands on, and the trainer makes the inner steps. Read `round.py` first.
+In each attempt at a round, the peers form a group under a leader, average their updates, and vote on the result. This
+package decides which peers take part in a round and what the round commits. The arithmetic of the mean is in
+`swarm.reduce`, and the committed state is in `swarm.storage`. Read `round.py` first.
 """

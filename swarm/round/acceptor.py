@@ -1,17 +1,18 @@
-"""The voter's half of single-decree Paxos, one decree per round (Lamport, "Paxos Made Simple", 2001).
+"""Implements the voter's half of single-decree Paxos, with one decree per round (Lamport, "Paxos Made Simple", 2001).
 
-`promise` and `accept` are pure: they return the next state or None for "no". `Acceptor` writes each new state to disk
-before any other peer hears of it, so kill -9 loses no promise. Rules:
+`promise` and `accept` are pure functions, which return the next state, or None to refuse. `Acceptor` writes each new
+state to disk before any other peer hears of it, so even `kill -9` loses no promise. The rules are:
 
-  promise(ballot)        only if ballot >= the highest promised; after it no lower ballot gets a vote
+  promise(ballot)        only if ballot >= the highest promised; afterwards no lower ballot gets a vote
   accept(ballot, value)  only if ballot >= the highest promised
-  term                   after a promise in a term no lower term gets one, in any round
+  term                   after a promise in one term, no lower term gets a promise in any round
 
-Ballots are ordered by term first. So after a founders' restart the first ballot is higher than all before it. A
-voter that takes the restart gives up its votes after the restart's round (`begin_term`).
+A term begins whenever the founders restart the run. Ballots are ordered by term first, so the first ballot after a
+restart is higher than all earlier ones. A voter that takes a restart abandons its votes after the restart's round
+(`begin_term`).
 
-Two rounds are kept. A witness that is asked about round 8 still votes in round 7, for a peer that never got the record
-of round 7. Older rounds are always refused, so their promises are not needed.
+The acceptor keeps two rounds, so a witness that has been asked about round 8 can still vote in round 7 for a peer that
+never received the record of round 7. Older rounds are always refused, so their promises are not needed.
 """
 
 import asyncio
@@ -35,49 +36,61 @@ class AcceptorState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     promised: Ballot | None = None
     accepted: Accepted | None = None
     before: "AcceptorState | None" = None
-    """The state of the round before, if this peer took part in it."""
+    """The state of the previous round, if this peer took part in it."""
 
     @property
     def term(self) -> int:
-        """The highest term with a promise. A promise in a higher term starts the state anew."""
+        """The highest term in which this peer has made a promise."""
         return 0 if self.promised is None else self.promised.term
 
     def of(self, round_number: int) -> "AcceptorState | None":
-        """The state of one round, if it is still kept."""
+        """Return the state of one round, or None if it is not kept."""
         if self.round == round_number:
             return self
         return None if self.before is None else self.before.of(round_number)
 
+    def accepted_in(self, round_number: int) -> Accepted | None:
+        """Return the highest vote in a round, or None if there is none or the round is not kept."""
+        state = self.of(round_number)
+        return None if state is None else state.accepted
+
 
 def promise(state: AcceptorState, round_number: int, ballot: Ballot) -> AcceptorState | None:
-    """The state after promising `ballot` in a round, or None if that would break an earlier promise."""
+    """Return the state after promising `ballot` in a round, or None if that would break an earlier promise."""
     if ballot.term < state.term:
         return None
     if ballot.term > state.term:
-        here = state.of(round_number)
-        return AcceptorState(round_number, ballot, None if here is None else here.accepted)
+        # A higher term outranks the promises of every round. Only this round's vote is kept, to be reported.
+        return AcceptorState(round_number, ballot, state.accepted_in(round_number))
+
     if round_number < state.round - 1:
-        return None
+        return None  # that round's promises are forgotten, so only a refusal is safe
     if round_number < state.round:
         before = promise(state.before or AcceptorState(round_number), round_number, ballot)
         return None if before is None else replace(state, before=before)
     if round_number > state.round:
         is_next = round_number == state.round + 1
-        return AcceptorState(round_number, ballot, None, replace(state, before=None) if is_next else None)
+        before = replace(state, before=None) if is_next else None
+        return AcceptorState(round_number, ballot, None, before)
+
+    # Promises only rise. A leader that holds this promise relies on no lower ballot getting a vote here any more.
     if state.promised is not None and ballot < state.promised:
         return None
     return replace(state, promised=ballot)
 
 
 def accept(state: AcceptorState, round_number: int, ballot: Ballot, value: bytes) -> AcceptorState | None:
-    """The state after voting for `value`, or None if that would break a promise."""
+    """Return the state after voting for `value`, or None if that would break a promise."""
+    # A vote implies a promise of its ballot, so it is refused whenever that promise would be.
     promised = promise(state, round_number, ballot)
     if promised is None:
         return None
-    here = state.of(round_number)
-    voted = None if here is None else here.accepted
-    if voted is not None and voted.ballot == ballot and voted.value != value:
-        return None  # one ballot carries one value; anything else is its leader's equivocation
+
+    # One ballot carries one value. A second one means that its leader is equivocating.
+    earlier_vote = state.accepted_in(round_number)
+    if earlier_vote is not None and earlier_vote.ballot == ballot and earlier_vote.value != value:
+        return None
+
     if round_number == promised.round:
         return replace(promised, accepted=Accepted(ballot, value))
     assert promised.before is not None
@@ -86,18 +99,22 @@ def accept(state: AcceptorState, round_number: int, ballot: Ballot, value: bytes
 
 
 def highest(accepted: list[Accepted]) -> Accepted | None:
-    """The vote in the highest ballot: a leader with a quorum of promises must propose its value again."""
+    """Return the vote with the highest ballot, whose value a leader with a quorum of promises must propose again."""
     return max(accepted, key=lambda vote: vote.ballot, default=None)
 
 
 def may_be_decided(
     value: bytes, accepted: Mapping[PeerId, Accepted], promised: Set[PeerId], voter_set: VoterSet
 ) -> bool:
-    """Whether a quorum can have voted for a value, given the highest votes of the peers that promised a later ballot.
+    """Return whether a quorum can have voted for `value` in an earlier ballot.
 
-    Each ballot proposes a decided value again, so after a decision every later vote is for that value too. A peer that
-    has promised and reports no vote for the value was therefore not in the quorum. All other voters together must be
-    able to form one.
+    Every ballot proposes a decided value again, so after a decision every later vote is for that value too. A peer that
+    has promised, and whose highest vote is not for the value, was therefore not in the deciding quorum. The value may
+    be decided only if all the other voters together form a quorum.
+
+    Args:
+        accepted: The highest vote of each peer in `promised` that has voted.
+        promised: The peers that have promised the current ballot.
     """
     against = {peer for peer in promised if peer not in accepted or accepted[peer].value != value}
     return voter_set.has_quorum(voter_set.voters - against)
@@ -107,7 +124,11 @@ class Acceptor:
     """The durable acceptor of one peer."""
 
     def __init__(self, store: Store) -> None:
-        """Reads the promises made before a crash. Raises StateError if they are unreadable: then it may not vote."""
+        """Read the promises that this peer made before it last stopped.
+
+        Raises:
+            StateError: They are unreadable, so this peer must not vote.
+        """
         self._store = store
         self._lock = asyncio.Lock()
         data = store.load_acceptor()
@@ -117,38 +138,44 @@ class Acceptor:
             raise StateError(f"the record of votes in the state folder is corrupted ({error})") from None
 
     def accepted_in(self, round_number: int) -> Accepted | None:
-        """This peer's highest vote in a round."""
-        here = self.state.of(round_number)
-        return None if here is None else here.accepted
+        """Return this peer's highest vote in a round, if it has voted."""
+        return self.state.accepted_in(round_number)
 
     def promised_in(self, round_number: int) -> Ballot | None:
-        here = self.state.of(round_number)
-        return None if here is None else here.promised
+        """Return the highest ballot that this peer has promised in a round, if any."""
+        state = self.state.of(round_number)
+        return None if state is None else state.promised
 
     async def promise(self, round_number: int, ballot: Ballot) -> bool:
-        """Promises durably; False if an earlier promise forbids it."""
+        """Promise a ballot durably. Return False if an earlier promise forbids it."""
         return await asyncio.shield(self._change(lambda state: promise(state, round_number, ballot)))
 
     async def accept(self, round_number: int, ballot: Ballot, value: bytes) -> bool:
-        """Votes durably; False if an earlier promise forbids it."""
+        """Vote for a value durably. Return False if an earlier promise forbids it."""
         return await asyncio.shield(self._change(lambda state: accept(state, round_number, ballot, value)))
 
     async def begin_term(self, round_number: int, term: int) -> None:
-        """Durably forgets all votes after the round that founders restart from; this peer votes in no earlier term."""
+        """Durably forget all votes after the round that the founders restart from, and refuse all earlier terms."""
         fresh = AcceptorState(round_number, Ballot(0, PeerId(""), term))
+        # Taking the same restart twice must not erase the votes cast in its term.
         await asyncio.shield(self._change(lambda state: state if state.term >= term else fresh))
 
     async def start_over(self) -> None:
-        """Durably forgets every promise: this peer has left the chain they were made on (quorum kind `available`)."""
+        """Durably forget every promise, because this peer has left their chain (only with the `available` quorum)."""
         await asyncio.shield(self._change(lambda state: AcceptorState(0)))
 
     async def _change(self, step: Callable[[AcceptorState], AcceptorState | None]) -> bool:
-        """Saves the next state, then takes it over. Callers shield this, so that both happen or neither."""
+        """Apply `step` to the state, and return whether it agreed.
+
+        Callers shield this from cancellation, so that the state changes both on disk and in memory, or in neither.
+        """
+        # The lock spans the write, so that no second step is judged against a state that is about to be replaced.
         async with self._lock:
             state = step(self.state)
             if state is None:
                 return False
             if state != self.state:
+                # The disk comes first: nobody may learn of a promise or vote that a crash could undo.
                 await self._store.save_acceptor(serialization.to_msgpack(state))
                 self.state = state
             return True

@@ -1,11 +1,12 @@
-"""Gets a leader's long frames to many peers.
+"""Distributes a leader's long messages to many peers along a tree.
 
-Roster, value and record grow with the peers, so a copy for each would cost the leader their square. It sends a few
-copies. All other peers get the frame's digest and the names of peers that pass it on, so those need no trust.
+A roster, a value and a record all grow with the number of peers, so one copy per peer would cost the leader quadratic
+traffic. Instead it sends only a few copies. Every other peer gets a short *notice* (`wire.FetchFrom`) with the
+message's digest and a list of *holders* to fetch it from. Because of the digest, those holders need not be trusted.
 
-Only dialable peers can be asked. They form a tree below the leader, and the other peers are spread evenly over them. A
-guest that gets nothing from its parent asks other forwarders, and the leader last. These differ from guest to guest, so
-the children of a bad forwarder do not all turn to one peer.
+Only dialable peers can be asked, so they are the *forwarders*. They form a tree below the leader, and the other peers
+are spread evenly over them. A follower that gets nothing from its parent asks some other forwarders, and the leader
+last. Those others differ between followers, so the children of a bad forwarder do not all turn to the same peer.
 """
 
 import asyncio
@@ -19,6 +20,7 @@ import blake3
 
 from swarm import events
 from swarm.chain.committee import MAX_VOTERS, VOTERS
+from swarm.chain.participant import Participant
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.charter.rules import OPEN_MEMBER
@@ -34,283 +36,345 @@ from swarm.round.followers import FollowerConnection
 from swarm.round.local_peer import LocalPeer
 from swarm.round.replica import Replica
 
-_HELD = 8
-"""A round has up to five: roster, candidate, proposal, certificate and record."""
-_HELD_BYTES = 2 * wire.MAX_CONTROL_BYTES
+_CACHED_FRAMES = 8
+"""A round has up to five long messages: roster, candidate, proposal, certificate and record."""
+_CACHED_BYTES = 2 * wire.MAX_CONTROL_BYTES
 _MIN_PATIENCE_S = 10.0
 FAN_OUT = 8
-"""Forwarders below the leader, and below each forwarder."""
-_OTHERS, _ROOTS = 3, 2
-"""After its parent a guest asks so many of all forwarders, then so many of those right below the leader."""
-MAX_HOLDERS = 1 + _OTHERS + _ROOTS + 1
+"""The number of forwarders below the leader, and below each forwarder."""
+_FALLBACK_FORWARDERS = 3
+_FALLBACK_ROOTS = 2
+"""After its parent, a follower asks three of all forwarders, and then two of those directly below the leader."""
+MAX_HOLDERS = 1 + _FALLBACK_FORWARDERS + _FALLBACK_ROOTS + 1
+"""The longest list of holders: the parent, the fallbacks and the leader."""
 FEW = 16
-"""So many peers get a copy each from the leader. It also has so many for peers whose forwarders have all failed."""
+"""Up to this many peers each get a copy from the leader. It also serves this many whose forwarders have all failed."""
 SHORT_BYTES = 2048
-"""A shorter frame costs little more than its `FetchFrom`."""
+"""A message up to this size costs little more than its notice."""
 _SLOWEST_BPS = 10_000_000
-"""For charters that name no slowest link."""
+"""The link rate to assume if the charter names no slowest link."""
 _LONGEST_WAIT_S = 60.0
-_PASSED = wire.RosterClosed | wire.AskQuality | wire.Propose | wire.Committed
+_FORWARDED_FRAMES = wire.RosterClosed | wire.AskQuality | wire.Propose | wire.Committed
 
 
 @dataclass
 class CachedFrame:
+    """An encoded message that this peer serves to others."""
+
     data: bytes
     digest: bytes
-    most_copies: float = math.inf
-    given: set[PeerId] = field(default_factory=set[PeerId])
-    """The peers that have got a copy."""
+    max_copies: float = math.inf
+    recipients: set[PeerId] = field(default_factory=set[PeerId])
+    """The peers that have received a copy."""
 
 
 class FrameCache:
-    """Holds the last long frames by their digests, gives them to peers that ask, and fetches them from others."""
+    """Caches the latest long messages by digest, serves them to peers that ask, and fetches them from others."""
 
     def __init__(self, caller: Caller, sink: events.Sink) -> None:
         self._caller = caller
         self._sink = sink
-        self._held: dict[bytes, CachedFrame] = {}
+        self._frames: dict[bytes, CachedFrame] = {}
+        """The cached messages, with the least recently stored first."""
         self._changed = Signal()
         self._fetching = Counter[bytes]()
 
-    def hold(self, data: bytes) -> CachedFrame:
+    def put(self, data: bytes) -> CachedFrame:
+        """Cache a message as the newest one, and evict the oldest ones if the cache is full."""
         digest = blake3.blake3(data).digest()
-        held = self._held[digest] = self._held.pop(digest, None) or CachedFrame(data, digest)
-        while len(self._held) > _HELD or sum(len(each.data) for each in self._held.values()) > _HELD_BYTES:
-            del self._held[next(iter(self._held))]
-        self._changed.fire()
-        return held
+        cached = self._frames.pop(digest, None)
+        if cached is None:
+            cached = CachedFrame(data, digest)
+        self._frames[digest] = cached
 
-    async def give(self, stream: AuditedStream, digest: bytes, wait_s: float) -> None:
-        """Answers `GetPassed`. Children ask before their parent has the frame, so it waits up to `wait_s` for that."""
-        await self._until_held(digest, wait_s)
-        held = self._held.get(digest)
-        if held is None or len(held.given | {stream.remote}) > held.most_copies:
+        while self._is_overfull():
+            oldest = next(iter(self._frames))
+            del self._frames[oldest]
+        self._changed.fire()
+        return cached
+
+    def _is_overfull(self) -> bool:
+        size_bytes = sum(len(frame.data) for frame in self._frames.values())
+        return len(self._frames) > _CACHED_FRAMES or size_bytes > _CACHED_BYTES
+
+    async def serve(self, stream: AuditedStream, digest: bytes, wait_s: float) -> None:
+        """Answer `GetPassed`. Children ask before their parent has the message, so wait up to `wait_s` for it."""
+        await self._until_cached(digest, wait_s)
+        cached = self._frames.get(digest)
+        if cached is None or len(cached.recipients | {stream.remote}) > cached.max_copies:
             await stream.send(wire.Missing())
             return
-        held.given.add(stream.remote)
-        await stream.send(wire.PassedIs(held.data))
+        cached.recipients.add(stream.remote)
+        await stream.send(wire.PassedIs(cached.data))
 
     async def fetch(self, digest: bytes, max_bytes: int, holders: Sequence[PeerId], wait_s: float) -> bytes | None:
-        """The bytes with this digest, which are held from then on; None if no holder gives them.
+        """Fetch and cache the message with this digest. Return None if no holder supplies it.
 
-        The next holder is asked when one fails, or after `wait_s`. Earlier ones may still answer then.
+        The next holder is asked as soon as one fails, or after `wait_s`. Earlier requests stay open meanwhile.
         """
+        # Give a running fetch a head start, but do not wait for its end, because it may have only bad holders.
         if self._fetching[digest]:
-            await self._until_held(digest, wait_s)  # not to its end: that fetch may ask bad holders only
-        unasked, asking = list(holders), set[asyncio.Task[None]]()
+            await self._until_cached(digest, wait_s)
+
+        unasked = list(holders)
+        requests = set[asyncio.Task[None]]()
         until_s = monotonic_s() + max(_MIN_PATIENCE_S, (len(holders) + 2) * wait_s)
         self._fetching[digest] += 1
         try:
-            while digest not in self._held and (unasked or asking) and (left_s := until_s - monotonic_s()) > 0:
+            while digest not in self._frames and (unasked or requests):
+                left_s = until_s - monotonic_s()
+                if left_s <= 0:
+                    break
                 if unasked:
-                    asking.add(asyncio.create_task(self._ask(unasked.pop(0), digest, max_bytes, left_s)))
-                done, asking = await asyncio.wait(asking, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
+                    requests.add(asyncio.create_task(self._ask(unasked.pop(0), digest, max_bytes, left_s)))
+                done, requests = await asyncio.wait(requests, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
                 for task in done:
                     task.result()
         finally:
-            self._fetching -= Counter([digest])
-            for task in asking:
+            self._fetching -= Counter([digest])  # unlike `-= 1`, this removes the key at zero
+            for task in requests:
                 task.cancel()
-        held = self._held.get(digest)
-        return None if held is None else held.data
 
-    async def _until_held(self, digest: bytes, limit_s: float) -> None:
+        cached = self._frames.get(digest)
+        return None if cached is None else cached.data
+
+    async def _until_cached(self, digest: bytes, limit_s: float) -> None:
         until_s = monotonic_s() + limit_s
-        while digest not in self._held and await self._changed.wait_within(until_s - monotonic_s()):
-            pass
+        while digest not in self._frames:
+            if not await self._changed.wait_within(until_s - monotonic_s()):
+                return
 
     async def _ask(self, holder: PeerId, digest: bytes, max_bytes: int, limit_s: float) -> None:
-        expected, limit_bytes = wire.PassedIs | wire.Missing, max_bytes + wire.KIB
+        """Ask one holder for a message, and cache the answer if it has the right digest."""
+        expected = wire.PassedIs | wire.Missing
         try:
-            answer = await self._caller.ask(holder, wire.GetPassed(digest), expected, limit_bytes, limit_s)
+            answer = await self._caller.ask(holder, wire.GetPassed(digest), expected, max_bytes + wire.KIB, limit_s)
         except (StreamLostError, ProtocolError):
             return
         if isinstance(answer, wire.Missing):
             return
         if blake3.blake3(answer.data).digest() == digest:
-            self.hold(answer.data)
+            self.put(answer.data)
         else:
             self._sink(events.FrameRefused(peer=holder, reason="it passed on other bytes than were asked for"))
 
 
 def holders_for(leader: PeerId, forwarders: Sequence[PeerId], leaves: Sequence[PeerId]) -> dict[PeerId, list[PeerId]]:
-    """The peers that each guest asks, in order. The guests that are left out get the frame from the leader.
+    """Lay out the tree, and return for each follower the holders to ask in order.
 
-    `forwarders` has the most trusted first.
+    Followers that are not in the result get the message directly from the leader.
+
+    Args:
+        forwarders: The dialable followers, with the most trusted first.
+        leaves: The followers that cannot be dialled.
     """
-    roots, found = forwarders[:FAN_OUT], dict[PeerId, list[PeerId]]()
+    roots = forwarders[:FAN_OUT]
+    holders: dict[PeerId, list[PeerId]] = {}
 
-    def below(parent: PeerId, peer: PeerId, above: Sequence[PeerId]) -> None:
+    def attach(peer: PeerId, parent: PeerId, fallbacks: Sequence[PeerId]) -> None:
         if parent != leader:
-            others = (*draw_peers(above, _OTHERS, peer), *draw_peers(roots, _ROOTS, peer))
-            found[peer] = list(dict.fromkeys((parent, *others, leader)))
+            others = (*draw_peers(fallbacks, _FALLBACK_FORWARDERS, peer), *draw_peers(roots, _FALLBACK_ROOTS, peer))
+            holders[peer] = list(dict.fromkeys((parent, *others, leader)))
 
-    for place, peer in enumerate(forwarders[FAN_OUT:], FAN_OUT):
-        below(forwarders[place // FAN_OUT - 1], peer, forwarders[:place])
+    # A forwarder asks only those before it, so that no two forwarders wait for each other.
+    for position, peer in enumerate(forwarders[FAN_OUT:], FAN_OUT):
+        attach(peer, forwarders[position // FAN_OUT - 1], forwarders[:position])
+
     parents = forwarders if len(roots) == FAN_OUT else [*forwarders, leader]
-    for place, peer in enumerate(leaves):
-        below(parents[place % len(parents)], peer, forwarders)
-    return found
+    for position, peer in enumerate(leaves):
+        attach(peer, parents[position % len(parents)], forwarders)
+    return holders
 
 
-def draw_peers(peers: Sequence[PeerId], most: int, salt: str) -> list[PeerId]:
-    """`most` different peers, or all, in an order that depends on `salt`."""
-    left, number = list(peers), int.from_bytes(hashlib.sha256(f"{salt}/{most}".encode()).digest())
-    found: list[PeerId] = []
-    while left and len(found) < most:
-        number, place = divmod(number, len(left))
-        found.append(left.pop(place))
-    return found
+def draw_peers(peers: Sequence[PeerId], count: int, salt: str) -> list[PeerId]:
+    """Draw up to `count` different peers, in a pseudo-random order that depends on `salt`."""
+    remaining = list(peers)
+    entropy = int.from_bytes(hashlib.sha256(f"{salt}/{count}".encode()).digest())
+    chosen: list[PeerId] = []
+    while remaining and len(chosen) < count:
+        entropy, position = divmod(entropy, len(remaining))
+        chosen.append(remaining.pop(position))
+    return chosen
 
 
 def are_many(peers: int) -> bool:
+    """Return whether there are too many peers to send each its own copy of a long message."""
     return peers > FEW
 
 
 def is_long(data: bytes) -> bool:
+    """Return whether a message is long enough to be worth a notice."""
     return len(data) > SHORT_BYTES
 
 
-def _notice(round_number: int, held: CachedFrame, holders: Sequence[PeerId], wait_s: float) -> wire.FetchFrom:
-    return wire.FetchFrom(round_number, held.digest, len(held.data), tuple(holders), wait_s)
+def _notice(round_number: int, cached: CachedFrame, holders: Sequence[PeerId], wait_s: float) -> wire.FetchFrom:
+    return wire.FetchFrom(round_number, cached.digest, len(cached.data), tuple(holders), wait_s)
 
 
-def _wait_s(run: Run, sent_bytes: int) -> float:
-    """The time in which a holder on the slowest link has sent so many bytes. One such wait misses no deadline."""
+def _holder_wait_s(run: Run, sent_bytes: int) -> float:
+    """Return how long a holder on the slowest link needs to send these bytes. One such wait misses no deadline."""
     deadlines = run.charter.deadlines
-    return deadlines.floor_s / 2 + 8 * sent_bytes / (deadlines.slowest_bps or _SLOWEST_BPS)
+    slowest_bps = deadlines.slowest_bps if deadlines.are_scaled else _SLOWEST_BPS
+    return deadlines.floor_s / 2 + 8 * sent_bytes / slowest_bps
 
 
 class Broadcast:
+    """This peer's part in distributing long messages: as a leader, as a forwarder and as a recipient."""
+
     def __init__(self, peer: LocalPeer, replica: Replica) -> None:
-        self._peer, self._replica = peer, replica
+        self._peer = peer
+        self._replica = replica
         self.cache = FrameCache(peer.caller, peer.sink)
 
-    def send_to_all(self, guests: Sequence[FollowerConnection], frame: wire.Frame) -> None:
-        """Sends a frame to the guests, along a tree if they are many and the frame is long."""
+    # --- as a leader --------------------------------------------------------------------------------------------------
+
+    def send_to_all(self, followers: Sequence[FollowerConnection], frame: wire.Frame) -> None:
+        """Send a message to followers, along a tree if they are many and the message is long."""
         notices: dict[PeerId, wire.FetchFrom] = {}
-        if are_many(len(guests)) and is_long(data := wire.encode(frame)):
-            held = self.cache.hold(data)
-            held.most_copies = FEW
-            voters = self._few_voters()
-            leaves = [guest.peer for guest in guests if not guest.participant.dialable and guest.peer not in voters]
-            turn = self._replica.round % max(1, len(leaves))  # a bad forwarder delays other peers in each round
-            holders = holders_for(self._peer.me, self._forwarders(guests, voters), leaves[turn:] + leaves[:turn])
-            children = max(Counter(asked[0] for asked in holders.values()).values(), default=0)
-            wait_s = _wait_s(self._replica.run, children * len(data))
-            notices = {
-                peer: _notice(self._replica.round, held, holders[peer], wait_s) for peer in holders.keys() - voters
-            }
-        for guest in guests:
-            guest.send(notices.get(guest.peer, frame))
+        if are_many(len(followers)):
+            data = wire.encode(frame)
+            if is_long(data):
+                notices = self._plan_tree(followers, data)
+        for follower in followers:
+            follower.send(notices.get(follower.peer, frame))
 
-    def _few_voters(self) -> frozenset[PeerId]:
-        """A committee, which gets every frame from the leader: its votes must not hang on strangers."""
-        most = MAX_VOTERS if self._replica.run.charter.quorum.spread else VOTERS
-        return self._replica.voter_set.peers if len(self._replica.voter_set.peers) <= most else frozenset()
+    def _plan_tree(self, followers: Sequence[FollowerConnection], data: bytes) -> dict[PeerId, wire.FetchFrom]:
+        """Cache a message, and return a notice for each follower that does not get it directly."""
+        cached = self.cache.put(data)
+        cached.max_copies = FEW
+        committee = self._committee()
+        round_number = self._replica.round
 
-    def _forwarders(self, guests: Sequence[FollowerConnection], voters: frozenset[PeerId]) -> list[PeerId]:
-        """The dialable guests, those first that have earned the most trust. Identities are free, and service is not."""
-        served = dict(self._replica.voter_set.origin.service)
-        participants = [guest.participant for guest in guests if guest.participant.dialable]
-        participants.sort(
-            key=lambda participant: (
-                participant.peer not in voters,
-                participant.member == OPEN_MEMBER,
-                -served.get(participant.peer, 0),
-            )
-        )
-        return [participant.peer for participant in participants]
+        # Rotate the leaves, so that a bad forwarder delays different peers in each round.
+        undialable = [follower.peer for follower in followers if not follower.participant.dialable]
+        leaves = [peer for peer in undialable if peer not in committee]
+        rotation = round_number % max(1, len(leaves))
+        leaves = leaves[rotation:] + leaves[:rotation]
+        holders = holders_for(self._peer.me, self._rank_forwarders(followers, committee), leaves)
 
-    def pass_on(self, frame: wire.Frame) -> None:
-        """Holds a leader's frame for the peers that ask this one."""
-        if self._peer.is_dialable and isinstance(frame, _PASSED):
-            self.cache.hold(wire.encode(frame))
+        children_by_parent = Counter(asked[0] for asked in holders.values())
+        max_children = max(children_by_parent.values(), default=0)
+        wait_s = _holder_wait_s(self._replica.run, max_children * len(data))
+        return {peer: _notice(round_number, cached, holders[peer], wait_s) for peer in holders.keys() - committee}
 
-    async def give(self, stream: AuditedStream, request: wire.GetPassed) -> None:
-        await self.cache.give(stream, request.digest, _LONGEST_WAIT_S + self._replica.run.pass_s)
+    def _committee(self) -> frozenset[PeerId]:
+        """Return the voters if they are few. They get every message directly, so no stranger can delay a vote."""
+        max_voters = MAX_VOTERS if self._replica.run.charter.quorum.spread else VOTERS
+        voters = self._replica.voter_set.peers
+        return voters if len(voters) <= max_voters else frozenset()
 
-    async def fetched(self, notice: wire.FetchFrom) -> wire.LeaderFrame | None:
-        """The frame that a notice names; None if no holder gives it.
+    def _rank_forwarders(self, followers: Sequence[FollowerConnection], committee: frozenset[PeerId]) -> list[PeerId]:
+        """Return the dialable followers, with the most trusted first. Identities cost nothing, but service does."""
+        service = dict(self._replica.voter_set.origin.service)
 
-        Raises:
-            ProtocolError: the notice is beyond the limits, or names bytes that are no such frame.
-        """
-        is_in_range = 0 < notice.size <= wire.MAX_CONTROL_BYTES and notice.wait_s > 0
-        if not (is_in_range and len(notice.holders) <= MAX_HOLDERS):
-            raise ProtocolError("a notice of a frame beyond the limits")
-        holders = [peer for peer in notice.holders if peer != self._peer.me]
-        data = await self.cache.fetch(notice.digest, notice.size, holders, min(notice.wait_s, _LONGEST_WAIT_S))
-        return None if data is None else wire.decode(data, _PASSED)
+        def rank(participant: Participant) -> tuple[bool, bool, int]:
+            is_volunteer = participant.member == OPEN_MEMBER
+            return participant.peer not in committee, is_volunteer, -service.get(participant.peer, 0)
+
+        dialable = [follower.participant for follower in followers if follower.participant.dialable]
+        return [participant.peer for participant in sorted(dialable, key=rank)]
 
     def send_record(
-        self, record: bytes, roster: Roster, guests: Sequence[FollowerConnection], others: Sequence[PeerId]
+        self, record: bytes, roster: Roster, followers: Sequence[FollowerConnection], unconnected: Sequence[PeerId]
     ) -> None:
-        """Sends a leader's new record to guests that lack its value, and pushes it to peers that are no guests."""
-        whole, pushed = wire.Committed(record), wire.PushRecord(record)
+        """Send a new record to the followers that lack its value, and push it to peers that have not joined."""
+        committed = wire.Committed(record)
+        pushed = wire.PushRecord(record)
         notices: dict[PeerId, wire.FetchFrom] = {}
-        if are_many(len(guests) + len(others)):
-            peers = (
-                {*(guest.peer for guest in guests), *others} - self._few_voters() - self._replica.voter_set.witnesses
-            )
-            held = self.cache.hold(wire.encode(whole))
-            notices = self._to_participants(held, roster, peers)
-            held.most_copies = FEW
-        for guest in guests:
-            guest.send(notices.get(guest.peer, whole))
+        if are_many(len(followers) + len(unconnected)):
+            recipients = {*(follower.peer for follower in followers), *unconnected}
+            referred = recipients - self._committee() - self._replica.voter_set.witnesses
+            cached = self.cache.put(wire.encode(committed))
+            notices = self._refer_to_roster(cached, roster, referred)
+            cached.max_copies = FEW
+        for follower in followers:
+            follower.send(notices.get(follower.peer, committed))
 
         async def push() -> None:
-            await all_of(*(self._peer.push([peer], notices.get(peer, pushed)) for peer in others))
+            await all_of(*(self._peer.push([peer], notices.get(peer, pushed)) for peer in unconnected))
 
         self._peer.in_background(push())
 
+    def _refer_to_roster(
+        self, cached: CachedFrame, roster: Roster, peers: Collection[PeerId]
+    ) -> dict[PeerId, wire.FetchFrom]:
+        """Return notices that refer `peers` to the dialable participants of a record's roster."""
+        me = self._peer.me
+        holders = [entry.peer for entry in roster.participants if entry.dialable and entry.peer != me]
+        if not holders:
+            return {}
+
+        # A participant serves the record only once it has computed the record's state, which takes a pass.
+        run = self._replica.run
+        copies_per_holder = 1 + len(peers) // len(holders)
+        wait_s = _holder_wait_s(run, len(cached.data) * copies_per_holder) + run.pass_s
+
+        notices: dict[PeerId, wire.FetchFrom] = {}
+        for peer in peers:
+            chosen = draw_peers(holders, MAX_HOLDERS - 1, f"{peer}/{monotonic_s()}")
+            notices[peer] = _notice(roster.round, cached, [*chosen, me], wait_s)
+        return notices
+
+    # --- as a forwarder -----------------------------------------------------------------------------------------------
+
+    def pass_on(self, frame: wire.Frame) -> None:
+        """Cache a leader's message for the peers that will ask this one for it."""
+        if self._peer.is_dialable and isinstance(frame, _FORWARDED_FRAMES):
+            self.cache.put(wire.encode(frame))
+
+    async def serve_frame(self, stream: AuditedStream, request: wire.GetPassed) -> None:
+        """Answer another peer's request for a cached message."""
+        await self.cache.serve(stream, request.digest, _LONGEST_WAIT_S + self._replica.run.pass_s)
+
     def last_record_for(self, peer: PeerId) -> wire.Committed | wire.FetchFrom | None:
-        """The head's record for the first few peers that ask, and other holders for later ones; None if it is
-        missing."""
+        """Return the head's record for the first few peers that ask, and a notice for later ones.
+
+        The result is None if this peer does not have the record.
+        """
         record = self._replica.store.load_record(self._replica.head.round)
         if record is None:
             return None
-        whole = wire.Committed(record)
-        held = self.cache.hold(wire.encode(whole))
-        if len(held.given | {peer}) <= FEW:
-            held.given.add(peer)
-            return whole
-        last = self._replica.archive.committed(self._replica.head.round)
-        return whole if last is None else self._to_participants(held, last.roster, [peer]).get(peer, whole)
+        committed = wire.Committed(record)
+        cached = self.cache.put(wire.encode(committed))
+        if len(cached.recipients | {peer}) <= FEW:
+            cached.recipients.add(peer)
+            return committed
 
-    async def take_record(self, teller: PeerId, notice: wire.FetchFrom) -> None:
-        """Fetches the open round's record. If no holder gives it, this peer catches up from donors."""
+        last = self._replica.archive.committed(self._replica.head.round)
+        if last is None:
+            return committed
+        return self._refer_to_roster(cached, last.roster, [peer]).get(peer, committed)
+
+    def is_drawn(self) -> bool:
+        """Draw lots for a task that all peers could do but a few suffice for. Return whether this peer should do it."""
+        me = self._peer.me
+        peers = sorted({me, *self._peer.announced(), *dict(self._replica.voter_set.origin.service)})
+        return me in self._committee() or len(peers) <= FEW or me in draw_peers(peers, FEW, f"{me}/{monotonic_s()}")
+
+    # --- as a recipient -----------------------------------------------------------------------------------------------
+
+    async def fetch_frame(self, notice: wire.FetchFrom) -> wire.LeaderFrame | None:
+        """Fetch the message that a notice names. Return None if no holder supplies it.
+
+        Raises:
+            ProtocolError: The notice exceeds the limits, or names bytes that are no leader's message.
+        """
+        is_in_range = 0 < notice.size <= wire.MAX_CONTROL_BYTES and notice.wait_s > 0
+        if not is_in_range or len(notice.holders) > MAX_HOLDERS:
+            raise ProtocolError("a notice of a frame beyond the limits")
+        holders = [peer for peer in notice.holders if peer != self._peer.me]
+        data = await self.cache.fetch(notice.digest, notice.size, holders, min(notice.wait_s, _LONGEST_WAIT_S))
+        return None if data is None else wire.decode(data, _FORWARDED_FRAMES)
+
+    async def fetch_record(self, sender: PeerId, notice: wire.FetchFrom) -> None:
+        """Fetch the open round's record into the inbox. If no holder supplies it, start a catch-up instead."""
         if notice.round != self._replica.round:
             return
         try:
-            frame = await self.fetched(notice)
+            frame = await self.fetch_frame(notice)
             if isinstance(frame, wire.Committed):
                 self._replica.receive_record(frame.record)
-            elif notice.round == self._replica.round:
+            elif notice.round == self._replica.round:  # the head may have moved during the fetch
                 self._replica.inbox.note_peer_ahead(notice.round)
         except ProtocolError as error:
-            self._peer.sink(events.FrameRefused(peer=teller, reason=str(error)))
-
-    def is_drawn(self) -> bool:
-        """Whether this peer should do something now that all peers could do, and that a few suffice for."""
-        me = self._peer.me
-        peers = sorted({me, *self._peer.announced(), *dict(self._replica.voter_set.origin.service)})
-        return me in self._few_voters() or len(peers) <= FEW or me in draw_peers(peers, FEW, f"{me}/{monotonic_s()}")
-
-    def _to_participants(
-        self, held: CachedFrame, roster: Roster, peers: Collection[PeerId]
-    ) -> dict[PeerId, wire.FetchFrom]:
-        """Refers peers to dialable seats of a record's roster. These hold it once they have computed its state."""
-        participants = [
-            participant.peer
-            for participant in roster.participants
-            if participant.dialable and participant.peer != self._peer.me
-        ]
-        if not participants:
-            return {}
-        wait_s = (
-            _wait_s(self._replica.run, len(held.data) * (1 + len(peers) // len(participants)))
-            + self._replica.run.pass_s
-        )
-        asked = {peer: draw_peers(participants, MAX_HOLDERS - 1, f"{peer}/{monotonic_s()}") for peer in peers}
-        return {peer: _notice(roster.round, held, [*holders, self._peer.me], wait_s) for peer, holders in asked.items()}
+            self._peer.sink(events.FrameRefused(peer=sender, reason=str(error)))

@@ -1,37 +1,30 @@
-"""Checks what a round has computed: owners' means, and this machine's state for flipped bits.
+"""Checks the means that owners compute, and keeps chunks away from owners whose means were refused.
 
-`MeanChecks` keeps chunks away from owners whose means were refused. A voter may have fetched results by their digests,
-without the signatures of their owners. So it measures them itself.
+An owner signs a *statement* about each of its means (`swarm.chain.owner_statements`). A refused one travels like this:
 
-    a receiver     refuses a mean, and sends its owner's statement with its next joins
-    a leader       puts the proofs of its guests into its roster, and the statements that it has refused itself
+    a receiver     refuses the mean, and sends the owner's statement with its next joins
+    a leader       puts into its roster the proofs from its followers, and the statements that it has refused itself
     the roster     gives those owners no chunks
     the record     bars the authors of proofs for `BARRED_ROUNDS` (`swarm.chain.committee`)
 
-A statement with a false length, or for other bytes, proves nothing by itself. It keeps its author from chunks only
-under a leader that has refused the mean. That gives leaders no new power: they may leave any peer out.
-Only its sender can see a false inner product, so a leader believes that when most proven peers dispute one owner.
+A statement is a *proof* if its own figures are out of range. One that misstates the norm, or is about other bytes,
+proves nothing to a third party, so it keeps its author from owning chunks only under a leader that has refused the mean
+itself. That gives leaders no new power, because they may leave out any peer. A false inner product is visible only to
+the sender of that update, so a leader believes it once most proven peers dispute the same owner.
 
-`HardwareCheck` finds flipped bits before they stop a run, names the machine, and repairs its state.
-
-    every peer   compares the checksums of its state before it gives an update, and as a leader before the outer step
-    a follower   hashes its state if it gets another digest than the leader, and computes again; so does a lone leader
-    a repair     takes the last checkpoint, and replays the rounds after it
-
-A leader also votes only after another peer got the same digest (`lead.py`).
+A voter may have fetched results by their digests, without their owners' statements. So it measures them itself.
 """
 
 from collections.abc import Sequence, Set
-from dataclasses import replace
 
 from swarm import events
 from swarm.chain.committee import PROVEN_ROUNDS, Service, barred_owners, useful_contributors
 from swarm.chain.lengths import Lengths, MeanLimits, lengths_agree
-from swarm.chain.participant import MAX_REFUSED, is_proof, read_statements, rounds_left
+from swarm.chain.owner_statements import MAX_REFUSED, is_proof, read_statements, rounds_left
 from swarm.chain.records import Value
-from swarm.chain.roster import Roster, result_digest
+from swarm.chain.roster import Roster
 from swarm.chain.run import Run
-from swarm.errors import ProtocolError, StateError
+from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.transport import Buffer
@@ -43,237 +36,234 @@ from swarm.reduce.inspector import (
     measure_rms,
 )
 from swarm.reduce.plan import ReducePlan
-from swarm.round.aggregation import Aggregator
 from swarm.round.local_peer import LocalPeer
 from swarm.round.replica import Replica
-from swarm.storage.head import Successor, has_checksums, is_intact
-from swarm.storage.resume import resume
 from swarm.telemetry import warnings
-from swarm.vector.turns import Yielder, compute, map_chunks
+from swarm.vector.turns import Yielder, compute
 
-_MAX_KEPT = 256
+_MAX_SUSPECTS = 256
 _ROUNDING = 1.01
-"""A voter must not refuse a result that its leader's CPU has measured as just within the limits."""
-_MANY = 0.25
+"""Slack on the limits, so that a voter never refuses a result that its leader's CPU measured as just within them."""
+_USELESS_SHARE = 0.25
+"""A warning is shown if more than this share of the contributors repeatedly sends updates that do not count."""
 _AT_LIMIT = 0.75
 """A result above this share of its limit was scaled down by its owner, or nearly so."""
 
 
 class Suspects:
-    """One peer's refused owners, until a record bars them."""
+    """The owners whose means this peer has refused or disputed, until a record bars them or the evidence expires."""
 
     def __init__(self, run_id: str, sink: events.Sink) -> None:
         self._run_id = run_id
         self._sink = sink
-        self._kept: dict[PeerId, tuple[wire.Sealed, wire.MeanMade]] = {}
-        self._said: dict[PeerId, int] = {}
-        """The last round for which each of them was named."""
+        self._refused: dict[PeerId, tuple[wire.Sealed, wire.MeanMade]] = {}
+        """The strongest refused statement of each owner, both signed and decoded."""
+        self._reported_round: dict[PeerId, int] = {}
+        """The last round for which each of those owners was reported."""
         self._barred: frozenset[PeerId] = frozenset()
         self._disputed: dict[PeerId, wire.Sealed] = {}
-        """Statements with another product for this peer's update than it has found."""
+        """Statements that give another inner product for this peer's update than this peer has computed."""
         self._proven: frozenset[PeerId] = frozenset()
+        """The peers with enough service for their disputes to count."""
         self._accusers: dict[PeerId, set[PeerId]] = {}
-        """By owner, the proven peers whose joins of this round dispute it."""
+        """For each owner, the proven peers that dispute it in their joins to this round."""
 
-    def refuse(self, sealed: wire.Sealed, fault: str) -> None:
-        """Takes a verified statement whose mean is wrong, and names its author once for each round."""
-        made, peer = wire.decode(sealed.payload, wire.MeanMade), sealed.author
-        if peer not in self._kept and len(self._kept) >= _MAX_KEPT:
-            self._forget(next(iter(self._kept)))
-        if peer not in self._kept or _weight(made) >= _weight(self._kept[peer][1]):
-            self._kept[peer] = sealed, made
-        if self._said.get(peer, -1) < made.round:
-            self._said[peer] = made.round
-            reason = f"its {'sum' if made.is_sum else 'result'} {fault}"
-            self._sink(events.OwnerRefused(round=made.round, peer=peer, reason=reason))
+    def refuse(self, signed: wire.Sealed, fault: str) -> None:
+        """Keep a verified statement whose mean is wrong, and report its author once per round."""
+        statement = wire.decode(signed.payload, wire.MeanMade)
+        owner = signed.author
+        if owner not in self._refused:
+            if len(self._refused) >= _MAX_SUSPECTS:
+                oldest = next(iter(self._refused))
+                self._forget(oldest)
+            self._refused[owner] = (signed, statement)
+        else:
+            _, earlier = self._refused[owner]
+            if _strength(statement) >= _strength(earlier):
+                self._refused[owner] = (signed, statement)
 
-    def hear(self, refused: tuple[wire.Sealed, ...], known: Set[PeerId]) -> None:
-        """Takes the proofs in a join or roster against `known` peers. Raises ProtocolError for a forged statement."""
-        for sealed, made in zip(refused, read_statements(refused, self._run_id), strict=True):
-            if is_proof(made) and sealed.author in known and sealed.author not in self._barred:
-                self.refuse(sealed, describe_proven_fault(made))
+        if self._reported_round.get(owner, -1) < statement.round:
+            self._reported_round[owner] = statement.round
+            kind = "sum" if statement.is_sum else "result"
+            self._sink(events.OwnerRefused(round=statement.round, peer=owner, reason=f"its {kind} {fault}"))
 
-    def dispute(self, sealed: wire.Sealed) -> None:
-        """Takes a verified statement that misstates this peer's update."""
-        if sealed.author not in self._disputed and len(self._disputed) < MAX_REFUSED:
-            self._disputed[sealed.author] = sealed
-            self._sink(events.Note(text=warnings.misstated(sealed.author), is_warning=True))
+    def hear(self, statements: tuple[wire.Sealed, ...], known: Set[PeerId]) -> None:
+        """Keep those statements of a join or roster that are proofs against `known` peers.
 
-    def count_disputes(self, refused: tuple[wire.Sealed, ...], accuser: PeerId, known: Set[PeerId]) -> None:
-        """Takes a join's statements after `hear`, as a leader. Its own dispute counts as one more."""
-        for sealed in refused if accuser in self._proven else ():
-            if (owner := sealed.author) in known and not (owner in self._kept or owner in self._barred):
-                (accusers := self._accusers.setdefault(owner, set())).add(accuser)
-                if (count := len(accusers) + (owner in self._disputed)) > max(1, len(self._proven - {owner}) / 2):
-                    self.refuse(sealed, f"is disputed by {count} senders, whose updates it misstates")
+        Raises:
+            ProtocolError: A statement is forged.
+        """
+        for signed, statement in zip(statements, read_statements(statements, self._run_id), strict=True):
+            if is_proof(statement) and signed.author in known and signed.author not in self._barred:
+                self.refuse(signed, describe_proven_fault(statement))
+
+    def dispute(self, signed: wire.Sealed) -> None:
+        """Keep a verified statement that misstates this peer's update."""
+        if signed.author not in self._disputed and len(self._disputed) < MAX_REFUSED:
+            self._disputed[signed.author] = signed
+            self._sink(events.Note(text=warnings.misstated(signed.author), is_warning=True))
+
+    def count_disputes(self, statements: tuple[wire.Sealed, ...], accuser: PeerId, known: Set[PeerId]) -> None:
+        """Count the statements in a join as disputes, and refuse an owner once most proven peers dispute it.
+
+        A leader calls this after `hear`. Its own dispute counts as one more.
+        """
+        if accuser not in self._proven:
+            return
+        for signed in statements:
+            owner = signed.author
+            if owner not in known or owner in self._refused or owner in self._barred:
+                continue
+            accusers = self._accusers.setdefault(owner, set())
+            accusers.add(accuser)
+            disputes = len(accusers)
+            if owner in self._disputed:
+                disputes += 1
+            if disputes > max(1, len(self._proven - {owner}) / 2):
+                self.refuse(signed, f"is disputed by {disputes} senders, whose updates it misstates")
 
     @property
     def statements(self) -> tuple[wire.Sealed, ...]:
-        """For this peer's next roster, the newest last."""
-        return tuple(sealed for sealed, _ in self._kept.values())[-MAX_REFUSED:]
+        """The refused statements for this peer's next roster, with the newest suspect last."""
+        return tuple(signed for signed, _ in self._refused.values())[-MAX_REFUSED:]
 
     @property
     def for_join(self) -> tuple[wire.Sealed, ...]:
+        """The disputed and refused statements for this peer's next join."""
         return (*self._disputed.values(), *self.statements)[-MAX_REFUSED:]
 
     def follow(self, round_number: int, service: Service) -> None:
-        """Takes the service on record after a round. Names the newly barred peers, and forgets their statements."""
-        before, now = self._barred, barred_owners(service)
-        self._barred = frozenset(now)
-        for peer in sorted(now.keys() - before):
-            self._sink(events.OwnerBarred(round=round_number, peer=peer, rounds=now[peer]))
-        self._proven, self._accusers = frozenset(peer for peer, rounds in service if rounds >= PROVEN_ROUNDS), {}
-        for peer, sealed in [*self._disputed.items()]:
-            if peer in now or not rounds_left(wire.decode(sealed.payload, wire.MeanMade), round_number + 1):
-                del self._disputed[peer]
-        for peer, (_, made) in [*self._kept.items()]:
-            if peer in now or not rounds_left(made, round_number + 1):
-                self._forget(peer)
+        """Learn from a committed round: report newly barred owners, and forget statements that are no longer needed."""
+        barred = barred_owners(service)
+        for owner in sorted(barred.keys() - self._barred):
+            self._sink(events.OwnerBarred(round=round_number, peer=owner, rounds=barred[owner]))
+        self._barred = frozenset(barred)
+        self._proven = frozenset(peer for peer, rounds in service if rounds >= PROVEN_ROUNDS)
+        self._accusers = {}
 
-    def _forget(self, peer: PeerId) -> None:
-        del self._kept[peer], self._said[peer]
+        for owner, signed in list(self._disputed.items()):
+            if owner in barred or not rounds_left(wire.decode(signed.payload, wire.MeanMade), round_number + 1):
+                del self._disputed[owner]
+        for owner, (_, statement) in list(self._refused.items()):
+            if owner in barred or not rounds_left(statement, round_number + 1):
+                self._forget(owner)
+
+    def _forget(self, owner: PeerId) -> None:
+        del self._refused[owner]
+        del self._reported_round[owner]
 
 
-def _weight(made: wire.MeanMade) -> tuple[bool, int]:
-    """The newest proof bars for longest. An owner can sign one against itself for any round."""
-    return is_proof(made), made.round
+def _strength(statement: wire.MeanMade) -> tuple[bool, int]:
+    """Rank statements by how long they bar their author, who could sign a weak one against itself for any round."""
+    return is_proof(statement), statement.round
 
 
 class MeanChecks:
+    """Holds a round's results to the limits on their norms, both as they arrive and before this peer votes for them."""
+
     def __init__(self, peer: LocalPeer, replica: Replica) -> None:
-        self._peer, self._replica = peer, replica
+        self._peer = peer
+        self._replica = replica
         self.suspects = Suspects(replica.run.id, peer.sink)
-        self._last: Inspector | None = None
-        """The inspector of the latest roster, which has measured most results already."""
+        self._inspector: Inspector | None = None
+        """The inspector of the latest roster, which has already measured most results."""
         self._useless: dict[int, set[PeerId]] = {}
-        """For the last two rounds, the peers whose updates were of no use."""
+        """For the last two rounds, the peers whose updates mostly did not count."""
 
     def recorded_lengths(self) -> Lengths:
-        """The summary in the last record."""
+        """Return the summary of recent norms in the last record."""
         last = self._replica.archive.committed(self._replica.head.round)
         return Lengths() if last is None else last.value.lengths
 
     def inspector_of(self, roster: Roster, plan: ReducePlan) -> Inspector:
-        """The checks of a roster's all-reduce. Names its refused owners, and those that nobody can replace."""
-        refused = {sealed.author for sealed in roster.refused}
+        """Return the inspector for a roster's all-reduce. Report its refused owners, and warn of irreplaceable ones."""
+        refused = {statement.author for statement in roster.refused}
         self.suspects.hear(roster.refused, refused)
         for peer in sorted(refused & roster.index.keys()):
-            participant = roster.index[peer]
-            if plan.owner(plan.root, 0, plan.root.indices - {participant}) == participant:
+            index = roster.index[peer]
+            if plan.owner(plan.root, 0, plan.root.indices - {index}) == index:
                 self._peer.warn(warnings.cannot_replace(peer))
-        limits = MeanLimits(self._replica.run, roster, self.recorded_lengths())
-        reports = self.suspects.refuse, self.suspects.dispute
-        self._last = Inspector(self._replica.run, roster, plan, limits, self._peer.identity, *reports)
-        return self._last
+
+        run = self._replica.run
+        limits = MeanLimits(run, roster, self.recorded_lengths())
+        self._inspector = Inspector(
+            run, roster, plan, limits, self._peer.identity, self.suspects.refuse, self.suspects.dispute
+        )
+        return self._inspector
+
+    async def check(self, encoded: bytes, results: Sequence[Buffer]) -> None:
+        """Check the results of an encoded value, and its summary of their norms.
+
+        Raises:
+            ProtocolError: A result is outside its limits, or the summary does not follow from the results.
+        """
+        value, roster = self._replica.head.mark.read(self._replica.run, encoded)
+        if not lengths_agree(value.lengths, await self.summary(value, roster, results)):
+            raise ProtocolError("a value with other lengths than its results have")
 
     async def summary(self, value: Value, roster: Roster, results: Sequence[Buffer]) -> Lengths:
-        """The summary that a value must state. Raises ProtocolError, and names the leader, if a result is wrong."""
+        """Return the summary of recent norms that a value with these results must state.
+
+        Raises:
+            ProtocolError: A result is outside its limits. The value's leader is reported for that.
+        """
         run = self._replica.run_of(value)
         if value.keeps_base or run.secure is not None:
             return self.recorded_lengths()
         return await roster.format.lengths(self.recorded_lengths(), lambda: self._measure(run, value, roster, results))
 
     async def _measure(self, run: Run, value: Value, roster: Roster, results: Sequence[Buffer]) -> Lengths:
-        inspector = self._last if self._last is not None and self._last.roster.digest == roster.digest else None
-        measured, faults = ({}, {}) if inspector is None else (inspector.measured, inspector.leaders_faults)
-        limits = MeanLimits(run, roster, self.recorded_lengths()) if inspector is None else inspector.limits
-        lengths_rms, at_limit, others = list[float](), 0, Yielder()
-        for chunk, (bitmap, digest, data) in enumerate(
-            zip(value.contributors, value.chunk_digests, results, strict=True)
-        ):
-            rms = measured.get(digest)
+        inspector = self._inspector
+        if inspector is not None and inspector.roster.digest == roster.digest:
+            known_rms = inspector.measured
+            known_faults = inspector.leaders_faults
+            limits = inspector.limits
+        else:
+            known_rms = {}
+            known_faults = {}
+            limits = MeanLimits(run, roster, self.recorded_lengths())
+
+        lengths_rms: list[float] = []
+        chunks_at_limit = 0
+        yielder = Yielder()
+        chunks = zip(value.contributors, value.chunk_digests, results, strict=True)
+        for chunk, (bitmap, digest, data) in enumerate(chunks):
+            elements = run.grid.length(chunk)
+            rms = known_rms.get(digest)
             if rms is None:
-                rms = await compute(4 * (length := run.grid.length(chunk)), measure_rms, run.result_codec, data, length)
-            await others.after(0 if digest in measured else run.grid.length(chunk))
-            least, most = limits.least_rms(chunk, bitmap), limits.most_rms(chunk, bitmap)
-            if fault := describe_length_fault(
-                chunk, rms, least / _ROUNDING, MAX_QUANTISATION_GROWTH * most * _ROUNDING
-            ) or faults.get(digest):
+                rms = await compute(4 * elements, measure_rms, run.result_codec, data, elements)
+            await yielder.after(0 if digest in known_rms else elements)
+
+            min_rms = limits.least_rms(chunk, bitmap)
+            max_rms = limits.most_rms(chunk, bitmap)
+            max_quantised_rms = MAX_QUANTISATION_GROWTH * max_rms * _ROUNDING
+            fault = describe_length_fault(chunk, rms, min_rms / _ROUNDING, max_quantised_rms)
+            if not fault:
+                fault = known_faults.get(digest)
+            if fault:
                 reason = f"it has led the round, and its proposed result {fault}"
                 self._peer.sink(events.OwnerRefused(round=value.round, peer=roster.ballot.leader, reason=reason))
                 raise ProtocolError(f"a value whose result {fault}")
+
             lengths_rms.append(rms)
-            at_limit += rms > _AT_LIMIT * most
-        self._say(value, roster, at_limit)
+            if rms > _AT_LIMIT * max_rms:
+                chunks_at_limit += 1
+
+        if chunks_at_limit:
+            self._peer.warn(warnings.scaled_down(value.round, chunks_at_limit, len(value.contributors)))
+        self._warn_of_useless_updates(value, roster)
         return limits.after(value.contributors, lengths_rms)
 
-    async def check(self, encoded: bytes, results: Sequence[Buffer]) -> None:
-        """Raises ProtocolError for a value with a wrong result, or with another summary than follows from its
-        results."""
-        value, roster = self._replica.head.mark.read(self._replica.run, encoded)
-        if not lengths_agree(value.lengths, await self.summary(value, roster, results)):
-            raise ProtocolError("a value with other lengths than its results have")
+    def _warn_of_useless_updates(self, value: Value, roster: Roster) -> None:
+        """Warn if many peers' updates have not counted for two rounds in a row.
 
-    def _say(self, value: Value, roster: Roster, at_limit: int) -> None:
-        """Warns of updates that owners had to scale down, and of many peers whose updates repeatedly do not count."""
-        if at_limit:
-            self._peer.warn(warnings.scaled_down(value.round, at_limit, len(value.contributors)))
-        givers = {participant.peer for participant in roster.participants if participant.contributes}
-        # One round says nothing: PCs that are switched off together miss their last one.
-        before, now = (
-            self._useless.get(value.round - 1, set()),
-            givers - useful_contributors(roster, value.contributors),
-        )
-        self._useless = {value.round - 1: before, value.round: now}
-        if len(idle := sorted(before & now)) > max(1, _MANY * len(givers)):
-            self._peer.warn(warnings.of_no_use(value.round, idle, len(givers)))
-
-
-class HardwareCheck:
-    def __init__(self, peer: LocalPeer, replica: Replica, aggregator: Aggregator) -> None:
-        self._peer, self._replica, self._aggregator = peer, replica, aggregator
-
-    async def ensure_unflipped(self) -> bool:
-        """As `ensure_intact`, for every round: it hashes only if a checksum is wrong or unknown."""
-        replica = self._replica
-        is_sound = not replica.inbox.is_state_suspect and await has_checksums(replica.run, replica.head, self._chunks)
-        return is_sound or await self.ensure_intact()
-
-    @property
-    def _chunks(self) -> range:
-        fragments = self._replica.run.fragments
-        return fragments.chunks(fragments.of_round(self._replica.round))
-
-    async def ensure_intact(self) -> bool:
-        """Repairs the head if the chunks of the open round, or suspected ones, are damaged. Returns True if none was.
-
-        Raises:
-            StateError: they are damaged, and the state folder cannot restore them.
+        One round says nothing, because PCs that are switched off together all miss their last one.
         """
-        replica = self._replica
-        news, run = replica.inbox, replica.run
-        chunks = range(run.fragments.whole.chunks) if news.is_state_suspect else self._chunks
-        news.is_state_suspect = False
-        if await is_intact(run, replica.head, chunks):
-            return True
-        reason = "a bit of the Shared Base has flipped in its memory"
-        good = await resume(replica.run.whole, replica.store, self._peer.note, until=replica.head.round)
-        if good is None or good.state_digest != replica.head.state_digest:
-            self.report_fault(self._peer.me, reason, is_repaired=False)
-            raise StateError("this peer's state is damaged in memory and on disk: start it again to download the state")
-        replica.move_head(replace(replica.head, vectors=good.vectors, leaves=good.leaves))
-        self.report_fault(self._peer.me, reason, is_repaired=True)
-        return False
+        contributors = {participant.peer for participant in roster.participants if participant.contributes}
+        useless_before = self._useless.get(value.round - 1, set())
+        useless_now = contributors - useful_contributors(roster, value.contributors)
+        self._useless = {value.round - 1: useless_before, value.round: useless_now}
 
-    async def compute_again(self, value: Value, results: Sequence[Buffer], first: Successor) -> Successor:
-        """The successor of a value, from checked inputs. Names this peer if `first` was another one.
-
-        Raises:
-            ProtocolError: an input is damaged, and the attempt must end.
-        """
-        grid, chunks = self._replica.run.grid, range(len(results))
-        digests = await map_chunks(grid, lambda chunk: result_digest(value.contributors[chunk], results[chunk]), chunks)
-        if tuple(digests) != value.chunk_digests:
-            self._aggregator.end_reduction()  # the next try fetches the results, or reduces anew
-            self.report_fault(self._peer.me, "a bit of a result has flipped in its memory", is_repaired=True)
-            raise ProtocolError(f"a result of round {value.round} is damaged here")
-        was_intact = await self.ensure_intact()
-        second = await self._replica.compute(results, first.peers, first.step)
-        if was_intact and second.state_digest != first.state_digest:
-            self.report_fault(self._peer.me, "it computed one outer step twice, with two outcomes", is_repaired=True)
-        return second
-
-    def report_fault(self, peer: PeerId, reason: str, *, is_repaired: bool) -> None:
-        self._peer.sink(
-            events.HardwareFault(round=self._replica.round, peer=peer, reason=reason, is_repaired=is_repaired)
-        )
+        useless_twice = sorted(useless_before & useless_now)
+        if len(useless_twice) > max(1, _USELESS_SHARE * len(contributors)):
+            self._peer.warn(warnings.of_no_use(value.round, useless_twice, len(contributors)))

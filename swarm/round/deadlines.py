@@ -1,16 +1,17 @@
-"""Computes how long to wait in each phase of a round, from what was observed in earlier ones.
+"""Computes how long to wait in each phase of a round, from how long that phase took in earlier rounds.
 
-deadline = median + mad_factor x MAD of the last observations, between the charter's floor and ceiling. Without
-observations it is the caller's first guess, or the ceiling. MAD is the median absolute deviation, taken as at least a
-quarter of the median.
+    deadline = median + mad_factor x MAD of the last observations, kept between the charter's floor and ceiling
 
-The charter may name the slowest link that rounds wait for (`deadlines.slowest_bps`). Then each phase's ceiling grows by
-the time that this model's bytes may need, and the all-reduce gets at least the time that its plan needs.
+MAD is the median absolute deviation, and counts as at least a quarter of the median. Without any observations, the
+deadline is a first guess or the ceiling.
+
+If the charter names the slowest link that rounds wait for, its deadlines are *scaled* (`Deadlines.are_scaled`). Each
+phase's ceiling then grows by the time that this model's bytes may need, and the all-reduce gets at least the time that
+its plan needs.
 """
 
 from collections import deque
 from enum import StrEnum
-from operator import mul
 from statistics import median
 
 import msgspec
@@ -20,107 +21,121 @@ from swarm.chain.run import Run
 from swarm.charter.manifest import Deadlines
 from swarm.reduce.plan import ReducePlan
 
-_KEPT = 32
+_OBSERVATIONS_KEPT = 32
 _SLOWEST_BYTES_PER_S = 500_000.0
-"""In a peer's very first round no time has been observed. Then links slower than this are not waited for, unless the
-charter names the slowest one."""
+"""The slowest link that a peer waits for in its very first round, unless the charter names one."""
+_FIRST_GUESS_FLOORS = 5
 _MIN_SPREAD = 0.25
-"""As a share of the median. A few equal observations have a MAD of zero, and say little about the next one."""
-_MAX_DOUBTS = 32
-"""Attempts after which a deadline stops growing; any sensible ceiling is reached long before."""
+"""The smallest MAD, as a share of the median. A few equal observations have none, but say little about the next."""
+_GROWTH_PER_ATTEMPT = 1.5
+_MAX_GROWTH_STEPS = 32
+"""A deadline stops growing after this many attempts. Any sensible ceiling is reached long before."""
 
 
 class Phase(StrEnum):
-    """The timed phases of a round. Each has its own observations."""
+    """The timed phases of a round, each of which has its own observations."""
 
     JOIN = "join"
-    """From a peer's join to the last one. A leader counts from the join of half of the electorate."""
+    """From a peer's join to the last one. A leader counts from the moment when half of the trainers have joined."""
     REDUCE = "reduce"
-    """From the roster to the last chunk's result, less the time spent on silent peers (swarm.reduce.attempt)."""
+    """From the roster to the last chunk's result, less the time spent on silent peers (`swarm.reduce.attempt`)."""
     SCORE = "score"
-    """From the leader's question about a candidate base to its proposal."""
+    """From the leader's request to score a candidate base to its proposal."""
     VOTE = "vote"
-    """From the proposal to the certificate. It always gets its ceiling."""
+    """From the proposal to the certificate. This phase always gets its ceiling."""
 
 
 HEADROOM = 2.0
-"""Factor on the seconds that the bytes need: links have other traffic, and the last results follow the last parts."""
+"""The factor on the time that the bytes need. Links carry other traffic, and the last results follow the last parts."""
 _VECTORS = {Phase.JOIN: 0.0, Phase.REDUCE: 2 * HEADROOM, Phase.SCORE: 0.0, Phase.VOTE: 1.0}
-"""Encoded vectors that may pass a link in each phase. Voters may have to fetch missing results by digest."""
+"""How many encoded vectors may cross a link in each phase. Voters may have to fetch missing results by digest."""
 _PASSES = {Phase.JOIN: 4, Phase.REDUCE: 1, Phase.SCORE: 6, Phase.VOTE: 6}
-"""Times that a peer may go through its state in each phase: to hand out a base, judge an update, step, hash, store."""
+"""How often a peer may pass over its state in each phase: to hand out a base, judge an update, step, hash and store."""
 
 
 def scaled_deadlines(run: Run, phase: Phase) -> Deadlines:
-    """The charter's deadlines for a model of this size; unchanged if the charter names no slowest link.
+    """Return the charter's deadlines for a phase, scaled to the size of the model if the charter asks for that.
 
-    The floor grows too: with one slow machine, peers that begin together end a pass over the state apart, or more.
+    The floor grows too, because one slow machine may finish a whole pass over the state later than the others.
     """
     rule = run.charter.deadlines
     if not rule.are_scaled:
         return rule
-    more_s = _VECTORS[phase] * run.vector_s + _PASSES[phase] * run.pass_s
-    return msgspec.structs.replace(rule, floor_s=rule.floor_s + run.pass_s, ceiling_s=rule.ceiling_s + more_s)
+    extra_s = _VECTORS[phase] * run.vector_s + _PASSES[phase] * run.pass_s
+    return msgspec.structs.replace(rule, floor_s=rule.floor_s + run.pass_s, ceiling_s=rule.ceiling_s + extra_s)
 
 
 def deadline_s(observed_s: list[float], rule: Deadlines, first_guess_s: float | None = None) -> float:
-    """Seconds to wait, from durations of the same phase in earlier rounds."""
+    """Return how long to wait, given the durations of the same phase in earlier rounds."""
     if not observed_s:
         return rule.ceiling_s if first_guess_s is None else min(first_guess_s, rule.ceiling_s)
-    middle = median(observed_s)
-    spread = max(median(abs(value - middle) for value in observed_s), _MIN_SPREAD * middle)
-    return clamp_deadline_s(middle + rule.mad_factor * spread, rule)
+    median_s = median(observed_s)
+    mad_s = median(abs(duration_s - median_s) for duration_s in observed_s)
+    spread_s = max(mad_s, _MIN_SPREAD * median_s)
+    return clamp_deadline_s(median_s + rule.mad_factor * spread_s, rule)
 
 
 def clamp_deadline_s(seconds: float, rule: Deadlines) -> float:
-    """A deadline, brought between the charter's floor and ceiling."""
+    """Return the nearest deadline between the charter's floor and ceiling."""
     return min(max(seconds, rule.floor_s), rule.ceiling_s)
 
 
 def reduce_limit_s(run: Run, roster: Roster, plan: ReducePlan) -> float:
-    """How long the owners of this roster's chunks wait for those below. All peers compute the same value.
+    """Return how long the owners of a roster's chunks wait for their inputs. All peers compute the same value.
 
-    The median of the joins counts, unless the plan's bytes need longer at the rates that the joins give.
+    It is the median of the deadlines in the joins, unless the plan's bytes need longer at the rates in the joins.
     """
     rule = run.charter.deadlines
     if not rule.are_scaled:
         return clamp_deadline_s(roster.reduce_s, rule)
-    vectors = [plan.vectors_through(participant) for participant in range(len(roster.participants))]
-    rates_bps = [min(participant.up_bps, participant.down_bps, rule.fastest_bps) for participant in roster.participants]
-    slowness = (rule.slowest_bps / max(rate, rule.slowest_bps) for rate in rates_bps)
-    needed_s = HEADROOM * run.vector_s * max(map(mul, vectors, slowness))
-    most_s = rule.ceiling_s + HEADROOM * run.vector_s * max(vectors)
-    return min(max(roster.reduce_s, rule.floor_s, needed_s), most_s)
+
+    # Loads are measured in vectors, and `run.vector_s` is the time of one vector on the slowest link.
+    loads = [plan.vectors_through(index) for index in range(len(roster.participants))]
+    loads_at_own_rate: list[float] = []
+    for load, participant in zip(loads, roster.participants, strict=True):
+        rate_bps = min(participant.up_bps, participant.down_bps, rule.fastest_bps)
+        slowness = rule.slowest_bps / max(rate_bps, rule.slowest_bps)
+        loads_at_own_rate.append(load * slowness)
+
+    needed_s = HEADROOM * run.vector_s * max(loads_at_own_rate)
+    ceiling_s = rule.ceiling_s + HEADROOM * run.vector_s * max(loads)
+    return min(max(roster.reduce_s, rule.floor_s, needed_s), ceiling_s)
 
 
 class AdaptiveDeadlines:
-    """A peer's observations, by phase."""
+    """One peer's recent durations of each phase, and the deadlines that follow from them."""
 
     def __init__(self) -> None:
-        self._observed_s: dict[Phase, deque[float]] = {phase: deque(maxlen=_KEPT) for phase in Phase}
+        self._observed_s: dict[Phase, deque[float]] = {phase: deque(maxlen=_OBSERVATIONS_KEPT) for phase in Phase}
 
     def observe(self, phase: Phase, seconds: float) -> None:
+        """Remember how long a phase took."""
         self._observed_s[phase].append(seconds)
 
     def usual_s(self, phase: Phase) -> float:
-        """The median of what was observed; 0 if nothing was."""
+        """Return the median duration of a phase, or 0 if none was observed."""
         return median(self._observed_s[phase]) if self._observed_s[phase] else 0.0
 
     def of_run(self, run: Run, phase: Phase, attempt: int) -> float:
-        """The deadline of a phase under a run's rules."""
-        rule, sized = run.charter.deadlines, scaled_deadlines(run, phase)
+        """Return the deadline of a phase in an attempt, under a run's rules."""
+        scaled = scaled_deadlines(run, phase)
         if phase is Phase.VOTE:
-            return sized.ceiling_s  # a quick leader's usual time is too short for others
-        guess_s = None
-        if phase not in (Phase.JOIN, Phase.SCORE):  # the time to score a model cannot be guessed
-            both_ways_s = 2 * run.encoded_bytes_total / _SLOWEST_BYTES_PER_S
-            guess_s = 5 * rule.floor_s + (sized.ceiling_s - rule.ceiling_s if rule.are_scaled else both_ways_s)
-        return self.limit_s(phase, attempt, sized, guess_s)
+            return scaled.ceiling_s  # a quick leader's usual time would be too short for the others
+        if phase is not Phase.REDUCE:
+            return self.limit_s(phase, attempt, scaled)  # the time to train or to score a model cannot be guessed
+
+        rule = run.charter.deadlines
+        if rule.are_scaled:
+            transfer_s = scaled.ceiling_s - rule.ceiling_s
+        else:
+            transfer_s = 2 * run.encoded_bytes_total / _SLOWEST_BYTES_PER_S
+        return self.limit_s(phase, attempt, scaled, _FIRST_GUESS_FLOORS * rule.floor_s + transfer_s)
 
     def limit_s(self, phase: Phase, attempt: int, rule: Deadlines, first_guess_s: float | None = None) -> float:
-        """The deadline of a phase, half as long again for every failed attempt, never above the ceiling.
+        """Return the deadline of a phase, which grows by half with every failed attempt, up to the ceiling.
 
         `rule` is the result of `scaled_deadlines` for this phase.
         """
-        limit = deadline_s(list(self._observed_s[phase]), rule, first_guess_s)
-        return min(limit * 1.5 ** min(attempt - 1, _MAX_DOUBTS), rule.ceiling_s)
+        first_attempt_s = deadline_s(list(self._observed_s[phase]), rule, first_guess_s)
+        growth = _GROWTH_PER_ATTEMPT ** min(attempt - 1, _MAX_GROWTH_STEPS)
+        return min(first_attempt_s * growth, rule.ceiling_s)

@@ -1,9 +1,8 @@
-"""Keeps what members have told this peer directly about candidate bases: their quality votes, or that they give none.
+"""Keeps the quality votes that members send directly to this voter, so that a leader cannot suppress them.
 
-A leader collects the votes that its value carries, and could leave some out. So every peer of a roster tells all
-electors as well. An elector counts again with the votes that it was told. It refuses a value whose outcome those votes
-would change. Votes that belong to nothing open are ignored. A vote that reaches neither the leader nor an elector in
-time counts as silence.
+A leader collects the quality votes that its value carries, and could omit some. So every peer of a roster also sends
+its answer to all voters. A voter counts again with those answers, and refuses a value whose outcome they would reverse.
+Answers about other rounds are ignored, and one that reaches neither the leader nor a voter in time counts as silence.
 """
 
 from collections.abc import Mapping
@@ -16,99 +15,110 @@ from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 
-_PATIENCE = 8
-"""Attempts for which an objection stands against leaders other than the value's own. In one of them some peer can tell
-that the value was not decided. If no peer can, the value counts as decided."""
+_OBJECTION_ATTEMPTS = 8
+"""For how many attempts an objection also applies when other leaders propose the value again. In one of them, some peer
+can usually tell that the value was not decided. If none can, the value counts as decided."""
 _CANDIDATES_KEPT = 4
-"""For each author, since the attempts of one round may have different candidates."""
+"""How many answers are kept per author, because the attempts of one round may have different candidates."""
 
 
 def objection_applies(first: wire.Ballot, again: wire.Ballot) -> bool:
-    """Whether an objection stands against a value whose roster is of ballot `first`, when it is proposed in `again`."""
-    is_near = again.leader == first.leader or again.attempt - first.attempt <= _PATIENCE
-    return again.term == first.term and is_near
+    """Return whether a voter may still object to a value that was made in ballot `first` and is proposed in `again`."""
+    if again.term != first.term:
+        return False
+    return again.leader == first.leader or again.attempt - first.attempt <= _OBJECTION_ATTEMPTS
 
 
 class DirectVotes:
-    """The quality votes that one peer was told, one round at a time. An author's first vote on a candidate counts."""
+    """The quality votes that this peer has received in one round. An author's first answer about a candidate counts."""
 
     def __init__(self) -> None:
         self._round = 0
-        self._asked: set[tuple[bytes, tuple[bytes, ...]]] = set()
-        """Candidates that leaders have asked this peer about, with the digests of their chunks."""
+        self._requests: set[tuple[bytes, tuple[bytes, ...]]] = set()
+        """The candidates that leaders have asked this peer to score, each with the digests of its chunks."""
         self.objected: set[bytes] = set()
-        """Digests of the values that this peer refused to vote for, in any round."""
-        self._said: dict[PeerId, dict[bytes, wire.Sealed | None]] = {}
+        """The digests of the values that this peer has refused to vote for, in any round."""
+        self._answers: dict[PeerId, dict[bytes, wire.Sealed | None]] = {}
+        """By author and candidate, the signed vote, or None if the author has declined to vote."""
 
-    def note(self, run: Run, round_number: int, author: PeerId, word: wire.CastQuality | wire.NoQuality) -> None:
-        """Keeps an answer that came from `author` itself, if it is about the open round.
+    def note(self, run: Run, round_number: int, author: PeerId, answer: wire.CastQuality | wire.NoQuality) -> None:
+        """Keep an answer that came from `author` itself, if it is about the open round `round_number`.
 
         Raises:
-            ProtocolError: the vote is not the author's own, or no value could carry it.
+            ProtocolError: The vote is not the author's own, or no value could carry it.
         """
-        if isinstance(word, wire.CastQuality):
-            vote = wire.unseal(word.vote, wire.QualityVote)
-            if word.vote.author != author or vote.run_id != run.id:
+        if isinstance(answer, wire.CastQuality):
+            signed_vote = answer.vote
+            content = wire.unseal(signed_vote, wire.QualityVote)
+            if signed_vote.author != author or content.run_id != run.id:
                 raise ProtocolError("a quality vote of somebody else, or of another run")
-            if vote.change_percent is not None and abs(vote.change_percent) > MAX_CHANGE_PERCENT:
+            if content.change_percent is not None and abs(content.change_percent) > MAX_CHANGE_PERCENT:
                 raise ProtocolError("a quality vote with an impossible change of the loss")
-            about, candidate, sealed = vote.round, vote.candidate, word.vote
         else:
-            about, candidate, sealed = word.round, word.candidate, None
-        if about != round_number:
+            signed_vote = None
+            content = answer
+        if content.round != round_number:
             return
-        self._open(round_number)
-        if author not in self._said and len(self._said) >= wire.MAX_PEERS:
-            return
-        said = self._said.setdefault(author, {})
-        if candidate in said:
-            return
-        said[candidate] = sealed
-        while len(said) > _CANDIDATES_KEPT:
-            del said[next(iter(said))]
 
-    def put(self, round_number: int, asked: wire.AskQuality) -> None:
-        """Notes that a leader has asked this peer about a candidate."""
-        self._open(round_number)
-        self._asked.add((asked.candidate, asked.chunk_digests))
+        # Both the authors and their answers are limited, so that other peers cannot fill this peer's memory.
+        self._enter_round(round_number)
+        if author not in self._answers and len(self._answers) >= wire.MAX_PEERS:
+            return
+        answers = self._answers.setdefault(author, {})
+        answers.setdefault(content.candidate, signed_vote)
+        while len(answers) > _CANDIDATES_KEPT:
+            oldest = next(iter(answers))
+            del answers[oldest]
 
-    def was_put(self, value: Value) -> bool:
-        """Whether this peer was asked about the candidate of a value."""
-        return value.round == self._round and (value.candidate, value.chunk_digests) in self._asked
+    def note_request(self, round_number: int, request: wire.AskQuality) -> None:
+        """Note that a leader has asked this peer to score a candidate."""
+        self._enter_round(round_number)
+        self._requests.add((request.candidate, request.chunk_digests))
+
+    def was_requested(self, value: Value) -> bool:
+        """Return whether this peer was asked to score the candidate of a value."""
+        return value.round == self._round and (value.candidate, value.chunk_digests) in self._requests
 
     def votes(self, roster: Roster, candidate: bytes) -> Mapping[PeerId, wire.Sealed]:
-        """The votes of a roster's peers on its candidate."""
-        found = {peer: self._said[peer].get(candidate) for peer in roster.peers if self._is_of(roster, peer)}
-        return {peer: vote for peer, vote in found.items() if vote is not None}
+        """Return the votes that a roster's peers have sent about a candidate."""
+        answers = {peer: self._answers_of(roster, peer).get(candidate) for peer in roster.peers}
+        return {peer: vote for peer, vote in answers.items() if vote is not None}
 
     def unheard(self, roster: Roster, value: Value) -> list[PeerId]:
-        """Peers of a roster without a vote in its value that have not told this peer that they give none."""
-        told = {sealed.author for sealed in value.quality}
+        """Return the peers of a roster that have no vote in its value, and have not answered this peer either."""
+        in_value = {vote.author for vote in value.quality}
         return [
             peer
             for peer in roster.peers
-            if peer not in told and not (self._is_of(roster, peer) and value.candidate in self._said[peer])
+            if peer not in in_value and value.candidate not in self._answers_of(roster, peer)
         ]
 
     def left_out(self, run: Run, roster: Roster, value: Value) -> list[PeerId]:
-        """Authors of votes that a value lacks, if its outcome would be the other one with them.
+        """Return the authors of the votes that a value omits, if those votes would reverse its outcome.
 
-        If a peer gave its leader one vote and this peer another, the one in the value counts.
+        If a peer sent one vote to its leader and a different one to this peer, the one in the value counts.
         """
-        told = {sealed.author for sealed in value.quality}
-        more = [vote for peer, vote in self.votes(roster, value.candidate).items() if peer not in told]
+        in_value = {vote.author for vote in value.quality}
         base = value.base_digest
-        good = [vote for vote in more if wire.unseal(vote, wire.QualityVote).base_digest == base]
-        if not good:
+        omitted = [
+            vote
+            for peer, vote in self.votes(roster, value.candidate).items()
+            if peer not in in_value and wire.unseal(vote, wire.QualityVote).base_digest == base
+        ]
+        if not omitted:
             return []
-        found = tally_of(run, roster, (*value.quality, *good), base=base, candidate=value.candidate)
-        return [] if found.is_rejected == value.is_rejected else sorted(vote.author for vote in good)
 
-    def _open(self, round_number: int) -> None:
+        recount = tally_of(run, roster, (*value.quality, *omitted), base=base, candidate=value.candidate)
+        if recount.is_rejected == value.is_rejected:
+            return []
+        return sorted(vote.author for vote in omitted)
+
+    def _enter_round(self, round_number: int) -> None:
         if self._round != round_number:
             self._round = round_number
-            self._said.clear()
-            self._asked.clear()
+            self._answers.clear()
+            self._requests.clear()
 
-    def _is_of(self, roster: Roster, peer: PeerId) -> bool:
-        return roster.round == self._round and peer in self._said
+    def _answers_of(self, roster: Roster, peer: PeerId) -> Mapping[bytes, wire.Sealed | None]:
+        """Return a peer's answers in the round of a roster."""
+        return self._answers.get(peer, {}) if roster.round == self._round else {}

@@ -1,9 +1,10 @@
-"""Tells when the updates of the open round are due. The charter names the rule, and attendance says whom to wait for.
+"""Decides when the updates of the open round are due, by the rule that the charter names.
 
-    seconds          `round_seconds` after the last roster with updates. Trainers then give their steps so far
-    steps, tokens    when every trainer has made its update, or at a deadline that follows the earlier rounds
+    seconds          `round_seconds` after the last roster with updates; trainers then contribute their steps so far
+    steps, tokens    when every trainer has made its update, or at a deadline that adapts to earlier rounds
 
-Under a token target, trainers plan their steps so that they end together (`swarm.node.training.round_length`).
+`AfterSeconds` and `AfterSteps` implement the two rules behind the interface `DueRule`. With a token target, trainers
+plan their steps so that they finish together (`swarm.node.training.round_length`).
 """
 
 from collections import deque
@@ -17,155 +18,55 @@ from swarm.chain.run import Run
 from swarm.chain.voter_set import VoterSet
 from swarm.charter.rules import SECURE_MEMBERS
 from swarm.clock import monotonic_s
-from swarm.compat.charters import is_outdated, is_outdated_witness
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
+from swarm.round.attendance import TRAINING_PHASES
 from swarm.round.deadlines import Phase, scaled_deadlines
 from swarm.round.followers import Followers
-from swarm.round.local_peer import LocalPeer
-from swarm.round.replica import Replica
 
-FORGOTTEN_AFTER_ROUNDS = 64
-"""Rounds after the last absence until a peer that announces nothing is given another chance."""
-TRAINING_PHASES = ("training", "ready")
-_WORKING_PHASES = (*TRAINING_PHASES, "auxiliary")
-"""Phases that peers announce while they are about to join a round."""
 RENEWED_WITHIN_S = 30.0
-"""Peers announce themselves every few seconds. The DHT keeps an announcement for this long."""
-_QUIET = 0.2
-"""The least share of `round_seconds` after a commit. Late peers catch up then, even if the all-reduce took longer."""
-_POLLS_A_ROUND = 20
-_SHORTEST_POLL_S, _LONGEST_POLL_S = 0.5, 15.0
+"""How long the DHT keeps an announcement. Peers renew theirs every few seconds."""
+_QUIET_SHARE = 0.2
+"""At least this share of `round_seconds` passes after a commit, so that late peers can catch up after a long round."""
+_POLLS_PER_ROUND = 20
+_SHORTEST_POLL_S = 0.5
+_LONGEST_POLL_S = 15.0
 _UNTIMED_POLL_S = 2.0
-"""Without a time to agree on, a poll only finds a dead leader or a missed record."""
-_LONG_CEILINGS, _LONG_ROUNDS = 10, 3
-"""A leader waits for peers at their inner steps for so many of the charter's ceilings, or usual rounds if longer."""
+"""The shortest pause in untimed rounds, where a poll only serves to find a dead leader or a missed record."""
+_OVERLONG_CEILINGS = 10
+_OVERLONG_ROUNDS = 3
+"""A leader waits for peers at their inner steps for ten ceilings or three usual rounds, whichever is longer."""
+_ROUNDS_REMEMBERED = 5
 
 Announced = Callable[[], Mapping[PeerId, wire.Announcement]]
-
-
-class Absences:
-    """For each peer, the rosters in a row that it missed although it was expected.
-
-    Counts end with rounds and not with announcements. Otherwise a peer that falls silent now and then would be waited
-    for each time anew.
-    """
-
-    def __init__(self) -> None:
-        self._missed: dict[PeerId, tuple[int, int]] = {}
-        """Their number, and the round of the last one."""
-
-    def __getitem__(self, peer: PeerId) -> int:
-        return self._missed.get(peer, (0, 0))[0]
-
-    def saw(self, round_number: int, here: Set[PeerId], missing: Set[PeerId]) -> None:
-        self._missed |= {peer: (self[peer] + 1, round_number) for peer in missing}
-        oldest = round_number - FORGOTTEN_AFTER_ROUNDS
-        self._missed = {
-            peer: (count, last) for peer, (count, last) in self._missed.items() if peer not in here and last > oldest
-        }
-
-
-class Attendance:
-    """The attendance of the open round, as one peer sees it."""
-
-    def __init__(self, peer: LocalPeer, replica: Replica) -> None:
-        self._peer, self._replica = peer, replica
-        self.unadmitted: frozenset[PeerId] = frozenset()
-        """Electors whose passport on the last record is no longer valid."""
-        self.absences = Absences()
-        self._outdated_witnesses: set[PeerId] = set()
-        self.last_participants: frozenset[PeerId] = frozenset()
-        """The peers of the last roster that stay. Announcements lag behind short rounds."""
-        self._without_trainer: set[PeerId] = set()
-
-    def outdated(self) -> frozenset[PeerId]:
-        """Peers that have to upgrade before they can share a round with this one."""
-        charter = self._replica.run.charter
-        peers = (peer for peer, entry in self._peer.announced().items() if is_outdated(charter, entry.release))
-        return frozenset((*peers, *self._outdated_witnesses))
-
-    def saw_witness(self, witness: PeerId, status: wire.Status) -> None:
-        if is_outdated_witness(self._replica.run.charter, status.head, self._replica.head.round):
-            self._outdated_witnesses.add(witness)
-        else:
-            self._outdated_witnesses.discard(witness)
-
-    def shunned(self) -> frozenset[PeerId]:
-        """Peers that no attempt waits for or follows."""
-        return self.unadmitted | self.outdated()
-
-    def unheard(self) -> frozenset[PeerId]:
-        """Electors without a current announcement. Witnesses never announce anything and are left out."""
-        voter_set = self._replica.voter_set
-        return voter_set.voters - voter_set.witnesses - self._peer.announced().keys() - {self._peer.me}
-
-    def at_work(self) -> set[PeerId]:
-        """Peers that announce work on the open round, or on the last one unless they were missed in it."""
-        number = self._replica.round
-        return {
-            peer
-            for peer, entry in self._peer.announced().items()
-            if entry.phase in _WORKING_PHASES
-            and (entry.round == number or (entry.round == number - 1 and not self.absences[peer]))
-        }
-
-    def working(self) -> set[PeerId]:
-        """Peers that announce work on any round."""
-        return {peer for peer, entry in self._peer.announced().items() if entry.phase in _WORKING_PHASES}
-
-    def have_trainer(self) -> bool:
-        return any(entry.phase in TRAINING_PHASES for entry in self._peer.announced().values())
-
-    def auxiliary(self) -> set[PeerId]:
-        """Peers that announce no steps, and join when they are called."""
-        return {peer for peer, entry in self._peer.announced().items() if entry.phase == "auxiliary"}
-
-    def idle_voters(self) -> set[PeerId]:
-        """Those of them that vote, and have a trainer."""
-        return (self.auxiliary() & self._replica.voter_set.peers) - self._without_trainer
-
-    def lack_trainers(self) -> bool:
-        """Whether all voters are here, but so many of them are idle that every secure sum would fail."""
-        if self._replica.run.secure is None or self.unheard() or not self.idle_voters():
-            return False
-        members, idle = dict(self._replica.voter_set.members), self.auxiliary()
-        return len({members.get(peer, peer) for peer in self._peer.announced().keys() - idle}) < SECURE_MEMBERS
-
-    def have_dialable(self) -> bool:
-        """Whether a peer other than this one could lead."""
-        others = (entry for peer, entry in self._peer.announced().items() if peer != self._peer.me)
-        return any(entry.dialable and entry.phase in _WORKING_PHASES for entry in others)
-
-    def saw_roster(self, roster: Roster) -> None:
-        """Remembers the peers that announced work on this round and are not in its roster."""
-        self.last_participants = frozenset(
-            participant.peer for participant in roster.participants if not participant.leaves
-        )
-        self._without_trainer = {participant.peer for participant in roster.participants if participant.is_auxiliary}
-        self.absences.saw(roster.round, roster.index.keys(), self.at_work() - roster.index.keys())
+"""Returns the newest announcement of each peer."""
 
 
 def poll_s(run: Run) -> float:
-    """The least seconds between two questions to the leader."""
-    return min(max(run.charter.training.round_seconds / _POLLS_A_ROUND, _SHORTEST_POLL_S), _LONGEST_POLL_S)
+    """Return the shortest pause between two polls of the leader."""
+    return min(max(run.charter.training.round_seconds / _POLLS_PER_ROUND, _SHORTEST_POLL_S), _LONGEST_POLL_S)
 
 
 def usual_pause_s(run: Run, round_s: float) -> float:
-    """The seconds between two such questions, in rounds that take about `round_s`."""
+    """Return the usual pause between two polls of the leader, in rounds that take about `round_s`."""
     if run.charter.training.due == "seconds":
         return poll_s(run)
-    return min(max(round_s / _POLLS_A_ROUND, _UNTIMED_POLL_S), _LONGEST_POLL_S)
+    return min(max(round_s / _POLLS_PER_ROUND, _UNTIMED_POLL_S), _LONGEST_POLL_S)
 
 
 def grace_s(run: Run) -> float:
-    """How long a round waits for an update that is due. A slower machine gives its update to a later round."""
+    """Return how long a round waits for an update that is due. A slower machine contributes to a later round."""
     return max(poll_s(run), run.charter.deadlines.floor_s + run.pass_s)
 
 
 def return_s(run: Run) -> float:
-    """How long a round waits for an idle voter that it has called. A new job's first step may outlast short rounds."""
-    return grace_s(run) + (run.charter.training.due != "seconds") * run.charter.deadlines.ceiling_s / 2
+    """Return how long a round waits for an idle voter that it has called.
+
+    Untimed rounds wait longer, because the first step of a new job may outlast a short round.
+    """
+    if run.charter.training.due == "seconds":
+        return grace_s(run)
+    return grace_s(run) + run.charter.deadlines.ceiling_s / 2
 
 
 @dataclass(frozen=True)
@@ -173,9 +74,9 @@ class StepsWait:
     """A leader's wait for the trainers that have not joined yet."""
 
     since_s: float | None
-    """When its deadline began to run; None until half of the trainers have joined."""
+    """When the deadline began to run, or None until half of the trainers have joined."""
     training: frozenset[PeerId]
-    """Peers at their inner steps that the round cannot do without. The wait begins when they are done."""
+    """The peers at their inner steps that the round cannot do without. The deadline starts when they are done."""
 
 
 class DueRule(Protocol):
@@ -183,22 +84,22 @@ class DueRule(Protocol):
 
     @property
     def left_s(self) -> float:
-        """Seconds until leaders take updates."""
+        """The time until leaders accept updates."""
         ...
 
     @property
     def stated_s(self) -> float | None:
-        """`left_s` for other peers; None if this peer does not know the time, or there is none to agree on."""
+        """`left_s` as this peer reports it to others, or None if it does not know the time or rounds are untimed."""
         ...
 
     @property
     def pause_s(self) -> float:
-        """Seconds between two questions to the leader."""
+        """The pause between two polls of the leader."""
         ...
 
     @property
     def ends_steps(self) -> bool:
-        """Whether the trainer should give its update now, with the steps that it has made."""
+        """Whether the trainer should deliver its update now, with the steps that it has made."""
         ...
 
     @property
@@ -208,39 +109,51 @@ class DueRule(Protocol):
 
     @property
     def early_s(self) -> float:
-        """Until this time, the open round could not do without peers that were at their inner steps; 0 if never."""
+        """The last time at which the open round still needed peers that were at their inner steps, or 0."""
         ...
 
-    def begin(self, run: Run, voter_set: VoterSet, number: int, last: Roster | None, seated_s: float | None) -> None:
-        """Opens round `number`, after the record with roster `last`. `seated_s` is when this peer got that roster."""
+    def begin(self, run: Run, voter_set: VoterSet, number: int, last: Roster | None, roster_s: float | None) -> None:
+        """Open round `number`.
+
+        Args:
+            last: The roster of the previous record.
+            roster_s: When this peer received that roster, or None if it was not in it.
+        """
         ...
 
-    def told(self, left_s: float) -> None:
-        """Takes another peer's `stated_s`."""
+    def receive_time_left(self, left_s: float) -> None:
+        """Learn another peer's `stated_s`."""
         ...
 
-    def wait_for_steps(self, ballot: wire.Ballot, here: Set[PeerId], dead: Set[PeerId]) -> StepsWait | None:
-        """The wait of a leader whom the peers `here` have joined; None if no round waits for inner steps."""
+    def wait_for_steps(self, ballot: wire.Ballot, joined: Set[PeerId], dead: Set[PeerId]) -> StepsWait | None:
+        """Return a leader's wait for the remaining trainers, or None if rounds never wait for inner steps."""
         ...
 
     def needs_training(self, dead: Set[PeerId]) -> bool:
-        """Whether any leader still has to wait for peers at their inner steps. Its followers then wait as well."""
+        """Return whether any leader would still have to wait for peers at their inner steps."""
         ...
 
 
-def due_rule(run: Run, announced: Announced, participants: Followers) -> DueRule:
-    """The rule of a run. No amendment changes its kind."""
-    return AfterSeconds(run) if run.charter.training.due == "seconds" else AfterSteps(run, announced, participants)
+def due_rule(run: Run, announced: Announced, followers: Followers) -> DueRule:
+    """Return the rule that a run's charter names. No amendment changes its kind."""
+    if run.charter.training.due == "seconds":
+        return AfterSeconds(run)
+    return AfterSteps(run, announced, followers)
 
 
 class AfterSeconds:
-    """Every peer of a roster has seen it within moments, so no wall clocks are compared. Others ask the leader."""
+    """The `DueRule` under which a round is due `round_seconds` after the previous roster.
 
-    is_busy, early_s = False, 0.0
+    All peers of a roster receive it within moments, so they agree on the time without comparing wall clocks. A peer
+    that was not in the roster learns the time from the leader.
+    """
+
+    is_busy = False
+    early_s = 0.0
 
     def __init__(self, run: Run) -> None:
         self._run = run
-        self._is_known = False
+        self._knows_time = False
         self._due_s = monotonic_s() + run.charter.training.round_seconds
 
     @property
@@ -249,7 +162,7 @@ class AfterSeconds:
 
     @property
     def stated_s(self) -> float | None:
-        return self.left_s if self._is_known else None
+        return self.left_s if self._knows_time else None
 
     @property
     def pause_s(self) -> float:
@@ -259,20 +172,24 @@ class AfterSeconds:
     def ends_steps(self) -> bool:
         return not self.left_s
 
-    def begin(self, run: Run, voter_set: VoterSet, number: int, last: Roster | None, seated_s: float | None) -> None:
+    def begin(self, run: Run, voter_set: VoterSet, number: int, last: Roster | None, roster_s: float | None) -> None:
         self._run = run
-        if seated_s is not None and last is not None and not last.has_updates:
-            return
-        now_s, round_s = monotonic_s(), run.charter.training.round_seconds
-        self._is_known = seated_s is not None
-        self._due_s = max((now_s if seated_s is None else seated_s) + round_s, now_s + _QUIET * round_s)
+        if roster_s is not None and last is not None and not last.has_updates:
+            return  # a record without updates does not restart the timer
 
-    def told(self, left_s: float) -> None:
-        self._is_known = True
-        if 0 <= left_s < self.left_s:  # no peer can put rounds off
+        now_s = monotonic_s()
+        round_s = run.charter.training.round_seconds
+        self._knows_time = roster_s is not None
+        began_s = now_s if roster_s is None else roster_s
+        self._due_s = max(began_s + round_s, now_s + _QUIET_SHARE * round_s)
+
+    def receive_time_left(self, left_s: float) -> None:
+        self._knows_time = True
+        # The due time only moves forward, so that no peer can postpone rounds.
+        if 0 <= left_s < self.left_s:
             self._due_s = monotonic_s() + left_s
 
-    def wait_for_steps(self, ballot: wire.Ballot, here: Set[PeerId], dead: Set[PeerId]) -> None:
+    def wait_for_steps(self, ballot: wire.Ballot, joined: Set[PeerId], dead: Set[PeerId]) -> None:
         return None
 
     def needs_training(self, dead: Set[PeerId]) -> bool:
@@ -281,51 +198,58 @@ class AfterSeconds:
 
 @dataclass
 class StillTraining:
-    """Tells which peers are at their inner steps, by their own announcements.
+    """Finds the peers that are at their inner steps, according to their own announcements.
 
     No round may wait for a dead peer, so an announcement counts only for a short while unless it is renewed.
     """
 
-    _renewed: dict[PeerId, tuple[float, float]] = field(default_factory=dict[PeerId, tuple[float, float]])
-    """For each author, the time in its newest announcement, and this peer's time when that arrived."""
+    _newest_at: dict[PeerId, float] = field(default_factory=dict[PeerId, float])
+    """The timestamp in each peer's newest announcement, by that peer's clock."""
+    _renewed_s: dict[PeerId, float] = field(default_factory=dict[PeerId, float])
+    """When that announcement was first seen, by this peer's clock."""
     doubted: set[PeerId] = field(default_factory=set[PeerId])
-    """Peers whose announcements are not believed: a trainer that hangs looks like a slow one."""
+    """The peers whose announcements are no longer believed, because a hung trainer looks like a slow one."""
 
     def of_round(
         self, peers: Set[PeerId], announced: Mapping[PeerId, wire.Announcement], round_number: int, now_s: float
     ) -> frozenset[PeerId]:
-        """Those of `peers` that have lately announced that they train for this round."""
-        entries = {peer: announced[peer] for peer in peers & announced.keys()}
-        for peer, entry in entries.items():
-            known = self._renewed.get(peer)
-            if known is None or entry.at > known[0]:
-                self._renewed[peer] = entry.at, now_s
-        return frozenset(
-            peer
-            for peer, entry in entries.items()
-            if (entry.round, entry.phase) == (round_number, "training")
-            and now_s - self._renewed[peer][1] <= RENEWED_WITHIN_S
-            and peer not in self.doubted
-        )
+        """Return those of `peers` that have recently announced that they train for this round."""
+        training: list[PeerId] = []
+        for peer in peers & announced.keys():
+            announcement = announced[peer]
+            if peer not in self._newest_at or announcement.at > self._newest_at[peer]:
+                self._newest_at[peer] = announcement.at
+                self._renewed_s[peer] = now_s
+
+            claims_training = announcement.round == round_number and announcement.phase == "training"
+            is_fresh = now_s - self._renewed_s[peer] <= RENEWED_WITHIN_S
+            if claims_training and is_fresh and peer not in self.doubted:
+                training.append(peer)
+        return frozenset(training)
 
 
 class AfterSteps:
-    """Peers are unequal, and a round may take hours.
+    """The `DueRule` under which a round is due when the trainers have made their steps or tokens.
 
-    So the deadline runs only from the join of half of the trainers, and not while the round cannot do without those
-    that still train.
+    Peers are unequal, and a round may take hours. So the leader's deadline starts only when half of the trainers have
+    joined, and does not run while the round cannot do without those that are still training.
     """
 
-    left_s, stated_s, ends_steps = 0.0, None, False
+    left_s = 0.0
+    stated_s = None
+    ends_steps = False
 
-    def __init__(self, run: Run, announced: Announced, participants: Followers) -> None:
-        self._run, self._announced, self._participants = run, announced, participants
-        self._voter_set, self._round = VoterSet.genesis(run), 0
-        self._trainers: dict[PeerId, str] = {}
-        """The peers that are known to train for the open round, with their members."""
+    def __init__(self, run: Run, announced: Announced, followers: Followers) -> None:
+        self._run = run
+        self._announced = announced
+        self._followers = followers
+        self._voter_set = VoterSet.genesis(run)
+        self._round = 0
+        self._member_of: dict[PeerId, str] = {}
+        """The member of each peer that is known to take part in the open round."""
         self._began_s = monotonic_s()
         self.early_s = 0.0
-        self._rounds_s = deque[float](maxlen=5)
+        self._round_durations_s = deque[float](maxlen=_ROUNDS_REMEMBERED)
         self._still_training = StillTraining()
 
     @property
@@ -334,65 +258,85 @@ class AfterSteps:
 
     @property
     def is_busy(self) -> bool:
-        phases = (entry.phase for entry in self._announced().values())
+        phases = (announcement.phase for announcement in self._announced().values())
         return not self._is_overlong and any(phase in TRAINING_PHASES for phase in phases)
 
-    def begin(self, run: Run, voter_set: VoterSet, number: int, last: Roster | None, seated_s: float | None) -> None:
+    def begin(self, run: Run, voter_set: VoterSet, number: int, last: Roster | None, roster_s: float | None) -> None:
         now_s = monotonic_s()
         if self._round and last is not None and last.has_updates:
-            self._rounds_s.append(now_s - self._began_s)
-            self._still_training.doubted -= {
-                participant.peer for participant in last.participants if participant.contributes
-            }
-        self._run, self._voter_set, self._round, self._began_s, self.early_s = run, voter_set, number, now_s, 0.0
-        members = dict(voter_set.members)
-        self._trainers = {peer: members.get(peer, peer) for peer in voter_set.peers}
-        if last is not None and not voter_set.restarts:  # a committee is only a few of the trainers
-            self._trainers |= {
-                participant.peer: participant.member for participant in last.participants if not participant.leaves
-            }
+            self._round_durations_s.append(now_s - self._began_s)
+            contributors = {participant.peer for participant in last.participants if participant.contributes}
+            self._still_training.doubted -= contributors
 
-    def told(self, left_s: float) -> None:
+        self._run = run
+        self._voter_set = voter_set
+        self._round = number
+        self._began_s = now_s
+        self.early_s = 0.0
+
+        members = dict(voter_set.members)
+        self._member_of = {peer: members.get(peer, peer) for peer in voter_set.peers}
+        if last is not None and not voter_set.restarts:  # a committee has only a few of the trainers
+            for participant in last.participants:
+                if not participant.leaves:
+                    self._member_of[participant.peer] = participant.member
+
+    def receive_time_left(self, left_s: float) -> None:
         return None
 
-    def wait_for_steps(self, ballot: wire.Ballot, here: Set[PeerId], dead: Set[PeerId]) -> StepsWait:
-        training = self._needed(here, dead)
-        if training and self._is_overlong:
-            self._still_training.doubted |= training
-            training = frozenset[PeerId]()
-        # On average, half of all peers join before any given peer does. So each peer can measure this wait: it is the
-        # time from its own join to the last one, however early the first peer came.
-        trainers = self._training_peers()
-        half_s = self._participants.waiting_since_s(self._round, ballot, trainers, max(1, len(trainers) // 2))
-        return StepsWait(None if half_s is None else max(half_s, self.early_s), training)
+    def wait_for_steps(self, ballot: wire.Ballot, joined: Set[PeerId], dead: Set[PeerId]) -> StepsWait:
+        needed = self._needed_trainers(joined, dead)
+        if needed and self._is_overlong:
+            self._still_training.doubted |= needed
+            needed = frozenset[PeerId]()
+
+        # On average, half of all peers join before any given peer does. So every peer can measure this wait as the time
+        # from its own join to the last one, however early the first peer came.
+        trainers = self._trainers()
+        half_joined_s = self._followers.waiting_since_s(self._round, ballot, trainers, max(1, len(trainers) // 2))
+        if half_joined_s is None:
+            return StepsWait(None, needed)
+        return StepsWait(max(half_joined_s, self.early_s), needed)
 
     def needs_training(self, dead: Set[PeerId]) -> bool:
-        return bool(self._needed(frozenset(), dead))
+        return bool(self._needed_trainers(frozenset(), dead))
 
-    def _needed(self, here: Set[PeerId], dead: Set[PeerId]) -> frozenset[PeerId]:
-        """The peers at their inner steps, if they are most trainers, or if a quorum or a secure sum needs them."""
-        announced, voters, now_s = self._announced(), self._voter_set.voters - dead, monotonic_s()
-        anybody = self._still_training.of_round(announced.keys() - dead, announced, self._round, now_s) - here
-        trainers, quorum = self._training_peers() - dead, self._voter_set.has_quorum
-        training, others = anybody & trainers, trainers - anybody
-        if self._run.secure is not None and len({self._trainers[peer] for peer in others}) < SECURE_MEMBERS:
-            training = anybody  # a member that returns is in no record yet
-        elif quorum(voters - training) and len(training) <= len(others):
+    def _needed_trainers(self, joined: Set[PeerId], dead: Set[PeerId]) -> frozenset[PeerId]:
+        """Return the peers at their inner steps if they are most trainers, or if a quorum or a secure sum needs them.
+
+        Whenever there are such peers, `early_s` moves to the present.
+        """
+        announced = self._announced()
+        now_s = monotonic_s()
+        live_voters = self._voter_set.voters - dead
+        all_training = self._still_training.of_round(announced.keys() - dead, announced, self._round, now_s) - joined
+        trainers = self._trainers() - dead
+        training = all_training & trainers
+        finished = trainers - all_training
+
+        if self._run.secure is not None and len({self._member_of[peer] for peer in finished}) < SECURE_MEMBERS:
+            training = all_training  # including a member that has just returned, and is in no record yet
+        elif self._voter_set.has_quorum(live_voters - training) and len(training) <= len(finished):
             return frozenset()
-        if not (training and quorum(voters)):
+
+        # Waiting is pointless if even all the live voters together are no quorum.
+        if not training or not self._voter_set.has_quorum(live_voters):
             return frozenset()
         self.early_s = now_s
         return training
 
-    def _training_peers(self) -> set[PeerId]:
+    def _trainers(self) -> set[PeerId]:
+        """Return the known participants, apart from those that announce no training."""
         announced = self._announced()
-        return {peer for peer in self._trainers if peer not in announced or announced[peer].phase != "auxiliary"}
+        return {peer for peer in self._member_of if peer not in announced or announced[peer].phase != "auxiliary"}
 
     @property
     def _usual_s(self) -> float:
-        return median(self._rounds_s) if self._rounds_s else 0.0
+        return median(self._round_durations_s) if self._round_durations_s else 0.0
 
     @property
     def _is_overlong(self) -> bool:
+        """Whether the round has lasted so long that the remaining trainers have probably hung."""
         ceiling_s = scaled_deadlines(self._run, Phase.JOIN).ceiling_s
-        return monotonic_s() - self._began_s > max(_LONG_CEILINGS * ceiling_s, _LONG_ROUNDS * self._usual_s)
+        limit_s = max(_OVERLONG_CEILINGS * ceiling_s, _OVERLONG_ROUNDS * self._usual_s)
+        return monotonic_s() - self._began_s > limit_s

@@ -1,6 +1,6 @@
-"""Keeps a leader's guests: the peers that have joined each attempt, their streams, and their answers.
+"""Keeps track of a leader's followers: the peers that have joined each attempt, their streams, and their answers.
 
-A guest keeps its stream open through roster, proposal and vote, so either side sees at once when the other dies.
+A follower keeps its stream open from its join until the certificate, so either side notices at once if the other dies.
 """
 
 import asyncio
@@ -18,53 +18,37 @@ from swarm.net.transport import StreamLostError
 
 HEARTBEAT_S = 0.5
 PAUSE_PER_FOLLOWER_S = 50e-6
-"""Pause per guest after looking at all of them, so that a thousand joins do not cause a thousand such looks."""
-_SAID = wire.CastVote | wire.CastQuality | wire.NoQuality
-"""Frames that a guest may send."""
+"""A leader pauses this long per follower after scanning them all, so that a thousand joins cause only a few scans."""
+_FOLLOWER_FRAMES = wire.CastVote | wire.CastQuality | wire.NoQuality
+"""The messages that a follower may send."""
 _SEND_LIMIT_S = 60.0
-"""A stream is given up if one frame has not gone out for this long."""
+"""A stream is abandoned if sending one message takes longer than this."""
 
-
-def group_by_address(
-    hosts: Mapping[PeerId, str], leader: PeerId, announced: Iterable[str]
-) -> tuple[tuple[int, ...], ...]:
-    """Groups a roster's seats by the IP addresses of a leader's guests; a guest without a known one is in no group.
-
-    A home has a whole /64 of IPv6. If the leader is on the internet, guests from private addresses are at its site.
-    """
-
-    def network(host: str) -> ipaddress.IPv4Network | ipaddress.IPv6Network:
-        host = host.partition("%")[0].removeprefix("::ffff:" if "." in host else "")
-        return ipaddress.ip_network((host, 64 if ":" in host else 32), strict=False)
-
-    own = {network(found[1]) for address in announced if (found := re.match(r"/ip[46]/([^/]+)", address))}
-    is_public, groups = any(each.is_global for each in own), dict[object, list[int]]()
-    for number, peer in enumerate(sorted({*hosts, leader})):
-        site: object = peer
-        if host := hosts.get(peer):
-            site = found = network(host)
-            if found in own or host == "::1" or found.is_loopback or (is_public and found.is_private):
-                site = leader
-        groups.setdefault(site, []).append(number)
-    return tuple(tuple(group) for group in groups.values() if len(group) > 1)
+_AttemptKey = tuple[int, wire.Ballot]
+"""A round and a ballot."""
+_Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 
 
 class FollowerConnection:
-    """One peer that has joined this leader."""
+    """A leader's connection to one peer that has joined its attempt."""
 
     def __init__(self, stream: AuditedStream, sealed: wire.Sealed, join: wire.Join, participant: Participant) -> None:
         self._stream = stream
         self.sealed = sealed
+        """The signed join, as the roster repeats it."""
         self.join = join
         self.participant = participant
         self._outbox: asyncio.Queue[wire.Frame | None] = asyncio.Queue()
+        """Messages waiting to be sent. None closes the stream."""
         self.vote: wire.Sealed | None = None
+        """The follower's vote, which is not verified yet."""
         self.quality: wire.CastQuality | wire.NoQuality | None = None
-        """The guest's answer about the candidate base."""
+        """The follower's answer about the candidate base."""
         self.is_lost = False
         self.is_dismissed = False
-        """Whether this leader ended the stream. Otherwise a lost guest has left or died."""
-        self.waiting = wire.Waiting(0, 0)
+        """Whether this leader ended the stream. Otherwise a lost follower has left or died."""
+        self.heartbeat = wire.Waiting(0, 0)
+        """The message that is sent whenever there is nothing else to send."""
 
     @property
     def peer(self) -> PeerId:
@@ -75,13 +59,13 @@ class FollowerConnection:
         return self._stream.host
 
     async def attend(self, on_change: Signal, beat_s: float = 0.0) -> None:
-        """Sends the leader's frames and heartbeats to the guest and receives its votes, until the stream ends.
+        """Send the leader's messages and heartbeats, and receive the follower's votes, until the stream ends.
 
         Raises:
-            ProtocolError: the guest sent a bad frame.
+            ProtocolError: The follower sent an invalid message.
         """
         try:
-            await all_of(self._speak(max(HEARTBEAT_S, beat_s)), self._listen(on_change))
+            await all_of(self._keep_sending(max(HEARTBEAT_S, beat_s)), self._keep_receiving(on_change))
         except StreamLostError:
             return
         finally:
@@ -89,38 +73,42 @@ class FollowerConnection:
             on_change.fire()
 
     def send(self, frame: wire.Frame) -> None:
-        """Queues a frame for the guest. The leader does not wait for a guest that reads slowly or not at all."""
+        """Queue a message, so that the leader never waits for a follower that reads slowly or not at all."""
         self._outbox.put_nowait(frame)
 
     def give_up(self) -> None:
-        """Gives up a silent guest. If it still lives, it learns so from the end of its stream."""
+        """Drop a silent follower at once. If it is still alive, it learns of this when its stream ends."""
         self.is_lost = True
         self._stream.close()
 
     def dismiss(self) -> None:
-        """Ends the stream once all queued frames have been sent."""
-        self.is_lost = self.is_dismissed = True
+        """End the stream once all queued messages have been sent."""
+        self.is_lost = True
+        self.is_dismissed = True
         self._outbox.put_nowait(None)
 
-    async def _speak(self, heartbeat_s: float) -> None:
+    async def _keep_sending(self, heartbeat_s: float) -> None:
         while True:
             try:
                 async with asyncio.timeout(heartbeat_s):
                     frame = await self._outbox.get()
             except TimeoutError:
-                frame = self.waiting
+                frame = self.heartbeat
             if frame is None:
                 self._stream.close()
                 return
+
+            # A stream without a time limit belongs to a follower that the leader probes instead.
+            limit_s = None if self._stream.patience_s is None else _SEND_LIMIT_S
             try:
-                async with asyncio.timeout(None if self._stream.patience_s is None else _SEND_LIMIT_S):
+                async with asyncio.timeout(limit_s):
                     await self._stream.send(frame)
             except TimeoutError:
                 raise StreamLostError(f"{self.peer} took nothing for {_SEND_LIMIT_S:.0f} s") from None
 
-    async def _listen(self, on_change: Signal) -> None:
+    async def _keep_receiving(self, on_change: Signal) -> None:
         while True:
-            frame = await self._stream.receive(_SAID, wire.MAX_REQUEST_BYTES)
+            frame = await self._stream.receive(_FOLLOWER_FRAMES, wire.MAX_REQUEST_BYTES)
             if isinstance(frame, wire.CastVote):
                 self.vote = frame.vote
             else:
@@ -129,68 +117,116 @@ class FollowerConnection:
 
 
 class Followers:
-    """Guests of all open attempts of the open round."""
+    """The followers of every attempt at the open round that this peer leads or may still lead."""
 
     def __init__(self) -> None:
-        self._guests: dict[tuple[int, wire.Ballot], dict[PeerId, FollowerConnection]] = {}
+        self._by_attempt: dict[_AttemptKey, dict[PeerId, FollowerConnection]] = {}
         self.changed = Signal()
-        self._came_at_s: dict[tuple[int, wire.Ballot], dict[PeerId, float]] = {}
-        """When each guest first joined an attempt, in that order."""
+        """Fires when a follower joins, answers or leaves."""
+        self._join_times_s: dict[_AttemptKey, dict[PeerId, float]] = {}
+        """When each follower first joined an attempt, in that order."""
 
-    def add(self, guest: FollowerConnection, now_s: float) -> bool:
-        """Seats a guest. False if it had joined before: then this stream replaces its older one."""
-        key = (guest.join.round, guest.join.ballot)
-        table = self._guests.setdefault(key, {})
-        before = table.get(guest.peer)
-        if before is None:
-            self._came_at_s.setdefault(key, {})[guest.peer] = now_s
-        table[guest.peer] = guest
-        if before is not None:
-            before.dismiss()
+    def add(self, follower: FollowerConnection, now_s: float) -> bool:
+        """Add a follower. Return False if it had joined before, in which case its older stream is closed."""
+        key = (follower.join.round, follower.join.ballot)
+        followers = self._by_attempt.setdefault(key, {})
+        older = followers.get(follower.peer)
+        followers[follower.peer] = follower
+        if older is None:
+            self._join_times_s.setdefault(key, {})[follower.peer] = now_s
+        else:
+            older.dismiss()
         self.changed.fire()
-        return before is None
+        return older is None
 
-    def has_room(self, join: wire.Join, peer: PeerId, electors: Set[PeerId]) -> bool:
-        """Whether a roster has a seat for a peer without a vote, beside all electors. Peers refuse longer rosters."""
-        table = self._guests.get((join.round, join.ballot), {})
-        return peer in table or len(table) + sum(elector not in table for elector in electors) < wire.MAX_PEERS
+    def has_room(self, join: wire.Join, peer: PeerId, voters: Set[PeerId]) -> bool:
+        """Return whether a non-voter fits into the roster while places are reserved for all voters.
+
+        Peers refuse a roster of more than `wire.MAX_PEERS`.
+        """
+        followers = self._by_attempt.get((join.round, join.ballot), {})
+        if peer in followers:
+            return True
+        reserved = sum(voter not in followers for voter in voters)
+        return len(followers) + reserved < wire.MAX_PEERS
 
     def at(self, round_number: int, ballot: wire.Ballot) -> list[FollowerConnection]:
-        """Guests of one attempt that are still there, in order of peer id."""
-        table = self._guests.get((round_number, ballot), {})
-        return [table[peer] for peer in sorted(table) if not table[peer].is_lost]
+        """Return the followers of one attempt that are still connected, sorted by peer id."""
+        followers = self._by_attempt.get((round_number, ballot), {})
+        return [followers[peer] for peer in sorted(followers) if not followers[peer].is_lost]
 
-    def waiting_since_s(
-        self, round_number: int, ballot: wire.Ballot, electors: Set[PeerId], guests: int
-    ) -> float | None:
-        """When the `guests`-th elector joined an attempt; None if fewer have, or if no guest is left."""
-        came = self._came_at_s.get((round_number, ballot), {})
-        came_at_s = [at_s for peer, at_s in came.items() if peer in electors]
-        if len(came_at_s) < guests or not self.at(round_number, ballot):
+    def waiting_since_s(self, round_number: int, ballot: wire.Ballot, peers: Set[PeerId], count: int) -> float | None:
+        """Return when `count` of `peers` had joined an attempt, or None if fewer have or no follower is left."""
+        join_times_s = self._join_times_s.get((round_number, ballot), {})
+        times_s = [joined_s for peer, joined_s in join_times_s.items() if peer in peers]
+        if len(times_s) < count or not self.at(round_number, ballot):
             return None
-        return came_at_s[guests - 1]
+        return times_s[count - 1]
 
     def join_spread_s(self, round_number: int, ballot: wire.Ballot, leader_s: float, early_s: float) -> float:
-        """Seconds from the first join of an attempt to the last. Its leader joined at `leader_s`.
+        """Return the time from the first join of an attempt to the last, given that its leader joined at `leader_s`.
 
-        The leader's wait for peers that never came does not count, nor does time before `early_s`.
+        The leader's wait for peers that never came does not count, nor does any time before `early_s`.
         """
-        came_at_s = [leader_s, *self._came_at_s.get((round_number, ballot), {}).values()]
-        return max(0.0, max(came_at_s) - max(min(came_at_s), early_s))
+        times_s = [leader_s, *self._join_times_s.get((round_number, ballot), {}).values()]
+        first_s = max(min(times_s), early_s)
+        return max(0.0, max(times_s) - first_s)
 
     def dismiss_under_other_rules(self, rules: RulesId, frame: wire.Frame) -> None:
-        """Dismisses guests that joined under other rules than these, with a last frame that brings the documents."""
-        for key, table in self._guests.items():
-            for guest in [guest for guest in table.values() if guest.join.rules != rules]:
-                guest.send(frame)
-                guest.dismiss()
-                del table[guest.peer]
-                self._came_at_s.get(key, {}).pop(guest.peer, None)
+        """Dismiss the followers that joined under other rules, after sending them `frame`, which has the documents."""
+        for key, followers in self._by_attempt.items():
+            outdated = [follower for follower in followers.values() if follower.join.rules != rules]
+            for follower in outdated:
+                follower.send(frame)
+                follower.dismiss()
+                del followers[follower.peer]
+                self._join_times_s.get(key, {}).pop(follower.peer, None)
         self.changed.fire()
 
     def clear_before(self, round_number: int, attempt: int) -> None:
-        """Dismisses guests of earlier rounds, and of attempts that this peer will not lead any more."""
-        for key in [key for key in self._guests if (key[0], key[1].attempt) < (round_number, attempt)]:
-            for guest in self._guests.pop(key).values():
-                guest.dismiss()
-            self._came_at_s.pop(key, None)
+        """Dismiss the followers of all earlier rounds and attempts."""
+        for key in list(self._by_attempt):
+            their_round, their_ballot = key
+            if (their_round, their_ballot.attempt) < (round_number, attempt):
+                for follower in self._by_attempt.pop(key).values():
+                    follower.dismiss()
+                self._join_times_s.pop(key, None)
+
+
+def group_by_address(
+    hosts: Mapping[PeerId, str], leader: PeerId, announced: Iterable[str]
+) -> tuple[tuple[int, ...], ...]:
+    """Return the groups of roster indices whose peers share an IP address, so that voters can be spread over sites.
+
+    Args:
+        hosts: The address from which each follower connected. A follower with an empty one is in no group.
+        announced: The leader's own multiaddresses.
+    """
+    own_networks: set[_Network] = set()
+    for address in announced:
+        ip_match = re.match(r"/ip[46]/([^/]+)", address)
+        if ip_match:
+            own_networks.add(_network_of(ip_match[1]))
+    is_leader_public = any(network.is_global for network in own_networks)
+
+    indices_by_site: dict[PeerId | _Network, list[int]] = {}
+    for index, peer in enumerate(sorted({*hosts, leader})):
+        site: PeerId | _Network = peer
+        host = hosts.get(peer)
+        if host:
+            network = _network_of(host)
+            is_loopback = host == "::1" or network.is_loopback
+            # If the leader is on the internet, a follower that connects from a private address is at the same site.
+            is_with_leader = network in own_networks or is_loopback or (is_leader_public and network.is_private)
+            site = leader if is_with_leader else network
+        indices_by_site.setdefault(site, []).append(index)
+    return tuple(tuple(indices) for indices in indices_by_site.values() if len(indices) > 1)
+
+
+def _network_of(host: str) -> _Network:
+    """Return the network of one household: a single IPv4 address, or a whole /64 of IPv6."""
+    address = host.partition("%")[0]  # drops the zone of a link-local address
+    if "." in host:
+        address = address.removeprefix("::ffff:")  # an IPv4 address in IPv6 notation
+    prefix_bits = 64 if ":" in address else 32
+    return ipaddress.ip_network((address, prefix_bits), strict=False)

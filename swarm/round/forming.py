@@ -1,6 +1,8 @@
-"""Forms the group of a leader's attempt, and decides when its roster can be closed.
+"""Collects the joins to a leader's attempt, and decides when its roster can be closed.
 
-The leader waits for every expected peer that answers. It finds dead peers by asking them, so they cost no deadline.
+This is phase 1 of Paxos. A voter's join carries its promise, and witnesses, which never join, are asked for theirs.
+Beyond that quorum, the leader waits for every peer that it expects, up to a deadline. It probes the missing ones in the
+meantime, so that a dead peer does not cost the whole deadline.
 """
 
 import asyncio
@@ -20,245 +22,302 @@ from swarm.round.context import Context
 from swarm.round.deadlines import Phase
 from swarm.round.due import RENEWED_WITHIN_S, grace_s, return_s
 from swarm.round.followers import PAUSE_PER_FOLLOWER_S, FollowerConnection
-from swarm.round.handover import is_about_due
 from swarm.round.local_peer import SHORT_CALL_S
 from swarm.round.outcome import AttemptError
 from swarm.round.replica import AWAITING_STEPS, FORMING
+from swarm.round.waiting import is_about_due
 from swarm.round.witness_client import ask_promise
 
+_CHECK_EVERY_S = 0.1
 _PROBE_EVERY_S = 1.0
 _PROBES_MISSED = 2
+"""A peer counts as dead after this many unanswered probes in a row."""
 _ABSENCES_FORGIVEN = 1
-"""A peer that announced itself more often than this in a row without coming is not waited for until it has come."""
-_ALL_AWAITED_EVERY = 4
-"""Every so many rounds, a leader calls absent peers too. A peer without a seat gets results late, and stays late."""
+"""A peer that announces itself but misses more rosters in a row than this is not waited for until it has joined one."""
+_AWAIT_ALL_EVERY = 4
+"""In every fourth round, the leader also calls the peers that it has stopped waiting for. A peer outside the roster
+gets its results late, and would otherwise stay late."""
 _PROBED_AT_ONCE = 64
-"""Missing peers asked at once, the least asked first. Of a thousand that still train, hardly any are dead."""
+"""How many missing peers are probed at once. Of a thousand that are still training, hardly any are dead."""
 _VOLUNTEER_MARGIN_S = 2 * CLOCK_SKEW_S
-"""A volunteer chooses its own expiry, and could choose the moment at which followers read the roster."""
+"""How much longer a volunteer's passport must last. A volunteer chooses its own expiry, and could otherwise pick the
+moment at which the followers read the roster."""
 
 
 def may_close(*, joined: Set[PeerId], has_quorum: bool, expected: Set[PeerId], waited_s: float, limit_s: float) -> bool:
-    """A roster closes once all expected peers have joined, at the latest at the deadline, and never without a quorum.
+    """Return whether a roster may close: once all expected peers have joined, or at the deadline.
 
-    `has_quorum`: whether the leader holds promises of this ballot by a quorum.
+    It never closes without `has_quorum`, which says that a quorum has promised this ballot. Any quorum overlaps the one
+    that may have decided a value earlier, so only then is the leader sure to have heard of that value.
     """
     return has_quorum and (expected <= joined or waited_s >= limit_s)
 
 
 class Forming:
-    """One attempt's group while it forms. Looks for missing peers until `close`."""
+    """The group of one attempt, as its leader gathers it. It keeps probing for missing peers until `close`."""
 
     def __init__(self, ctx: Context, ballot: wire.Ballot, *, has_update: bool) -> None:
         self._ctx = ctx
         self._has_update = has_update
         self._ballot = ballot
         self.promises: dict[PeerId, wire.Promise] = {}
-        """Promises of witnesses, which never join. All other peers of the group promise with their join."""
-        self._missed: dict[PeerId, int] = dict.fromkeys(ctx.open_round.parted, 1)
-        self._probes: Counter[PeerId] = Counter()
+        """The promises of witnesses. All other voters promise with their joins."""
+        self._missed_probes: dict[PeerId, int] = dict.fromkeys(ctx.open_round.lost_leaders, 1)
+        self._probes_sent: Counter[PeerId] = Counter()
         self.began_s = 0.0
-        self._helpers: list[asyncio.Task[None]] = []
-        self._has_said_who_trains = False
+        self._tasks: list[asyncio.Task[None]] = []
+        self._has_reported_trainers = False
+
+    @property
+    def followers(self) -> list[FollowerConnection]:
+        """The peers that have joined this attempt and are still connected."""
+        return self._ctx.followers.at(self._ctx.round, self._ballot)
 
     def close(self) -> None:
-        self._ctx.open_round.call = ""
-        for task in self._helpers:
+        """Stop calling and probing other peers."""
+        self._ctx.open_round.set_call("")
+        for task in self._tasks:
             task.cancel()
 
     async def run(self) -> None:
-        """Waits until the roster can be closed. Raises AttemptError if it never can be."""
-        ctx, voter_set = self._ctx, self._ctx.voter_set
-        self.began_s = monotonic_s()
-        self._helpers.append(asyncio.create_task(self._ask_witnesses()))
-        self._helpers.append(asyncio.create_task(self._probe()))
-        has_said_so = False
-        while True:
-            self._dismiss_lapsed()
-            guests = self.guests
-            joined = {ctx.me, *(guest.peer for guest in guests)}
-            promised = (joined | self.promises.keys()) & voter_set.voters
-            waited_s, limit_s = self._wait(joined, promised)
-            expected = self._expected()
-            waiting = wire.Waiting(len(joined), len(expected | joined))
-            for guest in guests:
-                guest.waiting = waiting
-            has_quorum = self._are_enough(promised, limit_s)
-            if may_close(joined=joined, has_quorum=has_quorum, expected=expected, waited_s=waited_s, limit_s=limit_s):
-                spread_s = ctx.followers.join_spread_s(ctx.round, self._ballot, self.began_s, ctx.due.early_s)
-                if ctx.open_round.call == AWAITING_STEPS:  # called peers say nothing about the time of steps
-                    ctx.deadlines.observe(Phase.JOIN, spread_s)
-                self._report_absent(expected - joined, f"did not join within {limit_s:.1f} s")
-                self._report_absent(self._dead() - expected - joined, "does not answer")
-                return
-            if not has_quorum and self._tried_s >= limit_s and not has_said_so and not voter_set.allows_minority:
-                has_said_so = True
-                self._say_no_quorum(promised)
-            if not has_quorum and self._tried_s >= ctx.ceiling_s(Phase.JOIN) + self._called_s:
-                came = f"{float(voter_set.vote_weights.count(promised)):.3g} of {voter_set.vote_weights.total} voices"
-                raise AttemptError(f"electors with {came} came: no quorum")
-            await ctx.followers.changed.wait_within(0.1)
-            await asyncio.sleep(PAUSE_PER_FOLLOWER_S * len(guests))
+        """Wait until the roster can be closed.
 
-    def _wait(self, joined: Set[PeerId], promised: Set[PeerId]) -> tuple[float, float]:
-        """How long this leader has waited for missing peers, and the limit. Calls them when their time has come."""
-        ctx, steps = self._ctx, None
-        if self._has_update or any(guest.participant.contributes for guest in self.guests):
-            steps = ctx.due.wait_for_steps(self._ballot, joined, (self._dead() | ctx.attendance.shunned()) - joined)
-        if steps is None:
-            self._call(FORMING)
-            return self._tried_s, self._called_s
-        if steps.training:
-            self._say_who_trains(steps.training)
+        Raises:
+            AttemptError: No quorum has promised within the longest deadline.
+        """
+        ctx = self._ctx
+        voter_set = ctx.voter_set
+        self.began_s = monotonic_s()
+        self._tasks.append(asyncio.create_task(self._ask_witnesses()))
+        self._tasks.append(asyncio.create_task(self._keep_probing()))
+
+        has_reported_no_quorum = False
+        while True:
+            self._dismiss_expired()
+            followers = self.followers
+            joined = {ctx.me, *(follower.peer for follower in followers)}
+            promised = (joined | self.promises.keys()) & voter_set.voters
+            waited_s, limit_s = self._update_wait(joined, promised)
+            expected = self._expected()
+
+            heartbeat = wire.Waiting(len(joined), len(expected | joined))
+            for follower in followers:
+                follower.heartbeat = heartbeat
+
+            has_quorum = self._has_enough_promises(promised, limit_s)
+            if may_close(joined=joined, has_quorum=has_quorum, expected=expected, waited_s=waited_s, limit_s=limit_s):
+                self._finish(joined, expected, limit_s)
+                return
+
+            if not has_quorum:
+                if self._trying_s >= limit_s and not has_reported_no_quorum and not voter_set.allows_minority:
+                    has_reported_no_quorum = True
+                    self._report_no_quorum(promised)
+                if self._trying_s >= ctx.ceiling_s(Phase.JOIN) + self._call_limit_s:
+                    weights = voter_set.vote_weights
+                    share = f"{float(weights.count(promised)):.3g} of {weights.total} voices"
+                    raise AttemptError(f"electors with {share} came: no quorum")
+
+            await ctx.followers.changed.wait_within(_CHECK_EVERY_S)
+            await asyncio.sleep(PAUSE_PER_FOLLOWER_S * len(followers))
+
+    def _finish(self, joined: Set[PeerId], expected: Set[PeerId], limit_s: float) -> None:
+        """Observe how long the joins took, and report the peers that did not come."""
+        ctx = self._ctx
+        spread_s = ctx.followers.join_spread_s(ctx.round, self._ballot, self.began_s, ctx.due.early_s)
+        # Peers that were called come at once, which says nothing about how long inner steps take.
+        if ctx.open_round.call == AWAITING_STEPS:
+            ctx.deadlines.observe(Phase.JOIN, spread_s)
+        self._report_absent(expected - joined, f"did not join within {limit_s:.1f} s")
+        self._report_absent(self._dead() - expected - joined, "does not answer")
+
+    # --- how long to wait ---------------------------------------------------------------------------------------------
+
+    def _update_wait(self, joined: Set[PeerId], promised: Set[PeerId]) -> tuple[float, float]:
+        """Call the missing peers when that is due. Return how long this leader has waited for them, and the limit."""
+        ctx = self._ctx
+        steps_wait = None
+        if self._has_update or any(follower.participant.contributes for follower in self.followers):
+            absent = (self._dead() | ctx.attendance.shunned()) - joined
+            steps_wait = ctx.due.wait_for_steps(self._ballot, joined, absent)
+        if steps_wait is None:
+            self._call_peers(FORMING)
+            return self._trying_s, self._call_limit_s
+
+        if steps_wait.training:
+            self._report_trainers(steps_wait.training)
         limit_s = ctx.limit_s(Phase.JOIN, self._ballot.attempt)
-        # A voter whose trainer hangs can still vote.
-        is_stuck = self._tried_s >= limit_s and not ctx.voter_set.has_quorum(promised)
-        self._call(FORMING if is_stuck else AWAITING_STEPS)
-        if self._tried_s < return_s(ctx.run) and self._missing() & ctx.attendance.idle_voters():
-            return 0.0, limit_s  # they come at once, unless a new job is about to give its first steps
-        return self._tried_s if steps.since_s is None else monotonic_s() - steps.since_s, limit_s
+        # A voter whose trainer hangs can still vote, so call everybody at once if the deadline brings no quorum.
+        is_stuck = self._trying_s >= limit_s and not ctx.voter_set.has_quorum(promised)
+        self._call_peers(FORMING if is_stuck else AWAITING_STEPS)
+
+        # Idle voters come at once, unless a new job is about to deliver its first steps, which is worth waiting for.
+        if self._trying_s < return_s(ctx.run) and self._missing() & ctx.attendance.idle_voters():
+            return 0.0, limit_s
+        if steps_wait.since_s is None:
+            return self._trying_s, limit_s
+        return monotonic_s() - steps_wait.since_s, limit_s
 
     @property
-    def _called_s(self) -> float:
-        """The time that called peers get. Slow trainers come at the end of their grace time."""
+    def _call_limit_s(self) -> float:
+        """How long peers get to join once they are called. Slow trainers come at the end of their grace time."""
         return grace_s(self._ctx.run) + 2 * _PROBE_EVERY_S
 
-    def _dismiss_lapsed(self) -> None:
-        """Dismisses guests whose joins have no valid passport now. All peers would refuse a roster with one of them."""
-        now_unix_s = self._ctx.peer.wall_clock()
-        for guest in self.guests:
-            margin_s = _VOLUNTEER_MARGIN_S * (guest.participant.member == OPEN_MEMBER)
-            if not guest.participant.valid_from_s <= now_unix_s < guest.participant.expires_s - margin_s:
-                guest.send(wire.Refusal("passport", "the passport in the join is not valid now, or about to expire"))
-                guest.dismiss()
+    @property
+    def _trying_s(self) -> float:
+        """For how long this leader has had a chance of a quorum."""
+        return monotonic_s() - max(self.began_s, self._ctx.due.early_s)
 
-    def _are_enough(self, promised: Set[PeerId], limit_s: float) -> bool:
-        """Whether a roster may close on these promises.
+    def _has_enough_promises(self, promised: Set[PeerId], limit_s: float) -> bool:
+        """Return whether a roster may close on these promises, which normally takes a quorum.
 
-        It takes a quorum, unless the charter lets fewer go on. Fewer may close it only after the deadline, when no
-        other elector that can be dialled answers.
+        With the `available` quorum a minority suffices, but only after the deadline, and only if no other dialable
+        voter answers.
         """
         voter_set = self._ctx.voter_set
         if voter_set.has_quorum(promised):
             return True
-        if not voter_set.allows_minority or self._tried_s < limit_s:
+        if not voter_set.allows_minority or self._trying_s < limit_s:
             return False
-        return not voter_set.peers - promised - voter_set.undialable - self._dead() - self._ctx.attendance.unadmitted
+        reachable = voter_set.peers - voter_set.undialable - self._dead() - self._ctx.attendance.unadmitted
+        return reachable <= promised
 
-    @property
-    def _tried_s(self) -> float:
-        """Seconds for which this leader has had a chance of a quorum."""
-        return monotonic_s() - max(self.began_s, self._ctx.due.early_s)
+    # --- whom to wait for ---------------------------------------------------------------------------------------------
+
+    def _dismiss_expired(self) -> None:
+        """Dismiss followers whose passports are not valid now, because every peer would refuse a roster with them."""
+        now_unix_s = self._ctx.peer.wall_clock()
+        for follower in self.followers:
+            participant = follower.participant
+            margin_s = _VOLUNTEER_MARGIN_S if participant.member == OPEN_MEMBER else 0
+            if not participant.valid_from_s <= now_unix_s < participant.expires_s - margin_s:
+                follower.send(wire.Refusal("passport", "the passport in the join is not valid now, or about to expire"))
+                follower.dismiss()
 
     def _dead(self) -> set[PeerId]:
-        return {peer for peer, missed in self._missed.items() if missed >= _PROBES_MISSED}
+        return {peer for peer, missed in self._missed_probes.items() if missed >= _PROBES_MISSED}
 
     def _expected(self) -> set[PeerId]:
-        """Electors that answer, and newcomers that announce work on this round or the last; at first all genesis peers.
+        """Return the peers to wait for: the voters, the last roster, and newcomers that announce work on this round.
 
-        A peer that announces itself and never comes costs two deadlines, then it is not waited for (`Absences`).
+        A newcomer that announces itself and never comes costs two deadlines, after which it is not waited for.
         """
         ctx = self._ctx
-        announced = {peer for peer in ctx.attendance.at_work() if ctx.attendance.absences[peer] <= _ABSENCES_FORGIVEN}
-        wanted = set(ctx.voter_set.peers) | announced
-        wanted |= ctx.attendance.last_participants & ctx.peer.announced().keys()
-        if ctx.open_round.call == FORMING and ctx.round % _ALL_AWAITED_EVERY == 0:
-            wanted |= ctx.attendance.working()
+        attendance = ctx.attendance
+        expected = set(ctx.voter_set.peers)
+        expected |= {peer for peer in attendance.at_work() if attendance.absences[peer] <= _ABSENCES_FORGIVEN}
+        expected |= attendance.last_participants & ctx.peer.announced().keys()
+        if ctx.open_round.call == FORMING and ctx.round % _AWAIT_ALL_EVERY == 0:
+            expected |= attendance.working()
+
+        # The very first attempt of a run waits for all its genesis peers, even those that do not answer yet.
         if ctx.round > 1 or self._ballot.attempt > 1:
-            wanted -= self._dead()
-        return wanted - ctx.attendance.shunned() - self._behind | {ctx.me}
-
-    @cached_property
-    def _behind(self) -> set[PeerId]:
-        """Non-voters that were too slow for the last round by the clock, and are still fetching its results."""
-        ctx, last = self._ctx, self._ctx.replica.archive.committed(self._ctx.head.round)
-        if last is None or ctx.run.charter.training.round_seconds < 2 * RENEWED_WITHIN_S:
-            return set()  # announcements lag behind short rounds
-        roster, late = last.roster, {peer for peer, entry in ctx.peer.announced().items() if entry.round < ctx.round}
-        counted = [set(roster.contributors(bitmap)) for bitmap in set(last.value.contributors)]
-        cut = (
-            participant
-            for participant in roster.contributors(roster.update_bitmap)
-            if not all(participant in each for each in counted)
-        )
-        return late.intersection(roster.peers[participant] for participant in cut) - ctx.voter_set.peers
-
-    def _call(self, phase: str) -> None:
-        if self._ctx.open_round.call not in (phase, FORMING):
-            self._ctx.open_round.call = phase
-            self._helpers.append(asyncio.create_task(self._call_missing(awaits_steps=phase == AWAITING_STEPS)))
-
-    async def _call_missing(self, *, awaits_steps: bool) -> None:
-        """Calls the expected peers. Trainers whose updates are due mostly come by themselves."""
-        ctx, call = self._ctx, wire.CallToAttempt(self._ctx.round, self._ballot, awaits_steps)
-        first = self._missing()
-        if is_about_due(ctx) and self._ballot.attempt == 1:
-            first &= ctx.attendance.auxiliary()
-        ctx.peer.in_background(ctx.peer.push(sorted(first), call))
-        if not awaits_steps:
-            await asyncio.sleep(_PROBE_EVERY_S)
-            await ctx.peer.push(sorted(self._missing() - first), call)
+            expected -= self._dead()
+        return (expected - attendance.shunned() - self._stragglers) | {ctx.me}
 
     def _missing(self) -> set[PeerId]:
-        return self._expected() - {self._ctx.me, *(guest.peer for guest in self.guests)}
+        """Return the expected peers that have not joined."""
+        return self._expected() - {self._ctx.me, *(follower.peer for follower in self.followers)}
 
-    async def _probe(self) -> None:
-        """Asks missing peers whether they live, so that the leader does not wait for dead ones."""
+    @cached_property
+    def _stragglers(self) -> set[PeerId]:
+        """The non-voters that were too slow for the last timed round, and are still fetching its results."""
         ctx = self._ctx
-        await asyncio.gather(*(self._probe_one(peer) for peer in self._missed))
-        while True:
-            ctx.followers.changed.fire()
+        last = ctx.replica.archive.committed(ctx.head.round)
+        if last is None or ctx.run.charter.training.round_seconds < 2 * RENEWED_WITHIN_S:
+            return set()  # announcements lag behind short rounds
+
+        roster = last.roster
+        lagging = {peer for peer, announcement in ctx.peer.announced().items() if announcement.round < ctx.round}
+        missed_a_chunk: set[int] = set()
+        with_update = set(roster.contributors(roster.update_bitmap))
+        for bitmap in set(last.value.contributors):
+            missed_a_chunk |= with_update.difference(roster.contributors(bitmap))
+        return lagging.intersection(roster.peers[index] for index in missed_a_chunk) - ctx.voter_set.peers
+
+    # --- contacting other peers ---------------------------------------------------------------------------------------
+
+    def _call_peers(self, call: str) -> None:
+        """Call the missing peers, once for each kind of call. `FORMING` is the stronger kind, and is never undone."""
+        open_round = self._ctx.open_round
+        if open_round.call not in (call, FORMING):
+            open_round.set_call(call)
+            self._tasks.append(asyncio.create_task(self._send_calls(awaits_steps=call == AWAITING_STEPS)))
+
+    async def _send_calls(self, *, awaits_steps: bool) -> None:
+        ctx = self._ctx
+        call = wire.CallToAttempt(ctx.round, self._ballot, awaits_steps)
+        called_first = self._missing()
+        # Trainers whose updates are due mostly come by themselves, so at first only auxiliary peers need a call.
+        if is_about_due(ctx) and self._ballot.attempt == 1:
+            called_first &= ctx.attendance.auxiliary()
+        ctx.peer.in_background(ctx.peer.push(sorted(called_first), call))
+
+        if not awaits_steps:
             await asyncio.sleep(_PROBE_EVERY_S)
-            missing = sorted(self._missing(), key=lambda peer: (self._probes[peer], peer))[:_PROBED_AT_ONCE]
-            self._probes.update(missing)
-            await asyncio.gather(*(self._probe_one(peer) for peer in missing))
+            await ctx.peer.push(sorted(self._missing() - called_first), call)
 
-    async def _probe_one(self, peer: PeerId) -> None:
+    async def _keep_probing(self) -> None:
+        """Keep asking missing peers for their status, starting with those that were asked least often."""
+        await asyncio.gather(*(self._probe(peer) for peer in self._missed_probes))
+        while True:
+            self._ctx.followers.changed.fire()
+            await asyncio.sleep(_PROBE_EVERY_S)
+            missing = sorted(self._missing(), key=lambda peer: (self._probes_sent[peer], peer))
+            batch = missing[:_PROBED_AT_ONCE]
+            self._probes_sent.update(batch)
+            await asyncio.gather(*(self._probe(peer) for peer in batch))
+
+    async def _probe(self, peer: PeerId) -> None:
         ctx = self._ctx
-        entry = ctx.peer.announced().get(peer)
-        if peer in ctx.voter_set.undialable or (entry is not None and not entry.dialable):
+        announcement = ctx.peer.announced().get(peer)
+        if peer in ctx.voter_set.undialable or (announcement is not None and not announcement.dialable):
             return
         try:
             status = await ctx.peer.caller.ask(
                 peer, wire.GetStatus(), wire.Status, wire.MAX_REQUEST_BYTES, SHORT_CALL_S
             )
         except (StreamLostError, ProtocolError):
-            self._missed[peer] = self._missed.get(peer, 0) + 1
+            self._missed_probes[peer] = self._missed_probes.get(peer, 0) + 1
             return
-        self._missed[peer] = 0
+
+        self._missed_probes[peer] = 0
         ctx.receive_status(peer, status)
         if status.head == ctx.round and status.term == ctx.voter_set.term:
             ctx.inbox.note_peer_ahead(status.head)
 
     async def _ask_witnesses(self) -> None:
         witnesses = sorted(self._ctx.voter_set.witnesses - {self._ctx.me})
-        await asyncio.gather(*(self._ask_witness(peer) for peer in witnesses))
+        await asyncio.gather(*(self._ask_witness(witness) for witness in witnesses))
 
-    async def _ask_witness(self, peer: PeerId) -> None:
+    async def _ask_witness(self, witness: PeerId) -> None:
+        """Ask a witness for its promise until it gives one, or until it shows that the round is over."""
         while True:
             try:
-                promise = await ask_promise(self._ctx.peer, self._ctx.replica, peer, self._ballot)
+                promise = await ask_promise(self._ctx.peer, self._ctx.replica, witness, self._ballot)
                 if promise is not None:
-                    self.promises[peer] = promise
+                    self.promises[witness] = promise
                     self._ctx.followers.changed.fire()
                 return
             except (StreamLostError, ProtocolError):
                 await asyncio.sleep(_PROBE_EVERY_S)
 
-    def _say_who_trains(self, training: Set[PeerId]) -> None:
-        """Reports, once, electors that have trained for long: a trainer that hangs looks like a slow one."""
+    # --- reports ------------------------------------------------------------------------------------------------------
+
+    def _report_trainers(self, training: Set[PeerId]) -> None:
+        """Name, once, the peers that have kept the round waiting for long. A hung trainer looks like a slow one."""
         ctx = self._ctx
         waited_s = monotonic_s() - self.began_s
-        if self._has_said_who_trains or waited_s < ctx.ceiling_s(Phase.JOIN):
+        if self._has_reported_trainers or waited_s < ctx.ceiling_s(Phase.JOIN):
             return
-        self._has_said_who_trains = True
+        self._has_reported_trainers = True
         names = ", ".join(sorted(training))
         text = f"round {ctx.round} waits for {len(training)} peers that are still at their inner steps: {names}"
         ctx.sink(events.Note(text=text, holds_up="peer"))
 
-    def _say_no_quorum(self, promised: Set[PeerId]) -> None:
+    def _report_no_quorum(self, promised: Set[PeerId]) -> None:
         if self._ctx.is_leaving:
-            return  # nobody follows a member that has left, and the hand-over reports whether rounds pause
+            return  # nobody follows a member that has left, and the handover reports whether rounds pause
         voter_set = self._ctx.voter_set
         self._ctx.sink(
             events.QuorumMissing(
@@ -270,11 +329,7 @@ class Forming:
             )
         )
 
-    def _report_absent(self, peers: Set[PeerId], what: str) -> None:
+    def _report_absent(self, peers: Set[PeerId], symptom: str) -> None:
         for peer in sorted(peers):
-            reason = f"it was expected and {what}"
+            reason = f"it was expected and {symptom}"
             self._ctx.sink(events.PeerLost(round=self._ctx.round, peer=peer, role="expected", reason=reason))
-
-    @property
-    def guests(self) -> list[FollowerConnection]:
-        return self._ctx.followers.at(self._ctx.round, self._ballot)

@@ -1,20 +1,12 @@
-"""Decides when a peer enters an attempt, and makes the records without updates that hand a run over or end it.
+"""Decides when a run needs a record without updates, and uses such records to hand over a vote or to end the run.
 
-    with its update      as soon as it has one that is due (`due.py`)
-    without an update    if others want an attempt, or this voter wants a record. A trainer whose update is about due
-                         gets the grace time to make it first
-
-So a run without trainers makes no rounds, and a slow trainer votes and takes results without holding up a round.
-While too few members train for a secure sum, the others hold their updates back.
-
-Every record names the next voters. If no round of updates is due, a record without updates does that while a quorum
-remains. Such a record also carries amendments, revocations and restarts while nobody trains, and counts down a run's
-final rounds (`run.final_rounds`). So the end of a run needs no trainer. With `run.scoring_seconds`, the last record is
-always one of these, and states the trainers' scores of the final model.
+Every record names the next voters. When a voter leaves and no round of updates is due, a record without updates
+replaces that voter while a quorum still remains. Such records also carry amendments, revocations and restarts while
+nobody trains, and they count down a run's final rounds (`run.final_rounds`), so that a run can end without a trainer.
+With `run.scoring_seconds`, the last record is always one of these, and states the trainers' scores of the final model.
 """
 
 import asyncio
-from collections.abc import Sequence
 
 from swarm import events
 from swarm.chain.committee import service_after
@@ -24,118 +16,137 @@ from swarm.chain.run import Run
 from swarm.chain.voter_set import VoterSet
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
-from swarm.net import wire
-from swarm.net.tasks import first_of
+from swarm.round.attendance import TRAINING_PHASES
 from swarm.round.context import Context
-from swarm.round.deadlines import Phase
-from swarm.round.due import TRAINING_PHASES, grace_s, poll_s, return_s
-from swarm.round.followers import FollowerConnection
+from swarm.round.due import grace_s, poll_s
 from swarm.round.local_peer import SHORT_CALL_S
-from swarm.round.outcome import TrainerLink
-from swarm.round.polling import ask_status, pause_s
+from swarm.round.polling import ask_status
 
 NOT_NEEDED = "not_needed"
-"""Code of a leader's refusal: the roster has no update, and would change nothing else."""
-_LOOK_EVERY_S = 0.2
-_GRACES = 8
+"""The code with which a leader refuses a roster that has no update and would change nothing else."""
 ALONE_S = 600.0
-"""In a finishing run, a trainer that meets no other peer for so long ends: they have probably ended before it."""
+"""In a finishing run, a trainer stops if it meets no other peer for this long, because they have probably all ended."""
+_CHECK_EVERY_S = 0.2
+_HANDOVER_GRACE_TIMES = 8
 _SCORING_S = 1800.0
-"""The last record waits so much longer for a trainer that is online, since a step on a CPU can take many minutes."""
+"""How much longer the last record waits for a trainer that is online, because a step on a CPU can take many minutes."""
 _MIN_STAY_S = 5.0
-_MIN_WAIT_S = 0.001
-"""Event loops round shorter waits down to none."""
-_BACK_SHARE = 0.75
-"""Of the leader's wait. A peer whose trainer is back waits so long for its update, and then joins without."""
-_TOO_FEW = "a secure sum takes three members' updates, and too few train. It goes on when another member's job runs"
-_EMPTY_EVERY = 8
-"""Every so many attempts one takes no updates. Updates that cap or gate refuse must not block hand-overs too."""
 
 
 def handover_limit_s(run: Run) -> float:
-    """The longest hand-over: a round that has just begun, and a few attempts at a record."""
-    return run.charter.training.round_seconds + _GRACES * grace_s(run) + SHORT_CALL_S
+    """Return the longest that a handover may take: a round that has just begun, and a few attempts at a record."""
+    return run.charter.training.round_seconds + _HANDOVER_GRACE_TIMES * grace_s(run) + SHORT_CALL_S
+
+
+# --- records without updates ------------------------------------------------------------------------------------------
 
 
 def wants_record(ctx: Context) -> bool:
-    """Whether this voter has a reason for a record that cannot wait for updates."""
+    """Return whether this peer, as a voter, has a reason for a record that cannot wait for the next updates."""
     if not ctx.is_voter:
         return False
     if ctx.is_leaving:
         return not _has_left(ctx)
-    if monotonic_s() < max(ctx.open_round.rests_until_s, ctx.open_round.began_s + 2 * grace_s(ctx.run)):
-        return False  # announcements of new voters may still be on their way
-    # After a rollback, trainers may download for an hour. The founder waits for the record, and newcomers need it.
+
+    # Early in a round, the announcements of new voters may still be on their way.
+    open_round = ctx.open_round
+    if monotonic_s() < max(open_round.no_record_until_s, open_round.began_s + 2 * grace_s(ctx.run)):
+        return False
+    # After a rollback, trainers may download for an hour, but the founder waits for the record and newcomers need it.
     if any(read_restart(document, ctx.run).undoes for document in ctx.voter_set.restarts):
         return True
     if is_scoring(ctx):
-        return _has_scores(ctx) or ctx.run.charter.run != ctx.head.rules.charter.run  # another finish ends the wait
-    if _is_busy(ctx):
-        return False  # the next round of updates does all the rest
+        # An amendment that finishes the run differently also ends the wait for scores.
+        return _has_scores(ctx) or ctx.run.charter.run != ctx.head.rules.charter.run
+    if is_busy(ctx):
+        return False  # the next round of updates serves all the remaining purposes
     if ctx.attendance.unheard():
         return True
-    # Trainers may announce themselves and give nothing, as while they wait for text or memory.
-    waited_s, has_trainer = monotonic_s() - ctx.open_round.began_s, ctx.attendance.have_trainer()
-    if _has_documents(ctx):
+
+    # The wait for trainers is limited, because they may announce themselves while they still lack text or memory.
+    waited_s = monotonic_s() - open_round.began_s
+    has_trainer = ctx.attendance.have_trainer()
+    if _has_pending_documents(ctx):
         return not has_trainer or waited_s >= handover_limit_s(ctx.run)
+    is_finishing = ctx.head.rules.last_round > 0
     due_s = handover_limit_s(ctx.run) if has_trainer else ctx.run.charter.training.round_seconds
-    return ctx.head.rules.last_round > 0 and waited_s >= due_s
-
-
-def is_scoring(ctx: Context) -> bool:
-    """Whether the head is the final model, and the open round only records its held-out loss."""
-    return ctx.round == ctx.head.rules.scoring_round
-
-
-def _has_scores(ctx: Context) -> bool:
-    """Whether the trainers have scored the final model, or have had their time. Each is "ready" after its score."""
-    trainers = (entry for entry in ctx.peer.announced().values() if entry.phase in TRAINING_PHASES)
-    done = [(entry.round, entry.phase) == (ctx.round, "ready") for entry in trainers]
-    waited_s = monotonic_s() - ctx.open_round.began_s
-    if any(done):
-        return all(done) or waited_s >= handover_limit_s(ctx.run)
-    return waited_s >= ctx.run.charter.run.scoring_seconds + (handover_limit_s(ctx.run) + _SCORING_S if done else 0)
+    return is_finishing and waited_s >= due_s
 
 
 def is_record_needed(ctx: Context, roster: Roster) -> bool:
-    """Whether a roster without updates is worth a record."""
-    is_stuck = any(
-        participant.is_spent for participant in roster.participants
-    )  # that peer can give to a secure sum in the next round only
-    if _has_documents(ctx) or ctx.head.rules.last_round > 0 or is_stuck:
+    """Return whether a roster without updates is worth a record."""
+    # A peer whose self-mask is spent can contribute to a secure sum again only in the next round.
+    has_spent_peer = any(participant.is_spent for participant in roster.participants)
+    if _has_pending_documents(ctx) or ctx.head.rules.last_round > 0 or has_spent_peer:
         return True
+
     leaving = {participant.peer for participant in roster.participants if participant.leaves}
-    absent = frozenset[PeerId]() if _is_busy(ctx) else ctx.voter_set.peers - roster.index.keys()
+    absent = frozenset[PeerId]() if is_busy(ctx) else ctx.voter_set.peers - roster.index.keys()
     return bool(absent or leaving & ctx.voter_set.peers)
 
 
 def postpone_record(ctx: Context) -> None:
-    """Asks for no record for a while. A voter whose clock is wrong seems gone from the DHT, and comes when called."""
-    ctx.open_round.rests_until_s = monotonic_s() + handover_limit_s(ctx.run)
+    """Ask for no record for a while, because the last one turned out to be unnecessary.
+
+    That happens when a voter's clock is wrong: it seems to have left the DHT, but comes when it is called.
+    """
+    ctx.open_round.postpone_records(handover_limit_s(ctx.run))
+
+
+def is_busy(ctx: Context) -> bool:
+    """Return whether trainers are working towards a round that can commit, which an empty record would only disturb."""
+    return ctx.due.is_busy and not ctx.attendance.lack_trainers()
+
+
+def is_scoring(ctx: Context) -> bool:
+    """Return whether the head is the final model, so that the open round only records its held-out loss."""
+    return ctx.round == ctx.head.rules.scoring_round
+
+
+def _has_scores(ctx: Context) -> bool:
+    """Return whether the trainers have scored the final model, or have had their time to do so."""
+    # A trainer announces "ready" once it has its score.
+    trainers = [announcement for announcement in ctx.peer.announced().values() if announcement.phase in TRAINING_PHASES]
+    has_scored = [trainer.round == ctx.round and trainer.phase == "ready" for trainer in trainers]
+    waited_s = monotonic_s() - ctx.open_round.began_s
+    if any(has_scored):
+        return all(has_scored) or waited_s >= handover_limit_s(ctx.run)
+
+    extra_s = handover_limit_s(ctx.run) + _SCORING_S if trainers else 0
+    return waited_s >= ctx.run.charter.run.scoring_seconds + extra_s
+
+
+def _has_pending_documents(ctx: Context) -> bool:
+    """Return whether amendments, revocations or restarts are waiting for a record to carry them."""
+    return bool(ctx.replica.rulebook.brings or ctx.voter_set.restarts)
+
+
+# --- leaving a run ----------------------------------------------------------------------------------------------------
 
 
 async def hand_over(ctx: Context) -> None:
-    """Returns once the run does not need this peer's vote, or cannot replace it. Rounds must be running meanwhile."""
-    ctx.leaves_from = ctx.round
-    if not _is_needed(ctx):
+    """Wait until the run no longer needs this peer's vote, or cannot replace it. Rounds must keep running meanwhile."""
+    ctx.begin_leaving()
+    if not _is_vote_needed(ctx):
         return
     if ctx.voter_set.voters <= {ctx.me} and not ctx.attendance.have_dialable():
-        _say(ctx, "no other peer can be dialled, so this one stays the only voter: rounds pause until it is back")
-        ctx.leaves_from = None
+        _report(ctx, "no other peer can be dialled, so this one stays the only voter: rounds pause until it is back")
+        ctx.cancel_leaving()
         return
+
     ctx.inbox.changed.fire()
     try:
         async with asyncio.timeout(handover_limit_s(ctx.run)):
-            while _is_needed(ctx) and not ctx.open_round.partition.missing(ctx.voter_set):  # noqa: ASYNC110
-                await asyncio.sleep(_LOOK_EVERY_S)
-            await _until_known(ctx)
+            while _is_vote_needed(ctx) and not ctx.open_round.partition.missing(ctx.voter_set):  # noqa: ASYNC110
+                await asyncio.sleep(_CHECK_EVERY_S)
+            await _until_leaders_have_record(ctx)
     except TimeoutError:
         pass
     finally:
-        _say(ctx, _outcome(ctx))
+        _report(ctx, _describe_handover(ctx))
 
 
-def _outcome(ctx: Context) -> str:
+def _describe_handover(ctx: Context) -> str:
     if not ctx.is_voter:
         return "other peers vote from now on"
     if ctx.voter_set.has_quorum(ctx.voter_set.voters - ctx.open_round.partition.silent - {ctx.me}):
@@ -143,8 +154,8 @@ def _outcome(ctx: Context) -> str:
     return "this peer leaves as a voter: rounds pause until a quorum is back, or until `tapestry run recover`"
 
 
-def _is_needed(ctx: Context) -> bool:
-    """Whether this peer votes now, or would after the attempt that it is in."""
+def _is_vote_needed(ctx: Context) -> bool:
+    """Return whether this peer is a voter, or would become one if its current attempt committed."""
     if ctx.is_voter:
         return not _has_left(ctx)
     roster = ctx.open_round.roster
@@ -155,78 +166,79 @@ def _is_needed(ctx: Context) -> bool:
 
 
 def _has_left(ctx: Context) -> bool:
-    """Whether a record has this peer's goodbye. It stays a voter even so if no other peer could take over."""
+    """Return whether the last record says that this peer leaves. It is still a voter if nobody could take over."""
     if ctx.leaves_from is None or ctx.head.round < ctx.leaves_from:
         return False
     last = ctx.replica.archive.committed(ctx.head.round)
-    return last is not None and any(
-        participant.peer == ctx.me and participant.leaves for participant in last.roster.participants
-    )
+    if last is None:
+        return False
+    return any(participant.peer == ctx.me and participant.leaves for participant in last.roster.participants)
 
 
-async def _until_known(ctx: Context) -> None:
-    """Waits until a next leader has the last record, which may still be on this peer's uplink. Raises TimeoutError."""
-    head, leaders = ctx.head.round, sorted(ctx.voter_set.eligible_leaders - {ctx.me})
+async def _until_leaders_have_record(ctx: Context) -> None:
+    """Wait until the next round's reachable leaders have the last record, which may still be on this peer's uplink.
+
+    Raises:
+        TimeoutError: They do not have it within the grace time.
+    """
+    head_round = ctx.head.round
+    leaders = sorted(ctx.voter_set.eligible_leaders - {ctx.me})
     async with asyncio.timeout(grace_s(ctx.run)):
         while True:
-            await asyncio.sleep(_LOOK_EVERY_S)
-            answers = await asyncio.gather(*(ask_status(ctx, peer) for peer in leaders))
-            if all(status is None or status.head >= head for status in answers):
+            await asyncio.sleep(_CHECK_EVERY_S)
+            statuses = await asyncio.gather(*(ask_status(ctx, peer) for peer in leaders))
+            if all(status is None or status.head >= head_round for status in statuses):
                 return
 
 
-def _is_busy(ctx: Context) -> bool:
-    return ctx.due.is_busy and not ctx.attendance.lack_trainers()
-
-
-def _has_documents(ctx: Context) -> bool:
-    return bool(ctx.replica.rulebook.brings or ctx.voter_set.restarts)
-
-
-def _say(ctx: Context, text: str) -> None:
+def _report(ctx: Context, text: str) -> None:
     ctx.sink(events.Note(text=text, is_warning=ctx.is_voter))
 
 
+# --- the end of a run -------------------------------------------------------------------------------------------------
+
+
 def is_over(ctx: Context) -> bool:
-    """Whether the head is the final round. A restart may take it back."""
+    """Return whether the run has committed its final round, and no restart is about to undo that."""
     return 0 < ctx.head.rules.last_round <= ctx.head.round and not ctx.replica.is_restart_due
 
 
 def ends_as_planned(ctx: Context) -> bool:
-    """Whether this peer has stopped in the last round of the charter's decay. The others end there too."""
+    """Return whether this peer has stopped in the last round of the learning rate decay, as the others will."""
     decay = ctx.run.charter.lr_decay
     return ctx.head.round == ctx.last_round == decay.from_round + decay.rounds - 1
 
 
 async def until_taken_back(ctx: Context) -> None:
-    """Returns when founders restart a run that is over."""
+    """Wait until the founders restart a run that is over."""
     while is_over(ctx):
         await ctx.inbox.changed.wait()
 
 
 async def until_alone(ctx: Context) -> None:
-    """Returns when the run is finishing, and this peer has been without others and without a quorum for long."""
-    met_s = monotonic_s()
-    while monotonic_s() - met_s < max(ALONE_S, handover_limit_s(ctx.run)):
+    """Wait until the run is finishing, and this peer has had neither company nor a quorum for a long time."""
+    last_met_s = monotonic_s()
+    while monotonic_s() - last_met_s < max(ALONE_S, handover_limit_s(ctx.run)):
         await asyncio.sleep(max(_MIN_STAY_S, poll_s(ctx.run)))
-        has_company = ctx.peer.announced().keys() - {ctx.me} or ctx.voter_set.has_quorum([ctx.me])
-        if has_company or not ctx.run.charter.run.final_rounds:
-            met_s = monotonic_s()
+        others = ctx.peer.announced().keys() - {ctx.me}
+        if others or ctx.voter_set.has_quorum([ctx.me]) or not ctx.run.charter.run.final_rounds:
+            last_met_s = monotonic_s()
 
 
 async def stay_for_stragglers(ctx: Context) -> None:
-    """Stays while other peers lack the final round, so that they can fetch it here."""
+    """Stay online for a limited time while other peers lack the final round, so that they can fetch it here."""
     until_s = monotonic_s() + handover_limit_s(ctx.run) + ctx.run.vector_s
-    # The command that ends the run looks for its record, and announces nothing.
+    # Always stay a little, because the command that ends the run looks for the record without announcing itself.
     await asyncio.sleep(max(_MIN_STAY_S, 2 * grace_s(ctx.run)))
     while monotonic_s() < until_s:
-        if all(entry.round >= ctx.round for peer, entry in ctx.peer.announced().items() if peer != ctx.me):
+        announced = ctx.peer.announced()
+        if all(announcement.round >= ctx.round for peer, announcement in announced.items() if peer != ctx.me):
             return
         await asyncio.sleep(poll_s(ctx.run))
 
 
 def run_ended_event(ctx: Context) -> events.RunEnded | None:
-    """The event for a peer whose rounds have ended by themselves; None if they have reached its own `--max-rounds`."""
+    """Return the event that explains why this peer's rounds have ended, or None if it has reached `--max-rounds`."""
     if is_over(ctx):
         return events.RunEnded(round=ctx.head.round, is_final=True, reason="the run is finished")
     if ctx.last_round is not None and ctx.head.round >= ctx.last_round:
@@ -235,97 +247,3 @@ def run_ended_event(ctx: Context) -> events.RunEnded | None:
         "the run was finishing, and no other peer answers: start this peer again while one does, for the final model"
     )
     return events.RunEnded(round=ctx.head.round, is_final=False, reason=reason)
-
-
-async def until_due(ctx: Context, trainer: TrainerLink, attempt: int) -> None:
-    """Returns when this peer should enter the attempt, or when there is news."""
-    has_hurried = has_said = False
-    while not ctx.replica.is_overtaken:
-        if ctx.inbox.is_state_suspect:  # without that newcomer, no round may come that would find the damage
-            await ctx.hardware.ensure_intact()
-            continue
-        called = max(attempt, ctx.inbox.called_attempt)
-        if called != ctx.open_round.attempt:
-            ctx.enter_attempt(called)
-        if wants_record(ctx) or _has_guests(ctx) or _wants_participant(ctx):
-            ctx.open_round.want()
-        lacks_trainers = ctx.attendance.lack_trainers() and not is_scoring(ctx)
-        if lacks_trainers and trainer.offer is not None and not has_said:
-            has_said = True
-            ctx.sink(events.Note(text=f"round {ctx.round} waits: {_TOO_FEW}", holds_up="peer"))
-        # Not while trainers lack: an update of a few steps would hardly hide the other two of its sum.
-        is_called_back = ctx.peer.back_s is not None and ctx.open_round.wanted_s is not None and takes_updates(ctx)
-        if (ctx.due.ends_steps or is_called_back) and not has_hurried:
-            has_hurried = True
-            trainer.hurry()
-        wait_s = _wait_s(ctx, has_update=trainer.offer is not None and not (lacks_trainers or is_scoring(ctx)))
-        if lacks_trainers:
-            wait_s = min(wait_s, poll_s(ctx.run))  # a new announcement wakes nobody
-        if wait_s <= 0:
-            return
-        sleep = asyncio.sleep(max(_MIN_WAIT_S, min(wait_s, ctx.due.left_s or wait_s)))
-        update = () if trainer.offer is not None else (trainer.until_offer(),)
-        await first_of(*update, ctx.inbox.changed.wait(), ctx.followers.changed.wait(), sleep)
-
-
-def takes_updates(ctx: Context) -> bool:
-    """Whether peers bring their updates to the current attempt."""
-    return is_about_due(ctx) and ctx.open_round.attempt % _EMPTY_EVERY != 0 and not ctx.attendance.lack_trainers()
-
-
-def is_about_due(ctx: Context) -> bool:
-    """Whether updates are due within the grace time. Timers of different peers differ a little."""
-    return ctx.due.left_s <= grace_s(ctx.run) and not is_scoring(ctx)
-
-
-def _wait_s(ctx: Context, *, has_update: bool) -> float:
-    left_s, wanted_s = ctx.due.left_s, ctx.open_round.wanted_s
-    if ctx.is_leaving and not ctx.is_voter:
-        return poll_s(ctx.run)
-    if wanted_s is not None and (back_s := ctx.peer.back_s) is not None and takes_updates(ctx):
-        first_step_s = min(back_s, wanted_s) + ctx.is_voter * _BACK_SHARE * return_s(ctx.run)
-        return max(first_step_s, wanted_s + _BACK_SHARE * grace_s(ctx.run)) - monotonic_s()
-    if wanted_s is not None and (not ctx.peer.makes_steps or ctx.is_leaving or not is_about_due(ctx)):
-        return 0.0
-    if has_update:
-        return min(left_s, pause_s(ctx))
-    if wanted_s is not None:
-        return wanted_s + grace_s(ctx.run) - monotonic_s()
-    return poll_s(ctx.run) if ctx.followers.at(ctx.round, ctx.ballot(ctx.open_round.attempt)) else pause_s(ctx)
-
-
-def _wants_participant(ctx: Context) -> bool:
-    """Whether a peer without steps joins uncalled, as a round of steps begins. Without a seat it is always late."""
-    if ctx.peer.makes_steps or not (monotonic_s() < ctx.open_round.began_s + poll_s(ctx.run) and _is_busy(ctx)):
-        return False
-    last = ctx.replica.archive.committed(ctx.head.round)
-    return last is not None and ctx.me not in last.roster.index
-
-
-def _has_guests(ctx: Context) -> bool:
-    """Whether guests wait for this leader: with updates that are due, or voters that want a record."""
-    ballot = ctx.ballot(ctx.open_round.attempt)
-    guests = ctx.followers.at(ctx.round, ballot)
-    if any(guest.participant.contributes for guest in guests):
-        if ctx.due.stated_s is None:
-            ctx.due.told(0.0)
-        return not ctx.due.left_s and (not ctx.peer.makes_steps or _are_steps_overdue(ctx, ballot, guests))
-    if guests and ctx.open_round.attempt % _EMPTY_EVERY == 0:
-        return True
-    if _is_busy(ctx) and not any(guest.participant.leaves for guest in guests):
-        return False
-    if any(guest.peer in ctx.voter_set.peers for guest in guests):
-        return True
-    for guest in guests if ctx.open_round.wanted_s is None else ():
-        guest.dismiss()  # it follows a late call, and would still sit here when its update is due
-    return False
-
-
-def _are_steps_overdue(ctx: Context, ballot: wire.Ballot, guests: Sequence[FollowerConnection]) -> bool:
-    """Whether guests have waited long enough for this leader's own steps. One that comes much too early has not."""
-    here = {guest.peer for guest in guests}
-    wait = ctx.due.wait_for_steps(ballot, here, (ctx.attendance.unheard() | ctx.attendance.shunned()) - here)
-    if wait is None:
-        return True
-    limit_s = ctx.limit_s(Phase.JOIN, ballot.attempt)
-    return not wait.training and wait.since_s is not None and monotonic_s() - wait.since_s >= limit_s

@@ -1,7 +1,8 @@
-"""Makes a peer's signed join to an attempt, and weighs the earlier votes that voters report with their promises.
+"""Makes a peer's signed join to an attempt, and judges the earlier votes that voters report in theirs.
 
-By Paxos, a leader proposes the value of the highest reported vote again. There are two exceptions: values that it can
-tell were not decided, or not by the peers that it goes on with.
+A voter's join is its Paxos promise, and reports its highest earlier vote in the round. The leader must propose the
+value of the highest reported vote again, because it may have been decided. There are two exceptions: a value that
+provably was not decided, and, with the `available` quorum, a value that the peers present could never decide.
 """
 
 from collections.abc import Mapping, Set
@@ -25,15 +26,17 @@ from swarm.round.local_peer import SHORT_CALL_S
 from swarm.round.outcome import HeldOutScore, Offer
 from swarm.round.replica import Replica
 
-_TRIED_ATTEMPTS = 3
+_PATIENT_ATTEMPTS = 3
+"""For this many attempts, leaders propose an earlier value again even if they can tell that it was not decided."""
 
 
 def make_signed_join(
-    ctx: Context, ballot: wire.Ballot, offer: Offer | None, scored: HeldOutScore | None = None
+    ctx: Context, ballot: wire.Ballot, offer: Offer | None, score: HeldOutScore | None = None
 ) -> wire.Sealed:
-    """This peer's join. The promise that it carries must be on disk already."""
-    gives, mask_key = ctx.aggregator.entry(ballot, offer)
-    held_out, held_out_age = _held_out(ctx, scored)
+    """Return this peer's signed join to an attempt. A voter's promise of `ballot` must already be on disk."""
+    contributes, mask_key = ctx.aggregator.entry(ballot, offer)
+    held_out, held_out_age = _held_out(ctx, score)
+    spot_checker = ctx.aggregator.spot_checks
     return ctx.peer.seal(
         wire.Join(
             run_id=ctx.run.id,
@@ -41,7 +44,7 @@ def make_signed_join(
             ballot=ballot,
             base_digest=ctx.head.state_digest,
             passport=ctx.peer.passport.encoded(),
-            contributes=gives,
+            contributes=contributes,
             dialable=ctx.peer.is_dialable,
             tokens=0 if offer is None else offer.tokens,
             reduce_s=ctx.limit_s(Phase.REDUCE, ballot.attempt),
@@ -59,46 +62,62 @@ def make_signed_join(
             held_out_age=held_out_age,
             is_spent=_is_spent(ctx),
             release=stated_release(ctx.run.charter),
-            verdicts=None if ctx.aggregator.spot_checks is None else ctx.aggregator.spot_checks.verdicts(),
+            verdicts=None if spot_checker is None else spot_checker.verdicts(),
         )
     )
 
 
 def _is_spent(ctx: Context) -> bool:
-    """Whether this peer can give to no further secure sum of this round. A voter keeps the update that it voted on."""
+    """Return whether this peer can enter no further secure sum in this round.
+
+    That is so once it has voted, because it then keeps the update in that value, or if an earlier process of this peer
+    revealed a self-mask in the round.
+    """
     has_voted = ctx.run.secure is not None and ctx.replica.acceptor.accepted_in(ctx.round) is not None
     return has_voted or ctx.aggregator.masks.spent_before == ctx.round
 
 
-def _held_out(ctx: Context, scored: HeldOutScore | None) -> tuple[float | None, int]:
-    """The trainer's newest loss on the run's held-out text, and its age in rounds."""
-    if scored is None or scored.term != ctx.voter_set.term or not ctx.peer.gate.may_publish_loss:
-        return None, 0  # after a rollback, the loss may be of a base that was given up
-    age = ctx.head.round - scored.round
-    # In the last record, older scores of slow trainers must not outvote that of the final model.
-    is_told = 0 <= age <= (0 if is_scoring(ctx) else MAX_HELD_OUT_AGE)
-    return (min(max(0.0, scored.loss), MAX_HELD_OUT), age) if is_told else (None, 0)
+def _held_out(ctx: Context, score: HeldOutScore | None) -> tuple[float | None, int]:
+    """Return the held-out loss to state in a join and its age in rounds, or `(None, 0)` if there is none to state."""
+    # A score from another term may belong to a base that a rollback has abandoned.
+    if score is None or score.term != ctx.voter_set.term or not ctx.peer.gate.may_publish_loss:
+        return None, 0
+
+    # In the last record, the older scores of slow trainers must not outvote those of the final model.
+    max_age = 0 if is_scoring(ctx) else MAX_HELD_OUT_AGE
+    age = ctx.head.round - score.round
+    if not 0 <= age <= max_age:
+        return None, 0
+    return min(max(0.0, score.loss), MAX_HELD_OUT), age
 
 
 def _reported_vote(ctx: Context) -> wire.Accepted | None:
-    """This voter's highest vote. Many voters report the same long value, so they give only its digest."""
-    accepted = ctx.replica.acceptor.accepted_in(ctx.round) if ctx.me in ctx.voter_set.voters else None
+    """Return this voter's highest vote in the open round, as its join reports it."""
+    if ctx.me not in ctx.voter_set.voters:
+        return None
+    accepted = ctx.replica.acceptor.accepted_in(ctx.round)
     if accepted is None or not are_many(len(ctx.voter_set.voters)):
         return accepted
-    return wire.Accepted(accepted.ballot, ctx.broadcast.cache.hold(accepted.value).digest)
+
+    # Many voters would all report the same long value, so they send only its digest, and serve the value on request.
+    return wire.Accepted(accepted.ballot, ctx.broadcast.cache.put(accepted.value).digest)
 
 
 async def fetch_voted_value(ctx: Context, join: wire.Join, voter: PeerId) -> wire.Join:
-    """A voter's join with the value of its vote, if it gave only the digest.
+    """Return a voter's join with the whole value of its reported vote, fetching it if the join has only the digest.
 
     Raises:
-        StreamLostError: the voter does not give the value. Its promise must not count without it.
+        StreamLostError: The voter does not supply the value. Its promise must not count then, because the leader could
+            not propose that value again.
     """
     if join.accepted is None or len(join.accepted.value) != DIGEST_BYTES:
         return join
-    own = ctx.replica.acceptor.accepted_in(ctx.round)
-    if own is not None:
-        ctx.broadcast.cache.hold(own.value)
+
+    # If this leader has voted for the same value, caching it saves the download.
+    own_vote = ctx.replica.acceptor.accepted_in(ctx.round)
+    if own_vote is not None:
+        ctx.broadcast.cache.put(own_vote.value)
+
     value = await ctx.broadcast.cache.fetch(join.accepted.value, wire.MAX_CONTROL_BYTES, [voter], SHORT_CALL_S)
     if value is None:
         raise StreamLostError(f"{voter} does not give the value that it has voted for")
@@ -106,10 +125,10 @@ async def fetch_voted_value(ctx: Context, join: wire.Join, voter: PeerId) -> wir
 
 
 def check_accepted(replica: Replica, ballot: wire.Ballot, accepted: wire.Accepted | None) -> None:
-    """Checks the vote that a voter reports when it promises `ballot`. With an impossible vote the promise is void.
+    """Check the vote that a voter reports when it promises `ballot`. An impossible vote voids the promise.
 
     Raises:
-        ProtocolError: the vote's ballot is impossible or later than the promise, or its value cannot follow this head.
+        ProtocolError: The vote's ballot is impossible or later than the promise, or its value cannot follow this head.
     """
     if accepted is None:
         return
@@ -119,41 +138,50 @@ def check_accepted(replica: Replica, ballot: wire.Ballot, accepted: wire.Accepte
 
 
 def vote_to_propose_again(
-    replica: Replica, attempt: int, votes: Mapping[PeerId, wire.Accepted], present: Set[PeerId], promised: Set[PeerId]
+    replica: Replica, attempt: int, votes: Mapping[PeerId, wire.Accepted], present: Set[PeerId], witnesses: Set[PeerId]
 ) -> wire.Accepted | None:
-    """The vote whose value has to be proposed again, given each voter's highest vote; None if there is none.
+    """Return the earlier vote whose value the leader must propose again, or None if it may make a new value.
 
-    `present` are this leader and its guests. `promised` are the witnesses that promised without a seat.
+    Args:
+        votes: The highest vote of each voter that has promised this ballot.
+        present: The leader and its followers.
+        witnesses: The witnesses that have promised.
     """
-    accepted = highest(
-        [vote for vote in votes.values() if not _is_void(replica, attempt, vote.value, votes, present | promised)]
-    )
-    return accepted if accepted is not None and _can_be_decided_here(replica, accepted.value, present) else None
+    promised = present | witnesses
+    binding_votes = [vote for vote in votes.values() if not _is_void(replica, attempt, vote.value, votes, promised)]
+    accepted = highest(binding_votes)
+    if accepted is None or not _can_be_decided_here(replica, accepted.value, present):
+        return None
+    return accepted
 
 
 def _is_void(
     replica: Replica, attempt: int, value: bytes, votes: Mapping[PeerId, wire.Accepted], promised: Set[PeerId]
 ) -> bool:
-    """Whether a value cannot have been decided, and is better given up: with quality votes, or after a few attempts.
+    """Return whether a value should be abandoned, which is safe only if it cannot have been decided.
 
-    A leader that leaves quality votes out is left alone with its own vote (`QualityFloor.hear_members`). If another
-    leader proposed that value again, members that were not there to refuse it the first time could pass it.
+    An undecided value is normally still worth proposing again. There are two reasons not to:
 
-    A voter can report a vote for a value whose results nobody has. Leaders give it up too.
+    - The run has quality votes. A leader that omits some is left alone with its own vote (`QualityFloor.hear_members`).
+      If another leader proposed that value again, members that were not there to refuse it could pass it.
+    - Several attempts have failed. A voter may be reporting a value whose results nobody has.
     """
     voter_set = replica.voter_set
-    made, _ = replica.head.mark.read(replica.run, value)
-    is_tried = attempt > _TRIED_ATTEMPTS
-    if voter_set.allows_minority or (isinstance(replica.run_of(made).charter.quality, NoFloor) and not is_tried):
+    decoded, _ = replica.head.mark.read(replica.run, value)
+    if voter_set.allows_minority:
+        return False  # a minority may have decided it, so nothing proves that it is undecided
+
+    has_quality_votes = not isinstance(replica.run_of(decoded).charter.quality, NoFloor)
+    if not has_quality_votes and attempt <= _PATIENT_ATTEMPTS:
         return False
     return not may_be_decided(value, votes, promised & voter_set.voters, voter_set)
 
 
 def _can_be_decided_here(replica: Replica, value: bytes, present: Set[PeerId]) -> bool:
-    """Whether a value with earlier votes can be decided at all; always true where only a quorum may decide.
+    """Return whether the peers present could decide a value with earlier votes. A quorum always can.
 
-    Where fewer may go on, the peers that voted for the value may be out of reach. The peers that are here do not wait
-    for them: if the others have decided the value, they are on a chain of their own.
+    With the `available` quorum, the peers in the value's roster may be out of reach. Those that are present do not wait
+    for them, because if the others have decided the value, they are on a chain of their own.
     """
     if not replica.voter_set.allows_minority:
         return True

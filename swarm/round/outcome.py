@@ -1,4 +1,4 @@
-"""A round's input from the trainer, and the ways in which an attempt can end."""
+"""Defines what a round takes from the trainer (`Offer`, `TrainerLink`), and how an attempt can end (`Outcome`)."""
 
 import asyncio
 from collections.abc import Sequence
@@ -16,32 +16,32 @@ from swarm.vector.grid import Writable
 
 @dataclass
 class Offer:
-    """A peer's input to a round: the same for all its attempts."""
+    """A peer's input to a round. Its vector stays the same in all attempts, and its flags track its fate."""
 
     x_N: Writable
-    """Update plus residual of the round's fragment. The vector may be longer: read it by the round's grid."""
+    """The update plus the residual of the round's fragment. It may be longer, so read it by the round's grid."""
     tokens: int
     tokens_per_s: float = 0.0
     receipt: Receipt | None = None
     """A receipt for the privacy budget that the update has cost, if the peer trains with differential privacy."""
     ballots: set[wire.Ballot] = field(default_factory=set[wire.Ballot])
-    """Attempts whose all-reduce the update went into. Only their rosters can have counted it."""
+    """The attempts whose all-reduce the update has entered. Only their rosters can have counted it."""
     is_spent: bool = False
-    """Whether the update's self-mask went out in a secure sum. It can then be in that sum only, and in no other one."""
+    """Whether the update's self-mask was revealed in a secure sum. It may then be in that sum, and in no other."""
     is_withheld: bool = False
-    """Whether the gate kept the update out of a secure sum. Later joins then announce no update, since such a sum waits
-    for every announced one."""
+    """Whether the gate kept the update out of a secure sum. Later joins then announce no update, because such a sum
+    waits for every announced one."""
     has_diverged: bool = False
-    """Whether the gate kept the update out of a plain mean for its numbers, which no later attempt changes."""
+    """Whether the gate kept the update out of a plain mean because of its values, which no later attempt changes."""
     is_damaged: bool = False
-    """Whether a bit had flipped in the base that the trainer took its weights from."""
+    """Whether a bit had flipped in the base from which the trainer took its weights."""
     rms: float | None = None
-    """The largest of a chunk, if adding the residual has measured it. It saves the gate's first pass."""
+    """The largest RMS of any chunk, if it was measured while the residual was added. This saves the gate a pass."""
 
 
 @dataclass(frozen=True)
 class Committed:
-    """The round is decided; `successor` is the state it leads to."""
+    """The round is decided, and leads to the state `successor`."""
 
     decided: Decided
     successor: Successor
@@ -56,7 +56,7 @@ class Aborted:
 
 @dataclass(frozen=True)
 class InDoubt:
-    """This peer voted in this attempt and holds no record yet."""
+    """The attempt failed after this peer had voted in it, so its value may be decided although no record has come."""
 
     reason: str
 
@@ -65,7 +65,7 @@ Outcome = Committed | Aborted | InDoubt
 
 
 class AttemptError(Exception):
-    """An attempt cannot go on for this peer, and no other peer has broken a rule."""
+    """An attempt cannot continue for this peer, although no other peer has broken a rule."""
 
 
 @dataclass(frozen=True)
@@ -87,7 +87,7 @@ class HeldOutScore:
 
 
 class TrainerLink(Protocol):
-    """The trainer's side of the open round."""
+    """What the open round needs from the trainer."""
 
     @property
     def offer(self) -> Offer | None:
@@ -96,33 +96,37 @@ class TrainerLink(Protocol):
 
     @property
     def scorer(self) -> Scorer | None:
-        """Scores candidate bases for the quality floor."""
+        """The scorer of candidate bases, for quality votes."""
         ...
 
     @property
-    def held_out(self) -> HeldOutScore | None: ...
+    def held_out(self) -> HeldOutScore | None:
+        """The trainer's newest loss on the run's held-out text."""
+        ...
 
     async def until_offer(self) -> None:
-        """Returns when `offer` is ready."""
+        """Wait until `offer` is ready."""
         ...
 
     def hurry(self) -> None:
-        """Asks for the update after the current step."""
+        """Ask for the update after the current step."""
         ...
 
     def keep_training(self) -> bool:
-        """Lets a trainer that waits for this round's result make more steps. False if it is at work already."""
+        """Let a trainer that waits for this round's result make more steps. Return False if it is already at work."""
         ...
 
     def start_over(self) -> None:
-        """Gives `offer` up, and trains anew from the head with other batches."""
+        """Discard `offer`, and train again from the head with other batches."""
         ...
 
 
 class NoTrainer:
-    """The link of an auxiliary peer, whose offer never comes."""
+    """The `TrainerLink` of an auxiliary peer, whose offer never comes."""
 
-    offer = scorer = held_out = None
+    offer = None
+    scorer = None
+    held_out = None
 
     async def until_offer(self) -> None:
         await asyncio.Event().wait()

@@ -1,7 +1,8 @@
-"""Asks other peers where they stand, and exchanges amendments and revocations with them.
+"""Polls other peers for their progress, and exchanges amendments and revocations with them.
 
-Such documents count from the next roster on: a group that has its roster ends under the rules that it began with. An
-attempt that is still forming begins again under the new rules.
+Polling is how a peer learns of a record that it has missed, of the attempt that the others are in, and of a dead
+leader. Amendments and revocations apply from the next roster on: a group that has its roster ends under the rules that
+it began with, while an attempt that is still forming begins again under the new rules.
 """
 
 import asyncio
@@ -21,85 +22,113 @@ from swarm.round.due import grace_s, poll_s
 from swarm.round.local_peer import SHORT_CALL_S
 from swarm.telemetry import warnings
 
-_MAX_ASKED = 32
-"""Peers that are asked after a failed attempt, others each time. Questions to all would make the next one fail."""
-_MANY, _RARER = 64, 5
+_MAX_POLLED = 32
+"""How many peers are polled after a failed attempt, a new sample each time. Polling all would fail the next one too."""
+_LARGE_ROSTER = 64
+_LARGE_ROSTER_SLOWDOWN = 5
+_VOTERS_POLLED = 3
+_PEERS_AHEAD_POLLED = 2
 _REFUSED = wire.Status(-1, b"", 0, "")
-"""Stands for a peer that lives, and whose answer does not help."""
+"""The status of a peer that is alive, but gave no usable answer."""
 _ASK_LIMIT_S = 3.0
-_WATCHES = 8
+_POLLS_WHEN_IDLE = 8
 
 
 async def poll_voters(ctx: Context) -> None:
-    """After a failed attempt, asks other peers for this round's record and their attempt."""
-    announced, undialable = ctx.peer.announced().keys(), ctx.voter_set.undialable
-    peers = ctx.voter_set.voters.union(_ahead(ctx)) - undialable - {ctx.me}
-    few = sample_peers(sorted(peers), _MAX_ASKED, f"{ctx.me}/{ctx.round}/{ctx.open_round.attempt}")
-    answers = await asyncio.gather(*(ask_status(ctx, peer) for peer in few))
-    answered = {peer: status for peer, status in zip(few, answers, strict=True) if status is not None}
-    hidden = (ctx.voter_set.voters & undialable) - {ctx.me}
-    ctx.open_round.partition.learn(
-        hidden | frozenset(few), (answered.keys() | hidden & announced) - ctx.attendance.outdated()
-    )
+    """Ask the voters for this round's record and their attempt after a failure, and note which of them are silent."""
+    announced = ctx.peer.announced().keys()
+    undialable = ctx.voter_set.undialable
+    dialable = ctx.voter_set.voters.union(_peers_ahead(ctx)) - undialable - {ctx.me}
+    polled = sample_peers(sorted(dialable), _MAX_POLLED, f"{ctx.me}/{ctx.round}/{ctx.open_round.attempt}")
+    statuses = await asyncio.gather(*(ask_status(ctx, peer) for peer in polled))
+    answered = {peer for peer, status in zip(polled, statuses, strict=True) if status is not None}
+
+    # Undialable voters cannot be asked, so their announcements count as their answers.
+    undialable_voters = (ctx.voter_set.voters & undialable) - {ctx.me}
+    present = answered | (undialable_voters & announced)
+    ctx.open_round.partition.note_answers(undialable_voters | frozenset(polled), present - ctx.attendance.outdated())
 
 
 async def keep_polling(ctx: Context) -> None:
-    """Asks the leader for its head, attempt and time, until cancelled. Raises StateError.
+    """Ask the leader for its head, its attempt and the round's due time, until cancelled.
 
-    A voter moves on from a leader that stays silent, since peers without a vote cannot.
+    If the leader stays silent, a voter moves on to the next attempt, which peers without a vote cannot do.
+
+    Raises:
+        StateError: The documents in the state folder cannot be read.
     """
-    heard_s, outdated = monotonic_s(), frozenset[PeerId]()
+    last_heard_s = monotonic_s()
+    known_outdated = frozenset[PeerId]()
     while True:
-        if (found := ctx.attendance.outdated()) != outdated and (outdated := found):
+        outdated = ctx.attendance.outdated()
+        if outdated and outdated != known_outdated:
             ctx.sink(events.Note(text=warnings.not_upgraded(sorted(outdated)), is_warning=True))
+        known_outdated = outdated
         if not ctx.attendance.have_trainer():
-            read_documents(ctx)  # no round begins that would read them
-        before = ctx.round, max(1, ctx.open_round.attempt)
-        leader = ctx.ballot(before[1]).leader
-        if ctx.open_round.is_attempting or await _poll(ctx, leader):
-            heard_s = monotonic_s()
-        is_waiting = ctx.is_voter and before == (ctx.round, ctx.open_round.attempt) and not ctx.open_round.is_attempting
-        if is_waiting and monotonic_s() - max(heard_s, ctx.open_round.began_s) > grace_s(ctx.run) + poll_s(ctx.run):
-            heard_s = monotonic_s()
-            ctx.call_to(ctx.open_round.attempt + 1)
+            read_documents(ctx)  # without trainers, no round begins that would read them
+
+        polled_round = ctx.round
+        polled_attempt = max(1, ctx.open_round.attempt)
+        leader = ctx.ballot(polled_attempt).leader
+        if ctx.open_round.is_attempting or await _poll_leader(ctx, leader):
+            last_heard_s = monotonic_s()
+
+        is_same_attempt = ctx.round == polled_round and ctx.open_round.attempt == polled_attempt
+        if ctx.is_voter and is_same_attempt and not ctx.open_round.is_attempting:
+            silent_s = monotonic_s() - max(last_heard_s, ctx.open_round.began_s)
+            if silent_s > grace_s(ctx.run) + poll_s(ctx.run):
+                last_heard_s = monotonic_s()
+                ctx.call_to(ctx.open_round.attempt + 1)
         await asyncio.sleep(pause_s(ctx))
 
 
 async def watch_leader(ctx: Context) -> None:
-    """Asks the leader often for a while. It calls a peer that has just become idle only once the DHT has told it."""
-    for _ in range(_WATCHES):
-        if (leader := ctx.ballot(max(1, ctx.open_round.attempt)).leader) != ctx.me and not ctx.open_round.is_attempting:
+    """Poll the leader often for a while, after this peer has become idle.
+
+    The leader calls an idle peer, but only once the DHT has told it that the peer is idle.
+    """
+    for _ in range(_POLLS_WHEN_IDLE):
+        leader = ctx.ballot(max(1, ctx.open_round.attempt)).leader
+        if leader != ctx.me and not ctx.open_round.is_attempting:
             await ask_status(ctx, leader)
         await asyncio.sleep(poll_s(ctx.run))
 
 
 def pause_s(ctx: Context) -> float:
-    """Seconds until this peer next asks its leader.
+    """Return the time until this peer next polls its leader.
 
-    A thousand peers would keep it busy. Those that do not vote and know the time only need to hear of a new leader.
+    A thousand peers would keep the leader busy. So in a large run, non-voters that know when the round is due poll less
+    often, because they only need to hear of a new leader.
     """
-    is_one_of_many = len(ctx.attendance.last_participants) > _MANY and ctx.due.stated_s is not None and not ctx.is_voter
-    return ctx.due.pause_s * (_RARER if is_one_of_many and ctx.due.left_s else 1)
+    is_large_run = len(ctx.attendance.last_participants) > _LARGE_ROSTER
+    if is_large_run and ctx.due.stated_s is not None and not ctx.is_voter and ctx.due.left_s:
+        return ctx.due.pause_s * _LARGE_ROSTER_SLOWDOWN
+    return ctx.due.pause_s
 
 
-async def _poll(ctx: Context, leader: PeerId) -> bool:
-    """Whether the leader is in the open round. Voters also ask each other, to stay in one attempt."""
-    status = None if leader == ctx.me or leader in ctx.attendance.outdated() else await ask_status(ctx, leader)
-    is_there = leader == ctx.me or (status is not None and status.head >= ctx.head.round)
-    voters = sorted(ctx.voter_set.eligible_leaders) if ctx.is_voter or not is_there else []
-    others = {*sample_peers(voters, 3, f"{ctx.me}/{monotonic_s()}"), *_ahead(ctx)} - {ctx.me, leader}
-    await asyncio.gather(*(ask_status(ctx, peer) for peer in sorted(others)))
-    return is_there
+async def _poll_leader(ctx: Context, leader: PeerId) -> bool:
+    """Poll the leader and a few other peers. Return whether the leader has reached the open round."""
+    is_leader_present = leader == ctx.me
+    if not is_leader_present and leader not in ctx.attendance.outdated():
+        status = await ask_status(ctx, leader)
+        is_leader_present = status is not None and status.head >= ctx.head.round
+
+    # Voters always poll each other, to stay in the same attempt. Other peers turn to them if the leader is missing.
+    voters = sorted(ctx.voter_set.eligible_leaders) if ctx.is_voter or not is_leader_present else []
+    sampled_voters = sample_peers(voters, _VOTERS_POLLED, f"{ctx.me}/{monotonic_s()}")
+    polled = {*sampled_voters, *_peers_ahead(ctx)} - {ctx.me, leader}
+    await asyncio.gather(*(ask_status(ctx, peer) for peer in sorted(polled)))
+    return is_leader_present
 
 
-def _ahead(ctx: Context) -> list[PeerId]:
-    """Two of the peers that announce a later round. The voters that this peer knows may all have been replaced."""
-    found = sorted(peer for peer, entry in ctx.peer.announced().items() if entry.round > ctx.round)
-    return sample_peers(found, 2, f"{ctx.me}/{monotonic_s()}")
+def _peers_ahead(ctx: Context) -> list[PeerId]:
+    """Return a few peers that announce a later round. The voters that this peer knows may all have been replaced."""
+    ahead = sorted(peer for peer, announcement in ctx.peer.announced().items() if announcement.round > ctx.round)
+    return sample_peers(ahead, _PEERS_AHEAD_POLLED, f"{ctx.me}/{monotonic_s()}")
 
 
 async def ask_status(ctx: Context, peer: PeerId) -> wire.Status | None:
-    """Takes a peer's status, and its record of the open round. None if the peer does not answer."""
+    """Ask a peer for its status, and exchange a record if either side lacks one. Return None if it does not answer."""
     status = _REFUSED
     try:
         try:
@@ -110,7 +139,7 @@ async def ask_status(ctx: Context, peer: PeerId) -> wire.Status | None:
             if status.head >= ctx.round:
                 await _ask_record(ctx, peer)
             else:
-                await _help_voter(ctx, peer, status)
+                await _push_missing_record(ctx, peer, status)
         except ProtocolError as error:
             if str(error).endswith((Reason.REVOKED, Reason.SELF_SIGNED)):
                 await ask_documents(ctx, peer)  # this peer has missed the document that shuts it out
@@ -120,49 +149,55 @@ async def ask_status(ctx: Context, peer: PeerId) -> wire.Status | None:
 
 
 async def _ask_record(ctx: Context, peer: PeerId) -> None:
-    # Early releases refuse a request with this field.
+    """Fetch the record of the open round from a peer, or from the peers that it refers to."""
+    # Early releases refuse a request that has the field `may_refer`.
     request = wire.GetRecords(ctx.round, may_refer=peer not in ctx.attendance.outdated())
     expected = wire.RecordIs | wire.FetchFrom | wire.Missing
     answer = await ctx.peer.caller.ask(peer, request, expected, wire.MAX_CONTROL_BYTES, SHORT_CALL_S)
     if isinstance(answer, wire.RecordIs):
         ctx.replica.receive_record(answer.record)
     elif isinstance(answer, wire.FetchFrom):
-        ctx.peer.in_background(ctx.broadcast.take_record(peer, answer))
+        ctx.peer.in_background(ctx.broadcast.fetch_record(peer, answer))
 
 
-async def _help_voter(ctx: Context, peer: PeerId, status: wire.Status) -> None:
-    """Gives a voter the record that it lacks when the round is due. It may not know that it votes, nor whom to ask."""
-    if status.head < ctx.head.round and peer in ctx.voter_set.peers and not ctx.due.left_s:
-        record = ctx.replica.store.load_record(status.head + 1) if status.head >= 0 else None
-        if (
-            record is not None
-            and monotonic_s() - ctx.open_round.began_s > grace_s(ctx.run)
-            and ctx.broadcast.is_drawn()
-        ):
-            await ctx.peer.push([peer], wire.PushRecord(record))
+async def _push_missing_record(ctx: Context, peer: PeerId, status: wire.Status) -> None:
+    """Send a lagging voter its next record once the round is due. It may know neither that it votes nor whom to ask."""
+    is_lagging_voter = 0 <= status.head < ctx.head.round and peer in ctx.voter_set.peers
+    if not is_lagging_voter or ctx.due.left_s:
+        return
+    record = ctx.replica.store.load_record(status.head + 1)
+    if record is None:
+        return
+    if monotonic_s() - ctx.open_round.began_s > grace_s(ctx.run) and ctx.broadcast.is_drawn():
+        await ctx.peer.push([peer], wire.PushRecord(record))
 
 
 def receive_documents(ctx: Context, documents: Sequence[bytes]) -> list[bytes]:
-    """Takes amendments and revocations from another peer; returns those that are valid and new."""
-    taken = ctx.replica.rulebook.document_store.take(ctx.head.rules, documents)
-    if taken:
-        ctx.peer.in_background(ctx.replica.rulebook.document_store.save(taken))
-        if not ctx.is_in_group:
+    """Store amendments and revocations, and return those that were valid and new."""
+    store = ctx.replica.rulebook.document_store
+    new_documents = store.take(ctx.head.rules, documents)
+    if new_documents:
+        ctx.peer.in_background(store.save(new_documents))
+        if not ctx.is_in_group:  # a group ends under the rules that it began with
             ctx.adopt_rules()
         ctx.inbox.changed.fire()
-    return taken
+    return new_documents
 
 
 def read_documents(ctx: Context) -> None:
-    """Takes the documents from the state folder, and sends new ones to all other peers. Raises StateError."""
-    taken = receive_documents(ctx, ctx.replica.store.load_documents())
-    if taken:
-        others = {*ctx.voter_set.voters, *ctx.peer.announced(), *ctx.peer.seeds} - {ctx.me}
-        ctx.peer.in_background(ctx.peer.push(sorted(others), wire.PushDocuments(tuple(taken))))
+    """Read the documents in the state folder, and send any new ones to all other peers.
+
+    Raises:
+        StateError: They cannot be read.
+    """
+    new_documents = receive_documents(ctx, ctx.replica.store.load_documents())
+    if new_documents:
+        recipients = {*ctx.voter_set.voters, *ctx.peer.announced(), *ctx.peer.seeds} - {ctx.me}
+        ctx.peer.in_background(ctx.peer.push(sorted(recipients), wire.PushDocuments(tuple(new_documents))))
 
 
 async def ask_documents(ctx: Context, peer: PeerId) -> None:
-    """Gets the documents of a peer that follows other rules."""
+    """Fetch the documents of a peer that follows other rules."""
     with suppress(StreamLostError, ProtocolError):  # the next peer that names other rules is asked again
         answer = await ctx.peer.caller.ask(
             peer, wire.GetDocuments(), wire.DocumentsAre, wire.MAX_CONTROL_BYTES, _ASK_LIMIT_S

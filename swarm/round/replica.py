@@ -1,7 +1,7 @@
-"""This peer's copy of the run: its head, the rules in force, its promises, and what others say has happened since.
+"""Holds this peer's copy of the run: its head, the rules in force, its Paxos promises, and its inbox.
 
-It sends nothing. At most one successor of the head takes room in the chunk store: a new one releases the one before, so
-that failed attempts and competing values do not pile up.
+Nothing here sends a message. At most one successor of the head occupies the chunk store, because computing a new one
+releases the previous one. Failed attempts and competing values therefore do not pile up.
 """
 
 from collections.abc import Sequence
@@ -30,58 +30,109 @@ from swarm.vector.chunk_store import ChunkStore
 from swarm.vector.outer import OuterStep
 
 MAX_ATTEMPT = 2**40
-"""Never reached: no claim raises an attempt by more than a step, and each such step takes an attempt."""
+"""The highest valid attempt. It is never reached, because a claim raises the attempt by at most `MAX_STEP`, and each
+such step takes an attempt."""
 MAX_STEP = 2**16
-"""Attempts by which a peer follows others at once. Idle voters make no attempts, so they cannot follow in small
-steps."""
-FORMING, AWAITING_STEPS = "forming", "awaiting_steps"
-"""Phases in the status of a leader that collects joins. In the second, trainers finish their steps before they come."""
+"""The most attempts that a peer skips at once to follow others. Idle voters make no attempts, so they cannot follow in
+small steps."""
+FORMING = "forming"
+"""The status of a leader that calls all peers to join at once."""
+AWAITING_STEPS = "awaiting_steps"
+"""The status of a leader that collects joins, but lets trainers finish their inner steps first."""
 DOUBT_S = 5.0
-"""How long this peer ignores claims of later rounds after one that no record proved."""
+"""How long this peer ignores claims of later rounds after a claim that no record proved."""
 
 
 @dataclass
 class Inbox:
-    """News from other peers; `changed` fires on each."""
+    """What other peers have reported and the round has yet to act on. `changed` fires whenever something arrives."""
 
     record: bytes | None = None
+    """A verified record of the open round."""
     called_attempt: int = 0
-    """Highest attempt of the open round that another elector is in, at most `MAX_STEP` beyond this peer's own."""
+    """The highest attempt at the open round that another voter is in, at most `MAX_STEP` beyond this peer's own."""
     restarts: tuple[bytes, ...] = ()
-    """The newest founders' restarts, verified and not yet in force here."""
+    """The founders' newest restarts, which are verified but not yet in force here."""
     better_chain_peer: PeerId | None = None
-    """A peer whose chain parted from this peer's and is the better one."""
+    """A peer whose chain has forked from this peer's, and is the better of the two."""
     known_head: int = 0
-    """Highest round that another peer says is committed and whose record was not pushed here."""
+    """The highest round that another peer claims to have committed, without having pushed its record."""
     doubted_until_s: float = 0.0
     """Until this time, claims of later rounds are ignored."""
     is_state_suspect: bool = False
-    """Whether a newcomer has asked for a piece of the state that was damaged."""
+    """Whether a piece of the state that a newcomer asked for turned out to be damaged."""
     changed: Signal = field(default_factory=Signal)
 
+    def begin_round(self) -> None:
+        """Forget what applied only to the round that has ended."""
+        self.record = None
+        self.called_attempt = 0
+
+    def put_record(self, record: bytes) -> None:
+        """Store a verified record of the open round."""
+        self.record = record
+        self.changed.fire()
+
+    def pop_record(self) -> bytes | None:
+        """Remove and return the stored record, if there is one."""
+        record = self.record
+        self.record = None
+        return record
+
+    def raise_called_attempt(self, attempt: int) -> None:
+        """Note that a voter is in `attempt`, unless a later attempt is already known."""
+        if attempt > self.called_attempt:
+            self.called_attempt = attempt
+            self.changed.fire()
+
+    def lower_called_attempt(self, attempt: int) -> None:
+        """Go back to `attempt` if this peer was called to a later one."""
+        self.called_attempt = min(self.called_attempt, attempt)
+
+    def clear_restarts(self) -> None:
+        """Forget the restarts, once they are in force."""
+        self.restarts = ()
+
     def note_peer_ahead(self, head: int) -> None:
-        """Another peer says it has committed round `head`, the open one here or a later one."""
+        """Note another peer's claim to have committed round `head`, which is the open round or a later one."""
         if monotonic_s() < self.doubted_until_s:
             return
         self.known_head = max(self.known_head, head)
         self.changed.fire()
 
+    def forget_known_head(self) -> None:
+        """Forget the claims of later rounds, once a catch-up is about to test them."""
+        self.known_head = 0
+
+    def doubt_claims(self) -> None:
+        """Ignore claims of later rounds for a while, because no peer had the records to prove the last one."""
+        self.doubted_until_s = monotonic_s() + DOUBT_S
+
     def note_better_chain(self, peer: PeerId) -> None:
-        """Notes a peer whose chain parted from this one, and was verified as the better one."""
+        """Note a peer whose chain has forked from this one, and was verified to be the better one."""
         self.better_chain_peer = peer
         self.changed.fire()
 
+    def pop_better_chain_peer(self) -> PeerId | None:
+        """Forget and return the peer with a better chain, if there is one."""
+        peer = self.better_chain_peer
+        self.better_chain_peer = None
+        return peer
+
     def suspect_state(self) -> None:
+        """Ask for a check of the whole state."""
         self.is_state_suspect = True
         self.changed.fire()
 
-    def doubt_claims(self) -> None:
-        """Ignores claims for a while, since no peer had the records of a round that was said to be committed."""
-        self.doubted_until_s = monotonic_s() + DOUBT_S
+    def clear_suspicion(self) -> None:
+        """Note that the check of the whole state has begun."""
+        self.is_state_suspect = False
 
 
 @dataclass
 class Replica:
+    """This peer's copy of the run, which moves forward one committed round at a time."""
+
     rulebook: Rulebook
     store: Store
     acceptor: Acceptor
@@ -89,7 +140,7 @@ class Replica:
     inbox: Inbox = field(default_factory=Inbox)
     archive: Archive = field(init=False)
     step_cpu_s: float = 0.0
-    """Processor seconds of the last outer step, for benchmarks. No event has them: equal runs differ in them."""
+    """The processor time of the last outer step, for benchmarks. It is in no event, because equal runs differ in it."""
     _successor: Successor | None = None
 
     def __post_init__(self) -> None:
@@ -102,115 +153,128 @@ class Replica:
 
     @property
     def residuals(self) -> ChunkStore:
-        """Holds the losses from quantising, beside the residual."""
+        """The chunk store for the residual and for quantisation errors."""
         return residual_store(self.store.chunks, self.run.fragments)
 
     @property
     def round(self) -> int:
-        """The open round: the one after the head."""
+        """The number of the open round, which is the one after the head."""
         return self.head.round + 1
 
     @property
     def voter_set(self) -> VoterSet:
+        """The voters of the open round."""
         return self.head.voter_set
 
     def ballot(self, attempt: int) -> wire.Ballot:
+        """Return the ballot of an attempt at the open round."""
         return self.voter_set.ballot(self.run.id, self.round, attempt)
 
     def run_of(self, value: Value) -> Run:
-        """The run under the rules that a value was made under; the rules in force may be newer.
+        """Return the run under the rules that a value was made under. The rules in force may be newer.
 
         Raises:
-            ProtocolError: a document in the value is not valid, or its rules are not those that follow.
+            ProtocolError: A document in the value is invalid, or the value's rules do not follow from the head's.
         """
         return self.run.under(rules_after(self.head.rules, value)).of_round(value.round)
 
     def step_for(
         self, run: Run, roster: Roster, bitmaps: Sequence[bytes], *, is_rejected: bool = False
     ) -> OuterStep | None:
-        """The `Value.step` of the open round, under the rules of `run`, with these contributors to its chunks."""
+        """Return the `Value.step` that the open round must state, given the contributors to each of its chunks."""
         if not run.is_adaptive:
             return None
         if is_rejected or not bitmaps:
             return step_without_results(self.head.step, is_rejected=is_rejected)
-        # Counted like the tokens of the trainers' decay, so that the fade keeps pace with it.
-        tokens = limited(
-            run.genesis.charter,
-            [
-                participant.tokens
-                for participant in roster.participants
-                if participant.contributes and participant.tokens
-            ],
-        )
+
+        # Count tokens as the trainers' learning rate decay does, so that the momentum fades at the same pace.
+        tokens = limited(run.genesis.charter, roster.claimed_tokens())
         return next_step(run, self.head.step, self.round, max(roster.effective_peers(bitmaps)), tokens)
 
     async def compute(self, results: Sequence[Buffer], peers: Sequence[float], step: OuterStep | None) -> Successor:
-        """The successor that these results lead to. Its vectors last until the next call, or until the head moves.
+        """Compute the state that these results lead to. Its vectors last until the next call, or until the head moves.
 
         Raises:
-            StateError: the disk refuses the next state.
+            StateError: The disk refuses the new state.
         """
-        self.release_successor()  # first, so that the new one gets its slots
+        self.release_successor()  # first, so that the new successor can reuse its slots
         successor = await foresee(self.run, self.head, results, peers, step)
-        self.release_successor()
+        self.release_successor()  # another call may have finished during the await
         self._successor = successor
         return successor
 
     async def advance(self, decided: Decided, successor: Successor) -> None:
-        """Makes a committed round's successor the head. A released one is computed again. Raises StateError."""
+        """Make the state of a committed round the head, computing it again if it has been released.
+
+        Raises:
+            StateError: The disk refuses the new state.
+        """
         if successor.results is not None and successor.is_released:
-            again = await self.compute(successor.results, successor.peers, successor.step)
-            successor = replace(successor, vectors=again.vectors)
+            recomputed = await self.compute(successor.results, successor.peers, successor.step)
+            successor = replace(successor, vectors=recomputed.vectors)
         self.move_head(head_after(self.run, self.head, successor, decided))
         self.step_cpu_s = successor.step_cpu_s
 
     def move_head(self, head: Head) -> None:
-        """Takes another head over, and releases the old one with its successor."""
+        """Take ownership of a new head, and release the old one together with its successor."""
         self.release_successor()
         self.head.release()
         self.head = head
 
+    def replace_voters(self, voter_set: VoterSet) -> None:
+        """Give the open round the voters that a restart names. The state stays as it is."""
+        self.head = replace(self.head, voter_set=voter_set)
+
     def release_successor(self) -> None:
+        """Free the last computed successor, if there is one."""
         if self._successor is not None:
             self._successor.release()
         self._successor = None
 
     @property
     def is_overtaken(self) -> bool:
-        """Whether the open round is over elsewhere, or its term is."""
+        """Whether the open round, or its term, has ended elsewhere."""
         return self.inbox.record is not None or self.is_behind or self.is_restart_due
 
     @property
     def is_behind(self) -> bool:
+        """Whether another peer claims to have committed the open round, or has a better chain."""
         return self.inbox.known_head >= self.round or self.inbox.better_chain_peer is not None
 
     @property
     def is_restart_due(self) -> bool:
-        """Whether this peer knows of a restart. It is due at once, since this chain may never reach its round."""
+        """Whether this peer knows of a restart. It is due at once, because this chain may never reach its round."""
         return bool(self.inbox.restarts)
 
     def receive_record(self, record: bytes) -> None:
-        """Takes a record from another peer. Raises ProtocolError if it is for the open round and not valid."""
+        """Put another peer's record into the inbox. A record of a later round counts only as a claim.
+
+        Raises:
+            ProtocolError: The record is for the open round, and is invalid.
+        """
         round_number = round_of(record)
         if round_number == self.round:
             self.head.mark.verify(self.run, record)
-            if restarts := wire.decode(record, Record).restarts:  # its value can be read only in their term
+            restarts = wire.decode(record, Record).restarts
+            if restarts:  # the record's value can be read only in their term
                 self.receive_restarts(restarts)
-            self.inbox.record = record
-            self.inbox.changed.fire()
+            self.inbox.put_record(record)
         elif round_number > self.round:
             self.inbox.note_peer_ahead(round_number)
 
     def receive_restarts(self, documents: tuple[bytes, ...]) -> None:
-        """Takes founders' restarts.
+        """Put the founders' restarts into the inbox, if they lead to a later term than any that this peer knows.
 
         Raises:
-            ProtocolError: they are not valid, or another restart of the same term was taken.
+            ProtocolError: They are invalid, or this peer has already taken a different restart of the same term.
         """
         newest = newer_restart(self.run, documents, self.voter_set.term, load_restarts(self.store))
-        told_term = ballot_term(self.run, read_restarts(self.inbox.restarts, self.run)) if self.inbox.restarts else 0
-        if newest is None or ballot_term(self.run, newest) <= told_term:
+        pending_term = 0
+        if self.inbox.restarts:
+            pending_term = ballot_term(self.run, read_restarts(self.inbox.restarts, self.run))
+        if newest is None or ballot_term(self.run, newest) <= pending_term:
             return
+
         self.inbox.restarts = documents
         if newest.round > self.head.round:
             self.inbox.note_peer_ahead(newest.round)

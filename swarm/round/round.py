@@ -1,20 +1,22 @@
-"""The recipe of a round. Read this first.
+"""Takes one round from its start to its commit. Read this file first.
 
-    wait until the round is due, or for a reason to act without an update      due.py, handover.py
+    wait until the round is due, or for a reason to act without an update      waiting.py, due.py
     attempt 1, 2, ...   as its leader or as a follower                         lead.py, follow.py
         form                signed joins -> one signed roster                  forming.py
         reduce              all-reduce with error feedback                     aggregation.py, swarm.reduce
         vote                durable votes -> certificate                       acceptor.py
         commit              the record is stored, and its state is the head    replica.py
 
-Every attempt has another leader. An attempt ends committed, aborted (nothing happened) or in doubt: this peer voted and
-holds no certificate. After a doubt the peer keeps its inputs, asks others, and goes on; Paxos carries its vote into the
-next attempt. A record from another peer, or a later attempt that others are in, interrupts the current work.
+A round is one Paxos decision, and each attempt is one ballot with its own leader. An attempt ends in one of three ways:
+it is committed, it is aborted before this peer has voted, or it is in doubt, which means that this peer has voted but
+has no certificate. After a doubt the peer keeps its inputs, polls the other voters and tries again, and Paxos carries
+its vote into the next attempt. A record from another peer, or a later attempt that others have entered, interrupts the
+current work.
 """
 
 import asyncio
 import hashlib
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Protocol
 
 from swarm import events
@@ -31,15 +33,17 @@ from swarm.net.transport import StreamLostError
 from swarm.round.aggregation import describe_crossing
 from swarm.round.context import Context
 from swarm.round.follow import Follower
-from swarm.round.handover import takes_updates, until_due
 from swarm.round.lead import Leader
 from swarm.round.outcome import Aborted, AttemptError, Committed, InDoubt, Offer, Outcome, TrainerLink
 from swarm.round.polling import poll_voters
 from swarm.round.shared_steps import commit
+from swarm.round.waiting import takes_updates, until_due
 from swarm.storage.stored_chain import encode_restarts
 
 _FIRST_BACKOFF_S = 0.1
 _LONGEST_BACKOFF_S = 2.0
+_BACKOFF_GROWTH = 1.5
+_MAX_BACKOFF_STEPS = 16
 
 
 @dataclass(frozen=True)
@@ -48,19 +52,19 @@ class Finished:
 
     committed: Committed
     offer: Offer | None
-    """This peer's update; None if the round ended before it was ready."""
+    """This peer's update, or None if the round ended before it was ready."""
 
 
 @dataclass(frozen=True)
 class Behind:
-    """Other peers are at least a round further: this one has to catch up first (swarm.sync.catchup)."""
+    """Other peers are at least one round ahead, so this peer must catch up first (`swarm.sync.catchup`)."""
 
     offer: Offer | None
     """This peer's update. Its round may have counted it before this peer fell behind."""
 
 
 class Role(Protocol):
-    """This peer's side of one attempt, as its leader or as a follower."""
+    """This peer's side of one attempt: a `Leader` or a `Follower`."""
 
     has_voted: bool
 
@@ -73,51 +77,63 @@ class Role(Protocol):
 
 
 async def run_round(ctx: Context, trainer: TrainerLink) -> Finished | Behind:
-    """Takes the open round to its commit. The trainer's update may come too late for it."""
-    began_s, attempt, failures = monotonic_s(), _first_attempt(ctx), 0
+    """Make attempts at the open round until one commits, or until this peer turns out to be behind.
+
+    The round does not depend on this peer's update, so it may commit before the trainer has delivered one.
+    """
+    began_s = monotonic_s()
+    attempt = _first_attempt(ctx)
+    failures = 0
     while True:
         if not ctx.is_voter:
-            attempt = 1  # the voters call this peer to theirs
+            attempt = 1  # the voters will call this peer to their attempt
         await until_due(ctx, trainer, attempt)
         if not failures:
             began_s = monotonic_s()
         offer = trainer.offer
+
         if ctx.replica.is_restart_due:
             if not await take_restart(ctx):
                 return Behind(offer)
             attempt = _first_attempt(ctx)
             continue
         if ctx.replica.is_behind:
-            ctx.inbox.known_head = 0
+            ctx.inbox.forget_known_head()
             return Behind(offer)
+
         attempt = max(attempt, ctx.inbox.called_attempt)
         ctx.enter_attempt(attempt)
-        given = offer if takes_updates(ctx) else None
-        if given is not None and not given.ballots and not await ctx.hardware.ensure_unflipped():
-            given.is_damaged = True
+        update = offer if takes_updates(ctx) else None
+        # Before an update first leaves this peer, make sure that no bit has flipped in the base it was trained from.
+        if update is not None and not update.ballots and not await ctx.hardware.ensure_unflipped():
+            update.is_damaged = True
             trainer.start_over()
             continue
-        match outcome := await _from_news(ctx) or await _attempt(ctx, trainer, attempt, given):
+
+        # Another peer may already have pushed this round's record, which makes an attempt unnecessary.
+        outcome = await _commit_pushed_record(ctx)
+        if outcome is None:
+            outcome = await _run_attempt(ctx, trainer, attempt, update)
+        match outcome:
             case Committed():
-                await _advance(ctx, outcome, attempt, began_s)
+                await run_uninterrupted(adopt(ctx, outcome))
+                _report_round(ctx, outcome.decided, attempt, seconds=monotonic_s() - began_s)
                 return Finished(outcome, offer)
             case Aborted(reason):
                 ctx.sink(events.RoundAborted(round=ctx.round, attempt=attempt, reason=reason))
             case InDoubt():
                 ctx.sink(events.RoundInDoubt(round=ctx.round, attempt=attempt))
             case None:
-                continue  # called away, or told of a record: look again
-        ctx.open_round.wanted_s, failures = None, failures + 1
-        await poll_voters(ctx)
-        if _is_lost(ctx, trainer.offer, outcome):
-            trainer.start_over()
-        _look_for_quorum(ctx, trainer)
+                continue  # the attempt was interrupted, and the next pass handles the cause
+
+        failures += 1
+        await _recover_from_failure(ctx, trainer, outcome)
         await asyncio.sleep(_backoff_s(ctx.me, failures))
         attempt += 1
 
 
 async def take_part(role: Role) -> Outcome:
-    """The four phases of an attempt."""
+    """Run the four phases of an attempt, and return how it ended."""
     try:
         await role.form()
         await role.reduce()
@@ -125,44 +141,51 @@ async def take_part(role: Role) -> Outcome:
         return await role.commit()
     except (AttemptError, StreamLostError, ProtocolError) as error:
         reason = role.explain(error)
+        # Once this peer has voted, a quorum may have decided the value without this peer hearing of it.
         return InDoubt(reason) if role.has_voted else Aborted(reason)
     finally:
         role.close()
 
 
 def _first_attempt(ctx: Context) -> int:
-    """The attempt that this peer was last in, if it was in any in this term; else 1."""
+    """Return the attempt to start from: the last one that this peer has promised in the current term, or else 1."""
     promised = ctx.replica.acceptor.promised_in(ctx.round)
-    return max(1, promised.attempt) if promised is not None and promised.term == ctx.voter_set.term else 1
+    if promised is None or promised.term != ctx.voter_set.term:
+        return 1
+    return max(1, promised.attempt)
 
 
-async def _attempt(ctx: Context, trainer: TrainerLink, attempt: int, offer: Offer | None) -> Outcome | None:
-    """One attempt; None if news made it pointless."""
+async def _run_attempt(ctx: Context, trainer: TrainerLink, attempt: int, offer: Offer | None) -> Outcome | None:
+    """Run one attempt as its leader or as a follower. Return None if something in the inbox has made it pointless."""
     ballot = ctx.ballot(attempt)
     ctx.sink(events.AttemptStarted(round=ctx.round, attempt=attempt, leader=ballot.leader))
-    role = (Leader if ballot.leader == ctx.me else Follower)(ctx, trainer, ballot, offer)
-    ctx.open_round.is_attempting = ctx.open_round.is_forming = True
-    rules = ctx.run.rules.in_force
+    role_class = Leader if ballot.leader == ctx.me else Follower
+    role = role_class(ctx, trainer, ballot, offer)
+
+    ctx.open_round.begin_attempt()
+    rules_at_start = ctx.run.rules.in_force
     task = asyncio.create_task(take_part(role))
     try:
         while not task.done():
+            # Records and restarts are verified, so they end an attempt in any phase.
             if ctx.inbox.record is not None or ctx.replica.is_restart_due:
                 return None
-            # Mere claims of other peers do not stop an attempt that has its roster.
-            if ctx.open_round.is_forming and (ctx.replica.is_behind or ctx.inbox.called_attempt > attempt):
-                return None
-            if ctx.open_round.is_forming and ctx.run.rules.in_force != rules:
-                return None
+            # Later rounds and attempts are mere claims, which must not stop an attempt that has its roster.
+            if ctx.open_round.is_forming:
+                if ctx.replica.is_behind or ctx.inbox.called_attempt > attempt:
+                    return None
+                if ctx.run.rules.in_force != rules_at_start:
+                    return None
             await first_of(wait_until_done(task), ctx.inbox.changed.wait())
         return task.result()
     finally:
-        ctx.open_round.is_attempting = ctx.open_round.is_forming = False
+        ctx.open_round.end_attempt()
         await cancel_all(task)
 
 
-async def _from_news(ctx: Context) -> Committed | None:
-    """Commits a record that another peer pushed, if it is valid and its results can be had."""
-    record, ctx.inbox.record = ctx.inbox.record, None
+async def _commit_pushed_record(ctx: Context) -> Committed | None:
+    """Commit the record in the inbox. Return None if there is none, it is invalid, or its results are unavailable."""
+    record = ctx.inbox.pop_record()
     if record is None:
         return None
     try:
@@ -177,32 +200,35 @@ async def _from_news(ctx: Context) -> Committed | None:
 
 
 async def adopt(ctx: Context, outcome: Committed) -> None:
-    """Makes a committed round's successor the head, and opens the next round. Raises StateError."""
+    """Make the state of a committed round the head, and open the next round.
+
+    Raises:
+        StateError: The disk refuses the new state.
+    """
     await ctx.replica.advance(outcome.decided, outcome.successor)
-    ctx.aggregator.end_round()  # no thread may note a loss while the losses are settled
+    # End the reduction first, so that none of its threads adds a rounding error while those errors are settled.
+    ctx.aggregator.end_round()
     if ctx.peer.is_auxiliary and outcome.successor.results is not None:
         ctx.aggregator.rounding.settle(outcome.decided.value.chunk_digests)
     ctx.begin_round()
 
 
-async def _advance(ctx: Context, outcome: Committed, attempt: int, began_s: float) -> None:
-    """Makes the successor the head, and reports the round."""
-    decided = outcome.decided
-    await run_uninterrupted(adopt(ctx, outcome))
-    seconds = monotonic_s() - began_s
+def _report_round(ctx: Context, decided: Decided, attempt: int, seconds: float) -> None:
+    """Emit the event for the round that has just become the head."""
+    peers = decided.roster.peers
     if decided.value.is_empty:
-        ctx.sink(events.RoundEmpty(round=ctx.head.round, attempt=attempt, peers=decided.roster.peers))
+        ctx.sink(events.RoundEmpty(round=ctx.head.round, attempt=attempt, peers=peers))
         return
     if decided.value.is_rejected:
-        ctx.sink(_rejection(ctx, decided, attempt, seconds))
+        ctx.sink(_rejection_event(ctx, decided, attempt, seconds))
         return
     ctx.sink(
         events.RoundCommitted(
             round=ctx.head.round,
             attempt=attempt,
-            peers=decided.roster.peers,
-            contributors=tuple(decided.roster.peers[participant] for participant in sorted(decided.counted)),
-            empty=tuple(decided.roster.peers[participant] for participant in sorted(decided.counted - decided.trained)),
+            peers=peers,
+            contributors=tuple(peers[index] for index in sorted(decided.counted)),
+            empty=tuple(peers[index] for index in sorted(decided.counted - decided.trained)),
             voters=len(ctx.voter_set.voters),
             crossed=describe_crossing(ctx.run, decided),
             is_thin=ctx.voter_set.is_thin,
@@ -212,82 +238,106 @@ async def _advance(ctx: Context, outcome: Committed, attempt: int, began_s: floa
     )
 
 
-def _rejection(ctx: Context, decided: Decided, attempt: int, seconds: float) -> events.RoundRejected:
+def _rejection_event(ctx: Context, decided: Decided, attempt: int, seconds: float) -> events.RoundRejected:
     value = decided.value
-    found = tally_of(ctx.run, decided.roster, value.quality, base=value.base_digest, candidate=value.candidate)
+    tally = tally_of(ctx.run, decided.roster, value.quality, base=value.base_digest, candidate=value.candidate)
     return events.RoundRejected(
         round=value.round,
         attempt=attempt,
         peers=decided.roster.peers,
-        accepting=float(found.accepting),
-        rejecting=float(found.rejecting),
-        silent=found.silent,
+        accepting=float(tally.accepting),
+        rejecting=float(tally.rejecting),
+        silent=tally.silent,
         state_digest=value.state_digest.hex(),
         seconds=seconds,
     )
 
 
-def _look_for_quorum(ctx: Context, trainer: TrainerLink) -> None:
-    """Reports a missing quorum, and sends a trainer on that waits for this round's result."""
-    missing = ctx.open_round.partition.missing(ctx.voter_set)
+async def _recover_from_failure(ctx: Context, trainer: TrainerLink, outcome: Aborted | InDoubt) -> None:
+    """Find out where the other voters stand after a failed attempt, and give the trainer new work if it needs some."""
+    ctx.open_round.clear_want()
+    await poll_voters(ctx)
+    if _is_offer_lost(ctx, trainer.offer, outcome):
+        trainer.start_over()
+    _handle_partition(ctx, trainer)
+
+
+def _handle_partition(ctx: Context, trainer: TrainerLink) -> None:
+    """If no quorum answers, report that once, and let a trainer that waits for this round's result continue."""
+    partition = ctx.open_round.partition
+    voter_set = ctx.voter_set
+    missing = partition.missing(voter_set)
     if not missing:
         return
-    voter_set, trains = ctx.voter_set, ctx.run.charter.quorum.island and not ctx.peer.is_auxiliary
-    if not ctx.open_round.partition.was_reported:
-        ctx.open_round.partition.was_reported = True
+
+    may_train = ctx.run.charter.quorum.island and not ctx.peer.is_auxiliary
+    if not partition.was_reported:
+        partition.mark_reported()
         ctx.sink(
             events.IslandBegan(
                 round=ctx.round,
                 present=float(voter_set.vote_weights.count(voter_set.voters - missing)),
                 needed=voter_set.vote_weights.total / 2,
                 missing=tuple(sorted(missing)),
-                trains=trains,
+                trains=may_train,
             )
         )
-    if trains and trainer.offer is not None and trainer.keep_training():
-        ctx.open_round.partition.updates += 1
+    if may_train and trainer.offer is not None and trainer.keep_training():
+        partition.count_update()
 
 
-def _is_lost(ctx: Context, offer: Offer | None, outcome: Aborted | InDoubt) -> bool:
-    """Whether no other attempt can take the update after this one has failed, so that the trainer must make a new one.
+def _is_offer_lost(ctx: Context, offer: Offer | None, outcome: Aborted | InDoubt) -> bool:
+    """Return whether no later attempt can use this peer's update, so that the trainer must make a new one.
 
-    That is so after its self-mask went out in a secure sum, and if it has diverged: without other updates the round
-    would never end. A peer that has voted waits: that value is proposed again, or the round goes on without its update.
+    An update is lost once its self-mask has been revealed in a secure sum. It is also lost if it has diverged, because
+    the round would never end unless another peer had an update.
     """
-    if offer is None or isinstance(outcome, InDoubt) or ctx.replica.acceptor.accepted_in(ctx.round) is not None:
+    if offer is None:
         return False
-    may_give = ctx.round != ctx.aggregator.masks.spent_before
-    return may_give and (offer.is_spent or (offer.has_diverged and not offer.ballots))
+    # A peer that has voted keeps its update: either that value is proposed again, or the round continues without it.
+    if isinstance(outcome, InDoubt) or ctx.replica.acceptor.accepted_in(ctx.round) is not None:
+        return False
+    # An earlier process revealed a self-mask in this round, so the round cannot take a new update either.
+    if ctx.round == ctx.aggregator.masks.spent_before:
+        return False
+    return offer.is_spent or (offer.has_diverged and not offer.ballots)
 
 
-def _backoff_s(me: PeerId, attempt: int) -> float:
-    """Seconds to wait after a failed attempt: longer each time, and different for every peer to avoid collisions."""
-    spread = hashlib.sha256(f"{me}/{attempt}".encode()).digest()[0] / 255
-    return min(_FIRST_BACKOFF_S * 1.5 ** min(attempt - 1, 16), _LONGEST_BACKOFF_S) * (0.5 + spread)
+def _backoff_s(me: PeerId, failures: int) -> float:
+    """Return the pause after a failed attempt. It grows each time, and differs between peers to avoid collisions."""
+    jitter = hashlib.sha256(f"{me}/{failures}".encode()).digest()[0] / 255
+    growth = _BACKOFF_GROWTH ** min(failures - 1, _MAX_BACKOFF_STEPS)
+    return min(_FIRST_BACKOFF_S * growth, _LONGEST_BACKOFF_S) * (0.5 + jitter)
 
 
 async def take_restart(ctx: Context) -> bool:
-    """Puts a restart from other peers in force if it names this peer's head. False if it names another record.
+    """Put the founders' restart in the inbox into force. Return False if it names another record than the head's.
 
-    Open votes are given up, since lost peers that return follow the restart from any depth.
+    This peer abandons its open votes. That is safe because a lost peer that returns follows the restart too, however
+    far its own chain has grown.
     """
     documents = ctx.inbox.restarts
     newest = read_restarts(documents, ctx.run)
     if ballot_term(ctx.run, newest) <= ctx.voter_set.term:
-        ctx.inbox.restarts = ()  # a record has brought it meanwhile
+        ctx.inbox.clear_restarts()  # a record has brought it in the meantime
         return True
     if not is_named_by_restart(ctx.run, documents, ctx.head.mark):
         return False
-    mark = ctx.head.mark.restarted(ctx.run, documents)
-    await ctx.replica.store.save_restarts(encode_restarts(mark.voter_set.restarts))
-    await ctx.replica.acceptor.begin_term(mark.round, mark.voter_set.term)
-    ctx.replica.head = replace(ctx.head, voter_set=mark.voter_set)
-    if ctx.inbox.restarts == documents:  # a later restart may have come while this one was saved
-        ctx.inbox.restarts = ()
+
+    # The new term is on disk before this peer acts in it, so that a crash cannot return it to the old term.
+    position = ctx.head.mark.restarted(ctx.run, documents)
+    voter_set = position.voter_set
+    await ctx.replica.store.save_restarts(encode_restarts(voter_set.restarts))
+    await ctx.replica.acceptor.begin_term(position.round, voter_set.term)
+    ctx.replica.replace_voters(voter_set)
+    if ctx.inbox.restarts == documents:  # a later restart may have arrived while this one was being saved
+        ctx.inbox.clear_restarts()
+
     ctx.begin_round()
     ctx.followers.clear_before(ctx.round + 1, 0)
-    voters, is_elector = len(mark.voter_set.voters), ctx.me in mark.voter_set.peers
-    ctx.sink(events.Restarted(term=newest.term, round=newest.round, voters=voters, is_elector=is_elector))
-    others = (mark.voter_set.voters | ctx.peer.announced().keys()) - {ctx.me}
-    ctx.peer.in_background(ctx.peer.push(sorted(others), wire.PushRestarts(mark.voter_set.restarts)))
+    is_voter = ctx.me in voter_set.peers
+    ctx.sink(events.Restarted(term=newest.term, round=newest.round, voters=len(voter_set.voters), is_elector=is_voter))
+
+    recipients = (voter_set.voters | ctx.peer.announced().keys()) - {ctx.me}
+    ctx.peer.in_background(ctx.peer.push(sorted(recipients), wire.PushRestarts(voter_set.restarts)))
     return True

@@ -1,4 +1,8 @@
-"""Judges a candidate base by the losses of this peer's trainer on held-out data. No network here."""
+"""Judges a candidate base by its loss on this peer's held-out data, which gives this peer's quality vote.
+
+A candidate is accepted unless its loss is significantly more than the charter's tolerance above that of the current
+base. Significance comes from a one-sided paired t-test over pieces of the data. `quality.py` sends and collects votes.
+"""
 
 import math
 from collections.abc import Awaitable, Callable
@@ -9,78 +13,94 @@ from swarm.chain.quality import MAX_CHANGE_PERCENT
 from swarm.vector.grid import Readable
 
 Losses = float | tuple[float, ...]
-"""A loss, or the losses of pieces of the data. The pieces are always the same."""
+"""One loss, or the losses of several pieces of the data. The pieces are the same for every base."""
 Score = Callable[[Readable], Awaitable[Losses | None]]
-"""Computes the loss of a base, float32 [N], on held-out data: infinite if it is no number, None if there is none."""
+"""Computes the held-out loss of a base (float32 [N]). It is infinite instead of NaN, and None without held-out data."""
 _MIN_PIECES = 4
-_SURE = 0.99
-"""Confidence with which a change above the tolerance is told from chance."""
+_CONFIDENCE = 0.99
+"""The confidence with which a change above the tolerance is distinguished from chance."""
 
 
 @dataclass(frozen=True)
 class Opinion:
-    """One peer's vote on a candidate, and the change of the loss behind it."""
+    """One peer's vote on a candidate, and the change in the loss behind it."""
 
     accepts: bool
     change_percent: int
 
 
 class Scorer:
-    """Has this peer's trainer score bases, and remembers the last losses."""
+    """Has this peer's trainer score bases, and caches the latest losses, because a candidate becomes the next base."""
 
     def __init__(self, score: Score) -> None:
         self._score = score
-        self._known: dict[bytes, Losses] = {}
+        self._losses: dict[bytes, Losses] = {}
 
     async def opinion(
         self, base: tuple[bytes, Readable], candidate: tuple[bytes, Readable], tolerance_percent: float
     ) -> Opinion | None:
-        """This peer's opinion of a candidate, given both states' digests and bases; None without a loss."""
-        before = await self._loss(*base)
-        after = None if before is None else await self._loss(*candidate)
-        if before is None or after is None:
+        """Return this peer's opinion of a candidate, or None if the trainer cannot score it.
+
+        `base` and `candidate` each consist of a state digest and that state's weights.
+        """
+        base_digest, base_N = base
+        candidate_digest, candidate_N = candidate
+        before = await self._loss(base_digest, base_N)
+        if before is None:
             return None
-        self._known = {digest: loss for digest, loss in self._known.items() if digest in (base[0], candidate[0])}
+        after = await self._loss(candidate_digest, candidate_N)
+        if after is None:
+            return None
+
+        still_useful = (base_digest, candidate_digest)
+        self._losses = {digest: loss for digest, loss in self._losses.items() if digest in still_useful}
         return judge(before, after, tolerance_percent)
 
     async def _loss(self, digest: bytes, base_N: Readable) -> Losses | None:
-        if digest not in self._known:
+        if digest not in self._losses:
             loss = await self._score(base_N)
             if loss is None:
                 return None
-            self._known[digest] = loss
-        return self._known[digest]
+            self._losses[digest] = loss
+        return self._losses[digest]
 
 
 def judge(before: Losses, after: Losses, tolerance_percent: float) -> Opinion:
-    """Whether a candidate's loss is good enough, and by how much it is higher.
+    """Compare the losses of a base and a candidate on the same text.
 
-    Both are losses on the same text. The differences between pieces show how far chance alone may move the mean. A
-    change is accepted if it is within the tolerance without that share.
+    The candidate is accepted if the rise in its loss, less what chance could explain, is within the tolerance.
     """
-    old, new = (fmean(losses) if isinstance(losses, tuple) else losses for losses in (before, after))
-    if not math.isfinite(new):
-        return Opinion(not math.isfinite(old), MAX_CHANGE_PERCENT if math.isfinite(old) else 0)
-    if not math.isfinite(old):
-        return Opinion(True, -MAX_CHANGE_PERCENT)
-    percent = 100 / max(abs(old), 1e-12)
-    change = percent * (new - old)
-    bounded = max(-MAX_CHANGE_PERCENT, min(MAX_CHANGE_PERCENT, change))
-    return Opinion(change - percent * _chance(before, after) <= tolerance_percent, round(bounded))
+    old_loss = _mean_loss(before)
+    new_loss = _mean_loss(after)
+    if not math.isfinite(old_loss):
+        # No candidate is worse than a base that has diverged.
+        return Opinion(True, -MAX_CHANGE_PERCENT if math.isfinite(new_loss) else 0)
+    if not math.isfinite(new_loss):
+        return Opinion(False, MAX_CHANGE_PERCENT)
+
+    to_percent = 100 / max(abs(old_loss), 1e-12)
+    change_percent = to_percent * (new_loss - old_loss)
+    reported_percent = max(-MAX_CHANGE_PERCENT, min(MAX_CHANGE_PERCENT, change_percent))
+    accepts = change_percent - to_percent * _margin_of_error(before, after) <= tolerance_percent
+    return Opinion(accepts, round(reported_percent))
 
 
-def _chance(before: Losses, after: Losses) -> float:
-    """How far chance may have moved the mean difference; 0 without enough pieces to tell."""
+def _mean_loss(losses: Losses) -> float:
+    return fmean(losses) if isinstance(losses, tuple) else losses
+
+
+def _margin_of_error(before: Losses, after: Losses) -> float:
+    """Return how far chance may have moved the mean difference, or 0 if there are too few pieces to tell."""
     if not (isinstance(before, tuple) and isinstance(after, tuple)) or len(before) != len(after):
         return 0.0
     pieces = len(before)
     if pieces < _MIN_PIECES:
         return 0.0
     differences = [new - old for old, new in zip(before, after, strict=True)]
-    return _quantile(pieces - 1) * stdev(differences) / math.sqrt(pieces)
+    return _t_quantile(pieces - 1) * stdev(differences) / math.sqrt(pieces)
 
 
-def _quantile(freedom: int) -> float:
-    """The quantile of Student's t, by the first terms of its expansion around the normal distribution."""
-    z = NormalDist().inv_cdf(_SURE)
-    return z + (z**3 + z) / (4 * freedom) + (5 * z**5 + 16 * z**3 + 3 * z) / (96 * freedom**2)
+def _t_quantile(degrees: int) -> float:
+    """Approximate the quantile of Student's t by the first terms of its expansion around the normal distribution."""
+    z = NormalDist().inv_cdf(_CONFIDENCE)
+    return z + (z**3 + z) / (4 * degrees) + (5 * z**5 + 16 * z**3 + 3 * z) / (96 * degrees**2)

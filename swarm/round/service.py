@@ -1,9 +1,13 @@
-"""Answers other peers' requests about rounds, each on its own stream. A bad request only raises ProtocolError."""
+"""Answers the requests that other peers send about rounds, each on its own stream.
+
+The node calls `serve_round` once it has checked the sender's passport. Nothing else in a request is trusted, and an
+invalid one raises `ProtocolError`, which affects only its own stream.
+"""
 
 import asyncio
 
 from swarm import events
-from swarm.chain.roster import read_join
+from swarm.chain.joins import read_join
 from swarm.charter.passport import MAX_PASSPORT_BYTES
 from swarm.clock import monotonic_s
 from swarm.compat.charters import ONE_PROTOCOL, is_outdated
@@ -22,44 +26,43 @@ from swarm.storage.stored_chain import load_restarts
 from swarm.vector.turns import Yielder
 
 _ROSTER_RACE_S = 10.0
-"""How long a lane may wait until this peer knows the lane's roster. The time of a pass over the state is added, since
-the gate may judge this peer's update first."""
+"""How long an all-reduce stream may wait for this peer to receive its roster. The time of a pass over the state is
+added, because the gate may judge this peer's update first."""
 _MAX_JOIN_BYTES = MAX_PASSPORT_BYTES + 4 * wire.KIB
-"""Without a voter's earlier vote. Rosters repeat joins, so one long join could make every roster too long to send."""
+"""The longest join, apart from a voter's earlier vote. Rosters repeat joins, so one long join could make every roster
+too long to send."""
 
 
 async def serve_round(ctx: Context, stream: AuditedStream, request: wire.Request, region: str) -> None:
-    """Serves one request of the round protocol from an admitted peer of `region`, until its stream ends."""
+    """Serve one request of the round protocol from an admitted peer in `region`, until its stream ends."""
     match request:
         case wire.GetStatus():
             await stream.send(ctx.status())
-        case wire.JoinRound(sealed, refused):
-            if refused:
-                known = ctx.peer.announced().keys() | dict(ctx.voter_set.origin.service).keys()
-                ctx.means.suspects.hear(refused, known)
-                if ctx.run.checks_means:
-                    ctx.means.suspects.count_disputes(refused, stream.remote, known)
-            if (answer := await _participant(ctx, stream, sealed)) is not None:
-                await stream.send(answer)
+        case wire.JoinRound(signed_join, statements):
+            if statements:
+                _receive_statements(ctx, statements, stream.remote)
+            refusal = await _serve_join(ctx, stream, signed_join)
+            if refusal is not None:
+                await stream.send(refusal)
         case wire.OpenReduce(round_number, ballot):
-            reduction = await _reduction_of(ctx, round_number, ballot)
+            reduction = await _await_reduction(ctx, round_number, ballot)
             if reduction is None:
-                _turn_away(ctx, stream.remote, round_number, ballot)
+                _report_stray_lane(ctx, stream.remote, round_number, ballot)
             else:
                 await reduction.serve(stream)
         case wire.GetReduced(round_number, ballot, chunks):
-            await _give_reduced(ctx, stream, round_number, ballot, chunks)
+            await _send_reduced(ctx, stream, round_number, ballot, chunks)
         case wire.GetResults():
-            await _give_results(ctx, stream, request, region)
+            await _send_results(ctx, stream, request, region)
         case wire.PushRestarts(documents):
             ctx.replica.receive_restarts(documents)
         case wire.GetRestarts():
-            # A founder must learn of a restart that this peer still waits for, to sign a later one.
+            # Pending restarts come first, because a founder must know of them to sign a later one.
             await stream.send(wire.RestartsAre(ctx.inbox.restarts or load_restarts(ctx.replica.store)))
         case wire.PushDocuments(documents):
             receive_documents(ctx, documents)
         case wire.CallToAttempt():
-            _take_call(ctx, request, stream.remote)
+            _receive_call(ctx, request, stream.remote)
         case wire.CastQuality() | wire.NoQuality():
             ctx.quality.receive_vote(stream.remote, request)
         case wire.PushRecord(record):
@@ -67,158 +70,212 @@ async def serve_round(ctx: Context, stream: AuditedStream, request: wire.Request
         case wire.FetchFrom():
             if request.round > ctx.round:
                 ctx.inbox.note_peer_ahead(request.round)
-            elif stream.remote in ctx.voter_set.peers:  # strangers must not send this peer to dial others
-                await ctx.broadcast.take_record(stream.remote, request)
+            elif stream.remote in ctx.voter_set.peers:  # strangers must not make this peer dial others
+                await ctx.broadcast.fetch_record(stream.remote, request)
         case wire.GetPassed():
-            await ctx.broadcast.give(stream, request)
+            await ctx.broadcast.serve_frame(stream, request)
         case wire.GetRecords():
-            answer = ctx.broadcast.last_record_for(stream.remote) or wire.Missing()
-            await stream.send(wire.RecordIs(answer.record) if isinstance(answer, wire.Committed) else answer)
+            await _send_last_record(ctx, stream)
         case _:
             raise ProtocolError(f"{type(request).__name__} is not for a peer")
 
 
-def _take_call(ctx: Context, call: wire.CallToAttempt, caller: PeerId) -> None:
+def _receive_statements(ctx: Context, statements: tuple[wire.Sealed, ...], sender: PeerId) -> None:
+    """Take note of the owners' statements that a joining peer has refused or disputes."""
+    known_peers = ctx.peer.announced().keys() | dict(ctx.voter_set.origin.service).keys()
+    ctx.means.suspects.hear(statements, known_peers)
+    if ctx.run.checks_means:
+        ctx.means.suspects.count_disputes(statements, sender, known_peers)
+
+
+def _receive_call(ctx: Context, call: wire.CallToAttempt, caller: PeerId) -> None:
+    """Follow a leader's call to its attempt, unless the call is for another round or term."""
     ballot = call.ballot
-    if (call.round, ballot.term) != (ctx.round, ctx.voter_set.term) or caller in ctx.attendance.outdated():
+    if call.round != ctx.round or ballot.term != ctx.voter_set.term or caller in ctx.attendance.outdated():
         return
     _check_ballot(ctx, ballot)
     if caller != ballot.leader:
         raise ProtocolError("a call to an attempt by another peer than its leader")
+
     ctx.call_to(ballot.attempt)
     if ballot.attempt >= ctx.open_round.attempt:
         if call.awaits_steps and ctx.peer.makes_steps:
-            ctx.open_round.wanted_s = None
+            ctx.open_round.clear_want()  # the leader lets this trainer finish its steps first
         else:
-            ctx.open_round.want()
+            ctx.open_round.want_attempt()
         ctx.inbox.changed.fire()
 
 
-async def _participant(ctx: Context, stream: AuditedStream, sealed: wire.Sealed) -> wire.Frame | None:
-    """Takes a join to an attempt that this peer leads, and holds the stream until either side leaves.
+async def _serve_join(ctx: Context, stream: AuditedStream, signed_join: wire.Sealed) -> wire.Frame | None:
+    """Accept a join to an attempt that this peer leads, and serve the follower until either side leaves.
 
-    Returns the answer for a peer that gets no seat.
+    If the join is not accepted, return the answer that tells its author why.
     """
-    join, participant = read_join(sealed, ctx.run)
-    if sealed.author != stream.remote:
+    join, participant = read_join(signed_join, ctx.run)
+    if signed_join.author != stream.remote:
         raise ProtocolError("a join that belongs to another peer")
     if is_outdated(ctx.run.charter, join.release):
         return wire.Refusal("upgrade", f"this run goes on with Tapestry {ONE_PROTOCOL}: upgrade this machine")
     if join.round == ctx.round and stream.remote in ctx.voter_set.voters:
         join = await fetch_voted_value(ctx, join, stream.remote)
-    if join.ballot.term < ctx.voter_set.term:
-        return wire.RestartsAre(load_restarts(ctx.replica.store))
-    if join.ballot.term > ctx.voter_set.term:
-        return wire.Refusal("term", "an earlier term here")
-    if join.round <= ctx.head.round:
-        # A peer that is more than one record behind is told to catch up: a record per round would keep it behind.
-        record = ctx.broadcast.last_record_for(stream.remote) if join.round == ctx.head.round else None
-        return record or wire.Refusal("ahead", f"round {join.round} is over")
-    if join.round > ctx.round:
-        ctx.inbox.note_peer_ahead(join.round - 1)
-        return wire.Refusal("behind", f"this peer is still at round {ctx.round}")
-    if join.base_digest != ctx.head.state_digest:
-        return wire.Refusal("other_base", "this peer stands on another base")
+
+    answer = _answer_if_out_of_step(ctx, join, stream.remote)
+    if answer is not None:
+        return answer
     if join.rules != ctx.run.rules.in_force:
+        # The sender may know documents that this peer lacks. If it does not, the sender is the one that needs some.
         await ask_documents(ctx, stream.remote)
         if join.rules != ctx.run.rules.in_force:
             return wire.DocumentsAre(ctx.replica.rulebook.document_store.held)
+
     _check_ballot(ctx, join.ballot)
     if join.ballot.leader != ctx.me:
         raise ProtocolError("a join for another leader")
     if join.ballot.attempt < ctx.open_round.attempt:
         return wire.Refusal("late", f"this peer is in attempt {ctx.open_round.attempt} already")
+
     is_voter = stream.remote in ctx.voter_set.voters
     vote_bytes = len(join.accepted.value) if is_voter and join.accepted else 0
-    if len(sealed.payload) > _MAX_JOIN_BYTES + vote_bytes + len(join.verdicts or b""):
+    if len(signed_join.payload) > _MAX_JOIN_BYTES + vote_bytes + len(join.verdicts or b""):
         raise ProtocolError(f"a join of more than {_MAX_JOIN_BYTES} bytes, beside a voter's earlier vote")
     if is_voter:
+        # The leader may have to propose the reported vote again, so an impossible one voids the promise.
         check_accepted(ctx.replica, join.ballot, join.accepted)
     elif not ctx.followers.has_room(join, stream.remote, ctx.voter_set.peers):
         return wire.Refusal("full", f"a round has at most {wire.MAX_PEERS} peers")
+
     if stream.remote in ctx.voter_set.peers:
         ctx.call_to(join.ballot.attempt)
     if ctx.run.charter.deadlines.are_scaled:
-        stream.patience_s = None  # a busy voter may read nothing for minutes; lead.py watches it
-    guest = FollowerConnection(stream, sealed, join, participant)
-    if not ctx.followers.add(guest, monotonic_s()):
-        _report_guest(ctx, guest, "it joined again, so its older stream is closed")
-    await guest.attend(ctx.followers.changed, ctx.run.beat_s)
-    if not guest.is_dismissed:
-        _report_guest(ctx, guest, "it left this leader's table")
+        stream.patience_s = None  # a busy voter may read nothing for minutes, so the leader probes it instead
+    await _serve_follower(ctx, FollowerConnection(stream, signed_join, join, participant))
     return None
 
 
-def _report_guest(ctx: Context, guest: FollowerConnection, reason: str) -> None:
-    ctx.sink(events.PeerLost(round=guest.join.round, peer=guest.peer, role="guest", reason=reason))
+def _answer_if_out_of_step(ctx: Context, join: wire.Join, sender: PeerId) -> wire.Frame | None:
+    """Return the answer to a join for another term, round or base, or None if the join is for the open round."""
+    if join.ballot.term < ctx.voter_set.term:
+        return wire.RestartsAre(load_restarts(ctx.replica.store))
+    if join.ballot.term > ctx.voter_set.term:
+        return wire.Refusal("term", "an earlier term here")
+
+    # Only a peer that lacks just the last record receives it. One that is further behind is told to catch up, because
+    # one record per round would keep it behind for ever.
+    if join.round == ctx.head.round:
+        record = ctx.broadcast.last_record_for(sender)
+        if record is not None:
+            return record
+    if join.round <= ctx.head.round:
+        return wire.Refusal("ahead", f"round {join.round} is over")
+    if join.round > ctx.round:
+        ctx.inbox.note_peer_ahead(join.round - 1)
+        return wire.Refusal("behind", f"this peer is still at round {ctx.round}")
+
+    if join.base_digest != ctx.head.state_digest:
+        return wire.Refusal("other_base", "this peer stands on another base")
+    return None
+
+
+async def _serve_follower(ctx: Context, follower: FollowerConnection) -> None:
+    if not ctx.followers.add(follower, monotonic_s()):
+        _report_lost_follower(ctx, follower, "it joined again, so its older stream is closed")
+    await follower.attend(ctx.followers.changed, ctx.run.beat_s)
+    if not follower.is_dismissed:
+        _report_lost_follower(ctx, follower, "it left this leader's table")
+
+
+def _report_lost_follower(ctx: Context, follower: FollowerConnection, reason: str) -> None:
+    ctx.sink(events.PeerLost(round=follower.join.round, peer=follower.peer, role="guest", reason=reason))
 
 
 def _check_ballot(ctx: Context, ballot: wire.Ballot) -> None:
-    """Raises ProtocolError for a ballot that no attempt of the open round has, such as one with another leader."""
+    """Check that an attempt at the open round has this ballot, so that no peer can lead out of turn."""
     if ballot.attempt > MAX_ATTEMPT or not ctx.voter_set.has_ballot(ctx.run.id, ctx.round, ballot):
         raise ProtocolError(f"a ballot that no attempt of round {ctx.round} has")
 
 
-async def _reduction_of(ctx: Context, round_number: int, ballot: wire.Ballot) -> Reduction | None:
-    """The reduction that a lane is for. Waits while this peer has yet to learn of its roster; None if it never does."""
+async def _await_reduction(ctx: Context, round_number: int, ballot: wire.Ballot) -> Reduction | None:
+    """Return this peer's reduction for an attempt, or None if it has moved past it or does not get there in time.
+
+    The sender may have received the roster before this peer, so a reduction that is not open yet is waited for.
+    """
     if round_number > ctx.round + 1:
         raise ProtocolError("a lane for a round that is not near")
+
+    wanted = (round_number, ballot)
     until_s = monotonic_s() + _ROSTER_RACE_S + ctx.run.pass_s
     while monotonic_s() < until_s:
         reduction = ctx.aggregator.reduction
         if reduction is not None:
-            here = (reduction.roster.round, reduction.roster.ballot)
-            if here == (round_number, ballot):
+            current = (reduction.roster.round, reduction.roster.ballot)
+            if current == wanted:
                 return reduction
-            if here > (round_number, ballot):
+            if current > wanted:
                 return None
         await ctx.inbox.changed.wait_within(until_s - monotonic_s())
     return None
 
 
-def _turn_away(ctx: Context, peer: PeerId, round_number: int, ballot: wire.Ballot) -> None:
-    """Reports a lane to a reduction that is not here.
+def _report_stray_lane(ctx: Context, peer: PeerId, round_number: int, ballot: wire.Ballot) -> None:
+    """Report an all-reduce stream for which this peer has no reduction.
 
-    A peer of the roster may come late, or to an attempt that others have given up. Any other peer had no reason to
-    come: that raises ProtocolError.
+    A participant may honestly come late, or come to an attempt that the others have abandoned.
+
+    Raises:
+        ProtocolError: The attempt is committed and the peer was not in its roster, so it had no reason to come.
     """
-    kept = ctx.replica.archive.committed(round_number)
-    if kept is None or kept.roster.ballot != ballot:
+    decided = ctx.replica.archive.committed(round_number)
+    if decided is None or decided.roster.ballot != ballot:
         reason = f"its lane was for attempt {ballot.attempt}, which is not at its all-reduce here"
         ctx.sink(events.PeerLost(round=round_number, peer=peer, role="sender", reason=reason))
-    elif peer not in kept.roster.index:
+    elif peer not in decided.roster.index:
         raise ProtocolError("a lane for a past round that its peer took no part in")
 
 
-async def _give_reduced(
+async def _send_last_record(ctx: Context, stream: AuditedStream) -> None:
+    answer = ctx.broadcast.last_record_for(stream.remote)
+    if answer is None:
+        await stream.send(wire.Missing())
+    elif isinstance(answer, wire.Committed):
+        await stream.send(wire.RecordIs(answer.record))
+    else:
+        await stream.send(answer)
+
+
+async def _send_reduced(
     ctx: Context, stream: AuditedStream, round_number: int, ballot: wire.Ballot, chunks: tuple[int, ...]
 ) -> None:
+    """Send those of the requested results that this peer's reduction of the attempt has."""
     reduction = ctx.aggregator.reduction
-    if reduction is None or (reduction.roster.round, reduction.roster.ballot) != (round_number, ballot):
+    if reduction is None or reduction.roster.round != round_number or reduction.roster.ballot != ballot:
         return
-    # The end of the stream says that the rest is missing. A frame for each would put thousands of lines in the ledger.
-    others, count = Yielder(), max((n for n, chunk in enumerate(chunks, 1) if chunk in reduction.results), default=0)
-    for chunk in chunks[:count]:
-        await others.after(ctx.run.grid.chunk_elements)
+
+    # Stop after the last result that is here, and let the end of the stream say that the rest is missing. A message for
+    # each missing chunk would put thousands of lines into the ledger.
+    end = max((position for position, chunk in enumerate(chunks, 1) if chunk in reduction.results), default=0)
+    yielder = Yielder()
+    for chunk in chunks[:end]:
+        await yielder.after(ctx.run.grid.chunk_elements)
         if chunk in reduction.results:
             await reduction.send_result(stream, reduction.results[chunk])
         else:
             await stream.send(wire.Missing())
 
 
-async def _give_results(ctx: Context, stream: AuditedStream, request: wire.GetResults, region: str) -> None:
-    """Sends results of a committed value, or of the value that this peer has voted for in the open round."""
-    found = ctx.value_with(request.round, request.value_digest)
+async def _send_results(ctx: Context, stream: AuditedStream, request: wire.GetResults, region: str) -> None:
+    """Send results of a committed value, or of a value that this peer has saved in the open round."""
+    value, roster = ctx.value_with(request.round, request.value_digest) or (None, None)
     for chunk in request.chunks:
         if not 0 <= chunk < ctx.run.of_round(request.round).grid.chunks:
             raise ProtocolError(f"there is no chunk {chunk}")
         data = None
-        if found is not None and not found[0].is_empty:
-            data = ctx.replica.archive.result(found[0], request.value_digest, chunk)
-        if found is None or data is None:
+        if value is not None and not value.is_empty:
+            data = ctx.replica.archive.result(value, request.value_digest, chunk)
+        if value is None or roster is None or data is None:
             await stream.send(wire.Missing())
             continue
-        value, roster = found
+
+        # A mean of too few members must stay in its region, so the gate judges every chunk for this recipient.
         contributors = value.contributors[chunk]
         permit = ctx.peer.gate.check_aggregate(
             members=roster.members_in(contributors),

@@ -1,7 +1,7 @@
-"""The steps that leader and followers share: reduce under a roster, check a proposed value, vote, commit.
+"""Implements the steps that a leader and its followers share: reduce, verify a proposed value, vote, and commit.
 
-Results are on disk before the vote. Otherwise a power cut at all voters could leave a decided round that can be neither
-completed nor replaced.
+A value names its results only by their digests. So a voter saves the results to disk before it saves its vote.
+Otherwise a power cut at all voters could leave a decided round that can be neither completed nor replaced.
 """
 
 import asyncio
@@ -31,96 +31,13 @@ from swarm.storage.stored_chain import Archive, keep
 from swarm.sync.results import fetch_results
 from swarm.vector.turns import Yielder
 
-_AUXILIARY, _OTHERS = 2, 5
-
-
-class EarlyStep:
-    """A follower's outer step on the results of its own reduction, which it takes while the leader takes its own.
-
-    A proposal nearly always names the same results. Then the round waits for one outer step instead of two in a row.
-    """
-
-    def __init__(self, replica: Replica, reduction: Reduction, reducing: "asyncio.Task[None]") -> None:
-        self._replica, self._reduction, self._chunks = replica, reduction, range(replica.run.grid.chunks)
-        self._task = asyncio.create_task(self._compute(reducing))
-
-    async def on(self, chunk_digests: tuple[bytes, ...]) -> ComputedState | None:
-        """Waits for the step if it is on these results. Else it ends the step, and returns None."""
-        gathered = self._reduction.results
-        if chunk_digests != gathered.digests():
-            self.cancel()
-        await asyncio.wait([self._task])
-        return None if self._task.cancelled() or chunk_digests != gathered.digests() else self._task.result()
-
-    def cancel(self) -> None:
-        self._task.cancel()
-
-    async def _compute(self, reducing: "asyncio.Task[None]") -> ComputedState | None:
-        await asyncio.wait([reducing])
-        gathered = self._reduction.results
-        bitmaps = [gathered[chunk].contributors for chunk in self._chunks] if gathered.are_complete else []
-        if not any(map(any, bitmaps)):
-            return None
-        digests, results = gathered.digests(), [gathered[chunk].data for chunk in self._chunks]
-        replica, roster = self._replica, self._reduction.roster
-        step = replica.step_for(replica.run, roster, bitmaps)
-        try:
-            successor = await replica.compute(results, roster.effective_peers(bitmaps), step)
-        except StateError:  # the step for a proposal meets the full disk again, and reports it
-            return None
-        return ComputedState(digests, results, successor)
-
-
-def result_sources(roster: Roster, me: PeerId) -> list[PeerId]:
-    """Holders beside the leader, other ones for every peer. A leader's home link cannot serve all late peers."""
-    auxiliary = [participant.peer for participant in roster.participants if participant.is_auxiliary]
-    others = [participant.peer for participant in roster.participants if participant.dialable]
-    if len(others) <= _OTHERS:
-        others = roster.peers  # relays carry the bytes of the others
-    return sample_peers(auxiliary, _AUXILIARY, me) + sample_peers(others, _OTHERS, me)
-
-
-async def collect_results(
-    *,
-    run: Run,
-    value: Value,
-    digest: bytes,
-    reduction: Reduction | None,
-    archive: Archive,
-    caller: Caller,
-    holders: Iterable[PeerId],
-) -> list[Buffer]:
-    """The encoded results of a value in grid order.
-
-    Takes the results that this peer's reduction and archive hold, and asks `holders` for the rest.
-
-    Raises:
-        StreamLostError: the holders do not have all missing results.
-    """
-    found: dict[int, Buffer] = {}
-    others = Yielder()
-    for chunk, wanted in enumerate(value.chunk_digests):
-        if reduction is not None and reduction.results.digest(chunk) == wanted:
-            found[chunk] = reduction.results[chunk].data
-            continue
-        kept = archive.result(value, digest, chunk)
-        if kept is not None:
-            found[chunk] = archive.hold(kept)
-        await others.after(run.grid.length(chunk))
-    chunks = range(run.grid.chunks)
-    missing = [chunk for chunk in chunks if chunk not in found]
-    found |= await fetch_results(
-        run, caller, holders, value, digest, missing, check=run.check_result, hold=archive.hold
-    )
-    missing = [chunk for chunk in missing if chunk not in found]
-    if missing:
-        raise StreamLostError(f"nobody reachable holds {len(missing)} chunks of round {value.round}")
-    return [found[chunk] for chunk in chunks]
+_AUXILIARY_SOURCES = 2
+_OTHER_SOURCES = 5
 
 
 @dataclass(frozen=True)
 class Candidate:
-    """A value with all its results, and the state that it leads to."""
+    """A value that this peer could vote for, with all its results and the state that it leads to."""
 
     encoded: bytes
     digest: bytes
@@ -129,11 +46,60 @@ class Candidate:
     successor: Successor
 
 
+class EarlyStep:
+    """An outer step that a follower takes on its own results, while the leader is still computing its proposal.
+
+    The proposal nearly always names the same results, so the round waits for one outer step instead of two in a row.
+    """
+
+    def __init__(self, replica: Replica, reduction: Reduction, reducing: "asyncio.Task[None]") -> None:
+        """Start the step in the background, as soon as the task `reducing` has ended."""
+        self._replica = replica
+        self._reduction = reduction
+        self._chunks = range(replica.run.grid.chunks)
+        self._task = asyncio.create_task(self._compute(reducing))
+
+    async def result_for(self, chunk_digests: tuple[bytes, ...]) -> ComputedState | None:
+        """Wait for the step and return it, if it is based on these results. Otherwise cancel it and return None."""
+        own_results = self._reduction.results
+        if chunk_digests != own_results.digests():
+            self.cancel()
+        await asyncio.wait([self._task])
+        if self._task.cancelled() or chunk_digests != own_results.digests():
+            return None
+        return self._task.result()
+
+    def cancel(self) -> None:
+        self._task.cancel()
+
+    async def _compute(self, reducing: "asyncio.Task[None]") -> ComputedState | None:
+        await asyncio.wait([reducing])
+        own_results = self._reduction.results
+        if not own_results.are_complete:
+            return None
+        bitmaps = [own_results[chunk].contributors for chunk in self._chunks]
+        if not any(any(bitmap) for bitmap in bitmaps):
+            return None
+
+        digests = own_results.digests()
+        means = [own_results[chunk].data for chunk in self._chunks]
+        roster = self._reduction.roster
+        step = self._replica.step_for(self._replica.run, roster, bitmaps)
+        try:
+            successor = await self._replica.compute(means, roster.effective_peers(bitmaps), step)
+        except StateError:  # the step for the proposal will meet the full disk again, and report it
+            return None
+        return ComputedState(digests, means, successor)
+
+
 async def begin_reduction(ctx: Context, roster: Roster, offer: Offer | None, *, form_s: float) -> Reduction:
-    """Reports the roster, asks the gate about this peer's update, then opens this peer's side of the all-reduce.
+    """Report the roster, ask the gate whether the update may leave, and open this peer's side of the all-reduce.
+
+    Args:
+        form_s: How long the roster took to form, for the event.
 
     Raises:
-        ProtocolError: this roster's updates cannot be summed as the charter demands.
+        ProtocolError: This roster's updates cannot be summed as the charter demands.
     """
     ctx.sink(
         events.RosterReady(
@@ -146,8 +112,12 @@ async def begin_reduction(ctx: Context, roster: Roster, offer: Offer | None, *, 
         )
     )
     plan = ctx.aggregator.plan_of(ctx.run, roster)
-    inspector = ctx.means.inspector_of(roster, plan) if ctx.run.secure is None else None  # masks have no length
-    sums = await ctx.aggregator.sums_of(roster, plan, offer, None if inspector is None else inspector.limits)
+
+    # Masked sums have no meaningful norm, so only plain means are inspected.
+    inspector = ctx.means.inspector_of(roster, plan) if ctx.run.secure is None else None
+    limits = None if inspector is None else inspector.limits
+    sums = await ctx.aggregator.sums_of(roster, plan, offer, limits)
+
     ctx.aggregator.end_reduction()
     if ctx.peer.is_auxiliary:
         sums.delivery.rounding = ctx.aggregator.rounding.begin(roster.round)
@@ -164,13 +134,18 @@ async def begin_reduction(ctx: Context, roster: Roster, offer: Offer | None, *, 
         inspector=inspector,
     )
     ctx.attendance.saw_roster(roster)
-    ctx.aggregator.reduction = reduction
-    ctx.inbox.changed.fire()
+    ctx.aggregator.serve_reduction(reduction)
+    ctx.inbox.changed.fire()  # wakes the lanes of peers that received the roster first
     return reduction
 
 
 async def reduce(ctx: Context, reduction: Reduction) -> None:
-    """Runs a reduction to its end. Raises StreamLostError if no owner is left."""
+    """Run a reduction to its end, measuring this peer's link meanwhile.
+
+    Raises:
+        StreamLostError: No owner is left.
+    """
+    roster = reduction.roster
     began_s = monotonic_s()
     measuring = asyncio.create_task(ctx.peer.link.measure())
     try:
@@ -178,23 +153,26 @@ async def reduce(ctx: Context, reduction: Reduction) -> None:
     finally:
         measuring.cancel()
         if reduction.arrivals.is_holding_up():
-            ctx.aggregator.slow_round = reduction.roster.round
-    took_s = reduction.arrivals.took_s = monotonic_s() - began_s
-    roster, chunks = reduction.roster, ctx.run.grid.chunks
+            ctx.aggregator.note_slow_link(roster.round)
+
+    took_s = monotonic_s() - began_s
+    reduction.arrivals.took_s = took_s
+    chunks = ctx.run.grid.chunks
     ctx.sink(events.Reduced(round=roster.round, attempt=roster.ballot.attempt, chunks=chunks, reduce_s=took_s))
 
 
 async def verify_candidate(
     ctx: Context, encoded: bytes, holders: Sequence[PeerId], early: EarlyStep | None = None
 ) -> Candidate:
-    """Checks a value, gets its missing results, and computes the state that it leads to.
+    """Verify an encoded value, fetch the results that this peer lacks, and compute the state that the value leads to.
 
-    A rejected or empty value needs no results and leaves the state as it is.
-    `early` is a follower's step on its own results, which saves a second one if the value has the same.
+    Args:
+        holders: Peers that are known to have the results.
+        early: A follower's step on its own results, which saves a second step if the value names the same ones.
 
     Raises:
-        ProtocolError: the value does not follow this head, or leads to another state than it says.
-        StreamLostError: no reachable peer has its results.
+        ProtocolError: The value does not follow this head, or leads to another state than it claims.
+        StreamLostError: No reachable peer has its results.
     """
     value, roster = ctx.head.mark.read(ctx.run, encoded)
     digest = value_digest(encoded)
@@ -204,12 +182,15 @@ async def verify_candidate(
         raise ProtocolError("a value with another outer step than follows from its roster and the last record")
     if value.keeps_base:
         return Candidate(encoded, digest, value, (), unchanged(ctx.head))
-    peers = roster.effective_peers(value.contributors)
-    own = None if early is None else await early.on(value.chunk_digests)
-    if own is not None and (own.successor.peers, own.successor.step) == (peers, value.step):
-        results, successor = own.results, own.successor
+
+    effective_peers = roster.effective_peers(value.contributors)
+    computed = None if early is None else await early.result_for(value.chunk_digests)
+    if computed is not None and computed.successor.peers == effective_peers and computed.successor.step == value.step:
+        results = computed.results
+        successor = computed.successor
     else:
-        first = 0 if are_many(len(roster.participants)) else 1  # all late peers of a large run would ask the same one
+        # In a large run, the known holders come last, because all late peers would otherwise ask the same one.
+        asked_first = 0 if are_many(len(roster.participants)) else 1
         results = await collect_results(
             run=ctx.replica.run_of(value),
             value=value,
@@ -217,9 +198,12 @@ async def verify_candidate(
             reduction=ctx.aggregator.reduction,
             archive=ctx.replica.archive,
             caller=ctx.peer.caller,
-            holders=[*holders[:first], *result_sources(roster, ctx.me), *holders[first:]],
+            holders=[*holders[:asked_first], *result_sources(roster, ctx.me), *holders[asked_first:]],
         )
-        successor = await ctx.replica.compute(results, peers, value.step)
+        successor = await ctx.replica.compute(results, effective_peers, value.step)
+
+    # Every peer computes the state itself, which keeps the Shared Base identical everywhere. After a mismatch it rules
+    # out a fault of its own before it blames the leader.
     if successor.state_digest != value.state_digest:
         successor = await ctx.hardware.compute_again(value, results, successor)
     if successor.state_digest != value.state_digest:
@@ -236,43 +220,103 @@ async def verify_candidate(
     return Candidate(encoded, digest, value, results, successor)
 
 
-async def save_results(ctx: Context, held: Candidate) -> None:
-    """Saves the results of a value, and gives them to peers that ask."""
-    if not held.value.keeps_base and ctx.open_round.proposed is not held.encoded:
-        await ctx.replica.store.save_results(held.value.round, held.digest, held.results)
-    ctx.open_round.proposed = held.encoded
+def result_sources(roster: Roster, me: PeerId) -> list[PeerId]:
+    """Return a few participants to fetch missing results from, auxiliary peers first.
 
-
-async def vote(ctx: Context, ballot: wire.Ballot, held: Candidate) -> wire.Sealed | None:
-    """This peer's vote, or None if it has promised a later ballot. The results are on disk before the vote is.
-
-    The vote of a peer outside the electorate counts for no quorum. It tells the leader that both got the same digest.
-
-    Raises:
-        ProtocolError: a result has a length that no honest owner makes.
+    Every peer gets a different sample, because a leader on a home link could not serve all late peers.
     """
-    await ctx.means.check(held.encoded, held.results)
-    await save_results(ctx, held)
-    if ctx.is_voter and not await ctx.replica.acceptor.accept(held.value.round, ballot, held.encoded):
-        return None
-    return ctx.peer.seal(wire.Vote(run_id=ctx.run.id, round=held.value.round, ballot=ballot, value_digest=held.digest))
+    auxiliary = [participant.peer for participant in roster.participants if participant.is_auxiliary]
+    others = [participant.peer for participant in roster.participants if participant.dialable]
+    if len(others) <= _OTHER_SOURCES:
+        others = roster.peers  # the undialable ones can be reached through relays
+    return sample_peers(auxiliary, _AUXILIARY_SOURCES, me) + sample_peers(others, _OTHER_SOURCES, me)
 
 
-async def commit(ctx: Context, record: bytes, held: Candidate | None, holders: Sequence[PeerId]) -> Committed:
-    """Verifies a record of the open round, and stores it with the results that it decides.
+async def collect_results(
+    *,
+    run: Run,
+    value: Value,
+    digest: bytes,
+    reduction: Reduction | None,
+    archive: Archive,
+    caller: Caller,
+    holders: Iterable[PeerId],
+) -> list[Buffer]:
+    """Return the encoded results of a value in chunk order, fetching from `holders` those that this peer lacks.
 
     Raises:
-        ProtocolError: the record is not what a quorum signed.
-        StreamLostError: no reachable peer has its results.
+        StreamLostError: The holders do not have all the missing results.
+    """
+    results: dict[int, Buffer] = {}
+    yielder = Yielder()
+    for chunk, chunk_digest in enumerate(value.chunk_digests):
+        if reduction is not None and reduction.results.digest(chunk) == chunk_digest:
+            results[chunk] = reduction.results[chunk].data
+            continue
+        stored = archive.result(value, digest, chunk)
+        if stored is not None:
+            results[chunk] = archive.hold(stored)
+        await yielder.after(run.grid.length(chunk))
+
+    chunks = range(run.grid.chunks)
+    missing = [chunk for chunk in chunks if chunk not in results]
+    results |= await fetch_results(
+        run, caller, holders, value, digest, missing, check=run.check_result, hold=archive.hold
+    )
+    missing = [chunk for chunk in missing if chunk not in results]
+    if missing:
+        raise StreamLostError(f"nobody reachable holds {len(missing)} chunks of round {value.round}")
+    return [results[chunk] for chunk in chunks]
+
+
+async def save_results(ctx: Context, candidate: Candidate) -> None:
+    """Save the results of a value to disk unless they are there already, and serve them to peers that ask."""
+    if not candidate.value.keeps_base and ctx.open_round.proposed is not candidate.encoded:
+        await ctx.replica.store.save_results(candidate.value.round, candidate.digest, candidate.results)
+    ctx.open_round.note_proposed(candidate.encoded)
+
+
+async def vote(ctx: Context, ballot: wire.Ballot, candidate: Candidate) -> wire.Sealed | None:
+    """Vote durably for a value, and return the signed vote. Return None if this peer has promised a later ballot.
+
+    A peer outside the voter set signs a vote too. It counts towards no quorum, but confirms the leader's state.
+
+    Raises:
+        ProtocolError: A result has a norm that no honest owner produces.
+    """
+    round_number = candidate.value.round
+    await ctx.means.check(candidate.encoded, candidate.results)
+
+    # The order matters. The results are on disk before the vote, so that a decided value can always be completed. The
+    # vote is on disk before it is signed, so that this peer reports it to later leaders even after a crash.
+    await save_results(ctx, candidate)
+    if ctx.is_voter and not await ctx.replica.acceptor.accept(round_number, ballot, candidate.encoded):
+        return None
+    return ctx.peer.seal(wire.Vote(run_id=ctx.run.id, round=round_number, ballot=ballot, value_digest=candidate.digest))
+
+
+async def commit(ctx: Context, record: bytes, candidate: Candidate | None, holders: Sequence[PeerId]) -> Committed:
+    """Verify a record of the open round, and store it together with the results that it decides.
+
+    Args:
+        candidate: The value that this peer has voted for, if any. The record may decide a different one.
+        holders: Peers that are known to have the results.
+
+    Raises:
+        ProtocolError: The record is not what a quorum signed.
+        StreamLostError: No reachable peer has its results.
     """
     decided = ctx.head.mark.verify(ctx.run, record)
-    if held is None or held.digest != decided.digest:
+    if candidate is None or candidate.digest != decided.digest:
         encoded = wire.decode(record, Record).value
-        held = await verify_candidate(ctx, encoded, [*holders, *decided.roster.peers])
-        with suppress(ProtocolError):  # a quorum has decided: all that is left is to name its leader
-            await ctx.means.check(held.encoded, held.results)
-        if not held.value.keeps_base:
-            await ctx.replica.store.save_results(held.value.round, held.digest, held.results)
+        candidate = await verify_candidate(ctx, encoded, [*holders, *decided.roster.peers])
+        # A quorum has decided, so a bad result can no longer be refused. The check only reports its leader.
+        with suppress(ProtocolError):
+            await ctx.means.check(candidate.encoded, candidate.results)
+        if not candidate.value.keeps_base:
+            await ctx.replica.store.save_results(candidate.value.round, candidate.digest, candidate.results)
+
+    # The record is stored after its results, so that the round can be replayed after a crash.
     await keep(ctx.replica.store, decided)
     ctx.broadcast.pass_on(wire.Committed(record))
-    return Committed(decided, held.successor)
+    return Committed(decided, candidate.successor)

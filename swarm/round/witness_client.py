@@ -1,7 +1,7 @@
-"""Asks a witness for its promise and its vote, and helps it to follow the chain of records.
+"""Asks a witness for its promise and its vote on behalf of a leader. The witness's side is in `witness.py`.
 
-A witness that missed records is given them and asked again. A witness that is past the leader's round gives the leader
-the record that it missed.
+A witness answers only about the round after its last record. If it has missed records, the leader sends them and asks
+again. If it is already past the leader's round, it sends the record that the leader has missed.
 """
 
 from typing import TypeVar
@@ -18,35 +18,41 @@ A = TypeVar("A", wire.PromiseIs, wire.CastVote)
 
 
 async def ask_promise(local: LocalPeer, replica: Replica, witness: PeerId, ballot: wire.Ballot) -> wire.Promise | None:
-    """The promise of a witness, checked; None if the round is over.
+    """Return a witness's verified promise of `ballot`, or None if the round is already over.
 
     Raises:
-        StreamLostError: no answer in time.
-        ProtocolError: the witness refused, or sent something else.
+        StreamLostError: The witness does not answer in time.
+        ProtocolError: The witness refused, or sent something else.
     """
-    # Restarts that came with a record count too: a witness that was away may stand on records that they took back.
+    # Send restarts even after a record has carried them, because a witness that was away may hold records they undid.
     restarts = replica.voter_set.restarts or load_restarts(replica.store)
     if restarts:
         await local.push([witness], wire.PushRestarts(restarts))
+
     answer = await _ask(local, replica, witness, wire.Prepare(replica.round, ballot), wire.PromiseIs)
     if answer is None:
         return None
     promise = wire.unseal(answer.promise, wire.Promise)
-    is_right = (promise.run_id, promise.round, promise.ballot) == (replica.run.id, replica.round, ballot)
-    if answer.promise.author != witness or not is_right:
+    is_as_asked = (promise.run_id, promise.round, promise.ballot) == (replica.run.id, replica.round, ballot)
+    if answer.promise.author != witness or not is_as_asked:
         raise ProtocolError("a promise that is not what this witness was asked for")
     check_accepted(replica, ballot, promise.accepted)
     return promise
 
 
 async def ask_vote(
-    local: LocalPeer, replica: Replica, witness: PeerId, question: wire.AskVote, wanted: wire.Vote
+    local: LocalPeer, replica: Replica, witness: PeerId, question: wire.AskVote, expected: wire.Vote
 ) -> wire.Sealed | None:
-    """The vote of a witness, checked; None if the round is over. Raises like `ask_promise`."""
+    """Return a witness's signature on the `expected` vote, or None if the round is already over.
+
+    Raises:
+        StreamLostError: The witness does not answer in time.
+        ProtocolError: The witness refused, or sent something else.
+    """
     answer = await _ask(local, replica, witness, question, wire.CastVote)
     if answer is None:
         return None
-    if answer.vote.author != witness or wire.unseal(answer.vote, wire.Vote) != wanted:
+    if answer.vote.author != witness or wire.unseal(answer.vote, wire.Vote) != expected:
         raise ProtocolError("a vote that is not what this witness was asked for")
     return answer.vote
 
@@ -54,22 +60,29 @@ async def ask_vote(
 async def _ask(
     local: LocalPeer, replica: Replica, witness: PeerId, question: wire.Frame, expected: type[A]
 ) -> A | None:
-    given = 0
+    """Ask a witness, sending it any records that it lacks. Return None if it answers with the open round's record."""
+    last_requested = 0
     while True:
         answer: A | wire.NeedRecords | wire.RecordIs = await local.caller.ask(
             witness, question, expected | wire.NeedRecords | wire.RecordIs, wire.MAX_CONTROL_BYTES, SHORT_CALL_S
         )
         match answer:
-            case wire.NeedRecords(first):
-                if not given < first < replica.round:
+            case wire.NeedRecords(first_missing):
+                # Each request must start later than the last, or a faulty witness could keep this loop running.
+                if not last_requested < first_missing < replica.round:
                     raise ProtocolError("a witness that does not take the records it asks for")
-                given = first
-                for round_number in range(first, replica.round):
-                    if (record := replica.store.load_record(round_number)) is None:
-                        break
-                    await local.push([witness], wire.PushRecord(record))
+                last_requested = first_missing
+                await _push_records(local, replica, witness, first_missing)
             case wire.RecordIs(record):
                 replica.receive_record(record)
                 return None
             case _:
                 return answer
+
+
+async def _push_records(local: LocalPeer, replica: Replica, witness: PeerId, first_round: int) -> None:
+    for round_number in range(first_round, replica.round):
+        record = replica.store.load_record(round_number)
+        if record is None:
+            return
+        await local.push([witness], wire.PushRecord(record))

@@ -8,8 +8,9 @@ from typing import NamedTuple
 
 import msgspec
 
-from swarm.chain.participant import Standing, claims_in, standings
+from swarm.chain.compact_entries import claims_in
 from swarm.chain.records import LoadRecord, Record, Value, value_digest
+from swarm.chain.verdicts import Standing, standings
 from swarm.charter.manifest import Charter
 from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId

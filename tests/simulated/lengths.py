@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from peers.founding.pacing import OVERLAPPED_OUTER, with_codec
 from peers.training.learning_rate import share_by_tokens
 from swarm import events
-from swarm.chain.participant import is_proof
+from swarm.chain.owner_statements import is_proof
 from swarm.chain.run import Run
 from swarm.charter import restart as restarts
 from swarm.charter.manifest import Charter, Mean, Outer, Recipe

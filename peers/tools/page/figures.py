@@ -14,7 +14,7 @@ from peers.machine.needs import needs_of
 from peers.machine.trainer_memory import TrainerSetup
 from peers.tools.page.sums import Point, Sums, Totals
 from swarm.chain.held_out import Curve, Jump
-from swarm.chain.participant import Standing
+from swarm.chain.verdicts import Standing
 from swarm.charter.countries import name_of
 from swarm.charter.epochs import Rules
 from swarm.charter.manifest import Charter

@@ -16,12 +16,12 @@ from typing import NamedTuple
 import msgspec
 
 from swarm.chain.held_out import loss_in
-from swarm.chain.participant import Standing
 from swarm.chain.position import stored_digest, stored_rules
 from swarm.chain.records import Decided, Record, Value, rules_after, value_digest
 from swarm.chain.restarts import read_restart
 from swarm.chain.roster import read_roster
 from swarm.chain.run import Run
+from swarm.chain.verdicts import Standing
 from swarm.charter.epochs import Rules
 from swarm.charter.restart import Restart
 from swarm.errors import ProtocolError

@@ -26,17 +26,10 @@ from typing import NamedTuple, Protocol
 import numpy as np
 
 from swarm import events
-from swarm.chain.participant import (
-    MIN_TRAINERS_FOR_CHECKS,
-    Standing,
-    Verdict,
-    newest_verdicts,
-    pack_verdicts,
-    verdict_key,
-)
 from swarm.chain.records import Decided
 from swarm.chain.roster import Roster
 from swarm.chain.run import Run
+from swarm.chain.verdicts import MIN_TRAINERS_FOR_CHECKS, Standing, Verdict, newest_verdicts, pack_verdicts, verdict_key
 from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire

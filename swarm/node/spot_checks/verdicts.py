@@ -19,7 +19,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from swarm.chain.participant import Standing
+from swarm.chain.verdicts import Standing
 from swarm.identity.peer_id import PeerId
 from swarm.vector.codec_base import Codec
 from swarm.vector.grid import Vector, sum_of_squares

@@ -13,9 +13,10 @@ from msgspec.structs import replace
 
 from benchmarks.home import charters
 from swarm.chain.committee import service_after
+from swarm.chain.joins import read_join
 from swarm.chain.position import ChainPosition
 from swarm.chain.records import Record, Value, pack_value, value_digest
-from swarm.chain.roster import Roster, read_join
+from swarm.chain.roster import Roster
 from swarm.chain.run import Run
 from swarm.chain.voter_set import VoterSet, build_roster
 from swarm.charter import files, manifest

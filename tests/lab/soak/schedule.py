@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Mapping, Set
 from dataclasses import dataclass
 
-from swarm.chain.participant import assign_vote_weights
+from swarm.chain.vote_weights import assign_vote_weights
 from swarm.identity.peer_id import PeerId
 
 JOIN_SHARE = 0.6

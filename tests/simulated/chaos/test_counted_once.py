@@ -98,7 +98,7 @@ class SteppingTrainer:
         self._coming = None
         self._goes_on.clear()
 
-    def go_on(self) -> None:
+    def keep_training(self) -> None:
         self._goes_on.set()
 
     def finish(self) -> None:

@@ -13,7 +13,7 @@ from benchmarks.memory_network import run_virtual
 from benchmarks.shared_work import memoised
 from swarm import events
 from swarm.chain.committee import barred_owners
-from swarm.chain.participant import BARRED_ROUNDS
+from swarm.chain.owner_statements import BARRED_ROUNDS
 from swarm.net import wire
 from swarm.reduce.guarded_sum import GuardedSum, Merged
 from swarm.reduce.inspector import Inspector, Mean, rms_of

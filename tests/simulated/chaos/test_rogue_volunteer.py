@@ -47,7 +47,7 @@ JOINS: dict[str, Callable[[Context], dict[str, Any]]] = {
 def test_a_join_that_would_spoil_the_roster_gets_no_seat(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         sim, rogue = await with_rogue()
-        honest = follow.sealed_join
+        honest = follow.make_signed_join
 
         def changed(ctx: Context, *given: Any) -> wire.Sealed:
             sealed = honest(ctx, *given)
@@ -55,7 +55,7 @@ def test_a_join_that_would_spoil_the_roster_gets_no_seat(fault: str, monkeypatch
                 return sealed
             return ctx.peer.seal(replace(wire.decode(sealed.payload, wire.Join), privacy=SPENT, **JOINS[fault](ctx)))
 
-        monkeypatch.setattr(follow, "sealed_join", changed)
+        monkeypatch.setattr(follow, "make_signed_join", changed)
         await more_rounds(sim, 2, *voters(sim, 0))
         assert counted(sim, 0) == {1, 2, 3} - {rogue}
         assert sim.decided(0, sim.committed(0)).roster.ballot.attempt == 1
@@ -69,7 +69,7 @@ def test_a_statement_of_an_impossible_round_stops_no_peer() -> None:
         sim, rogue = await with_rogue()
         ctx = context(sim, rogue)
         proof = ctx.peer.seal(wire.MeanMade(ctx.run.id, -1, b"", 0, False, b"", 9.0, 0.0, 1.0))
-        join = follow.sealed_join(ctx, ctx.ballot(1), None)
+        join = follow.make_signed_join(ctx, ctx.ballot(1), None)
         await ctx.peer.push([sim.peers[number].id for number in voters(sim, 0)], wire.JoinRound(join, (proof,)))
         await more_rounds(sim, 2)
         assert any("impossible round" in event.reason for event in sim.peers[0].of(events.FrameRefused))

@@ -136,13 +136,13 @@ class Scenario:
         ctx = self.ctx
         if ctx.me not in ctx.voter_set.leading:
             return
-        for attempt in count(max(ctx.open.attempt, ctx.news.called_attempt) + 1):
+        for attempt in count(max(ctx.open_round.attempt, ctx.inbox.called_attempt) + 1):
             ballot = ctx.ballot(attempt)
             takes_updates = attempt % 8 != 0
             if ballot.leader == ctx.me and takes_updates:
                 break
-        ctx.news.called_attempt = ballot.attempt
-        ctx.news.changed.fire()
+        ctx.inbox.called_attempt = ballot.attempt
+        ctx.inbox.changed.fire()
         honest_ids = [self.sim.peers[number].id for number in self.honest]
         await ctx.peer.push(honest_ids, wire.CallToAttempt(ctx.round, ballot, True))
 
@@ -150,7 +150,7 @@ class Scenario:
         """Call all peers away from every attempt that another peer leads."""
         ctx = self.ctx
         while True:
-            attempt = max(1, ctx.open.attempt, ctx.news.called_attempt)
+            attempt = max(1, ctx.open_round.attempt, ctx.inbox.called_attempt)
             if ctx.ballot(attempt).leader != ctx.me:
                 await self.call_to_own_attempt()
             await asyncio.sleep(0.25)

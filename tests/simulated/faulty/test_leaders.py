@@ -45,7 +45,7 @@ def admit_only(scenario: Scenario, admitted: Callable[[], set[int]]) -> None:
     """Let the faulty peer, whenever it leads, leave all but the admitted peers out of its roster."""
 
     async def reduce(honest: Any, leader: Leader) -> None:
-        for follower in leader._forming.guests:
+        for follower in leader._forming.followers:
             if follower.peer not in {scenario.sim.peers[number].id for number in admitted()}:
                 follower.is_lost = True  # its stream stays open, so it keeps waiting
         await honest(leader)
@@ -142,7 +142,7 @@ def test_a_leader_cannot_end_the_learning_rate_schedule_with_invented_volunteers
             ]
             return honest(run, voter_set, number, ballot, (*joins, *invented), *rest)
 
-        scenario.override(lead, "roster_for", is_faulty, inflate)
+        scenario.override(lead, "build_roster", is_faulty, inflate)
         await scenario.observe(rounds=4)
 
         for record in scenario.records():
@@ -169,7 +169,7 @@ def test_a_leader_cannot_fork_the_run_by_having_two_values_voted_on(kind: str, p
 
         async def commit(honest: Any, leader: Leader) -> Any:
             if not withheld_records:
-                withheld_records.append(wire.encode(Record(leader._held.encoded, leader._decided[0])))
+                withheld_records.append(wire.encode(Record(leader._candidate.encoded, leader._certificate)))
                 negate_results(scenario)
                 await scenario.call_to_own_attempt()
                 raise AttemptError("it keeps the certificate to itself")
@@ -183,7 +183,7 @@ def test_a_leader_cannot_fork_the_run_by_having_two_values_voted_on(kind: str, p
 
         scenario.override_leader("commit", commit)
         scenario.override(
-            lead, "to_propose_again", lambda replica, *_: replica is scenario.ctx.replica, lambda *_: None
+            lead, "vote_to_propose_again", lambda replica, *_: replica is scenario.ctx.replica, lambda *_: None
         )
         outcome = await scenario.observe(limit_s=30)
         outcome.assert_unharmed()
@@ -202,8 +202,8 @@ def test_a_voter_cannot_harm_the_run_by_reporting_a_vote_that_never_was(
         async def vote(_honest: Any, leader: Leader) -> None:
             """Make a value in the faulty peer's own attempt, and never propose it."""
             if has_results:
-                await lead.hold(scenario.ctx, leader._held)
-            invented_votes[scenario.ctx.round] = wire.Accepted(leader._ballot, leader._held.encoded)
+                await lead.save_results(scenario.ctx, leader._candidate)
+            invented_votes[scenario.ctx.round] = wire.Accepted(leader._ballot, leader._candidate.encoded)
             raise AttemptError("it proposes nothing")
 
         negate_results(scenario)

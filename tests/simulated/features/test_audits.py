@@ -13,8 +13,8 @@ from benchmarks.home.charters import TEXT
 from benchmarks.memory_network import run_virtual
 from benchmarks.shared_work import memoised
 from swarm import events
-from swarm.chain.participant import Standing
 from swarm.chain.roster import Roster
+from swarm.chain.verdicts import Standing
 from swarm.charter.manifest import Charter, Data, Quorum, Weights
 from swarm.charter.needs import with_needs
 from swarm.errors import ProtocolError

@@ -95,7 +95,9 @@ def test_peers_are_not_named_for_one_round_of_useless_updates(monkeypatch: pytes
                 assert warned(fleet.sim, 0, "left out as broken") == is_named
             await end(fleet.sim)
 
-    monkeypatch.setattr("swarm.round.checks.helpers", lambda roster, _: {*roster.peers * (roster.round not in useless)})
+    monkeypatch.setattr(
+        "swarm.round.checks.useful_contributors", lambda roster, _: {*roster.peers * (roster.round not in useless)}
+    )
     with memoised():
         run_virtual(main())
 

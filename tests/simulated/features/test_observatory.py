@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from benchmarks.memory_network import MemoryDHT, run_virtual
 from swarm import events
-from swarm.chain.roster import read_join
+from swarm.chain.joins import read_join
 from swarm.chain.run import Run
 from swarm.charter import passport as passports
 from swarm.charter.manifest import Admission, Charter

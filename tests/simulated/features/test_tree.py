@@ -13,7 +13,8 @@ import pytest
 from benchmarks.memory_network import run_virtual
 from benchmarks.shared_work import memoised
 from swarm import events
-from swarm.chain.participant import Participant, pack_entries
+from swarm.chain.compact_entries import pack_entries
+from swarm.chain.participant import Participant
 from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -98,7 +99,7 @@ def test_a_bad_forwarder_costs_its_children_a_wait_and_no_round(fault: Any) -> N
             asked.append(stream.remote)
             await fault(sim, bad, stream)
 
-        context(sim, bad).broadcast.cache.give = give
+        context(sim, bad).broadcast.cache.serve = give
         began_s = monotonic_s()
         await more_rounds(sim, 1, *(sim.peers.keys() - {bad}))
         assert asked and counted(sim, 0) >= set(range(1, 13)) - {bad}
@@ -117,12 +118,12 @@ def test_if_all_forwarders_lie_the_leader_gives_a_few_copies_and_rounds_go_on() 
         sim = await crowd(12)
         liars = [number for number in (0, 3, 6, 9, 12) if sim.peers[number].id != context(sim, 0).ballot(1).leader]
         for number in liars:
-            context(sim, number).broadcast.cache.give = lambda stream, *_: _lies(sim, 0, stream)
+            context(sim, number).broadcast.cache.serve = lambda stream, *_: _lies(sim, 0, stream)
         leader = next(context(sim, number) for number in {0, 3, 6, 9, 12} - set(liars))
         round_number = leader.round
         await sim.until_round(round_number, *voters(sim, 0))
         assert sim.decided(0, round_number).roster.ballot.leader == leader.me
-        assert max(len(held.given) for held in leader.broadcast.cache._held.values()) == 4
+        assert max(len(frame.recipients) for frame in leader.broadcast.cache._frames.values()) == 4
         await sim.until_round(round_number)
         await end(sim)
 
@@ -190,7 +191,7 @@ def test_a_volunteer_sends_no_update_under_a_seat_that_differs_from_its_join(lie
                 for participant in participants
             )
 
-        with patch("swarm.chain.voter_set.pack", forged):
+        with patch("swarm.chain.voter_set.pack_entries", forged):
             await more_rounds(sim, 1)
         assert counted(sim, 0) == {1, 2, 3, 4, 5} - {victim}
         assert any("seat differs from its join" in each.reason for each in sim.peers[victim].of(events.FrameRefused))

@@ -104,7 +104,7 @@ class PacedTrainer:
     def pause(self) -> None:
         self._coming = None
 
-    def go_on(self) -> None:
+    def keep_training(self) -> None:
         """No trainer is cut off here."""
 
     async def score(self, base_N: np.ndarray) -> float | None:

@@ -6,8 +6,9 @@ import msgspec
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from swarm.chain.joins import read_join
 from swarm.chain.records import Record, Value, value_digest, verify_record
-from swarm.chain.roster import read_join, read_roster
+from swarm.chain.roster import read_roster
 from swarm.chain.run import Run
 from swarm.errors import ProtocolError
 from swarm.identity.peer_id import PeerId

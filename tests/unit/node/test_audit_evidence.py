@@ -10,7 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarm.chain.participant import Standing, Verdict, newest_verdicts, pack_verdicts
+from swarm.chain.verdicts import Standing, Verdict, newest_verdicts, pack_verdicts
 from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.node.spot_checks.trainer_side import SpotCheckFiles

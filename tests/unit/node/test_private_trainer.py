@@ -9,8 +9,8 @@ import numpy as np
 import pytest
 
 from swarm import events
+from swarm.chain.joins import read_join
 from swarm.chain.records import Record
-from swarm.chain.roster import read_join
 from swarm.chain.run import Run
 from swarm.errors import PolicyError, ProtocolError, StateError
 from swarm.identity.key import Identity

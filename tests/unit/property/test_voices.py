@@ -8,7 +8,7 @@ from random import Random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from swarm.chain.participant import VoteWeights, assign_vote_weights
+from swarm.chain.vote_weights import VoteWeights, assign_vote_weights
 from swarm.chain.voter_set import VoterSet
 from swarm.identity.peer_id import PeerId
 

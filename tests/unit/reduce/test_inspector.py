@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from peers.founding.pacing import with_codec
 from swarm.chain.committee import PROVEN_ROUNDS, barred_owners, refused_owners, service_after, unproven_volunteers
 from swarm.chain.lengths import MAX_REACHES, Lengths, MeanLimits, lengths_agree
-from swarm.chain.participant import BARRED_ROUNDS, MAX_REFUSED, convicted_owners, read_statements
+from swarm.chain.owner_statements import BARRED_ROUNDS, MAX_REFUSED, convicted_owners, read_statements
 from swarm.chain.roster import Participant, Roster
 from swarm.chain.run import Run
 from swarm.errors import ProtocolError

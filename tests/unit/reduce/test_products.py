@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from peers.founding.pacing import with_codec
-from swarm.chain.participant import MAX_AGREEMENT
+from swarm.chain.owner_statements import MAX_AGREEMENT
 from swarm.chain.run import Run
 from swarm.charter.manifest import Mean
 from swarm.charter.needs import with_needs

@@ -7,8 +7,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from swarm.chain.joins import read_join
 from swarm.chain.participant import MAX_BPS, Participant
-from swarm.chain.roster import Roster, read_join, read_roster, result_digest
+from swarm.chain.roster import Roster, read_roster, result_digest
 from swarm.chain.run import Run
 from swarm.charter.passport import encode as encode_passport
 from swarm.charter.passport import issue

@@ -9,16 +9,17 @@ import msgspec
 import pytest
 
 from swarm.chain.committee import service_after
-from swarm.chain.participant import (
+from swarm.chain.compact_entries import (
     COMPACT_ENTRY_BYTES,
     allows_compact_entries,
     matches_join,
     pack_entries,
     unpack_entries,
 )
+from swarm.chain.joins import read_join
 from swarm.chain.position import ChainPosition, check_batch
 from swarm.chain.records import Record, Value, pack_value, value_digest
-from swarm.chain.roster import read_join, read_roster
+from swarm.chain.roster import read_roster
 from swarm.chain.run import Run
 from swarm.chain.voter_set import build_roster
 from swarm.charter import passport as passports

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 
 from peers.tools.page.figures import Figures, State, figures_of
 from peers.tools.page.sums import Credit, Point, Records, Rollback, Round, Share, Sums
-from swarm.chain.participant import Standing
 from swarm.chain.run import Run
+from swarm.chain.verdicts import Standing
 from swarm.charter.countries import all_codes
 from swarm.charter.manifest import RateDecay, RunTable, Weights
 from swarm.charter.restart import Restart

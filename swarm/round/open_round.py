@@ -1,0 +1,147 @@
+"""Holds what a peer knows about the open round, which is the round after its last committed one.
+
+`Context` replaces the `OpenRound` whenever the head moves, so nothing here outlives its round. Other files read its
+fields, but change them only through its methods. Each attempt takes the round through these phases:
+
+    WAITING --begin_attempt--> FORMING --finish_forming--> IN_GROUP
+       ^                          |                           |
+       +-------end_attempt--------+---------------------------+
+"""
+
+from collections.abc import Set
+from dataclasses import dataclass, field
+from enum import Enum, auto
+
+from swarm.chain.roster import Roster
+from swarm.chain.voter_set import VoterSet
+from swarm.clock import monotonic_s
+from swarm.identity.peer_id import PeerId
+
+
+class RoundPhase(Enum):
+    """How far this peer has got in its current attempt at the open round."""
+
+    WAITING = auto()
+    """No attempt is running: the round is not due yet, or the last attempt has ended."""
+    FORMING = auto()
+    """The attempt has no roster yet. A later attempt or a change of the rules may still call this peer away."""
+    IN_GROUP = auto()
+    """The group is formed, and ends under the rules that it began with. Only a record or a restart interrupts it."""
+
+
+@dataclass
+class Partition:
+    """Tracks which voters answer after a failed attempt, to tell whether this peer is cut off from a quorum.
+
+    A partitioned peer commits nothing, but its trainer may continue locally. Until the first poll, all voters count as
+    present.
+    """
+
+    silent: set[PeerId] = field(default_factory=set[PeerId])
+    """Voters that did not answer the last poll, or that cannot be dialled and announce nothing."""
+    was_reported: bool = False
+    """Whether an event has announced the partition, so that another one must announce its end."""
+    updates: int = 0
+    """How often the trainer was told to continue without a result."""
+
+    def note_answers(self, asked: Set[PeerId], answered: Set[PeerId]) -> None:
+        """Note which of the polled peers have answered."""
+        self.silent |= asked
+        self.silent -= answered
+
+    def mark_reported(self) -> None:
+        """Note that the partition has been announced."""
+        self.was_reported = True
+
+    def count_update(self) -> None:
+        """Note that the trainer continues without a result."""
+        self.updates += 1
+
+    def missing(self, voter_set: VoterSet) -> frozenset[PeerId]:
+        """Return the silent voters if rounds cannot commit without them, and an empty set otherwise."""
+        present = voter_set.voters - self.silent
+        if voter_set.allows_minority or voter_set.has_quorum(present):
+            return frozenset()
+        return voter_set.voters - present
+
+
+@dataclass
+class OpenRound:
+    """This peer's progress in the round after its head."""
+
+    phase: RoundPhase = RoundPhase.WAITING
+    attempt: int = 0
+    """The attempt that this peer is in, or was in last. It is 0 before the first."""
+    call: str = ""
+    """What this peer's status says while it collects joins as a leader: `FORMING` or `AWAITING_STEPS`."""
+    lost_leaders: set[PeerId] = field(default_factory=set[PeerId])
+    """Leaders whose streams broke. They count as dead after one more missed probe."""
+    partition: Partition = field(default_factory=Partition)
+    began_s: float = field(default_factory=monotonic_s)
+    roster: Roster | None = None
+    """The last roster that included this peer."""
+    roster_s: float | None = None
+    """When that roster arrived."""
+    proposed: bytes | None = None
+    """The last encoded value whose results this peer has saved, whether or not it then voted."""
+    wanted_s: float | None = None
+    """Since when this peer has known that somebody wants an attempt."""
+    no_record_until_s: float = 0.0
+    """Until this time, this voter does not ask for a record without updates."""
+
+    @property
+    def is_attempting(self) -> bool:
+        """Whether an attempt is running."""
+        return self.phase is not RoundPhase.WAITING
+
+    @property
+    def is_forming(self) -> bool:
+        """Whether an attempt is running that has no roster yet."""
+        return self.phase is RoundPhase.FORMING
+
+    def set_attempt(self, attempt: int) -> None:
+        """Move to another attempt, without starting it yet."""
+        self.attempt = attempt
+
+    def begin_attempt(self) -> None:
+        """Start the current attempt."""
+        self.phase = RoundPhase.FORMING
+
+    def finish_forming(self) -> None:
+        """Note that the running attempt has its group. An attempt that has already ended stays ended."""
+        if self.phase is RoundPhase.FORMING:
+            self.phase = RoundPhase.IN_GROUP
+
+    def end_attempt(self) -> None:
+        """End the running attempt, whatever its outcome."""
+        self.phase = RoundPhase.WAITING
+
+    def want_attempt(self) -> None:
+        """Note that somebody wants an attempt. The first request sets the time."""
+        if self.wanted_s is None:
+            self.wanted_s = monotonic_s()
+
+    def clear_want(self) -> None:
+        """Forget that an attempt was wanted."""
+        self.wanted_s = None
+
+    def set_call(self, call: str) -> None:
+        """Set what this leader's status says while it collects joins, or clear it with an empty string."""
+        self.call = call
+
+    def note_roster(self, roster: Roster) -> None:
+        """Note a roster that includes this peer."""
+        self.roster = roster
+        self.roster_s = monotonic_s()
+
+    def note_proposed(self, encoded: bytes) -> None:
+        """Note that this peer has saved the results of a value, and can serve them."""
+        self.proposed = encoded
+
+    def note_lost_leader(self, leader: PeerId) -> None:
+        """Note that the stream to a leader broke."""
+        self.lost_leaders.add(leader)
+
+    def postpone_records(self, pause_s: float) -> None:
+        """Ask for no record without updates during the next `pause_s` seconds."""
+        self.no_record_until_s = monotonic_s() + pause_s
