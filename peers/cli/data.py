@@ -26,14 +26,14 @@ if TYPE_CHECKING:
     from swarm.sovereignty.files.labelling import LabelledFile
 
 app = typer.Typer(help="See what a peer would train on, before it does.")
-_CONTROLS = {
+_CONTROL_SYMBOLS = {
     **{code: chr(0x2400 + code) for code in range(32) if chr(code) not in "\n\t"},
     **dict.fromkeys(range(0x7F, 0xA0), "\ufffd"),
 }
-"""Control characters, which could move a terminal's cursor or worse, as symbols."""
-_MAX_NAMED = 3
-_MAX_LISTED = 20
-"""Files that the text lists for each cause of leaving them out."""
+"""Maps control characters, which could move a terminal's cursor or worse, to visible symbols."""
+_MAX_FILES_IN_ERROR = 3
+_MAX_FILES_PER_REASON = 20
+"""The number of files that are listed for each reason to leave them out."""
 
 
 @app.command("show")
@@ -68,49 +68,60 @@ def show_data(
         raise UsageError("--sequence-length counts tokens: name the run's model with --tokenizer")
     if policy is None and folder.is_dir() and not (folder / POLICY_NAME).exists():
         raise unlabelled_error(folder, None)
-    choice = select_data(folder, policy)
-    _require_use_somewhere(choice)
-    accounting = choice.for_peer()
+    selection = select_data(folder, policy)
+    _require_usable_somewhere(selection)
+
+    accounting = selection.for_peer()
     template = None
     if tokenizer is not None:
-        check = accounting.remarks.check = ModelCheck(resolve(tokenizer, weights=False).folder)
+        check = ModelCheck(resolve(tokenizer, weights=False).folder)
+        accounting.remarks.check = check
         template = check.template
-    duplicates = Duplicates(accounting.remarks, [DataFile.of(file) for file in choice.held_out])
+    duplicates = Duplicates(accounting.remarks, [DataFile.of(file) for file in selection.held_out])
     census = Census(accounting, template, sequence_length, duplicates)
+
     if text and not as_json:
-        _print_text(choice.trained, census)
+        _print_text(selection.trained, census)
         accounting.print_notes()
         return
-    document = _as_document(choice, census, with_text=text)
-    print_result(document, _as_lines(document), as_json=as_json)
+    report = _read_report(selection, census, with_text=text)
+    print_result(report, _format_report(report), as_json=as_json)
 
 
-def _as_document(choice: "DataSelection", census: "Census", *, with_text: bool) -> dict[str, Any]:
+def _read_report(selection: "DataSelection", census: "Census", *, with_text: bool) -> dict[str, Any]:
+    """Read every file, and return what was found as fields for `--json`."""
     from rich.console import Console
 
     from peers.data.progress import show_progress
 
-    accounting, trained, held_out = census.accounting, list[dict[str, Any]](), list[dict[str, Any]]()
-    total = choice.size_bytes + sum(file.size_bytes for file in choice.held_out)
-    with show_progress(Console(stderr=True), "reading the data", total) as progress:
-        for files, described in ((choice.trained, trained), (choice.held_out, held_out)):
-            reader = census if described is trained else replace(census, duplicates=None)
-            for file in files:
-                described.append(reader.describe(file, with_text=with_text))
-                progress(file.size_bytes)
+    trained: list[dict[str, Any]] = []
+    held_out: list[dict[str, Any]] = []
+    total_bytes = selection.size_bytes + sum(file.size_bytes for file in selection.held_out)
+    with show_progress(Console(stderr=True), "reading the data", total_bytes) as progress:
+        for file in selection.trained:
+            trained.append(census.describe(file, with_text=with_text))
+            progress(file.size_bytes)
+
+        held_out_census = replace(census, duplicates=None)  # Only training text is searched for duplicates.
+        for file in selection.held_out:
+            held_out.append(held_out_census.describe(file, with_text=with_text))
+            progress(file.size_bytes)
+
     if not any(file["text_bytes"] or file.get("conversations") for file in trained):
-        raise _no_text(choice.trained, census)
-    said = accounting.document
+        raise _no_text_error(selection.trained, census)
+
+    accounting = census.accounting
+    common_fields = accounting.document
     return {
         "files": trained,
         "held_out": held_out,
-        **said,
-        "left_out": [accounting.entry(each) for each in choice.left_out],  # all of them, unlike other commands
-        "hints": [*said["warnings"], *_warnings(choice)],
+        **common_fields,
+        "left_out": [accounting.entry(file) for file in selection.left_out],  # all of them, unlike other commands
+        "hints": [*common_fields["warnings"], *_policy_warnings(selection)],
         "conversations_by_cause": dict(accounting.tally.counts),
         "total": {
             "files": len(trained),
-            "bytes": choice.size_bytes,
+            "bytes": selection.size_bytes,
             "documents": sum(file["documents"] for file in trained),
             "conversations": sum(file.get("conversations", 0) for file in trained),
             "text_bytes": sum(file["text_bytes"] for file in trained),
@@ -118,81 +129,99 @@ def _as_document(choice: "DataSelection", census: "Census", *, with_text: bool) 
     }
 
 
-def _require_use_somewhere(choice: "DataSelection") -> None:
-    """Refuses data that no run and no place would allow. A peer applies all rules, with its charter and passport."""
-    of_each = [restrictions_of(file.dataset, choice.rules.isolation) for file in choice.trained]
-    bound = join_all(of_each)
-    if bound.residency == frozenset():
-        homes = sorted({home for each in of_each for home in each.residency or ()})
+def _require_usable_somewhere(selection: "DataSelection") -> None:
+    """Refuse data that no run and no country would allow. A peer checks more, since it has a charter and a passport."""
+    per_file = [restrictions_of(file.dataset, selection.rules.isolation) for file in selection.trained]
+    combined = join_all(per_file)
+    if combined.residency == frozenset():  # The files' countries have nothing in common.
+        countries: set[str] = set()
+        for restrictions in per_file:
+            countries.update(restrictions.residency or ())
         raise PolicyError(
-            f"{' and '.join(homes)} data may be used at home only, so no peer may train on all of this: give each its "
-            "own folder and peer",
+            f"{' and '.join(sorted(countries))} data may be used at home only, so no peer may train on all of this: "
+            "give each its own folder and peer",
             Reason.OUTSIDE_RESIDENCY,
         )
-    if Privacy.ENCLAVE in bound.privacy:
+    if Privacy.ENCLAVE in combined.privacy:
         raise PolicyError(f"no run can give the protection {Privacy.ENCLAVE} yet", Reason.PRIVACY_MISSING)
 
 
-def _warnings(choice: "DataSelection") -> list[str]:
-    """Sentences on data that a peer would train on in vain, or in a country that does not exist."""
-    datasets = {file.dataset.name: file.dataset for file in choice.trained}.values()
-    said: list[str] = []
-    for each in datasets:
-        if each.residency not in all_codes() and restrictions_of(each, choice.rules.isolation).residency:
-            meant = CODE_ALIASES.get(each.residency)
-            said.append(f"{each.residency}, the residency of {each.name!r}, is no country's ISO 3166 code")
-            said[-1] += f": write {meant}" if meant else ""
-    closed = [each.name for each in datasets if each.label == "private"]
-    if closed and all(each.privacy == Privacy.LICENCE for each in datasets):
-        said.append(
-            f"no update leaves this peer: {closed[0]!r} is private, and no data set here names a protection (privacy)"
+def _policy_warnings(selection: "DataSelection") -> list[str]:
+    """Return warnings about data that is bound to an unknown country, or that would be trained on in vain."""
+    datasets = {file.dataset.name: file.dataset for file in selection.trained}.values()
+    warnings: list[str] = []
+    for dataset in datasets:
+        if dataset.residency not in all_codes() and restrictions_of(dataset, selection.rules.isolation).residency:
+            warning = f"{dataset.residency}, the residency of {dataset.name!r}, is no country's ISO 3166 code"
+            likely_code = CODE_ALIASES.get(dataset.residency)
+            warnings.append(f"{warning}: write {likely_code}" if likely_code else warning)
+
+    private = [dataset.name for dataset in datasets if dataset.label == "private"]
+    if private and all(dataset.privacy == Privacy.LICENCE for dataset in datasets):
+        warnings.append(
+            f"no update leaves this peer: {private[0]!r} is private, and no data set here names a protection (privacy)"
         )
-    return said
+    return warnings
 
 
-def _no_text(files: "Sequence[LabelledFile]", census: "Census") -> DataError:
-    names = ", ".join(file.path.name for file in files[:_MAX_NAMED]) + (", ..." if len(files) > _MAX_NAMED else "")
-    lack = f"a peer would have nothing to train on: there is no text in {names}"
-    return DataError("; ".join([lack, *census.accounting.tally.lines, *census.accounting.remarks.lines]))
+def _no_text_error(files: "Sequence[LabelledFile]", census: "Census") -> DataError:
+    names = ", ".join(file.path.name for file in files[:_MAX_FILES_IN_ERROR])
+    if len(files) > _MAX_FILES_IN_ERROR:
+        names += ", ..."
+    cause = f"a peer would have nothing to train on: there is no text in {names}"
+    return DataError("; ".join([cause, *census.accounting.tally.lines, *census.accounting.remarks.lines]))
 
 
-def _as_lines(document: dict[str, Any]) -> str:
+def _format_report(report: dict[str, Any]) -> str:
+    """Return the result of `_read_report` as text for people."""
     lines: list[str] = []
-    for title, files in (("a peer trains on", document["files"]), ("and scores on", document["held_out"])):
-        lines += [title] if files else []
+    for title, files in (("a peer trains on", report["files"]), ("and scores on", report["held_out"])):
+        if files:
+            lines.append(title)
         for file in files:
-            size = f"{format_size(file['bytes'])}, {_documents(file)}"
+            size = f"{format_size(file['bytes'])}, {_format_counts(file)}"
             lines.append(f"  {file['path']}: {file['dataset']}, {file['label']}, {file['format']}, {size}")
-    lines += ["it leaves out"] if document["left_out"] else []
-    seen: Counter[str] = Counter()
-    for each in document["left_out"]:
-        seen[each["why"]] += 1
-        if seen[each["why"]] <= _MAX_LISTED:
-            lines.append(f"  {each['path']}: {each['why']}")
-    lines += [f"  and {count - _MAX_LISTED:,} more: {why}" for why, count in seen.items() if count > _MAX_LISTED]
-    total = document["total"]
-    counts = f"{format_count(total['files'], 'file')}, {_documents(total)}"
-    size = f", {format_size(total['text_bytes'])} of text" if total["text_bytes"] else ""  # shards have only tokens
-    lines += [*document["hints"], counts + size]
+
+    if report["left_out"]:
+        lines.append("it leaves out")
+    files_by_reason: Counter[str] = Counter()
+    for file in report["left_out"]:
+        files_by_reason[file["why"]] += 1
+        if files_by_reason[file["why"]] <= _MAX_FILES_PER_REASON:
+            lines.append(f"  {file['path']}: {file['why']}")
+    for reason, count in files_by_reason.items():
+        if count > _MAX_FILES_PER_REASON:
+            lines.append(f"  and {count - _MAX_FILES_PER_REASON:,} more: {reason}")
+
+    total = report["total"]
+    summary = f"{format_count(total['files'], 'file')}, {_format_counts(total)}"
+    if total["text_bytes"]:  # Shards have only tokens.
+        summary += f", {format_size(total['text_bytes'])} of text"
+    lines += [*report["hints"], summary]
     return "\n".join(map(printable, lines))
 
 
-def _documents(counts: dict[str, Any]) -> str:
-    """The numbers of plain documents and of conversations."""
+def _format_counts(counts: dict[str, Any]) -> str:
+    """Format the numbers of plain documents, conversations and tokens, as far as there are any."""
     conversations = counts.get("conversations", 0)
-    plain = counts["documents"] - conversations
-    said = [format_count(plain, "document")] if plain or not conversations else []
-    said += [format_count(conversations, "conversation")] if conversations else []
-    said += [f"{counts['tokens']:,} tokens, {counts['answer_tokens']:,} in answers"] if "tokens" in counts else []
-    return ", ".join(said)
+    plain_documents = counts["documents"] - conversations
+    parts: list[str] = []
+    if plain_documents or not conversations:
+        parts.append(format_count(plain_documents, "document"))
+    if conversations:
+        parts.append(format_count(conversations, "conversation"))
+    if "tokens" in counts:
+        parts.append(f"{counts['tokens']:,} tokens, {counts['answer_tokens']:,} in answers")
+    return ", ".join(parts)
 
 
 def _print_text(files: "Sequence[LabelledFile]", census: "Census") -> None:
-    """Prints the exact bytes that a trainer reads, or the turns. On a terminal, control characters become symbols."""
+    """Print the exact bytes that a trainer reads, or the turns. On a terminal, control characters become symbols."""
     from peers.data.gather import DataFile
     from peers.data.shards.chat_files import has_conversations
 
-    is_terminal, is_empty = sys.stdout.isatty(), True
+    is_terminal = sys.stdout.isatty()
+    is_empty = True
     try:
         for file in map(DataFile.of, files):
             if has_conversations(file):
@@ -200,10 +229,11 @@ def _print_text(files: "Sequence[LabelledFile]", census: "Census") -> None:
             else:
                 parts = (part for part, _ in census.parts(file))
             for part in parts:
-                is_empty = is_empty and not part
-                sys.stdout.buffer.write(part.decode().translate(_CONTROLS).encode() if is_terminal else part)
+                if part:
+                    is_empty = False
+                sys.stdout.buffer.write(part.decode().translate(_CONTROL_SYMBOLS).encode() if is_terminal else part)
         sys.stdout.buffer.flush()
     except BrokenPipeError:  # the reader has seen enough, as `head` does
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     if is_empty:
-        raise _no_text(files, census)
+        raise _no_text_error(files, census)

@@ -1,6 +1,8 @@
 """`tapestry join INVITATION`: makes a member's keys, gets its consent and its signature, and issues the passport.
 
-The result is the options of an ordinary `join`. At later starts they follow from the state folder alone.
+An invitation is a secret for one future member, whereas an invite is public. `enrol` turns the options with an
+invitation into those of an ordinary `join` with an invite and a passport. At later starts, they follow from the state
+folder alone. A signature cannot be taken back, so everything that could keep the member from training is checked first.
 """
 
 import asyncio
@@ -11,7 +13,6 @@ from contextlib import closing, suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
-from itertools import count
 from pathlib import Path
 from types import UnionType
 from typing import Any, TypeVar
@@ -56,13 +57,16 @@ from swarm.sovereignty.uses import Privacy, Use
 from swarm.text.escaping import shell_word
 from swarm.versioning import serialization
 
-_SHOWN_NAME = "offered.toml"
+_OFFERED_CHARTER_NAME = "offered.toml"
+"""The charter that the member was shown."""
 _INVITED_TO_NAME = "invited-to"
-_POLICY_NAME = "private-policy.toml"
-_MAX_SPELT = 8
-_LIMIT_S = 20.0
-_QUIET_TRIES = 2
-"""The node is away for a moment when the draft becomes a run."""
+"""The hash of the invitation that the state folder belongs to."""
+_PRIVATE_POLICY_NAME = "private-policy.toml"
+_MAX_COUNTRY_NAMES = 8
+"""Longer lists of countries are given as codes."""
+_ANSWER_LIMIT_S = 20.0
+_SILENT_RETRIES = 2
+"""This many failures are not reported, because the node is away for a moment when the draft becomes a run."""
 T = TypeVar("T")
 
 
@@ -76,72 +80,106 @@ class Enrolled:
 
 
 def enrol(typed: PeerOptions, invitation: Invitation) -> Enrolled:
-    """Ends the command if the member declines. Raises a TapestryError that says what to do next."""
+    """Make the invited party a member, unless it is one already. The command ends if it declines.
+
+    Raises:
+        TapestryError: The enrolment cannot proceed. The message says what to do next.
+    """
     if typed.passport or typed.join or typed.run_id:
         raise UsageError("an invitation brings the run and the passport: leave out --join, --run-id and --passport")
-    participant = hashlib.sha256(invitation.secret).hexdigest()  # several members may try a run out on one machine
-    state = typed.state or state_folders.place_of(participant)
+
+    # The default folder is named after the invitation, not the run, since several members may share one machine.
+    invitation_hash = hashlib.sha256(invitation.secret).hexdigest()
+    state = typed.state or state_folders.state_folder_for(invitation_hash)
     options = replace(typed, invite=encode(invitation.invite), state=state, fingerprint=None, member_key=None)
-    expected = _parse_fingerprint(typed.fingerprint)
-    enrolment, noted = _Enrolment(options, invitation, expected), state / _INVITED_TO_NAME
-    if not (noted.exists() and noted.read_text() == participant):
+    expected_fingerprint = _parse_fingerprint(typed.fingerprint)
+    enrolment = _Enrolment(options, invitation, expected_fingerprint)
+
+    invited_to = state / _INVITED_TO_NAME
+    is_returning = invited_to.exists() and invited_to.read_text() == invitation_hash
+    if not is_returning:
         if (state / PASSPORT_NAME).exists() or (state / CHARTER_NAME).exists():
             raise UsageError(f"{state} belongs to another invitation or run: give another --state")
         enrolment.greet()
-    if unlabelled := options.unlabelled_data:
+
+    unlabelled = options.unlabelled_data
+    if unlabelled:
         ask_for_labels(unlabelled, options.country() or invitation.country, shows_all=bool(options.trainer))
     check_ready(replace(options, jurisdiction=typed.jurisdiction or invitation.country, member_key=typed.member_key))
-    choice, said_choice = _choose_text(options), ""
-    bound = _text_restrictions(options, choice, invitation)
-    # The node can read its state folder, and must not be able to sign for the member.
+    selection = _select_text(options)
+    restrictions = _text_restrictions(options, selection, invitation)
+
+    # The key is kept outside the state folder, which the node can read, so that the node cannot sign for the member.
     key_file = typed.member_key or Path(f"{state.resolve()}-member.key")
+    shown_selection = ""
     with state_folders.lock(state), interrupt_on_signals():
         if not (state / PASSPORT_NAME).exists():
             if typed.member_key is None and state.is_mount():
                 raise UsageError(f"{key_file} would lie outside the volume: give --member-key with a place that lasts")
-            try:
-                member = Identity.load_or_make(key_file)
-            except IdentityError as error:
-                raise IdentityError(f"{error} (--member-key names another file)") from None
-            write_document(noted, participant.encode(), CharterError)
-            if choice is not None and choice.has_remarks:  # a signature cannot be taken back
-                said_choice = choice.sentence
-                print_message(said_choice)
-            enrolment.complete(member, bound)
+            member = _load_member_key(key_file)
+            write_document(invited_to, invitation_hash.encode(), CharterError)
+            if selection is not None and selection.has_remarks:
+                shown_selection = selection.sentence
+                print_message(shown_selection)
+            enrolment.complete(member, restrictions)
+
+        # The invitation to a draft has no run id yet, so the fingerprint must match the run that came of it.
+        # A member who joins a running run has instead compared the rules as they were on that day.
         run_id = passports.read(state / PASSPORT_NAME).payload.run_id
-        if run_id != invitation.invite.run_id:  # a later member has compared the rules of its own day
-            _compare(expected, run_id)
-        options = _with_privacy(replace(options, invite=encode(Invite(run_id, invitation.invite.addresses))))
+        if run_id != invitation.invite.run_id:
+            _check_fingerprint(expected_fingerprint, run_id)
+        options = replace(options, invite=encode(Invite(run_id, invitation.invite.addresses)))
+        options = _with_private_policy(options)
+
     print_message(f"{invitation.name} is a member. Its key is {key_file}: keep a copy, since every vote needs it")
     print_message(f"its state folder, for `tapestry export` and `tapestry audit`, is {state}")
     print_message(f"the run's invite, for `tapestry run`: {options.invite}")
-    return Enrolled(replace(options, passport=state / PASSPORT_NAME, member_key=key_file), said_choice)
+    return Enrolled(replace(options, passport=state / PASSPORT_NAME, member_key=key_file), shown_selection)
+
+
+def _load_member_key(key_file: Path) -> Identity:
+    try:
+        return Identity.load_or_make(key_file)
+    except IdentityError as error:
+        raise IdentityError(f"{error} (--member-key names another file)") from None
 
 
 class _Enrolment:
-    def __init__(self, options: PeerOptions, invitation: Invitation, expected: str) -> None:
-        self._options, self._invitation, self._expected = options, invitation, expected
-        self._asks = has_terminal() and not (options.yes or expected)
-        self._said, self._has_met = "", False
+    """The dialogue with the user and with the bootstrap node, in which an invited party becomes a member."""
+
+    def __init__(self, options: PeerOptions, invitation: Invitation, expected_fingerprint: str) -> None:
+        self._options = options
+        self._invitation = invitation
+        self._expected_fingerprint = expected_fingerprint
+        self._can_ask = has_terminal() and not (options.yes or expected_fingerprint)
+        self._last_message = ""
+        self._has_reached_node = False
 
     def greet(self) -> None:
+        """Show whom the invitation is for, and have the user confirm that before it is used up."""
         invitation = self._invitation
         print_message(f"this invitation is for {invitation.name} in {name_of(invitation.country)}")
-        if self._asks and not typer.confirm("is that you?", default=True, err=True):
+        if self._can_ask and not typer.confirm("is that you?", default=True, err=True):
             raise UsageError("the invitation is still unused: ask its sender for your own")
 
-    def complete(self, member: Identity, bound: Restrictions) -> None:
-        invitation, peer = self._invitation, Identity.load_or_make(self._options.key_file).peer_id
-        applicant = Applicant(invitation, member, peer)
+    def complete(self, member: Identity, restrictions: Restrictions) -> None:
+        """Agree to the rules, wait until the others have signed too, and write the peer's passport."""
+        invitation = self._invitation
+        peer_id = Identity.load_or_make(self._options.key_file).peer_id
+        applicant = Applicant(invitation, member, peer_id)
+
+        # `wait` returns either because the applicant is a member, or with rules that it has yet to agree to.
         while True:
-            rules = self._talk(partial(applicant.wait, show=self._show))
+            rules = self._talk_to_node(partial(applicant.wait, show=self._show_missing))
             check_not_expired(rules.charter, unix_s())
-            how_to_read = self._keep(applicant.founding or SignedCharter(charter=rules.charter), applicant.documents)
+            charter = applicant.founding or SignedCharter(charter=rules.charter)
+            show_command = self._save_rules(charter, applicant.documents)
             if applicant.is_member:
                 break
-            self._check_usable(rules.charter, bound)
-            if not self._consents(rules, how_to_read):
-                self._talk(applicant.decline)
+
+            self._check_usable(rules.charter, restrictions)
+            if not self._ask_for_signature(rules, show_command):
+                self._talk_to_node(applicant.decline)
                 remedy = "type the same line again" if applicant.is_founder else "ask for a new invitation"
                 print_message(f"you have declined, and the others see that. If you change your mind, {remedy}")
                 raise typer.Exit
@@ -150,70 +188,81 @@ class _Enrolment:
                 print_message(
                     f"read this key fingerprint to the members, who sign for you: {key_fingerprint(member.peer_id)}"
                 )
-        issued = passports.issue(
-            member, rules.charter, peer, invitation.country, passports.RUN_END, unix_s(), run=rules.run_id
+
+        passport = passports.issue(
+            member, rules.charter, peer_id, invitation.country, passports.RUN_END, unix_s(), run=rules.run_id
         )
-        write_document(self._options.folder / PASSPORT_NAME, passports.encode(issued), PassportError)
+        write_document(self._options.folder / PASSPORT_NAME, passports.encode(passport), PassportError)
 
-    def _keep(self, charter: SignedCharter, documents: Sequence[bytes]) -> str:
-        """Writes the rules behind a summary. Returns the command that shows them."""
-        path = self._options.folder / _SHOWN_NAME
+    def _save_rules(self, charter: SignedCharter, documents: Sequence[bytes]) -> str:
+        """Write the full rules into the state folder, and return the command that shows them."""
+        path = self._options.folder / _OFFERED_CHARTER_NAME
         files.write(path, charter)
-        folder = path.with_suffix("")
-        for data in documents:
-            folder.mkdir(exist_ok=True)
-            write_document(folder / f"{digest_of(data)}.json", data, CharterError)
-        if documents:
-            return f"tapestry charter show {shell_word(path)} --documents {shell_word(folder)}"
-        return f"tapestry charter show {shell_word(path)}"
+        if not documents:
+            return f"tapestry charter show {shell_word(path)}"
 
-    def _check_usable(self, charter: Charter, bound: Restrictions) -> None:
-        """After the last signature, the others could no longer go on without a member that cannot train."""
-        cluster.check_run(self._options, charter)
-        if charter.privacy.epsilon and self._options.trainer:
+        folder = path.with_suffix("")
+        folder.mkdir(exist_ok=True)
+        for data in documents:
+            write_document(folder / f"{digest_of(data)}.json", data, CharterError)
+        return f"tapestry charter show {shell_word(path)} --documents {shell_word(folder)}"
+
+    def _check_usable(self, charter: Charter, restrictions: Restrictions) -> None:
+        """Check that this member can train in the run. After the last signature, the others would depend on it."""
+        options = self._options
+        cluster.check_run(options, charter)
+        if charter.privacy.epsilon and options.trainer:
             raise UsageError("the run's differential privacy needs the built-in trainer: leave out --trainer")
-        if not (
-            charter.model.config_json or self._options.trainer or self._options.no_trainer or self._options.cluster
-        ):
+        if not (charter.model.config_json or options.trainer or options.no_trainer or options.cluster):
             raise UsageError(
                 'the run trains a model of its own: give --trainer "python SCRIPT" with the founder\'s script'
             )
-        request = WorkRequest(
-            Use.SHARED_BASE, self._invitation.country, charter, {Privacy.DP, *protections_of(charter)}
-        )
-        if denied := check_dispatch(ActivePolicy("", bound), request):
+
+        protections = {Privacy.DP, *protections_of(charter)}
+        request = WorkRequest(Use.SHARED_BASE, self._invitation.country, charter, protections)
+        denied = check_dispatch(ActivePolicy("", restrictions), request)
+        if denied:
             raise PolicyError(f"{denied.reason}. Nothing was signed: tell the other members", denied.code)
 
-    def _consents(self, rules: Rules, how_to_read: str) -> bool:
+    def _ask_for_signature(self, rules: Rules, show_command: str) -> bool:
+        """Show the terms, and return whether the member signs them. `--fingerprint` or `--yes` means yes."""
         for line in format_terms(rules, self._invitation.country):
             print_message(line)
-        print_message(f"all rules: {how_to_read}")
-        if self._expected:
-            if any(digest.startswith(self._expected) for digest in digests_of(rules)[1:]):
+        print_message(f"all rules: {show_command}")
+
+        if self._expected_fingerprint:
+            earlier_digests = digests_of(rules)[1:]
+            if any(digest.startswith(self._expected_fingerprint) for digest in earlier_digests):
                 print_message("the members have amended the charter since it had your fingerprint")
             else:
-                _compare(self._expected, rules.digest)
+                _check_fingerprint(self._expected_fingerprint, rules.digest)
             return True
         if self._options.yes:
             print_message("--yes: signing without comparing the fingerprint, so you trust the bootstrap node")
             return True
+
         advice = "compare the fingerprint with the other members, by a call or another channel that you trust"
-        if not self._asks:
+        if not self._can_ask:
             raise UsageError(f"nothing is signed yet: {advice}. Then type this line again with --fingerprint")
         print_message(advice)
         return typer.confirm("is it the same for all, and do you sign?", default=None, err=True)
 
-    def _show(self, signing: wire.Signing) -> None:
-        if missing := who_is_missing(signing.members):
-            self._say_once(f"waiting; {missing}. Ctrl+C stops, and the same line goes on")
+    def _show_missing(self, signing: wire.Signing) -> None:
+        missing = who_is_missing(signing.members)
+        if missing:
+            self._print_if_new(f"waiting; {missing}. Ctrl+C stops, and the same command resumes")
 
-    def _say_once(self, text: str) -> None:
-        if text != self._said:
+    def _print_if_new(self, text: str) -> None:
+        if text != self._last_message:
             print_message(text)
-            self._said = text
+            self._last_message = text
 
-    def _talk(self, work: Callable[[Ask], Awaitable[T]]) -> T:
-        """Dials with a throw-away key, like every command that only visits a run."""
+    def _talk_to_node(self, work: Callable[[Ask], Awaitable[T]]) -> T:
+        """Run `work` with a function that sends requests to the bootstrap node.
+
+        It dials with a throw-away key, like every command that only visits a run. A node that has answered once is
+        tried again for ever.
+        """
         from peers.running.visiting import run_until_signal
         from swarm.node.discovery.entry import dial_all, group_by_peer, unreachable_error
         from swarm.node.discovery.network import Network, fresh_identity, request_only_transport, run_as_client
@@ -224,30 +273,33 @@ class _Enrolment:
             caller = Caller(
                 request_only_transport(network.transport, Ledger(None, unix_s), serialization.CURRENT_RELEASE)
             )
-            tries = count()
+            failures = 0
             while True:
                 for address in await dial_all(network.transport, group_by_peer(addresses)):
-                    self._has_met = True
+                    self._has_reached_node = True
                     with suppress(StreamLostError, ProtocolError, TimeoutError):
-                        stream = await caller.open(peer_of(address), request, _LIMIT_S)
+                        stream = await caller.open(peer_of(address), request, _ANSWER_LIMIT_S)
                         with closing(stream):
-                            return await asyncio.wait_for(stream.receive(expected, wire.MAX_CONTROL_BYTES), _LIMIT_S)
-                if not self._has_met:
+                            answer = stream.receive(expected, wire.MAX_CONTROL_BYTES)
+                            return await asyncio.wait_for(answer, _ANSWER_LIMIT_S)
+
+                if not self._has_reached_node:
                     cause = f"nobody answers at {' or '.join(map(str, addresses))}"
                     raise unreachable_error(network.transport, addresses, cause, "is the run's bootstrap node running?")
-                if next(tries) >= _QUIET_TRIES:
-                    self._say_once("waiting until the bootstrap node answers again; nothing is lost")
+                failures += 1
+                if failures > _SILENT_RETRIES:
+                    self._print_if_new("waiting until the bootstrap node answers again; nothing is lost")
                 await asyncio.sleep(ASK_EVERY_S)
 
-        async def inside(network: Network) -> T:
+        async def work_on(network: Network) -> T:
             return await work(partial(ask, network))
 
         with fresh_identity() as key:
-            return run_until_signal(run_as_client(key, inside))
+            return run_until_signal(run_as_client(key, work_on))
 
 
-def _choose_text(options: PeerOptions) -> DataSelection | None:
-    """Returns the files that the peer will train on; None if it reads no data folder."""
+def _select_text(options: PeerOptions) -> DataSelection | None:
+    """Return the files that the peer will train on, or None if it reads no data folder."""
     if options.data is None or options.cluster is not None:
         return None
     shows_all = options.trainer is not None
@@ -255,30 +307,43 @@ def _choose_text(options: PeerOptions) -> DataSelection | None:
     return select_data(options.data, options.policy, shows_all=shows_all)
 
 
-def _text_restrictions(options: PeerOptions, choice: DataSelection | None, invitation: Invitation) -> Restrictions:
-    """Those of the member's text. Finds an invitation that went to the wrong member, before it is used up."""
-    homes, bound = [options.country()], list[Restrictions]()
+def _text_restrictions(options: PeerOptions, selection: DataSelection | None, invitation: Invitation) -> Restrictions:
+    """Return the restrictions on the member's text.
+
+    Raises:
+        UsageError: The machine or its text is in another country than the invitation says. The invitation then probably
+            went to the wrong member, and is not used up.
+    """
+    countries = [options.country()]
+    restrictions: list[Restrictions] = []
     if options.cluster is not None:
-        bound = [cluster.job_restrictions(cluster.read_job_policy(options))[0]]
-    elif choice is not None:
-        bound = [restrictions_of(file.dataset, choice.rules.isolation) for file in choice.trained]
-    homes += [code for each in bound for code in each.residency or ()]
-    if home := next((code for code in homes if code not in (None, invitation.country)), None):
-        raise UsageError(
-            f"this invitation is for {invitation.name} in {name_of(invitation.country)}, and this machine or its text "
-            f"is in {name_of(home)}. It was not used: ask its sender for your own"
-        )
-    return join_all(bound)
+        on_updates, _ = cluster.job_restrictions(cluster.read_job_policy(options))
+        restrictions = [on_updates]
+    elif selection is not None:
+        restrictions = [restrictions_of(file.dataset, selection.rules.isolation) for file in selection.trained]
+
+    for restriction in restrictions:
+        countries += restriction.residency or ()
+    for country in countries:
+        if country and country != invitation.country:
+            raise UsageError(
+                f"this invitation is for {invitation.name} in {name_of(invitation.country)}, and this machine or its "
+                f"text is in {name_of(country)}. It was not used: ask its sender for your own"
+            )
+    return join_all(restrictions)
 
 
 def _parse_fingerprint(text: str | None) -> str:
-    digits = re.sub(r"[\W_]", "", text or "").lower().removeprefix("fingerprint")  # the summary's whole line
-    if text is not None and not re.fullmatch(f"[0-9a-f]{{{FINGERPRINT_DIGITS},64}}", digits):
+    """Return the hex digits of `--fingerprint`, or "" without it. The whole line of the terms may be pasted."""
+    if text is None:
+        return ""
+    digits = re.sub(r"[\W_]", "", text).lower().removeprefix("fingerprint")
+    if not re.fullmatch(f"[0-9a-f]{{{FINGERPRINT_DIGITS},64}}", digits):
         raise UsageError(f"--fingerprint takes all {FINGERPRINT_DIGITS} digits that the other members see, 0-9 and a-f")
     return digits
 
 
-def _compare(expected: str, digest: str) -> None:
+def _check_fingerprint(expected: str, digest: str) -> None:
     if not digest.startswith(expected):
         raise CharterError(
             f"this charter has the fingerprint {fingerprint(digest)}, and you expect {fingerprint(expected)}, so this "
@@ -286,54 +351,85 @@ def _compare(expected: str, digest: str) -> None:
         )
 
 
-def _with_privacy(options: PeerOptions) -> PeerOptions:
-    charter, path = files.read(options.folder / _SHOWN_NAME).charter, options.folder / _POLICY_NAME
+def _with_private_policy(options: PeerOptions) -> PeerOptions:
+    """If the charter demands differential privacy, return the options with a copy of the policy that provides it."""
+    charter = files.read(options.folder / _OFFERED_CHARTER_NAME).charter
     if not charter.privacy.epsilon or options.data is None or options.cluster:
         return options
+    path = options.folder / _PRIVATE_POLICY_NAME
     dp = write_policy(path, select_data(options.data, options.policy), charter)
     print_message(f"differential privacy, as the charter demands: epsilon {dp.epsilon:g} for each {dp.unit}")
     return replace(options, policy=path)
 
 
 def format_terms(rules: Rules, country: str) -> list[str]:
-    """At most twelve lines for a member in this country. All come from the charter, which the fingerprint covers."""
-    charter, voters = rules.charter, rules.voters
-    model, founders, epsilon = charter.model, charter.founders, charter.privacy.epsilon
-    members = some(each.name for each in charter.members if each.key in voters)
-    origin = ", ".join(filter(None, (model.origin.partition("@")[0], model.licence)))
-    update = "gradients" if charter.training.mode == "gradient" else "model updates"
-    votes = ", votes on the model's quality" * isinstance(charter.quality, QualityVotes)
+    """Return the terms that a member in this country signs, in at most twelve lines.
+
+    All of them come from the charter, so the fingerprint covers them.
+    """
+    charter = rules.charter
+    founders = charter.founders
+    epsilon = charter.privacy.epsilon
     is_masked = isinstance(charter.aggregation, SecureSum)
+
+    members = some(member.name for member in charter.members if member.key in rules.voters)
+    if charter.admits_volunteers:
+        members += "; anybody may also join as a volunteer"
+
+    model = format_model_size(charter.model)
+    origin = ", ".join(filter(None, (charter.model.origin.partition("@")[0], charter.model.licence)))
+    if origin:
+        model += f", from {origin}"
+
+    sent = "gradients" if charter.training.mode == "gradient" else "model updates"
+    if isinstance(charter.quality, QualityVotes):
+        sent += ", votes on the model's quality"
+
+    if epsilon:
+        result = f"goes to all; differential privacy protects your records, with epsilon {epsilon:g}"
+    else:
+        result = "goes to all, and may repeat passages of your text unless your policy asks for differential privacy"
+
+    changeable = "who takes part" if is_masked else "who takes part, who reads updates"
+    fixed = "the model"
+    if is_masked:
+        fixed += ", the masking"
+    if epsilon:
+        fixed += ", epsilon"
+
     rows = {
         "run": f"{charter.run.name}, until {datetime.fromtimestamp(charter.run.expires, UTC):%Y-%m-%d}",
-        "members": members + "; anybody may also join as a volunteer" * charter.admits_volunteers,
-        "countries": _countries(charter.jurisdictions),
-        "model": format_model_size(model) + (f", from {origin}" if origin else ""),
-        "leaves": f"{update}{votes}, your address, and figures such as speed and loss; never your text or keys",
-        "updates": _readers(charter, country),
-        "the result": f"goes to all; differential privacy protects your records, with epsilon {epsilon:g}"
-        if epsilon
-        else "goes to all, and may repeat passages of your text unless your policy asks for differential privacy",
-        "changes": f"{rules.threshold} of {len(voters)} members can change who takes part, "
-        f"{'' if is_masked else 'who reads updates, '}the voting, the weights, the rate and the end",
+        "members": members,
+        "countries": _format_countries(charter.jurisdictions),
+        "model": model,
+        "leaves": f"{sent}, your address, and figures such as speed and loss; never your text or keys",
+        "updates": _describe_update_readers(charter, country),
+        "the result": result,
+        "changes": f"{rules.threshold} of {len(rules.voters)} members can change {changeable}, "
+        "the voting, the weights, the rate and the end",
         "rollbacks": f"need {founders.threshold} of the {len(founders.keys)} founding members, even if some have left",
-        "fixed": f"the model{', the masking' * is_masked}{', epsilon' * bool(epsilon)} and your own policy. "
-        "You can leave at any time, with the model",
+        "fixed": f"{fixed} and your own policy. You can leave at any time, with the model",
         "fingerprint": fingerprint(rules.digest),
     }
     return [f"  {name:12}{text}" for name, text in rows.items()]
 
 
-def _countries(codes: tuple[str, ...]) -> str:
-    """Names all of them, since the law may forbid a single one."""
-    return ", ".join(map(name_of, codes)) if len(codes) <= _MAX_SPELT else " ".join(codes)
+def _format_countries(codes: tuple[str, ...]) -> str:
+    """List all countries, however many there are, since the member's law may forbid a single one."""
+    if len(codes) <= _MAX_COUNTRY_NAMES:
+        return ", ".join(map(name_of, codes))
+    return " ".join(codes)
 
 
-def _readers(charter: Charter, country: str) -> str:
+def _describe_update_readers(charter: Charter, country: str) -> str:
     if isinstance(charter.aggregation, SecureSum):
         return "are masked: others see only the sum of at least three members"
     if charter.reduce.single_update_may_cross:
         return "are not masked: peers in all countries can read yours"
-    region = next((each.jurisdictions for each in charter.regions if country in each.jurisdictions), (country,))
-    abroad = f"; others see sums of at least {charter.reduce.min_members} members" * (len(charter.regions) > 1)
-    return f"are not masked: peers in {_countries(region)} can read yours{abroad}"
+
+    own_regions = [region.jurisdictions for region in charter.regions if country in region.jurisdictions]
+    readers = own_regions[0] if own_regions else (country,)
+    text = f"are not masked: peers in {_format_countries(readers)} can read yours"
+    if len(charter.regions) > 1:
+        text += f"; others see sums of at least {charter.reduce.min_members} members"
+    return text

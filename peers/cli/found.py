@@ -1,4 +1,8 @@
-"""`tapestry found`: begins a run in one command."""
+"""`tapestry found`: creates a run in one command.
+
+A lone founder gets a signed charter, in which the bootstrap node is the first voter. With `--member`, the charter is a
+draft that the invited members sign when they join. `peers.founding` chooses everything that the options leave open.
+"""
 
 import math
 from functools import partial
@@ -28,13 +32,15 @@ from swarm.identity.key import Identity
 from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, BOOTSTRAP_PASSPORT_NAME, CHARTER_NAME, OPENING_KEY_NAME
 from swarm.text.escaping import shell_word
 
-_MEMBER = "founder"
-_members, _page = partial(option, "Several members"), partial(option, "Public page")
+_FOUNDER_MEMBER_NAME = "founder"
+
+# Each of these declares an option in one panel of `--help`.
+_members = partial(option, "Several members")
+_page = partial(option, "Public page")
 
 
-def _recipe(metavar: str, text: str, least: float | None = None, most: float | None = None) -> Any:
-    panel = "Recipe (chosen from the model, if left out)"
-    return typer.Option(metavar=metavar, help=text, min=least, max=most, rich_help_panel=panel)
+def _training(metavar: str, text: str, minimum: float | None = None, maximum: float | None = None) -> Any:
+    return option("Training settings (chosen from the model, if left out)", metavar, text, min=minimum, max=maximum)
 
 
 def found(
@@ -92,55 +98,58 @@ def found(
         list[str] | None, _members("NAME=COUNTRY,...", "Countries between which single updates may travel. Repeatable.")
     ] = None,
     rounds: Annotated[
-        int | None, _members("N", "Plan so many rounds of equal steps, instead of --tokens.", min=1, max=10**6)
+        int | None, _members("N", "Plan this many rounds of equal steps, instead of --tokens.", min=1, max=10**6)
     ] = None,
     tokens: Annotated[
-        str | None, _recipe("N", "Tokens of all peers together, such as 20B; the rate decays at their end.")
+        str | None, _training("N", "Tokens of all peers together, such as 20B; the rate decays at their end.")
     ] = None,
     valid_days: Annotated[
-        int, _recipe("N", "Days of the run; a plan for --peers gets up to 15 % more.", 1, 36_500)
+        int, _training("N", "Days of the run; a plan for --peers gets up to 15 % more.", 1, 36_500)
     ] = 90,
-    sequence_length: Annotated[int | None, _recipe("N", "Context, in tokens.", 1, rules.MAX_SEQUENCE_BYTES)] = None,
-    batch_size: Annotated[int | None, _recipe("N", "Sequences a step and peer.", 1, rules.MAX_BATCH_SEQUENCES)] = None,
-    inner_optimizer: Annotated[
-        Literal["adamw", "muon"] | None, _recipe("RULE", "muon or adamw. Muon leaves embeddings and vectors to AdamW.")
+    sequence_length: Annotated[int | None, _training("N", "Context, in tokens.", 1, rules.MAX_SEQUENCE_BYTES)] = None,
+    batch_size: Annotated[
+        int | None, _training("N", "Sequences in one step of one peer.", 1, rules.MAX_BATCH_SEQUENCES)
     ] = None,
-    inner_lr: Annotated[float | None, _recipe("X", "Peak rate of the inner optimizer.", 0, rules.MAX_RATE)] = None,
+    inner_optimizer: Annotated[
+        Literal["adamw", "muon"] | None,
+        _training("RULE", "muon or adamw. Muon leaves embeddings and vectors to AdamW."),
+    ] = None,
+    inner_lr: Annotated[float | None, _training("X", "Peak rate of the inner optimizer.", 0, rules.MAX_RATE)] = None,
     warmup_steps: Annotated[
-        int | None, _recipe("N", "Steps of all peers together; cut to a tenth of --tokens.", 0, rules.MAX_INNER_STEPS)
+        int | None, _training("N", "Steps of all peers together; cut to a tenth of --tokens.", 0, rules.MAX_INNER_STEPS)
     ] = None,
     inner_steps: Annotated[
-        int | None, _recipe("N", "DiLoCo's H: rounds leave a gaming GPU time for so many.", 1, rules.MAX_INNER_STEPS)
+        int | None,
+        _training("N", "DiLoCo's H: rounds leave a gaming GPU time for this many.", 1, rules.MAX_INNER_STEPS),
     ] = None,
-    link_mbit: Annotated[float, _recipe("X", "The peers' uplinks, in Mbit/s.", 0.1, 1e6)] = RunOptions.link_mbit,
+    link_mbit: Annotated[float, _training("X", "The peers' uplinks, in Mbit/s.", 0.1, 1e6)] = RunOptions.link_mbit,
     round_seconds: Annotated[
-        float | None, _recipe("S", "Least time from one round to the next.", rules.MIN_ROUND_S, rules.MAX_ROUND_S)
+        float | None, _training("S", "Minimum time from one round to the next.", rules.MIN_ROUND_S, rules.MAX_ROUND_S)
     ] = None,
-    codec: Annotated[Codec | None, _recipe("CODEC", f"Of pseudo-gradients: {', '.join(get_args(Codec))}.")] = None,
-    gpu_gb: Annotated[float, _recipe("G", "Memory of the smallest card, in GB.", 1, 1000)] = RunOptions.gpu_gb,
+    codec: Annotated[Codec | None, _training("CODEC", f"Codec of updates: {', '.join(get_args(Codec))}.")] = None,
+    gpu_gb: Annotated[float, _training("G", "Memory of the smallest card, in GB.", 1, 1000)] = RunOptions.gpu_gb,
     peers: expected_swarm.PeersOption = None,
     tflops: expected_swarm.TflopsOption = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Begin a run: keys, a signed charter and the first weights in one folder. Prints the recipe and the next command.
+    """Begin a run: keys, a signed charter and initial weights in one folder. Prints its settings and the next command.
 
     With --member the charter is a draft, which the members sign when they join. `tapestry charter new` has all rules.
     """
-    from peers.founding import members, own_model, summary
+    from peers.founding import members, own_model
     from peers.founding.charter import write_charter
-    from peers.founding.default_model import with_assumed_peers
     from peers.founding.presets import HOME_LINKS
-    from peers.machine.fit import describe_traffic
-    from peers.machine.needs import needs_of
     from swarm.governance.draft import Invitee, save_invitees
 
+    # Check the options.
     arguments.require_new_file(folder)
     numbers = {"--link-mbit": link_mbit, "--round-seconds": round_seconds, "--gpu-gb": gpu_gb, "--epsilon": epsilon}
-    for typed, number in numbers.items():
+    for flag, number in numbers.items():
         if number is not None and math.isnan(number):
-            raise UsageError(f"{typed} takes a number, such as 20")
+            raise UsageError(f"{flag} takes a number, such as 20")
     invited = [arguments.parse_member_country(text, "--member") for text in member or ()]
-    check_unique("--member: the name", (fold_name(name) for name, _ in invited))
+    check_unique("--member: the name", (fold_name(member_name) for member_name, _ in invited))
+    countries = dict(invited)
     if not invited and (secure or epsilon or region or rounds):
         raise UsageError("--secure, --epsilon, --region and --rounds are for several members: give --member for each")
     if invited and (open_ or identity):
@@ -152,22 +161,31 @@ def found(
     is_own_model = adopt is not None and adopt.is_file()
     if epsilon and (is_own_model or corpus):
         raise UsageError("--epsilon is for the built-in trainer on the members' own text, without --corpus")
-    texts = [corpora.parse_corpus_option(each, "--corpus") for each in corpus or ()]
-    texts += [] if replay is None else [corpora.parse_corpus_option(replay, "--replay", corpora.REPLAY_SHARE)]
-    key = identity or arguments.require_new_file(folder.with_name(f"{folder.name}-founder.key"))
+
+    texts = [corpora.parse_corpus_option(path, "--corpus") for path in corpus or ()]
+    if replay is not None:
+        texts.append(corpora.parse_corpus_option(replay, "--replay", corpora.REPLAY_SHARE))
+    if not peers and invited and not is_own_model:
+        peers = len(invited)
+
+    # The opening key is a second founder, with which the bootstrap node opens the run. The founder's own key can
+    # therefore stay off the server.
+    key_file = identity or arguments.require_new_file(folder.with_name(f"{folder.name}-founder.key"))
     founder = Identity.generate() if identity is None else Identity.load(identity)
-    node, opening = Identity.generate(), Identity.generate()
-    codes = (*all_codes(), rules.UNNAMED_JURISDICTION)  # the place of the bootstrap node is not known yet
+    node = Identity.generate()
+    opening = Identity.generate()
+
+    all_jurisdictions = (*all_codes(), rules.UNNAMED_JURISDICTION)  # The bootstrap node's country is not known yet.
     options = RunOptions(
         name=name,
         description=description,
         contact=contact,
         install_from=install_from,
-        regions=(Region(name="world", jurisdictions=codes),),
-        members=(Member(name=_MEMBER, key=founder.peer_id),),
+        regions=(Region(name="world", jurisdictions=all_jurisdictions),),
+        members=(Member(name=_FOUNDER_MEMBER_NAME, key=founder.peer_id),),
         founders=(founder.peer_id, opening.peer_id),
         threshold=1,
-        genesis=Genesis(peers=(node.peer_id,), members=(_MEMBER,)),
+        genesis=Genesis(peers=(node.peer_id,), members=(_FOUNDER_MEMBER_NAME,)),
         is_open=open_,
         valid_days=valid_days,
         config_json=arguments.read_model_config(config, adopt),
@@ -193,104 +211,140 @@ def found(
         aggregation="secure_sum" if secure else "mean",
         epsilon=epsilon or 0.0,
         rounds=rounds,
-        peers=peers if is_own_model else peers or len(invited) or None,
+        peers=peers,
         tflops=tflops,
     )
+
+    preset = own_model.PRESET if is_own_model else HOME_LINKS
     if invited:
-        options = members.with_members(options, dict(invited), [arguments.parse_region(text) for text in region or ()])
-    options, preset = (
-        (options, own_model.PRESET) if is_own_model else (expected_swarm.ask_for_expected_swarm(options), HOME_LINKS)
-    )
-    # The folder gets its name only when it is whole. The next attempt removes what a killed one has left.
-    with interrupt_on_signals(), hidden_beside(folder, "tapestry found") as hidden, ProgressReporter() as doing:
-        node.save(hidden / BOOTSTRAP_KEY_NAME)
-        charter, warnings = write_charter(
-            hidden / CHARTER_NAME, options, members.preset_for_members(preset) if invited else preset, doing.report
-        )
+        options = members.with_members(options, countries, [arguments.parse_region(text) for text in region or ()])
+        preset = members.preset_for_members(preset)
+    if not is_own_model:
+        options = expected_swarm.ask_for_expected_swarm(options)
+
+    # The folder gets its name only when it is complete. The next attempt removes what a killed one has left.
+    with interrupt_on_signals(), hidden_beside(folder, "tapestry found") as staging, ProgressReporter() as progress:
+        node.save(staging / BOOTSTRAP_KEY_NAME)
+        charter, warnings = write_charter(staging / CHARTER_NAME, options, preset, progress.report)
         if invited:
-            save_invitees(hidden / CHARTER_NAME, [Invitee(name=name, country=country) for name, country in invited])
+            invitees = [Invitee(name=member_name, country=country) for member_name, country in invited]
+            save_invitees(staging / CHARTER_NAME, invitees)
         else:
-            opening.save(hidden / OPENING_KEY_NAME)
-            _sign_alone(hidden, charter, founder)
+            opening.save(staging / OPENING_KEY_NAME)
+            _sign_as_lone_founder(staging, charter, founder)
             if identity is None:
-                founder.save(key)
-        hidden.rename(folder)
-    following = f"tapestry bootstrap --stay --charter {shell_word(folder / CHARTER_NAME)}"
-    recipe, recipe_lines = (own_model.report if is_own_model else summary.report)(
-        members.with_planned_tokens(charter, options), options
-    )
-    people, people_lines = _of_draft(charter, dict(invited)) if invited else _of_founder(charter, key)
-    document = {
-        "folder": str(folder),
-        "charter": str(folder / "charter.toml"),
-        **people,
-        "parameters": charter.model.parameters,
-        "adapter": msgspec.to_builtins(charter.model.adapter) if charter.model.is_adapter else None,
-        "origin": charter.model.origin or None,
-        **recipe,
-        "warnings": [*recipe["warnings"], *warnings],
-        "next": following,
-    }
-    sent = describe_traffic(needs_of(with_assumed_peers(charter)), link_mbit * 1e6)
-    why = "" if config or adopt else f"; the largest that a GPU of {gpu_gb:g} GB holds (--gpu-gb)"
-    if why and is_for_cpus(options):
-        why = "; the largest that these CPUs can train in time (--tflops)"
-    lines = [
-        f"run {name} is in {folder}: {format_model_size(charter.model)}, {sent}{why}",
-        *recipe_lines,
-        *(f"warning: {text}" for text in warnings),
-        *people_lines,
-        *_frozen_line(charter, adopt),
-        "next, on the machine that others will reach:",
-        following,
-    ]
+                founder.save(key_file)
+        staging.rename(folder)
+
+    people = _report_draft(charter, countries) if invited else _report_lone_founder(charter, key_file)
+    document, lines = _report_run(folder, charter, options, warnings, people, is_own_model=is_own_model)
     print_result(document, "\n".join(lines), as_json=as_json)
 
 
-def _sign_alone(folder: Path, charter: Charter, founder: Identity) -> None:
+_Report = tuple[dict[str, Any], list[str]]
+"""Fields for `--json`, and lines for people."""
+
+
+def _sign_as_lone_founder(folder: Path, charter: Charter, founder: Identity) -> None:
+    """Sign the charter, and issue the bootstrap node's passport."""
     files.write_signatures(folder / CHARTER_NAME, sign_charter(files.read(folder / CHARTER_NAME), founder))
-    (node,), created = charter.genesis.peers, charter.run.created
-    admitted = passport.issue(founder, charter, node, rules.UNNAMED_JURISDICTION, passport.RUN_END, created)
-    write_document(folder / BOOTSTRAP_PASSPORT_NAME, passport.encode(admitted), PassportError)
+    (node,) = charter.genesis.peers
+    issued = passport.issue(founder, charter, node, rules.UNNAMED_JURISDICTION, passport.RUN_END, charter.run.created)
+    write_document(folder / BOOTSTRAP_PASSPORT_NAME, passport.encode(issued), PassportError)
 
 
-def _of_founder(charter: Charter, key: Path) -> tuple[dict[str, object], list[str]]:
+def _report_run(
+    folder: Path, charter: Charter, options: RunOptions, warnings: list[str], people: _Report, *, is_own_model: bool
+) -> _Report:
+    """Return the whole result of the command. `people` is the part that describes who takes part."""
+    from peers.founding import members, own_model, summary
+    from peers.founding.default_model import with_assumed_peers
+    from peers.machine.fit import describe_traffic
+    from peers.machine.needs import needs_of
+
+    report_settings = own_model.report if is_own_model else summary.report
+    settings_fields, settings_lines = report_settings(members.with_planned_tokens(charter, options), options)
+    people_fields, people_lines = people
+    next_command = f"tapestry bootstrap --stay --charter {shell_word(folder / CHARTER_NAME)}"
+    document = {
+        "folder": str(folder),
+        "charter": str(folder / "charter.toml"),
+        **people_fields,
+        "parameters": charter.model.parameters,
+        "adapter": msgspec.to_builtins(charter.model.adapter) if charter.model.is_adapter else None,
+        "origin": charter.model.origin or None,
+        **settings_fields,
+        "warnings": [*settings_fields["warnings"], *warnings],
+        "next": next_command,
+    }
+
+    if options.config_json or options.adopt:
+        why_this_model = ""
+    elif is_for_cpus(options):
+        why_this_model = "; the largest that these CPUs can train in time (--tflops)"
+    else:
+        why_this_model = f"; the largest that a GPU of {options.gpu_gb:g} GB holds (--gpu-gb)"
+    round_traffic = describe_traffic(needs_of(with_assumed_peers(charter)), options.link_mbit * 1e6)
+    lines = [
+        f"run {options.name} is in {folder}: {format_model_size(charter.model)}, {round_traffic}{why_this_model}",
+        *settings_lines,
+        *(f"warning: {text}" for text in warnings),
+        *people_lines,
+        *_describe_frozen_weights(charter, options.adopt),
+        "next, on the machine that others will reach:",
+        next_command,
+    ]
+    return document, lines
+
+
+def _report_lone_founder(charter: Charter, key_file: Path) -> _Report:
+    """Describe the founder's key, how peers are admitted, and what the server needs."""
     from peers.founding import summary
     from peers.machine.needs import needs_of
     from peers.machine.trainer_memory import TrainerSetup
 
-    joins = "tapestry join" if charter.model.config_json else "swarm.join"
     server = needs_of(charter, TrainerSetup(has_trainer=False))
-    return {
-        "identity": str(key),
+    fields = {
+        "identity": str(key_file),
         "run_id": run_id(charter),
         "server": {"memory_bytes": server.memory_bytes, "disk_bytes": server.disk_bytes},
         "auxiliary_peers": summary.auxiliary_peers_json(charter),
-    }, [
-        f"your key is {key}: keep a copy of it, and never put it where a peer or a bootstrap node runs",
-        "volunteers can come to vote; three peers that you admit, two of them dialable, keep all votes from strangers"
-        if charter.admits_volunteers
-        else f"you admit each machine: `{joins}` shows the line for it there",
+    }
+
+    if charter.admits_volunteers:
+        admission = (
+            "volunteers can come to vote; three peers that you admit, two of them dialable, keep all votes from "
+            "strangers"
+        )
+    else:
+        join = "tapestry join" if charter.model.config_json else "swarm.join"
+        admission = f"you admit each machine: `{join}` shows the line for it there"
+    lines = [
+        f"your key is {key_file}: keep a copy of it, and never put it where a peer or a bootstrap node runs",
+        admission,
         f"the server keeps the model and votes: it needs {format_size(server.memory_bytes)} of memory, "
         f"{format_size(server.disk_bytes)} of disk beside the run's files, one open port, and no GPU",
         "it also keeps older checkpoints for rollbacks, by default in up to a third of its free disk",
         *summary.format_small_server(charter),
         summary.format_auxiliary_peers(charter),
     ]
+    return fields, lines
 
 
-def _of_draft(charter: Charter, countries: dict[str, str]) -> tuple[dict[str, object], list[str]]:
+def _report_draft(charter: Charter, countries: dict[str, str]) -> _Report:
+    """Describe who has to sign the draft, and how their updates are protected."""
     from peers.privacy.demanded import PLANNED_EXAMPLES
     from swarm.governance.wording import some
 
-    is_secure, privacy = isinstance(charter.aggregation, SecureSum), charter.privacy
-    lines = [
-        f"the charter is a draft until its members have signed it: {some(countries)}",
-        "updates are masked, so that none can be read alone, and every round needs three members"
-        if is_secure
-        else "members of a region can read each other's updates; --secure masks them",
-        "the server has no vote and reads no update. It needs one open port, and so does at least one member",
-    ]
+    is_secure = isinstance(charter.aggregation, SecureSum)
+    privacy = charter.privacy
+    lines = [f"the charter is a draft until its members have signed it: {some(countries)}"]
+    if is_secure:
+        lines.append("updates are masked, so that none can be read alone, and every round needs three members")
+    else:
+        lines.append("members of a region can read each other's updates; --secure masks them")
+    lines.append("the server has no vote and reads no update. It needs one open port, and so does at least one member")
+
     if not charter.model.config_json:
         lines.append('members start that loop with `tapestry join INVITATION --data DIR --trainer "python SCRIPT"`')
     if privacy.epsilon:
@@ -301,7 +355,8 @@ def _of_draft(charter: Charter, countries: dict[str, str]) -> tuple[dict[str, ob
     return {"draft": True, "members": countries, "secure": is_secure, "epsilon": privacy.epsilon or None}, lines
 
 
-def _frozen_line(charter: Charter, adopt: Path | None) -> list[str]:
+def _describe_frozen_weights(charter: Charter, adopt: Path | None) -> list[str]:
+    """Return a line on where the peers of an adapter run get the frozen weights."""
     from peers.models.hub import pinned_id
 
     if not charter.model.is_adapter:

@@ -26,42 +26,52 @@ CharterOption = Annotated[Path, typer.Option("--charter", help="The run's foundi
 
 
 def read_rules(charter: Path, documents: list[Path] | None) -> Rules:
-    """The rules of a run, with every valid document in force, even those for a later round.
+    """Return the rules of a run with every valid document applied, even those that are for a later round.
 
-    Its expiry is judged by the newest charter: an amendment may have moved it.
+    The run's expiry is judged by the newest charter, since an amendment may have moved it.
 
     Raises:
-        UsageError: a path does not exist.
-        CharterError: the charter or a document is not valid, or the run has expired.
+        UsageError: A path does not exist.
+        CharterError: The charter or a document is not valid, or the run has expired.
     """
     genesis = Rules.genesis(verify_charter(files.read(charter)))
     paths: list[Path] = []
     for path in documents or []:
-        paths += (
-            sorted(filter(Path.is_file, path.iterdir())) if path.is_dir() else [require_existing(path, "--documents")]
-        )
-    held = _held(genesis, [read_document(path, MAX_DOCUMENT_BYTES, CharterError) for path in paths])
-    rules = newest_of(genesis, held)
+        if path.is_dir():
+            paths += sorted(filter(Path.is_file, path.iterdir()))
+        else:
+            paths.append(require_existing(path, "--documents"))
+
+    accepted = _accept_in_order(genesis, [read_document(path, MAX_DOCUMENT_BYTES, CharterError) for path in paths])
+    rules = newest_of(genesis, accepted)
     check_not_expired(rules.charter, unix_s())
     return rules
 
 
 def read_governance_document(path: Path) -> SignedDocument:
-    """One governance document, without checking it. Raises UsageError or CharterError."""
+    """Read one amendment or revocation without verifying it. An unreadable file is a `UsageError` or `CharterError`."""
     return epochs.decode(read_document(path, MAX_DOCUMENT_BYTES, CharterError))
 
 
-def _held(genesis: Rules, waiting: list[bytes]) -> tuple[bytes, ...]:
-    held: tuple[bytes, ...] = ()
-    while waiting:
-        verdicts = [judge(genesis, held, data) for data in waiting]
+def _accept_in_order(genesis: Rules, pending: list[bytes]) -> tuple[bytes, ...]:
+    """Return the documents in an order in which each is valid after those before it.
+
+    The files come in any order, and accepting one may make others valid. So each pass accepts only one document, and
+    judges the rest again. A rejection is an error only when no document can be accepted any more.
+    """
+    accepted: tuple[bytes, ...] = ()
+    while pending:
+        verdicts = [judge(genesis, accepted, data) for data in pending]
         for verdict in verdicts:
             if isinstance(verdict, Equivocation):
                 raise CharterError(verdict.reason)
-        taken = [verdict.data for verdict in verdicts if isinstance(verdict, Taken)]
-        refused = [verdict.reason for verdict in verdicts if isinstance(verdict, Rejected)]
-        if refused and not taken:
-            raise CharterError(refused[0])
-        held += tuple(taken[:1])
-        waiting = [data for data in waiting if data not in held] if taken else []
-    return held
+
+        acceptable = [verdict.data for verdict in verdicts if isinstance(verdict, Taken)]
+        if not acceptable:
+            for verdict in verdicts:
+                if isinstance(verdict, Rejected):
+                    raise CharterError(verdict.reason)
+            break
+        accepted += (acceptable[0],)
+        pending = [data for data in pending if data not in accepted]
+    return accepted

@@ -19,7 +19,7 @@ def invite(
     address: Annotated[
         list[str],
         typer.Option(
-            metavar="MULTIADDR", help="Of a bootstrap node or any peer; or an earlier invite. Repeat for more."
+            metavar="MULTIADDR", help="Address of a bootstrap node or any peer; or an earlier invite. Repeat for more."
         ),
     ],
     as_json: JsonFlag = False,
@@ -34,17 +34,16 @@ def invite(
     from swarm.net.offered import offer_addresses
 
     run = run_id(verify_charter(files.read(charter)))
-    found = offer_addresses(
-        (str(parse_join_address(text)) for text in expand_invites(address, run).addresses), bridged_hosts()
-    )
-    text = encode_invite(run, found)
-    if found.limits:
-        print(f"{found.limits}: others need an --address that they can dial", file=sys.stderr, flush=True)
-    print_result({"invite": text, "run_id": run, "addresses": found.addresses}, text, as_json=as_json)
+    addresses = (str(parse_join_address(text)) for text in expand_invites(address, run).addresses)
+    offered = offer_addresses(addresses, bridged_hosts())
+    text = encode_invite(run, offered)
+    if offered.limits:
+        print(f"{offered.limits}: others need an --address that they can dial", file=sys.stderr, flush=True)
+    print_result({"invite": text, "run_id": run, "addresses": offered.addresses}, text, as_json=as_json)
 
 
-def encode_invite(run_id: str, found: "OfferedAddresses") -> str:
-    """The invite with the addresses that most machines can use, up to its limit."""
+def encode_invite(run_id: str, offered: "OfferedAddresses") -> str:
+    """Return an invite with as many of the addresses as it can hold, first those that most machines can use."""
     from swarm.net.invite import MAX_ADDRESSES, Invite, encode
 
-    return encode(Invite(run_id, found.addresses[:MAX_ADDRESSES]))
+    return encode(Invite(run_id, offered.addresses[:MAX_ADDRESSES]))

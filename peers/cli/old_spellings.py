@@ -13,7 +13,7 @@ OLD_SPELLINGS = {
     "--link": "--link-mbit",
     "--no-island": "--no-train-alone",
     "--round0": "--initial-weights",
-    "--memory-mode": "--memory-mode",
+    "--rung": "--memory-mode",
     "--state0": "--initial-weights",
     "--witness": "--notary",
 }

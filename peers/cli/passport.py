@@ -25,7 +25,7 @@ from swarm.text.escaping import shell_word
 
 app = typer.Typer(help="Admit a peer to a run as one of a member's own, withdraw it, or check a passport.")
 
-_CAUSES = {
+_REFUSAL_CAUSES = {
     Reason.WRONG_RUN: "it is for another run than this charter's",
     Reason.WRONG_PEER: "it is for another peer",
     Reason.UNKNOWN_MEMBER: "the charter has no member of its name",
@@ -65,60 +65,70 @@ def revoke(
     signer = Identity.load(identity)
     if signer.peer_id not in rules.voters:
         raise CharterError(f"{signer.peer_id} is not the key of a member in force")
+
     if file.exists():
         if peer or passport or member or reason:
             raise UsageError(f"{file} exists: to sign it give --identity only, to make another one another name")
-        found = _revocations_in(file)
+        revocations = _read_revocations(file)
     else:
         arguments.require_new_file(file)
-        found = [SignedRevocation(revocation=_made(rules.run_id, signer, peer, passport, member, reason))]
-    signed = [proposal.add_signature(each, rules, signer) for each in found]
+        revocation = _new_revocation(rules.run_id, signer, peer, passport, member, reason)
+        revocations = [SignedRevocation(revocation=revocation)]
+    signed = [proposal.add_signature(document, rules, signer) for document in revocations]
     write_document(file, b"".join(map(epochs.encode, signed)), CharterError)
-    revocation, scopes = signed[0].revocation, ", ".join(describe_scope(each.revocation) for each in signed)
-    valid = min(len(revocation_signers(each, rules.voters)) for each in signed)
-    needed = 1 if all(each.revocation.key == signer.peer_id for each in signed) else rules.threshold
-    step = f"put {file} into the STATE/governance of one peer; the others get it from there"
-    if len(signed) > 1:  # a peer reads one document from each file
-        step = f"a member runs `tapestry run sign INVITE --identity KEY {shell_word(file)}`"
+
+    scopes = ", ".join(describe_scope(document.revocation) for document in signed)
+    signatures = min(len(revocation_signers(document, rules.voters)) for document in signed)
+    are_all_own = all(document.revocation.key == signer.peer_id for document in signed)
+    needed = 1 if are_all_own else rules.threshold
+    if len(signed) > 1:  # A peer reads only one document from each file.
+        next_step = f"a member runs `tapestry run sign INVITE --identity KEY {shell_word(file)}`"
+    else:
+        next_step = f"put {file} into the STATE/governance of one peer; the others get it from there"
+
     if peer and not (member or passport) and rules.charter.admits_volunteers:
         print_message(f"warning: --peer covers only passports that you issued. To ban a volunteer, use --member {peer}")
+    first = signed[0].revocation
     print_result(
         {
             "file": str(file),
-            "digest": revocation_digest(revocation),
-            "key": revocation.key,
-            "peer": revocation.peer,
-            "passport": revocation.passport,
-            "signatures": valid,
+            "digest": revocation_digest(first),
+            "key": first.key,
+            "peer": first.peer,
+            "passport": first.passport,
+            "signatures": signatures,
             "threshold": needed,
         },
-        f"{scopes} withdrawn: {valid} valid signatures, {needed} needed\nnext: {step}",
+        f"{scopes} withdrawn: {signatures} valid signatures, {needed} needed\nnext: {next_step}",
         as_json=json,
     )
 
 
-def _revocations_in(file: Path) -> list[SignedRevocation]:
-    """`tapestry run ban` writes a line for each peer."""
+def _read_revocations(file: Path) -> list[SignedRevocation]:
+    """Read a file of revocations. It may hold several, because `tapestry run ban` writes a line for each peer."""
     documents = proposal.decode(read_document(file, proposal.MAX_PROPOSAL_BYTES, CharterError))
-    found = [each for each in documents if isinstance(each, SignedRevocation)]
-    if len(found) < len(documents):
+    revocations = [document for document in documents if isinstance(document, SignedRevocation)]
+    if len(revocations) < len(documents):
         raise CharterError(f"{file} is an amendment or a restart, not a revocation")
-    return found
+    return revocations
 
 
-def _made(
-    run: str, signer: Identity, peer: str | None, passport: Path | None, member: str | None, reason: str
+def _new_revocation(
+    run_id: str, signer: Identity, peer: str | None, passport: Path | None, member: str | None, reason: str
 ) -> Revocation:
+    """Return the revocation that `--passport`, or else `--peer` and `--member`, describe."""
     if passport is not None:
         signed = passports.read(passport)
-        if signed.signer == signed.payload.peer_id:  # a volunteer would sign itself another one
-            return Revocation(run_id=run, key=signed.signer, peer=signed.signer, reason=reason)
-        return Revocation(run_id=run, key=signed.signer, passport=passports.digest(signed), reason=reason)
+        # A volunteer would simply sign itself another passport, so its key is revoked instead.
+        if signed.signer == signed.payload.peer_id:
+            return Revocation(run_id=run_id, key=signed.signer, peer=signed.signer, reason=reason)
+        return Revocation(run_id=run_id, key=signed.signer, passport=passports.digest(signed), reason=reason)
+
     if peer is None and member is None:
         raise UsageError("say what is withdrawn: --peer, --passport or --member")
-    key = signer.peer_id if member is None else arguments.parse_peer(member, "--member")
-    whose = PeerId("") if peer is None else arguments.parse_peer(peer, "--peer")
-    return Revocation(run_id=run, key=key, peer=whose, reason=reason)
+    issuer = signer.peer_id if member is None else arguments.parse_peer(member, "--member")
+    holder = PeerId("") if peer is None else arguments.parse_peer(peer, "--peer")
+    return Revocation(run_id=run_id, key=issuer, peer=holder, reason=reason)
 
 
 @app.command("issue")
@@ -135,22 +145,26 @@ def issue(
     documents: DocumentsOption = None,
     json: JsonFlag = False,
 ) -> None:
-    """Sign a passport with a member's key: this peer is ours, and stands here."""
+    """Sign a passport with a member's key, which states that the peer is the member's and in which country it is."""
     arguments.require_new_file(out)
     rules = read_rules(charter, documents)
-    member, peer_id = Identity.load(identity), arguments.parse_peer(peer, "--peer")
-    signed = _issued(rules, member, peer_id, jurisdiction, valid_days, observer=observer)
+    member = Identity.load(identity)
+    peer_id = arguments.parse_peer(peer, "--peer")
+
+    signed = _issue_passport(rules, member, peer_id, jurisdiction, valid_days, observer=observer)
     write_document(out, passports.encode(signed), PassportError)
-    print_result(_document(signed) | {"file": str(out)}, f"{_line(signed)}, written to {out}", as_json=json)
+    document = _passport_fields(signed) | {"file": str(out)}
+    print_result(document, f"{_describe_passport(signed)}, written to {out}", as_json=json)
 
 
-def _issued(
+def _issue_passport(
     rules: Rules, member: Identity, peer: PeerId, country: str, days: int | None, *, observer: bool = False
 ) -> SignedPassport:
     code = countries.code_of(country, "--jurisdiction", rules.charter.jurisdictions)
-    now_s, role = unix_s(), "observer" if observer else "peer"
-    until_s = passports.RUN_END if days is None else now_s + days * arguments.DAY_S
-    return passports.issue(member, rules.charter, peer, code, until_s, now_s, role, run=rules.run_id)
+    role = "observer" if observer else "peer"
+    now_s = unix_s()
+    expires_s = passports.RUN_END if days is None else now_s + days * arguments.DAY_S
+    return passports.issue(member, rules.charter, peer, code, expires_s, now_s, role, run=rules.run_id)
 
 
 @app.command("verify")
@@ -165,22 +179,23 @@ def verify(
     signed = passports.read(file)
     verdict = rules.admit(signed, signed.payload.peer_id, unix_s())
     if isinstance(verdict, Refused):
-        raise PassportError(f"passport refused ({verdict.reason}): {_CAUSES[verdict.reason]}")
-    print_result(_document(signed), f"valid: {_line(signed)}", as_json=json)
+        raise PassportError(f"passport refused ({verdict.reason}): {_REFUSAL_CAUSES[verdict.reason]}")
+    print_result(_passport_fields(signed), f"valid: {_describe_passport(signed)}", as_json=json)
 
 
-def _document(signed: SignedPassport) -> dict[str, Any]:
+def _passport_fields(signed: SignedPassport) -> dict[str, Any]:
     payload: dict[str, Any] = msgspec.to_builtins(signed.payload)
     return payload | {"signer": signed.signer, "digest": passports.digest(signed), "valid": True}
 
 
-def _line(signed: SignedPassport) -> str:
+def _describe_passport(signed: SignedPassport) -> str:
     payload = signed.payload
-    what = "a peer" if payload.role == "peer" else "an observer"
-    is_dated = payload.expires < passports.RUN_END
-    until = datetime.fromtimestamp(payload.expires, UTC).date().isoformat() if is_dated else "the run ends"
+    role = "a peer" if payload.role == "peer" else "an observer"
+    until = "the run ends"
+    if payload.expires < passports.RUN_END:
+        until = datetime.fromtimestamp(payload.expires, UTC).date().isoformat()
     return (
-        f"{payload.peer_id} is {what} of {payload.member} in {countries.format_country(payload.jurisdiction)}, "
+        f"{payload.peer_id} is {role} of {payload.member} in {countries.format_country(payload.jurisdiction)}, "
         f"region {payload.region}, until {until}"
     )
 
@@ -199,17 +214,26 @@ def admit(
     """
     from swarm.net.invite import decode
 
-    found, peer_id = decode(invite), arguments.parse_peer(peer, "PEERID")
-    countries.code_of(jurisdiction, "--jurisdiction")  # refused before the network starts
+    decoded_invite = decode(invite)
+    peer_id = arguments.parse_peer(peer, "PEERID")
+    countries.code_of(jurisdiction, "--jurisdiction")  # A wrong country is refused before the network starts.
 
     import uvloop
 
     from peers.running.visiting import deliver_passport
 
     member = Identity.load(identity)
-    signing = deliver_passport(found, lambda run: _issued(run.rules, member, peer_id, jurisdiction, valid_days))
-    payload = uvloop.run(signing).payload
-    document = {"peer_id": payload.peer_id, "member": payload.member, "region": payload.region}
-    where = countries.format_country(payload.jurisdiction)
-    text = f"{payload.peer_id} takes part as a peer of {payload.member} from now on, under the law of {where}"
-    print_result(document | {"jurisdiction": payload.jurisdiction}, text, as_json=as_json)
+    delivery = deliver_passport(
+        decoded_invite, lambda run: _issue_passport(run.rules, member, peer_id, jurisdiction, valid_days)
+    )
+    payload = uvloop.run(delivery).payload
+
+    document = {
+        "peer_id": payload.peer_id,
+        "member": payload.member,
+        "region": payload.region,
+        "jurisdiction": payload.jurisdiction,
+    }
+    country = countries.format_country(payload.jurisdiction)
+    text = f"{payload.peer_id} takes part as a peer of {payload.member} from now on, under the law of {country}"
+    print_result(document, text, as_json=as_json)

@@ -13,58 +13,80 @@ from swarm.errors import StateError, UsageError
 StateOption = Annotated[
     Path | None, typer.Option(help="State folder of one peer; all in their default folders if left out.")
 ]
-_LIMIT_S = 10.0
-_LOOK_EVERY_S = 0.1
+_PAUSE_LIMIT_S = 10.0
+_POLL_S = 0.1
 
 
 def pause(state: StateOption = None, as_json: JsonFlag = False) -> None:
-    """Free this machine for a while: training ends within seconds, and the others go on without it.
+    """Free this machine for a while: training ends within seconds, and the others continue without it.
 
-    The peer stays in its terminal and says that it is paused; `tapestry resume` lets it go on.
+    The peer stays in its terminal and says that it is paused, until you type `tapestry resume`.
     """
-    running = _running(state, "nothing to pause")
-    for folder in running:
+    folders = _running_folders(state, "nothing to pause")
+    for folder in folders:
         pausing.pause(folder)
-    for folder in running:
-        until_s = process_s() + _LIMIT_S
-        while not pausing.is_idle(folder) and state_folders.is_in_use(folder):  # until its trainer has ended
-            if process_s() > until_s:
-                pausing.resume(folder)
-                raise StateError(
-                    f"the peer with {folder} does not pause, as an older release or a script runs it: stop it there"
-                )
-            pause_s(_LOOK_EVERY_S)
-    ends = {folder: pausing.read_limit(folder)[1] for folder in running}
-    lines = [f"paused: {one}{at and f'; it was resting, and will not begin at {at}'}" for one, at in ends.items()]
-    text = "\n".join((*lines, f"`{pausing.format_command('resume', state)}` ends the pause"))
-    print_result({"paused": [str(folder) for folder in running]}, text, as_json=as_json)
+    for folder in folders:
+        _wait_until_idle(folder)
+
+    lines: list[str] = []
+    for folder in folders:
+        _, limit_end = pausing.read_limit(folder)
+        note = f"; it was resting, and will not begin at {limit_end}" if limit_end else ""
+        lines.append(f"paused: {folder}{note}")
+    lines.append(f"`{pausing.format_command('resume', state)}` ends the pause")
+    print_result({"paused": [str(folder) for folder in folders]}, "\n".join(lines), as_json=as_json)
+
+
+def _wait_until_idle(folder: Path) -> None:
+    """Wait until the peer's trainer has ended. If the peer does not react, withdraw the pause and fail."""
+    deadline_s = process_s() + _PAUSE_LIMIT_S
+    while not pausing.is_idle(folder) and state_folders.is_in_use(folder):
+        if process_s() > deadline_s:
+            pausing.resume(folder)
+            raise StateError(
+                f"the peer with {folder} does not pause, as an older release or a script runs it: stop it there"
+            )
+        pause_s(_POLL_S)
 
 
 def resume(state: StateOption = None, as_json: JsonFlag = False) -> None:
-    """Let a paused machine take part again. It rests on for a game, on battery, or by its hours or data cap."""
-    running = _running(state, "nothing is paused")
-    resumed = [folder for folder in running if pausing.resume(folder)]
-    limits = [(str(folder), *pausing.read_limit(folder)) for folder in running]
-    resting = {name: at for name, _, at in limits if at}
-    rests = {name: f"{name} is {reason}" for name, reason, _ in limits if reason}
+    """Let a paused machine take part again. It stays idle for a game, on battery, or by its hours or data cap."""
+    folders = _running_folders(state, "nothing is paused")
+    resumed = [folder for folder in folders if pausing.resume(folder)]
+
+    still_idle: dict[Path, str] = {}
+    idle_until: dict[str, str] = {}
+    for folder in folders:
+        reason, limit_end = pausing.read_limit(folder)
+        if reason:
+            still_idle[folder] = f"{folder} is {reason}"
+        if limit_end:
+            idle_until[str(folder)] = limit_end
+
     if not resumed:
-        doing = (rests.get(str(folder), f"{folder} is running") for folder in running)
-        raise StateError(f"nothing is paused: {'; '.join(doing)}")
-    names = [str(folder) for folder in resumed]
-    lines = [f"the pause is over, but {rests[name]}" if name in rests else f"resumed: {name}" for name in names]
-    print_result({"resumed": names, "resting_until": resting}, "\n".join(lines), as_json=as_json)
+        activities = "; ".join(still_idle.get(folder, f"{folder} is running") for folder in folders)
+        raise StateError(f"nothing is paused: {activities}")
+    lines = [
+        f"the pause is over, but {still_idle[folder]}" if folder in still_idle else f"resumed: {folder}"
+        for folder in resumed
+    ]
+    print_result({"resumed": list(map(str, resumed)), "resting_until": idle_until}, "\n".join(lines), as_json=as_json)
 
 
-def _running(state: Path | None, otherwise: str) -> list[Path]:
-    """The folders of running peers. Raises a TapestryError that begins with `otherwise` if there is none."""
+def _running_folders(state: Path | None, error_prefix: str) -> list[Path]:
+    """Return the state folders of running peers. If there is none, raise an error that begins with `error_prefix`."""
     if state is not None and not state.is_dir():
         raise UsageError(f"state folder {state} does not exist")
-    if found := [
-        folder for folder in ([state] if state else state_folders.default_folders()) if state_folders.is_in_use(folder)
-    ]:
-        return found
-    where = "in a default state folder; for a peer that was started with --state, give the same --state here"
+    candidates = [state] if state else state_folders.default_folders()
+    running = [folder for folder in candidates if state_folders.is_in_use(folder)]
+    if running:
+        return running
+
+    if state is None:
+        where = "in a default state folder; for a peer that was started with --state, give the same --state here"
+    else:
+        where = f"with {state}"
     raise StateError(
-        f"{otherwise}: no peer runs {where if state is None else f'with {state}'}. A peer that has ended goes on when "
-        "you type its `tapestry join` line again"
+        f"{error_prefix}: no peer runs {where}. A peer that has ended resumes when you type its `tapestry join` line "
+        "again"
     )

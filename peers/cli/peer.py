@@ -1,4 +1,4 @@
-"""`tapestry join` and `tapestry peer`: the same peer, with a volunteer's screen or with an operator's."""
+"""`tapestry join`, which runs a peer, and its hidden older form `tapestry peer`, which always has a detailed log."""
 
 import inspect
 from contextlib import nullcontext
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 def join(final_model: FinalModel, **typed: Any) -> None:
     """Train in a run with this machine: an invite is enough.
 
-    Says what the run takes of this machine, and asks once. Ctrl+C stops it cleanly, and the same line goes on.
+    Says what the run takes of this machine, and asks once. Ctrl+C stops it cleanly, and the same command resumes.
 
     With a member's invitation it first makes your keys, and shows you the charter to sign.
     """
@@ -39,14 +39,17 @@ cast(Any, join).__signature__ = cast(Any, peer).__signature__ = inspect.Signatur
 
 @tolerate_closed_output()
 def take_part(options: PeerOptions, final_model: FinalModel, *, is_detailed: bool) -> "Totals":
+    """Run a peer to its end, print its result, and return its totals. An invitation first enrols the member."""
     from swarm.net.invite import Invitation, decode_any, encode
 
-    said_choice = ""
-    if options.invite and isinstance(invitation := decode_any(options.invite), Invitation):
+    shown_selection = ""
+    decoded = decode_any(options.invite) if options.invite else None
+    if isinstance(decoded, Invitation):
         from peers.cli.enrolment import enrol
 
-        enrolled = enrol(options, invitation)
-        options, said_choice = enrolled.options, enrolled.shown_selection
+        enrolled = enrol(options, decoded)
+        options = enrolled.options
+        shown_selection = enrolled.shown_selection
     elif options.fingerprint is not None or options.member_key:
         raise UsageError(
             "--fingerprint and --member-key are for a member's invitation; an invite pins its run by itself"
@@ -57,29 +60,39 @@ def take_part(options: PeerOptions, final_model: FinalModel, *, is_detailed: boo
     from peers.running.run import run
     from peers.running.totals import describe_saved_model
 
-    screen.shown_selection = said_choice
+    screen.shown_selection = shown_selection
     screen.is_gateway = options.cluster is not None
     if options.invite:
         key = shell_word(options.member_key or "KEY")
         screen.how_to_sign = f"tapestry run sign {encode(decode_any(options.invite))} --identity {key}"
+
+    listeners = [totals.see, screen.see]
     with nullcontext() if options.metrics is None else Metrics(parse_endpoint(options.metrics)) as metrics:
-        exported = run(options, screen, (totals.see, screen.see, *([metrics.see] if metrics else [])))
-    said = {**totals.fields, "shared_base": None if exported is None else str(exported)}
+        if metrics:
+            listeners.append(metrics.see)
+        exported = run(options, screen, listeners)
+
+    document = {**totals.fields, "shared_base": None if exported is None else str(exported)}
     text = describe_saved_model(options.folder, totals.fields["rounds_committed"], exported)
     if totals.ended is not None:
         folder, text = final_model(options.folder, totals.ended)
-        said["final_model"] = str(folder)
+        document["final_model"] = str(folder)
     if not is_detailed:
-        said, text = {**said, "given": totals.contribution}, f"{totals.contribution.sentence}\n{text}"
-    print_result(said, text, as_json=options.as_json)
+        document["given"] = totals.contribution
+        text = f"{totals.contribution.sentence}\n{text}"
+    print_result(document, text, as_json=options.as_json)
     return totals
 
 
 def check_and_create_screen(options: PeerOptions, *, is_detailed: bool) -> "tuple[Screen, Totals]":
-    """Asks for missing labels, and checks the options. Raises as `check_ready`."""
+    """Ask for missing labels and check the options, then return the peer's screen and totals.
+
+    The errors are those of `check_ready`.
+    """
     from peers.running.checks import check_ready
 
-    if unlabelled := options.unlabelled_data:
+    unlabelled = options.unlabelled_data
+    if unlabelled:
         from peers.cli.corpus.source import ask_for_labels
 
         ask_for_labels(unlabelled, options.country(), shows_all=bool(options.trainer))
@@ -90,8 +103,10 @@ def check_and_create_screen(options: PeerOptions, *, is_detailed: bool) -> "tupl
     from peers.running.screen import Screen
     from peers.running.totals import Totals
 
-    totals, console = Totals(options.folder), Console(stderr=options.as_json)
-    is_detailed |= options.verbose
-    screen = Screen(console, totals, is_detailed=is_detailed, may_ask=not options.yes, state=options.state)
+    totals = Totals(options.folder)
+    console = Console(stderr=options.as_json)
+    screen = Screen(
+        console, totals, is_detailed=is_detailed or options.verbose, may_ask=not options.yes, state=options.state
+    )
     screen.warn(warnings)
     return screen, totals

@@ -1,4 +1,8 @@
-"""`tapestry service` and `tapestry status`: a volunteer's peer in the background. Each user has at most one service."""
+"""`tapestry service` and `tapestry status`: a volunteer's peer in the background.
+
+Each user has at most one service. `install` asks all questions in the terminal, and then has systemd or launchd execute
+the hidden command `service run` with the same options.
+"""
 
 import inspect
 import os
@@ -51,7 +55,7 @@ _INHERITED = re.compile("|".join(_INHERITED_PATTERNS))
 # Secrets stay out of the service's file, which backups and dotfile repositories may copy.
 _SECRET = re.compile(r"(?!\w+_DISABLE_)\w+_(TOKEN|KEY|SECRET|PASSWORD)")
 _NAMES_A_PATH = re.compile(r"\w+_(HOME|CACHE|DIR|FILE|PATH|BUNDLE)")
-_MAX_DOUBLINGS = 7
+_MAX_BACKOFF_DOUBLINGS = 7
 
 
 def install(**typed: Any) -> None:
@@ -61,34 +65,40 @@ def install(**typed: Any) -> None:
     """
     from peers.running.run import ask_to_take_part
 
-    options, manager = PeerOptions(**typed), local_service_manager()
+    options = PeerOptions(**typed)
+    manager = local_service_manager()
     if options.invited is None or options.fingerprint is not None or options.member_key:
         raise UsageError("give the run's invite, without --fingerprint and --member-key")
     if options.trainer or options.cluster or options.sink:
         raise UsageError("--trainer, --cluster and --sink need a unit of your own (docs/guides/installing.md)")
-    state, before = options.folder.absolute(), manager.state()
-    command = [sys.executable, "-P", "-m", "peers", "service", "run", *_words(options)]
+
+    state = options.folder.absolute()
+    installed_state = manager.state()
+    command = [sys.executable, "-P", "-m", "peers", "service", "run", *_service_arguments(options)]
     environment, secrets = _service_environment()
-    if odd := [word for word in (*command, *environment.values()) if not is_printable(word)]:
-        raise UsageError(f"a service cannot be given {odd[0]!r}: leave its control characters out")
-    if before not in (None, state):
+    for text in (*command, *environment.values()):
+        if not is_printable(text):
+            raise UsageError(f"a service cannot be given {text!r}: leave its control characters out")
+    if installed_state not in (None, state):
         raise StateError(
-            f"your service already runs the peer in {before}, and two trainers would compete for the same GPU and "
-            "cores: type `tapestry service remove` first"
+            f"your service already runs the peer in {installed_state}, and two trainers would compete for the same GPU "
+            "and cores: type `tapestry service remove` first"
         )
     manager.check()
+
     screen, _ = peer.check_and_create_screen(options, is_detailed=False)
     with interrupt_on_signals(), ExitStack() as undo:
-        if before is not None:
+        if installed_state is not None:
             print_message("stopping the service; a voter first hands its vote over")
-            undo.callback(manager.enable)  # after a refusal, it goes on with its old options
+            undo.callback(manager.enable)  # After a refusal, the service continues with its old options.
             manager.stop()
         ask_to_take_part(options, screen)
         manager.file.parent.mkdir(parents=True, exist_ok=True)
         replace_file(manager.file, [manager.definition(command, environment, state)], mode=0o600)
         undo.pop_all()
     manager.enable()
-    screen.warn(_secret_left_out(name) for name in secrets)
+
+    screen.warn(_describe_omitted_secret(name) for name in secrets)
     screen.warn(advice.for_service(None if options.hours is None else parse_hours(options.hours)))
     note = manager.outlast_logout()
     text = f"The peer now runs as your service, until you type `tapestry service remove`. {note}\n"
@@ -97,7 +107,7 @@ def install(**typed: Any) -> None:
 
 
 def _service_environment() -> tuple[dict[str, str], list[str]]:
-    """Returns the variables that the service inherits, and the names of the secrets that are left out."""
+    """Return the variables that the service inherits, and the names of the secrets that are left out."""
     environment: dict[str, str] = {}
     secrets: list[str] = []
     for name, value in os.environ.items():
@@ -112,22 +122,31 @@ def _service_environment() -> tuple[dict[str, str], list[str]]:
     return environment, secrets
 
 
-def _secret_left_out(name: str) -> str:
+def _describe_omitted_secret(name: str) -> str:
     text = f"the service does not get {name}, because it is a secret"
     if name in ("HF_TOKEN", "HUGGING_FACE_HUB_TOKEN"):
         text += ". If the run's model is gated, store your token with `hf auth login`"
     return text
 
 
-def _words(options: PeerOptions) -> Iterator[str]:
-    """The options as a command line that works in any folder. The state folder remembers the name."""
-    joins = ["".join(each.split()) for each in (options.invite, *(options.join or ())) if each]
-    lasting = replace(options, invite=None, join=joins, state=options.folder, yes=True, name=None, as_json=False)
-    for name, value in asdict(lasting).items():
-        if value != getattr(PeerOptions, name):
-            for each in value if isinstance(value, list) else [value]:
-                flag = f"--{name.replace('_', '-')}"
-                yield flag if each is True else f"{flag}={each.absolute() if isinstance(each, Path) else each}"
+def _service_arguments(options: PeerOptions) -> Iterator[str]:
+    """Yield the options as arguments that work in any folder. `--name` is left out: the state folder has it."""
+    # A pasted invite may contain spaces and line breaks.
+    joins = ["".join(text.split()) for text in (options.invite, *(options.join or ())) if text]
+    for_service = replace(options, invite=None, join=joins, state=options.folder, yes=True, name=None, as_json=False)
+
+    for name, value in asdict(for_service).items():
+        if value == getattr(PeerOptions, name):
+            continue
+        flag = f"--{name.replace('_', '-')}"
+        items: list[object] = value if isinstance(value, list) else [value]
+        for item in items:
+            if item is True:
+                yield flag
+            elif isinstance(item, Path):
+                yield f"{flag}={item.absolute()}"
+            else:
+                yield f"{flag}={item}"
 
 
 def run(final_model: FinalModel, **typed: Any) -> None:
@@ -136,30 +155,43 @@ def run(final_model: FinalModel, **typed: Any) -> None:
     from peers.running.totals import Totals
 
     options = PeerOptions(**typed)
-    counter, rounds = options.folder / "failed-starts", Totals(options.folder).contribution.rounds
+    failures_file = options.folder / "failed-starts"
+    rounds_before = Totals(options.folder).contribution.rounds
     try:
         totals = peer.take_part(options, final_model, is_detailed=False)
     except TapestryError as error:
         # Each start loads torch and tests the link, so a lasting refusal must not be tried every few seconds.
-        failures = 0
-        with suppress(OSError, ValueError):
-            failures = min(int(counter.read_text()), _MAX_DOUBLINGS) * (
-                Totals(options.folder).contribution.rounds == rounds
-            )
-        with suppress(StateError):
-            replace_file(counter, [b"%d" % (failures + 1)])
-        print_message(reason := f"tries again within {RESTART_S * 2**failures} s: {error}")
+        has_contributed = Totals(options.folder).contribution.rounds != rounds_before
+        earlier_failures = _count_failure(failures_file, reset=has_contributed)
+        wait_s = RESTART_S * 2**earlier_failures
+        reason = f"tries again within {wait_s} s: {error}"
+        print_message(reason)
         save_idle_reason(options.folder, reason)
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        pause_s(RESTART_S * (2**failures - 1))
+
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)  # The manager must be able to end the wait.
+        pause_s(wait_s - RESTART_S)  # The manager itself waits for the rest.
         raise typer.Exit(1) from None
-    counter.unlink(missing_ok=True)
+
+    failures_file.unlink(missing_ok=True)
     save_idle_reason(options.folder, "")
-    if totals.ended is None and not 0 < (options.max_rounds or 0) <= totals.fields["rounds_committed"]:
+    has_reached_max_rounds = 0 < (options.max_rounds or 0) <= totals.fields["rounds_committed"]
+    if totals.ended is None and not has_reached_max_rounds:
         raise typer.Exit(START_AGAIN)
     save_idle_reason(options.folder, "its last round is over; `tapestry service remove` cleans up")
 
 
+def _count_failure(file: Path, *, reset: bool) -> int:
+    """Add a failure to the count in the file, and return how many came directly before it, up to a limit."""
+    earlier_failures = 0
+    if not reset:
+        with suppress(OSError, ValueError):
+            earlier_failures = min(int(file.read_text()), _MAX_BACKOFF_DOUBLINGS)
+    with suppress(StateError):
+        replace_file(file, [b"%d" % (earlier_failures + 1)])
+    return earlier_failures
+
+
+# Typer reads a command's options from its signature.
 cast(Any, install).__signature__ = inspect.signature(PeerOptions)
 cast(Any, run).__signature__ = inspect.signature(peer.join)
 app.command()(install)
@@ -176,27 +208,40 @@ def remove(
     from peers.cli.corpus.source import has_terminal
     from peers.data.shards.own import copy_locations
 
-    manager, usual = local_service_manager(), state_folders.default_folders()
-    if (state := manager.state()) is None:
+    manager = local_service_manager()
+    default_folders = state_folders.default_folders()
+    state = manager.state()
+    if state is None:
         raise StateError(f"you have no service: {manager.file} is missing or names no state folder")
     print_message("stopping the service; a voter first hands its vote over")
     manager.disable()
     manager.file.unlink(missing_ok=True)
-    cache = [Unix("tapestry").user_cache_path] if set(usual) <= {state} else []  # all peers of a user share it
-    folders = [each for each in (state, *copy_locations(state), *cache) if each.is_dir()]
-    # A folder that the user has chosen may hold other things too.
-    ours = [each for each in folders if not each.is_symlink() and (each != state or state in usual)]
-    if delete is None and ours and has_terminal():
-        delete = typer.confirm(f"Delete the peer's key, ledger and model too ({', '.join(map(str, ours))})?", err=True)
+
+    candidates = [state, *copy_locations(state)]
+    if set(default_folders) <= {state}:  # All peers of a user share the cache, so it goes only with the last one.
+        candidates.append(Unix("tapestry").user_cache_path)
+    folders = [folder for folder in candidates if folder.is_dir()]
+    deletable = [folder for folder in folders if not folder.is_symlink()]
+    if state not in default_folders:  # A folder that the user has chosen may hold other things too.
+        deletable = [folder for folder in deletable if folder != state]
+
+    if delete is None and deletable and has_terminal():
+        names = ", ".join(map(str, deletable))
+        delete = typer.confirm(f"Delete the peer's key, ledger and model too ({names})?", err=True)
     if delete and state in folders and state_folders.is_in_use(state):
         raise StateError(f"the service is removed, but another peer uses {state}: stop it, then delete that folder")
-    for folder in ours if delete else ():
+    deleted = deletable if delete else []
+    for folder in deleted:
         shutil.rmtree(folder)
-    found = {"deleted": [str(one) for one in ours if delete], "kept": [str(one) for one in folders if one.exists()]}
-    lines = ["The service is removed.", *(f"{word}: {path}" for word, paths in found.items() for path in paths)]
+
+    kept = [folder for folder in folders if folder.exists()]
+    lines = ["The service is removed."]
+    lines += [f"deleted: {folder}" for folder in deleted]
+    lines += [f"kept: {folder}" for folder in kept]
     if Path(sys.prefix, "uv-receipt.toml").exists():
         lines.append("`uv tool uninstall tapestry-swarm && uv cache clean` removes Tapestry itself.")
-    print_result(found, "\n".join(lines), as_json=as_json)
+    document = {"deleted": list(map(str, deleted)), "kept": list(map(str, kept))}
+    print_result(document, "\n".join(lines), as_json=as_json)
 
 
 def status(state: StateOption = None, as_json: JsonFlag = False) -> None:
@@ -208,23 +253,46 @@ def status(state: StateOption = None, as_json: JsonFlag = False) -> None:
 
     if state is not None and not (state / "lock").exists():
         raise UsageError(f"{state} is no peer's state folder")
-    manager, peers, lines = local_service_manager(), list[dict[str, object]](), list[str]()
-    served = manager.state()
-    for folder in (
-        [state.absolute()] if state else dict.fromkeys(filter(None, (served, *state_folders.default_folders())))
-    ):
-        name, given, is_service = folder.name, Totals(folder).contribution, folder == served
+    manager = local_service_manager()
+    service_folder = manager.state()
+    if state:
+        folders = [state.absolute()]
+    else:
+        folders = [service_folder] if service_folder else []
+        folders += [folder for folder in state_folders.default_folders() if folder != service_folder]
+
+    peers: list[dict[str, object]] = []
+    lines: list[str] = []
+    for folder in folders:
+        contribution = Totals(folder).contribution
+        run_name = folder.name
         with suppress(TapestryError):
-            name = files.read(folder / CHARTER_NAME).charter.run.name
-        runs = folder.is_dir() and state_folders.is_in_use(folder)
-        doing = read_activity(folder) if runs else "not running"
-        if is_service and not runs:
-            doing = read_idle_reason(folder) or (
-                "starting" if manager.is_active() else f"not running; see {manager.log}"
-            )
-        doing = full_disk_warning(folder) or doing
-        facts = {"is_service": is_service, "is_running": runs, "doing": doing, "given": given}
-        peers.append({"run": name, "state": str(folder), **facts})
-        lines += [f"{name}{' (service)' * is_service}: {doing}", f"  {given.sentence}", f"  state folder: {folder}"]
+            run_name = files.read(folder / CHARTER_NAME).charter.run.name
+
+        is_service = folder == service_folder
+        is_running = folder.is_dir() and state_folders.is_in_use(folder)
+        if is_running:
+            activity = read_activity(folder)
+        elif is_service:
+            activity = read_idle_reason(folder)
+            if not activity:
+                activity = "starting" if manager.is_active() else f"not running; see {manager.log}"
+        else:
+            activity = "not running"
+        activity = full_disk_warning(folder) or activity
+
+        peers.append(
+            {
+                "run": run_name,
+                "state": str(folder),
+                "is_service": is_service,
+                "is_running": is_running,
+                "doing": activity,
+                "given": contribution,
+            }
+        )
+        title = f"{run_name} (service)" if is_service else run_name
+        lines += [f"{title}: {activity}", f"  {contribution.sentence}", f"  state folder: {folder}"]
+
     text = "\n".join(map(printable, lines)) or "You have no peer here. `tapestry service install INVITE` starts one."
     print_result({"peers": peers}, text, as_json=as_json)

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 import typer
 
 from peers.machine.trainer_options import TrainerOptions
-from peers.running.state_folders import place_of
+from peers.running.state_folders import state_folder_for
 from swarm.charter.countries import code_of
 from swarm.errors import UsageError
 from swarm.node.lifecycle.paths import DEFAULT_DISK_GB, IDENTITY_NAME, default_state
@@ -156,7 +156,7 @@ class PeerOptions(TrainerOptions, _FirstOptions):
         """The state folder. A run that is joined by an invite has a default folder of its own."""
         if self.state:
             return self.state
-        return place_of(self.invited.run_id) if self.invited else default_state()
+        return state_folder_for(self.invited.run_id) if self.invited else default_state()
 
     @property
     def key_file(self) -> Path:

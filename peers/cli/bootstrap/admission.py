@@ -18,23 +18,31 @@ from swarm.node.lifecycle.state_lock import StateLock
 from swarm.storage.store import snapshot_rounds
 
 
-def await_admission(config: NodeConfig, say: Callable[[str], None], *, anyway: bool) -> tuple[Path, Path]:
-    """The files of charter and passport, once a member has admitted this server. Raises TapestryError."""
+def await_admission(config: NodeConfig, report: Callable[[str], None], *, anyway: bool) -> tuple[Path, Path]:
+    """Wait until a member has admitted this server, and return the files of its charter and its passport.
+
+    Raises:
+        TapestryError: The state folder is another peer's, the run cannot be reached, or nobody can dial this server.
+    """
     assert config.run_id is not None, "an invite names its run"
     state = Path(config.state)
-    charter, passport = state / CHARTER_NAME, state / PASSPORT_NAME
+    charter = state / CHARTER_NAME
+    passport = state / PASSPORT_NAME
     if not passport.exists() and snapshot_rounds(state):
         raise StateError(f"{state} belongs to another peer: give another --state, or --charter for the first server")
-    if not (charter.exists() and passport.exists() and unix_s() < passports.read(passport).payload.expires):
-        with StateLock(state):
-            found = run_until_signal(Preflight(config, waits=False).run())
-            # A server counts as dialable for good, and would lead rounds that nobody can reach.
-            if found.reachable and found.reachable.how in ("behind NAT", "through a proxy") and not anyway:
-                raise NetworkError(f"nobody can dial this server: open {config.listen[0]}, or try --anyway")
-            codes = files.read(charter).charter.jurisdictions
-            code = UNNAMED_JURISDICTION if UNNAMED_JURISDICTION in codes else "COUNTRY"
-            invite = encode(Invite(config.run_id, config.join[:MAX_ADDRESSES]))
-            say("this server waits to be admitted. Type this line where the founder's or a member's key file KEY is:")
-            say(f"tapestry admit {found.peer_id} --invite {invite} --identity KEY --jurisdiction {code}")
-            run_until_signal(Preflight(config, waits=True).run())
+    if charter.exists() and passport.exists() and unix_s() < passports.read(passport).payload.expires:
+        return charter, passport
+
+    with StateLock(state):
+        findings = run_until_signal(Preflight(config, waits=False).run())
+        # A server counts as dialable for good, and would lead rounds that nobody can reach.
+        if findings.reachable and findings.reachable.how in ("behind NAT", "through a proxy") and not anyway:
+            raise NetworkError(f"nobody can dial this server: open {config.listen[0]}, or try --anyway")
+
+        codes = files.read(charter).charter.jurisdictions
+        code = UNNAMED_JURISDICTION if UNNAMED_JURISDICTION in codes else "COUNTRY"
+        invite = encode(Invite(config.run_id, config.join[:MAX_ADDRESSES]))
+        report("this server waits to be admitted. Type this line where the founder's or a member's key file KEY is:")
+        report(f"tapestry admit {findings.peer_id} --invite {invite} --identity KEY --jurisdiction {code}")
+        run_until_signal(Preflight(config, waits=True).run())
     return charter, passport

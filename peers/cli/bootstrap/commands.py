@@ -1,9 +1,19 @@
-"""`tapestry bootstrap`: the well-known address of a run."""
+"""`tapestry bootstrap`: starts the server at a run's well-known address.
+
+The command goes through up to three stages:
+
+1. It obtains a signed charter. A second server fetches it from the run (`admission.py`), and for a draft it first
+   collects the members' signatures (`draft.py`).
+2. It decides whether the node is an auxiliary peer, which keeps the model and may vote, or only lets peers in
+   (`role.py`).
+3. It serves until Ctrl+C, and prints the invite as soon as peers can dial it.
+"""
 
 import asyncio
 import sys
 from collections.abc import Sequence
 from contextlib import nullcontext, suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -23,6 +33,7 @@ from swarm.charter.signing import verify_charter
 from swarm.clock import unix_s
 from swarm.errors import StateError, UsageError
 from swarm.identity.key import Identity
+from swarm.identity.peer_id import PeerId
 from swarm.node.lifecycle import paths
 from swarm.node.lifecycle.signals import tolerate_closed_output
 from swarm.node.lifecycle.state_lock import StateLock
@@ -30,12 +41,15 @@ from swarm.storage.disk import replace_file
 from swarm.text.escaping import shell_word
 
 if TYPE_CHECKING:
+    from bootstrap.node import Entrance
     from swarm.corpora.folder import CorpusFolder
 
 
 def bootstrap(
     final_model: FinalModel,
-    charter: Annotated[Path | None, typer.Option(help="The charter or its draft, with its state 0 beside it.")] = None,
+    charter: Annotated[
+        Path | None, typer.Option(help="The charter or its draft, with its initial weights beside it.")
+    ] = None,
     listen: Annotated[
         str, typer.Option(help="Multiaddr to listen on; port 0 is any free one.")
     ] = paths.BOOTSTRAP_ADDRESS,
@@ -75,7 +89,7 @@ def bootstrap(
     checkpoint_disk: Annotated[float | None, typer.Option(metavar="GB", help=options.CHECKPOINT_DISK_HELP)] = None,
     memory_gb: Annotated[float | None, typer.Option(metavar="GB", help=options.MEMORY_HELP)] = None,
     stay: Annotated[
-        bool, typer.Option("--stay", help="Go on after the run's finish, and give its model if this node keeps it.")
+        bool, typer.Option("--stay", help="Keep running after the run's finish, to give out the model if it is here.")
     ] = False,
     hook: Annotated[
         str | None,
@@ -93,28 +107,27 @@ def bootstrap(
         list[str] | None, typer.Option(metavar="NAME", help="For a draft: replace this member's invitation.")
     ] = None,
     without: Annotated[
-        list[str] | None, typer.Option(metavar="NAME", help="For a draft: go on without this member.")
+        list[str] | None, typer.Option(metavar="NAME", help="For a draft: continue without this member.")
     ] = None,
     as_json: JsonFlag = False,
 ) -> None:
     """Run a bootstrap node: the way into a run's DHT. It serves the charter, the corpora and the model.
 
-    In a single founder's run it is an auxiliary peer: it averages, votes, and keeps the model while all others rest.
+    In a single founder's run it is an auxiliary peer: it averages, votes, and keeps the model while all others are off.
     Prints its multiaddr, and the line with which others join. Then serves until Ctrl+C.
 
     With `--join INVITE` in place of `--charter` it is a second server, which copies the run's text and checkpoints.
 
     For a draft of `found --member`, it first prints each member's invitation, and collects their signatures.
     """
-
     import uvloop
 
-    from bootstrap.node import BootstrapNode, Entrance
+    from bootstrap.node import BootstrapNode
     from peers.cli.bootstrap.admission import await_admission
     from peers.cli.bootstrap.draft import serve_draft
     from peers.cli.bootstrap.hook import Hook, parse_hook
     from peers.cli.bootstrap.notices import Notices
-    from peers.cli.bootstrap.role import StartingNode, explain_unreachable, has_lost_state, is_auxiliary
+    from peers.cli.bootstrap.role import StartingNode, has_lost_state, is_auxiliary
     from peers.models.lora.frozen_sources import point_to_frozen
     from peers.running.visiting import run_until_signal
     from swarm.chain.run import Run
@@ -132,61 +145,75 @@ def bootstrap(
 
     keep_freed_chunks()
     leave_imports_out_of_collections()
+
     address = parse_listen_address(listen)
-    chosen = parse_announced(announce or ())
-    founder = Hook(parse_hook(hook), _say) if hook else None
-    budget_bytes, granted_bytes = options.checkpoint_bytes(checkpoint_disk), options.memory_limit_bytes(memory_gb)
-    ways, passport = expand_invites(join or ()), None
+    announced = parse_announced(announce or ())
+    founder_hook = Hook(parse_hook(hook), _print_line) if hook else None
+    checkpoint_bytes = options.checkpoint_bytes(checkpoint_disk)
+    granted_bytes = options.memory_limit_bytes(memory_gb)
+    join_target = expand_invites(join or ())
     config = NodeConfig(
-        join=ways.addresses,
+        join=join_target.addresses,
         state="",
         listen=(listen,),
         announce=tuple(announce or ()),
         forward_port=forward_port,
         has_trainer=False,
-        checkpoint_bytes=budget_bytes,
+        checkpoint_bytes=checkpoint_bytes,
     )
+
+    # A second server gets the charter and its passport from the run.
+    passport = None
     if charter is None:
-        if ways.run_id is None or plain:
+        if join_target.run_id is None or plain:
             raise UsageError("give --charter FILE, or for a second server --join INVITE without --plain; see --help")
-        state = state or paths.default_state().with_name(f"server-{ways.run_id[: paths.RUN_CHARACTERS]}")
-        config = replace(config, state=str(state), identity=identity and str(identity), run_id=ways.run_id)
+        state = state or paths.default_state().with_name(f"server-{join_target.run_id[: paths.RUN_CHARACTERS]}")
+        key_path = None if identity is None else str(identity)
+        config = replace(config, state=str(state), identity=key_path, run_id=join_target.run_id)
         with interrupt_on_signals():
-            charter, passport = await_admission(config, _say, anyway=anyway)
-    founded, was_draft = charter.with_name(paths.BOOTSTRAP_KEY_NAME), is_draft(charter)
+            charter, passport = await_admission(config, _print_line, anyway=anyway)
+
+    # A draft becomes a charter once all members have signed it.
+    key_beside_charter = charter.with_name(paths.BOOTSTRAP_KEY_NAME)
+    was_draft = is_draft(charter)
     if was_draft:
         try:
             with StateLock(charter.parent), tolerate_closed_output(), interrupt_on_signals():
                 draft = Draft(charter, unix_s, reinvite or (), without or ())
-                opening = open_network(identity or founded, [address], _say, outside=chosen, forward_port=forward_port)
-                run_until_signal(serve_draft(draft, opening, listen, as_json=as_json))
+                network = open_network(
+                    identity or key_beside_charter, [address], _print_line, outside=announced, forward_port=forward_port
+                )
+                run_until_signal(serve_draft(draft, network, listen, as_json=as_json))
         except KeyboardInterrupt:
-            _say("keys and signatures are kept: the same command goes on" + ", without --reinvite" * bool(reinvite))
+            caveat = ", without --reinvite" if reinvite else ""
+            _print_line(f"keys and signatures are kept: the same command resumes{caveat}")
             return
     elif reinvite or without:
-        _say("--reinvite and --without have no effect on a signed charter: `tapestry run invite` adds a member")
+        _print_line("--reinvite and --without have no effect on a signed charter: `tapestry run invite` adds a member")
+
     signed = files.read(charter)
     folder = state or bootstrap_folder(signed.charter)
     folder.mkdir(parents=True, exist_ok=True)
-    key = identity or (founded if founded.exists() else folder / paths.IDENTITY_NAME)
-    me = (Identity.load_or_make(key) if identity is None else Identity.load(key)).peer_id
-    run, ended = Run(verify_charter(signed)), list[events.RunEnded]()
-    notices = founder and Notices(run.charter.run.name, founder.send)
+    key_file, peer_id = _load_key(identity, key_beside_charter, folder)
+    run = Run(verify_charter(signed))
+    notices = Notices(run.charter.run.name, founder_hook.send) if founder_hook else None
+    endings: list[events.RunEnded] = []
 
-    def log(event: events.AnyEvent) -> None:
+    def on_event(event: events.AnyEvent) -> None:
         if isinstance(event, events.RunEnded):
-            ended.append(event)
+            endings.append(event)
         elif isinstance(event, events.RolledBack):
-            ended.clear()
+            endings.clear()
         if notices:
             notices.see(event)
-        _log(me, event)
+        _log_event(peer_id, event)
 
-    joins = tuple(each for each in expand_invites(join or (), run.id).addresses if not each.endswith(me))
+    # Choose the node's role.
+    other_servers = tuple(text for text in expand_invites(join or (), run.id).addresses if not text.endswith(peer_id))
     start = StartingNode(
         path=charter,
         charter=run.charter,
-        me=me,
+        me=peer_id,
         state=folder,
         plain=plain,
         anyway=anyway,
@@ -194,131 +221,208 @@ def bootstrap(
         passport=passport,
         granted_bytes=granted_bytes,
     )
-    is_peer = is_auxiliary(start, _say)
-    if (join or hook or budget_bytes is not None) and not is_peer:
-        option = "--join" if join else "--hook" if hook else "--checkpoint-disk"
-        raise UsageError(f"{option} is for an auxiliary peer, and this node only lets peers in: leave it out")
-    # A second start must not touch the files that a running peer is writing.
+    is_peer = is_auxiliary(start, _print_line)
+    if not is_peer:
+        peer_only = {"--join": join, "--hook": hook, "--checkpoint-disk": checkpoint_bytes is not None}
+        for flag, is_given in peer_only.items():
+            if is_given:
+                raise UsageError(f"{flag} is for an auxiliary peer, and this node only lets peers in: leave it out")
+
+    # Find the files that it serves. A second start must not touch those that a running peer is writing.
     lock_fd = StateLock(folder).descriptor if is_peer else -1
-    named = asyncio.run(apply_documents(run, (), DiskStore(folder))).charter.data.corpora
-    served = _read_corpora(named, charter, corpus or [], folder / HOSTED_NAME) if corpus or not passport else {}
-    has_frozen = point_to_frozen(charter, run.charter.model, adopt, folder, _say)
+    run_corpora = asyncio.run(apply_documents(run, (), DiskStore(folder))).charter.data.corpora
+    corpora: dict[Path, CorpusFolder] = {}
+    if corpus or not passport:  # A second server copies the corpora from the run.
+        corpora = _open_corpora(run_corpora, charter, corpus or [], folder / HOSTED_NAME)
+    has_frozen = point_to_frozen(charter, run.charter.model, adopt, folder, _print_line)
 
-    printed: list[str] = []
+    announcer = _InviteAnnouncer(
+        state=folder,
+        listen=listen,
+        corpora=list(corpora),
+        has_frozen=has_frozen,
+        has_own_model=not run.charter.model.config_json,
+        is_peer=is_peer,
+        is_second_server=passport is not None,
+        was_draft=was_draft,
+        as_json=as_json,
+    )
 
-    def open_door(entrance: Entrance) -> None:
-        offered = entrance.offered
-        join, invite = offered.addresses[0], encode_invite(entrance.run_id, offered)
-        with suppress(StateError):  # only `tapestry page` reads it, and the run must start on a full disk too
-            replace_file(folder / paths.INVITE_NAME, [invite.encode()])
-        printed.append(invite)
-        if len(printed) > 1:  # `--json` prints one document
-            _say(f"the run's servers have changed. This invite names those that are online:\ntapestry join {invite}")
-            return
-        document = {"join": join, "run_id": entrance.run_id, "invite": invite, "corpora": list(map(str, served))}
-        roles = {"serves_state_0": entrance.serves_state_0, "auxiliary": is_peer, "witness": entrance.is_witness}
-        state0 = " and state 0" if entrance.serves_state_0 else "" if passport else "; no state 0 file lies beside it"
-        notes = [f"serves the charter{state0}"]
-        notes += [f"gives the shards of {each.name}" for each in served]
-        if has_frozen:
-            notes.append("gives the frozen weights")
-        if is_peer:
-            notes.append("keeps the model as an auxiliary peer")
-        if entrance.is_witness:
-            notes.append("votes as a witness")
-        if offered.limits:
-            _say(explain_unreachable(offered, listen))
-        shown = folder if is_peer else invite  # a plain node may have no records
-        way_in = f"tapestry join {invite}" if run.charter.model.config_json else f'swarm.join("{invite}")'
-        second = f"a second server joins with: tapestry bootstrap --stay --join {invite}\n" if is_peer else ""
-        text = (
-            f"{join}\nrun {entrance.run_id}: {', '.join(notes)}. Ctrl+C to stop.\n"
-            f"the run's public page: tapestry page {shell_word(shown)} --serve 8471\n"
-            f"{second}others take part with this line:\n{way_in}"
-        )
-        if was_draft:  # the invitations were this command's result
-            _say(f"{', '.join(notes)}. Ctrl+C to stop.\nthe run's invite: {invite}")
-        else:
-            print_result(document | roles, text, as_json=as_json)
-
-    if is_peer:
-        from bootstrap.auxiliary import serve
-        from swarm.node import lost_votes
-
-        if join and has_lost_state(start):
-            asyncio.run(lost_votes.suspend(DiskStore(folder)))
-
-        config = replace(
-            config,
-            join=joins,
-            state=str(folder),
-            identity=str(key),
-            passport=str(passport or charter.with_name(paths.BOOTSTRAP_PASSPORT_NAME)),
-            charter=str(charter),
-            run_id=run.id,
-            placement=start.needs.placement,
-            lock_fd=lock_fd,
-        )
-        with tolerate_closed_output(), founder or nullcontext():
-            serve(config, Hosting(list(served.values()), stays=stay, watch=notices and notices.watch), open_door, log)
-            if ended:
-                _say(final_model(folder, ended[0])[1])
-                _say("the same command starts this node again: it then gives the model to `export` and to late peers")
-    else:
+    if not is_peer:
         node = BootstrapNode(
             charter=charter,
-            identity=key,
+            identity=key_file,
             state=folder,
             listen=address,
-            chosen=chosen,
+            chosen=announced,
             forward_port=forward_port,
-            sink=log,
+            sink=on_event,
         )
-        for each in served.values():
-            node.serve(each)
+        for opened in corpora.values():
+            node.serve(opened)
         with tolerate_closed_output():
-            uvloop.run(node.run(open_door))
+            uvloop.run(node.run(announcer.announce))
+        return
+
+    from bootstrap.auxiliary import serve
+    from swarm.node import lost_votes
+
+    if join and has_lost_state(start):
+        asyncio.run(lost_votes.suspend(DiskStore(folder)))
+    config = replace(
+        config,
+        join=other_servers,
+        state=str(folder),
+        identity=str(key_file),
+        passport=str(passport or charter.with_name(paths.BOOTSTRAP_PASSPORT_NAME)),
+        charter=str(charter),
+        run_id=run.id,
+        placement=start.needs.placement,
+        lock_fd=lock_fd,
+    )
+    hosting = Hosting(list(corpora.values()), stays=stay, watch=notices.watch if notices else None)
+    with tolerate_closed_output(), founder_hook or nullcontext():
+        serve(config, hosting, announcer.announce, on_event)
+        if endings:
+            _, message = final_model(folder, endings[0])
+            _print_line(message)
+            _print_line(
+                "the same command starts this node again: it then gives the model to `export` and to late peers"
+            )
 
 
-def _say(text: str) -> None:
+def _load_key(identity: Path | None, key_beside_charter: Path, state: Path) -> tuple[Path, PeerId]:
+    """Return the node's key file and peer id. Without `--identity` or a key from `found`, a new key is made."""
+    if identity is not None:
+        return identity, Identity.load(identity).peer_id
+    key_file = key_beside_charter if key_beside_charter.exists() else state / paths.IDENTITY_NAME
+    return key_file, Identity.load_or_make(key_file).peer_id
+
+
+@dataclass(kw_only=True)
+class _InviteAnnouncer:
+    """Prints the invite and what the node serves once peers can dial it, and a new invite when the servers change."""
+
+    state: Path
+    listen: str
+    corpora: list[Path]
+    has_frozen: bool
+    has_own_model: bool
+    """Whether peers bring their own training loop, and so join with `swarm.join`."""
+    is_peer: bool
+    is_second_server: bool
+    was_draft: bool
+    as_json: bool
+    _has_announced: bool = field(default=False, init=False)
+
+    def announce(self, entrance: "Entrance") -> None:
+        """Save and print the invite."""
+        from peers.cli.bootstrap.role import explain_unreachable
+
+        offered = entrance.offered
+        address = offered.addresses[0]
+        invite = encode_invite(entrance.run_id, offered)
+        with suppress(StateError):  # only `tapestry page` reads it, and the run must start on a full disk too
+            replace_file(self.state / paths.INVITE_NAME, [invite.encode()])
+
+        if self._has_announced:  # Later invites go to stderr, because `--json` prints only one document.
+            _print_line(
+                f"the run's servers have changed. This invite names those that are online:\ntapestry join {invite}"
+            )
+            return
+        self._has_announced = True
+
+        if offered.limits:
+            _print_line(explain_unreachable(offered, self.listen))
+        services = self._describe_services(entrance)
+        if self.was_draft:  # The invitations were this command's result.
+            _print_line(f"{services}. Ctrl+C to stop.\nthe run's invite: {invite}")
+            return
+
+        page_source = self.state if self.is_peer else invite  # A plain node may have no records.
+        lines = [
+            address,
+            f"run {entrance.run_id}: {services}. Ctrl+C to stop.",
+            f"the run's public page: tapestry page {shell_word(page_source)} --serve 8471",
+        ]
+        if self.is_peer:
+            lines.append(f"a second server joins with: tapestry bootstrap --stay --join {invite}")
+        lines.append("others take part with this line:")
+        lines.append(f'swarm.join("{invite}")' if self.has_own_model else f"tapestry join {invite}")
+        document = {
+            "join": address,
+            "run_id": entrance.run_id,
+            "invite": invite,
+            "corpora": list(map(str, self.corpora)),
+            "serves_state_0": entrance.serves_state_0,
+            "auxiliary": self.is_peer,
+            "witness": entrance.is_witness,
+        }
+        print_result(document, "\n".join(lines), as_json=self.as_json)
+
+    def _describe_services(self, entrance: "Entrance") -> str:
+        if entrance.serves_state_0:
+            services = ["serves the charter and the initial weights"]
+        elif self.is_second_server:
+            services = ["serves the charter"]
+        else:
+            services = ["serves the charter; the file of initial weights is not beside it"]
+
+        services += [f"gives the shards of {folder.name}" for folder in self.corpora]
+        if self.has_frozen:
+            services.append("gives the frozen weights")
+        if self.is_peer:
+            services.append("keeps the model as an auxiliary peer")
+        if entrance.is_witness:
+            services.append("votes as a witness")
+        return ", ".join(services)
+
+
+def _print_line(text: str) -> None:
     print(wrap_for_terminal(text, sys.stderr), file=sys.stderr, flush=True)
 
 
-def _log(me: str, event: events.AnyEvent) -> None:
+def _log_event(own_id: str, event: events.AnyEvent) -> None:
     from peers.running.messages import describe_event, replace_own_id
 
     match event:
         case events.NodeStarted() | events.CharterReady():
             pass  # the invite follows
         case events.FrameRefused():  # with the whole id, which a ban needs
-            _say(f"refused a frame of {event.peer}: {event.reason}")
+            _print_line(f"refused a frame of {event.peer}: {event.reason}")
         case events.LedgerForked():
-            _say(f"the ledger of {event.peer} is not the one it had signed: {event.reason}")
+            _print_line(f"the ledger of {event.peer} is not the one it had signed: {event.reason}")
         case _:
             for text, _ in describe_event(event):
-                _say(replace_own_id(me, text))
+                _print_line(replace_own_id(own_id, text))
 
 
-def _read_corpora(
-    named: Sequence[Corpus], charter: Path, typed: list[Path], hosted: Path
+def _open_corpora(
+    run_corpora: Sequence[Corpus], charter: Path, typed: list[Path], hosted: Path
 ) -> "dict[Path, CorpusFolder]":
-    """The typed corpora, and the others that `found` has noted, by their folders. The node gives `hosted` itself."""
+    """Open the corpora of `--corpus`, and the run's others where `found` saw them. Return them by their folders.
+
+    Corpora that members have uploaded to `hosted` are served by the node itself. A warning names all that are missing.
+    """
     from peers.data.locations import find_location
     from peers.data.progress import show_reading
     from peers.data.shards.sharing import open_for_serving
 
-    served: dict[str, tuple[Path, CorpusFolder]] = {}
+    opened_by_digest: dict[str, tuple[Path, CorpusFolder]] = {}
 
-    def serve(folder: Path) -> None:
+    def open_corpus(folder: Path) -> None:
         with show_reading(folder) as progress:
-            corpus = open_for_serving(folder, named, progress)
-        served[corpus.digest] = folder, corpus
+            opened = open_for_serving(folder, run_corpora, progress)
+        opened_by_digest[opened.digest] = (folder, opened)
 
     for folder in typed:
-        serve(folder)
-    for corpus in named:
-        if corpus.digest not in served and (folder := find_location(charter, corpus.digest)) is not None:
-            serve(folder)
-        if corpus.digest not in served and not (hosted / corpus.digest).is_dir():
+        open_corpus(folder)
+    for corpus in run_corpora:
+        if corpus.digest in opened_by_digest:
+            continue
+        location = find_location(charter, corpus.digest)
+        if location is not None:
+            open_corpus(location)
+        if corpus.digest not in opened_by_digest and not (hosted / corpus.digest).is_dir():
             print(f"corpus {corpus.name} is not here, and peers may wait for it: give --corpus DIR", file=sys.stderr)
-    return dict(served.values())
+    return dict(opened_by_digest.values())

@@ -16,32 +16,47 @@ from swarm.node.discovery.network import Network
 
 
 async def serve_draft(
-    draft: Draft, opening: AbstractAsyncContextManager[Network], listen: str, *, as_json: bool
+    draft: Draft, open_network: AbstractAsyncContextManager[Network], listen: str, *, as_json: bool
 ) -> None:
-    async with opening as network:
-        me, said = network.transport.peer_id, list[str]()
-        offered = offered_by(me, await network.transport.addresses(), network.outside)
-        invite = Invite(hashlib.sha256(me.encode()).hexdigest(), offered.addresses[:MAX_ADDRESSES])
-        made = {each.name: encode(Invitation(invite, each.name, each.country, each.secret)) for each in draft.invitees}
-        lines = [
-            f"send each member its own line, in private. A line works for one member, within {VALID_DAYS} days, as "
-            "`tapestry join INVITATION --data DIR`",
-            *(f"{name}: tapestry join {text}" for name, text in made.items()),
-            "if a member declines or never comes, start this command again with --without NAME"
-            if len(made) > SECURE_MEMBERS
-            else "if a member declines or never comes, found the run again with another one",
-            "if a line is lost or misused, --reinvite NAME replaces it",
-        ]
+    """Print an invitation for each member, and collect their signatures until the draft is a signed charter."""
+    async with open_network as network:
+        peer_id = network.transport.peer_id
+        offered = offered_by(peer_id, await network.transport.addresses(), network.outside)
+        # The run has no id before its charter is complete, so the hash of this node's id stands in for it.
+        invite = Invite(hashlib.sha256(peer_id.encode()).hexdigest(), offered.addresses[:MAX_ADDRESSES])
+        invitations = {
+            invitee.name: encode(Invitation(invite, invitee.name, invitee.country, invitee.secret))
+            for invitee in draft.invitees
+        }
+        last_status: str | None = None
 
         def report() -> None:
-            if not said:
+            """Print the invitations at the first call, and who is missing whenever that changes."""
+            nonlocal last_status
+            if last_status is None:
                 if offered.limits:
                     print_message(explain_unreachable(offered, listen))
-                document = {"draft": True, "join": offered.addresses[0], "invitations": made}
-                print_result(document, "\n".join(lines), as_json=as_json)
-            if [missing := who_is_missing(draft.statuses)] != said:
-                said[:] = [missing]
-                print_message(missing)
+                document = {"draft": True, "join": offered.addresses[0], "invitations": invitations}
+                print_result(document, _format_invitations(invitations), as_json=as_json)
+
+            status = who_is_missing(draft.statuses)
+            if status != last_status:
+                last_status = status
+                print_message(status)
 
         await network.daemon.during(collect_signatures(draft, network.transport, report))
     print_message("all members have signed: the run begins")
+
+
+def _format_invitations(invitations: dict[str, str]) -> str:
+    lines = [
+        f"send each member its own line, in private. A line works for one member, within {VALID_DAYS} days, as "
+        "`tapestry join INVITATION --data DIR`"
+    ]
+    lines += [f"{name}: tapestry join {text}" for name, text in invitations.items()]
+    if len(invitations) > SECURE_MEMBERS:
+        lines.append("if a member declines or never comes, start this command again with --without NAME")
+    else:
+        lines.append("if a member declines or never comes, found the run again with another one")
+    lines.append("if a line is lost or misused, --reinvite NAME replaces it")
+    return "\n".join(lines)

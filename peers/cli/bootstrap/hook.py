@@ -22,34 +22,50 @@ from swarm.net import web
 MAX_HOOK_CHARACTERS = 4096
 MAX_WAITING = 64
 _PAUSES_S = (0.0, 10.0, 60.0)
-"""Before each try."""
+"""The pause before each attempt to deliver a notice."""
+
 Deliver = Callable[[Notice], object]
 
 
 def parse_hook(text: str) -> Deliver:
-    """Raises UsageError. No message repeats a URL's path, which is usually a secret."""
+    """Return the function that delivers a notice to this URL or command.
+
+    Raises:
+        UsageError: The text is neither. No message repeats a URL's path, which is usually a secret.
+    """
     if len(text) > MAX_HOOK_CHARACTERS or not text.isprintable():
         raise UsageError(f"--hook takes one line of at most {MAX_HOOK_CHARACTERS:,} characters")
+    first_word = text.strip().partition(" ")[0]
     try:
-        if "://" in text.strip().partition(" ")[0]:
-            url = urlsplit(text.strip())
-            if "@" in url.netloc or " " in text.strip() or not text.isascii():
-                raise ValueError("a URL must be percent-encoded and have no user; a command such as curl can log in")
-            service = web.HttpWeb(web.parse_address(f"{url.scheme}://{url.netloc}"))
-            path = (url.path or "/") + (url.query and f"?{url.query}")
-            return lambda notice: asyncio.run(service.post(web.Post(path, msgspec.json.encode(notice))))
-        words = shlex.split(text)
+        if "://" in first_word:
+            return _parse_url_hook(text.strip())
+        argv = shlex.split(text)
     except (ValueError, UsageError) as error:
         raise UsageError(f"--hook: {error}") from None
-    if not words or shutil.which(words[0]) is None:
+
+    if not argv or shutil.which(argv[0]) is None:
         raise UsageError("--hook begins neither with https:// nor with a program that this user can run")
-    return partial(_run, words)
+    return partial(_run_command, argv)
 
 
-def _run(words: list[str], notice: Notice) -> None:
-    """Raises OSError. The text may quote strangers, so it never becomes part of a command line."""
+def _parse_url_hook(text: str) -> Deliver:
+    url = urlsplit(text)
+    if "@" in url.netloc or " " in text or not text.isascii():
+        raise ValueError("a URL must be percent-encoded and have no user; a command such as curl can log in")
+    service = web.HttpWeb(web.parse_address(f"{url.scheme}://{url.netloc}"))
+    path = url.path or "/"
+    if url.query:
+        path += f"?{url.query}"
+    return lambda notice: asyncio.run(service.post(web.Post(path, msgspec.json.encode(notice))))
+
+
+def _run_command(argv: list[str], notice: Notice) -> None:
+    """Run a hook command, and raise an `OSError` if it fails or takes too long.
+
+    The notice goes to its standard input. It may quote strangers, so it must never become part of a command line.
+    """
     env = os.environ | {"TAPESTRY_NOTICE": notice.kind}
-    with subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, env=env, process_group=0) as child:
+    with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, env=env, process_group=0) as child:
         try:
             child.communicate(f"{notice.text}\n".encode(), web.ANSWER_LIMIT_S)
         except subprocess.TimeoutExpired:
@@ -60,10 +76,11 @@ def _run(words: list[str], notice: Notice) -> None:
 
 
 class Hook(AbstractContextManager["Hook"]):
-    """Delivers notices in order while it is open. On exit it delivers those that wait, until one fails."""
+    """A queue that delivers notices in order while it is open. On exit it delivers the rest, until one fails."""
 
     def __init__(self, deliver: Deliver, warn: Callable[[str], None]) -> None:
-        self._deliver, self._warn = deliver, warn
+        self._deliver = deliver
+        self._warn = warn
         self._waiting = queue.SimpleQueue[Notice | None]()
         self._closing = threading.Event()
         self._thread = threading.Thread(target=self._keep_delivering, daemon=True)
@@ -74,11 +91,11 @@ class Hook(AbstractContextManager["Hook"]):
 
     def __exit__(self, *_: object) -> None:
         self._closing.set()
-        self._waiting.put(None)
+        self._waiting.put(None)  # This ends the thread's loop.
         self._thread.join(1.5 * web.ANSWER_LIMIT_S)
 
     def send(self, notice: Notice) -> None:
-        """Returns at once."""
+        """Queue a notice, and return at once. A full queue drops its oldest notice."""
         if self._waiting.qsize() >= MAX_WAITING:
             self._warn(f"{MAX_WAITING} notices wait for the hook, so the oldest is dropped")
             with suppress(queue.Empty):

@@ -16,17 +16,24 @@ from swarm.node.engine import Engine
 from swarm.storage.tokens import TokensOnRecord
 from swarm.text.escaping import printable
 
-_LOOK_EVERY_S = 10.0
-_PAUSED_ROUNDS, _MIN_PAUSE_S = 3, 600.0
-_REPEAT_AFTER_S = 3600.0
-_DECAY_NOTICE_S, _DECAY_NOTICE_SHARE = 86_400.0, 0.9
+_POLL_S = 10.0
+_REPEAT_ALARM_AFTER_S = 3600.0
+# A run counts as paused when its model has not changed for this many rounds' time, and at least this many seconds.
+_PAUSED_ROUNDS = 3
+_MIN_PAUSE_S = 600.0
+# The decay is announced this long in advance, or after this share of the way to it, whichever comes first.
+_DECAY_NOTICE_S = 86_400.0
+_DECAY_NOTICE_SHARE = 0.9
 _EXPIRY_NOTICE_SHARES = (0.15, 0.02)
-"""Of the charter's lifetime."""
+"""The expiry is announced when each of these shares of the charter's lifetime is left."""
+
 Kind = Literal["started", "alarm", "recovered", "paused", "resumed", "decay", "expiry", "finished"]
 
 
 @dataclass(frozen=True)
 class Notice:
+    """A message for the founder. A URL receives it as JSON."""
+
     run: str
     kind: Kind
     text: str
@@ -34,88 +41,122 @@ class Notice:
 
 
 class Notices:
-    """Give `see` every event of the node, and run `watch` beside its rounds."""
+    """Turns a server's events and progress into notices. Give `see` every event, and run `watch` beside the rounds."""
 
-    def __init__(self, run_name: str, tell: Callable[[Notice], None]) -> None:
-        self._name, self._send = run_name, tell
-        self._told_s: dict[object, float] = {}
+    def __init__(self, run_name: str, send: Callable[[Notice], None]) -> None:
+        self._run_name = run_name
+        self._send = send
+        self._last_alarm_s: dict[object, float] = {}
 
     def see(self, event: events.AnyEvent) -> None:
+        """Send a notice if the event is an alarm, a recovery or the run's end."""
         lines = describe_event(event)
         text = ". ".join(line for line, _ in lines)
-        is_held_up = isinstance(event, events.Note) and event.is_warning and event.holds_up
-        # A broken peer may cause the same alarm in every round.
-        subject = event.peer if isinstance(event, events.AuditVerdict) else type(event)
-        is_new = monotonic_s() - self._told_s.get(subject, -math.inf) >= _REPEAT_AFTER_S
         if isinstance(event, events.FinalLoss | events.RunEnded):
-            self._tell("finished", text)
-        elif isinstance(event, events.LossRecovered):
-            self._told_s.clear()
-            self._tell("recovered", text)
-        elif is_new and (is_held_up or any("red" in style for _, style in lines)):
-            self._told_s[subject] = monotonic_s()
-            self._tell("alarm", text)
+            self._notify("finished", text)
+            return
+        if isinstance(event, events.LossRecovered):
+            self._last_alarm_s.clear()
+            self._notify("recovered", text)
+            return
+
+        is_held_up = isinstance(event, events.Note) and event.is_warning and event.holds_up
+        is_alarm = is_held_up or any("red" in style for _, style in lines)
+        # A broken peer may cause the same alarm in every round, so each subject is repeated only rarely.
+        subject = event.peer if isinstance(event, events.AuditVerdict) else type(event)
+        if is_alarm and monotonic_s() - self._last_alarm_s.get(subject, -math.inf) >= _REPEAT_ALARM_AFTER_S:
+            self._last_alarm_s[subject] = monotonic_s()
+            self._notify("alarm", text)
 
     async def watch(self, engine: Engine) -> None:
-        self._tell("started", f"the server has started at round {engine.head.round}")
+        """Report the server's start, and then pauses, the coming decay and the coming expiry, until cancelled."""
+        self._notify("started", f"the server has started at round {engine.head.round}")
         await first_of(self._watch_pauses(engine), self._watch_decay(engine), self._watch_expiry(engine))
 
     async def _watch_pauses(self, engine: Engine) -> None:
-        digest, changed_s, last_s, is_paused = engine.head.state_digest, monotonic_s(), 0.0, False
+        digest = engine.head.state_digest
+        changed_at_s = monotonic_s()
+        last_interval_s = 0.0
+        is_paused = False
         while True:
-            await asyncio.sleep(_LOOK_EVERY_S)
-            head, still_s = engine.head, monotonic_s() - changed_s
-            limit_s = max(_MIN_PAUSE_S, _PAUSED_ROUNDS * (head.rules.charter.training.round_seconds or last_s))
+            await asyncio.sleep(_POLL_S)
+            head = engine.head
+            unchanged_s = monotonic_s() - changed_at_s
             if head.state_digest != digest:
                 if is_paused:
-                    self._tell("resumed", f"the run goes on at round {head.round}, after {format_duration(still_s)}")
-                digest, changed_s, last_s, is_paused = head.state_digest, monotonic_s(), still_s, False
-            elif still_s >= limit_s and not is_paused and 0 < head.round < (head.rules.last_round or math.inf):
-                is_paused, online = True, engine.announced()
+                    text = f"the run continues at round {head.round}, after {format_duration(unchanged_s)}"
+                    self._notify("resumed", text)
+                digest = head.state_digest
+                changed_at_s = monotonic_s()
+                last_interval_s = unchanged_s
+                is_paused = False
+                continue
+
+            round_s = head.rules.charter.training.round_seconds or last_interval_s
+            is_overdue = unchanged_s >= max(_MIN_PAUSE_S, _PAUSED_ROUNDS * round_s)
+            is_under_way = 0 < head.round < (head.rules.last_round or math.inf)
+            if is_overdue and is_under_way and not is_paused:
+                is_paused = True
+                online = engine.announced()
                 trainers = sum(entry.phase in ("training", "ready") for entry in online.values())
                 voters = f"{len(head.voter_set.peers & online.keys())} of {len(head.voter_set.peers)}"
-                text = f"the model has not changed for {format_duration(still_s)}, at round {head.round}"
-                self._tell("paused", f"{text}. Trainers online: {trainers}. Voters online: {voters}")
+                text = f"the model has not changed for {format_duration(unchanged_s)}, at round {head.round}"
+                self._notify("paused", f"{text}. Trainers online: {trainers}. Voters online: {voters}")
 
     async def _watch_decay(self, engine: Engine) -> None:
-        count = TokensOnRecord(engine.run_info.genesis.charter, engine.load_record)
-        began: dict[RateDecay, tuple[float, float]] = {}
-        told: set[tuple[RateDecay, bool]] = set()
+        """Report once when the learning rate's decay is near and once when it has begun, for each plan of the decay."""
+        token_count = TokensOnRecord(engine.run_info.genesis.charter, engine.load_record)
+        first_seen: dict[RateDecay, tuple[float, float]] = {}
+        reported: set[tuple[RateDecay, bool]] = set()
         while True:
-            number, decay = engine.head.round, engine.head.rules.charter.lr_decay
-            tokens = await asyncio.to_thread(count.at, number, engine.head.record_digest)
-            # The share of the way to the decay. The pace since this plan was first seen predicts the rest.
-            way = max(tokens / ((1 - DECAY_SHARE) * decay.tokens or math.inf), number / (decay.from_round or math.inf))
-            began_s, first = began.setdefault(decay, (monotonic_s(), way))
-            left_s = (1 - way) * (monotonic_s() - began_s) / (way - first) if way > first + 0.01 else math.inf
-            is_near = way >= _DECAY_NOTICE_SHARE or left_s <= _DECAY_NOTICE_S
-            if is_near and (decay, way >= 1) not in told and not engine.head.rules.last_round:
-                told.add((decay, way >= 1))
-                when = (
-                    "has begun"
-                    if way >= 1
-                    else "is near"
-                    if math.isinf(left_s)
-                    else f"is about {format_duration(left_s)} away"
-                )
-                more = f" of {decay.tokens:,} planned. `tapestry run set --tokens N` plans more" if decay.tokens else ""
-                self._tell("decay", f"the learning rate's decay {when}: round {number} has {tokens:,} tokens{more}")
-            await asyncio.sleep(_LOOK_EVERY_S)
+            round_number = engine.head.round
+            decay = engine.head.rules.charter.lr_decay
+            tokens = await asyncio.to_thread(token_count.at, round_number, engine.head.record_digest)
+            progress = _progress_to_decay(decay, round_number, tokens)
+            has_begun = progress >= 1
+
+            # The pace since this plan was first seen predicts the rest, once there is enough progress to measure it.
+            first_seen_s, first_progress = first_seen.setdefault(decay, (monotonic_s(), progress))
+            left_s = math.inf
+            if progress > first_progress + 0.01:
+                left_s = (1 - progress) * (monotonic_s() - first_seen_s) / (progress - first_progress)
+
+            is_near = progress >= _DECAY_NOTICE_SHARE or left_s <= _DECAY_NOTICE_S
+            if is_near and (decay, has_begun) not in reported and not engine.head.rules.last_round:
+                reported.add((decay, has_begun))
+                if has_begun:
+                    when = "has begun"
+                elif math.isinf(left_s):
+                    when = "is near"
+                else:
+                    when = f"is about {format_duration(left_s)} away"
+                text = f"the learning rate's decay {when}: round {round_number} has {tokens:,} tokens"
+                if decay.tokens:
+                    text += f" of {decay.tokens:,} planned. `tapestry run set --tokens N` plans more"
+                self._notify("decay", text)
+            await asyncio.sleep(_POLL_S)
 
     async def _watch_expiry(self, engine: Engine) -> None:
-        """A swarm that is slower than planned would otherwise stop before its decay is over."""
-        told: set[tuple[int, int]] = set()
+        """Report the coming expiry, because a swarm that is slower than planned would stop before its decay is over."""
+        reported: set[tuple[int, int]] = set()
         while True:
             run = engine.head.rules.charter.run
+            lifetime_s = run.expires - run.created
             left_s = run.expires - engine.membership.wall_clock()
-            stage = sum(0 < left_s <= share * (run.expires - run.created) for share in _EXPIRY_NOTICE_SHARES)
-            if stage and (run.expires, stage) not in told and not engine.head.rules.last_round:
-                told.add((run.expires, stage))
+            stage = len([share for share in _EXPIRY_NOTICE_SHARES if 0 < left_s <= share * lifetime_s])
+            if stage and (run.expires, stage) not in reported and not engine.head.rules.last_round:
+                reported.add((run.expires, stage))
                 remedy = "`tapestry run set --days N` adds days, and `tapestry run finish` ends the run with a decay"
-                self._tell(
-                    "expiry", f"the charter expires in {format_duration(left_s)}, and training stops then. {remedy}"
-                )
-            await asyncio.sleep(_LOOK_EVERY_S)
+                text = f"the charter expires in {format_duration(left_s)}, and training stops then. {remedy}"
+                self._notify("expiry", text)
+            await asyncio.sleep(_POLL_S)
 
-    def _tell(self, kind: Kind, text: str) -> None:
-        self._send(Notice(self._name, kind, printable(f"run {self._name}: {text}")))
+    def _notify(self, kind: Kind, text: str) -> None:
+        self._send(Notice(self._run_name, kind, printable(f"run {self._run_name}: {text}")))
+
+
+def _progress_to_decay(decay: RateDecay, round_number: int, tokens: int) -> float:
+    """Return the share of the way to the decay's beginning, by tokens or by rounds, whichever is further."""
+    by_tokens = tokens / ((1 - DECAY_SHARE) * decay.tokens) if decay.tokens else 0.0
+    by_rounds = round_number / decay.from_round if decay.from_round else 0.0
+    return max(by_tokens, by_rounds)

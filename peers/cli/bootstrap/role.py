@@ -1,4 +1,8 @@
-"""Decides whether a bootstrap node is an auxiliary peer, or a plain node that only lets peers in."""
+"""Decides whether a bootstrap node is an auxiliary peer, or a plain node that only lets peers in.
+
+In a run from `tapestry found`, the node is the first voter. It may stay plain only as long as it has no state and can
+still open the run with another peer as the first voter. After that, the run may depend on its vote.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -24,11 +28,11 @@ from swarm.storage.placement import IN_MEMORY
 from swarm.storage.store import DiskStore
 from swarm.storage.stored_chain import load_restarts
 
-_PLAIN = (
+_PLAIN_WARNING = (
     "this node only lets peers in, and does not keep the model. The run needs a peer that others can dial, best one "
     "that is always on: `tapestry join INVITE --no-trainer`"
 )
-_VOTER = "the run may hang on this node's vote"
+_VOTER_WARNING = "the run may hang on this node's vote"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -45,7 +49,7 @@ class StartingNode:
     joins: bool = False
     """Whether the node was given the address of a peer."""
     passport: Path | None = None
-    """That of a second server, which the charter does not name."""
+    """The passport of a second server, which the charter does not name."""
     granted_bytes: int | None = None
     """The value of `--memory-gb`."""
 
@@ -59,57 +63,81 @@ class StartingNode:
 
 
 def has_lost_state(start: StartingNode) -> bool:
-    """Whether a run of `found` has begun, and the state folder holds nothing of it."""
-    store, beside = DiskStore(start.state, read_only=True), start.path.with_name
-    has_begun = beside(BOOTSTRAP_KEY_NAME).exists() and not beside(OPENING_KEY_NAME).exists()
+    """Return whether a run from `found` has begun, and yet the state folder holds nothing of it."""
+    store = DiskStore(start.state, read_only=True)
+    is_from_found = start.path.with_name(BOOTSTRAP_KEY_NAME).exists()
+    has_begun = is_from_found and not start.path.with_name(OPENING_KEY_NAME).exists()
     return has_begun and not (store.snapshots() or load_restarts(store))
 
 
 def is_auxiliary(start: StartingNode, warn: Callable[[str], None]) -> bool:
-    """Raises a TapestryError, with the remedy, if the node can have neither role."""
-    beside = start.path.with_name
-    if start.passport is None and start.me not in auxiliary_server_ids(start.charter):
+    """Return whether the node starts as an auxiliary peer.
+
+    Raises:
+        TapestryError: It can have neither role. The message gives the remedy.
+    """
+    is_second_server = start.passport is not None
+    if not is_second_server and start.me not in auxiliary_server_ids(start.charter):
         return False
+
     store = DiskStore(start.state, read_only=True)
     has_state = bool(store.snapshots())
-    can_open = start.passport is None and (beside(OPENING_KEY_NAME).exists() or bool(load_restarts(store)))
-    may_be_plain = can_open and not has_state
+    can_open_run = not is_second_server and (
+        start.path.with_name(OPENING_KEY_NAME).exists() or bool(load_restarts(store))
+    )
+    may_be_plain = can_open_run and not has_state
     if start.plain:
         if not may_be_plain:
-            raise UsageError(f"--plain is for the first start of a run that `tapestry found` made: by now {_VOTER}")
-        warn(_PLAIN)
+            raise UsageError(
+                f"--plain is for the first start of a run that `tapestry found` made: by now {_VOTER_WARNING}"
+            )
+        warn(_PLAIN_WARNING)
         return False
+
     if has_lost_state(start) and not (start.joins or start.anyway):
         # From round 0 the first voter would sign a second chain.
         raise StateError(
             f"this run has begun, and {start.state} holds nothing of it: give --state with the node's earlier folder, "
             "or --join with the address of a running peer. If nobody has trained yet, --anyway begins at round 0"
         )
-    found = compare(start.needs, start.room)
-    short = "; ".join(each.sentence for each in found if each.fit is Fit.TOO_SMALL)
-    if short and not start.anyway:
-        move = f"move {' and '.join(map(str, dict.fromkeys((start.path.parent, start.state))))} to a larger machine"
-        cause = f"{short}: {'raise --memory-gb, ' * start.room.is_granted}{move}, or try --anyway"
-        if not may_be_plain:
-            raise DeviceError(cause if start.passport else f"{cause}; {_VOTER}")
-        warn(f"{cause}. Until then {_PLAIN}")
+
+    if not _check_machine(start, warn, may_be_plain=may_be_plain):
         return False
-    for each in found:
-        if each.fit is not Fit.GOOD:
-            warn(f"{each.sentence}, which is {each.fit}")
-    if start.needs.placement != IN_MEMORY:  # nobody is asked: a server starts unattended, and the run hangs on it
-        warn(
-            f"{wear.describe_wear(start.needs, wear.min_round_s(start.charter, start.needs))}; {wear.remedy(start.needs)}"
-        )
-    state0 = [] if has_state or start.joins else [start.path.with_suffix(".state0.safetensors")]
-    for path in (start.passport or beside(BOOTSTRAP_PASSPORT_NAME), *state0):
+
+    required_files = [start.passport or start.path.with_name(BOOTSTRAP_PASSPORT_NAME)]
+    if not (has_state or start.joins):
+        required_files.append(start.path.with_suffix(".state0.safetensors"))
+    for path in required_files:
         if not path.exists():
             raise UsageError(f"{path} does not exist, and the run's first voter needs it: copy the run's whole folder")
     return True
 
 
+def _check_machine(start: StartingNode, warn: Callable[[str], None], *, may_be_plain: bool) -> bool:
+    """Return whether this machine can hold an auxiliary peer. If not, and the node may not be plain either, raise."""
+    comparisons = compare(start.needs, start.room)
+    shortages = "; ".join(comparison.sentence for comparison in comparisons if comparison.fit is Fit.TOO_SMALL)
+    if shortages and not start.anyway:
+        folders = " and ".join(map(str, dict.fromkeys((start.path.parent, start.state))))
+        raise_limit = "raise --memory-gb, " if start.room.is_granted else ""
+        cause = f"{shortages}: {raise_limit}move {folders} to a larger machine, or try --anyway"
+        if not may_be_plain:
+            raise DeviceError(cause if start.passport else f"{cause}; {_VOTER_WARNING}")
+        warn(f"{cause}. Until then {_PLAIN_WARNING}")
+        return False
+
+    for comparison in comparisons:
+        if comparison.fit is not Fit.GOOD:
+            warn(f"{comparison.sentence}, which is {comparison.fit}")
+    # Disk wear is only a warning here, because a server starts unattended and the run depends on it.
+    if start.needs.placement != IN_MEMORY:
+        round_s = wear.min_round_s(start.charter, start.needs)
+        warn(f"{wear.describe_wear(start.needs, round_s)}; {wear.remedy(start.needs)}")
+    return True
+
+
 def explain_unreachable(offered: OfferedAddresses, listen: str) -> str:
-    """For a node whose own addresses do not reach other peers: the cause and a remedy."""
+    """Return the cause and a remedy for a node whose addresses other peers cannot dial."""
     if offered.scope in (AddressScope.CONTAINERS, AddressScope.MACHINE):
         if listen.startswith(("/ip4/0.0.0.0/", "/ip6/::/")):
             return f"{offered.limits}: connect it to a network, or give its outside address with --announce"

@@ -1,4 +1,4 @@
-"""`tapestry charter amend`: members change the rules of a run that goes on."""
+"""`tapestry charter amend`: members change the rules of a running run, by passing a file around for signatures."""
 
 from pathlib import Path
 from typing import Annotated
@@ -17,9 +17,9 @@ from swarm.errors import CharterError
 from swarm.identity.key import Identity
 from swarm.text.escaping import shell_word
 
-app = typer.Typer(help="Change the rules of a run that goes on: members admit members, move its end, change limits.")
+app = typer.Typer(help="Change the rules of a running run: admit members, move its end, change limits.")
 
-_RENEW = (
+_RENEW_PASSPORTS_NOTE = (
     "note: passports keep their old end. Issue new ones with `tapestry passport issue --documents FILE`, also for a "
     "bootstrap.passport beside the charter\n"
 )
@@ -42,10 +42,11 @@ def new(
     edited = files.read(arguments.require_existing(to, "--to")).charter
     unsigned = proposal.next_epoch(rules, edited, reason, from_round)
     write_document(out, epochs.encode(unsigned), CharterError)
+
     end_s = edited.run.expires
-    note = _RENEW if passports_end_s(rules.charter, end_s) < end_s else ""
+    note = _RENEW_PASSPORTS_NOTE if passports_end_s(rules.charter, end_s) < end_s else ""
     print_result(
-        _document(unsigned, rules) | {"file": str(out)},
+        _amendment_fields(unsigned, rules) | {"file": str(out)},
         f"epoch {unsigned.amendment.epoch} of run {rules.run_id} from round {from_round} on, in {out}\n{note}"
         f"next: {rules.threshold} of {len(rules.voters)} members run `tapestry charter amend sign {shell_word(out)} "
         f"--charter {shell_word(charter)} --identity KEY`, and one of their peers gets it into its STATE/governance",
@@ -63,34 +64,34 @@ def sign(
 ) -> None:
     """Add a member's signature to an amendment."""
     rules = read_rules(charter, documents)
-    signed = proposal.add_signature(_read(file), rules, Identity.load(identity))
+    signed = proposal.add_signature(_read_amendment(file), rules, Identity.load(identity))
     write_document(file, epochs.encode(signed), CharterError)
-    found = _document(signed, rules)
-    print_result(found, f"signed: {found['signatures']} valid signatures, {rules.threshold} needed", as_json=json)
+    fields = _amendment_fields(signed, rules)
+    print_result(fields, f"signed: {fields['signatures']} valid signatures, {rules.threshold} needed", as_json=json)
 
 
 @app.command("verify")
 def verify(file: File, charter: CharterOption, documents: DocumentsOption = None, json: JsonFlag = False) -> None:
     """Print what a valid amendment is; exit 1 with the cause of an invalid one."""
     rules = read_rules(charter, documents)
-    signed = _read(file)
-    epochs.apply_document(rules, epochs.encode(signed))
+    signed = _read_amendment(file)
+    epochs.apply_document(rules, epochs.encode(signed))  # This raises if the amendment cannot follow these rules.
     amendment = signed.amendment
     print_result(
-        _document(signed, rules) | {"valid": True},
+        _amendment_fields(signed, rules) | {"valid": True},
         f"epoch {amendment.epoch} of run {amendment.run_id}, from round {amendment.from_round} on: {amendment.reason}",
         as_json=json,
     )
 
 
-def _read(file: Path) -> SignedAmendment:
+def _read_amendment(file: Path) -> SignedAmendment:
     document = read_governance_document(file)
     if not isinstance(document, SignedAmendment):
         raise CharterError(f"{file} is a revocation, not an amendment")
     return document
 
 
-def _document(signed: SignedAmendment, rules: Rules) -> dict[str, str | int]:
+def _amendment_fields(signed: SignedAmendment, rules: Rules) -> dict[str, str | int]:
     amendment = signed.amendment
     return {
         "run_id": amendment.run_id,

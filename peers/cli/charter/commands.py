@@ -32,8 +32,8 @@ def sign(
     """Add a founder's signature to a charter file."""
     signed = sign_charter(files.read(file), Identity.load(identity))
     files.write_signatures(file, signed)
-    found = _signatures(signed)
-    print_result(found, f"signed: {found['signatures']} valid signatures, {found['threshold']} needed", as_json=json)
+    fields = _signature_fields(signed)
+    print_result(fields, f"signed: {fields['signatures']} valid signatures, {fields['threshold']} needed", as_json=json)
 
 
 @app.command("verify")
@@ -43,7 +43,7 @@ def verify(file: File, json: JsonFlag = False) -> None:
     charter = verify_charter(signed)
     check_not_expired(charter, unix_s())
     document = {"valid": True, "name": charter.run.name, "expires": charter.run.expires}
-    print_result(document | _signatures(signed), run_id(charter), as_json=json)
+    print_result(document | _signature_fields(signed), run_id(charter), as_json=json)
 
 
 @app.command("show")
@@ -63,8 +63,10 @@ def show_charter(
         print(files.encode_toml(SignedCharter(charter=read_rules(file, documents).charter)), end="")
         return
     if documents:
-        _show_governed(read_rules(file, documents), as_json=json)
+        _print_amended_charter(read_rules(file, documents), as_json=json)
         return
+
+    # A charter that is unsigned or expired is still shown, with the reason why it is not valid.
     signed = files.read(file)
     check_charter(signed.charter)
     try:
@@ -72,14 +74,22 @@ def show_charter(
         cause = None
     except CharterError as error:
         cause = str(error)
+
     if json:
-        document = {"run_id": run_id(signed.charter), "valid": cause is None, "cause": cause, "charter": signed.charter}
-        print_result(document | {"warnings": text.charter_warnings(signed.charter)}, "", as_json=True)
+        document = {
+            "run_id": run_id(signed.charter),
+            "valid": cause is None,
+            "cause": cause,
+            "charter": signed.charter,
+            "warnings": text.charter_warnings(signed.charter),
+        }
+        print_result(document, "", as_json=True)
     else:
         text.print_charter(signed, cause)
 
 
-def _show_governed(rules: Rules, *, as_json: bool) -> None:
+def _print_amended_charter(rules: Rules, *, as_json: bool) -> None:
+    """Print the charter of the newest epoch, with the revocations in force."""
     revocations = sorted(rules.revoked.entries, key=revocation_digest)
     if as_json:
         document = {
@@ -89,9 +99,11 @@ def _show_governed(rules: Rules, *, as_json: bool) -> None:
             "revocation_list": rules.in_force.revocations.hex(),
             "revocations": revocations,
             "charter": rules.charter,
+            "warnings": text.charter_warnings(rules.charter),
         }
-        print_result(document | {"warnings": text.charter_warnings(rules.charter)}, "", as_json=True)
+        print_result(document, "", as_json=True)
         return
+
     print(f"epoch {rules.epoch} ({rules.digest}) of run {rules.run_id}")
     print(f"{len(revocations)} revocations, list {rules.in_force.revocations.hex() or 'empty'}")
     for entry in rules.revoked.entries:
@@ -99,6 +111,9 @@ def _show_governed(rules: Rules, *, as_json: bool) -> None:
     text.print_charter(SignedCharter(charter=rules.charter), None, rules.run_id)
 
 
-def _signatures(signed: SignedCharter) -> dict[str, object]:
-    valid, needed = len(valid_signers(signed)), signed.charter.founders.threshold
-    return {"run_id": run_id(signed.charter), "signatures": valid, "threshold": needed}
+def _signature_fields(signed: SignedCharter) -> dict[str, object]:
+    return {
+        "run_id": run_id(signed.charter),
+        "signatures": len(valid_signers(signed)),
+        "threshold": signed.charter.founders.threshold,
+    }

@@ -1,4 +1,7 @@
-"""`tapestry charter new`: writes the charter of a run with several founders, or with borders between regions."""
+"""`tapestry charter new`: writes the charter of a run with several founders, or with borders between regions.
+
+Besides the options below, the command has one for each field of `RunOptions` that has a help text.
+"""
 
 import inspect
 from pathlib import Path
@@ -36,85 +39,115 @@ def new(
         option(PEOPLE_PANEL, "PEERID", "Peer that votes but never reduces, such as a bootstrap node. Repeat for more."),
     ] = None,
     json: JsonFlag = False,
-    **values: Any,
+    **run_options: Any,
 ) -> None:
-    """Write an unsigned charter and, beside it, the state that the run begins from."""
+    """Write an unsigned charter and, beside it, the run's initial weights."""
     from peers.founding.charter import initial_weights_path, write_charter
     from peers.founding.presets import RELEASED
 
-    state_file = arguments.require_new_file(initial_weights_path(arguments.require_new_file(out)))
-    named = (arguments.parse_name_value(text, "--member") for text in member or [])
-    members = tuple(manifest.Member(name=each, key=arguments.parse_peer(key, "--member")) for each, key in named)
-    keys = tuple(arguments.parse_peer(text, "--founder") for text in founder or [each.key for each in members])
-    if not keys:
+    arguments.require_new_file(out)
+    weights_file = arguments.require_new_file(initial_weights_path(out))
+    members = tuple(_parse_member(text) for text in member or [])
+    founder_ids = founder or [entry.key for entry in members]
+    founders = tuple(arguments.parse_peer(text, "--founder") for text in founder_ids)
+    if not founders:
         raise UsageError("somebody must sign the charter: give --member or --founder")
-    if config is None and values["adopt"] is None:
+    if config is None and run_options["adopt"] is None:
         raise UsageError("give either --config or --adopt")
+
     # A default that was not typed stays open, since the preset may know better once it has seen the model.
-    left_open = {each for each in values if getattr(RunOptions, each) is None and not arguments.is_typed(context, each)}
+    decided = {
+        field: value
+        for field, value in run_options.items()
+        if getattr(RunOptions, field) is not None or arguments.is_typed(context, field)
+    }
     options = RunOptions(
         name=name,
         members=members,
-        founders=keys,
-        genesis=_genesis(genesis, witness or []),
-        config_json=arguments.read_model_config(config, values["adopt"]),
+        founders=founders,
+        genesis=_parse_genesis(genesis, witness or []),
+        config_json=arguments.read_model_config(config, run_options["adopt"]),
         regions=tuple(arguments.parse_region(text) for text in region),
-        **{each: value for each, value in values.items() if each not in left_open},
+        **decided,
     )
-    with interrupt_on_signals(), ProgressReporter() as doing:
-        charter, warnings = write_charter(out, options, RELEASED, doing.report)
+    with interrupt_on_signals(), ProgressReporter() as progress:
+        charter, warnings = write_charter(out, options, RELEASED, progress.report)
+
+    training = charter.training
     pacing = explain_pacing(charter, options)
-    notes = "".join(f"note: {text}\n" for text in (*quorum_warnings(charter), *_small_regions(charter)))
-    notes += "".join(f"warning: {text}\n" for text in warnings)
-    founders, training = charter.founders, charter.training
-    size = f"{charter.model.parameters:,} parameters"
+    document = {
+        "file": str(out),
+        "state_file": str(weights_file),
+        "run_id": run_id(charter),
+        "warnings": warnings,
+        "parameters": charter.model.parameters,
+        "state_digest": charter.model.state_digest,
+        "waits": training.waits,
+        "fragments": training.fragments,
+        "pacing": pacing,
+    }
+
+    size = format_model_size(charter.model) if charter.model.is_adapter else f"{charter.model.parameters:,} parameters"
+    lines = [f"run {run_id(charter)}", f"charter in {out}, initial weights in {weights_file} ({size})", pacing]
     if charter.model.is_adapter:
-        size = format_model_size(charter.model)
-        notes = (
+        lines.append(
             f"an inner step has {training.batch_size:,} x {training.sequence_length:,} tokens (--batch-size, "
-            f"--sequence-length), at a rate of {training.inner_lr:g} (--inner-lr)\n{notes}"
+            f"--sequence-length), at a rate of {training.inner_lr:g} (--inner-lr)"
         )
-    print_result(
-        {"file": str(out), "state_file": str(state_file), "run_id": run_id(charter), "warnings": warnings}
-        | {"parameters": charter.model.parameters, "state_digest": charter.model.state_digest}
-        | {"waits": charter.training.waits, "fragments": charter.training.fragments, "pacing": pacing},
-        f"run {run_id(charter)}\ncharter in {out}, state 0 in {state_file} "
-        f"({size})\n{pacing}\n{notes}"
-        f"next: {founders.threshold} of {len(founders.keys)} founders run "
-        f"`tapestry charter sign {shell_word(out)} --identity KEY`",
-        as_json=json,
+    lines += [f"note: {text}" for text in (*quorum_warnings(charter), *_small_region_warnings(charter))]
+    lines += [f"warning: {text}" for text in warnings]
+    lines.append(
+        f"next: {charter.founders.threshold} of {len(charter.founders.keys)} founders run "
+        f"`tapestry charter sign {shell_word(out)} --identity KEY`"
     )
+    print_result(document, "\n".join(lines), as_json=json)
+
+
+def _full_signature() -> inspect.Signature:
+    """Return the signature of `new`, with the options of `RunOptions` in place of `**run_options`."""
+    parameters = [
+        parameter for parameter in inspect.signature(new).parameters.values() if parameter.name != "run_options"
+    ]
+    for parameter in inspect.signature(RunOptions).parameters.values():
+        if get_origin(parameter.annotation) is Annotated:
+            parameters.append(parameter.replace(default=getattr(RELEASED_DEFAULTS, parameter.name)))
+    return inspect.Signature(parameters)
 
 
 # Typer reads a command's options from its signature.
-cast(Any, new).__signature__ = inspect.Signature(
-    [
-        *(each for each in inspect.signature(new).parameters.values() if each.name != "values"),
-        *(
-            each.replace(default=getattr(RELEASED_DEFAULTS, each.name))
-            for each in inspect.signature(RunOptions).parameters.values()
-            if get_origin(each.annotation) is Annotated
-        ),
-    ]
-)
+cast(Any, new).__signature__ = _full_signature()
 
 
-def _genesis(peers: list[str], witnesses: list[str]) -> manifest.Genesis:
-    electors = [arguments.parse_voting_peer(text, "--genesis") for text in peers]
+def _parse_member(text: str) -> manifest.Member:
+    name, key = arguments.parse_name_value(text, "--member")
+    return manifest.Member(name=name, key=arguments.parse_peer(key, "--member"))
+
+
+def _parse_genesis(peers: list[str], witnesses: list[str]) -> manifest.Genesis:
+    voting_peers = [arguments.parse_voting_peer(text, "--genesis") for text in peers]
+    member_names = tuple(name for name, _ in voting_peers)
     return manifest.Genesis(
-        peers=tuple(peer for _, peer in electors),
-        members=tuple(name for name, _ in electors) if any(name for name, _ in electors) else (),
+        peers=tuple(peer for _, peer in voting_peers),
+        members=member_names if any(member_names) else (),
         witnesses=tuple(arguments.parse_peer(text, "--witness") for text in witnesses),
     )
 
 
-def _small_regions(charter: manifest.Charter) -> list[str]:
-    """A note if the members are too few to fill every region, unless they have peers in several."""
-    least, regions, rule = charter.reduce.min_members, len(charter.regions), charter.aggregation
-    is_masked = isinstance(rule, manifest.SecureSum) and rule.across_regions
-    if is_masked or 1 in (least, regions) or len(charter.members) + charter.admits_volunteers >= least * regions:
+def _small_region_warnings(charter: manifest.Charter) -> list[str]:
+    """Return a warning if the members are too few to fill every region, unless they have peers in several."""
+    min_members = charter.reduce.min_members
+    regions = len(charter.regions)
+    aggregation = charter.aggregation
+    is_masked_together = isinstance(aggregation, manifest.SecureSum) and aggregation.across_regions
+    if is_masked_together or min_members == 1 or regions == 1:
+        return []
+
+    members = len(charter.members)
+    if charter.admits_volunteers:
+        members += 1  # All volunteers together count as one member.
+    if members >= min_members * regions:
         return []
     return [
-        f"updates leave a region only if {least} members have peers in it. If they have not, name all countries in one "
-        "--region, or add --aggregation secure_sum --mask-across-regions"
+        f"updates leave a region only if {min_members} members have peers in it. If they have not, name all countries "
+        "in one --region, or add --aggregation secure_sum --mask-across-regions"
     ]

@@ -1,8 +1,12 @@
-"""`tapestry charter restart`: founders give a run a new electorate when its majority is lost for good."""
+"""`tapestry charter restart`: founders give a run new voters when the majority of its old ones is lost for good.
+
+These commands work on files alone. `tapestry run recover` and `run rollback` do the same over the network.
+"""
 
 import sys
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import typer
 from msgspec.structs import replace
@@ -13,7 +17,6 @@ from peers.cli.output import JsonFlag, print_result
 from swarm.charter import files
 from swarm.charter import restart as restarts
 from swarm.charter.documents import read_document, write_document
-from swarm.charter.epochs import Rules
 from swarm.charter.holdings import newest_of
 from swarm.charter.manifest import Charter
 from swarm.charter.restart import SignedRestart
@@ -26,10 +29,7 @@ from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.text.escaping import shell_word
 
-if TYPE_CHECKING:
-    from swarm.chain.position import ChainPosition
-
-app = typer.Typer(help="Give a run a new electorate when the majority of its old one is lost for good.")
+app = typer.Typer(help="Give a run new voters when the majority of its old ones is lost for good.")
 
 File = Annotated[Path, typer.Argument(help="A restart document.")]
 
@@ -46,7 +46,7 @@ def new(
     ],
     state: Annotated[
         Path | None,
-        typer.Option(help="State folder of a surviving peer: its last record, or that of --round, is gone on from."),
+        typer.Option(help="State folder of a surviving peer. The run resumes from its last record, or from --round."),
     ] = None,
     round_number: Annotated[
         int | None, typer.Option("--round", min=0, help="The last round that counts; all after it are taken back.")
@@ -62,45 +62,41 @@ def new(
     ] = None,
     json: JsonFlag = False,
 ) -> None:
-    """Write an unsigned restart: the last record, the new electorate, the next term."""
+    """Write an unsigned restart, which names the last record, the new voters and the next term."""
     arguments.require_new_file(out)
-    rules = verify_charter(files.read(charter))
-    if state is None and round_number is None:
-        raise UsageError("give --state, --round, or both")
-    known: dict[PeerId, str] = {}
-    in_force, banned, taken_back = rules, set[str](), dict[str, int]()
+    founding_charter = verify_charter(files.read(charter))
     if state is not None:
-        mark, last, newest, usual_term = _marks(rules, arguments.require_existing(state, "--state"), round_number)
-        banned = {entry.peer for entry in newest.revoked.entries if entry.key == entry.peer}
-        banned |= last.voter_set.withdrawn(newest) | (mark.voter_set.withdrawn(newest) - last.voter_set.peers)
-        if mark.round < last.round:
-            taken_back = rollback_fields(rules, undoes=last.round - mark.round, epoch=last.rules.epoch)
-        number, digest = mark.round, mark.digest.hex()
-        known, in_force = dict(mark.voter_set.members), mark.rules.charter
+        point = _read_restart_point(founding_charter, arguments.require_existing(state, "--state"), round_number)
+    elif round_number is not None:
+        point = _RestartPoint(round=round_number, record=record, charter=founding_charter)
     else:
-        number, digest, usual_term = round_number or 0, record, 1
-    electors = [arguments.parse_voting_peer(text, "--peer") for text in peer]
-    document = restarts.new_restart(
-        rules,
-        term=term or usual_term,
-        round_number=number,
-        record=digest,
-        voting_peers=[(name or known.get(one, ""), one) for name, one in electors],
+        raise UsageError("give --state, --round, or both")
+
+    voting_peers = [arguments.parse_voting_peer(text, "--peer") for text in peer]
+    restart = restarts.new_restart(
+        founding_charter,
+        term=term or point.next_term,
+        round_number=point.round,
+        record=point.record,
+        voting_peers=[(member or point.members.get(peer_id, ""), peer_id) for member, peer_id in voting_peers],
         witnesses=[arguments.parse_peer(text, "--witness") for text in witness or []],
     )
-    check_voter_members("--peer", document.peers, document.members, in_force)
-    if named := sorted(banned.intersection(document.peers)):
-        raise UsageError(f"--peer {named[0]} is banned, so its vote would not count: name another peer")
-    write_document(out, restarts.encode(SignedRestart(restart=replace(document, **taken_back))), CharterError)
-    if doubt := _doubt(state, number):
-        print(f"warning: {doubt}. If no peer has that state, all peers wait for ever", file=sys.stderr)
-    needed, founders = rules.founders.threshold, len(rules.founders.keys)
+    check_voter_members("--peer", restart.peers, restart.members, point.charter)
+    banned = sorted(point.banned.intersection(restart.peers))
+    if banned:
+        raise UsageError(f"--peer {banned[0]} is banned, so its vote would not count: name another peer")
+    write_document(out, restarts.encode(SignedRestart(restart=replace(restart, **point.rollback))), CharterError)
+
+    warning = _unrestorable_warning(state, point.round)
+    if warning:
+        print(f"warning: {warning}. If no peer has that state, all peers wait for ever", file=sys.stderr)
+    founders = founding_charter.founders
     print_result(
-        {"file": str(out), **restart_fields(document)},
-        f"restart of term {document.term} after round {number} in {out}\n"
-        f"next: {needed} of {founders} founders run `tapestry charter restart sign {shell_word(out)} "
-        f"--charter {shell_word(charter)} --identity KEY`, and one surviving peer is started again with "
-        "`tapestry join --restart`",
+        {"file": str(out), **restart_fields(restart)},
+        f"restart of term {restart.term} after round {point.round} in {out}\n"
+        f"next: {founders.threshold} of {len(founders.keys)} founders run "
+        f"`tapestry charter restart sign {shell_word(out)} --charter {shell_word(charter)} --identity KEY`, "
+        "and one surviving peer is started again with `tapestry join --restart`",
         as_json=json,
     )
 
@@ -113,13 +109,15 @@ def sign(
     json: JsonFlag = False,
 ) -> None:
     """Add a founder's signature to a restart."""
-    rules = verify_charter(files.read(charter))
-    signed = restarts.sign_restart(_read(file), rules, Identity.load(identity))
+    founding_charter = verify_charter(files.read(charter))
+    signed = restarts.sign_restart(_read_restart(file), founding_charter, Identity.load(identity))
     write_document(file, restarts.encode(signed), CharterError)
-    valid, needed = len(restarts.valid_signers(signed)), rules.founders.threshold
+
+    signatures = len(restarts.valid_signers(signed))
+    needed = founding_charter.founders.threshold
     print_result(
-        {"term": signed.restart.term, "signatures": valid, "threshold": needed},
-        f"signed: {valid} valid signatures, {needed} needed",
+        {"term": signed.restart.term, "signatures": signatures, "threshold": needed},
+        f"signed: {signatures} valid signatures, {needed} needed",
         as_json=json,
     )
 
@@ -127,7 +125,7 @@ def sign(
 @app.command("verify")
 def verify(file: File, charter: CharterOption, json: JsonFlag = False) -> None:
     """Print what a valid restart does; exit 1 with the cause of an invalid one."""
-    restart = restarts.verify_restart(_read(file), verify_charter(files.read(charter)))
+    restart = restarts.verify_restart(_read_restart(file), verify_charter(files.read(charter)))
     print_result(
         {"valid": True, **restart_fields(restart), "peers": list(restart.peers), "witnesses": list(restart.witnesses)},
         f"term {restart.term} of run {restart.run_id}: after round {restart.round}, "
@@ -137,32 +135,51 @@ def verify(file: File, charter: CharterOption, json: JsonFlag = False) -> None:
 
 
 def restart_fields(restart: restarts.Restart) -> dict[str, object]:
+    """Return the fields that every command prints about a restart with `--json`."""
     return {"run_id": restart.run_id, "term": restart.term, "round": restart.round, "record": restart.record}
 
 
-def _read(file: Path) -> SignedRestart:
+def _read_restart(file: Path) -> SignedRestart:
     return restarts.decode(read_document(file, restarts.MAX_RESTART_BYTES, CharterError))
 
 
-def _doubt(state: Path | None, round_number: int) -> str:
-    """Why the state after a round may be gone; empty if the folder has it. A bootstrap node keeps state 0."""
+def _unrestorable_warning(state: Path | None, round_number: int) -> str:
+    """Return why the state after a round may be gone, or an empty string if the folder can restore it."""
     from swarm.storage.past_rounds import restorable
 
-    if not round_number:
+    if not round_number:  # A bootstrap node keeps the initial weights.
         return ""
     if state is None:
         return f"without --state, nothing shows that round {round_number} can be restored"
-    reached, _ = restorable([state], round_number) or (0, state)
-    if reached == round_number:
+    nearest_round, _ = restorable([state], round_number) or (0, state)
+    if nearest_round == round_number:
         return ""
-    return f"{state} cannot restore round {round_number}; the nearest earlier one is --round {reached}"
+    return f"{state} cannot restore round {round_number}; the nearest earlier one is --round {nearest_round}"
 
 
-def _marks(rules: Charter, state: Path, round_number: int | None) -> "tuple[ChainPosition, ChainPosition, Rules, int]":
-    """Verifies the chain in a state folder from the charter on. Returns the point after a round (None: the last one).
+@dataclass(frozen=True, kw_only=True)
+class _RestartPoint:
+    """The round from which a run resumes, and what is known about the run at that round."""
 
-    Also returns the chain's end, the newest rules, and the next term, which is later than that of any round. Raises
-    CharterError if the run is over by the newest charter in the folder, since an amendment may have moved its end.
+    round: int
+    record: str
+    """The hex digest of that round's record."""
+    charter: Charter
+    """The charter that was in force then."""
+    next_term: int = 1
+    members: dict[PeerId, str] = field(default_factory=dict[PeerId, str])
+    """The member of each peer that voted then."""
+    banned: frozenset[str] = frozenset()
+    rollback: dict[str, int] = field(default_factory=dict[str, int])
+    """The additional fields of a restart that takes later rounds back."""
+
+
+def _read_restart_point(charter: Charter, state: Path, round_number: int | None) -> _RestartPoint:
+    """Verify the chain in a state folder, and return the point after a round, or after the last one for None.
+
+    Raises:
+        StateError: The chain does not reach that round.
+        CharterError: The run has expired according to the newest charter in the folder.
     """
     from swarm.chain.position import ChainPosition, walk_stored_chain
     from swarm.chain.restarts import next_term
@@ -171,17 +188,35 @@ def _marks(rules: Charter, state: Path, round_number: int | None) -> "tuple[Chai
     from swarm.storage.past_rounds import record_reader
     from swarm.storage.store import DiskStore
 
-    last = found = ChainPosition.genesis(Run(rules))
-    for last, _ in walk_stored_chain(
-        Run(rules), record_reader(state)
-    ):  # one at a time: a long chain does not fit into memory
+    # Walk the records one at a time, because a long chain does not fit into memory.
+    target = ChainPosition.genesis(Run(charter))
+    last = target
+    for last, _ in walk_stored_chain(Run(charter), record_reader(state)):
         if round_number is None or last.round <= round_number:
-            found = last
-    if round_number is not None and found.round != round_number:
+            target = last
+    if round_number is not None and target.round != round_number:
         raise StateError(f"the records in {state} end at round {last.round}: round {round_number} is not among them")
+
+    # Documents that no record carries yet count too. An amendment among them may have moved the run's end.
     document_store = DocumentStore(DiskStore(state, read_only=True), lambda event: None)
     if (state / "governance").is_dir():
         document_store.look(last.rules)
-    newest = newest_of(last.rules, document_store.held)
-    check_not_expired(newest.charter, unix_s())
-    return found, last, newest, next_term(Run(rules), last.voter_set.term)
+    newest_rules = newest_of(last.rules, document_store.held)
+    check_not_expired(newest_rules.charter, unix_s())
+
+    banned: set[str] = {entry.peer for entry in newest_rules.revoked.entries if entry.key == entry.peer}
+    banned |= last.voter_set.withdrawn(newest_rules)
+    banned |= target.voter_set.withdrawn(newest_rules) - last.voter_set.peers
+
+    rollback: dict[str, int] = {}
+    if target.round < last.round:
+        rollback = rollback_fields(charter, undoes=last.round - target.round, epoch=last.rules.epoch)
+    return _RestartPoint(
+        round=target.round,
+        record=target.digest.hex(),
+        charter=target.rules.charter,
+        next_term=next_term(Run(charter), last.voter_set.term),  # It is later than the term of any round.
+        members=dict(target.voter_set.members),
+        banned=frozenset(banned),
+        rollback=rollback,
+    )

@@ -10,45 +10,58 @@ from swarm.charter.manifest import Aggregation, Charter, Corpus, Mean, Nesterov,
 from swarm.charter.model import Model
 from swarm.charter.signing import SignedCharter, run_id, valid_signers
 
-_MAX_CODES, _FEW_CODES = 40, 10
-"""A region lists all jurisdictions up to the first number; a larger one lists only the second number of them."""
+# A region with more than `_MAX_CODES` jurisdictions is abbreviated to its first `_ABBREVIATED_CODES`.
+_MAX_CODES = 40
+_ABBREVIATED_CODES = 10
+
+_Row = tuple[str, str]
 
 
 def charter_warnings(charter: Charter) -> list[str]:
-    """Notes that every reader should know before signing or joining."""
-    found: list[str] = []
+    """Return the notes that every reader should know before signing or joining."""
+    warnings: list[str] = []
     if charter.reduce.single_update_may_cross:
-        found.append("single_update_may_cross is set: updates of single peers may cross borders")
+        warnings.append("single_update_may_cross is set: updates of single peers may cross borders")
     if charter.admission.kind == "open":
-        found.append("admission is open: anybody may take part without a member's passport")
+        warnings.append("admission is open: anybody may take part without a member's passport")
     elif charter.admits_volunteers:
-        found.append("admission is mixed: anybody may take part, and all without a member's passport are one member")
+        warnings.append("admission is mixed: anybody may take part, and all without a member's passport are one member")
+
     if charter.quorum.kind == "available":
-        found.append("whoever is there goes on: after a partition the rounds of the lighter side are lost")
+        warnings.append("whoever is there continues: after a partition the rounds of the lighter side are lost")
     if charter.quorum.kind == "committee" and charter.admits_volunteers:
-        found.append("volunteers may vote, unless three admitted peers, two of them dialable, take part")
-    alone = len(charter.genesis.peers) - sum(map(bool, charter.genesis.members))
-    if alone and len(charter.members) + (charter.admission.kind != "member") > 1:
-        found.append(f"genesis names no member for {alone} peer(s): each has a voice of its own in round 1")
-    return found + quorum_warnings(charter)
+        warnings.append("volunteers may vote, unless three admitted peers, two of them dialable, take part")
+
+    peers_with_member = [name for name in charter.genesis.members if name]
+    peers_without_member = len(charter.genesis.peers) - len(peers_with_member)
+    members = len(charter.members)
+    if charter.admission.kind != "member":
+        members += 1  # All volunteers together count as one member.
+    if peers_without_member and members > 1:
+        warnings.append(
+            f"genesis names no member for {peers_without_member} peer(s): each has a vote of its own in round 1"
+        )
+    return warnings + quorum_warnings(charter)
 
 
 def quorum_warnings(charter: Charter) -> list[str]:
-    """Notes on majorities that the loss of one voter ends."""
+    """Return a note if the loss of a single voter would end the majority."""
     genesis = charter.genesis
     if charter.quorum.kind != "majority":
         return []
     if len(charter.members) == 2 and not genesis.witnesses:
         return ["two members commit nothing while one of them is away: add a witness"]
     if len(genesis.peers) + len(genesis.witnesses) == 2:
-        return ["two electors survive no death: add a witness or a third genesis peer"]
+        return ["two voters commit nothing if one of them fails: add a witness or a third genesis peer"]
     return []
 
 
 def print_charter(signed: SignedCharter, cause: str | None, run: str | None = None) -> None:
-    """Prints the table on stdout. `cause` says why the charter is not valid; None if it is.
+    """Print a charter's table and its notes on stdout.
 
-    `run` is the run's id if the charter is an amended one, which members have signed elsewhere.
+    Args:
+        cause: Why the charter is not valid, or None if it is.
+        run: The run's id if the charter is an amended one, which members have signed elsewhere.
     """
     from rich.console import Console
     from rich.table import Table
@@ -57,7 +70,7 @@ def print_charter(signed: SignedCharter, cause: str | None, run: str | None = No
     table = Table(title=Text(f"Run {signed.charter.run.name}"), title_justify="left", show_header=False)
     table.add_column(overflow="fold")
     table.add_column(overflow="fold")
-    for key, value in _rows(signed, cause):
+    for key, value in _table_rows(signed, cause):
         table.add_row(Text(key, style="bold"), Text(value))
     console = Console(soft_wrap=True, highlight=False)
     console.print(table)
@@ -66,84 +79,46 @@ def print_charter(signed: SignedCharter, cause: str | None, run: str | None = No
         print_line(console, f"Note: {sentence}.", "yellow")
 
 
-def _rows(signed: SignedCharter, cause: str | None) -> list[tuple[str, str]]:
-    charter, signers = signed.charter, valid_signers(signed)
-    training, outer, reduce, deadlines = charter.training, charter.outer, charter.reduce, charter.deadlines
-    if isinstance(outer, Nesterov):
-        step = f"Nesterov, lr {outer.lr:g}, momentum {outer.momentum:g}"
-        if outer.schedule == "adaptive":
-            step += " at most; both follow the peers and the run's length"
-        elif outer.full_lr_peers:
-            step += f"; lr is 1 for a lone peer, and full from {outer.full_lr_peers} peers on"
-    else:
-        step = f"AdamW, lr {outer.lr:g}, betas {outer.beta1:g} {outer.beta2:g}, decay {outer.weight_decay:g}"
-    amending = f"{Rules.genesis(charter).threshold} of {len(charter.members)} members sign"
-    links = f", and what links of {deadlines.slowest_bps / 1e6:g} Mbit/s need for the model"
-    crossing = "single updates may cross borders" if reduce.min_members == 1 else "to cross a border"
-    return [
-        ("valid", "yes" if cause is None else f"no: {cause}"),
-        *((key, text) for key in ("description", "contact", "install_from") if (text := getattr(charter.run, key))),
-        ("created", format_date_and_time(charter.run.created)),
-        ("expires", format_date_and_time(charter.run.expires)),
-        ("model", f"{charter.model.parameters:,} parameters, state {charter.model.state_digest[:16]}..."),
-        *_adopted(charter),
-        (
-            "training",
-            f"{training.mode}, {training.inner_steps} inner steps of {training.batch_size} x "
-            f"{training.sequence_length} {'tokens' if charter.model.tokenizer_digest else 'bytes'}, "
-            f"lr {training.inner_lr:g}",
-        ),
-        *_recipe(charter),
-        ("round", _round_rule(charter)),
-        ("outer step", step),
-        (
-            "reduce",
-            f"{reduce.codec}, blocks of {reduce.block_elements:,}, chunks of {reduce.chunk_elements:,}"
-            + (f"; results as {reduce.result_codec}" if reduce.result_codec else ""),
-        ),
-        ("levels", "regions first, then their sums" if reduce.levels == 2 else "one group of all peers"),
-        ("norm bound", f"{reduce.max_rms:g} root mean square per chunk"),
-        ("min contributors", f"{reduce.min_contributors} ({crossing})"),
-        ("aggregation", _aggregation(charter.aggregation)),
-        ("weights", f"{charter.weights.policy}, at most {charter.weights.cap_percent} % per member"),
-        ("deadlines", f"{deadlines.floor_s:g} s to {deadlines.ceiling_s:g} s" + links * deadlines.are_scaled),
-        ("quorum", f"{charter.quorum.kind}, {'trains on' if charter.quorum.island else 'waits'} while cut off"),
-        ("quality", _quality(charter.quality)),
-        ("admission", charter.admission.kind),
-        ("amendments", amending if charter.members else "none: there are no members"),
-        ("privacy", _privacy(charter)),
-        ("licences of data", ", ".join(charter.data.licences) or "any"),
-        *((f"corpus {corpus.name}", _corpus(corpus)) for corpus in charter.data.corpora),
-        *((f"region {region.name}", _codes(region.jurisdictions)) for region in charter.regions),
-        *((f"member {member.name}", member.key) for member in charter.members),
-        *(("genesis peer", peer) for peer in charter.genesis.peers),
-        *(("witness", peer) for peer in charter.genesis.witnesses),
-        *((f"founder{' (signed)' * (key in signers)}", key) for key in charter.founders.keys),
-        ("signatures", f"{len(signers)} valid, {charter.founders.threshold} needed"),
-    ]
-
-
-def _privacy(charter: Charter) -> str:
-    epsilon, delta = charter.privacy.epsilon, charter.privacy.delta
-    if epsilon:
-        return f"every peer trains with differential privacy, up to epsilon {epsilon:g} at delta {delta:g}"
-    return f"delta {delta:g}, for members that train under differential privacy"
-
-
 def format_model_size(model: Model) -> str:
-    """The parameters that a run trains, and those that it keeps frozen."""
+    """Return the number of parameters that a run trains, and of those that it keeps frozen."""
     if model.is_adapter:
         return f"an adapter of {model.parameters:,} parameters on {model.adapter.frozen_parameters:,} frozen ones"
     return f"a model of {model.parameters:,} parameters"
 
 
-def _adopted(charter: Charter) -> list[tuple[str, str]]:
-    if not charter.model.checkpoint_digest:
-        return []
-    tokens = f"tokens of its tokenizer {charter.model.tokenizer_digest[:16]}..." * bool(charter.model.tokenizer_digest)
-    origin = (charter.model.origin, charter.model.licence, f"checkpoint {charter.model.checkpoint_digest[:16]}...")
-    rows = [("adopted", ", ".join(filter(None, (*origin, tokens or "tokens are bytes"))))]
-    if (adapter := charter.model.adapter).rank:
+def _table_rows(signed: SignedCharter, cause: str | None) -> list[_Row]:
+    charter = signed.charter
+    return [
+        ("valid", "yes" if cause is None else f"no: {cause}"),
+        *_run_rows(charter),
+        *_model_rows(charter.model),
+        *_training_rows(charter),
+        *_reduction_rows(charter),
+        *_governance_rows(charter),
+        *_people_rows(signed),
+    ]
+
+
+def _run_rows(charter: Charter) -> list[_Row]:
+    run = charter.run
+    optional = [("description", run.description), ("contact", run.contact), ("install_from", run.install_from)]
+    rows = [(key, text) for key, text in optional if text]
+    return [*rows, ("created", format_date_and_time(run.created)), ("expires", format_date_and_time(run.expires))]
+
+
+def _model_rows(model: Model) -> list[_Row]:
+    rows = [("model", f"{model.parameters:,} parameters, state {model.state_digest[:16]}...")]
+    if not model.checkpoint_digest:
+        return rows
+
+    tokens = "tokens are bytes"
+    if model.tokenizer_digest:
+        tokens = f"tokens of its tokenizer {model.tokenizer_digest[:16]}..."
+    facts = (model.origin, model.licence, f"checkpoint {model.checkpoint_digest[:16]}...", tokens)
+    rows.append(("adopted", ", ".join(fact for fact in facts if fact)))
+
+    adapter = model.adapter
+    if adapter.rank:
         rows += [
             ("frozen", f"{adapter.frozen_parameters:,} parameters, weights {adapter.frozen_digest[:16]}..."),
             ("adapter", f"LoRA of rank {adapter.rank} and alpha {adapter.alpha} on {', '.join(adapter.targets)}"),
@@ -151,51 +126,125 @@ def _adopted(charter: Charter) -> list[tuple[str, str]]:
     return rows
 
 
-def _codes(codes: Sequence[str]) -> str:
-    """A region's jurisdictions; only the first few of a long list."""
-    if len(codes) <= _MAX_CODES:
-        return countries.format_countries(codes)
-    return f"{', '.join(codes[:_FEW_CODES])} and {len(codes) - _FEW_CODES} more"
-
-
-def _corpus(corpus: Corpus) -> str:
-    licences = ", ".join(corpus.licences)
-    share = f"share {100 * corpus.share:.3g}%, " if corpus.share else ""
-    return f"{share}{corpus.tokens:,} tokens, {corpus.bytes / 1e6:,.1f} MB, {licences}; peers get it from each other"
-
-
-def _recipe(charter: Charter) -> list[tuple[str, str]]:
-    """Empty for charters without a recipe."""
-    recipe, decay = charter.training.recipe, charter.lr_decay
-    if (recipe, decay) == (Recipe(), RateDecay()):
-        return []
-    first = {"adamw": "AdamW", "muon": f"Muon with momentum {recipe.muon_momentum:g}, and AdamW"}[recipe.optimizer]
-    clipped = f", gradients clipped to {recipe.max_grad_norm:g}" if recipe.max_grad_norm else ""
-    last = decay.from_round + decay.rounds - 1
-    falls = f"falls in rounds {decay.from_round:,} to {last:,}" if decay.from_round else "stays until an amendment"
-    if decay.tokens and not decay.from_round:
-        falls = f"falls in the last fifth of {decay.tokens:,} tokens"
-    whose = " of all peers" if charter.training.due == "seconds" else ""
-    rate = f"the rate rises in {format_count(recipe.warmup_steps, 'step')}{whose} and {falls}"
-    return [("inner steps", f"{first}, betas {recipe.beta1:g} {recipe.beta2:g}{clipped}; {rate}")]
-
-
-def _round_rule(charter: Charter) -> str:
+def _training_rows(charter: Charter) -> list[_Row]:
     training = charter.training
-    fate = "goes into the next round" if training.late == "carry" else "is dropped"
-    end = f"at {training.target_tokens:,} tokens of the swarm" if training.target_tokens else "after the inner steps"
+    unit = "tokens" if charter.model.tokenizer_digest else "bytes"
+    steps = f"{training.inner_steps} inner steps of {training.batch_size} x {training.sequence_length} {unit}"
+    rows = [("training", f"{training.mode}, {steps}, lr {training.inner_lr:g}")]
+
+    has_default_optimizer = training.recipe == Recipe() and charter.lr_decay == RateDecay()
+    if not has_default_optimizer:
+        rows.append(("inner steps", _describe_inner_optimizer(charter)))
+    return [*rows, ("round", _describe_round(charter)), ("outer step", _describe_outer_optimizer(charter))]
+
+
+def _reduction_rows(charter: Charter) -> list[_Row]:
+    reduce = charter.reduce
+    encoding = f"{reduce.codec}, blocks of {reduce.block_elements:,}, chunks of {reduce.chunk_elements:,}"
+    if reduce.result_codec:
+        encoding += f"; results as {reduce.result_codec}"
+    crossing = "single updates may cross borders" if reduce.min_members == 1 else "to cross a border"
+
+    deadlines = charter.deadlines
+    limits = f"{deadlines.floor_s:g} s to {deadlines.ceiling_s:g} s"
+    if deadlines.are_scaled:
+        limits += f", and what links of {deadlines.slowest_bps / 1e6:g} Mbit/s need for the model"
+
+    return [
+        ("reduce", encoding),
+        ("levels", "regions first, then their sums" if reduce.levels == 2 else "one group of all peers"),
+        ("norm bound", f"{reduce.max_rms:g} root mean square per chunk"),
+        ("min contributors", f"{reduce.min_contributors} ({crossing})"),
+        ("aggregation", _describe_aggregation(charter.aggregation)),
+        ("weights", f"{charter.weights.policy}, at most {charter.weights.cap_percent} % per member"),
+        ("deadlines", limits),
+    ]
+
+
+def _governance_rows(charter: Charter) -> list[_Row]:
+    amendments = "none: there are no members"
+    if charter.members:
+        amendments = f"{Rules.genesis(charter).threshold} of {len(charter.members)} members sign"
+    return [
+        ("quorum", f"{charter.quorum.kind}, {'trains on' if charter.quorum.island else 'waits'} while cut off"),
+        ("quality", _describe_quality(charter.quality)),
+        ("admission", charter.admission.kind),
+        ("amendments", amendments),
+        ("privacy", _describe_privacy(charter)),
+        ("licences of data", ", ".join(charter.data.licences) or "any"),
+        *((f"corpus {corpus.name}", _describe_corpus(corpus)) for corpus in charter.data.corpora),
+    ]
+
+
+def _people_rows(signed: SignedCharter) -> list[_Row]:
+    charter = signed.charter
+    signers = valid_signers(signed)
+    rows = [(f"region {region.name}", _format_jurisdictions(region.jurisdictions)) for region in charter.regions]
+    rows += [(f"member {member.name}", member.key) for member in charter.members]
+    rows += [("genesis peer", peer) for peer in charter.genesis.peers]
+    rows += [("witness", peer) for peer in charter.genesis.witnesses]
+    rows += [("founder (signed)" if key in signers else "founder", key) for key in charter.founders.keys]
+    rows.append(("signatures", f"{len(signers)} valid, {charter.founders.threshold} needed"))
+    return rows
+
+
+def _describe_inner_optimizer(charter: Charter) -> str:
+    settings = charter.training.recipe
+    optimizer = "AdamW"
+    if settings.optimizer == "muon":
+        optimizer = f"Muon with momentum {settings.muon_momentum:g}, and AdamW"
+    clipping = f", gradients clipped to {settings.max_grad_norm:g}" if settings.max_grad_norm else ""
+
+    decay = charter.lr_decay
+    if decay.from_round:
+        fall = f"falls in rounds {decay.from_round:,} to {decay.from_round + decay.rounds - 1:,}"
+    elif decay.tokens:
+        fall = f"falls in the last fifth of {decay.tokens:,} tokens"
+    else:
+        fall = "stays until an amendment"
+
+    whose_steps = " of all peers" if charter.training.due == "seconds" else ""
+    rate = f"the rate rises in {format_count(settings.warmup_steps, 'step')}{whose_steps} and {fall}"
+    return f"{optimizer}, betas {settings.beta1:g} {settings.beta2:g}{clipping}; {rate}"
+
+
+def _describe_round(charter: Charter) -> str:
+    training = charter.training
     if training.due == "seconds":
         end = f"after {training.round_seconds:g} s or more"
+    elif training.target_tokens:
+        end = f"at {training.target_tokens:,} tokens of the swarm"
+    else:
+        end = "after the inner steps"
     if training.fragments > 1:
         end += f", and averages one of {training.fragments} {training.fragment_layout} fragments"
+
+    fate = "goes into the next round" if training.late == "carry" else "is dropped"
     return f"ends {end}; a late update {fate}"
 
 
-def _aggregation(rule: Aggregation) -> str:
+def _describe_outer_optimizer(charter: Charter) -> str:
+    outer = charter.outer
+    if not isinstance(outer, Nesterov):
+        return f"AdamW, lr {outer.lr:g}, betas {outer.beta1:g} {outer.beta2:g}, decay {outer.weight_decay:g}"
+
+    text = f"Nesterov, lr {outer.lr:g}, momentum {outer.momentum:g}"
+    if outer.schedule == "adaptive":
+        text += " at most; both follow the peers and the run's length"
+    elif outer.full_lr_peers:
+        text += f"; lr is 1 for a lone peer, and full from {outer.full_lr_peers} peers on"
+    return text
+
+
+def _describe_aggregation(rule: Aggregation) -> str:
     if isinstance(rule, Mean):
-        guards = "; they shorten long updates, and leave out a peer that contradicts all others or sends noise"
-        guards += "; receivers check each mean against the updates" * rule.checked
-        return "owners of chunks read the single updates of their region" + guards * rule.guarded
+        text = "owners of chunks read the single updates of their region"
+        if rule.guarded:
+            text += "; they shorten long updates, and leave out a peer that contradicts all others or sends noise"
+            if rule.checked:
+                text += "; receivers check each mean against the updates"
+        return text
+
     who = "all members of a round" if rule.across_regions else "the members of each region"
     return (
         f"secure sums: {who} mask {rule.bits}-bit codes, blocks of {rule.block_elements:,}, clipped at {rule.kappa:g} "
@@ -203,10 +252,31 @@ def _aggregation(rule: Aggregation) -> str:
     )
 
 
-def _quality(rule: Quality) -> str:
+def _describe_quality(rule: Quality) -> str:
     if isinstance(rule, NoFloor):
         return "nobody scores a new base before it is committed"
     return (
         f"members score every new base on their own data; {rule.tolerance_percent:g} % more loss is worse, and saying "
         f"nothing counts as to {rule.silence}"
     )
+
+
+def _describe_privacy(charter: Charter) -> str:
+    privacy = charter.privacy
+    if privacy.epsilon:
+        return (
+            f"every peer trains with differential privacy, up to epsilon {privacy.epsilon:g} at delta {privacy.delta:g}"
+        )
+    return f"delta {privacy.delta:g}, for members that train under differential privacy"
+
+
+def _describe_corpus(corpus: Corpus) -> str:
+    licences = ", ".join(corpus.licences)
+    share = f"share {100 * corpus.share:.3g}%, " if corpus.share else ""
+    return f"{share}{corpus.tokens:,} tokens, {corpus.bytes / 1e6:,.1f} MB, {licences}; peers get it from each other"
+
+
+def _format_jurisdictions(codes: Sequence[str]) -> str:
+    if len(codes) <= _MAX_CODES:
+        return countries.format_countries(codes)
+    return f"{', '.join(codes[:_ABBREVIATED_CODES])} and {len(codes) - _ABBREVIATED_CODES} more"

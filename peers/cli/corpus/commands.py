@@ -49,7 +49,7 @@ def pack_corpus(
         int | None, typer.Option(metavar="N", help="Tokens of a new tokenizer, 257 to 32,768; the most if left out.")
     ] = None,
     tokens: Annotated[
-        str | None, typer.Option(metavar="N", help="Stop after so many tokens, such as 2B; all text if left out.")
+        str | None, typer.Option(metavar="N", help="Stop after this many tokens, such as 2B; all text if left out.")
     ] = None,
     field: Annotated[
         str | None, typer.Option(metavar="NAME", help="The field with the text in rows, instead of the policy's.")
@@ -82,7 +82,7 @@ def pack_corpus(
 
     If the folder has no policy, a few questions in the terminal make one.
 
-    After an interruption, the same command goes on.
+    After an interruption, the same command resumes.
     """
     from peers.cli.corpus.progress import show_pack_progress
     from peers.cli.corpus.source import find_text_source
@@ -98,20 +98,31 @@ def pack_corpus(
     max_tokens = None if tokens is None else arguments.parse_count(tokens, "--tokens", MAX_RUN_TOKENS)
     if chat_template and not tokenizer:
         raise UsageError("--chat-template is for a model's tokens: give --tokenizer too")
-    given = None if tokenizer is None else context.with_resource(prepare_tokenizer(tokenizer, chat_template))
+
+    tokenizer_folder = None
+    if tokenizer is not None:
+        tokenizer_folder = context.with_resource(prepare_tokenizer(tokenizer, chat_template))
     source = find_text_source(folder, policy, licence, field)
     _warn_unless_open(source)
-    order = PackOptions(name=name or source.name, tokenizer=given, vocabulary=vocabulary, max_tokens=max_tokens)
+
+    options = PackOptions(
+        name=name or source.name,
+        tokenizer=tokenizer_folder,
+        vocabulary=vocabulary,
+        max_tokens=max_tokens,
+        held_out=source.held_out,
+    )
     files = source.files
     if drop_duplicates:
         files = [replace(text, file=structs.replace(text.file, drop_duplicates=True)) for text in files]
-    with interrupt_on_signals(), show_pack_progress() as watcher:
-        packed = pack(files, source.rules, out, replace(order, held_out=source.held_out), watcher)
+    with interrupt_on_signals(), show_pack_progress() as reporter:
+        packed = pack(files, source.rules, out, options, reporter)
+
     for line in (*packed.remarks.lines, *packed.notes):
         print_message(line)
-    more = replace(source.accounting, remarks=packed.remarks).document
-    more["warnings"] += packed.notes
-    more |= {
+    extra_fields = replace(source.accounting, remarks=packed.remarks).document
+    extra_fields["warnings"] += packed.notes
+    extra_fields |= {
         "origin": source.origin,
         "resumed_tokens": packed.resumed_tokens,
         "separators": packed.tally.separators,
@@ -119,19 +130,22 @@ def pack_corpus(
         "lost_share": packed.tally.lost_share,
         "unknown_tokens": packed.tally.unknown_tokens,
     }
-    _show(out, packed.corpus, as_json=json, more=more)
+    _print_corpus(out, packed.corpus, as_json=json, extra_fields=extra_fields)
 
 
 def _warn_unless_open(source: "TextSource") -> None:
-    """Only a warning, because a member may pack its own text for its own peers."""
+    """Warn if a run could not share this text. That is no error, because a member may pack text for its own peers."""
     from peers.data.shards.sharing import sharing_obstacles
 
-    names, rules = {text.file.dataset for text in source.files}, source.rules
-    if found := sharing_obstacles([dataset for dataset in rules.datasets if dataset.name in names], rules.isolation):
-        remedy = f"correct {rules.origin}" if rules.origin else "give --licence ID"
+    policy = source.rules
+    packed_names = {text.file.dataset for text in source.files}
+    datasets = [dataset for dataset in policy.datasets if dataset.name in packed_names]
+    obstacles = sharing_obstacles(datasets, policy.isolation)
+    if obstacles:
+        remedy = f"correct {policy.origin}" if policy.origin else "give --licence ID"
         print_message(
-            f"warning: `tapestry found --corpus` will refuse this text: {'; '.join(found)}. You can still use it at "
-            f"home, with `tapestry join --data`. If anybody may have the text, {remedy} and pack it again."
+            f"warning: `tapestry found --corpus` will refuse this text: {'; '.join(obstacles)}. You can still use it "
+            f"at home, with `tapestry join --data`. If anybody may have the text, {remedy} and pack it again."
         )
 
 
@@ -140,7 +154,7 @@ def verify(folder: _Folder, json: JsonFlag = False) -> None:
     """Check every shard against the manifest's digests. Exit 1 with the first one that differs."""
     from peers.data.shards.manifest import verify_corpus
 
-    _show(folder, verify_corpus(folder), as_json=json)
+    _print_corpus(folder, verify_corpus(folder), as_json=json)
 
 
 @app.command("show")
@@ -148,25 +162,24 @@ def show_corpus(folder: _Folder, json: JsonFlag = False) -> None:
     """Show what a corpus holds, by its manifest."""
     from peers.data.shards.manifest import read_manifest
 
-    _show(folder, read_manifest(folder), as_json=json)
+    _print_corpus(folder, read_manifest(folder), as_json=json)
 
 
-def _show(folder: Path, corpus: "Corpus", *, as_json: bool, more: dict[str, Any] | None = None) -> None:
-    by_source = [
+def _print_corpus(folder: Path, corpus: "Corpus", *, as_json: bool, extra_fields: dict[str, Any] | None = None) -> None:
+    """Print what a corpus holds, as the result of a command."""
+    sources = [
         {
             "name": source.name,
             "label": source.label.value,
             "licence": source.licence,
             "language": source.language,
             "residency": source.residency,
-            "tokens": sum(shard.tokens for shard in corpus.shards if shard.source == place),
-            "documents": sum(shard.documents for shard in corpus.shards if shard.source == place),
+            "tokens": sum(shard.tokens for shard in corpus.shards if shard.source == index),
+            "documents": sum(shard.documents for shard in corpus.shards if shard.source == index),
         }
-        for place, source in enumerate(corpus.sources)
+        for index, source in enumerate(corpus.sources)
     ]
     targets = sum(shard.targets for shard in corpus.shards)
-    conversations = format_count(corpus.conversations, "conversation")
-    chat = f"{conversations} among them, with {format_count(targets, 'token')} of answers"
     document: dict[str, Any] = {
         "folder": str(folder),
         "name": corpus.name,
@@ -178,18 +191,19 @@ def _show(folder: Path, corpus: "Corpus", *, as_json: bool, more: dict[str, Any]
         "conversations": corpus.conversations,
         "targets": targets,
         "shards": len(corpus.shards),
-        "sources": by_source,
-        **(more or {}),
+        "sources": sources,
+        **(extra_fields or {}),
     }
+
     lines = [
         f"corpus {corpus.name} in {folder}",
         f"{corpus.tokens:,} tokens of {corpus.vocabulary:,} kinds",
         f"{format_count(corpus.documents, 'document')} in {format_count(len(corpus.shards), 'shard')}",
-        *([chat] if targets else []),
-        *(
-            f"  {each['name']}: {each['label']}, {each['licence']}, {each['language']}, {each['tokens']:,} tokens"
-            for each in by_source
-        ),
-        f"digest {corpus.digest}",
     ]
+    if targets:
+        conversations = format_count(corpus.conversations, "conversation")
+        lines.append(f"{conversations} among them, with {format_count(targets, 'token')} of answers")
+    for row in sources:
+        lines.append(f"  {row['name']}: {row['label']}, {row['licence']}, {row['language']}, {row['tokens']:,} tokens")
+    lines.append(f"digest {corpus.digest}")
     print_result(document, "\n".join(map(printable, lines)), as_json=as_json)

@@ -13,7 +13,9 @@ from swarm.text.escaping import printable
 LINE_EVERY_S = 5.0
 
 
-class _Shown:
+class _ConsoleReporter:
+    """A `PackReporter` that updates the bar, or prints lines if the bar is disabled."""
+
     def __init__(self, bar: Progress, lines: ProgressReporter) -> None:
         self._bar = bar
         self._lines = lines
@@ -32,10 +34,11 @@ class _Shown:
 
 @contextmanager
 def show_pack_progress() -> Generator[PackReporter]:
+    """Yield a reporter that shows the packer's progress until the block ends."""
     console = Console(stderr=True)
     columns = TextColumn("{task.description}"), BarColumn(), TaskProgressColumn(), TimeRemainingColumn()
     with (
         Progress(*columns, console=console, transient=True, disable=not console.is_interactive) as bar,
         ProgressReporter(every_s=LINE_EVERY_S) as lines,
     ):
-        yield _Shown(bar, lines)
+        yield _ConsoleReporter(bar, lines)

@@ -40,22 +40,25 @@ if TYPE_CHECKING:
     from peers.founding.hub_text import HubText
 
 OPEN_LICENCES = ("CC0-1.0", "CC-BY-4.0", "CC-BY-SA-3.0", "CC-BY-SA-4.0", "ODC-By-1.0", "Apache-2.0", "MIT")
-"""Usual ones for text, in SPDX's spelling. A charter compares licences letter by letter."""
+"""The usual open licences for text, in SPDX's spelling, because a charter compares licences letter by letter."""
 UNNAMED_LANGUAGE = "und"
-_LABELS = """\
+_LABEL_EXPLANATIONS = """\
   open        anybody may have the text, so a run may pass it on to its peers
   controlled  the text stays with your peers
   sovereign   the text stays with your peers, in one country
   private     not even updates leave your peers, unless the policy names a protection"""
 _Answer = TypeVar("_Answer")
-_ADDRESS = re.compile(r"\s*(hf|https?):/")
-_OF_CARDS = {"odc-by": "ODC-By-1.0", "gfdl": "GFDL"}
-"""Open licences as the hub spells them. Wikipedia's card has the second."""
+_HUB_ADDRESS = re.compile(r"\s*(hf|https?):/")
+_CARD_LICENCES = {"odc-by": "ODC-By-1.0", "gfdl": "GFDL"}
+"""Maps the hub's spellings of further open licences to ours. Wikipedia's card has the second."""
 
 
 @dataclass(frozen=True)
 class TextSource:
+    """The files to pack, with the policy that labels them."""
+
     name: str
+    """The default name of the corpus."""
     files: list[TextFile]
     rules: Policy
     accounting: Accounting
@@ -65,84 +68,111 @@ class TextSource:
 
 
 def find_text_source(typed: Path, policy: Path | None, licence: str | None, field: str | None) -> TextSource:
-    """The files to pack. `field` goes before the policy's. Raises TapestryError."""
-    if _ADDRESS.match(str(typed)) and not os.path.isdir(typed):  # noqa: PTH112
-        source = _of_hub(str(typed), policy, licence, field)
+    """Return the text in a folder or at an address of the hub, and report what is left out.
+
+    Args:
+        field: The field of each row that holds the text. It overrides the policy's.
+
+    Raises:
+        TapestryError: The text cannot be found, or has no labels.
+    """
+    if _HUB_ADDRESS.match(str(typed)) and not os.path.isdir(typed):  # noqa: PTH112
+        source = _hub_source(str(typed), policy, licence, field)
     else:
-        choice = select_labelled_files(typed, policy, licence)
-        if field is not None:
-            trained = [replace(file, dataset=structs.replace(file.dataset, field=field)) for file in choice.trained]
-            choice = replace(choice, trained=tuple(trained))
-        files, held_out = files_to_pack(choice), tuple(map(DataFile.of, choice.held_out))
-        source = TextSource(typed.absolute().name, files, choice.rules, choice.for_corpus(), held_out=held_out)
+        source = _folder_source(typed, policy, licence, field)
     for line in source.accounting.lines:
         print_message(line)
     return source
 
 
-def _of_hub(typed: str, policy: Path | None, licence: str | None, field: str | None) -> TextSource:
+def _folder_source(folder: Path, policy: Path | None, licence: str | None, field: str | None) -> TextSource:
+    selection = select_labelled_files(folder, policy, licence)
+    if field is not None:
+        trained = [replace(file, dataset=structs.replace(file.dataset, field=field)) for file in selection.trained]
+        selection = replace(selection, trained=tuple(trained))
+
+    files = files_to_pack(selection)
+    held_out = tuple(map(DataFile.of, selection.held_out))
+    return TextSource(folder.absolute().name, files, selection.rules, selection.for_corpus(), held_out=held_out)
+
+
+def _hub_source(address: str, policy_file: Path | None, licence: str | None, field: str | None) -> TextSource:
     from peers.founding.hub_text import find_dataset
 
-    if policy is not None and licence is not None:
+    if policy_file is not None and licence is not None:
         raise UsageError("--policy and --licence both label the data set: leave one out")
-    rules = None if policy is None else read_policy(find_policy(Path(), policy))
-    if rules is not None and (len(rules.datasets) != 1 or Use.SHARED_BASE not in rules.datasets[0].uses):
-        raise UsageError(f"--policy: to label a data set of the hub, {policy} needs one [[dataset]], for shared-base")
-    licence = None if licence is None else parse_open_licence(licence)
-    text = find_dataset(typed)
-    rules = rules or Policy(version=POLICY_VERSION, datasets=(_by_card(text, licence),))
-    (labels,), origin = rules.datasets, f"{text.dataset.repo}@{text.dataset.revision}"
+    policy = None if policy_file is None else read_policy(find_policy(Path(), policy_file))
+    if policy is not None and (len(policy.datasets) != 1 or Use.SHARED_BASE not in policy.datasets[0].uses):
+        raise UsageError(
+            f"--policy: to label a data set of the hub, {policy_file} needs one [[dataset]], for shared-base"
+        )
+    if licence is not None:
+        licence = parse_open_licence(licence)
+
+    text = find_dataset(address)
+    if policy is None:
+        policy = Policy(version=POLICY_VERSION, datasets=(_label_from_card(text, licence),))
+    (labels,) = policy.datasets
+    origin = f"{text.dataset.repo}@{text.dataset.revision}"
     print_message(f"streaming {origin}, labelled as {labels.label}, licence {labels.licence}")
-    files = text.files(labels if field is None else structs.replace(labels, field=field))
-    return TextSource(text.dataset.repo.partition("/")[2], files, rules, text.accounting, origin)
+
+    if field is not None:
+        labels = structs.replace(labels, field=field)
+    name = text.dataset.repo.partition("/")[2]
+    return TextSource(name, text.files(labels), policy, text.accounting, origin)
 
 
-def _by_card(text: "HubText", licence: str | None) -> Dataset:
-    repo, label = text.dataset.repo, Label.OPEN
-    carded = [_OF_CARDS.get(each.lower()) or normalise_licence(each) for each in text.licences if is_licence(each)]
-    of_card = " AND ".join(carded)
+def _label_from_card(text: "HubText", licence: str | None) -> Dataset:
+    """Return the labels of a data set of the hub. It is open if `licence` is given, or its card has only open ones."""
+    repo = text.dataset.repo
+    card_licences = [
+        _CARD_LICENCES.get(name.lower()) or normalise_licence(name) for name in text.licences if is_licence(name)
+    ]
+    card_licence = " AND ".join(card_licences)
+
+    label = Label.OPEN
     if licence is None:
-        if not carded:
+        if not card_licences:
             raise UnlabelledDataError(
                 f"the card of {repo} names no licence: give --licence ID if it is open text, or --policy FILE"
             )
-        licence = of_card
-        if text.is_restricted or not set(carded) <= {*OPEN_LICENCES, *_OF_CARDS.values()}:
+        licence = card_licence
+        are_all_open = set(card_licences) <= {*OPEN_LICENCES, *_CARD_LICENCES.values()}
+        if text.is_restricted or not are_all_open:
             label = Label.CONTROLLED
-            why = "is gated or private" if text.is_restricted else "has none of the usual open licences"
-            print_message(f"{repo} {why}, so a run cannot pass it on: if its terms allow that, give --licence ID")
-    elif carded and licence != of_card:
-        print_message(f"--licence says {licence}, and the card of {repo} says {of_card}")
-    is_named = len(text.languages) == 1 and re.fullmatch(r"[\w-]{1,35}", text.languages[0])
+            reason = "is gated or private" if text.is_restricted else "has none of the usual open licences"
+            print_message(f"{repo} {reason}, so a run cannot pass it on: if its terms allow that, give --licence ID")
+    elif card_licences and licence != card_licence:
+        print_message(f"--licence says {licence}, and the card of {repo} says {card_licence}")
+
+    has_one_language = len(text.languages) == 1 and re.fullmatch(r"[\w-]{1,35}", text.languages[0])
     return Dataset(
         name=repo[-MAX_NAME_CHARACTERS:],
         files=("**",),
         label=label,
         residency=UNNAMED_JURISDICTION,
         licence=licence,
-        language=text.languages[0] if is_named else UNNAMED_LANGUAGE,
+        language=text.languages[0] if has_one_language else UNNAMED_LANGUAGE,
         uses=(Use.SHARED_BASE,),
     )
 
 
 def select_labelled_files(folder: Path, policy: Path | None, licence: str | None) -> DataSelection:
-    """The files to pack, under the existing policy or else under a new one.
+    """Return the files to pack, under the existing policy or else under a new one.
 
     Raises:
-        UsageError: `licence` is none, or contradicts the existing policy.
-        UnlabelledDataError: there is no policy, no licence, and no terminal to ask in.
-        TapestryError: as `select_data`.
+        UsageError: `licence` names no licence, or contradicts the existing policy.
+        UnlabelledDataError: There is no policy, no licence, and no terminal to ask in.
+        TapestryError: See `select_data`.
     """
-    licence = None if licence is None else parse_open_licence(licence)
+    if licence is not None:
+        licence = parse_open_licence(licence)
     if policy is not None or not folder.is_dir() or os.path.lexists(folder / POLICY_NAME):
-        choice = select_data(folder, policy)
-        for dataset in (file.dataset for file in choice.trained):
-            if licence and (dataset.label is not Label.OPEN or dataset.licence.casefold() != licence.casefold()):
-                raise UsageError(
-                    f"--licence means open text under {licence}, but {choice.rules.origin} labels {dataset.name} as "
-                    f"{dataset.label} under {dataset.licence}: change that file, or leave --licence out"
-                )
-        return choice
+        selection = select_data(folder, policy)
+        if licence:
+            _check_policy_agrees(selection, licence)
+        return selection
+
     if licence is None and not has_terminal():
         error = UnlabelledDataError(
             f"{folder} has no {POLICY_NAME}: data without a label is refused; give --licence ID if it is open text, or "
@@ -150,45 +180,63 @@ def select_labelled_files(folder: Path, policy: Path | None, licence: str | None
         )
         error.add_note(suggested_policy(folder, None))
         raise error
+
     dataset = _new_dataset(folder, licence)
-    choice = select_by_policy(
-        folder, Policy(version=POLICY_VERSION, datasets=(dataset,), origin=str(folder / POLICY_NAME))
-    )
+    new_policy = Policy(version=POLICY_VERSION, datasets=(dataset,), origin=str(folder / POLICY_NAME))
+    selection = select_by_policy(folder, new_policy)
     try:
-        print_message(_save(dataset, folder))
+        _save_policy(dataset, folder)
     except StateError as error:
-        print_message(
-            f"{_labelled(dataset)}, in the corpus only ({error}); --policy FILE takes a policy from another place"
-        )
-    return choice
+        labels = _describe_labels(dataset)
+        print_message(f"{labels}, in the corpus only ({error}); --policy FILE takes a policy from another place")
+    return selection
+
+
+def _check_policy_agrees(selection: DataSelection, licence: str) -> None:
+    for file in selection.trained:
+        dataset = file.dataset
+        if dataset.label is not Label.OPEN or dataset.licence.casefold() != licence.casefold():
+            raise UsageError(
+                f"--licence means open text under {licence}, but {selection.rules.origin} labels {dataset.name} as "
+                f"{dataset.label} under {dataset.licence}: change that file, or leave --licence out"
+            )
 
 
 def ask_for_labels(folder: Path, country: str | None, *, shows_all: bool) -> None:
-    """For `tapestry join`. Without a terminal it does nothing, and the peer refuses the folder."""
+    """Ask for a folder's labels and save them, for `tapestry join`.
+
+    Without a terminal this does nothing, and the peer later refuses the folder.
+    """
     if folder.is_dir() and has_terminal():
         try:
-            print_message(_save(_new_dataset(folder, None, country, shows_all=shows_all), folder))
+            _save_policy(_new_dataset(folder, None, country, shows_all=shows_all), folder)
         except StateError as error:
             print_message(f"{error}; --policy FILE takes a policy from another place")
 
 
 def has_terminal() -> bool:
+    """Return whether a person can see and answer a question."""
     return bool(sys.stdin and sys.stdin.isatty() and sys.stderr.isatty())
 
 
 def _new_dataset(folder: Path, licence: str | None, country: str | None = None, *, shows_all: bool = False) -> Dataset:
+    """Return labels for all text in a folder: open under `licence` if that is given, or else as the user answers."""
     patterns = data_patterns(folder, shows_all=shows_all)
-    label, residency, language = Label.OPEN, UNNAMED_JURISDICTION, UNNAMED_LANGUAGE  # no country binds open text
+    label = Label.OPEN
+    residency = UNNAMED_JURISDICTION  # No country binds open text.
+    language = UNNAMED_LANGUAGE
+
     if licence is None:
         print_message(f"{folder} has no {POLICY_NAME} yet. Your answers label all text in it.")
         licence = _ask("Licence of the text, such as CC0-1.0 or CC-BY-4.0", "unknown", normalise_licence)
-        typer.echo(_LABELS, err=True)
-        label = _ask("Label", Label.OPEN if licence in OPEN_LICENCES else Label.SOVEREIGN, _label)
+        typer.echo(_LABEL_EXPLANATIONS, err=True)
+        label = _ask("Label", Label.OPEN if licence in OPEN_LICENCES else Label.SOVEREIGN, _parse_label)
         if label is not Label.OPEN:
-            of_locale = (os.environ.get("LC_ALL") or os.environ.get("LANG", "")).partition("_")[2][:2]
-            usual = country or (of_locale if of_locale in all_codes() else None)
-            residency = _ask("Country whose law applies, such as DE", usual, arguments.parse_country)
-        language = _ask("Language, such as de (und leaves it unnamed)", language, lambda text: _line(text, "language"))
+            default_country = country or _locale_country()
+            residency = _ask("Country whose law applies, such as DE", default_country, arguments.parse_country)
+        question = "Language, such as de (und leaves it unnamed)"
+        language = _ask(question, language, lambda text: _parse_name(text, "language"))
+
     name = "".join(filter(is_printable, folder.resolve().name))[:MAX_NAME_CHARACTERS].strip()
     return Dataset(
         name=name or "text",
@@ -201,46 +249,60 @@ def _new_dataset(folder: Path, licence: str | None, country: str | None = None, 
     )
 
 
-def _save(dataset: Dataset, folder: Path) -> str:
+def _locale_country() -> str | None:
+    locale = os.environ.get("LC_ALL") or os.environ.get("LANG", "")
+    code = locale.partition("_")[2][:2]
+    return code if code in all_codes() else None
+
+
+def _save_policy(dataset: Dataset, folder: Path) -> None:
+    """Write a policy with this one data set into the folder, and report that."""
     keys = ("name", "files", "label", "residency", "licence", "language", "uses")
     table = tomli_w.dumps({key: getattr(dataset, key) for key in keys})
     replace_file(folder / POLICY_NAME, [f"version = {POLICY_VERSION}\n\n[[dataset]]\n{table}".encode()])
-    return f"{_labelled(dataset)}, in {folder / POLICY_NAME}"
+    print_message(f"{_describe_labels(dataset)}, in {folder / POLICY_NAME}")
 
 
-def _labelled(dataset: Dataset) -> str:
+def _describe_labels(dataset: Dataset) -> str:
     return f"labelled as {dataset.label}, licence {dataset.licence}"
 
 
-def _ask(question: str, usual: str | None, read: Callable[[str], _Answer]) -> _Answer:
+def _ask(question: str, default: str | None, parse: Callable[[str], _Answer]) -> _Answer:
+    """Ask a question until `parse` accepts the answer."""
     while True:
         try:
             with redirect_stdout(sys.stderr):  # `input` writes to standard output, which is for the result alone
-                return read(typer.prompt(question, default=usual and str(usual)))
+                return parse(typer.prompt(question, default=None if default is None else str(default)))
         except UsageError as error:
             print_message(str(error))
 
 
-def _line(text: str, meaning: str) -> str:
+def _parse_name(text: str, kind: str) -> str:
+    """Return the name of a licence or a language as one short, printable line."""
     line = " ".join(text.split())
     if not 0 < len(line) <= MAX_NAME_CHARACTERS or not is_printable(line):
-        raise UsageError(f"a {meaning} is named by 1 to {MAX_NAME_CHARACTERS} printable characters")
+        raise UsageError(f"a {kind} is named by 1 to {MAX_NAME_CHARACTERS} printable characters")
     return line
 
 
 def parse_open_licence(typed: str) -> str:
-    """The value of `--licence`. Raises UsageError if it names no licence."""
-    if not is_licence(licence := normalise_licence(typed)):
+    """Parse `--licence`, and raise a `UsageError` if it names no licence."""
+    licence = normalise_licence(typed)
+    if not is_licence(licence):
         raise UsageError(f"--licence: open text needs a known licence, such as CC0-1.0, and {licence!r} is none")
     return licence
 
 
 def normalise_licence(text: str) -> str:
-    line = _line(text, "licence")
-    if line == "ID":
+    """Return a licence's name, in SPDX's spelling if it is one of `OPEN_LICENCES`."""
+    name = _parse_name(text, "licence")
+    if name == "ID":
         raise UsageError("ID only stands for a licence: write the text's own, such as CC0-1.0")
-    return next((usual for usual in OPEN_LICENCES if usual.lower() == line.lower().replace(" ", "-")), line)
+    for licence in OPEN_LICENCES:
+        if licence.lower() == name.lower().replace(" ", "-"):
+            return licence
+    return name
 
 
-def _label(text: str) -> Label:
+def _parse_label(text: str) -> Label:
     return Label(arguments.parse_choice(text.strip().lower(), list(Label), "label"))

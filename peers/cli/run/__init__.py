@@ -1,4 +1,8 @@
-"""`tapestry run`: founders and members steer a run, from any machine. All commands share `visit.py`."""
+"""`tapestry run`: founders and members steer a run, from any machine.
+
+Every command visits the run (`visit.py`), builds a signed document, and either puts it in force (`enacting.py`) or
+leaves it there as a proposal that others sign with `tapestry run sign`.
+"""
 
 import typer
 

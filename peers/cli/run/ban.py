@@ -18,9 +18,9 @@ from swarm.errors import UsageError
 from swarm.identity.peer_id import PeerId
 from swarm.text.display_names import normalise_name, skeleton
 
-SHORTEST = 4
-"""Letters of a short id. Screens show the last eight."""
-_MAX_LISTED = 30
+_MIN_SHORT_ID_LENGTH = 4
+"""The end of a peer id names the peer only if it has this many letters. Screens show the last eight."""
+_MAX_SUGGESTIONS = 30
 
 
 def ban(
@@ -40,35 +40,54 @@ def ban(
     check_reason(reason)
     if len(peers) > MAX_DOCUMENTS:
         raise UsageError(f"at most {MAX_DOCUMENTS} peers at once: name the others in a second command")
-    visit_run(invite, identity, check_member, partial(ban_peers, peers, reason, anyway=anyway)).show(as_json=as_json)
+    outcome = visit_run(invite, identity, check_member, partial(ban_peers, peers, reason, anyway=anyway))
+    outcome.show(as_json=as_json)
 
 
-async def ban_peers(typed: Sequence[str], reason: str, at: Visit, *, anyway: bool = False) -> Outcome:
-    """Raises UsageError for a peer that is unknown or ambiguous, and for a server. Nobody is banned then."""
-    steering = await open_steering(at)
-    known, rules = await steering.peers(), steering.rules
-    names, has_all = await steering.names()
-    named = list(dict.fromkeys(_resolve_peer(normalise_name(text), known, names, has_all) for text in typed))
-    if not anyway and (server := next((peer for peer in at.servers if peer in named), None)):
-        raise UsageError(
-            f"{server} is a server of the run: with it go its checkpoints and the invites to it, for good. "
-            "If you mean it, add --anyway. Nobody was banned"
-        )
-    outcome = Outcome({"run_id": rules.run_id, "banned": named})
+async def ban_peers(typed: Sequence[str], reason: str, visit: Visit, *, anyway: bool = False) -> Outcome:
+    """Revoke the peers with these names or ids.
+
+    Raises:
+        UsageError: A peer is unknown or ambiguous, or is a server and `anyway` is not set. Nobody is banned then.
+    """
+    steering = await open_steering(visit)
+    member_by_peer = await steering.peers()
+    rules = steering.rules
+    names, has_all_names = await steering.names()
+    resolved = [_resolve_peer(normalise_name(text), member_by_peer, names, has_all_names) for text in typed]
+    targets = list(dict.fromkeys(resolved))
+
+    if not anyway:
+        for server in visit.servers:
+            if server in targets:
+                raise UsageError(
+                    f"{server} is a server of the run: with it go its checkpoints and the invites to it, for good. "
+                    "If you mean it, add --anyway. Nobody was banned"
+                )
+
+    outcome = Outcome({"run_id": rules.run_id, "banned": targets})
     documents: list[SignedRevocation] = []
-    for peer in named:
-        revocation = _revocation(rules, peer, known[peer], reason)
-        whose = "a volunteer" if known[peer] == OPEN_MEMBER else f"a peer of {known[peer]}"
-        whose += f" named {names[peer]!r}" if names.get(peer) else ""
-        outcome.add(f"ban {peer}, {whose}" if revocation else f"{peer}, {whose}, is banned already")
-        documents += [SignedRevocation(revocation=revocation)] if revocation else []
+    for peer in targets:
+        member = member_by_peer[peer]
+        description = "a volunteer" if member == OPEN_MEMBER else f"a peer of {member}"
+        if names.get(peer):
+            description += f" named {names[peer]!r}"
+
+        revocation = _new_revocation(rules, peer, member, reason)
+        if revocation:
+            outcome.add(f"ban {peer}, {description}")
+            documents.append(SignedRevocation(revocation=revocation))
+        else:
+            outcome.add(f"{peer}, {description}, is banned already")
+
     if documents:
-        await enact(at, steering, documents, outcome)
+        await enact(visit, steering, documents, outcome)
     else:
         outcome.add(in_force=True)
-    if {*at.entrance.seeds} <= {*named}:
+
+    if set(visit.entrance.seeds) <= set(targets):
         outcome.add("this invite leads to banned peers only: `tapestry invite` makes one to a peer with an open port")
-    if rules.charter.admits_volunteers and any(known[peer] == OPEN_MEMBER for peer in named):
+    if rules.charter.admits_volunteers and any(member_by_peer[peer] == OPEN_MEMBER for peer in targets):
         outcome.add(
             "a banned person can return as a volunteer under a new key. If that happens, "
             "`tapestry run set --closed` keeps out all whom `tapestry admit` has not let in"
@@ -76,40 +95,70 @@ async def ban_peers(typed: Sequence[str], reason: str, at: Visit, *, anyway: boo
     return outcome
 
 
-def _resolve_peer(text: str, known: Mapping[PeerId, str], names: Mapping[PeerId, str], has_all: bool) -> PeerId:
-    """A name may imitate another name or the end of an id, so neither kind wins. A whole id is too long for a name."""
-    short, look = text.lstrip("….").rstrip(","), skeleton(text)
-    by_id = {peer for peer in {*known, *names} if len(short) >= SHORTEST and peer.endswith(short)}
-    found = sorted(by_id | {peer for peer, name in names.items() if name and skeleton(name) == look})
-    if len(found) > 1:
-        cause = f"{text!r} fits {len(found)} peers"
-    elif found and found[0] not in known:
-        raise UsageError(f"{found[0]} is in no recent record: `tapestry passport revoke` bans it. Nobody was banned")
-    elif not found:
-        cause = f"no peer online or in recent records is named {text!r}, or ends so ({SHORTEST} letters at least)"
-    elif by_id or (has_all and names[found[0]] == text):
-        return found[0]
+def _resolve_peer(
+    text: str, member_by_peer: Mapping[PeerId, str], names: Mapping[PeerId, str], has_all_names: bool
+) -> PeerId:
+    """Return the one peer that has this name, or whose id ends with this text.
+
+    Peers choose their own names, so a name may imitate another name or the end of an id. So neither kind of match
+    wins over the other, and look-alikes count as matches too. A whole id is too long for a name to imitate it.
+
+    Raises:
+        UsageError: No peer or several peers match. The error's notes list the candidates.
+    """
+    id_suffix = text.lstrip("….").rstrip(",")
+    by_id: set[PeerId] = set()
+    if len(id_suffix) >= _MIN_SHORT_ID_LENGTH:
+        by_id = {peer for peer in {*member_by_peer, *names} if peer.endswith(id_suffix)}
+    appearance = skeleton(text)
+    by_name = {peer for peer, name in names.items() if name and skeleton(name) == appearance}
+    matches = sorted(by_id | by_name)
+
+    if len(matches) > 1:
+        cause = f"{text!r} fits {len(matches)} peers"
+    elif not matches:
+        cause = (
+            f"no peer online or in recent records is named {text!r}, or ends so "
+            f"({_MIN_SHORT_ID_LENGTH} letters at least)"
+        )
+    elif matches[0] not in member_by_peer:
+        raise UsageError(f"{matches[0]} is in no recent record: `tapestry passport revoke` bans it. Nobody was banned")
+    elif by_id or (has_all_names and names[matches[0]] == text):
+        return matches[0]
+    elif has_all_names:
+        cause = f"no peer is named exactly {text!r}"
     else:
-        cause = f"no peer is named exactly {text!r}" if has_all else "a peer that keeps the names does not answer"
+        cause = "a peer that keeps the names does not answer"
+
+    def dissimilarity(peer: PeerId) -> tuple[int, PeerId]:
+        letters = set(peer[-len(id_suffix) :]) | set(names.get(peer, ""))
+        return -len(letters & set(id_suffix)), peer
+
+    candidates = matches or sorted(member_by_peer, key=dissimilarity)
+    rows = [
+        f"{peer}  {member_by_peer.get(peer, 'away')}  {names.get(peer, '')}" for peer in candidates[:_MAX_SUGGESTIONS]
+    ]
     error = UsageError(f"{cause}: give the id of one of the peers above. Nobody was banned")
-    near = found or sorted(
-        known, key=lambda peer: (-len({*short} & {*peer[-len(short) :], *names.get(peer, "")}), peer)
-    )
-    error.add_note(
-        "\n".join(f"{peer}  {known.get(peer, 'away')}  {names.get(peer, '')}" for peer in near[:_MAX_LISTED])
-    )
-    if len(near) > _MAX_LISTED:
-        error.add_note(f"and {len(near) - _MAX_LISTED:,} less similar ones")
+    error.add_note("\n".join(rows))
+    if len(candidates) > _MAX_SUGGESTIONS:
+        error.add_note(f"and {len(candidates) - _MAX_SUGGESTIONS:,} less similar ones")
     raise error
 
 
-def _revocation(rules: Rules, peer: PeerId, member: str, reason: str) -> Revocation | None:
-    """None if the peer is banned already, or its member has left the run."""
-    if member == OPEN_MEMBER:  # it signs its own passports
-        key, scope = peer, PeerId("")
+def _new_revocation(rules: Rules, peer: PeerId, member: str, reason: str) -> Revocation | None:
+    """Return the revocation that bans a peer, or None if it is banned already or its member has left the run."""
+    all_peers = PeerId("")
+    if member == OPEN_MEMBER:  # A volunteer signs its own passports, so everything that its key signs is revoked.
+        issuer = peer
+        scope = all_peers
     else:
-        key, scope = next((each.key for each in rules.charter.members if each.name == member), None), peer
-    banned = {entry.peer for entry in rules.revoked.entries if entry.key == key and not entry.passport}
-    if key is None or banned & {scope, PeerId("")}:
+        member_keys = {entry.name: entry.key for entry in rules.charter.members}
+        if member not in member_keys:
+            return None
+        issuer = member_keys[member]
+        scope = peer
+
+    revoked_scopes = {entry.peer for entry in rules.revoked.entries if entry.key == issuer and not entry.passport}
+    if scope in revoked_scopes or all_peers in revoked_scopes:
         return None
-    return Revocation(run_id=rules.run_id, key=key, peer=scope, reason=reason)
+    return Revocation(run_id=rules.run_id, key=issuer, peer=scope, reason=reason)

@@ -15,11 +15,11 @@ if TYPE_CHECKING:
     from swarm.observer.steering import Steering
 
 
-async def open_steering(at: Visit) -> "Steering":
-    """The run's newest record and rules. Raises StateError if the run has finished."""
+async def open_steering(visit: Visit) -> "Steering":
+    """Fetch the run's newest record and rules, or raise a `StateError` if the run has finished."""
     from swarm.observer.steering import Steering
 
-    steering = Steering(at.entrance, at.say)
+    steering = Steering(visit.entrance, visit.report)
     await steering.look()
     if 0 < steering.end.rules.last_round <= steering.end.round:
         raise StateError(
@@ -30,63 +30,77 @@ async def open_steering(at: Visit) -> "Steering":
 
 
 def describe_documents(documents: Sequence[proposal.Document], rules: Rules) -> Outcome:
+    """Return an outcome that says what the documents would change."""
     from swarm.governance.wording import changes_of, effects
 
     outcome = Outcome({"run_id": rules.run_id})
     for document in documents:
         proposal.check(document, rules)  # a file may have values that cannot even be shown
         outcome.add(*effects(document, rules))
-        if document.signatures and not proposal.count_signatures(document, rules)[0]:
-            outcome.add("warning: none of its signatures is valid, so it may have been changed since it was signed")
+        if document.signatures:
+            valid_signatures, _ = proposal.count_signatures(document, rules)
+            if not valid_signatures:
+                outcome.add("warning: none of its signatures is valid, so it may have been changed since it was signed")
         if isinstance(document, SignedAmendment):
-            listed = {change.key: {"old": change.old, "new": change.new} for change in changes_of(document, rules)}
-            outcome.add(epoch=document.amendment.epoch, changes=listed)
+            changes = {change.key: {"old": change.old, "new": change.new} for change in changes_of(document, rules)}
+            outcome.add(epoch=document.amendment.epoch, changes=changes)
     return outcome
 
 
 async def enact(
-    at: Visit, steering: "Steering", documents: Sequence[proposal.Document], outcome: Outcome, file: Path | None = None
+    visit: Visit,
+    steering: "Steering",
+    documents: Sequence[proposal.Document],
+    outcome: Outcome,
+    file: Path | None = None,
 ) -> None:
-    """Signs the documents. If that completes them, waits until a record carries them. Adds the result to `outcome`.
+    """Sign the documents, and if that completes them, wait until a record carries them. Add the result to `outcome`.
 
     Raises:
-        CharterError: the key may not sign, or another amendment has won.
-        NetworkError: no record comes in time.
+        CharterError: The key may not sign, or another amendment has won.
+        NetworkError: No record comes in time.
     """
     from swarm.observer.steering import NoQuorum
 
-    signed = await sign_or_propose(at, documents, steering.rules, file)
+    signed = await sign_or_propose(visit, documents, steering.rules, file)
     if isinstance(signed, Outcome):
         outcome.add(*signed.lines, **signed.fields)
         return
+
     await steering.deliver(signed)
-    end = await steering.carried()
-    if isinstance(end, NoQuorum):
-        if not await _restart(at, steering, len(end.shut_out), outcome):
+    position = await steering.carried()
+    if isinstance(position, NoQuorum):
+        # The documents shut out so many voters that the rest cannot commit the record which would carry them.
+        if not await _restart_with_other_voters(visit, steering, len(position.shut_out), outcome):
             return
-        end = await steering.carried()
-    if isinstance(end, NoQuorum):
+        position = await steering.carried()
+    if isinstance(position, NoQuorum):
         raise StateError("the voters have no quorum even after a restart: try `tapestry run recover --anyway`")
-    first = end.rules.since
-    outcome.add(
-        f"the record of round {first} carries it: it counts from that round on", in_force=True, from_round=first
-    )
-    if last := end.rules.last_round:
-        outcome.add(f"the run finishes with round {max(first, last)}", last_round=max(first, last))
+
+    first_round = position.rules.since
+    text = f"the record of round {first_round} carries it: it counts from that round on"
+    outcome.add(text, in_force=True, from_round=first_round)
+    if position.rules.last_round:
+        last_round = max(first_round, position.rules.last_round)
+        outcome.add(f"the run finishes with round {last_round}", last_round=last_round)
 
 
-async def _restart(at: Visit, steering: "Steering", voters: int, outcome: Outcome) -> bool:
-    """Replaces the voters that are shut out. False if other founders must sign first."""
-    cause = f"peers hold the document, and it shuts out {voters} of the voters, which leaves no quorum"
-    if at.key.peer_id not in steering.rules.charter.founders.keys:
-        raise CharterError(f"{cause}: a founder must type `tapestry run recover {at.invite} --identity KEY --anyway`")
+async def _restart_with_other_voters(visit: Visit, steering: "Steering", shut_out: int, outcome: Outcome) -> bool:
+    """Replace the voters that are shut out. Return False if other founders must sign that first."""
+    cause = f"peers hold the document, and it shuts out {shut_out} of the voters, which leaves no quorum"
+    if visit.key.peer_id not in steering.rules.charter.founders.keys:
+        raise CharterError(
+            f"{cause}: a founder must type `tapestry run recover {visit.invite} --identity KEY --anyway`"
+        )
+
     recovery, plan = await steering.plan_restart()
-    signed = await sign_or_propose(at, [SignedRestart(restart=plan.restart)], steering.rules)
+    restart = plan.restart
+    signed = await sign_or_propose(visit, [SignedRestart(restart=restart)], steering.rules)
     if isinstance(signed, Outcome):
         outcome.add(f"{cause}. The restart that names other voters is", *signed.lines, **signed.fields)
         return False
+
     await recovery.deliver(*signed)
-    restart = plan.restart
     outcome.add(
         f"that left no quorum, so the run is restarted after round {restart.round}; rounds lost: {plan.lost_rounds}",
         restart={"term": restart.term, "round": restart.round, "voters": restart.peers},

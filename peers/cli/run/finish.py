@@ -18,11 +18,11 @@ from swarm.errors import UsageError
 from swarm.telemetry.warnings import HOW_TO_SCORE, earlier_was_better
 
 USUAL_SHARE = 0.1
-"""Of the rounds so far."""
-_MIN_TURNS = 2
-"""Every fragment of the model is averaged so often in the usual decay."""
+"""The default length of the decay, as a share of the rounds so far."""
+_MIN_PASSES = 2
+"""The default decay averages every fragment of the model at least this often."""
 _MAX_ROUNDS = 10**9
-_LONGEST_WAIT_S = 86_400
+_MAX_SCORING_WAIT_S = 86_400
 
 
 def finish(
@@ -39,73 +39,111 @@ def finish(
     as_json: JsonFlag = False,
 ) -> None:
     """End the run: the learning rate falls to a hundredth, then every peer exports the model and ends."""
-    if (rounds is not None) + now + cancel > 1:
+    if [rounds is not None, now, cancel].count(True) > 1:
         raise UsageError("give only one of --rounds, --now and --cancel")
-    span = 0 if cancel else 1 if now else rounds
-    visit_run(invite, identity, check_member, partial(finish_run, span)).show(as_json=as_json)
+    if cancel:
+        rounds = 0
+    elif now:
+        rounds = 1
+    visit_run(invite, identity, check_member, partial(finish_run, rounds)).show(as_json=as_json)
 
 
-async def finish_run(span: int | None, at: Visit) -> Outcome:
-    """`span` is the number of rounds that are still to come; None for the usual number, and 0 for no end."""
-    steering = await open_steering(at)
-    rules, end = steering.rules, steering.end
+async def finish_run(rounds: int | None, visit: Visit) -> Outcome:
+    """Amend the charter so that the run ends after this many more rounds.
+
+    None chooses the usual number, and 0 calls an end off.
+    """
+    steering = await open_steering(visit)
+    rules = steering.rules
+    position = steering.end
     charter = rules.charter
-    if span is None and charter.run.final_rounds:
-        raise UsageError("the run is finishing already: give --rounds, --now or --cancel to change that")
-    span = _usual_span(charter, end.round) if span is None else span
-    # The rounds count from the record that began the decay, so that the rate does not begin at its peak again.
-    made = end.round - end.rules.finish_from + 1 if end.rules.finish_from else 0
-    curve = steering.curve() if span and charter.data.corpora else None
-    is_scored = bool(span and charter.data.corpora and scoring_rounds(charter))  # in one more round, without updates
+    if rounds is None:
+        if charter.run.final_rounds:
+            raise UsageError("the run is finishing already: give --rounds, --now or --cancel to change that")
+        rounds = _usual_decay_rounds(charter, position.round)
+
+    # In a run with its own text, one more round without updates scores the final model.
+    ends_with_own_text = bool(rounds and charter.data.corpora)
+    curve = steering.curve() if ends_with_own_text else None
+    is_scored = ends_with_own_text and bool(scoring_rounds(charter))
+
     # Trainers may come only at night. A founder who has time for a long decay also has time to wait for one.
-    decay_s = (span - 1) * _round_s(charter, end.round) if curve and curve.recent else 0
-    wait_s = max(1, int(min(decay_s, _LONGEST_WAIT_S, (charter.run.expires - unix_s() - decay_s) / 2)))
-    run = replace(charter.run, final_rounds=made + span + is_scored if span else 0, scoring_seconds=is_scored * wait_s)
+    decay_s = (rounds - 1) * _round_seconds(charter, position.round) if curve and curve.recent else 0
+    half_of_spare_s = (charter.run.expires - unix_s() - decay_s) / 2
+    scoring_wait_s = max(1, int(min(decay_s, _MAX_SCORING_WAIT_S, half_of_spare_s)))
+
+    final_rounds = rounds + 1 if is_scored else rounds
+    if rounds and position.rules.finish_from:
+        # The rounds count from the record that began the decay, so that the rate does not begin at its peak again.
+        final_rounds += position.round - position.rules.finish_from + 1
+    run = replace(charter.run, final_rounds=final_rounds, scoring_seconds=scoring_wait_s if is_scored else 0)
     if run == charter.run:
         return Outcome({"run_id": rules.run_id, "changes": {}, "in_force": True}, ["that is in force already"])
-    reason = f"the run finishes after {format_count(span, 'more round')}" if span else "the run goes on"
+
+    reason = f"the run finishes after {format_count(rounds, 'more round')}" if rounds else "the run goes on"
     amendment = proposal.next_epoch(rules, replace(charter, run=run), reason)
     outcome = describe_documents([amendment], rules)
-    if span > 1:
-        least_s = span * charter.training.round_seconds
-        takes = f", which take at least {format_duration(least_s)}" if least_s else ""
-        outcome.add(f"the learning rate falls to a hundredth in {span:,} rounds{takes}")
-    if span and unix_s() + (span - 1) * charter.training.round_seconds > max(unix_s(), charter.run.expires) + 1:
+    if not rounds:
+        await enact(visit, steering, [amendment], outcome)
+        return outcome
+
+    if rounds > 1:
+        min_decay_s = rounds * charter.training.round_seconds
+        duration = f", which take at least {format_duration(min_decay_s)}" if min_decay_s else ""
+        outcome.add(f"the learning rate falls to a hundredth in {rounds:,} rounds{duration}")
+    earliest_end_s = unix_s() + (rounds - 1) * charter.training.round_seconds
+    if earliest_end_s > max(unix_s(), charter.run.expires) + 1:
         raise UsageError("the run's days end before that: give fewer --rounds, or first `tapestry run set --days N`")
+
     if curve and curve.recent:
-        (scored, loss), better = curve.recent[-1], curve.better
-        newest = f"the held-out loss is {loss:.3f} after round {scored}, and the run stands at round {end.round}"
-        outcome.add(newest, held_out=loss, held_out_round=scored, better_round=better and better[0])
+        scored_round, loss = curve.recent[-1]
+        better = curve.better
+        outcome.add(
+            f"the held-out loss is {loss:.3f} after round {scored_round}, and the run stands at round {position.round}",
+            held_out=loss,
+            held_out_round=scored_round,
+            better_round=None if better is None else better[0],
+        )
         if better is not None:
             outcome.add(earlier_was_better(*better))
+
+    no_score = f"the final model gets no score on record: {HOW_TO_SCORE}"
     if is_scored:
-        when = f"comes within {format_duration(wait_s)}" if wait_s > 1 else "is online"
+        when = f"comes within {format_duration(scoring_wait_s)}" if scoring_wait_s > 1 else "is online"
         outcome.add(f"a last round scores the final model if a built-in trainer on the run's text {when}")
-    if span:
-        outcome.add(f"{'otherwise ' * is_scored}the final model gets no score on record: {HOW_TO_SCORE}")
-    where_to_get_it = _where_to_get_the_model(at)
-    await enact(at, steering, [amendment], outcome)
-    if span:
-        outcome.add(f"then every peer writes the model to final-model in its state folder, and ends. {where_to_get_it}")
+        outcome.add(f"otherwise {no_score}")
+    else:
+        outcome.add(no_score)
+
+    where_to_get_it = _where_to_get_the_model(visit)
+    await enact(visit, steering, [amendment], outcome)
+    outcome.add(f"then every peer writes the model to final-model in its state folder, and ends. {where_to_get_it}")
     return outcome
 
 
-def _where_to_get_the_model(at: Visit) -> str:
-    """Only a server that is an auxiliary peer has the model after the end. A consortium's server is none."""
-    announced = at.entrance.known
-    if any(announced[seed].phase == "auxiliary" for seed in at.entrance.seeds if seed in announced):
-        return "`tapestry bootstrap --stay` goes on to give the model to `tapestry export` and to peers that were off"
+def _where_to_get_the_model(visit: Visit) -> str:
+    """Return advice on getting the model after the end. A consortium's server is no auxiliary peer, so it has none."""
+    announced = visit.entrance.known
+    if any(announced[seed].phase == "auxiliary" for seed in visit.entrance.seeds if seed in announced):
+        return "`tapestry bootstrap --stay` continues to give the model to `tapestry export` and to peers that were off"
     return (
         "No server of this invite keeps the model, so `tapestry export` then needs a state folder. Peers that are off "
         "are not told of the end: give their owners a copy of final-model"
     )
 
 
-def _usual_span(charter: Charter, rounds_so_far: int) -> int:
-    """Half of the time that the run has left is the most, since rounds may take longer than `round_seconds`."""
-    most = int((charter.run.expires - unix_s()) / _round_s(charter, rounds_so_far) / 2)
-    return max(1, min(most, max(round(USUAL_SHARE * rounds_so_far), _MIN_TURNS * charter.training.fragments)))
+def _usual_decay_rounds(charter: Charter, rounds_so_far: int) -> int:
+    """Return the default length of the decay.
+
+    It takes at most half of the time that the run has left, since rounds may last longer than `round_seconds`.
+    """
+    max_rounds = int((charter.run.expires - unix_s()) / _round_seconds(charter, rounds_so_far) / 2)
+    wanted = max(round(USUAL_SHARE * rounds_so_far), _MIN_PASSES * charter.training.fragments)
+    return max(1, min(max_rounds, wanted))
 
 
-def _round_s(charter: Charter, rounds_so_far: int) -> float:
-    return charter.training.round_seconds or max(1.0, unix_s() - charter.run.created) / max(1, rounds_so_far)
+def _round_seconds(charter: Charter, rounds_so_far: int) -> float:
+    """Return the charter's length of a round, or else the average of the run so far."""
+    if charter.training.round_seconds:
+        return charter.training.round_seconds
+    return max(1.0, unix_s() - charter.run.created) / max(1, rounds_so_far)

@@ -40,45 +40,60 @@ def invite(
     from swarm.governance.invitations import VALID_DAYS
     from swarm.net.invite import SECRET_BYTES, Invitation, decode, encode
 
-    (name, country), secret = arguments.parse_member_country(member, "the member"), secrets.token_bytes(SECRET_BYTES)
+    name, country = arguments.parse_member_country(member, "the member")
+    secret = secrets.token_bytes(SECRET_BYTES)
     outcome = visit_run(invite, identity, check_member, partial(post_invitation, name, country, secret))
-    text = encode(Invitation(decode(invite), name, country, secret))
+
+    invitation = encode(Invitation(decode(invite), name, country, secret))
     outcome.add(
         f"send this line in private. It works within {VALID_DAYS} days, as `tapestry join INVITATION --data DIR`",
-        f"{name}: tapestry join {text}",
+        f"{name}: tapestry join {invitation}",
         f"when {name} has come, every member's screen shows the proposal, and the line that signs it",
-        invitation=text,
+        invitation=invitation,
     )
     outcome.show(as_json=as_json)
 
 
-async def post_invitation(name: str, country: str, secret: bytes, at: Visit) -> Outcome:
+async def post_invitation(name: str, country: str, secret: bytes, visit: Visit) -> Outcome:
+    """Tell the invite's nodes to expect a new member. They get only a public key derived from the secret."""
     from swarm.governance.board import MAX_OPEN_A_MEMBER
     from swarm.governance.invitations import VALID_S, admitting, fingerprint, ticket_of
     from swarm.net import wire
 
-    rules, ticket, entrance = (await open_steering(at)).rules, ticket_of(secret).peer_id, at.entrance
-    charter, rule = rules.charter, rules.charter.aggregation
+    steering = await open_steering(visit)
+    rules = steering.rules
+    charter = rules.charter
     if charter.quorum.kind == "committee":
         raise CharterError(
             "this run has a lone founder: `tapestry admit` lets machines in, and "
             "`found --member` founds a run of several members"
         )
-    admitting(rules, name, country, ticket)  # refuses now what the members could not sign later
-    left = next((each.key for each in charter.members if fold_name(each.name) == fold_name(name)), "")
-    invited = wire.Invited(rules.run_id, name, country, ticket, int(at.wall_clock()) + VALID_S, left)
-    if not await (await fetch_board(at, rules)).publish(wire.seal(at.key, invited), entrance.caller, entrance.seeds):
+    ticket = ticket_of(secret).peer_id
+    admitting(rules, name, country, ticket)  # This refuses now what the members could not sign later.
+
+    # A member that has left may be invited again under its name. The invitation then names the key that it replaces.
+    former_keys = [member.key for member in charter.members if fold_name(member.name) == fold_name(name)]
+    former_key = former_keys[0] if former_keys else ""
+    invited = wire.Invited(rules.run_id, name, country, ticket, int(visit.wall_clock()) + VALID_S, former_key)
+    board = await fetch_board(visit, rules)
+    holders = await board.publish(wire.seal(visit.key, invited), visit.entrance.caller, visit.entrance.seeds)
+    if not holders:
         raise NetworkError(
             "the invite's node has not taken the invitation: it needs release 0.10, both clocks must be right, and a "
             f"member may have {MAX_OPEN_A_MEMBER} open proposals and invitations"
         )
+
     outcome = Outcome({"run_id": rules.run_id, "name": name, "country": country, "expires": invited.expires})
-    shown = fingerprint(rules.digest)
-    outcome.add(f"{name} must see the fingerprint {shown}: compare it in a call", fingerprint=shown)
-    is_masked = isinstance(rule, SecureSum) and rule.across_regions
-    if not (charter.region_of(country) or is_masked or charter.reduce.single_update_may_cross):
-        least = charter.reduce.min_members
-        outcome.add(f"warning: {country} becomes a new region, and a region's updates count only with {least} members")
+    rules_fingerprint = fingerprint(rules.digest)
+    outcome.add(
+        f"{name} must see the fingerprint {rules_fingerprint}: compare it in a call", fingerprint=rules_fingerprint
+    )
+    is_masked_together = isinstance(charter.aggregation, SecureSum) and charter.aggregation.across_regions
+    if not (charter.region_of(country) or is_masked_together or charter.reduce.single_update_may_cross):
+        min_members = charter.reduce.min_members
+        outcome.add(
+            f"warning: {country} becomes a new region, and a region's updates count only with {min_members} members"
+        )
     return outcome
 
 
@@ -91,37 +106,48 @@ def leave(invite: InviteArgument, identity: KeyOption, yes: YesFlag = False, as_
     visit_run(invite, identity, check_member, leave_run).show(as_json=as_json)
 
 
-async def cost_of_leaving(at: Visit) -> list[str]:
-    return _costs((await open_steering(at)).rules, at.key.peer_id)
+async def cost_of_leaving(visit: Visit) -> list[str]:
+    """Return what it would mean for the others if the visiting member left."""
+    steering = await open_steering(visit)
+    return _consequences_of_leaving(steering.rules, visit.key.peer_id)
 
 
-async def leave_run(at: Visit) -> Outcome:
-    steering, key = await open_steering(at), at.key.peer_id
-    rules, voters = steering.rules, steering.end.voter_set
-    name = next(each.name for each in rules.charter.members if each.key == key)
+async def leave_run(visit: Visit) -> Outcome:
+    """Revoke the visiting member's own key, unless the run could not continue without it."""
+    steering = await open_steering(visit)
+    key = visit.key.peer_id
+    rules = steering.rules
+    name = next(member.name for member in rules.charter.members if member.key == key)
     if len(rules.voters) == 1:
         raise StateError("you are the only member: `tapestry run finish` ends the run")
-    if not voters.has_quorum(voters.voters - {peer for peer, member in voters.members if member == name}):
+
+    voter_set = steering.end.voter_set
+    own_peers = {peer for peer, member in voter_set.members if member == name}
+    if not voter_set.has_quorum(voter_set.voters - own_peers):
         raise StateError(
             "the others would have no quorum without your peers: stop them with Ctrl+C while another member's peer "
             "runs, which hands their votes over. Then type this line again"
         )
+
+    # The command cannot wait for the record, since peers refuse this visit from now on.
     document = SignedRevocation(revocation=Revocation(run_id=rules.run_id, key=key, reason=LEAVES))
-    # It cannot wait for the record, since peers refuse this visit from now on.
-    await steering.deliver([proposal.encode(proposal.add_signature(document, rules, at.key))])
+    await steering.deliver([proposal.encode(proposal.add_signature(document, rules, visit.key))])
+
     outcome = Outcome({"run_id": rules.run_id, "left": name, "members": len(rules.voters) - 1})
     outcome.add(f"{name} has left the run. Its peers end, and keep the model, the records and their ledgers")
-    outcome.add(*_costs(rules, key))
+    outcome.add(*_consequences_of_leaving(rules, key))
     return outcome
 
 
-def _costs(rules: Rules, key: PeerId) -> list[str]:
-    """To the others, if this member leaves. Founders stay founders, since a restart verifies from the charter alone."""
-    founders, lines = rules.charter.founders, list[str]()
+def _consequences_of_leaving(rules: Rules, key: PeerId) -> list[str]:
+    lines: list[str] = []
     if isinstance(rules.charter.aggregation, SecureSum) and len(rules.voters) <= SECURE_MEMBERS:
         lines.append("secure sums need three members, so training pauses until the others invite a new one")
+
+    # A founder stays a founder after leaving, since a restart is verified against the founding charter alone.
+    founders = rules.charter.founders
     if key in founders.keys:
-        staying = sum(each != key and not rules.revoked.has_key(each) for each in founders.keys)
+        staying = len([other for other in founders.keys if other != key and not rules.revoked.has_key(other)])
         when = "from now on" if staying < founders.threshold else "if more of them leave"
         lines.append(
             f"keep your key: a rollback or a recovery needs {founders.threshold} founders, and {staying} stay. So "

@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from swarm.observer.rollback import Rollback
 
 
-_TRIES = 3
+_ROLLBACK_ATTEMPTS = 3
 
 
 def recover(
@@ -36,31 +36,38 @@ def recover(
     ] = False,
     as_json: JsonFlag = False,
 ) -> None:
-    """Go on after most voters are lost, from the newest round that a reachable peer holds.
+    """Resume the run after most voters are lost, from the newest round that a reachable peer holds.
 
     Later rounds are lost, also if their voters return. While the voters have a quorum, nothing is changed.
     """
     visit_run(invite, identity, check_founder, partial(_recover, anyway=anyway)).show(as_json=as_json)
 
 
-async def _recover(at: Visit, *, anyway: bool) -> Outcome:
+async def _recover(visit: Visit, *, anyway: bool) -> Outcome:
     from swarm.observer.recovery import Recovery
 
-    recovery = Recovery(at.entrance, at.say)
+    recovery = Recovery(visit.entrance, visit.report)
     plan = await recovery.plan(anyway=anyway)
-    signed = await sign_or_propose(at, [SignedRestart(restart=plan.restart)], at.entrance.run.rules)
+    restart = plan.restart
+    signed = await sign_or_propose(visit, [SignedRestart(restart=restart)], visit.entrance.run.rules)
     if isinstance(signed, Outcome):
         return signed
-    restart, following = plan.restart, await recovery.deliver(*signed)
-    fields = {"following": following, "lost_voters": list(plan.lost_voters), "lost_rounds": plan.lost_rounds}
+
+    followers = await recovery.deliver(*signed)
+    fields = restart_fields(restart) | {
+        "voters": list(restart.peers),
+        "following": followers,
+        "lost_voters": list(plan.lost_voters),
+        "lost_rounds": plan.lost_rounds,
+    }
     lines = [
-        f"the run goes on after round {restart.round}, in term {restart.term}",
+        f"the run resumes after round {restart.round}, in term {restart.term}",
         f"voting on the next record: {', '.join(restart.peers)}",
-        f"peers that have taken the restart: {len(following)}; they pass it on",
+        f"peers that have taken the restart: {len(followers)}; they pass it on",
         f"lost voters: {', '.join(plan.lost_voters) or 'none'}",
         f"lost rounds: {plan.lost_rounds} known, and any more that those voters committed after round {restart.round}",
     ]
-    return Outcome(restart_fields(restart) | {"voters": list(restart.peers)} | fields, lines)
+    return Outcome(fields, lines)
 
 
 def rollback(
@@ -86,108 +93,149 @@ def rollback(
     """
     if round_number is not None and before is not None:
         raise UsageError("give --round or --before, not both")
-    wanted = round_number if before is None else before - 1
-    work = _list if wanted is None else partial(_go_back, wanted, or_earlier=before is not None, keep_rate=keep_rate)
+    if before is not None:
+        work = partial(_go_back, before - 1, or_earlier=True, keep_rate=keep_rate)
+    elif round_number is not None:
+        work = partial(_go_back, round_number, or_earlier=False, keep_rate=keep_rate)
+    else:
+        work = _list_restorable
     visit_run(invite, identity, check_founder, work).show(as_json=as_json)
 
 
-async def open_rollback(at: Visit) -> "Rollback":
+async def open_rollback(visit: Visit) -> "Rollback":
+    """Fetch what a rollback needs to know about the run."""
     from swarm.observer.rollback import Rollback
 
-    found = Rollback(at.entrance, at.say)
-    await found.look()
-    return found
+    rollback = Rollback(visit.entrance, visit.report)
+    await rollback.look()
+    return rollback
 
 
-async def _list(at: Visit) -> Outcome:
-    found = await open_rollback(at)
-    head, states = found.head, await found.states()
-    figures = found.figures([past.round for past in states])
-    rows = [asdict(past) | asdict(figures[past.round]) for past in states]
-    document: dict[str, object] = {"run_id": at.entrance.run.id, "head": head, "restorable": rows}
+async def _list_restorable(visit: Visit) -> Outcome:
+    rollback = await open_rollback(visit)
+    head = rollback.head
+    states = await rollback.states()
+    figures_by_round = rollback.figures([state.round for state in states])
+    rows = [asdict(state) | asdict(figures_by_round[state.round]) for state in states]
+    fields: dict[str, object] = {"run_id": visit.entrance.run.id, "head": head, "restorable": rows}
     if not states:
-        none = f"the run stands at round {head}, and no peer that answers can restore an earlier one"
-        return Outcome(document, [none])
+        return Outcome(fields, [f"the run stands at round {head}, and no peer that answers can restore an earlier one"])
+
     lines = [f"{'round':>9} {'age':>9} {'tokens':>19}  held-out loss"]
-    for past in states:
-        of = figures[past.round]
-        loss = "-" if of.held_out is None else f"{of.held_out:.3f}"
-        loss += "" if of.held_out_round in (None, past.round) else f" (of round {of.held_out_round})"
-        age = "-" if past.age_s is None else format_duration(past.age_s)
-        lines.append(f"{past.round:>9} {age:>9} {of.tokens:>19,}  {loss}")
+    for state in states:
+        figures = figures_by_round[state.round]
+        loss = "-" if figures.held_out is None else f"{figures.held_out:.3f}"
+        if figures.held_out_round not in (None, state.round):
+            loss += f" (of round {figures.held_out_round})"
+        age = "-" if state.age_s is None else format_duration(state.age_s)
+        lines.append(f"{state.round:>9} {age:>9} {figures.tokens:>19,}  {loss}")
     lines.append(f"the run stands at round {head}. To go back, type this command again with --round N")
-    return Outcome(document, lines)
+    return Outcome(fields, lines)
 
 
-async def _go_back(wanted: int, at: Visit, *, or_earlier: bool, keep_rate: bool = False) -> Outcome:
+async def _go_back(wanted_round: int, visit: Visit, *, or_earlier: bool, keep_rate: bool = False) -> Outcome:
+    """Sign a rollback to the wanted round, and deliver it if no other founder has to sign."""
     from swarm.observer.rollback import GoneError
 
-    found, outcome = await open_rollback(at), Outcome()
-    for tries_left in reversed(range(_TRIES)):
-        restart = await found.plan(wanted, or_earlier=or_earlier)
+    rollback = await open_rollback(visit)
+    outcome = Outcome()
+    # Rounds continue meanwhile and peers thin out their checkpoints, so the planned state may be gone on delivery.
+    for attempts_left in reversed(range(_ROLLBACK_ATTEMPTS)):
+        restart = await rollback.plan(wanted_round, or_earlier=or_earlier)
+
         # The rate comes first: otherwise the first round after the rollback would do the damage again.
-        if not keep_rate and (rate := found.rate_in(restart.round)) < found.rate:
-            epoch = await _lower_rate(at, rate, outcome)
-            await found.look()
-            restart = replace(restart, epoch=max(restart.epoch, epoch))
-        signed = await sign_or_propose(at, [SignedRestart(restart=restart)], at.entrance.run.rules)
+        if not keep_rate:
+            earlier_rate = rollback.rate_in(restart.round)
+            if earlier_rate < rollback.rate:
+                epoch = await _lower_rate(visit, earlier_rate, outcome)
+                await rollback.look()
+                restart = replace(restart, epoch=max(restart.epoch, epoch))
+
+        signed = await sign_or_propose(visit, [SignedRestart(restart=restart)], visit.entrance.run.rules)
         if isinstance(signed, Outcome):
             first, *rest = signed.lines
             outcome.add(f"rollback to round {restart.round}: {first}", *rest, round=restart.round, **signed.fields)
             return outcome
+
         try:
-            done = await deliver_rollback(found, *signed)
-            return Outcome(done.fields | outcome.fields, outcome.lines + done.lines)
+            delivered = await deliver_rollback(rollback, *signed)
         except TapestryError as error:
-            if not (tries_left and isinstance(error, GoneError)):  # rounds go on, and peers thin their checkpoints
-                for line in outcome.lines:
-                    error.add_note(f"in spite of this error, {line}")
-                raise
+            if attempts_left and isinstance(error, GoneError):
+                continue
+            for line in outcome.lines:
+                error.add_note(f"in spite of this error, {line}")
+            raise
+        return Outcome(delivered.fields | outcome.fields, outcome.lines + delivered.lines)
     raise AssertionError("the last try returns or raises")
 
 
-async def _lower_rate(at: Visit, rate: float, outcome: Outcome) -> int:
-    """Hands the peers an amendment with this rate, or proposes it. Returns its epoch; 0 if there can be none."""
+async def _lower_rate(visit: Visit, rate: float, outcome: Outcome) -> int:
+    """Deliver or propose an amendment with this learning rate. Return its epoch, or 0 if there can be none."""
     from swarm.observer.steering import Steering
 
-    steering = Steering(at.entrance, at.say)
+    steering = Steering(visit.entrance, visit.report)
     await steering.look()
     rules = steering.rules
-    raised = rules.charter.training.inner_lr
-    if at.key.peer_id not in rules.voters or steering.awaits_amendment or raised <= rate:
+    current_rate = rules.charter.training.inner_lr
+    if visit.key.peer_id not in rules.voters or steering.awaits_amendment or current_rate <= rate:
         return 0
-    change = f"the learning rate goes back from {raised:g} to {rate:g}"
+
+    change = f"the learning rate goes back from {current_rate:g} to {rate:g}"
     amendment = proposal.next_epoch(rules, amend_charter(rules.charter, SetOptions(inner_lr=rate)), change)
-    signed = await sign_or_propose(at, [amendment], rules)
+    signed = await sign_or_propose(visit, [amendment], rules)
     if isinstance(signed, Outcome):
-        line = signed.fields["next"]
-        outcome.add(f"{change} if other members sign that, best before the rollback: {line}", rate_next=line)
+        command = signed.fields["next"]
+        outcome.add(f"{change} if other members sign that, best before the rollback: {command}", rate_next=command)
     else:
         await steering.deliver(signed)
         outcome.add(change)
     return amendment.amendment.epoch
 
 
-async def deliver_rollback(found: "Rollback", document: bytes) -> Outcome:
-    restart, head = restarts.decode(document).restart, found.head
-    committed = await found.deliver(document)
-    figures = found.figures([restart.round, head])
-    lost_rounds, lost_tokens = head - restart.round, figures[head].tokens - figures[restart.round].tokens
-    fields = {"committed": committed, "lost_rounds": lost_rounds, "lost_tokens": lost_tokens, "inner_lr": found.rate}
+async def deliver_rollback(rollback: "Rollback", document: bytes) -> Outcome:
+    """Deliver a fully signed rollback, wait for the first round after it, and report what was given up."""
+    restart = restarts.decode(document).restart
+    old_head = rollback.head
+    committed = await rollback.deliver(document)
+
+    figures = rollback.figures([restart.round, old_head])
+    lost_rounds = old_head - restart.round
+    lost_tokens = figures[old_head].tokens - figures[restart.round].tokens
+    lost = f"{format_count(lost_rounds, 'round')} with {format_count(lost_tokens, 'token')}"
     lines = [
         f"the run went back to round {restart.round}, and has committed round {committed} on top of it",
-        f"given up: {format_count(lost_rounds, 'round')} with {format_count(lost_tokens, 'token')}, and any after round {head}",
+        f"given up: {lost}, and any after round {old_head}",
         "peers that are away follow when they return; bans and other amendments stay in force",
     ]
-    if found.is_finishing:
+    if rollback.is_finishing:
         lines.append(
             "so does the finish: the run goes to its end again, unless you type `tapestry run finish --cancel`"
         )
-    lower, then = "`tapestry run set INVITE --identity KEY --inner-lr X` lowers it", found.rate_in(restart.round)
-    if found.rate > then:
-        lines.append(f"warning: the raised learning rate of {found.rate:g} stays, and that round had {then:g}: {lower}")
-    elif found.rate > (first := found.rate_in(0)):  # a raise may have come shortly before its damage showed
-        lines.append(f"the learning rate had risen from {first:g} to {found.rate:g} before that round: {lower}")
-    if silent := sorted(found.witnesses.difference(restart.witnesses, restart.peers)):
-        lines.append(f"witnesses that did not answer, and vote no more: {', '.join(silent)}")
-    return Outcome(restart_fields(restart) | {"voters": list(restart.peers), "lost_witnesses": silent} | fields, lines)
+    lines += _rate_warnings(rollback, restart.round)
+    lost_witnesses = sorted(rollback.witnesses.difference(restart.witnesses, restart.peers))
+    if lost_witnesses:
+        lines.append(f"witnesses that did not answer, and vote no more: {', '.join(lost_witnesses)}")
+
+    fields = restart_fields(restart) | {
+        "voters": list(restart.peers),
+        "lost_witnesses": lost_witnesses,
+        "committed": committed,
+        "lost_rounds": lost_rounds,
+        "lost_tokens": lost_tokens,
+        "inner_lr": rollback.rate,
+    }
+    return Outcome(fields, lines)
+
+
+def _rate_warnings(rollback: "Rollback", round_number: int) -> list[str]:
+    """Return a warning if the learning rate is higher than it was in the restored round, or at the run's start."""
+    remedy = "`tapestry run set INVITE --identity KEY --inner-lr X` lowers it"
+    rate = rollback.rate
+    rate_then = rollback.rate_in(round_number)
+    if rate > rate_then:
+        return [f"warning: the raised learning rate of {rate:g} stays, and that round had {rate_then:g}: {remedy}"]
+
+    first_rate = rollback.rate_in(0)
+    if rate > first_rate:  # A raise may have come shortly before its damage showed.
+        return [f"the learning rate had risen from {first_rate:g} to {rate:g} before that round: {remedy}"]
+    return []

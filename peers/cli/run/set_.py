@@ -28,12 +28,12 @@ from swarm.versioning import serialization
 if TYPE_CHECKING:
     from swarm.corpora.folder import CorpusFolder
 
-_FASTEST = 16
-"""The fastest machine makes so many times the charter's inner steps."""
-_STEEP = 4
-"""A rate that rises more than this at once gets a warning."""
-_STEEPEST = 10
-"""A rate above so many times the run's highest is refused: it is probably mistyped, and would ruin the model."""
+_FASTEST_PEER_FACTOR = 16
+"""The fastest machine is assumed to make this many times the charter's inner steps."""
+_STEEP_RISE_FACTOR = 4
+"""A rate that rises by more than this factor at once gets a warning."""
+_MAX_RISE_FACTOR = 10
+"""A rate above this many times the run's highest is refused: it is probably mistyped, and would ruin the model."""
 
 
 @dataclass(frozen=True)
@@ -42,12 +42,18 @@ class NewCorpus:
 
     folder: "CorpusFolder"
     entry: Corpus
+    """Its entry for the charter."""
     share: float | None
-    """Of the mixture; None to go by its tokens."""
+    """Its share of the mixture, or None to go by its tokens."""
 
 
 def read_corpus(typed: Path) -> NewCorpus:
-    """Raises UsageError for a folder that is no corpus, and PolicyError for text that is not open."""
+    """Read the corpus of `--corpus DIR[=SHARE]`.
+
+    Raises:
+        UsageError: The folder is not a corpus.
+        PolicyError: Its text is not open.
+    """
     from peers.data.progress import show_reading
     from peers.data.shards.sharing import describe_for_charter, open_for_serving
 
@@ -58,16 +64,16 @@ def read_corpus(typed: Path) -> NewCorpus:
 
 
 def with_corpus(charter: Charter, text: NewCorpus) -> Charter:
-    """The charter with the corpus. The others keep their proportions.
+    """Return the charter with a new corpus, or with a new share for one that it has. The others keep their proportions.
 
     Raises:
-        UsageError: it has other tokens than the run, or a name or share that cannot be.
-        PolicyError: the charter does not accept its licence.
+        UsageError: The corpus has other tokens than the run, or an impossible name or share.
+        PolicyError: The charter does not accept its licence.
     """
     from peers.data.shards.manifest import read_manifest
     from peers.data.shards.sharing import require_open
 
-    folder, entry, old = text.folder.path, text.entry, charter.data.corpora
+    folder = text.folder.path
     packed = read_manifest(folder)
     if not charter.model.tokenizer_digest:
         raise UsageError("--corpus: this run has no tokenizer, so it cannot provide text: peers bring their own")
@@ -77,68 +83,84 @@ def with_corpus(charter: Charter, text: NewCorpus) -> Charter:
             "`tapestry corpus pack --tokenizer MODEL`, where MODEL is a folder from `tapestry export`"
         )
     require_open(folder, packed, charter.data.licences)
-    others = [each for each in old if each.digest != entry.digest]
-    if len(others) < len(old) and text.share is None:
+
+    entry = text.entry
+    current = charter.data.corpora
+    others = [corpus for corpus in current if corpus.digest != entry.digest]
+    is_in_run = len(others) < len(current)
+    if is_in_run and text.share is None:
         return charter
-    if any(each.name.casefold() == entry.name.casefold() for each in others):
+    if any(corpus.name.casefold() == entry.name.casefold() for corpus in others):
         raise UsageError(
             f"the run has another corpus called {entry.name}: pack this text into a folder of another name"
         )
-    tokens = sum(each.tokens for each in others)
-    if text.share is None and old and not old[0].share:
-        return replace(charter, data=replace(charter.data, corpora=(*others, entry)))  # all shards are one set
-    share = text.share or entry.tokens / (tokens + entry.tokens)
-    if others and share == 1:
+
+    if text.share is None and current and not current[0].share:
+        corpora = (*others, entry)  # The run has no shares, and deals all shards as one set.
+    else:
+        corpora = _mix_in(entry, text.share, others)
+    return replace(charter, data=replace(charter.data, corpora=corpora))
+
+
+def _mix_in(entry: Corpus, share: float | None, others: list[Corpus]) -> tuple[Corpus, ...]:
+    """Return all corpora with shares: the new one as typed or by its tokens, and the others scaled to fill the rest."""
+    if not others:
+        return (replace(entry, share=1.0),)
+
+    other_tokens = sum(corpus.tokens for corpus in others)
+    if not share:
+        share = entry.tokens / (other_tokens + entry.tokens)
+    if share == 1:
         raise UsageError("--corpus: a share of 100% leaves none for the run's other text: give less")
-    weights = [each.share or each.tokens / tokens for each in others]
-    mixed = [replace(each, share=(1 - share) * part / sum(weights)) for each, part in zip(others, weights, strict=True)]
-    return replace(
-        charter, data=replace(charter.data, corpora=(*mixed, replace(entry, share=share if others else 1.0)))
-    )
+
+    weights = [corpus.share or corpus.tokens / other_tokens for corpus in others]
+    scaled = [
+        replace(corpus, share=(1 - share) * weight / sum(weights))
+        for corpus, weight in zip(others, weights, strict=True)
+    ]
+    return (*scaled, replace(entry, share=share))
 
 
 async def upload_corpus(
-    at: Visit, text: NewCorpus, rules: Rules, amendment: SignedAmendment | None, outcome: Outcome
+    visit: Visit, text: NewCorpus, rules: Rules, amendment: SignedAmendment | None, outcome: Outcome
 ) -> None:
-    """Sends the corpus to the members' auxiliary peers. Without an amendment, the charter in force names it.
+    """Send the corpus to the members' auxiliary peers. Without an amendment, the charter in force must name it.
 
     Raises:
-        NetworkError: none of them has taken it.
+        NetworkError: None of them has taken it.
     """
     from swarm.corpora.uploading import upload
     from swarm.net.transport import StreamLostError
 
-    entrance, entry = at.entrance, text.entry
-    document = b"" if amendment is None else proposal.encode(proposal.add_signature(amendment, rules, at.key))
-    hosts = at.servers
+    entry = text.entry
+    size = format_size(entry.bytes)
+    document = b"" if amendment is None else proposal.encode(proposal.add_signature(amendment, rules, visit.key))
+    hosts = visit.servers
     if not hosts and rules.charter.training.due != "seconds":  # scripts of such runs copy the text themselves
         outcome.add("this run has no auxiliary peers: copy the text to its server, and give it to `bootstrap` there")
         return
-    await entrance.dial(hosts)
-    faults: list[str] = []
+
+    def report_progress(host: str, sent_bytes: int) -> None:
+        visit.report(f"sending {entry.name} to …{host[-8:]}: {sent_bytes / entry.bytes:.0%} of {size}")
+
+    await visit.entrance.dial(hosts)
+    failures: list[str] = []
     for host in hosts:
-
-        def tell(done_bytes: int, host: str = host) -> None:
-            at.say(
-                f"sending {entry.name} to …{host[-8:]}: {done_bytes / entry.bytes:.0%} of {format_size(entry.bytes)}"
-            )
-
         try:
-            await upload(entrance.caller, host, text.folder, document, tell)
+            await upload(visit.entrance.caller, host, text.folder, document, partial(report_progress, host))
         except (StreamLostError, ProtocolError) as error:
-            faults.append(f"…{host[-8:]} has not taken the text: {error}")
-    if len(faults) == len(hosts):
-        cause = faults[0] if faults else "no auxiliary peer of a member is online to take the text"
-        raise NetworkError(f"{cause}. The run is unchanged; the same command goes on with the files that are missing")
-    taken = len(hosts) - len(faults)
-    outcome.add(
-        *faults, f"{entry.name}, {format_size(entry.bytes)}, is on {format_count(taken, 'auxiliary peer')}", hosts=taken
-    )
+            failures.append(f"…{host[-8:]} has not taken the text: {error}")
+
+    successes = len(hosts) - len(failures)
+    if not successes:
+        cause = failures[0] if failures else "no auxiliary peer of a member is online to take the text"
+        raise NetworkError(f"{cause}. The run is unchanged; the same command resumes with the files that are missing")
+    outcome.add(*failures, f"{entry.name}, {size}, is on {format_count(successes, 'auxiliary peer')}", hosts=successes)
 
 
 @dataclass(frozen=True, kw_only=True)
 class SetOptions:
-    """The typed values; None leaves one as it is."""
+    """The changes that the user has typed. None leaves a value as it is."""
 
     inner_lr: float | None = None
     round_seconds: float | None = None
@@ -156,7 +178,7 @@ def set_(
     ] = None,
     round_seconds: Annotated[
         float | None,
-        typer.Option(metavar="S", min=rules.MIN_ROUND_S, max=rules.MAX_ROUND_S, help="Least time between rounds."),
+        typer.Option(metavar="S", min=rules.MIN_ROUND_S, max=rules.MAX_ROUND_S, help="Minimum time between rounds."),
     ] = None,
     corpus: Annotated[
         list[Path] | None,
@@ -171,7 +193,7 @@ def set_(
     ] = None,
     as_json: JsonFlag = False,
 ) -> None:
-    """Change a run that goes on. Shows the old and new values, and waits until a record carries them."""
+    """Change a running run. Shows the old and new values, and waits until a record carries them."""
     for option, number in (("--inner-lr", inner_lr), ("--round-seconds", round_seconds)):
         if number is not None and (math.isnan(number) or number <= 0):
             raise UsageError(f"{option} takes a number above 0")
@@ -190,91 +212,118 @@ def set_(
     visit_run(invite, identity, check_member, partial(set_values, wanted)).show(as_json=as_json)
 
 
-async def set_values(wanted: SetOptions, at: Visit) -> Outcome:
-    """Raises CharterError for a change that the run's peers would refuse, and UsageError for a harmful one."""
-    steering = await open_steering(at)
-    before = steering.rules
-    old, charter = before.charter, amend_charter(before.charter, wanted)
-    found = changes(old, charter)
-    if not found:
-        outcome = Outcome({"run_id": before.run_id, "changes": {}, "in_force": True}, ["that is in force already"])
+async def set_values(wanted: SetOptions, visit: Visit) -> Outcome:
+    """Amend the run's charter with the wanted values, and upload a new corpus first.
+
+    Raises:
+        CharterError: The run's peers would refuse the change.
+        UsageError: The change would be harmful.
+    """
+    steering = await open_steering(visit)
+    current_rules = steering.rules
+    old = current_rules.charter
+    new = amend_charter(old, wanted)
+    differences = changes(old, new)
+    if not differences:
+        fields: dict[str, object] = {"run_id": current_rules.run_id, "changes": {}, "in_force": True}
+        outcome = Outcome(fields, ["that is in force already"])
         if wanted.text is not None:  # a server may have lost it
-            await upload_corpus(at, wanted.text, before, None, outcome)
+            await upload_corpus(visit, wanted.text, current_rules, None, outcome)
         return outcome
-    _check_rate(charter.training.inner_lr, before)
-    if charter.lr_decay.tokens != old.lr_decay.tokens and charter.lr_decay.tokens <= (had := steering.tokens()):
-        raise UsageError(
-            f"--tokens counts the whole run, and {had:,} are on record already: give more, "
-            "or end the run with `tapestry run finish`"
-        )
-    amendment = proposal.next_epoch(before, charter, format_reason(found))
-    outcome = describe_documents([amendment], before)
+
+    _check_rate(new.training.inner_lr, current_rules)
+    if new.lr_decay.tokens != old.lr_decay.tokens:
+        trained_tokens = steering.tokens()
+        if new.lr_decay.tokens <= trained_tokens:
+            raise UsageError(
+                f"--tokens counts the whole run, and {trained_tokens:,} are on record already: give more, "
+                "or end the run with `tapestry run finish`"
+            )
+
+    amendment = proposal.next_epoch(current_rules, new, format_reason(differences))
+    outcome = describe_documents([amendment], current_rules)
     if wanted.text is not None:
-        await upload_corpus(at, wanted.text, before, amendment, outcome)
-    await enact(at, steering, [amendment], outcome)
-    if (old.training.inner_lr, old.lr_decay) != (charter.training.inner_lr, charter.lr_decay):
+        await upload_corpus(visit, wanted.text, current_rules, amendment, outcome)
+    await enact(visit, steering, [amendment], outcome)
+
+    if old.training.inner_lr != new.training.inner_lr or old.lr_decay != new.lr_decay:
         outcome.add("built-in trainers take the new rate with the base of that round; warm-up and decay still apply")
-    if charter.training.inner_lr > _STEEP * old.training.inner_lr:
+    if new.training.inner_lr > _STEEP_RISE_FACTOR * old.training.inner_lr:
         outcome.add("so steep a rise can ruin the model: watch the held-out loss; `tapestry run rollback` goes back")
-    if passports_end_s(old, charter.run.expires) < charter.run.expires:
+    if passports_end_s(old, new.run.expires) < new.run.expires:
         outcome.add("members' passports keep their old end: `tapestry admit` issues new ones")
-    if old.admits_volunteers and not charter.admits_volunteers:
+    if old.admits_volunteers and not new.admits_volunteers:
         outcome.add("all volunteers end. `tapestry join` then shows each the `tapestry admit` line to send you")
     return outcome
 
 
 def amend_charter(charter: Charter, wanted: SetOptions) -> Charter:
-    """The charter with the wanted values. Raises CharterError if its release cannot take them."""
+    """Return the charter with the wanted values, or raise a `CharterError` if this run cannot take them."""
     if wanted.round_seconds is not None and charter.training.due != "seconds":
         raise CharterError(
             f"--round-seconds: this run's rounds are due after {charter.training.due}, and no amendment changes that "
-            "rule: `tapestry export` the model, and go on with `tapestry found --adopt`"
+            "rule: `tapestry export` the model, and continue with `tapestry found --adopt`"
         )
+
     if wanted.inner_lr is not None:
         charter = _with_rate(charter, wanted.inner_lr)
     if wanted.round_seconds is not None:
         charter = replace(charter, training=replace(charter.training, round_seconds=wanted.round_seconds))
     if wanted.tokens is not None:
-        charter = _readable(replace(charter, lr_decay=replace(charter.lr_decay, tokens=wanted.tokens)), "--tokens")
+        charter = replace(charter, lr_decay=replace(charter.lr_decay, tokens=wanted.tokens))
+        _check_oldest_release(charter, "--tokens")
     if wanted.days is not None:
         expires = max(charter.run.expires, int(unix_s())) + wanted.days * arguments.DAY_S
         charter = replace(charter, run=replace(charter.run, expires=expires))
-    if wanted.closed is not None and wanted.closed == charter.admits_volunteers:
+
+    is_closed = not charter.admits_volunteers
+    if wanted.closed is not None and wanted.closed != is_closed:
         charter = replace(charter, admission=Admission(kind="member" if wanted.closed else "mixed"))
     if wanted.text is not None:
-        charter = _readable(with_corpus(charter, wanted.text), "--corpus")
+        charter = with_corpus(charter, wanted.text)
+        _check_oldest_release(charter, "--corpus")
     return charter
 
 
-def _check_rate(rate: float, before: Rules) -> None:
-    """Raises UsageError. All epochs count, so that a rate that was set far too low can be set right at once."""
-    highest, earlier = 0.0, before
-    while earlier is not None:
-        highest, earlier = max(highest, earlier.charter.training.inner_lr), earlier.before
-    if rate > (most := float(f"{_STEEPEST * highest:g}")):
+def _check_rate(rate: float, current_rules: Rules) -> None:
+    """Refuse a rate far above the run's highest so far.
+
+    All epochs count, so that a rate that was set far too low can be corrected in one step.
+    """
+    highest = 0.0
+    epoch_rules: Rules | None = current_rules
+    while epoch_rules is not None:
+        highest = max(highest, epoch_rules.charter.training.inner_lr)
+        epoch_rules = epoch_rules.before
+
+    max_rate = float(f"{_MAX_RISE_FACTOR * highest:g}")  # Rounded as it is printed, so that this value is accepted.
+    if rate > max_rate:
         raise UsageError(
             f"--inner-lr {rate:g} would probably ruin the model: the run's highest rate so far is {highest:g}. "
-            f"Give at most {most:g}, and watch the held-out loss before the next rise"
+            f"Give at most {max_rate:g}, and watch the held-out loss before the next rise"
         )
 
 
 def _with_rate(charter: Charter, rate: float) -> Charter:
-    """An Adam step moves a weight by about its rate. A tight norm bound must rise too, or honest updates fail."""
-    training, bound = charter.training, charter.reduce.max_rms
-    raised = min(bound * rate / training.inner_lr, rate * training.inner_steps * _FASTEST)
-    reduce = replace(charter.reduce, max_rms=max(bound, raised))
+    """Return the charter with this learning rate, and with a norm bound that honest updates will still meet.
+
+    An Adam step moves a weight by about its rate. So a tight bound rises with the rate, but no further than the
+    fastest machine's steps could reach.
+    """
+    training = charter.training
+    bound = charter.reduce.max_rms
+    scaled_bound = bound * rate / training.inner_lr
+    largest_honest_rms = rate * training.inner_steps * _FASTEST_PEER_FACTOR
+    reduce = replace(charter.reduce, max_rms=max(bound, min(scaled_bound, largest_honest_rms)))
     return replace(charter, training=replace(training, inner_lr=rate), reduce=reduce)
 
 
-def _readable(charter: Charter, option: str) -> Charter:
-    """Raises CharterError if the oldest release that the run admits could not read the charter."""
-    admitted, needed = (
-        min_release(charter) or serialization.FIRST_RELEASE,
-        with_needs(charter).needs or serialization.FIRST_RELEASE,
-    )
+def _check_oldest_release(charter: Charter, option: str) -> None:
+    """Raise a `CharterError` if the oldest release that the run admits could not read the charter."""
+    admitted = min_release(charter) or serialization.FIRST_RELEASE
+    needed = with_needs(charter).needs or serialization.FIRST_RELEASE
     if serialization.is_newer(needed, admitted):
         raise CharterError(
             f"{option} needs peers of release {needed}, and this run admits those of {admitted}: "
-            "`tapestry export` the model, and go on with `tapestry found --adopt`"
+            "`tapestry export` the model, and continue with `tapestry found --adopt`"
         )
-    return charter

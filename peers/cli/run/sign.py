@@ -49,26 +49,35 @@ def sign(
     """
     if file and name:
         raise UsageError("give either a file or --proposal")
+    can_ask = should_ask(yes=yes)
+    preview = Outcome()
     if file is None:
-        documents, shown = visit_run(invite, identity, _check_signer, partial(find_open_proposal, name))
+        documents, preview = visit_run(invite, identity, _check_signer, partial(find_open_proposal, name))
     else:
         documents = _read_proposal_file(file)
-        shown = (
-            visit_run(invite, identity, _check_signer, partial(_read, documents)) if should_ask(yes=yes) else Outcome()
-        )
-    if should_ask(yes=yes) or not (file or name):
-        for line in shown.lines:
+        if can_ask:
+            preview = visit_run(invite, identity, _check_signer, partial(_describe, documents))
+
+    # Without a question, the user must have named the proposal, or else a script would sign whatever is open.
+    if can_ask or not (file or name):
+        for line in preview.lines:
             print_message(line)
-        if not should_ask(yes=yes):
-            raise UsageError(f"nothing is signed yet: to sign the above, add --proposal {shown.fields['proposal']}")
+        if not can_ask:
+            raise UsageError(f"nothing is signed yet: to sign the above, add --proposal {preview.fields['proposal']}")
         typer.confirm("sign this?", abort=True, err=True)
-    is_restart = isinstance(documents[0], SignedRestart)
-    check, work = (check_founder, sign_restart) if is_restart else (check_member, sign_documents)
-    visit_run(invite, identity, check, partial(work, documents, file)).show(as_json=as_json)
+
+    if isinstance(documents[0], SignedRestart):
+        outcome = visit_run(invite, identity, check_founder, partial(sign_restart, documents, file))
+    else:
+        outcome = visit_run(invite, identity, check_member, partial(sign_documents, documents, file))
+    outcome.show(as_json=as_json)
 
 
 def _check_signer(run: "Run", key: PeerId) -> None:
-    (check_founder if key in run.charter.founders.keys else check_member)(run, key)
+    if key in run.charter.founders.keys:
+        check_founder(run, key)
+    else:
+        check_member(run, key)
 
 
 def _read_proposal_file(file: Path) -> list[proposal.Document]:
@@ -82,58 +91,79 @@ def _read_proposal_file(file: Path) -> list[proposal.Document]:
     return documents
 
 
-async def find_open_proposal(name: str, at: Visit) -> tuple[list[proposal.Document], Outcome]:
-    """The named proposal, or else the only one that waits for this key. Raises UsageError, with a list of all."""
+async def find_open_proposal(typed_id: str, visit: Visit) -> tuple[list[proposal.Document], Outcome]:
+    """Return the documents of the proposal with this id, or of the only one that waits for this key, and a preview.
+
+    Raises:
+        UsageError: No proposal or several fit. The error's notes list all open ones.
+    """
     from swarm.governance import wording
     from swarm.observer.steering import Steering
 
-    steering = Steering(at.entrance, at.say)  # a rollback may follow the end of a run
+    steering = Steering(visit.entrance, visit.report)  # Not `open_steering`, as a rollback may follow a run's end.
     await steering.look()
-    rules, key = steering.rules, at.key.peer_id
-    board = await fetch_board(at, rules, steering.next_term)
-    listed = board.proposals(steering.end.round)
-    found = [each for each in listed if not name or name.lower() in (each.id, each.id[: wording.SHORT_ID])]
-    found = [each for each in found if key in proposal.eligible_signers(each.documents[0], rules)]
-    found = [each for each in found if key not in each.signers] or found  # signing again delivers a complete one
-    if len(found) != 1:
-        none = f"no open proposal{name and ' with that id'} waits for this key: it may be in force, outdated or expired"
-        error = UsageError("several proposals are open: choose one above with --proposal ID" if found else none)
-        for line in (*wording.open_invitations(board), *(wording.open_proposal(each, rules) for each in listed)):
+    rules = steering.rules
+    key = visit.key.peer_id
+    board = await fetch_board(visit, rules, steering.next_term)
+    all_open = board.proposals(steering.end.round)
+
+    candidates = [entry for entry in all_open if key in proposal.eligible_signers(entry.documents[0], rules)]
+    if typed_id:
+        candidates = [entry for entry in candidates if typed_id.lower() in (entry.id, entry.id[: wording.SHORT_ID])]
+    # A proposal that this key has signed counts only if there is no other. Signing again delivers a complete one.
+    unsigned = [entry for entry in candidates if key not in entry.signers]
+    if unsigned:
+        candidates = unsigned
+
+    if len(candidates) != 1:
+        if candidates:
+            error = UsageError("several proposals are open: choose one above with --proposal ID")
+        else:
+            which = " with that id" if typed_id else ""
+            error = UsageError(f"no open proposal{which} waits for this key: it may be in force, outdated or expired")
+        for line in wording.open_invitations(board):
             error.add_note(line)
+        for entry in all_open:
+            error.add_note(wording.open_proposal(entry, rules))
         raise error
-    shown = describe_documents(found[0].documents, rules)
-    if any(line.startswith("new member") for line in shown.lines):
-        shown.add("the new member's screen shows its key fingerprint: compare it, by a channel that you trust")
-    shown.add(proposal=found[0].id[: wording.SHORT_ID])
-    return list(found[0].documents), shown
+
+    (chosen,) = candidates
+    preview = describe_documents(chosen.documents, rules)
+    if any(line.startswith("new member") for line in preview.lines):
+        preview.add("the new member's screen shows its key fingerprint: compare it, by a channel that you trust")
+    preview.add(proposal=chosen.id[: wording.SHORT_ID])
+    return list(chosen.documents), preview
 
 
-async def _read(documents: list[proposal.Document], at: Visit) -> Outcome:
-    return describe_documents(documents, at.entrance.run.rules)
+async def _describe(documents: list[proposal.Document], visit: Visit) -> Outcome:
+    return describe_documents(documents, visit.entrance.run.rules)
 
 
-async def sign_documents(documents: list[proposal.Document], file: Path | None, at: Visit) -> Outcome:
-    steering = await open_steering(at)
+async def sign_documents(documents: list[proposal.Document], file: Path | None, visit: Visit) -> Outcome:
+    """Sign amendments and revocations, and put them in force if this signature is the last that they need."""
+    steering = await open_steering(visit)
     for document in documents:
         if isinstance(document, SignedAmendment):
             steering.check(document)
     outcome = describe_documents(documents, steering.rules)
-    await enact(at, steering, documents, outcome, file)
+    await enact(visit, steering, documents, outcome, file)
     return outcome
 
 
-async def sign_restart(documents: list[proposal.Document], file: Path | None, at: Visit) -> Outcome:
+async def sign_restart(documents: list[proposal.Document], file: Path | None, visit: Visit) -> Outcome:
+    """Sign a recovery or a rollback, and deliver it if this signature is the last that it needs."""
     from swarm.observer.recovery import Recovery
 
-    entrance = at.entrance
-    outcome = describe_documents(documents, entrance.run.rules)
-    signed = await sign_or_propose(at, documents, entrance.run.rules, file)
+    rules = visit.entrance.run.rules
+    outcome = describe_documents(documents, rules)
+    signed = await sign_or_propose(visit, documents, rules, file)
+    is_rollback = any(isinstance(document, SignedRestart) and document.restart.undoes for document in documents)
     if isinstance(signed, Outcome):
         outcome.add(*signed.lines, **signed.fields)
-    elif any(isinstance(document, SignedRestart) and document.restart.undoes for document in documents):
-        done = await deliver_rollback(await open_rollback(at), *signed)
-        outcome.add(*done.lines, in_force=True, **done.fields)
+    elif is_rollback:
+        delivered = await deliver_rollback(await open_rollback(visit), *signed)
+        outcome.add(*delivered.lines, in_force=True, **delivered.fields)
     else:
-        following = await Recovery(entrance, at.say).deliver(*signed)
-        outcome.add(f"peers that have taken the restart: {len(following)}; they pass it on", in_force=True)
+        followers = await Recovery(visit.entrance, visit.report).deliver(*signed)
+        outcome.add(f"peers that have taken the restart: {len(followers)}; they pass it on", in_force=True)
     return outcome

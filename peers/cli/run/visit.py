@@ -33,8 +33,8 @@ if TYPE_CHECKING:
     from swarm.governance.board import Board
     from swarm.observer.entrance import Entrance
 
-_NAME_HEX = 8
-_MAX_ASKED = 3
+_FILE_NAME_HEX_DIGITS = 8
+_MAX_MEMBER_BOARDS = 3
 T = TypeVar("T")
 
 InviteArgument = Annotated[str, typer.Argument(help="An invite to any peer of the run that answers.")]
@@ -44,17 +44,21 @@ YesFlag = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask before si
 
 @dataclass
 class Outcome:
-    """A command's result, for programs and for people."""
+    """A command's result, which grows as the command proceeds: fields for `--json`, and lines for people."""
 
     fields: dict[str, object] = field(default_factory=dict[str, object])
     lines: list[str] = field(default_factory=list[str])
 
     def add(self, *lines: str, **fields: object) -> None:
+        """Append lines, and set fields."""
         self.lines += lines
         self.fields |= fields
 
     def show(self, *, as_json: bool) -> None:
-        lines = (printable(line) for text in self.lines for line in text.splitlines())
+        """Print the result."""
+        lines: list[str] = []
+        for text in self.lines:
+            lines += map(printable, text.splitlines())
         print_result(self.fields, "\n".join(lines), as_json=as_json)
 
 
@@ -66,61 +70,69 @@ class Visit:
     key: Identity
     """The key of `--identity`."""
     invite: str
-    say: Callable[[str], None]
-    """Gets the current work."""
+    report: Callable[[str], None]
+    """Receives descriptions of the command's progress."""
     wall_clock: WallClock = unix_s
 
     @property
     def boards(self) -> list[PeerId]:
-        """The nodes to ask for open proposals. All commands take the same ones, and so see each other at once."""
-        known, member = self.entrance.known, self.entrance.member
-        there = (peer for peer, told in known.items() if told.dialable and told.phase != "leaving")
-        of_members = sorted(peer for peer in there if member(peer) != OPEN_MEMBER)
-        return list(dict.fromkeys((*self.entrance.seeds, *of_members[:_MAX_ASKED])))
+        """The nodes to ask for open proposals: those of the invite, and the members' first few dialable peers.
+
+        All commands choose the same nodes, and so see each other's proposals at once.
+        """
+        entrance = self.entrance
+        online = [peer for peer, entry in entrance.known.items() if entry.dialable and entry.phase != "leaving"]
+        member_peers = sorted(peer for peer in online if entrance.member(peer) != OPEN_MEMBER)
+        return list(dict.fromkeys((*entrance.seeds, *member_peers[:_MAX_MEMBER_BOARDS])))
 
     @property
     def servers(self) -> list[PeerId]:
         """The members' auxiliary peers that are online."""
-        auxiliary = (peer for peer, told in self.entrance.known.items() if told.phase == "auxiliary")
+        auxiliary = [peer for peer, entry in self.entrance.known.items() if entry.phase == "auxiliary"]
         return sorted(peer for peer in auxiliary if self.entrance.member(peer) != OPEN_MEMBER)
 
 
 def visit_run(
-    invite: str, identity: Path, check: Callable[["Run", PeerId], None], work: Callable[[Visit], Awaitable[T]]
+    invite: str, identity: Path, check_key: Callable[["Run", PeerId], None], work: Callable[[Visit], Awaitable[T]]
 ) -> T:
-    """Runs `work` in the run of the invite. Before that, `check` raises if the key may not do this work."""
+    """Connect to the run of the invite, and return the result of `work`.
+
+    `check_key` is called first, and raises if the key in `identity` may not do this work.
+    """
     from peers.running.visiting import run_until_signal, visitor_passport
     from swarm.net.invite import decode, encode
     from swarm.node.discovery.network import Network, fresh_identity, run_as_client
     from swarm.observer.entrance import Visitor, enter
 
-    found = decode(invite)
+    decoded_invite = decode(invite)
     if not identity.is_file():  # `load` advises a new key, which could sign nothing here
         raise UsageError(
             f"--identity: there is no file {identity}; `tapestry found RUN` wrote RUN-founder.key beside RUN"
         )
     key = Identity.load(identity)
-    with interrupt_on_signals(), ProgressReporter() as doing, fresh_identity() as visitor:
 
-        def passport(run: "Run") -> SignedPassport:
-            check(run, key.peer_id)
-            return visitor_passport(run, Identity.load(visitor), key)
+    with interrupt_on_signals(), ProgressReporter() as progress, fresh_identity() as visitor_key_file:
 
-        async def inside(network: Network) -> T:
-            entrance = await enter(network, found, Visitor(visitor, passport))
+        def issue_passport(run: "Run") -> SignedPassport:
+            check_key(run, key.peer_id)
+            return visitor_passport(run, Identity.load(visitor_key_file), key)
+
+        async def enter_and_work(network: Network) -> T:
+            entrance = await enter(network, decoded_invite, Visitor(visitor_key_file, issue_passport))
             await entrance.look()
-            return await work(Visit(entrance, key, encode(found), doing.report))
+            return await work(Visit(entrance, key, encode(decoded_invite), progress.report))
 
-        doing.report("looking for the run")
-        return run_until_signal(run_as_client(visitor, inside))
+        progress.report("looking for the run")
+        return run_until_signal(run_as_client(visitor_key_file, enter_and_work))
 
 
 def should_ask(*, yes: bool) -> bool:
+    """Return whether to ask before signing, which needs a terminal and no `--yes`."""
     return not yes and sys.stdin is not None and sys.stdin.isatty()
 
 
 def check_member(run: "Run", key: PeerId) -> None:
-    """Raises CharterError unless this key signs amendments and revocations."""
+    """Raise a `CharterError` unless this key may sign amendments and revocations."""
     name = run.charter.run.name
     if not run.rules.voters:
         raise CharterError(f"run {name} has no members, so nobody can change its rules: found another run")
@@ -129,7 +141,7 @@ def check_member(run: "Run", key: PeerId) -> None:
 
 
 def check_founder(run: "Run", key: PeerId) -> None:
-    """Raises CharterError unless this key signs restarts, and peers answer its visit."""
+    """Raise a `CharterError` unless this key may sign restarts, and peers will answer its visit."""
     charter = run.charter
     if key not in charter.founders.keys:
         raise CharterError(f"{key} is no founder of run {charter.run.name}: give --identity with the founder's key")
@@ -142,60 +154,78 @@ def check_founder(run: "Run", key: PeerId) -> None:
         raise CharterError("peers answer only members, and this founder is none: use `tapestry charter restart new`")
 
 
-async def fetch_board(at: Visit, rules: Rules, next_term: int = 0) -> "Board":
-    """The run's open proposals and invitations."""
+async def fetch_board(visit: Visit, rules: Rules, next_term: int = 0) -> "Board":
+    """Return the run's open proposals and invitations."""
     from swarm.governance.board import Board
 
-    board = Board(lambda: (rules, next_term), at.wall_clock)
-    await at.entrance.dial(at.boards)
-    await asyncio.gather(*(board.exchange(at.entrance.caller, peer) for peer in at.boards))
+    board = Board(lambda: (rules, next_term), visit.wall_clock)
+    await visit.entrance.dial(visit.boards)
+    await asyncio.gather(*(board.exchange(visit.entrance.caller, peer) for peer in visit.boards))
     return board
 
 
 async def sign_or_propose(
-    at: Visit, documents: Sequence[proposal.Document], rules: Rules, file: Path | None = None
+    visit: Visit, documents: Sequence[proposal.Document], rules: Rules, file: Path | None = None
 ) -> list[bytes] | Outcome:
-    """The encoded documents, if this key's signature and those in the run complete them.
+    """Sign the documents, and return them encoded if this signature and those already in the run complete them.
 
-    Otherwise the run gets the signature, and so does `file`. A new proposal gets a file in the current folder.
-    The outcome then says how the others sign.
+    Otherwise the signature is posted to the run and written to `file`, and the returned outcome says how the others
+    sign. A new proposal gets a file in the current folder.
 
     Raises:
-        CharterError: the key may not sign.
+        CharterError: The key may not sign.
     """
     from swarm.governance.board import id_of
     from swarm.governance.wording import SHORT_ID, some, unsigned_by
 
-    signed = [proposal.add_signature(document, rules, at.key) for document in documents]
+    signed = [proposal.add_signature(document, rules, visit.key) for document in documents]
     if not proposal.count_missing_signatures(signed, rules):
         return [proposal.encode(document) for document in signed]
-    board, name = await fetch_board(at, rules), id_of(signed)
-    is_new = all(each.id != name for each in board.proposals())
-    holders = await board.publish(board.statement_for(signed, at.key), at.entrance.caller, at.boards)
-    signed = board.with_signatures(signed)  # only now, so that one of two last signers sees the other
+
+    board = await fetch_board(visit, rules)
+    proposal_id = id_of(signed)
+    is_new = all(open_proposal.id != proposal_id for open_proposal in board.proposals())
+    holders = await board.publish(board.statement_for(signed, visit.key), visit.entrance.caller, visit.boards)
+    # Collect the others' signatures only after publishing ours, so that one of two last signers sees the other.
+    signed = board.with_signatures(signed)
     encoded = [proposal.encode(document) for document in signed]
-    if not (missing := proposal.count_missing_signatures(signed, rules)):
+    missing = proposal.count_missing_signatures(signed, rules)
+    if not missing:
         return encoded
+
     if file or is_new or not holders:
-        data = b"".join(encoded)
-        file = file or Path(f"proposal-{hashlib.sha256(data).hexdigest()[:_NAME_HEX]}.jsonl")
-        try:
-            write_document(file, data, CharterError)
-        except CharterError:
-            if not holders:
-                raise
-            file = None
-    others = unsigned_by(signed[0], (each.key for each in signed[0].signatures), rules)
-    posted, command = name[:SHORT_ID] if holders else None, f"tapestry run sign {at.invite} --identity KEY"
-    by_id = f"tapestry run sign {at.invite} --identity KEY --proposal {posted}"
-    line = f"{command} {shell_word(Path(file.name))}" if file else by_id
-    outcome = Outcome({"file": file and str(file), "next": line, "proposal": posted, "not_signed": others})
-    needs = f"it needs {format_count(missing, 'more signature')}; not signed yet: {some(others)}"
+        file = _save_proposal(b"".join(encoded), file, is_posted=bool(holders))
+    short_id = proposal_id[:SHORT_ID] if holders else None
+    command = f"tapestry run sign {visit.invite} --identity KEY"
+    if file:
+        next_command = f"{command} {shell_word(Path(file.name))}"
+    else:
+        next_command = f"tapestry run sign {visit.invite} --identity KEY --proposal {short_id}"
+
+    not_signed = unsigned_by(signed[0], (signature.key for signature in signed[0].signatures), rules)
+    outcome = Outcome(
+        {"file": str(file) if file else None, "next": next_command, "proposal": short_id, "not_signed": not_signed}
+    )
+    needs = f"it needs {format_count(missing, 'more signature')}; not signed yet: {some(not_signed)}"
     outcome.add(f"signed, and not in force yet: {needs}", in_force=False, missing_signatures=missing)
-    if not posted:
-        outcome.add(f"send {file} to one of them, who types this with their key for KEY:", line)
+    if not short_id:
+        outcome.add(f"send {file} to one of them, who types this with their key for KEY:", next_command)
         return outcome
+
     if file:
         outcome.add(f"for a key that is kept offline, it is also in {file}")
-    outcome.add(f"their peers show proposal {posted}. They type this with their key for KEY:", command)
+    outcome.add(f"their peers show proposal {short_id}. They type this with their key for KEY:", command)
     return outcome
+
+
+def _save_proposal(data: bytes, file: Path | None, *, is_posted: bool) -> Path | None:
+    """Write a proposal's file, and return its path. If the run holds the proposal, a failure only returns None."""
+    if file is None:
+        file = Path(f"proposal-{hashlib.sha256(data).hexdigest()[:_FILE_NAME_HEX_DIGITS]}.jsonl")
+    try:
+        write_document(file, data, CharterError)
+    except CharterError:
+        if not is_posted:
+            raise
+        return None
+    return file

@@ -122,7 +122,7 @@ class BaseFetcher:
             return
         local_folders: list[Path] = []
         with suppress(UsageError):  # there is no home folder
-            local_folders.append(state_folders.place_of(base.run.id))
+            local_folders.append(state_folders.state_folder_for(base.run.id))
         provide(base.state, model, local_folders, partial(self._download_frozen_weights, source), self.report)
 
     def _download_frozen_weights(
@@ -140,7 +140,7 @@ class BaseFetcher:
     def _find_own_state(self, invite: Invite) -> Path | None:
         """Return the state folder in which `tapestry join` keeps a passport for this run, unless a key was given."""
         try:
-            state = state_folders.place_of(invite.run_id)
+            state = state_folders.state_folder_for(invite.run_id)
         except UsageError:  # there is no home folder
             return None
         if self.identity or not all((state / name).is_file() for name in (PASSPORT_NAME, IDENTITY_NAME, CHARTER_NAME)):

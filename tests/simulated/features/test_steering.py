@@ -194,7 +194,7 @@ def test_a_finish_ends_every_peer_on_one_round_and_a_late_one_gets_that_model() 
         sim = await home_run(3, behind_nat=[3], rounds=2)
         sim.kill(3)
         outcome = await command(sim, partial(finish_run, 4))
-        assert "--stay` goes on to give the model" in outcome.lines[-1]
+        assert "--stay` continues to give the model" in outcome.lines[-1]
         said, last = outcome.fields, outcome.fields["last_round"]
         assert last == said["from_round"] + 3
         decay = context(sim, 0).head.rules.lr_decay

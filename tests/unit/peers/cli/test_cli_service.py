@@ -31,7 +31,7 @@ from tests.mock_bus import MockBus
 ADDRESS = f"/ip4/127.0.0.1/tcp/9/p2p/{Identity.generate().peer_id}"
 INVITE, OTHER = (encode(Invite(digit * 64, (ADDRESS,))) for digit in "ab")
 ANALYZE = shutil.which("systemd-analyze")
-folder: Callable[[], Path] = partial(state_folders.place_of, "a" * 64)
+folder: Callable[[], Path] = partial(state_folders.state_folder_for, "a" * 64)
 
 
 @pytest.fixture(autouse=True)

@@ -112,7 +112,7 @@ def test_a_stop_waits_for_an_idle_gateway(host: Any) -> None:
         ("--cluster unmounted/folder", "no folder"),
         ("--data keys", "save the text above"),
         ("--no-trainer --trainer python", "leave out --trainer, --no-trainer"),
-        ("--hours 22-7 --device cuda --rung lean", "leave out --hours, --device, --rung"),
+        ("--hours 22-7 --device cuda --rung lean", "leave out --hours, --device, --memory-mode"),
     ],
 )
 def test_options_that_cannot_work_are_refused_at_once(host: Any, more: str, cause: str) -> None:

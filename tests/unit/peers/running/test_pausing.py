@@ -50,7 +50,7 @@ def state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """A default state folder, at noon."""
     monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
     monkeypatch.setattr("peers.running.run.unix_s", datetime(2026, 1, 1, 12).timestamp)
-    folder = state_folders.place_of("ab" * 32)
+    folder = state_folders.state_folder_for("ab" * 32)
     folder.mkdir(parents=True)
     return folder
 
