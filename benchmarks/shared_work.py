@@ -63,7 +63,7 @@ def memoised() -> Generator[None]:
     with (
         patch("swarm.net.wire.codec.verify", lru_cache(2**16)(holds)),
         patch.object(Identity, "sign", sign_and_note),
-        patch("swarm.charter.admission.signature_holds", lru_cache(2**10)(admission.signature_holds)),
+        patch("swarm.charter.admission.has_valid_signature", lru_cache(2**10)(admission.has_valid_signature)),
         patch("swarm.charter.passport.decode", lru_cache(2**10)(passport.decode)),
         patch("swarm.chain.roster._remembered_roster", lru_cache(256)(roster._read_roster)),
         patch("swarm.chain.records._remembered", lru_cache(256)(records._verify)),
