@@ -134,9 +134,9 @@ class InnerSteps:
         """Yield the weights of each piece on the new base, and fill in `next_anchor` if it is a vector."""
         for piece, weights_n in read_pieces(self._pieces(fragment)):
             unsent_n = self._read_anchor(anchor, piece) - weights_n
-            rebased_n = np.subtract(piece.place.round_values(base_N[piece.in_vector]), unsent_n, dtype=np.float32)
+            rebased_n = np.subtract(piece.span.round_values(base_N[piece.in_vector]), unsent_n, dtype=np.float32)
             if isinstance(next_anchor, np.ndarray):
-                rebased_n = piece.place.round_values(rebased_n)
+                rebased_n = piece.span.round_values(rebased_n)
                 np.add(rebased_n, unsent_n, out=next_anchor[self._slice_in_fragment(piece)])
             yield piece, rebased_n
 
@@ -144,14 +144,14 @@ class InnerSteps:
         """Return the name of the first tensor that differs from the base, or None if none does."""
         for piece, weights_n in read_pieces(_all_pieces(self._weights)):
             if not np.array_equal(weights_n, self._rounded_base(piece)):
-                return piece.place.name
+                return piece.span.name
         return None
 
     # --- anchors ------------------------------------------------------------------------------------------------------
 
     def _rounded_base(self, piece: TensorPiece) -> Vector:
         """Return a piece of the base, rounded as the model's tensor would hold it."""
-        return piece.place.round_values(self._base_N[piece.in_vector])
+        return piece.span.round_values(self._base_N[piece.in_vector])
 
     def _read_anchor(self, anchor: _Anchor, piece: TensorPiece) -> Vector:
         """Return a piece of an anchor, which may be a view."""
@@ -162,7 +162,7 @@ class InnerSteps:
 
         anchor_n = anchor[self._slice_in_fragment(piece)]
         # The weights may have been converted to the corrected format since, which has rounded them.
-        return piece.place.round_values(anchor_n) if piece.place.is_corrected else anchor_n
+        return piece.span.round_values(anchor_n) if piece.span.is_corrected else anchor_n
 
     def _write_anchor(self, anchor: _Anchor, piece: TensorPiece, weights_n: Vector) -> Vector:
         """Set a piece of an anchor to the weights, as exactly as its form allows, and return its new values."""

@@ -1,16 +1,21 @@
-"""Keeps the chunks of large vectors, in memory or in a file, with copy-on-write between their versions.
+"""Stores the chunks of large vectors in memory or in a file, and shares them between versions by copy-on-write.
 
     old = store.zeros(chunks)
-    new = old.pin()                         both name the same slots, and nothing is copied
-    with new.writing(3, size) as data: ...  chunk 3 of `new` gets a slot of its own; `old` stays as it is
-    old.release()                           slots that no other version names are free again
+    new = old.pin()                         both refer to the same slots, and nothing is copied
+    with new.writing(3, size) as data: ...  chunk 3 of `new` gets a slot of its own, and `old` is unchanged
+    old.release()                           slots that no other version refers to become free
 
-A version is a table from chunks to slots. A chunk that no other version has is written in place. Code that reads a
-version while other tasks run takes its own `pin`. The arrays that `read` gives are good until that pin is released.
+A `Version` is a table from chunks to *slots*, and the store counts the references to each slot. Ownership follows from
+that count:
 
-The store survives no crash, and need not: a restart takes a checkpoint and replays the rounds after it.
+- A slot with several references is never written. A slot with only one is overwritten in place.
+- `read` returns a view of a slot, not a copy. It is valid until its version is released or that chunk is written, and
+  may afterwards show any other chunk's data, without an error.
+- Code that reads a version while other tasks may write or release it must therefore hold its own `pin`.
+- Whoever creates or pins a version releases it. Otherwise its slots stay in use until it is garbage-collected.
 
-Free slots are reused, because the kernel would have to clear a fresh page first.
+Free slots are reused, because the kernel would have to clear a fresh page first. The store does not survive a crash,
+and need not, because a restart loads a checkpoint and replays the rounds after it.
 """
 
 import heapq
@@ -35,24 +40,23 @@ from swarm.errors import StateError
 from swarm.vector.grid import Buffer
 
 Bytes = npt.NDArray[np.uint8]
-_FIRST_SEGMENT = 16
-"""Slots of the first segment."""
+_FIRST_SEGMENT_SLOTS = 16
 _ALIGNMENT = 64
 """Slots begin at cache lines, so that any type can be read from them."""
 _ZEROS = -1
-"""In a table: a chunk that was never written."""
+"""The entry in a version's table for a chunk of zeros, which has no slot."""
 
 
 @dataclass(frozen=True)
 class Backing:
-    """The place of some slots."""
+    """Where a store keeps its slots: in private memory by default, or else in shared memory or a file."""
 
     fd: int = -1
-    """Of shared memory or of a file. Its opener closes it; slots keep a copy."""
+    """A descriptor of shared memory or of a file, or -1. The slots duplicate it, so its opener must still close it."""
     folder: Path | None = None
-    """The folder on the disk. Without `fd`, the slots get a nameless file in it, which ends with its process."""
+    """The folder, if the slots are on a disk. Without `fd`, they get a nameless temporary file there."""
     offset: int = 0
-    """Where the first slot lies in `fd`; a multiple of `mmap.ALLOCATIONGRANULARITY`."""
+    """The position of the first slot in `fd`, which must be a multiple of `mmap.ALLOCATIONGRANULARITY`."""
 
 
 PRIVATE = Backing()
@@ -60,22 +64,25 @@ PRIVATE = Backing()
 
 
 class Slots:
-    """Numbered slots of equal size, in private memory, in shared memory, or in a file.
+    """An unbounded array of equally large buffers in a `Backing`.
 
-    Several processes may open the same shared memory or file. All but the writer only read slots that it names.
+    Slots are mapped in segments, each twice as long as the one before, so that growing never moves a slot. One that was
+    never written takes no space. Several processes may open the same shared memory or file, but only one writes, and
+    the others read only the slots that it tells them about.
 
-    Slots are mapped in segments, each twice as long as the one before. A slot that was never written takes no room. A
-    file is written with `pwrite`: through a mapping, a full disk would end the process with SIGBUS.
+    Raises:
+        StateError: No file can be created in the backing's folder.
     """
 
     def __init__(self, slot_bytes: int, backing: Backing = PRIVATE) -> None:
-        """Raises StateError if the folder takes no file."""
         self.slot_bytes = slot_bytes
-        self._stride = _rounded_up(slot_bytes, _ALIGNMENT)
-        self._folder, self._offset = backing.folder, backing.offset
+        self._stride = _round_up(slot_bytes, _ALIGNMENT)
+        self._folder = backing.folder
+        self._offset = backing.offset
         self._segments: dict[int, tuple[mmap.mmap, Bytes]] = {}
         self._views: dict[int, Bytes] = {}
-        self._mapping = threading.Lock()
+        self._mapping_lock = threading.Lock()
+
         self._fd = -1
         if backing.fd >= 0 or backing.folder is not None:
             with slot_errors(self._folder):
@@ -84,58 +91,76 @@ class Slots:
 
     @property
     def is_on_disk(self) -> bool:
+        """Whether the slots are in a file on a disk, instead of in memory."""
         return self._folder is not None
 
     def read(self, slot: int) -> Bytes:
-        """A slot's bytes, without a copy. Write to them only through `room`."""
-        if (found := self._views.get(slot)) is None:
-            segment, start = self._find(slot)
-            found = self._views[slot] = self._segment(segment)[1][start : start + self.slot_bytes]
-        return found
+        """Return a view of a slot's bytes. To change them, use `write_buffer` and `flush`."""
+        view = self._views.get(slot)
+        if view is None:
+            segment, start = self._locate(slot)
+            _, segment_bytes = self._segment(segment)
+            view = segment_bytes[start : start + self.slot_bytes]
+            self._views[slot] = view
+        return view
 
     def write_buffer(self, slot: int, size_bytes: int) -> Bytes:
-        """Memory for the first bytes of a slot, with arbitrary content. They are in the slot after `flush`."""
+        """Return a buffer with arbitrary content for the first bytes of a slot, to be filled and passed to `flush`."""
         assert size_bytes <= self.slot_bytes, (size_bytes, self.slot_bytes)
-        return self.read(slot)[:size_bytes] if self._folder is None else np.empty(size_bytes, np.uint8)
+        if self._folder is None:
+            return self.read(slot)[:size_bytes]
+        # A file is never written through its mapping, because a full disk would then kill the process with SIGBUS.
+        return np.empty(size_bytes, np.uint8)
 
-    def flush(self, slot: int, room: Bytes) -> None:
-        """Raises StateError if the disk refuses. The slot's content is arbitrary then."""
-        if self._folder is not None:
-            segment, start = self._find(slot)
-            self._segment(segment)  # only the writer lengthens the file: a reader that did could cut it short
-            with slot_errors(self._folder):
-                write_all(self._fd, room.data, self._start_of(segment) + start)
+    def flush(self, slot: int, buffer: Bytes) -> None:
+        """Make a filled `write_buffer` the slot's content.
+
+        Raises:
+            StateError: The disk refuses, which leaves the slot with arbitrary content.
+        """
+        if self._folder is None:
+            return
+        segment, start = self._locate(slot)
+        # Mapping the segment extends the file. The writer must do that, because a reader could race and truncate it.
+        self._segment(segment)
+        with slot_errors(self._folder):
+            write_all(self._fd, buffer.data, self._segment_offset(segment) + start)
 
     def discard(self, slot: int) -> None:
-        """Returns a slot's room to the system, where the system can take it."""
-        segment, start = self._find(slot)
-        first, stop = _rounded_up(start, mmap.PAGESIZE), (start + self._stride) // mmap.PAGESIZE * mmap.PAGESIZE
+        """Return the whole pages of a slot to the operating system, where it supports that."""
+        segment, start = self._locate(slot)
+        pages_start = _round_up(start, mmap.PAGESIZE)
+        pages_stop = (start + self._stride) // mmap.PAGESIZE * mmap.PAGESIZE
         advice = getattr(mmap, "MADV_REMOVE" if self._fd >= 0 else "MADV_DONTNEED", None)
-        if advice is not None and stop > first:
-            with suppress(OSError):  # some file systems have no holes
-                self._segment(segment)[0].madvise(advice, first, stop - first)
+        if advice is not None and pages_stop > pages_start:
+            with suppress(OSError):  # some file systems do not support holes
+                mapping, _ = self._segment(segment)
+                mapping.madvise(advice, pages_start, pages_stop - pages_start)
 
-    def _find(self, slot: int) -> tuple[int, int]:
-        """A slot's segment, and its first byte in there."""
-        segment = (slot // _FIRST_SEGMENT + 1).bit_length() - 1
-        return segment, (slot - _FIRST_SEGMENT * (2**segment - 1)) * self._stride
+    def _locate(self, slot: int) -> tuple[int, int]:
+        """Return a slot's segment, and the offset of its first byte in that segment."""
+        segment = (slot // _FIRST_SEGMENT_SLOTS + 1).bit_length() - 1
+        slots_before = _FIRST_SEGMENT_SLOTS * (2**segment - 1)
+        return segment, (slot - slots_before) * self._stride
 
-    def _size_of(self, segment: int) -> int:
-        return _rounded_up(_FIRST_SEGMENT * 2**segment * self._stride, mmap.ALLOCATIONGRANULARITY)
+    def _segment_bytes(self, segment: int) -> int:
+        return _round_up(_FIRST_SEGMENT_SLOTS * 2**segment * self._stride, mmap.ALLOCATIONGRANULARITY)
 
-    def _start_of(self, segment: int) -> int:
-        return self._offset + sum(map(self._size_of, range(segment)))
+    def _segment_offset(self, segment: int) -> int:
+        return self._offset + sum(map(self._segment_bytes, range(segment)))
 
     def _segment(self, segment: int) -> tuple[mmap.mmap, Bytes]:
-        if (found := self._segments.get(segment)) is None:
-            with self._mapping, slot_errors(self._folder):
-                memory = self._map(self._start_of(segment), self._size_of(segment))
-            found = self._segments.setdefault(segment, (memory, np.frombuffer(memory, np.uint8)))
-        return found
+        """Return a segment's mapping and an array over it, mapping it on first use."""
+        if segment in self._segments:
+            return self._segments[segment]
+        with self._mapping_lock, slot_errors(self._folder):
+            mapping = self._map(self._segment_offset(segment), self._segment_bytes(segment))
+        # If two threads have mapped the segment, both use the mapping that was stored first.
+        return self._segments.setdefault(segment, (mapping, np.frombuffer(mapping, np.uint8)))
 
     def _map(self, start: int, size_bytes: int) -> mmap.mmap:
         if self._fd < 0:
-            return _private_pages(size_bytes)
+            return _map_private_pages(size_bytes)
         if os.fstat(self._fd).st_size < start + size_bytes:
             os.ftruncate(self._fd, start + size_bytes)
         return mmap.mmap(self._fd, size_bytes, offset=start)
@@ -143,7 +168,7 @@ class Slots:
 
 @contextmanager
 def slot_errors(folder: Path | None) -> Generator[None]:
-    """Turns an error of a nameless file, or of memory, into a StateError."""
+    """Convert an OSError into a StateError that names the folder of a nameless file, or memory if it is None."""
     try:
         yield
     except OSError as error:
@@ -151,133 +176,160 @@ def slot_errors(folder: Path | None) -> Generator[None]:
 
 
 def nameless_file(folder: Path | None) -> int:
-    """The descriptor of an empty file for its owner only. No crash can leave the file behind. Raises OSError."""
+    """Create an empty private file without a name, which no crash can leave behind, and return its descriptor."""
     with tempfile.TemporaryFile(dir=folder) as file:
         return os.dup(file.fileno())
 
 
 def write_all(fd: int, data: memoryview, offset: int) -> None:
-    """Raises OSError."""
-    left = data.cast("B")
-    while left:
-        written = os.pwrite(fd, left, offset)
-        left, offset = left[written:], offset + written
+    """Write all of `data` to a file at an offset, continuing after partial writes."""
+    remaining = data.cast("B")
+    while remaining:
+        written_bytes = os.pwrite(fd, remaining, offset)
+        remaining = remaining[written_bytes:]
+        offset += written_bytes
 
 
-def _private_pages(size_bytes: int) -> mmap.mmap:
-    # Shared memory, which is Python's default, has no huge pages on most systems.
+def _map_private_pages(size_bytes: int) -> mmap.mmap:
+    # Python maps shared memory by default, which has no huge pages on most systems.
     memory = mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     if hasattr(mmap, "MADV_HUGEPAGE"):
-        with suppress(OSError):  # a kernel without huge pages
+        with suppress(OSError):  # the kernel may have no huge pages
             memory.madvise(mmap.MADV_HUGEPAGE)
     return memory
 
 
-def _rounded_up(size: int, unit: int) -> int:
+def _round_up(size: int, unit: int) -> int:
     return -(-size // unit) * unit
 
 
 class ChunkStore:
-    """Slots for chunks of at most `slot_bytes`. Threads may share a store, and write different chunks of a version."""
+    """Allocates slots for chunks of at most `slot_bytes`, and counts the references to them.
+
+    Threads may share a store, and may write different chunks of one version at the same time.
+
+    Raises:
+        StateError: No file can be created in the backing's folder.
+    """
 
     def __init__(self, slot_bytes: int, backing: Backing = PRIVATE) -> None:
-        """Raises StateError if the folder takes no file."""
         self.slots = Slots(slot_bytes, backing)
-        self._users: list[int] = []
-        """For each slot, the number of versions that name it."""
+        self._references: list[int] = []
+        """For each slot, the number of versions that refer to it."""
         self._spare: list[int] = []
-        """Free slots that still take room. They are used first: fresh pages cost more than the arithmetic on them."""
+        """Free slots that still have their pages. They are used first, since fresh pages cost more than arithmetic."""
         self._empty: list[int] = []
-        """A heap of the other free slots."""
+        """A heap of the free slots whose pages have been returned to the operating system."""
         self._forgotten: deque[array[int]] = deque()
-        """Tables of versions that ended without `release`. A finaliser may run anywhere, so it takes no lock."""
+        """The tables of versions that were garbage-collected without `release`, until their references are dropped."""
         self._lock = threading.Lock()
         self.zeros_n: Bytes = np.zeros(slot_bytes, np.uint8)
+        """What every version returns for a chunk of zeros."""
         self.zeros_n.flags.writeable = False
 
     def zeros(self, chunks: int) -> "Version":
-        """A new version, which takes no room yet."""
+        """Create a version whose chunks are all zeros, which take no space."""
         return Version(self, array("i", [_ZEROS]) * chunks)
 
     def copy(self, data: Buffer) -> memoryview:
-        """A copy in a slot, for readers that cannot release a pin. The slot is free when the last view of it is gone.
+        """Copy bytes into a slot that stays reserved until the last view of the result is gone.
+
+        This suits readers that cannot release a pin, such as a transport that is still sending the bytes.
 
         Raises:
-            StateError: the disk refuses.
+            StateError: The disk refuses.
         """
         slot = self.slot_to_write(_ZEROS)
-        held = self.slots.read(slot)[: len(data)]
-        weakref.finalize(held, self.forget, array("i", [slot])).atexit = False
-        room = self.slots.write_buffer(slot, len(data))
-        room[:] = np.frombuffer(data, np.uint8)
-        self.slots.flush(slot, room)
-        return held.data
+        view = self.slots.read(slot)[: len(data)]
+        finaliser = weakref.finalize(view, self.forget, array("i", [slot]))
+        finaliser.atexit = False
+
+        buffer = self.slots.write_buffer(slot, len(data))
+        buffer[:] = np.frombuffer(data, np.uint8)
+        self.slots.flush(slot, buffer)
+        return view.data
 
     def borrow(self, table: bytes) -> "Version":
-        """Reads the version that another process has pinned in the same backing, and named by its `Version.table`."""
+        """Open another process's version in the same backing for reading, given its `Version.table`.
+
+        The borrowed version holds no references, so it is valid only while the other process keeps its own.
+        """
         return Version(self, array("i", table), is_borrowed=True)
 
     @property
     def used_slots(self) -> int:
+        """The number of slots that something refers to."""
         with self._lock:
-            self._collect()
-            return len(self._users) - len(self._spare) - len(self._empty)
+            self._collect_forgotten()
+            return len(self._references) - len(self._spare) - len(self._empty)
 
     @property
     def spare_slots(self) -> int:
+        """The number of free slots that still take up space."""
         return len(self._spare)
 
     def trim(self, spare_slots: int, at_most: int = 2**31) -> bool:
-        """Returns the room of at most so many free slots to the system. True if more than `spare_slots` are left."""
+        """Return the pages of free slots to the operating system, until only `spare_slots` still have theirs.
+
+        One call handles no more than `at_most` slots, and returns whether there is more to do.
+        """
         with self._lock:
-            self._collect()
+            self._collect_forgotten()
             for _ in range(min(at_most, len(self._spare) - spare_slots)):
-                self.slots.discard(slot := self._spare.pop())
+                slot = self._spare.pop()
+                self.slots.discard(slot)
                 heapq.heappush(self._empty, slot)
             return len(self._spare) > spare_slots
 
-    # --- for versions -------------------------------------------------------------------------------------------------
+    # --- reference counting, for `Version` ----------------------------------------------------------------------------
 
-    def share(self, table: "array[int]") -> None:
+    def add_references(self, table: "array[int]") -> None:
+        """Count one more reference to each slot in a table."""
         with self._lock:
             for slot in table:
                 if slot != _ZEROS:
-                    self._users[slot] += 1
+                    self._references[slot] += 1
 
-    def give_back(self, table: "array[int]") -> None:
+    def drop_references(self, table: "array[int]") -> None:
+        """Count one reference less to each slot in a table, and free the slots that have none left."""
         with self._lock:
-            self._give_back(table)
+            self._drop_references(table)
 
     def forget(self, table: "array[int]") -> None:
+        """Drop a table's references later. A finaliser may interrupt code that holds the lock, so this takes none."""
         self._forgotten.append(table)
 
     def slot_to_write(self, slot: int) -> int:
-        """The same slot if one version alone names it, and else a free one."""
+        """Return `slot` if it has only one reference, and otherwise allocate a slot with one reference."""
         with self._lock:
-            self._collect()
-            if slot != _ZEROS and self._users[slot] == 1:
+            self._collect_forgotten()
+            if slot != _ZEROS and self._references[slot] == 1:
                 return slot
-            if self._spare or self._empty:
-                slot = self._spare.pop() if self._spare else heapq.heappop(self._empty)
-                self._users[slot] = 1
-                return slot
-            self._users.append(1)
-            return len(self._users) - 1
 
-    def _collect(self) -> None:
+            if self._spare:
+                free_slot = self._spare.pop()
+            elif self._empty:
+                free_slot = heapq.heappop(self._empty)
+            else:
+                free_slot = len(self._references)
+                self._references.append(0)
+            self._references[free_slot] = 1
+            return free_slot
+
+    def _collect_forgotten(self) -> None:
         while self._forgotten:
-            self._give_back(self._forgotten.popleft())
+            self._drop_references(self._forgotten.popleft())
 
-    def _give_back(self, table: "array[int]") -> None:
+    def _drop_references(self, table: "array[int]") -> None:
         for slot in table:
             if slot != _ZEROS:
-                self._users[slot] -= 1
-                if not self._users[slot]:
+                self._references[slot] -= 1
+                if not self._references[slot]:
                     self._spare.append(slot)
 
 
 class Pinned(ABC):
-    """Holds slots until it is released, as at the end of a `with` block."""
+    """An object that holds slots until it is released, which a `with` block does at its end."""
 
     def __enter__(self) -> Self:
         return self
@@ -286,84 +338,100 @@ class Pinned(ABC):
         self.release()
 
     @abstractmethod
-    def release(self) -> None: ...
+    def release(self) -> None:
+        """Give up this object's slots, which invalidates all views of them."""
 
 
 class Version(Pinned):
-    """The chunks of one vector, as bytes. Release it like a file: the garbage collector does so only late."""
+    """The chunks of one vector, as bytes. Release it as you would close a file, instead of relying on the collector."""
 
     def __init__(self, store: ChunkStore, table: "array[int]", *, is_borrowed: bool = False) -> None:
         self.store = store
         self._table: array[int] | None = table
-        self._end = None if is_borrowed else weakref.finalize(self, store.forget, table)
-        if self._end is not None:
-            self._end.atexit = False
+        self._finaliser = None if is_borrowed else weakref.finalize(self, store.forget, table)
+        """Frees the slots if nobody calls `release`. None for a borrowed version, which holds no references."""
+        if self._finaliser is not None:
+            self._finaliser.atexit = False
 
     @property
     def table(self) -> bytes:
-        """For `ChunkStore.borrow` in another process."""
+        """The slot of each chunk, with which another process can `ChunkStore.borrow` this version."""
         return self._slots.tobytes()
 
     @property
     def is_released(self) -> bool:
+        """Whether `release` has been called."""
         return self._table is None
 
     def is_written(self, chunk: int) -> bool:
+        """Return whether a chunk has a slot, instead of being implicit zeros."""
         return self._slots[chunk] != _ZEROS
 
     def read(self, chunk: int) -> Bytes:
-        """The chunk's whole slot, without a copy. Never write to it."""
+        """Return a view of a chunk's whole slot. Never write to it, because other versions may share it."""
         slot = self._slots[chunk]
         return self.store.zeros_n if slot == _ZEROS else self.store.slots.read(slot)
 
     @contextmanager
     def writing(self, chunk: int, size_bytes: int, dtype: npt.DTypeLike = np.uint8) -> Generator[npt.NDArray[Any]]:
-        """Gives room for a chunk's new bytes, with arbitrary content. That may be the very array that `read` gave.
+        """Provide a buffer that the `with` block must fill completely, and which then becomes a chunk's content.
+
+        The buffer begins with arbitrary content. If no other version shares the chunk, it may be the very memory that
+        `read` returned. After any error the chunk is zeros, and other versions are unaffected.
 
         Raises:
-            StateError: the disk refuses. After any error the chunk is zeros, and other versions stay as they are.
+            StateError: The disk refuses.
         """
-        assert self._end is not None, "a borrowed version is only read"
+        assert self._finaliser is not None, "a borrowed version is only read"
         table = self._slots
-        slot = self.store.slot_to_write(before := table[chunk])
+        old_slot = table[chunk]
+        slot = self.store.slot_to_write(old_slot)
         table[chunk] = slot
         try:
-            room = self.store.slots.write_buffer(slot, size_bytes)
-            yield room.view(dtype)
-            self.store.slots.flush(slot, room)
+            buffer = self.store.slots.write_buffer(slot, size_bytes)
+            yield buffer.view(dtype)
+            self.store.slots.flush(slot, buffer)
         except BaseException:
-            self.clear(chunk)  # the slot may hold any earlier chunk
+            self.clear(chunk)  # the slot may still hold data of any earlier chunk
             raise
         finally:
-            if slot != before:  # only now: the caller may read the old chunk while it writes the new one
-                self.store.give_back(array("i", [before]))
+            # The old slot is kept until now, because the caller may read the old chunk while it writes the new one.
+            if slot != old_slot:
+                self.store.drop_references(array("i", [old_slot]))
 
     def clear(self, chunk: int) -> None:
-        """Makes a chunk zeros, which take no room."""
+        """Set a chunk to zeros, which frees its slot unless another version shares it."""
         table = self._slots
-        before, table[chunk] = table[chunk], _ZEROS
-        self.store.give_back(array("i", [before]))
+        old_slot = table[chunk]
+        table[chunk] = _ZEROS
+        self.store.drop_references(array("i", [old_slot]))
 
     def take(self, chunk: int, other: "Version") -> None:
-        """Gives a chunk the content that it has in another version of the same store. Nothing is copied."""
-        assert other.store is self.store and self._end is not None
-        self.store.share(array("i", [slot := other._slots[chunk]]))
+        """Give a chunk the content that it has in another version of the same store, by sharing that slot."""
+        assert other.store is self.store and self._finaliser is not None
+        slot = other._slots[chunk]
+        self.store.add_references(array("i", [slot]))
         self.clear(chunk)
         self._slots[chunk] = slot
 
     def pin(self) -> "Version":
-        """Another version with the same content. Writes to either one leave the other as it is."""
+        """Return a snapshot that the caller must release. Writes to either version leave the other unchanged.
+
+        The snapshot of a borrowed version is only borrowed as well.
+        """
         table = self._slots[:]
-        if self._end is not None:
-            self.store.share(table)
-        return Version(self.store, table, is_borrowed=self._end is None)
+        is_borrowed = self._finaliser is None
+        if not is_borrowed:
+            self.store.add_references(table)
+        return Version(self.store, table, is_borrowed=is_borrowed)
 
     def release(self) -> None:
-        """Ends this version. A second call does nothing."""
-        table, self._table = self._table, None
-        if table is not None and self._end is not None:
-            self._end.detach()
-            self.store.give_back(table)
+        """Drop this version's references to its slots. A second call does nothing."""
+        table = self._table
+        self._table = None
+        if table is not None and self._finaliser is not None:
+            self._finaliser.detach()
+            self.store.drop_references(table)
 
     @property
     def _slots(self) -> "array[int]":

@@ -1,9 +1,10 @@
-"""Makes the codec that a charter names. They are in `floats.py`, `blocks.py` (`int8`, `int4`) and `topped.py`.
+"""Creates the codec that a charter names, which is the format in which updates and means travel.
 
-Block sizes are a compromise (`tapestry bench blocks`): short blocks spend bytes on scales, and long ones let an outlier
-spoil more values. To add a codec:
+The codecs are in `floats.py` (`float32`, `bfloat16`), `blocks.py` (`int8`, `int4`) and `few_bit_codecs.py` (`int3`,
+`int2`). Their block sizes are a compromise (`tapestry bench blocks`), because short blocks spend bytes on scales,
+whereas long ones let an outlier spoil more values. To add a codec:
 
-1. Subclass `BlockCodec`, or `ToppedCodec` for two or three bits, and add it to `_BLOCKS`.
+1. Subclass `BlockCodec`, or `FewBitCodec` for two or three bits, and add it to `_BLOCKS`.
 2. In `swarm.charter`, extend `Codec`, `Reduce.result_codec` and `BLOCK_ELEMENTS` (manifest.py), `_encoded_bytes`
    (sizes.py), and any limits on block sizes (rules.py). The option `--codec` and a charter's `needs` follow from these.
 3. If it lengthens Gaussian vectors by more than 5 %, add it to `_GAINS` in `swarm.chain.run`.
@@ -21,10 +22,10 @@ _BLOCKS = {codec.name: codec for codec in (Int8Block, Int4Block, Int3Block, Int2
 
 
 def make_codec(name: str, block_elements: int) -> Codec:
-    """The codec the charter names: `float32`, `bfloat16` (these have no blocks), `int8`, `int4`, `int3` or `int2`.
+    """Return the codec with this name. `block_elements` is ignored for `float32` and `bfloat16`, which have no blocks.
 
     Raises:
-        ValueError: an unknown name, or a block size that the codec does not support.
+        ValueError: The name is unknown, or the codec does not support this block size.
     """
     if name in _FLOATS:
         return _FLOATS[name]()

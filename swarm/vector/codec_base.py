@@ -1,6 +1,7 @@
-"""The base class of all codecs, which turn a slice of a vector into bytes and back by pure arithmetic.
+"""Defines the interface of all codecs, which turn a slice of a vector into bytes and back.
 
-Bytes to decode come from other peers, so every method checks them first, unless told that this process already did.
+The bytes to decode come from other peers, so every decoding method validates them first. A caller may skip this with
+`is_checked`, but only for bytes that this process has produced itself, or has already checked against the same size.
 """
 
 from abc import ABC, abstractmethod
@@ -10,45 +11,48 @@ import numpy as np
 from swarm.vector.grid import Buffer, Vector
 
 Encoded = bytes | memoryview
-"""The result of `encode`: memory of its own, which nobody writes to."""
+"""The result of `encode`. It owns its memory, which is never written again, so it may be kept and sent at any time."""
 
 
 class Codec(ABC):
-    """An instance has no state, so threads may share it."""
+    """A format for float32 values on the wire. An instance has no mutable state, so threads may share it."""
 
     name: str
     """The codec's name in the charter."""
 
     @abstractmethod
     def encoded_bytes(self, elements: int) -> int:
-        """Exact size of `elements` encoded values."""
+        """Return the exact size of the encoding of this many values."""
 
     @abstractmethod
     def encode(self, values_N: Vector, lost_N: Vector | None = None) -> Encoded:
-        """The bytes of a slice; ValueError for NaN, infinity or a magnitude above `MAX_MAGNITUDE`.
+        """Encode some values.
 
-        `lost_N` receives the encoding error: exactly `values_N - decode(bytes)`. It has the same shape as `values_N`
-        and shares no memory with it. After a ValueError `lost_N` may hold anything.
+        Args:
+            values_N: The values to encode.
+            lost_N: If given, it receives the quantisation error, which is exactly `values_N - decode(result)`. It must
+                have the same shape as `values_N`, and share no memory with it.
+
+        Raises:
+            ValueError: A value is NaN, or its magnitude exceeds `MAX_MAGNITUDE`. `lost_N` may then hold anything.
         """
 
     @abstractmethod
     def check(self, data: Buffer, elements: int) -> None:
-        """Raises ProtocolError unless `data` is a well-formed encoding of `elements` finite values."""
+        """Check that `data` is a well-formed encoding of this many finite values, and raise ProtocolError otherwise."""
 
     @abstractmethod
     def is_within(self, data: Buffer, elements: int, max_rms: float) -> bool:
-        """Whether the root mean square of the decoded values is at most `max_rms`. The bytes were checked."""
+        """Return whether the root mean square of the values in already checked bytes is at most `max_rms`."""
 
     def decode(self, data: Buffer, elements: int) -> Vector:
-        """The values as a new array of shape (elements,). Raises ProtocolError as `check` does."""
-        self.decode_into(data, out_N := np.empty(elements, np.float32))
+        """Return the decoded values as a new array. Malformed bytes raise ProtocolError."""
+        out_N = np.empty(elements, np.float32)
+        self.decode_into(data, out_N)
         return out_N
 
     def decode_into(self, data: Buffer, out_N: Vector, is_checked: bool = False) -> None:
-        """As `decode`, into `out_N`, which is untouched if the check fails.
-
-        `is_checked` skips the check, for bytes that this process has made, or has checked against this size.
-        """
+        """Write the decoded values to `out_N`. Malformed bytes raise ProtocolError, and leave `out_N` untouched."""
         self.accumulate(data, out_N.size, 1.0, out_N, is_first=True, is_checked=is_checked)
 
     def accumulate(
@@ -60,9 +64,10 @@ class Codec(ABC):
         is_first: bool = False,
         is_checked: bool = False,
     ) -> None:
-        """sum_N += weight * decoded, in place. Checks first; `sum_N` is untouched if the check fails.
+        """Add `weight` times the decoded values to `sum_N`, or with `is_first`, overwrite `sum_N` with them.
 
-        `is_first` overwrites `sum_N` instead of adding to it. `is_checked` is as in `decode_into`.
+        Raises:
+            ProtocolError: The bytes are malformed. `sum_N` is untouched.
         """
         assert sum_N.size == elements, (sum_N.size, elements)
         if not is_checked:
@@ -71,4 +76,4 @@ class Codec(ABC):
 
     @abstractmethod
     def _accumulate(self, data: Buffer, weight: float, sum_N: Vector, is_first: bool) -> None:
-        """The same for bytes that were checked."""
+        """Implement `accumulate` for bytes that have been checked."""

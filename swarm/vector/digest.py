@@ -1,8 +1,8 @@
-"""Digests of chunks and of the whole state: BLAKE3, and a Merkle tree in the shape of RFC 9162.
+"""Hashes chunks with BLAKE3, and a run's whole state with a Merkle tree in the shape of RFC 9162.
 
-The state is the Shared Base followed by the outer optimiser's vectors. One leaf stands for one chunk of one vector. A
-leaf also contains the chunk's place and length, so equal bytes at another place give another root. With the leaves a
-peer can check every chunk by itself, from any sender.
+The state consists of the Shared Base followed by the outer optimizer's vectors. Each chunk of each vector has one
+*leaf*, which holds the chunk's digest, position and length, so that equal bytes in another position give another root.
+A peer that has the leaves can verify every chunk on its own, whoever sent it.
 """
 
 import asyncio
@@ -19,73 +19,73 @@ from swarm.vector.turns import map_chunks
 
 DIGEST_BYTES = 32
 LEAF_BYTES = 56
-"""Size of a state leaf: vector, chunk and length as little-endian uint64, then the chunk's digest."""
+"""The size of a leaf: the vector, chunk and length as little-endian uint64, followed by the chunk's digest."""
 
-_LEAF_HEAD = struct.Struct("<QQQ")
+_LEAF_HEADER = struct.Struct("<QQQ")
+# Leaves and inner nodes are hashed under different prefixes, so that a node can never pass for a leaf.
 _LEAF_TAG = b"\x00"
 _NODE_TAG = b"\x01"
 _SUBTREE_LEAVES = 4096
-"""A power of two, since the tree splits at those. Hashing so many takes about ten milliseconds."""
+"""The leaves that are hashed between two pauses, in about 10 ms. It must be a power of two, where the tree splits."""
 
 Buffer = bytes | bytearray | memoryview
 
 
 def chunk_digest(data: Buffer) -> bytes:
-    """The 32-byte BLAKE3 digest of some bytes."""
+    """Return the 32-byte BLAKE3 digest of some bytes."""
     return blake3(data).digest()
 
 
 def merkle_root(leaves: Sequence[bytes]) -> bytes:
-    """The root over leaves of any length (RFC 9162, section 2.1.1, with BLAKE3); 32 bytes.
-
-    Leaves and inner nodes are hashed under different prefixes, so a node never passes as a leaf.
-    """
+    """Return the 32-byte root over leaves of any length (RFC 9162, section 2.1.1, with BLAKE3)."""
     if not leaves:
         return chunk_digest(b"")
-    return _root_over([chunk_digest(_LEAF_TAG + leaf) for leaf in leaves])
+    return _combine_nodes([chunk_digest(_LEAF_TAG + leaf) for leaf in leaves])
 
 
 async def merkle_root_async(leaves: Sequence[bytes]) -> bytes:
-    """As `merkle_root`, but lets other tasks run between subtrees."""
-    roots = [merkle_root(leaves[:_SUBTREE_LEAVES])]
+    """Return the `merkle_root`, letting other tasks run between subtrees."""
+    subtree_roots = [merkle_root(leaves[:_SUBTREE_LEAVES])]
     for start in range(_SUBTREE_LEAVES, len(leaves), _SUBTREE_LEAVES):
         await asyncio.sleep(0)
-        roots.append(merkle_root(leaves[start : start + _SUBTREE_LEAVES]))
-    return _root_over(roots)
+        subtree_roots.append(merkle_root(leaves[start : start + _SUBTREE_LEAVES]))
+    return _combine_nodes(subtree_roots)
 
 
-def _root_over(level: list[bytes]) -> bytes:
-    # Pairing neighbours and lifting an odd last node gives RFC 9162's tree, which splits at powers of two.
+def _combine_nodes(level: list[bytes]) -> bytes:
+    """Return the root above one level of the tree."""
+    # Pairing neighbours and promoting an odd last node gives RFC 9162's tree, which splits at powers of two.
     while len(level) > 1:
-        pairs = [chunk_digest(_NODE_TAG + a + b) for a, b in zip(level[::2], level[1::2], strict=False)]
-        level = pairs + level[2 * len(pairs) :]
+        pairs = zip(level[::2], level[1::2], strict=False)
+        parents = [chunk_digest(_NODE_TAG + left + right) for left, right in pairs]
+        level = parents + level[2 * len(parents) :]
     return level[0]
 
 
 def state_leaf(vector: int, chunk: int, data: Buffer) -> bytes:
-    """The leaf of one chunk; `data` is its little-endian bytes, `vector` 0 is the base."""
-    return _LEAF_HEAD.pack(vector, chunk, memoryview(data).nbytes) + chunk_digest(data)
+    """Return the leaf for a chunk's little-endian bytes. `vector` numbers the state's vectors, with the base as 0."""
+    return _LEAF_HEADER.pack(vector, chunk, memoryview(data).nbytes) + chunk_digest(data)
 
 
 def compute_leaf(grid: Grid, vector: int, vector_N: Readable, chunk: int) -> bytes:
-    """The leaf of one chunk of a vector of the state."""
+    """Read one chunk of the state's vector with the number `vector`, and return its leaf."""
     return state_leaf(vector, chunk, chunk_bytes(vector_N[grid.bounds(chunk)]))
 
 
 def state_leaves(grid: Grid, base_N: Readable, state_VN: Sequence[Readable]) -> tuple[bytes, ...]:
-    """Every leaf of the state: (vector, chunk) is at `vector * grid.chunks + chunk`, the base is vector 0."""
+    """Return all leaves of a state. That of a given vector and chunk is at `vector * grid.chunks + chunk`."""
     vectors = (base_N, *state_VN)
     for vector_N in vectors:
         assert vector_N.size == grid.elements, (vector_N.size, grid.elements)
-    return tuple(
-        compute_leaf(grid, vector, vector_N, chunk)
-        for vector, vector_N in enumerate(vectors)
-        for chunk in range(grid.chunks)
-    )
+
+    leaves: list[bytes] = []
+    for vector, vector_N in enumerate(vectors):
+        leaves += [compute_leaf(grid, vector, vector_N, chunk) for chunk in range(grid.chunks)]
+    return tuple(leaves)
 
 
 async def state_leaves_async(grid: Grid, vectors: Sequence[Readable]) -> tuple[bytes, ...]:
-    """As `state_leaves` for (base, *state), while other tasks run."""
+    """Return the `state_leaves` of the base and the optimizer's vectors, without blocking the event loop."""
     leaves: list[bytes] = []
     for vector, vector_N in enumerate(vectors):
         leaves += await map_chunks(grid, partial(compute_leaf, grid, vector, vector_N), range(grid.chunks), vector_N)
@@ -93,15 +93,17 @@ async def state_leaves_async(grid: Grid, vectors: Sequence[Readable]) -> tuple[b
 
 
 def state_digest(grid: Grid, base_N: Readable, state_VN: Sequence[Readable]) -> bytes:
-    """The 32-byte digest of base and outer-optimiser state, each of shape (grid.elements,)."""
+    """Return the 32-byte digest of a base together with the outer optimizer's state."""
     return merkle_root(state_leaves(grid, base_N, state_VN))
 
 
 def checksum(values_N: StateVector) -> int:
-    """The sum of the values' bits, modulo 2**32. An outer step returns those of the vectors that it has written."""
-    return int(values_N.sum(dtype=np.uint32)) if values_N.dtype == BFLOAT16 else kernels.checksum(values_N)
+    """Return the sum of the values' bit patterns modulo 2**32, as an outer step does for the vectors that it writes."""
+    if values_N.dtype == BFLOAT16:
+        return int(values_N.sum(dtype=np.uint32))
+    return kernels.checksum(values_N)
 
 
 def chunk_bytes(values_N: StateVector) -> memoryview:
-    """A slice as little-endian bytes, without a copy on little-endian machines."""
+    """Return some values as little-endian bytes, which needs no copy on a little-endian machine."""
     return np.ascontiguousarray(values_N, values_N.dtype.newbyteorder("<")).view(np.uint8).data

@@ -1,6 +1,8 @@
-"""Copies between a module's named parameters and one flat float32 vector.
+"""Copies values between a module's named parameters and the flat float32 vector that a run averages.
 
-Parameters are ordered by name, so the order follows from the schema alone.
+The vector holds the parameters in the order of their names, so its layout follows from the *schema*, their names and
+shapes, alone. A `TensorSpan` links one tensor to its range in the vector. Copies proceed in small `TensorPiece`s, so
+that neither the device nor the host needs memory for a second copy of a tensor, whatever its device and dtype.
 """
 
 import hashlib
@@ -18,37 +20,35 @@ from swarm.vector import corrected
 from swarm.vector.grid import Readable, Vector, Writable
 
 Schema = tuple[tuple[str, tuple[int, ...]], ...]
-"""(name, shape) of every parameter, sorted by name."""
-_PIECE_ELEMENTS = 2**20
-_CPU_PIECE_ELEMENTS = 2**17
-"""Such a piece stays in the processor's cache. An accelerator wants few transfers instead."""
-_WINDOW_ELEMENTS = 2**23
-PIECE_ELEMENTS = 2**24
-"""64 MiB in float32."""
+"""The name and shape of every parameter, sorted by name."""
+TensorPairs = Iterable[tuple[Tensor, Tensor]]
+"""Pairs of a contiguous tensor on a device, and a float32 tensor of as many elements in host memory."""
 
-Pairs = Iterable[tuple[Tensor, Tensor]]
-"""Tensors on a device, each with its float32 place in ordinary memory, of the same number of elements."""
+# On a CPU, a piece should stay in the cache. An accelerator prefers few, larger transfers.
+_CPU_PIECE_ELEMENTS = 2**17
+_PIECE_ELEMENTS = 2**20
+_BATCH_ELEMENTS = 2**23
+"""Pieces are downloaded from a device in batches of about this size."""
+PIECE_ELEMENTS = 2**24
+"""The default size of a transfer in `download` and `upload`, which is 64 MiB in float32."""
 
 
 def named_parameters(module: nn.Module) -> dict[str, torch.Tensor]:
-    """A module's floating-point parameters, sorted by name; a tied one appears once, under its first name."""
-    return {
-        name: parameter
-        for name, parameter in sorted(module.named_parameters(), key=lambda item: item[0])
-        if parameter.is_floating_point()
-    }
+    """Return a module's floating-point parameters, sorted by name. A tied one appears only under its first name."""
+    by_name = sorted(module.named_parameters(), key=lambda item: item[0])
+    return {name: parameter for name, parameter in by_name if parameter.is_floating_point()}
 
 
 def trained_parameters(module: nn.Module) -> dict[str, torch.Tensor]:
-    """Those of `named_parameters` that are not frozen."""
+    """Return the `named_parameters` that are not frozen."""
     return {name: parameter for name, parameter in named_parameters(module).items() if parameter.requires_grad}
 
 
 def schema(parameters: Iterable[tuple[str, torch.Tensor]]) -> Schema:
-    """The names and shapes of some parameters, sorted by name.
+    """Return the names and shapes of some parameters, sorted by name.
 
     Raises:
-        ValueError: a name occurs twice.
+        ValueError: A name occurs twice.
     """
     entries = sorted((name, tuple(tensor.shape)) for name, tensor in parameters)
     names = [name for name, _ in entries]
@@ -58,260 +58,288 @@ def schema(parameters: Iterable[tuple[str, torch.Tensor]]) -> Schema:
 
 
 def schema_digest(schema: Schema) -> str:
-    """Hex SHA-256 over the schema as canonical JSON: [["name",[rows,columns]],...]."""
+    """Return the hex SHA-256 of a schema as canonical JSON, which looks like `[["name",[rows,columns]],...]`."""
     text = json.dumps(schema, ensure_ascii=False, separators=(",", ":"))
     return hashlib.sha256(text.encode()).hexdigest()
 
 
 def elements(schema: Schema) -> int:
-    """Length of the flat vector."""
+    """Return the length of the flat vector for a schema."""
     return sum(math.prod(shape) for _, shape in schema)
+
+
+def check_length(named: Mapping[str, torch.Tensor], vector_N: Readable) -> None:
+    """Check that a vector is flat and has as many elements as these tensors, and raise ValueError otherwise."""
+    expected = sum(tensor.numel() for tensor in named.values())
+    if vector_N.size != expected or vector_N[:0].ndim != 1:
+        raise ValueError(f"the parameters have {expected} elements, the vector has {vector_N.size}")
 
 
 @dataclass(frozen=True)
 class TensorSpan:
-    """A tensor, or this process's shard of a DTensor, and where its elements lie in the flat vector."""
+    """A tensor, or this process's shard of a DTensor, together with the range that it occupies in the flat vector."""
 
     name: str
     whole: torch.Tensor
+    """The parameter itself, which may be a DTensor."""
     start: int
     stop: int
 
     @property
     def is_shard(self) -> bool:
+        """Whether the tensor is a DTensor, of which this process holds only a shard."""
         return hasattr(self.whole, "to_local")
 
     @property
     def tensor(self) -> torch.Tensor:
-        """The local data now. Read it anew each time: moving a module to another device replaces its memory."""
+        """The local data. Do not cache it, because moving a module to another device replaces its memory."""
         whole: Any = self.whole.detach()
         return whole.to_local() if self.is_shard else whole
 
     @property
     def is_corrected(self) -> bool:
-        """Whether the tensor has a correction now (`swarm.vector.corrected`)."""
+        """Whether the tensor currently has a correction byte for each weight (`swarm.vector.corrected`)."""
         return corrected.correction_of(self.whole) is not None
 
     @property
     def tensors(self) -> tuple[torch.Tensor, ...]:
-        """The local data, and its correction if it has one."""
+        """The local data, followed by its correction if it has one."""
         correction = corrected.correction_of(self.whole)
         return (self.tensor,) if correction is None else (self.tensor, correction)
 
     def round_values(self, values_n: Vector) -> Vector:
-        """Float32 values as this tensor would hold them."""
+        """Return float32 values rounded to this tensor's precision, without a copy if that is float32 or better."""
         if self.is_corrected:
             return corrected.rounded(values_n)
-        dtype = self.whole.dtype
-        return values_n if dtype.itemsize >= 4 else _as_tensor(values_n).to(dtype).float().numpy()
+        if self.whole.dtype.itemsize >= 4:
+            return values_n
+        return _as_tensor(values_n).to(self.whole.dtype).float().numpy()
 
     def pieces(self, chunk_elements: int = _PIECE_ELEMENTS) -> Iterator["TensorPiece"]:
-        """Small pieces, none of which crosses the end of a chunk. A tensor that is not contiguous is one piece."""
-        start, tensor = self.start, self.tensor
-        most = _CPU_PIECE_ELEMENTS if tensor.device.type == "cpu" else _PIECE_ELEMENTS
+        """Cut the span into small pieces that cross no chunk boundary. A non-contiguous tensor is a single piece."""
+        tensor = self.tensor
+        max_elements = _CPU_PIECE_ELEMENTS if tensor.device.type == "cpu" else _PIECE_ELEMENTS
+        start = self.start
         while start < self.stop:
             chunk_end = (start // chunk_elements + 1) * chunk_elements
-            stop = min(self.stop, chunk_end, start + most) if tensor.is_contiguous() else self.stop
+            stop = min(self.stop, chunk_end, start + max_elements) if tensor.is_contiguous() else self.stop
             yield TensorPiece(self, slice(start, stop))
             start = stop
 
 
 class TensorPiece(NamedTuple):
-    """Some neighbouring elements of a tensor."""
+    """A run of consecutive elements of one tensor."""
 
-    place: TensorSpan
+    span: TensorSpan
     in_vector: slice
-    """In the flat vector."""
+    """The position of the elements in the flat vector."""
 
     @property
     def size(self) -> int:
+        """The number of elements."""
         return self.in_vector.stop - self.in_vector.start
 
     @property
     def in_tensor(self) -> slice:
-        """In the flattened tensor."""
-        return slice(self.in_vector.start - self.place.start, self.in_vector.stop - self.place.start)
+        """The position of the elements in the flattened tensor."""
+        return slice(self.in_vector.start - self.span.start, self.in_vector.stop - self.span.start)
 
     @property
     def tensor(self) -> torch.Tensor:
-        """A view of the elements; flat, if the tensor is contiguous."""
-        tensor = self.place.tensor
+        """A view of the elements, which is flat if the tensor is contiguous."""
+        tensor = self.span.tensor
         return tensor.view(-1)[self.in_tensor] if tensor.is_contiguous() else tensor
 
 
 def tensor_spans(named: Mapping[str, torch.Tensor]) -> list[TensorSpan]:
-    """Places of tensors in the flat vector, in order of their names.
+    """Return the spans of some tensors in the flat vector, in the order of their names.
 
-    For a tensor that several processes share (FSDP's DTensors), this is the process's own shard, if it has one.
+    For a tensor that is sharded over several processes, as by FSDP, the span covers only this process's shard. Tensors
+    without any local elements are omitted.
 
     Raises:
-        ModelError: a tensor is cut so that its shards do not lie in one piece.
+        ModelError: A tensor is sharded in a way that does not give each process a contiguous range.
     """
-    found: list[TensorSpan] = []
-    start = 0
+    spans: list[TensorSpan] = []
+    offset = 0
     for name in sorted(named):
         whole = named[name]
-        first, stop = _rows(name, whole) if hasattr(whole, "to_local") else (0, whole.numel())
-        if stop > first:
-            found.append(TensorSpan(name, whole, start + first, start + stop))
-        start += whole.numel()
-    return found
+        start, stop = _local_range(name, whole)
+        if stop > start:
+            spans.append(TensorSpan(name, whole, offset + start, offset + stop))
+        offset += whole.numel()
+    return spans
 
 
-def _rows(name: str, whole: Any) -> tuple[int, int]:
-    """Start and stop of this process's elements in a flattened DTensor."""
+def _local_range(name: str, whole: Any) -> tuple[int, int]:
+    """Return the start and stop of this process's elements in a flattened tensor, which may be a DTensor."""
+    if not hasattr(whole, "to_local"):
+        return 0, whole.numel()
     from torch.distributed.tensor._utils import compute_local_shape_and_global_offset
 
     shape, offsets = compute_local_shape_and_global_offset(whole.shape, whole.device_mesh, whole.placements)
     if tuple(shape[1:]) != tuple(whole.shape[1:]):
         raise ModelError(f"{name} is cut across its rows: cut it along its first dimension, as fully_shard does")
-    first = offsets[0] * math.prod(whole.shape[1:]) if offsets else 0
-    return first, first + math.prod(shape)
+    start = offsets[0] * math.prod(whole.shape[1:]) if offsets else 0
+    return start, start + math.prod(shape)
+
+
+# --- copying between tensors and the vector ---------------------------------------------------------------------------
 
 
 def gather(named: Mapping[str, torch.Tensor], out_N: Vector) -> None:
-    """Copies tensors of any device and floating dtype into `out_N`, in order of their names.
+    """Copy tensors of any device and floating dtype into `out_N`, in the order of their names.
 
     Raises:
-        ValueError: their elements do not add up to N; nothing is copied then.
+        ValueError: The vector has the wrong length. Nothing has been copied.
     """
     check_length(named, out_N)
     read_spans(tensor_spans(named), out_N)
 
 
 def scatter(vector_N: Readable, named: Mapping[str, torch.Tensor]) -> None:
-    """Copies the vector into tensors of any device and floating dtype, in place and outside of autograd.
+    """Copy a vector into tensors of any device and floating dtype, in place and outside of autograd.
 
     Raises:
-        ValueError: their elements do not add up to N; nothing is copied then.
+        ValueError: The vector has the wrong length. Nothing has been copied.
     """
     check_length(named, vector_N)
     write_spans(vector_N, tensor_spans(named))
 
 
-def read_spans(from_places: Iterable[TensorSpan], out_N: Writable) -> None:
-    """Copies tensors to their places in `out_N`."""
-    for piece, values_n in read_pieces(piece for place in from_places for piece in place.pieces()):
+def read_spans(spans: Iterable[TensorSpan], out_N: Writable) -> None:
+    """Copy each span's tensor into its range of `out_N`."""
+    for piece, values_n in read_pieces(_pieces_of(spans)):
         out_N[piece.in_vector] = values_n
 
 
-def write_spans(vector_N: Readable, into_places: Iterable[TensorSpan]) -> None:
-    """Copies the vector's elements at these places into their tensors."""
-    write_pieces((piece, vector_N[piece.in_vector]) for place in into_places for piece in place.pieces())
+def write_spans(vector_N: Readable, spans: Iterable[TensorSpan]) -> None:
+    """Copy each span's range of the vector into its tensor."""
+    write_pieces((piece, vector_N[piece.in_vector]) for piece in _pieces_of(spans))
 
 
 def read_pieces(pieces: Iterable[TensorPiece]) -> Iterator[tuple[TensorPiece, Vector]]:
-    """Each piece with its values, float32 [n]. They may be a view of the tensor."""
-    for window in _windows(pieces):
-        travelling = {number: torch.empty(piece.size) for number, piece in enumerate(window) if _travels(piece.place)}
-        download(((window[number].tensor, here) for number, here in travelling.items()), _PIECE_ELEMENTS)
-        for number, piece in enumerate(window):
-            if piece.place.is_corrected:
-                found = corrected.values(piece.place.whole, piece.in_tensor)
+    """Yield each piece with its values in float32. The values may be a view of the tensor."""
+    for batch in _batches(pieces):
+        downloaded = {number: torch.empty(piece.size) for number, piece in enumerate(batch) if _is_staged(piece.span)}
+        download(((batch[number].tensor, on_host) for number, on_host in downloaded.items()), _PIECE_ELEMENTS)
+        for number, piece in enumerate(batch):
+            if piece.span.is_corrected:
+                values = corrected.values(piece.span.whole, piece.in_tensor)
             else:
-                found = travelling.get(number, piece.tensor)
-            yield piece, found.to("cpu").float().reshape(-1).numpy()
+                values = downloaded.get(number, piece.tensor)
+            yield piece, values.to("cpu").float().reshape(-1).numpy()
 
 
 def write_pieces(pieces: Iterable[tuple[TensorPiece, Vector]]) -> None:
-    """Sets pieces to their values, float32 [n], outside of autograd."""
+    """Set each piece to its float32 values, outside of autograd."""
 
-    def travelling() -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+    def copy_or_stage() -> Iterator[tuple[torch.Tensor, torch.Tensor]]:
+        # Yields the pieces that `upload` must transfer, and copies all others directly along the way.
         for piece, values_n in pieces:
             source = _as_tensor(values_n)
-            if piece.place.is_corrected:
-                corrected.assign(piece.place.whole, source, piece.in_tensor)
-            elif _travels(piece.place):
+            if piece.span.is_corrected:
+                corrected.assign(piece.span.whole, source, piece.in_tensor)
+            elif _is_staged(piece.span):
                 yield piece.tensor, source
             else:
                 piece.tensor.copy_(source.view(piece.tensor.shape))
 
-    upload(travelling(), _PIECE_ELEMENTS)
+    upload(copy_or_stage(), _PIECE_ELEMENTS)
 
 
-def _windows(pieces: Iterable[TensorPiece]) -> Iterator[list[TensorPiece]]:
-    """Groups of pieces that are fetched from a device together."""
-    window: list[TensorPiece] = []
-    elements = 0
+def _pieces_of(spans: Iterable[TensorSpan]) -> Iterator[TensorPiece]:
+    for span in spans:
+        yield from span.pieces()
+
+
+def _batches(pieces: Iterable[TensorPiece]) -> Iterator[list[TensorPiece]]:
+    """Group the pieces into batches that are downloaded from a device together."""
+    batch: list[TensorPiece] = []
+    batch_elements = 0
     for piece in pieces:
-        window.append(piece)
-        if (elements := elements + piece.size) >= _WINDOW_ELEMENTS:
-            yield window
-            window, elements = [], 0
-    yield window
+        batch.append(piece)
+        batch_elements += piece.size
+        if batch_elements >= _BATCH_ELEMENTS:
+            yield batch
+            batch = []
+            batch_elements = 0
+    yield batch
 
 
 def _as_tensor(values_n: Vector) -> torch.Tensor:
-    # torch has no read-only tensors, and warns if it gets such memory
+    # Torch has no read-only tensors, and warns if it is given such memory.
     return torch.from_numpy(values_n if values_n.flags.writeable else values_n.copy())
 
 
-def _travels(place: TensorSpan) -> bool:
-    """Whether a float32 tensor lies on an accelerator, in one piece. Other types would be converted in its memory."""
-    tensor = place.tensor
+def _is_staged(span: TensorSpan) -> bool:
+    """Return whether a tensor's copies go through staging buffers, because it is contiguous float32 on an accelerator.
+
+    Other dtypes do not, because they would be converted in the accelerator's memory.
+    """
+    tensor = span.tensor
     return tensor.device.type != "cpu" and tensor.is_contiguous() and tensor.dtype == torch.float32
 
 
-def check_length(named: Mapping[str, torch.Tensor], vector_N: Readable) -> None:
-    """Raises ValueError unless the vector has as many elements as the tensors together."""
-    due = sum(tensor.numel() for tensor in named.values())
-    if vector_N.size != due or vector_N[:0].ndim != 1:
-        raise ValueError(f"the parameters have {due} elements, the vector has {vector_N.size}")
+# --- transfers to and from an accelerator -----------------------------------------------------------------------------
+#
+# An accelerator reads and writes pinned memory asynchronously, but the vectors are in shared memory, which is not
+# pinned. Each piece therefore passes through one of two pinned staging buffers, so that the transfer of one piece
+# overlaps with the host's copy of another. If memory cannot be pinned, nothing overlaps.
 
 
-def download(pairs: Pairs, piece_elements: int = PIECE_ELEMENTS) -> None:
-    """Copies from an accelerator to ordinary memory in pieces, so that transfers and copies in memory overlap.
-
-    An accelerator reads and writes pinned memory by itself. Vectors lie in shared memory, which is not pinned, so each
-    piece goes through one of two pinned buffers. If memory cannot be pinned, nothing overlaps.
-    """
-    for there, here, buffer in _buffered(pairs, piece_elements):
-        buffer.elements[: len(there)].copy_(there, non_blocking=True)
-        buffer.sent(here)
+def download(pairs: TensorPairs, piece_elements: int = PIECE_ELEMENTS) -> None:
+    """Copy the first tensor of each pair from its device into the second, and wait until all have arrived."""
+    for on_device, on_host, buffer in _staged_pieces(pairs, piece_elements):
+        buffer.elements[: len(on_device)].copy_(on_device, non_blocking=True)
+        buffer.mark_started(destination=on_host)
 
 
-def upload(pairs: Pairs, piece_elements: int = PIECE_ELEMENTS) -> None:
-    for there, here, buffer in _buffered(pairs, piece_elements):
-        buffer.elements[: len(here)].copy_(here)
-        there.copy_(buffer.elements[: len(here)], non_blocking=True)
-        buffer.sent(None)
+def upload(pairs: TensorPairs, piece_elements: int = PIECE_ELEMENTS) -> None:
+    """Copy the second tensor of each pair into the first on its device, and wait until all have arrived."""
+    for on_device, on_host, buffer in _staged_pieces(pairs, piece_elements):
+        buffer.elements[: len(on_host)].copy_(on_host)
+        on_device.copy_(buffer.elements[: len(on_host)], non_blocking=True)
+        buffer.mark_started(destination=None)
 
 
-class _Buffer:
-    """Holds one piece while it travels."""
+class _StagingBuffer:
+    """Pinned memory for one piece in transit. The device owns it from `mark_started` until `drain` returns."""
 
     def __init__(self, device: torch.device, elements: int) -> None:
         self._event: Any = None if device.type == "cpu" else torch.Event(device.type)
-        self._goes_to: Tensor | None = None
+        self._destination: Tensor | None = None
         try:
             self.elements = torch.empty(elements, pin_memory=device.type not in ("cpu", "mps"))
         except RuntimeError:
             self.elements = torch.empty(elements)
 
-    def sent(self, goes_to: Tensor | None) -> None:
-        """Notes that a copy has started. `empty` will copy the arriving elements to `goes_to`."""
-        self._goes_to = goes_to
+    def mark_started(self, destination: Tensor | None) -> None:
+        """Note that a transfer has started. For a download, `destination` is where `drain` puts the elements."""
+        self._destination = destination
         if self._event is not None:
             self._event.record()
 
-    def empty(self) -> None:
-        """Waits for the running copy, and moves a downloaded piece to its place."""
+    def drain(self) -> None:
+        """Wait for the running transfer, and copy a downloaded piece to its destination."""
         if self._event is not None:
             self._event.synchronize()
-        if self._goes_to is not None:
-            self._goes_to.copy_(self.elements[: len(self._goes_to)])
-            self._goes_to = None
+        if self._destination is not None:
+            self._destination.copy_(self.elements[: len(self._destination)])
+            self._destination = None
 
 
-def _buffered(pairs: Pairs, piece_elements: int) -> Iterator[tuple[Tensor, Tensor, _Buffer]]:
-    """Flat pieces of both tensors, each with an empty buffer. Ends when the last copy has arrived."""
-    buffers: list[_Buffer] = []
-    for pair in pairs:
-        # Tensors on the device are contiguous, so their pieces are views.
-        for there, here in zip(*(whole.view(-1).split(piece_elements) for whole in pair), strict=True):
-            buffers = buffers or [_Buffer(there.device, piece_elements) for _ in range(2)]
-            buffers[0].empty()
-            yield there, here, buffers[0]
+def _staged_pieces(pairs: TensorPairs, piece_elements: int) -> Iterator[tuple[Tensor, Tensor, _StagingBuffer]]:
+    """Yield matching flat pieces of each pair with a free staging buffer, and finally wait for the last transfers."""
+    buffers: list[_StagingBuffer] = []
+    for device_tensor, host_tensor in pairs:
+        device_pieces = device_tensor.view(-1).split(piece_elements)
+        host_pieces = host_tensor.view(-1).split(piece_elements)
+        for on_device, on_host in zip(device_pieces, host_pieces, strict=True):
+            if not buffers:
+                buffers = [_StagingBuffer(on_device.device, piece_elements) for _ in range(2)]
+            buffers[0].drain()
+            yield on_device, on_host, buffers[0]
             buffers.reverse()
     for buffer in buffers:
-        buffer.empty()
+        buffer.drain()

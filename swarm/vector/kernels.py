@@ -1,27 +1,25 @@
-"""The loops over all values for blockwise quantisation: compiled C if the build had a compiler, torch and numpy if not.
+"""Selects the loops of blockwise quantisation: compiled C if the build had a compiler, and torch and numpy otherwise.
 
-The extension module `_kernels` (`_kernels.c`) goes through memory once per call. `fallback/kernels.py` does the same
-work in several passes. Both give the same bits, except for the codes of values half-way between two codes.
+The extension module (`_kernels.c`) passes through memory once per call, whereas `fallback/kernels.py` needs several
+passes. Both give the same bits, except for the code of a value that is halfway between two codes. numba would be as
+fast as C, but adds over 100 MiB to every process.
 
-Shapes: N values or codes, K blocks of `block` values each; the last block may be short. Every array is contiguous. A
-scale is the bits of a bfloat16: zero, or a positive normal number.
-
-`fallback/kernels.py` documents the functions. They accept any content, and raise ValueError for wrong sizes.
-
-numba would be as fast as C, but adds over 100 MiB to every process.
+`fallback/kernels.py` documents the functions, which accept any content and raise ValueError for wrong sizes. Their
+arrays are contiguous, and hold N values or codes in K blocks of `block` elements, of which the last may be short. A
+scale is given as the bits of a bfloat16, and is either zero or a positive normal number.
 """
 
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from swarm.vector.fallback import kernels as _found
+    from swarm.vector.fallback import kernels as _implementation
 else:
     try:
-        from swarm.vector import _kernels as _found
+        from swarm.vector import _kernels as _implementation
 
-        _ = _found.encode_twice  # a module from before the last `git pull` may lack it
+        _ = _implementation.encode_twice  # a module that was compiled from older sources may lack this
     except (ImportError, AttributeError):
-        from swarm.vector.fallback import kernels as _found
+        from swarm.vector.fallback import kernels as _implementation
 
-kernels = _found
-ARE_COMPILED = _found.__name__.endswith("._kernels")
+kernels = _implementation
+ARE_COMPILED = _implementation.__name__.endswith("._kernels")

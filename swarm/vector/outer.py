@@ -1,13 +1,11 @@
-"""The outer step: moves the Shared Base by the mean update of a round, with the same bits on every CPU.
+"""The outer optimizers, which move the Shared Base by a round's mean update, with the same bits on every CPU.
 
-The rules work elementwise on slices, so going chunk by chunk gives the same bits as the whole vector at once.
+The bits agree because every operation is a multiplication, addition, subtraction, division or square root in float32.
+IEEE 754 rounds each of these correctly, so vector width and alignment make no difference, and none are fused into a
+multiply-add. Constants are computed with the same operations in Python floats, and rounded to float32 once. They never
+use `pow`, which differs between C libraries. The rules are elementwise, so they can be applied chunk by chunk.
 
-Why the bits agree everywhere: every operation is a multiply, add, subtract, divide or square root in float32. IEEE 754
-rounds each of them correctly, so lane width and alignment make no difference. None are fused into a multiply-add.
-Constants are computed in Python floats with the same operations and rounded to float32 once. They never use `pow`,
-which differs between C libraries.
-
-The loops are compiled C if the build had a compiler (`_outer.c`), and numpy if not (`fallback/outer.py`).
+The loops are compiled C if the build had a compiler (`_outer.c`), and numpy otherwise (`fallback/outer.py`).
 """
 
 import math
@@ -31,7 +29,7 @@ if not TYPE_CHECKING:
     with suppress(ImportError):
         from swarm.vector import _outer
 
-        if hasattr(_outer, "HAS_CHECKSUMS"):  # a module from before the last `git pull` may lack it
+        if hasattr(_outer, "HAS_CHECKSUMS"):  # a module that was compiled from older sources may lack this
             loops = _outer
 
 
@@ -39,34 +37,39 @@ class OuterStep(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
     """The constants of one round under an adaptive schedule (`swarm.chain.schedule`), as its record states them."""
 
     lr: float = 1.0
+    """The outer learning rate."""
     momentum: float = 0.0
+    """The factor by which the momentum decays."""
     momentum_weight: float = 0.0
+    """The weight of the momentum in the step."""
     fade: float = 1.0
+    """A further factor on that weight, which falls as the learning rate decays."""
     inner_lr_factor: float = 1.0
+    """The factor for the trainers' learning rate from this record on."""
     weight_decay_share: float = 1.0
-    """The factors for the trainers' rate and weight decay from this record on."""
+    """The factor for the trainers' weight decay from this record on."""
     most_inner_lag: float | None = None
-    """Steps by which the trainers' own momentum may delay a gradient."""
+    """The maximum number of steps by which the trainers' own momentum may delay a gradient."""
     level: float = 1.0
-    """The gain from which the next round's may rise; below 1 for a while after a rejection."""
+    """The gain from which the next round's may rise. It is below 1 for a while after a rejected round."""
     tokens: int = 0
-    """On record, this round's included."""
+    """The run's tokens so far, including this round's."""
 
 
 class OuterRule(ABC):
-    """An outer optimiser."""
+    """An outer optimizer. It holds only its settings, and the caller keeps its state vectors."""
 
     vectors: int
-    """State vectors besides the base."""
+    """The number of state vectors besides the base."""
     state_dtype: DType = FLOAT32
 
     @property
     def dtypes(self) -> tuple[DType, ...]:
-        """Of (base, *state)."""
-        return (FLOAT32, *[self.state_dtype] * self.vectors)
+        """The type of the base, followed by that of each state vector."""
+        return (FLOAT32,) + (self.state_dtype,) * self.vectors
 
     def zero_state(self, elements: int) -> Vectors:
-        """The state before the first step."""
+        """Return the state vectors before the first step."""
         return tuple(np.zeros(elements, self.state_dtype) for _ in range(self.vectors))
 
     def step(
@@ -79,21 +82,28 @@ class OuterRule(ABC):
         peers: float = math.inf,
         scheduled: OuterStep | None = None,
     ) -> list[int]:
-        """Applies one step to `base_N` and `state_VN`, slices of the same chunk, in place. Returns the new checksums.
+        """Apply one outer step to a slice of the state, and return the checksums of the new base and state vectors.
 
-        With `into`, the new (base, *state) are written there instead. The new base may share the memory of `mean_N`,
-        which is only read otherwise. `round_number` counts from 1. `peers` is the effective number of peers in the mean
-        (`swarm.vector.weights.effective_peers`). `scheduled` is the round's step, if the schedule is adaptive.
+        Args:
+            base_N: The slice of the base.
+            state_VN: The same slice of each state vector.
+            mean_N: The mean update. It is only read, unless the new base shares its memory, which is allowed.
+            round_number: The number of this step, counted from 1.
+            into: Where to write the new base and state vectors. By default, they are updated in place.
+            peers: The effective number of peers in the mean (`swarm.vector.weights.effective_peers`).
+            scheduled: The round's constants, if the schedule is adaptive.
 
         Raises:
-            TapestryError: this thread flushes subnormal numbers to zero. Libraries built with -ffast-math turn that on.
+            TapestryError: This thread flushes subnormal numbers to zero, as libraries built with -ffast-math make it.
         """
         before = (base_N, *state_VN)
-        after = into or before
+        after = into if into else before
         assert round_number >= 1, round_number
         for vector_N, dtype in zip((*before, *after), 2 * self.dtypes, strict=True):
             assert (vector_N.dtype, vector_N.shape) == (dtype, before[0].shape), (vector_N.dtype, vector_N.shape)
-        if not _SUBNORMAL * 0.5 > 0:  # a CPU has one switch for float32 and for Python's floats
+
+        # Testing one of Python's floats is enough, because a CPU has a single switch for those and for float32.
+        if not _SUBNORMAL * 0.5 > 0:
             raise TapestryError(
                 "this thread flushes subnormal numbers to zero, so its base would drift from the swarm's: "
                 "unload the library that turned this on, or call torch.set_flush_denormal(False)"
@@ -103,19 +113,21 @@ class OuterRule(ABC):
     @abstractmethod
     def _apply(
         self, mean_N: Mean, before: Vectors, after: Vectors, count: int, peers: float, step: OuterStep | None
-    ) -> list[int]: ...
+    ) -> list[int]:
+        """Implement `step`, reading the base and state from `before` and writing them to `after`."""
 
 
 class NesterovRule(OuterRule):
-    """SGD with Nesterov momentum, DiLoCo's outer optimiser (arXiv 2311.08105).
+    """SGD with Nesterov momentum, which is DiLoCo's outer optimizer (arXiv 2311.08105).
 
-    m = momentum * m + g
-    base -= lr * (g + fade * weight * m)        under a constant schedule, fade is 1 and weight is the momentum
+        m = momentum * m + g
+        base -= lr * (g + fade * weight * m)
 
-    Without momentum there is no state. In bfloat16, m is rounded only when it is stored, after the base has used it.
+    Under a constant schedule, `fade` is 1 and `weight` equals the momentum. Without momentum there is no state. If m is
+    kept in bfloat16, it is rounded only when it is stored, and the base uses its unrounded value.
 
-    A mean of more updates has less noise, and allows a longer step. With `full_lr_peers`, the rate is 1 for a lone
-    peer, and goes to `lr` in a straight line.
+    A mean of more updates has less noise, and so allows a longer step. If `full_lr_peers` is set, the learning rate is
+    1 for a lone peer, and changes linearly until it reaches `lr` at that many peers.
     """
 
     def __init__(
@@ -130,11 +142,12 @@ class NesterovRule(OuterRule):
         _check_decay("momentum", momentum)
         self.vectors = 1 if momentum else 0
         self.state_dtype = BFLOAT16 if state_dtype == "bfloat16" else FLOAT32
-        self._lr, self._full_lr_peers = lr, full_lr_peers
+        self._lr = lr
+        self._full_lr_peers = full_lr_peers
         self._momentum = momentum
 
     def rate(self, peers: float) -> float:
-        """The rate for a mean of so many effective peers."""
+        """Return the learning rate for a mean of this many effective peers."""
         if max(1.0, peers) >= self._full_lr_peers:
             return self._lr
         return 1 + (self._lr - 1) * max(0.0, peers - 1) / (self._full_lr_peers - 1)
@@ -144,14 +157,21 @@ class NesterovRule(OuterRule):
     ) -> list[int]:
         lr = self.rate(peers)
         if not self.vectors:
-            constants = (lr,)
-        elif step is None:
-            constants = lr, self._momentum, self._momentum
-        elif peers:  # a chunk may have fewer contributors than its round
-            constants = min(lr, step.lr), step.momentum, step.fade * step.momentum_weight
-        else:  # without any, its base rests while its momentum ages
-            constants = 1.0, step.momentum, 0.0
-        return (loops.nesterov if self.vectors else loops.descend)(mean_N, before, after, _rounded(*constants))
+            return loops.descend(mean_N, before, after, _to_float32(lr))
+
+        if step is None:
+            momentum = self._momentum
+            momentum_weight = self._momentum
+        elif peers:
+            lr = min(lr, step.lr)  # a chunk may have fewer contributors than its round
+            momentum = step.momentum
+            momentum_weight = step.fade * step.momentum_weight
+        else:
+            # Nobody has contributed to this chunk, so its base stays as it is, and its momentum only decays.
+            lr = 1.0
+            momentum = step.momentum
+            momentum_weight = 0.0
+        return loops.nesterov(mean_N, before, after, _to_float32(lr, momentum, momentum_weight))
 
 
 class AdamWRule(OuterRule):
@@ -172,28 +192,33 @@ class AdamWRule(OuterRule):
             raise ValueError(f"eps must be a positive float32, got {eps}")
         if not 0 <= lr * weight_decay < 1:
             raise ValueError(f"lr * weight_decay must be in [0, 1), got {lr * weight_decay}")
-        self._lr, self._beta1, self._beta2 = lr, beta1, beta2
+        self._lr = lr
+        self._beta1 = beta1
+        self._beta2 = beta2
         self._eps = eps
-        self._keep = 1.0 - lr * weight_decay
+        self._decay_factor = 1.0 - lr * weight_decay
 
     def _apply(
         self, mean_N: Mean, before: Vectors, after: Vectors, count: int, peers: float, step: OuterStep | None
     ) -> list[int]:
-        beta1, beta2 = self._beta1, self._beta2
+        beta1 = self._beta1
+        beta2 = self._beta2
         root_correction2 = math.sqrt(1.0 - _power(beta2, count))
         step_size = self._lr / (1.0 - _power(beta1, count))
-        constants = _rounded(beta1, 1.0 - beta1, beta2, 1.0 - beta2, root_correction2, self._eps, step_size, self._keep)
+        constants = _to_float32(
+            beta1, 1.0 - beta1, beta2, 1.0 - beta2, root_correction2, self._eps, step_size, self._decay_factor
+        )
         return loops.adamw(mean_N, before, after, constants)
 
 
 @lru_cache(64)
-def _rounded(*constants: float) -> Vector:
-    with np.errstate(all="ignore"):  # the error settings of a trainer's process must not decide the step
+def _to_float32(*constants: float) -> Vector:
+    with np.errstate(all="ignore"):  # the error settings of a trainer's process must not make the step fail
         return np.array(constants, np.float32)
 
 
 def _power(base: float, exponent: int) -> float:
-    """base ** exponent by squaring: only multiplications, so the same bits under every C library."""
+    """Return `base ** exponent` by repeated squaring, which unlike `pow` gives the same bits with every C library."""
     result = 1.0
     while exponent:
         if exponent & 1:

@@ -1,12 +1,17 @@
-"""Keeps work on vectors from blocking the event loop: large pieces go to worker threads, small ones take turns.
+"""Keeps work on vectors from blocking the event loop, by moving large pieces to worker threads.
 
-    compute       one piece of work, such as the encryption of a frame
-    map_chunks    a pass over the chunks of a vector, on all cores
-    Jobs          pieces that use memory which their owner may have to free at any moment
+    compute       runs one piece of work, such as the encryption of a frame
+    map_chunks    runs a pass over the chunks of a vector, on all cores
+    JobGroup      runs pieces of work on memory that its owner may have to free at any moment
+    Yielder       lets other tasks run during a long series of small pieces
 
-Kernels, hashes and ciphers release the interpreter's lock, so threads run side by side. Small work is done at once,
-because waking a thread would cost more. `map_chunks` always takes threads for a file, since a disk may need seconds for
-any access. Work in a thread must not touch tasks, queues or events: it leaves that to `on_loop`.
+Kernels, hashes and ciphers release the GIL, so the threads really run in parallel. Small pieces are done directly,
+because waking a thread would cost more. However, `map_chunks` always uses threads for a vector in a file, because a
+disk may need seconds for any access.
+
+Unlike with `asyncio.to_thread`, work here never outlives its caller: a cancelled task waits until its thread is done.
+A caller may therefore release its buffers in a `finally` or `with` block, without a thread writing to them afterwards.
+Work in a thread must not touch tasks, queues or events, and leaves that to `on_loop`.
 """
 
 import asyncio
@@ -26,171 +31,200 @@ from swarm.clock import process_s, thread_busy_s
 from swarm.vector.grid import Grid, Readable, Vector, Writable
 from swarm.vector.kernels import kernels
 
-_ELEMENTS = 2**20
-"""Elements between two pauses: a few milliseconds of work."""
+_ELEMENTS_PER_YIELD = 2**20
+"""The elements that are processed between two pauses, which is a few milliseconds of work."""
 _MIN_PIECE = 2**12
-"""A shorter piece counts as so many elements, because its cost is the Python code around it."""
+"""A shorter piece counts as this many elements, because its cost is the Python code around it."""
 THREADED_FROM = 2**19
-"""Elements of a chunk."""
+"""The number of elements from which work on a chunk goes to a thread."""
 THREADED_FROM_BYTES = 3 * 2**19
-"""Bytes of a frame. Copying, hashing or encrypting so many takes about half a millisecond."""
+"""The size from which work on a frame goes to a thread. Copying, hashing or encrypting it takes about 0.5 ms."""
 _BATCH_ELEMENTS = 2**23
-"""A thread's share of a pass at a time. Other work gets its turn in between."""
+"""The size of one job in a pass over a vector. Other work gets its turn between two jobs."""
 _CORES = min(16, len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1)
+_THREADS = _CORES + 1
+"""One thread remains free for other work, even while a pass on all cores is waiting for a disk."""
 
 T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")
 
 
-class _Thread(threading.local):
-    for_loop: list[Callable[[], object]] | None = None
-    """The calls that the present piece of work leaves to the event loop; None outside such work."""
+class _ThreadState(threading.local):
+    deferred_calls: list[Callable[[], object]] | None = None
+    """The calls that the current job has left for the event loop, or None outside a job."""
     scratch: Vector = np.empty(0, np.float32)
 
 
-_thread = _Thread()
-_worked_s = [(0.0, math.inf)] * (_CORES + 1)
-"""By thread: the time of its past jobs, and the start of its present one. One is left while a pass waits for a disk."""
+_thread = _ThreadState()
+_thread_times_s = [(0.0, math.inf)] * _THREADS
+"""For each worker thread, the total duration of its past jobs, and the start of its current one or infinity."""
 
 
 class Job(asyncio.Future[T]):
-    """Work that is given to a thread. `run_in_executor` would cost the event loop several times as much."""
+    """A future for work that starts in a thread at once. `run_in_executor` would cost the loop several times more."""
 
     def __init__(self, work: Callable[[], T]) -> None:
         super().__init__()
         self._work = work
-        self.for_loop = list[Callable[[], object]]()
-        # The loop of virtual time does the work itself.
-        (getattr(self.get_loop(), "do_job", None) or _queue_of(os.getpid()).put)(self)
+        self.deferred_calls = list[Callable[[], object]]()
+        # The simulator's event loop, which runs in virtual time, has `do_job` and does the work itself.
+        submit = getattr(self.get_loop(), "do_job", None)
+        if submit is None:
+            submit = _job_queue(os.getpid()).put
+        submit(self)
 
     def cancel(self, msg: object = None) -> bool:
-        """Refuses, so the waiting task gets its CancelledError only when the work has ended."""
+        """Refuse to be cancelled, so that the waiting task gets its CancelledError only after the work has ended."""
         return False
 
     def run(self) -> Callable[[], None]:
-        """Does the work. Returns the call with which the event loop ends the job."""
-        _thread.for_loop = self.for_loop
+        """Do the work, and return the call with which the event loop completes this future."""
+        _thread.deferred_calls = self.deferred_calls
         try:
             return partial(self.set_result, self._work())
         except BaseException as error:  # noqa: BLE001 (the waiting task raises it)
             return partial(self.set_exception, error)
         finally:
-            _thread.for_loop = None
+            _thread.deferred_calls = None
             del self._work  # its arguments may hold slots of a chunk store
 
 
 @cache
-def _queue_of(_process: int) -> SimpleQueue[Job[Any]]:
-    """Starts the threads, of which a forked process inherits none."""
+def _job_queue(_pid: int) -> SimpleQueue[Job[Any]]:
+    """Start the worker threads, and return their queue. This is cached by process id, as a fork inherits no threads."""
     jobs = SimpleQueue[Job[Any]]()
 
     def serve(number: int) -> None:
+        total_s, _ = _thread_times_s[number]
         while True:
-            job, began_s = jobs.get(), process_s()
-            _worked_s[number] = _worked_s[number][0], began_s
+            job = jobs.get()
+            began_s = process_s()
+            _thread_times_s[number] = total_s, began_s
             with suppress(RuntimeError):  # the loop is closed
                 job.get_loop().call_soon_threadsafe(job.run())
-            del job
-            _worked_s[number] = _worked_s[number][0] + process_s() - began_s, math.inf
+            del job  # so that its result is not kept alive while this thread is idle
+            total_s = total_s + process_s() - began_s
+            _thread_times_s[number] = total_s, math.inf
 
-    for number in range(len(_worked_s)):
+    for number in range(_THREADS):
         threading.Thread(target=serve, args=[number], name="chunks", daemon=True).start()
     return jobs
 
 
 def busy_s() -> float:
-    """Grows as fast as the clock while the event loop's thread is busy, or the workers keep all cores so."""
-    return thread_busy_s() + sum(past_s + max(0.0, process_s() - began_s) for past_s, began_s in _worked_s) / _CORES
+    """Return a clock that runs at full speed while the event loop's thread is busy, or the workers fill all cores."""
+    loop_s = thread_busy_s()
+    workers_s = sum(total_s + max(0.0, process_s() - began_s) for total_s, began_s in _thread_times_s)
+    return loop_s + workers_s / _CORES
 
 
 class Yielder:
-    """Lets other tasks run whenever a pass has done enough elements."""
+    """Yields to other tasks every few milliseconds, in a loop whose own awaits may never do so."""
 
     def __init__(self) -> None:
-        self._done = 0
+        self._elements = 0
 
     async def after(self, elements: int) -> None:
-        """Call this after each piece of work with its number of elements."""
-        self._done += max(elements, _MIN_PIECE)
-        if self._done >= _ELEMENTS:
-            self._done = 0
+        """Count a piece of work with this many elements, and yield if enough work has accumulated."""
+        self._elements += max(elements, _MIN_PIECE)
+        if self._elements >= _ELEMENTS_PER_YIELD:
+            self._elements = 0
             await asyncio.sleep(0)
 
 
 async def compute(size_bytes: int, work: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
-    """Does work on so many bytes: in a thread if they are many, and else at once."""
-    return work(*arguments) if size_bytes < THREADED_FROM_BYTES else await in_thread(work, *arguments)
+    """Call `work`, in a thread if the `size_bytes` that it processes are many, and directly otherwise."""
+    if size_bytes < THREADED_FROM_BYTES:
+        return work(*arguments)
+    return await in_thread(work, *arguments)
 
 
 async def in_thread(work: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
-    """Does a piece of work in a thread. A cancelled caller ends only after it, so its pins outlast the thread."""
+    """Call `work` in a thread. Even a cancelled caller waits for it, so the caller's pins outlast the thread's work."""
     job = Job(partial(work, *arguments))
     try:
         return await job
     except asyncio.CancelledError:
-        job.for_loop.clear()
+        job.deferred_calls.clear()
         raise
     finally:
-        for call in job.for_loop:
+        for call in job.deferred_calls:
             call()
 
 
 def on_loop(call: Callable[[*Arguments], object], *arguments: *Arguments) -> None:
-    """Makes a call on the event loop: at once, or when the work of `in_thread` ends, unless that is cancelled."""
-    if _thread.for_loop is None:
+    """Make a call on the event loop. Within `in_thread`, it is made after the work, unless the caller is cancelled."""
+    if _thread.deferred_calls is None:
         call(*arguments)
     else:
-        _thread.for_loop.append(partial(call, *arguments))
+        _thread.deferred_calls.append(partial(call, *arguments))
 
 
 def scratch(elements: int) -> Vector:
-    """This thread's spare vector, good until its next call. A new one would cost more page faults than arithmetic."""
+    """Return this thread's scratch buffer, which saves the page faults of a new array.
+
+    Each thread has only one, so its content is valid only until the next call of this function, by any code.
+    """
     if _thread.scratch.size < elements:
         _thread.scratch = np.empty(elements, np.float32)
     return _thread.scratch[:elements]
 
 
 async def map_chunks(grid: Grid, work: Callable[[int], T], chunks: Sequence[int], *vectors: object) -> list[T]:
-    """`work(chunk)` of each chunk, in their order. Several run at once, but none after this has returned or raised.
+    """Return `work(chunk)` for each chunk, in order. Several run at once, but none after this has returned or raised.
 
-    `vectors` are those that the work reads or writes, as far as they may lie in files.
+    Pass the vectors that the work reads or writes as `vectors` if they may be stored in files.
     """
-    length = max(grid.length(0), _MIN_PIECE)
-    if len(chunks) * length < 2 * THREADED_FROM and not lie_on_disk(*vectors):
-        return [*map(work, chunks)]
-    found, running, each = list[T](), deque[Job[list[T]]](), -(-_BATCH_ELEMENTS // length)
+    chunk_elements = max(grid.length(0), _MIN_PIECE)
+    if len(chunks) * chunk_elements < 2 * THREADED_FROM and not is_any_on_disk(*vectors):
+        return [work(chunk) for chunk in chunks]
+
+    def run_batch(batch: Sequence[int]) -> list[T]:
+        return [work(chunk) for chunk in batch]
+
+    batch_chunks = -(-_BATCH_ELEMENTS // chunk_elements)
+    results: list[T] = []
+    running = deque[Job[list[T]]]()
     try:
-        for start in range(0, len(chunks), each):
-            running.append(Job(partial(list[T], map(work, chunks[start : start + each]))))
-            while len(running) >= (_CORES if start + each < len(chunks) else 1):
-                found += await running.popleft()
+        for start in range(0, len(chunks), batch_chunks):
+            running.append(Job(partial(run_batch, chunks[start : start + batch_chunks])))
+            if len(running) >= _CORES:
+                results += await running.popleft()
+        while running:
+            results += await running.popleft()
     finally:
-        if running:
+        if running:  # after an error or a cancellation, the other jobs are still using the caller's buffers
             await asyncio.gather(*running, return_exceptions=True)
-    return found
+    return results
 
 
 class JobGroup:
-    """Pieces of work on chunks of one size, which code without an `await` can wait for."""
+    """Runs work on chunks of `elements` elements, and lets synchronous code wait for the work that is in progress.
+
+    An owner of buffers calls `join` or `close` before it frees or hands over memory that the work may be using.
+    """
 
     def __init__(self, elements: int) -> None:
-        self._are_small = elements < THREADED_FROM
-        self.at_once = 1 if self._are_small else _CORES
-        """So many pieces keep all cores busy."""
+        self._runs_directly = elements < THREADED_FROM
+        self.at_once = 1 if self._runs_directly else _CORES
+        """The number of concurrent jobs that keeps all cores busy."""
         self._running = 0
         self._changed = threading.Condition()
         self._is_closed = False
 
     async def run(self, work: Callable[[*Arguments], T], *arguments: *Arguments) -> T:
-        """As `compute`. A piece that still waits for a thread at `close` is cancelled."""
-        return work(*arguments) if self._are_small else await in_thread(self._run, partial(work, *arguments))
+        """Call `work`, in a thread if the chunks are large. If it still awaits a thread at `close`, it is cancelled."""
+        if self._runs_directly:
+            return work(*arguments)
+        return await in_thread(self._run, partial(work, *arguments))
 
     def join(self) -> None:
-        """Blocks until no piece is in the middle of its work."""
+        """Block until no job is in the middle of its work. Queued jobs may still start afterwards."""
         with self._changed:
             self._changed.wait_for(lambda: not self._running)
 
     def close(self) -> None:
+        """Keep queued jobs from starting, and block until the running ones have ended."""
         self._is_closed = True
         self.join()
 
@@ -207,21 +241,24 @@ class JobGroup:
                 self._changed.notify()
 
 
-def lie_on_disk(*vectors: object) -> bool:
-    """Whether one of them lies in a file. Such vectors say so in `is_on_disk`."""
+def is_any_on_disk(*vectors: object) -> bool:
+    """Return whether any of these vectors is stored in a file, which it declares with an attribute `is_on_disk`."""
     return any(getattr(vector_N, "is_on_disk", False) for vector_N in vectors)
 
 
+# --- common passes over a vector --------------------------------------------------------------------------------------
+
+
 async def slices(elements: int) -> AsyncIterator[slice]:
-    """The slices of a vector, one after the other."""
-    for start in range(0, elements, _ELEMENTS):
+    """Yield consecutive slices that cover a vector of this length, letting other tasks run between them."""
+    for start in range(0, elements, _ELEMENTS_PER_YIELD):
         if start:
             await asyncio.sleep(0)
-        yield slice(start, min(start + _ELEMENTS, elements))
+        yield slice(start, min(start + _ELEMENTS_PER_YIELD, elements))
 
 
 async def is_zero(vector_N: Readable, elements: int) -> bool:
-    """Whether the first so many elements are 0. The first slice nearly always tells."""
+    """Return whether the first `elements` elements of a vector are all 0. The first slice nearly always decides."""
     async for part in slices(elements):
         if vector_N[part].any():
             return False
@@ -229,25 +266,28 @@ async def is_zero(vector_N: Readable, elements: int) -> bool:
 
 
 async def clear(vector_N: Writable) -> None:
-    """vector_N = 0"""
-    zeros_n = np.zeros(min(_ELEMENTS, vector_N.size), np.float32)
+    """Set all elements of a vector to 0."""
+    zeros_n = np.zeros(min(_ELEMENTS_PER_YIELD, vector_N.size), np.float32)
     async for part in slices(vector_N.size):
         vector_N[part] = zeros_n[: part.stop - part.start]
 
 
 def largest_rms(update_N: Readable, grid: Grid) -> float:
-    """The largest root mean square of a chunk; NaN or infinity if a chunk's sum of squares is."""
+    """Return the largest root mean square among a vector's chunks, which is not finite if any of them is not."""
     return root_of_largest([_mean_square(update_N, grid, chunk) for chunk in range(grid.chunks)])
 
 
 async def largest_rms_async(update_N: Readable, grid: Grid) -> float:
-    """As `largest_rms`, while other tasks run."""
-    return root_of_largest(await map_chunks(grid, partial(_mean_square, update_N, grid), range(grid.chunks), update_N))
+    """Return the `largest_rms` without blocking the event loop."""
+    mean_squares = await map_chunks(grid, partial(_mean_square, update_N, grid), range(grid.chunks), update_N)
+    return root_of_largest(mean_squares)
 
 
 def _mean_square(x_N: Readable, grid: Grid, chunk: int) -> float:
-    return kernels.squared_norm(np.ascontiguousarray(x_N[grid.bounds(chunk)], np.float32)) / grid.length(chunk)
+    x_n = np.ascontiguousarray(x_N[grid.bounds(chunk)], np.float32)
+    return kernels.squared_norm(x_n) / grid.length(chunk)
 
 
-def root_of_largest(squares: list[float]) -> float:
-    return math.sqrt(np.max(squares))  # Python's `max` would overlook a NaN
+def root_of_largest(mean_squares: list[float]) -> float:
+    """Return the square root of the largest value, or NaN if any is NaN, which Python's own `max` could overlook."""
+    return math.sqrt(np.max(mean_squares))

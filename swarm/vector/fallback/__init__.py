@@ -1,1 +1,1 @@
-"""The compiled loops in numpy and torch: for machines without a compiler, and as a reference in tests."""
+"""Equivalents of the C extensions in numpy and torch, for machines without a compiler and as a reference in tests."""

@@ -1,12 +1,15 @@
-"""The functions of `kernels` with torch and numpy: for machines without a compiler, and as a reference in tests.
+"""The loops of blockwise quantisation in torch and numpy, for machines without a compiler and as a reference in tests.
 
-The functions work on tiles that fit into a cache. Torch reduces rows five times as fast as numpy, and broadcasts a
-scale over a block twice as fast. Numpy has cheaper calls, and reads the read-only bytes that torch refuses.
+The functions have the same names and arguments as those of `_kernels.c`, and work on tiles that fit into a cache. They
+mix both libraries for speed. Torch reduces rows five times as fast as numpy, and broadcasts a scale over a block twice
+as fast. Numpy has cheaper calls, and accepts the read-only bytes that torch refuses.
+
+Shapes: N values, K blocks, B elements of a block, n elements of a tile, R blocks of a tile.
 """
 
 import math
 from collections.abc import Iterator
-from typing import Any, Literal
+from typing import Literal
 
 import numpy as np
 import numpy.typing as npt
@@ -15,19 +18,22 @@ import torch
 from swarm.vector.fallback.few_bits import from_bfloat16
 from swarm.vector.grid import MIN_SCALE_BITS, Codes, ScaleBits, Vector
 
-_Words = npt.NDArray[np.uint16]
+_Uint16Vector = npt.NDArray[np.uint16]
 _TILE_ELEMENTS = 262_144
-"""As long as a default chunk. Smaller tiles fit a nearer cache, but their additional calls cost more than they gain."""
+"""The length of a default chunk. Smaller tiles fit a nearer cache, but their extra calls cost more than they gain."""
 _ROUNDER = np.float32(1.5 * 2.0**23)
-"""Adding this to a float32 below 2**22 in magnitude rounds the float half to even, with the integer in the low bits.
-Subtracting it again leaves the integer as a float, and never a negative zero."""
+"""Adding this to a float32 below 2**22 in magnitude rounds it half to even, and leaves the integer in the low bits.
+Subtracting it again gives that integer as a float, which is never a negative zero."""
+# `encode_twice` stores errors in the format of `Int8Block(128)`.
+_ERROR_BLOCK = 128
+_ERROR_LIMIT = 127
 
 
 def encode(values_N: Vector, block: int, limit: int, bits_K: ScaleBits, codes_N: Codes, lost_N: Vector | None) -> float:
-    """Writes the scales, the codes, and the error to `lost_N`. Returns the largest magnitude, or NaN if any.
+    """Write the scales, the codes and optionally the error, and return the largest magnitude, or NaN if a value is.
 
-    A block's scale is its largest magnitude / limit. A code is value / scale rounded half to even, and 0 at scale
-    0. Codes and errors mean nothing if a value is not finite.
+    A block's scale is its largest magnitude divided by `limit`. A code is value / scale rounded half to even, or 0 if
+    the scale is 0. The codes and errors are meaningless if any value is not finite.
     """
     largest = _find_scales(values_N, block, bits_K, limit)
     if math.isfinite(largest):
@@ -36,153 +42,188 @@ def encode(values_N: Vector, block: int, limit: int, bits_K: ScaleBits, codes_N:
 
 
 def _find_scales(values_N: Vector, block: int, bits_K: ScaleBits, limit: int) -> float:
-    values = _readable(values_N)
-    blocks, short = divmod(values.numel(), block)
+    """Write each block's scale to `bits_K`, and return the largest magnitude."""
+    values = _as_tensor(values_N)
+    whole_blocks, short_elements = divmod(values.numel(), block)
     absmax_K = np.empty(bits_K.size, np.float32)
-    if blocks:
-        rows_KB = values[: blocks * block].view(blocks, block)
-        np.maximum(rows_KB.amax(1).numpy(), -rows_KB.amin(1).numpy(), out=absmax_K[:blocks])
-    if short:
-        absmax_K[-1] = float(values[-short:].abs().max())
-    rounded_K = (((absmax_K / np.float32(limit)).view(np.int32) + 0x8000) >> 16).astype(np.int16)
-    # The maximum of two zeros may be negative zero; as a signed integer it is below the limit too.
+    if whole_blocks:
+        rows_KB = values[: whole_blocks * block].view(whole_blocks, block)
+        np.maximum(rows_KB.amax(1).numpy(), -rows_KB.amin(1).numpy(), out=absmax_K[:whole_blocks])
+    if short_elements:
+        absmax_K[-1] = float(values[-short_elements:].abs().max())
+
+    scales_K = absmax_K / np.float32(limit)
+    rounded_K = ((scales_K.view(np.int32) + 0x8000) >> 16).astype(np.int16)
+    # The maximum of two zeros may be a negative zero. As a signed integer, that is below this limit too.
     rounded_K[rounded_K < MIN_SCALE_BITS] = 0
     np.copyto(bits_K, rounded_K.view(np.uint16))
     return float(absmax_K.max(initial=0.0))
 
 
 def _quantise(values_N: Vector, block: int, bits_K: ScaleBits, codes_N: Codes, lost_N: Vector | None) -> None:
-    values = _readable(values_N)
+    """Write the codes for the given scales, and the error if `lost_N` is given."""
+    values = _as_tensor(values_N)
     codes = torch.from_numpy(codes_N)
     scales_K = from_bfloat16(bits_K)
+    scales_K1 = torch.from_numpy(scales_K).unsqueeze(1)
+    # Dividing by infinity instead of by a scale of zero gives the codes 0.
     divisors_K = scales_K if bits_K.all() else np.where(bits_K == 0, np.float32(np.inf), scales_K)
     inverse_K1 = torch.from_numpy(np.float32(1) / divisors_K).unsqueeze(1)
-    scales_K1 = torch.from_numpy(scales_K).unsqueeze(1)
     rounder_B = torch.full((block,), float(_ROUNDER))
-    scratch_n = np.empty(min(values_N.size, _tile(block)), np.float32)
+    scratch_n = np.empty(min(values_N.size, _tile_elements(block)), np.float32)
+
     for tile, blocks in _tiles(values_N.size, block):
         rounded_n = scratch_n[: tile.stop - tile.start]
-        rows_RB = _rows(rounded_n, block)
-        values_RB = values[tile].view_as(rows_RB)
-        torch.addcmul(rounder_B[: rows_RB.shape[1]], values_RB, inverse_K1[blocks], out=rows_RB)
-        codes[tile].view_as(rows_RB).copy_(rows_RB.view(torch.int32))  # keeps the lowest byte
+        rounded_RB = _as_blocks(rounded_n, block)
+        values_RB = values[tile].view_as(rounded_RB)
+        torch.addcmul(rounder_B[: rounded_RB.shape[1]], values_RB, inverse_K1[blocks], out=rounded_RB)
+        codes[tile].view_as(rounded_RB).copy_(rounded_RB.view(torch.int32))  # keeps the lowest byte
         if lost_N is not None:
             np.subtract(rounded_n, _ROUNDER, out=rounded_n)
-            lost_RB = torch.from_numpy(lost_N[tile]).view_as(rows_RB)
-            torch.addcmul(values_RB, rows_RB, scales_K1[blocks], value=-1, out=lost_RB)
+            lost_RB = torch.from_numpy(lost_N[tile]).view_as(rounded_RB)
+            torch.addcmul(values_RB, rounded_RB, scales_K1[blocks], value=-1, out=lost_RB)
 
 
 def encode_twice(
-    values_N: Vector, block: int, limit: int, bits_K: ScaleBits, codes_N: Codes, factor: float, *lost: Any
+    values_N: Vector,
+    block: int,
+    limit: int,
+    bits_K: ScaleBits,
+    codes_N: Codes,
+    factor: float,
+    error_bits: ScaleBits,
+    error_codes_N: Codes,
 ) -> float:
-    """As `encode`. It also encodes `factor` times the loss in int8 with blocks of 128, into `lost`: (bits, codes)."""
-    largest = encode(values_N, block, limit, bits_K, codes_N, lost_N := np.zeros_like(values_N))
-    return max(largest, encode(lost_N * np.float32(factor), 128, 127, lost[0], lost[1], None))
+    """Like `encode`, but also encode `factor` times the error in int8. Return the largest magnitude of either."""
+    error_N = np.zeros_like(values_N)
+    largest = encode(values_N, block, limit, bits_K, codes_N, error_N)
+    largest_error = encode(error_N * np.float32(factor), _ERROR_BLOCK, _ERROR_LIMIT, error_bits, error_codes_N, None)
+    return max(largest, largest_error)
 
 
 def check(
     codes_N: Codes, block: int, bits_K: ScaleBits, max_bits: int, limit: int
 ) -> Literal["", "scale", "code", "zero scale"]:
-    """Names the first error that no encoder makes, or returns "".
+    """Return the first kind of content that no encoder writes, or "" if there is none.
 
-    Errors are a scale that is neither zero nor normal, a scale above `max_bits`, a code below -limit, and a code
-    other than 0 in a block of scale zero.
+    "scale" is a scale that is neither zero nor normal, or exceeds `max_bits`. "code" is a code below `-limit`, and
+    "zero scale" is a code other than 0 in a block whose scale is zero.
     """
     is_zero_K = bits_K == 0
-    if not (is_zero_K | ((bits_K >= MIN_SCALE_BITS) & (bits_K <= max_bits))).all():
+    is_in_range_K = (bits_K >= MIN_SCALE_BITS) & (bits_K <= max_bits)
+    if not (is_zero_K | is_in_range_K).all():
         return "scale"
     if codes_N.size and codes_N.min() < -limit:
         return "code"
-    if is_zero_K.any() and _have_codes(is_zero_K, codes_N, block):
+    if is_zero_K.any() and _any_nonzero_code(is_zero_K, codes_N, block):
         return "zero scale"
     return ""
 
 
 def dequantise(codes_N: Codes, block: int, bits_K: ScaleBits, weight: float, out_N: Vector) -> None:
-    """Writes code * (scale * weight)."""
+    """Write code * (scale * weight) to `out_N`."""
     scales_K1 = torch.from_numpy(from_bfloat16(bits_K) * np.float32(weight)).unsqueeze(1)
     for tile, blocks in _tiles(out_N.size, block):
         np.copyto(out_N[tile], codes_N[tile])
-        _rows(out_N[tile], block).mul_(scales_K1[blocks])
+        _as_blocks(out_N[tile], block).mul_(scales_K1[blocks])
 
 
 def accumulate(codes_N: Codes, block: int, bits_K: ScaleBits, weight: float, sum_N: Vector) -> float:
-    """Adds code * (scale * weight). Returns the `squared_norm` of the sum."""
+    """Add code * (scale * weight) to `sum_N`, and return the sum's `squared_norm`."""
     scales_K1 = torch.from_numpy(from_bfloat16(bits_K) * np.float32(weight)).unsqueeze(1)
     for tile, blocks in _tiles(sum_N.size, block):
+        # Multiply and add separately, because torch's `addcmul` rounds once or twice, depending on the CPU.
         decoded_n = codes_N[tile].astype(np.float32)
-        _rows(decoded_n, block).mul_(scales_K1[blocks])
-        np.add(sum_N[tile], decoded_n, out=sum_N[tile])  # torch's addcmul rounds once or twice, depending on the CPU
+        _as_blocks(decoded_n, block).mul_(scales_K1[blocks])
+        np.add(sum_N[tile], decoded_n, out=sum_N[tile])
     return squared_norm(sum_N)
 
 
 def squares(codes_N: Codes, block: int, bits_K: ScaleBits) -> float:
-    """The sum of all (code * scale)**2, in float64. The modules may differ in its last bits."""
-    sums_K = np.add.reduceat(np.square(codes_N, dtype=np.int16), np.arange(0, codes_N.size, block), dtype=np.float64)
+    """Return the sum of all (code * scale)**2 in float64. Its last bits may differ from the compiled result."""
+    block_starts_K = np.arange(0, codes_N.size, block)
+    sums_K = np.add.reduceat(np.square(codes_N, dtype=np.int16), block_starts_K, dtype=np.float64)
     return float(np.dot(sums_K, np.square(from_bfloat16(bits_K), dtype=np.float64)))
 
 
 def squared_norm(values_N: Vector) -> float:
-    """The sum of all value**2, in float32. The modules add in different orders."""
+    """Return the sum of all value**2 in float32. The compiled version adds in a different order."""
     with np.errstate(over="ignore", invalid="ignore"):
         return float(np.dot(values_N, values_N))
 
 
 def checksum(values_N: Vector) -> int:
-    """The sum of the values' bits as unsigned integers, modulo 2**32."""
+    """Return the sum of the values' bit patterns as unsigned integers, modulo 2**32."""
     return int(np.add.reduce(values_N.view(np.uint32), dtype=np.uint32))
 
 
 def round_randomly(
-    values_N: Vector, block: int, steps_K: Vector, limit: int, noise_N: _Words, codes_N: _Words, lost_N: Vector
+    values_N: Vector,
+    block: int,
+    steps_K: Vector,
+    limit: int,
+    noise_N: _Uint16Vector,
+    codes_N: _Uint16Vector,
+    lost_N: Vector,
 ) -> None:
-    """The codes of secure sums and their losses, as `swarm.vector.secure_codes` defines them. Values are finite."""
+    """Write the codes of finite values for a secure sum, and their error, as `swarm.vector.secure_codes` defines."""
     for tile, blocks in _tiles(values_N.size, block):
-        steps_R1, rows = steps_K[blocks, None], (blocks.stop - blocks.start, -1)
-        scaled_n = np.clip(values_N[tile].reshape(rows) * (1 / steps_R1), -limit, limit).ravel()
-        code_n = np.floor(scaled_n + noise_N[tile] * np.float32(2.0**-16) + np.float32(2.0**-17))
-        lost_N[tile] = values_N[tile] - (code_n.reshape(rows) * steps_R1).ravel()
-        codes_N[tile] = code_n + limit
+        steps_R1 = steps_K[blocks, None]
+        shape_RB = (blocks.stop - blocks.start, -1)
+        scaled_n = np.clip(values_N[tile].reshape(shape_RB) * (1 / steps_R1), -limit, limit).ravel()
+        # The two terms that are added make the noise uniform in (0, 1), with a mean of exactly one half.
+        rounded_n = np.floor(scaled_n + noise_N[tile] * np.float32(2.0**-16) + np.float32(2.0**-17))
+        lost_N[tile] = values_N[tile] - (rounded_n.reshape(shape_RB) * steps_R1).ravel()
+        codes_N[tile] = rounded_n + limit
 
 
 def mean_squares(values_N: Vector, block: int, means_K: npt.NDArray[np.float64]) -> None:
-    """The mean square of each block. Adding halves until one value is left gives the same bits on every CPU."""
+    """Write the mean square of each block to `means_K`, with the same bits on every CPU."""
     for tile, blocks in _tiles(values_N.size, block):
-        rows_RB = sums_RB = np.square(values_N[tile].reshape(blocks.stop - blocks.start, -1), dtype=np.float64)
-        while half := (width := sums_RB.shape[1]) // 2:
+        sums_RB = np.square(values_N[tile].reshape(blocks.stop - blocks.start, -1), dtype=np.float64)
+        block_elements = sums_RB.shape[1]
+
+        # Fold the second half onto the first until one column is left, which fixes the order of additions.
+        width = block_elements
+        while width > 1:
+            half = width // 2
             sums_RB[:, :half] += sums_RB[:, half : 2 * half]
             if width % 2:
-                sums_RB[:, 0] += sums_RB[:, -1]
-            sums_RB = sums_RB[:, :half]
-        means_K[blocks] = sums_RB[:, 0] / rows_RB.shape[1]
+                sums_RB[:, 0] += sums_RB[:, width - 1]
+            width = half
+        means_K[blocks] = sums_RB[:, 0] / block_elements
 
 
-def _have_codes(is_chosen_K: npt.NDArray[np.bool_], codes_N: Codes, block: int) -> bool:
-    """Whether any code of the chosen blocks is not zero."""
-    whole = codes_N.size - codes_N.size % block
-    codes_KB = codes_N[:whole].reshape(-1, block)
-    is_short_chosen = whole < codes_N.size and bool(is_chosen_K[-1])
-    return bool(codes_KB[is_chosen_K[: len(codes_KB)]].any() or (is_short_chosen and codes_N[whole:].any()))
+def _any_nonzero_code(is_chosen_K: npt.NDArray[np.bool_], codes_N: Codes, block: int) -> bool:
+    """Return whether any code in the chosen blocks is not zero."""
+    whole_elements = codes_N.size - codes_N.size % block
+    codes_KB = codes_N[:whole_elements].reshape(-1, block)
+    if codes_KB[is_chosen_K[: len(codes_KB)]].any():
+        return True
+    is_short_block_chosen = whole_elements < codes_N.size and bool(is_chosen_K[-1])
+    return is_short_block_chosen and bool(codes_N[whole_elements:].any())
 
 
-def _readable(values_N: Vector) -> torch.Tensor:
+def _as_tensor(values_N: Vector) -> torch.Tensor:
     return torch.from_numpy(values_N if values_N.flags.writeable else values_N.copy())  # torch refuses read-only memory
 
 
-def _tile(block: int) -> int:
+def _tile_elements(block: int) -> int:
     return max(1, _TILE_ELEMENTS // block) * block
 
 
 def _tiles(elements: int, block: int) -> Iterator[tuple[slice, slice]]:
-    """Tiles of whole blocks, then a short last block alone, each as a slice of values and a slice of blocks."""
-    whole = elements - elements % block
-    for start in range(0, whole, _tile(block)):
-        stop = min(start + _tile(block), whole)
+    """Yield tiles of whole blocks and then any short last block, each as a slice of values and a slice of blocks."""
+    whole_elements = elements - elements % block
+    for start in range(0, whole_elements, _tile_elements(block)):
+        stop = min(start + _tile_elements(block), whole_elements)
         yield slice(start, stop), slice(start // block, stop // block)
-    if whole < elements:
-        yield slice(whole, elements), slice(whole // block, whole // block + 1)
+    if whole_elements < elements:
+        last_block = whole_elements // block
+        yield slice(whole_elements, elements), slice(last_block, last_block + 1)
 
 
-def _rows(tile_n: Vector, block: int) -> torch.Tensor:
-    """The memory of a tile as blocks (R, B); a short last block is one shorter row."""
-    return torch.from_numpy(tile_n).view(-(-tile_n.size // block), -1)
+def _as_blocks(tile_n: Vector, block: int) -> torch.Tensor:
+    """Return a view of a tile with one row per block. A short last block becomes a single shorter row."""
+    rows = -(-tile_n.size // block)
+    return torch.from_numpy(tile_n).view(rows, -1)

@@ -12,7 +12,7 @@ import torch
 from peers.machine.accelerator import Device
 from peers.training.feed import Feed
 from swarm.errors import DataError
-from swarm.vector.flatten import _Buffer
+from swarm.vector.flatten import _StagingBuffer
 
 CPU = Device("cpu", "a small machine", 2**30, ("fp32",))
 
@@ -61,7 +61,7 @@ def test_a_step_that_waits_for_text_says_so(monkeypatch: pytest.MonkeyPatch) -> 
 @pytest.mark.parametrize("kind", ["mps", "cuda"])
 def test_a_mac_is_asked_for_no_pinned_memory(kind: str) -> None:
     with patch("torch.Event"), patch("torch.empty") as empty:
-        _Buffer(torch.device(kind), 8)
+        _StagingBuffer(torch.device(kind), 8)
     with (
         patch("torch.Tensor.pin_memory", side_effect=RuntimeError) as pin,
         Feed(counting(4), replace(CPU, kind=kind)) as feed,
