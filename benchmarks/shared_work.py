@@ -26,8 +26,8 @@ from swarm.net import wire
 from swarm.net.wire import codec
 from swarm.reduce.plan import ReducePlan
 from swarm.round import deadlines
+from swarm.vector.few_bit_codecs import FewBitCodec
 from swarm.vector.grid import Buffer
-from swarm.vector.topped import FewBitCodec
 from swarm.versioning import serialization
 
 _SMALL_BYTES = 4096

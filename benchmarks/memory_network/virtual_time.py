@@ -12,7 +12,7 @@ from collections.abc import Callable, Coroutine
 from contextvars import Context, copy_context
 from typing import Any, TypeVar
 
-from swarm.vector.turns import Job
+from swarm.vector.threads import Job
 
 T = TypeVar("T")
 

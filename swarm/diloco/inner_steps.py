@@ -23,9 +23,9 @@ import numpy as np
 
 from swarm.diloco.ranks import Ranks
 from swarm.errors import ModelError
+from swarm.vector.bfloat16 import Bfloat16Bits, from_bfloat16, to_bfloat16
 from swarm.vector.flatten import TensorPiece, TensorSpan, read_pieces, write_pieces, write_spans
 from swarm.vector.grid import Fragments, Grid, Readable, Vector, Writable
-from swarm.vector.halved import Bfloat16Bits, from_bfloat16, to_bfloat16
 
 
 @dataclass(frozen=True)

@@ -17,7 +17,7 @@ from swarm.net import wire
 from swarm.net.transport import DHT, AnnouncementSample, Stream, StreamHandler, StreamLostError, Transport
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Kind, Permit
-from swarm.vector.turns import compute
+from swarm.vector.threads import compute
 from swarm.versioning import serialization
 
 _MIN_THROTTLED_BYTES = 16 * 1024

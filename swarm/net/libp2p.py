@@ -35,7 +35,7 @@ from swarm.net.tcp.lanes import MAX_TICKET_BYTES, Lanes, Ticket
 from swarm.net.tcp.port import Port
 from swarm.net.transport import Stream, StreamHandler, StreamLostError
 from swarm.net.tunnels import Tunnels
-from swarm.vector.turns import busy_s
+from swarm.vector.threads import busy_s
 from swarm.versioning import serialization
 
 _CALLS = ("identify", "connect", "list_peers", "disconnect", "stream_open", "stream_handler", "remove_stream_handler")

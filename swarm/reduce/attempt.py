@@ -24,7 +24,7 @@ from swarm.reduce.plan import ReducePlan
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.permit import Denied, Permit
 from swarm.vector.chunk_store import ChunkStore
-from swarm.vector.turns import JobGroup, on_loop
+from swarm.vector.threads import JobGroup, on_loop
 
 WINDOW_CHUNKS = 24
 """How many chunks a sender may be ahead of an owner's first unfinished chunk. This bounds the memory of open sums."""

@@ -15,7 +15,7 @@ from swarm.errors import ProtocolError
 from swarm.net import wire
 from swarm.reduce.attempt import Attempt
 from swarm.reduce.open_sums import OpenSums
-from swarm.vector.turns import on_loop
+from swarm.vector.threads import on_loop
 
 BranchFrame = wire.Sum | wire.GetReduced
 """A branch's sum, or a request for the result, which implies that no sum will come."""

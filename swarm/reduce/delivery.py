@@ -33,7 +33,7 @@ from swarm.vector.chunk_store import ChunkStore
 from swarm.vector.codec_base import Codec, Encoded
 from swarm.vector.grid import Fragments, Readable, Vector
 from swarm.vector.stored import Int8Chunks, int8_slot_bytes
-from swarm.vector.turns import scratch
+from swarm.vector.threads import scratch
 
 
 @dataclass(frozen=True)

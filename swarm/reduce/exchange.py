@@ -13,7 +13,7 @@ from swarm.net.tasks import all_of
 from swarm.reduce.attempt import Attempt, check_requested
 from swarm.reduce.owner import Owner
 from swarm.sovereignty.permit import Denied
-from swarm.vector.turns import Yielder
+from swarm.vector.threads import Yielder
 
 _MAX_CHUNKS_PER_REQUEST = 512
 

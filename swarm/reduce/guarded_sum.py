@@ -31,7 +31,7 @@ from swarm.reduce.judge import (
 )
 from swarm.vector.codec_base import Codec
 from swarm.vector.grid import Buffer, Vector, add_weighted, sum_of_squares
-from swarm.vector.turns import scratch
+from swarm.vector.threads import scratch
 
 MAX_LENGTHS = 2.0
 """The limit on an update's length, in median lengths. An update with k times the usual weight has more steps, and may

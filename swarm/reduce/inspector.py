@@ -37,7 +37,7 @@ from swarm.vector.codec_base import Codec
 from swarm.vector.digest import chunk_digest
 from swarm.vector.grid import Buffer, Vector, sum_of_squares
 from swarm.vector.kernels import kernels
-from swarm.vector.turns import on_loop, scratch
+from swarm.vector.threads import on_loop, scratch
 
 MAX_QUANTISATION_GROWTH = 2.0
 """Quantising lengthens a vector by at most this factor."""

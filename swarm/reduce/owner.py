@@ -28,7 +28,7 @@ from swarm.reduce.inspector import Mean, WrongMeanError, stated_length
 from swarm.reduce.open_sums import ClosedSum, OpenSums
 from swarm.reduce.plan import Group
 from swarm.vector.codec_base import Codec, Encoded
-from swarm.vector.turns import Yielder, on_loop
+from swarm.vector.threads import Yielder, on_loop
 
 # A sender that answers probes but sends no part is left out after `_STALL_S`, plus the time that `_STALL_FRAMES` frames
 # to each owner take on the slowest link. An owner that kept waiting for it would hold back all other senders.

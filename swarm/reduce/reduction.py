@@ -44,7 +44,7 @@ from swarm.reduce.silence import SilenceDetector
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.permit import Denied
 from swarm.vector.chunk_store import ChunkStore
-from swarm.vector.turns import JobGroup, Yielder
+from swarm.vector.threads import JobGroup, Yielder
 
 _CONNECT_LIMIT_S = 5.0
 _PROBE_LIMIT_S = 2.0

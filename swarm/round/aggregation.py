@@ -39,7 +39,7 @@ from swarm.sovereignty.reasons import Reason
 from swarm.vector.grid import Vector
 from swarm.vector.secure_codes import pack_ranges
 from swarm.vector.stored import Int8Chunks
-from swarm.vector.turns import largest_rms_async, map_chunks, on_loop
+from swarm.vector.threads import largest_rms_async, map_chunks, on_loop
 
 _SLOW_ROUNDS = 3
 """For how many rounds a link counts as slow after it has delayed one. `swarm.net.tcp.rates` remembers as many."""

@@ -39,7 +39,7 @@ from swarm.reduce.plan import ReducePlan
 from swarm.round.local_peer import LocalPeer
 from swarm.round.replica import Replica
 from swarm.telemetry import warnings
-from swarm.vector.turns import Yielder, compute
+from swarm.vector.threads import Yielder, compute
 
 _MAX_SUSPECTS = 256
 _ROUNDING = 1.01

@@ -21,7 +21,7 @@ from swarm.round.local_peer import LocalPeer
 from swarm.round.replica import Replica
 from swarm.storage.head import Successor, has_checksums, is_intact
 from swarm.storage.resume import resume
-from swarm.vector.turns import map_chunks
+from swarm.vector.threads import map_chunks
 
 
 class HardwareCheck:

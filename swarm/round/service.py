@@ -23,7 +23,7 @@ from swarm.round.polling import ask_documents, receive_documents
 from swarm.round.replica import MAX_ATTEMPT
 from swarm.sovereignty.permit import Denied
 from swarm.storage.stored_chain import load_restarts
-from swarm.vector.turns import Yielder
+from swarm.vector.threads import Yielder
 
 _ROSTER_RACE_S = 10.0
 """How long an all-reduce stream may wait for this peer to receive its roster. The time of a pass over the state is

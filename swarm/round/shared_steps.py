@@ -29,7 +29,7 @@ from swarm.round.replica import Replica
 from swarm.storage.head import Successor, unchanged
 from swarm.storage.stored_chain import Archive, keep
 from swarm.sync.results import fetch_results
-from swarm.vector.turns import Yielder
+from swarm.vector.threads import Yielder
 
 _AUXILIARY_SOURCES = 2
 _OTHER_SOURCES = 5

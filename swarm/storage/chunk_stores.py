@@ -9,7 +9,7 @@ from swarm.storage.placement import IN_MEMORY, Placement
 from swarm.vector.chunk_store import Backing, ChunkStore
 from swarm.vector.grid import DType, Fragments, Grid, Readable, dtype_of
 from swarm.vector.stored import StoredVector, pin_all, slot_bytes
-from swarm.vector.turns import in_thread
+from swarm.vector.threads import in_thread
 
 Kind = Literal["base", "outer", "results", "residual"]
 _TRIMMED_AT_ONCE = 4

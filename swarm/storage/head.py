@@ -34,7 +34,7 @@ from swarm.vector.grid import Grid, Vector
 from swarm.vector.outer import OuterStep
 from swarm.vector.secure_codes import pack_ranges
 from swarm.vector.stored import StoredVector, pin_all, release_all
-from swarm.vector.turns import map_chunks, scratch
+from swarm.vector.threads import map_chunks, scratch
 
 
 @dataclass(frozen=True)

@@ -22,7 +22,7 @@ from swarm.storage.chunk_stores import ChunkStores
 from swarm.vector.chunk_store import ChunkStore
 from swarm.vector.grid import Buffer, Fragments, Readable, Vector, Writable
 from swarm.vector.stored import INT8_CODEC, Int8Chunks, int8_slot_bytes
-from swarm.vector.turns import Yielder, map_chunks, root_of_largest
+from swarm.vector.threads import Yielder, map_chunks, root_of_largest
 
 _DIGEST_BYTES = 32
 _HEADER = struct.Struct("<QQ")

@@ -28,7 +28,7 @@ from swarm.net import wire
 from swarm.storage.store import Store
 from swarm.vector.chunk_store import ChunkStore
 from swarm.vector.grid import Buffer
-from swarm.vector.turns import Yielder
+from swarm.vector.threads import Yielder
 
 
 async def keep(store: Store, decided: Decided) -> None:

@@ -14,8 +14,8 @@ whereas long ones let an outlier spoil more values. To add a codec:
 
 from swarm.vector.blocks import Int4Block, Int8Block
 from swarm.vector.codec_base import Codec
+from swarm.vector.few_bit_codecs import Int2Block, Int3Block
 from swarm.vector.floats import Bfloat16Codec, Float32Codec
-from swarm.vector.topped import Int2Block, Int3Block
 
 _FLOATS = {codec.name: codec for codec in (Float32Codec, Bfloat16Codec)}
 _BLOCKS = {codec.name: codec for codec in (Int8Block, Int4Block, Int3Block, Int2Block)}

@@ -15,7 +15,7 @@ from blake3 import blake3
 
 from swarm.vector.grid import BFLOAT16, Grid, Readable, StateVector
 from swarm.vector.kernels import kernels
-from swarm.vector.turns import map_chunks
+from swarm.vector.threads import map_chunks
 
 DIGEST_BYTES = 32
 LEAF_BYTES = 56

@@ -15,7 +15,7 @@ from swarm.vector.blocks import BlockCodec, Int8Block
 from swarm.vector.chunk_store import ChunkStore, Pinned, Version
 from swarm.vector.codec_base import Codec, Encoded
 from swarm.vector.grid import FLOAT32, Buffer, DType, Grid, Readable, StateVector, Vector, dtype_of
-from swarm.vector.turns import map_chunks, scratch
+from swarm.vector.threads import map_chunks, scratch
 
 INT8_CODEC = Int8Block(128)
 

@@ -22,7 +22,7 @@ from swarm.net.tcp.pipe import Pipe, select_bbr, take_over
 from swarm.net.tcp.rates import is_distant
 from swarm.net.tcp.stripes import Stripes
 from swarm.net.transport import StreamLostError
-from swarm.vector.turns import compute
+from swarm.vector.threads import compute
 
 _TAG_BYTES = 16
 _LENGTH = struct.Struct("<I")

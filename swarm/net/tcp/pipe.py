@@ -24,7 +24,7 @@ from functools import cache
 from typing import cast
 
 from swarm.clock import monotonic_s
-from swarm.vector.turns import THREADED_FROM_BYTES
+from swarm.vector.threads import THREADED_FROM_BYTES
 
 _RESTART_EVERY_S = 8.0
 _NAME_BYTES = 16

@@ -54,7 +54,7 @@ from swarm.reduce.open_sums import KeepPart
 from swarm.reduce.plan import ReducePlan
 from swarm.round.context import Context
 from swarm.sovereignty.permit import Permit
-from swarm.vector.turns import in_thread
+from swarm.vector.threads import in_thread
 
 BUDGET_SHARE = 0.025
 """The largest share of the trainers' time, and of their traffic, that spot checks may take."""

@@ -26,7 +26,7 @@ from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.storage.disk import read_file, replace_file
 from swarm.vector.grid import Vector
-from swarm.vector.turns import in_thread
+from swarm.vector.threads import in_thread
 
 MAX_CLAIMED = 16_384
 """The number of sequences that a trainer can claim for one round."""

@@ -26,7 +26,7 @@ from swarm.node.training.shared_vectors import SharedVectors
 from swarm.node.training.spending import PrivacySettings
 from swarm.round.scorer import Losses
 from swarm.storage.head import Head
-from swarm.vector import turns
+from swarm.vector import threads
 from swarm.vector.grid import Readable
 from swarm.vector.stored import StoredVector
 
@@ -190,7 +190,7 @@ class NodeEnd:
             receipt = await private.spending.confirm(message.receipt)
             private.spending.begin()
             if receipt is None:
-                await turns.clear(self.shared.update_F)  # else the residual would carry it into the next update
+                await threads.clear(self.shared.update_F)  # else the residual would carry it into the next update
             message = msgspec.structs.replace(message, receipt=receipt)
         return messages.without_private_figures(message, private.step_tokens)
 

@@ -15,9 +15,9 @@ from typing import Self
 import numpy as np
 
 from swarm.storage.placement import IN_MEMORY, Placement
+from swarm.vector.bfloat16 import Bfloat16FileVector
 from swarm.vector.chunk_store import Backing, ChunkStore, slot_errors, write_all
 from swarm.vector.grid import Fragments, Grid, Writable
-from swarm.vector.halved import Bfloat16FileVector
 from swarm.vector.stored import StoredVector, slot_bytes
 
 _LAYOUT = struct.Struct("<QQQ??")

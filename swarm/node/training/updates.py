@@ -48,7 +48,7 @@ from swarm.round.outcome import Offer
 from swarm.storage.documents import Rulebook
 from swarm.storage.head import Head
 from swarm.storage.residual import Residual
-from swarm.vector import turns
+from swarm.vector import threads
 from swarm.vector.grid import Readable
 
 MAX_MISSED = 3
@@ -129,7 +129,7 @@ class UpdateTracker:
         self._state, self._budget.step_s, self._is_carried_over = Unasked.HANDED_OVER, update.step_s, False
         x_F = update.update_N
         if update.tokens:
-            is_zero = await turns.is_zero(x_F, self.run.fragments.grid(fragment).elements)
+            is_zero = await threads.is_zero(x_F, self.run.fragments.grid(fragment).elements)
             self._zeros = self._zeros + 1 if is_zero else 0
         is_void = update.tokens > 0 and self._zeros >= self.run.fragments.sweep_rounds
         if is_void:  # it must not weigh, or earn the ownership of chunks
@@ -402,7 +402,7 @@ class UpdateTracker:
     async def _is_within(self, update_F: Readable, round_number: int) -> bool:
         """Whether the gate would let an update out. An update that is too large would spoil the residual."""
         run = self.run.of_round(round_number)
-        return await turns.largest_rms_async(update_F, run.grid) <= run.charter.reduce.max_rms
+        return await threads.largest_rms_async(update_F, run.grid) <= run.charter.reduce.max_rms
 
     def _drop(self, round_number: int, tokens: int, reason: str) -> None:
         self._forget(round_number)

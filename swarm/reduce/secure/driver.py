@@ -27,7 +27,7 @@ from swarm.reduce.secure.masking_groups import MaskingGroups
 from swarm.reduce.secure.phases import Code
 from swarm.vector.grid import Vector
 from swarm.vector.masks import KEY_BYTES, SEED_BYTES, chunk_key, pair_secret
-from swarm.vector.turns import on_loop
+from swarm.vector.threads import on_loop
 
 Statement = wire.KeptIs | wire.AllKeptIs | wire.SelfMaskIs
 """A signed receipt, acknowledgement or self-mask, which a lane carries in either direction."""

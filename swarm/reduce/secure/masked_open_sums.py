@@ -23,7 +23,7 @@ from swarm.reduce.secure.phases import Code
 from swarm.vector import masks
 from swarm.vector.grid import Buffer, Vector, check_size
 from swarm.vector.secure_codes import UINT16, Uint16Vector
-from swarm.vector.turns import on_loop
+from swarm.vector.threads import on_loop
 
 
 class MaskedOpenSums(OpenSums):

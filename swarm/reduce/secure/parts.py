@@ -17,7 +17,7 @@ from swarm.vector.grid import Vector
 from swarm.vector.masks import chunk_key, mask, stream
 from swarm.vector.secure_codes import UINT16, Uint16Vector
 from swarm.vector.stored import Int8Chunks
-from swarm.vector.turns import scratch
+from swarm.vector.threads import scratch
 
 
 class MaskedParts(Delivery):

@@ -26,7 +26,7 @@ from swarm.reduce.secure.parts import MaskedParts
 from swarm.reduce.secure.phases import Code
 from swarm.sovereignty.permit import Permit
 from swarm.vector.chunk_store import ChunkStore
-from swarm.vector.turns import compute
+from swarm.vector.threads import compute
 
 _DataFrame = wire.Part | wire.Sum
 

@@ -12,9 +12,9 @@ from collections.abc import Iterator
 
 import numpy as np
 
+from swarm.vector.bfloat16 import from_bfloat16, to_bfloat16
 from swarm.vector.digest import checksum
 from swarm.vector.grid import BFLOAT16, Quantised, StateVector, Vector
-from swarm.vector.halved import from_bfloat16, to_bfloat16
 from swarm.vector.kernels import kernels
 
 Mean = Vector | Quantised

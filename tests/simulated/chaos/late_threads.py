@@ -7,7 +7,7 @@ from typing import Any
 from unittest.mock import patch
 
 from benchmarks.memory_network.virtual_time import VirtualTimeLoop
-from swarm.vector import turns
+from swarm.vector import threads
 
 
 @contextmanager
@@ -18,9 +18,9 @@ def late_threads(seed: int, most_s: float = 0.01) -> Generator[None]:
     def delay_s() -> float:
         return most_s * chance.random() ** 4
 
-    def do_job(loop: VirtualTimeLoop, job: turns.Job[Any]) -> None:
+    def do_job(loop: VirtualTimeLoop, job: threads.Job[Any]) -> None:
         loop.call_later(delay_s(), lambda: loop.call_later(delay_s(), job.run()))
 
-    threaded = patch.multiple(turns, THREADED_FROM=1, THREADED_FROM_BYTES=1, _CORES=3)
+    threaded = patch.multiple(threads, THREADED_FROM=1, THREADED_FROM_BYTES=1, _CORES=3)
     with patch.object(VirtualTimeLoop, "do_job", do_job), threaded:
         yield

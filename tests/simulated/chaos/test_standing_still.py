@@ -27,7 +27,7 @@ from swarm.node.training.shared_vectors import SharedVectors
 from swarm.storage.head import Head
 from swarm.vector.grid import Buffer, Fragments, Grid
 from swarm.vector.stored import StoredVector
-from swarm.vector.turns import Job
+from swarm.vector.threads import Job
 from tests.long import LONG
 from tests.simulation import REGIONS, FakeTrainer, Simulation, make_charter
 

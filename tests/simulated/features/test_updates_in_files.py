@@ -14,7 +14,7 @@ from swarm.charter.manifest import Charter, SecureSum
 from swarm.node.training.interface import Update
 from swarm.storage.head import Head
 from swarm.storage.placement import IN_FILES, IN_MEMORY, Placement
-from swarm.vector.halved import Bfloat16FileVector
+from swarm.vector.bfloat16 import Bfloat16FileVector
 from tests.simulated.chaos.checks import check_all
 from tests.simulation import FakeTrainer, Simulation, clocked, make_charter
 

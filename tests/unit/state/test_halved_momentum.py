@@ -24,8 +24,8 @@ from swarm.storage.placement import IN_FILES, IN_MEMORY, Placement
 from swarm.storage.resume import read_state_zero, resume
 from swarm.storage.store import DiskStore
 from swarm.sync.partial import DownloadStore, Target
+from swarm.vector.bfloat16 import from_bfloat16
 from swarm.vector.digest import chunk_bytes, state_digest
-from swarm.vector.halved import from_bfloat16
 from tests.simulated.chaos import checks
 from tests.simulated.features.test_rollback import all_follow, start_auxiliary
 from tests.simulated.steering import roll_back

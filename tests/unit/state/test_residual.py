@@ -12,8 +12,8 @@ import pytest
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.placement import IN_FILES
 from swarm.storage.residual import ReadAt, Residual, read_left_over, residual_store
+from swarm.vector.bfloat16 import Bfloat16FileVector
 from swarm.vector.grid import Fragments, Grid
-from swarm.vector.halved import Bfloat16FileVector
 from swarm.vector.stored import Int8Chunks
 
 WHOLE = Grid(1900, 256)

@@ -10,9 +10,9 @@ from swarm.charter.manifest import Reduce
 from swarm.errors import ProtocolError
 from swarm.vector.blocks import Int4Block, Int8Block
 from swarm.vector.codec import Codec, make_codec
+from swarm.vector.few_bit_codecs import Int2Block, Int3Block
 from swarm.vector.floats import Bfloat16Codec, Float32Codec
 from swarm.vector.grid import MAX_MAGNITUDE, Vector
-from swarm.vector.topped import Int2Block, Int3Block
 
 CODECS = [
     Int8Block(256),

@@ -6,7 +6,7 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from swarm.vector.halved import Bfloat16FileVector
+from swarm.vector.bfloat16 import Bfloat16FileVector
 
 
 def test_slices_come_back_as_torch_rounds_them_in_half_the_bytes(tmp_path: Path) -> None:

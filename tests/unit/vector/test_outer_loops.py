@@ -12,11 +12,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from swarm.vector import outer
+from swarm.vector.bfloat16 import from_bfloat16
 from swarm.vector.blocks import Int4Block, Int8Block
 from swarm.vector.fallback import outer as plain_outer
 from swarm.vector.fallback.outer import Mean
 from swarm.vector.grid import Quantised, Vector
-from swarm.vector.halved import from_bfloat16
 from tests.extensions import CAN_COMPILE, TARGETS, built_for, compile_into, source_of
 from tests.unit.vector.test_outer import FIXTURE, fixture, inputs, make_rules
 

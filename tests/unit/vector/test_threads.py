@@ -6,11 +6,11 @@ import threading
 import numpy as np
 import pytest
 
-from swarm.vector import turns
+from swarm.vector import threads
 from swarm.vector.codec import make_codec
 from swarm.vector.grid import Grid
 
-LARGE = turns.THREADED_FROM_BYTES
+LARGE = threads.THREADED_FROM_BYTES
 BATCHES = Grid(2**30, 2**23)
 
 
@@ -24,24 +24,26 @@ class Held:
         self.began.set()
         assert self.may_end.wait(30)
         self.said.append("ended")
-        turns.on_loop(self.said.append, "on the loop")
+        threads.on_loop(self.said.append, "on the loop")
 
 
 def test_only_large_work_takes_a_thread_and_its_calls_return_to_the_loop() -> None:
     called_in, loop = list[int](), threading.get_ident()
 
     def work() -> int:
-        turns.on_loop(lambda: called_in.append(threading.get_ident()))
+        threads.on_loop(lambda: called_in.append(threading.get_ident()))
         return threading.get_ident()
 
-    assert asyncio.run(turns.compute(LARGE - 1, work)) == loop != asyncio.run(turns.compute(LARGE, work))
+    assert asyncio.run(threads.compute(LARGE - 1, work)) == loop != asyncio.run(threads.compute(LARGE, work))
     assert called_in == [loop, loop]
 
 
 @pytest.mark.parametrize("is_pass", [False, True])
 def test_a_cancelled_caller_outlasts_its_threads(is_pass: bool) -> None:
     async def main() -> None:
-        task = asyncio.create_task(turns.map_chunks(BATCHES, held, range(128)) if is_pass else turns.in_thread(held))
+        task = asyncio.create_task(
+            threads.map_chunks(BATCHES, held, range(128)) if is_pass else threads.in_thread(held)
+        )
         await asyncio.to_thread(held.began.wait)
         for _ in range(3):
             task.cancel()
@@ -49,21 +51,21 @@ def test_a_cancelled_caller_outlasts_its_threads(is_pass: bool) -> None:
         held.may_end.set()
         with pytest.raises(asyncio.CancelledError):
             await task
-        assert held.said == ["ended"] * (turns._CORES if is_pass else 1)
+        assert held.said == ["ended"] * (threads._CORES if is_pass else 1)
 
     held = Held()
     asyncio.run(main())
 
 
 def test_a_pass_keeps_the_order_and_raises_an_error() -> None:
-    assert asyncio.run(turns.map_chunks(BATCHES, str, range(128))) == [*map(str, range(128))]
+    assert asyncio.run(threads.map_chunks(BATCHES, str, range(128))) == [*map(str, range(128))]
     with pytest.raises(ZeroDivisionError):
-        asyncio.run(turns.map_chunks(BATCHES, lambda chunk: 1 / (chunk - 5), range(128)))
+        asyncio.run(threads.map_chunks(BATCHES, lambda chunk: 1 / (chunk - 5), range(128)))
 
 
 def test_closed_jobs_have_ended_or_never_begin() -> None:
     async def main() -> None:
-        jobs, held, late = turns.JobGroup(LARGE), Held(), Held()
+        jobs, held, late = threads.JobGroup(LARGE), Held(), Held()
         task = asyncio.create_task(jobs.run(held))
         await asyncio.to_thread(held.began.wait)
         threading.Timer(0.02, held.may_end.set).start()
@@ -82,8 +84,8 @@ def test_threads_that_share_a_codec_get_the_same_bits(name: str) -> None:
     codec, chunks_Cn = make_codec(name, 128), np.random.default_rng(0).standard_normal((12, 2**17), np.float32)
 
     def work(chunk: int) -> bytes:
-        data = codec.encode(chunks_Cn[chunk], lost_n := turns.scratch(2**17))
+        data = codec.encode(chunks_Cn[chunk], lost_n := threads.scratch(2**17))
         codec.accumulate(data, lost_n.size, 3.0, lost_n)
         return bytes(data) + lost_n.tobytes()
 
-    assert asyncio.run(turns.map_chunks(BATCHES, work, range(12))) == [*map(work, range(12))]
+    assert asyncio.run(threads.map_chunks(BATCHES, work, range(12))) == [*map(work, range(12))]

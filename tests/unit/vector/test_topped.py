@@ -13,9 +13,9 @@ from hypothesis.extra import numpy as hnp
 from swarm.chain.run import max_quantised_norm
 from swarm.errors import ProtocolError
 from swarm.vector.fallback import few_bits as plain_few_bits
+from swarm.vector.few_bit_codecs import FewBitCodec, Int2Block, Int3Block
 from swarm.vector.few_bits import few_bits
 from swarm.vector.grid import MAX_MAGNITUDE, Vector
-from swarm.vector.topped import FewBitCodec, Int2Block, Int3Block
 
 BLOCK = 64
 CODECS = Int2Block(BLOCK), Int3Block(BLOCK)
