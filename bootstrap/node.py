@@ -56,7 +56,7 @@ from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
 from swarm.storage.documents import DocumentStore
-from swarm.storage.resume import leaves_of_zero, outer_zeros, read_state_zero
+from swarm.storage.resume import initial_outer_state, initial_state_leaves, read_initial_weights
 from swarm.storage.store import DiskStore
 from swarm.storage.stored_chain import StoredChain
 from swarm.sync.client import ChainClient
@@ -123,10 +123,10 @@ class BootstrapNode:
         self._forward_port = forward_port
         self._sink = sink
         state0 = charter.with_suffix(".state0.safetensors")
-        base_N = read_state_zero(state0)
-        self._zero = () if base_N is None else (base_N, *outer_zeros(self._run))
+        base_N = read_initial_weights(state0)
+        self._zero = () if base_N is None else (base_N, *initial_outer_state(self._run))
         """State 0 stays in its file, so that this node can give a model that is larger than its memory."""
-        self._leaves = None if base_N is None else leaves_of_zero(self._run, base_N)
+        self._leaves = None if base_N is None else initial_state_leaves(self._run, base_N)
         self._evidence: EvidenceExchange | None = None
         """Checks peers' ledgers. Exists once the node listens."""
         self._donor = StateServer(self._run, self._store, unlimited_upload())

@@ -57,7 +57,7 @@ from swarm.storage.head import Head
 from swarm.storage.history import History
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.placement import IN_MEMORY
-from swarm.storage.resume import leaves_of_zero, outer_zeros
+from swarm.storage.resume import initial_outer_state, initial_state_leaves
 from swarm.storage.stored_chain import Archive, StoredChain
 from swarm.vector.digest import state_digest
 from swarm.vector.grid import Grid, Readable
@@ -335,8 +335,8 @@ class Simulation:
         ledger = ledger or Ledger(None, lambda: 0.0)
         if number < len(self.charter.genesis.peers) and not peer.store.snapshots():
             base_N = self.base_zero()
-            assert leaves_of_zero(self.run_info, base_N)
-            await peer.store.save_snapshot(0, (base_N, *outer_zeros(self.run_info)))
+            assert initial_state_leaves(self.run_info, base_N)
+            await peer.store.save_snapshot(0, (base_N, *initial_outer_state(self.run_info)))
         expires_s = CREATED_S + expires_in_s
         is_volunteer = self.charter.quorum.kind == "committee" and number >= len(self.charter.genesis.peers)
         if self.charter.members and not is_volunteer:

@@ -16,7 +16,7 @@ from benchmarks.home.machine import Machine, World
 from benchmarks.home.usage import GROWTH, WRITTEN, Usual
 from peers.founding.useful_size import UsefulSize, predict_useful_size
 from swarm.charter.manifest import DECAY_SHARE, Charter
-from swarm.storage.tokens import counted
+from swarm.storage.tokens import count_tokens
 
 _COMPUTE_SHARE, _COUNTED_SHARE = 0.95, 0.90
 _NEWCOMER_S, _RETURN_S = 30 * MINUTE_S, HOUR_S
@@ -277,7 +277,7 @@ def _decay_day(
     charter: Charter, setup: Setup, rounds: Sequence[Round], machines: Sequence[Machine], planned_days: float
 ) -> float | None:
     """When the rate begins to decay, if a GPU that is on keeps putting tokens on record at the simulated pace."""
-    on_record = sum(counted(charter, one.claims) for one in rounds)
+    on_record = sum(count_tokens(charter, one.claims) for one in rounds)
     if not (charter.lr_decay.tokens and on_record):
         return None
     end_s = rounds[-1].roster_s

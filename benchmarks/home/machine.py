@@ -26,7 +26,7 @@ from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
 from swarm.storage.chunk_stores import ChunkStores
-from swarm.storage.resume import outer_zeros
+from swarm.storage.resume import initial_outer_state
 from swarm.storage.stored_chain import Archive
 
 _NODE_START_S, _TRAINER_START_S = 10.0, 45.0
@@ -81,7 +81,7 @@ class Machine:
     async def live(self) -> None:
         """Goes through all its stays."""
         if self._world.holds_state or self._identity.peer_id in self._run.charter.genesis.peers:
-            await self.disk.save_snapshot(0, (self._world.network.scale.base_N, *outer_zeros(self._run)))
+            await self.disk.save_snapshot(0, (self._world.network.scale.base_N, *initial_outer_state(self._run)))
         for at_s in self.link.host.new_addresses_s:
             asyncio.get_running_loop().call_at(at_s, self._world.network.change_address, self._identity.peer_id)
         for stay in self.link.host.stays:

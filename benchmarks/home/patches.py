@@ -82,7 +82,7 @@ def local_work(scale: Scale) -> Generator[None]:
         with (
             memoised(),
             shared_work(scale.run),
-            patch.object(head, "_write_over", _OuterSteps(scale)),
+            patch.object(head, "_step_in_place", _OuterSteps(scale)),
             patch.object(announcements, "_verify", lru_cache(_KEPT_ANNOUNCEMENTS)(announcements._verify)),
             patch.object(Run, "_check", _no_check),
         ):
@@ -99,7 +99,7 @@ class _OuterSteps:
     """The outer step. It is computed once for the same state and results: all machines share their chunk stores."""
 
     def __init__(self, scale: Scale) -> None:
-        self._real = head._write_over
+        self._real = head._step_in_place
         self._pass_s = pass_s(scale.real.state_bytes / scale.real.fragments.count)
         self._known: dict[tuple[int, bytes, tuple[float, ...], OuterStep | None, bytes], Successor] = {}
 

@@ -45,7 +45,7 @@ from swarm.chain.run import outer_rule
 from swarm.charter.manifest import Charter
 from swarm.errors import DataError
 from swarm.identity.peer_id import parse_peer_id
-from swarm.storage.resume import read_state_zero
+from swarm.storage.resume import read_initial_weights
 
 Batches = Iterator[NDArray[np.int64]]
 
@@ -110,7 +110,7 @@ def score_all(
     """Bits per byte by language: of state 0, of the Shared Base in `settings.out`, and of the baselines."""
     torch.set_num_threads(1)
     charter, training, peers = consortium.charter, consortium.charter.training, run.peers
-    untrained, state0_N = build(charter.model.config_json), read_state_zero(consortium.state0_path)
+    untrained, state0_N = build(charter.model.config_json), read_initial_weights(consortium.state0_path)
     assert state0_N is not None, "`charter new` has written it"
     load_vector(untrained, state0_N)
     shared = load_model(settings.out / "shared-base")

@@ -155,7 +155,7 @@ def format_prediction(charter: Charter, options: RunOptions) -> list[str]:
 
 def round_warnings(charter: Charter, options: RunOptions) -> list[str]:
     """Return warnings about typed values that do not suit the rounds of clusters."""
-    from swarm.storage.tokens import counted as tokens_on_record  # imports numpy
+    from swarm.storage.tokens import count_tokens as tokens_on_record  # imports numpy
 
     training = charter.training
     warnings: list[str] = []

@@ -21,7 +21,7 @@ from peers.machine.trainer_memory import (
 from swarm.charter.manifest import Charter, SecureSum
 from swarm.charter.sizes import FLOAT_BYTES, part_bytes, result_bytes, state_bytes
 from swarm.storage import write_budget
-from swarm.storage.placement import IN_FILES, IN_MEMORY, Placement, choose, footprint
+from swarm.storage.placement import IN_FILES, IN_MEMORY, Placement, choose_placement, footprint
 
 KEPT_RESULTS = 9
 """Rounds whose results are on the disk at once."""
@@ -85,7 +85,7 @@ class Needs:
 def needs_of(charter: Charter, choices: TrainerSetup = _ON_A_CPU) -> Needs:
     has_trainer, memory_mode = choices.has_trainer, choose_memory_mode(charter, choices)
     trainer = _trainer(charter, choices, memory_mode)
-    placement = choose(charter, _for_vectors(choices, trainer), has_trainer=choices.has_trainer)
+    placement = choose_placement(charter, _for_vectors(choices, trainer), has_trainer=choices.has_trainer)
     vectors = footprint(charter, placement, has_trainer=has_trainer)
     in_memory = footprint(charter, IN_MEMORY, has_trainer=has_trainer)
     peers, rule = max(2, len(charter.genesis.peers)), charter.deadlines

@@ -74,7 +74,7 @@ async def _consider_restart(
     # Check the term again, because another restart may have arrived while this task was waiting.
     if restart.term < _next_term(replica):
         if not replica.inbox.restarts:
-            restorer.let_go()
+            restorer.release()
         return wire.RestartsAre(replica.inbox.restarts or load_restarts(replica.store))
     if not has_state and not server_has_state:
         return wire.Missing()

@@ -37,7 +37,7 @@ from swarm.sovereignty.ledger import Ledger
 from swarm.storage.checkpoints import Checkpoints
 from swarm.storage.head import Head
 from swarm.storage.history import History
-from swarm.storage.residual import LeftOver, Residual
+from swarm.storage.residual import Residual, SavedResidual
 from swarm.storage.stored_chain import Archive
 from swarm.sync.donor import StateServer
 
@@ -52,7 +52,7 @@ class TrainerRounds:
         self,
         ctx: Context,
         trainer: Trainer,
-        left: LeftOver,
+        left: SavedResidual,
         presence: Presence,
         checkpoints: Checkpoints,
         donor: StateServer,
@@ -204,7 +204,7 @@ class TrainerRounds:
         return offer
 
 
-def _discard_if_unusable(ctx: Context, left: LeftOver, spent_round: int) -> LeftOver:
+def _discard_if_unusable(ctx: Context, left: SavedResidual, spent_round: int) -> SavedResidual:
     """Return the saved residual, or an empty one if the saved one is too old or must not be sent again."""
     # A residual that was in a secure sum which may have been unmasked must never enter a second one.
     is_spent = spent_round > left.round
@@ -215,7 +215,7 @@ def _discard_if_unusable(ctx: Context, left: LeftOver, spent_round: int) -> Left
     if left.carried_tokens:
         reason = SPENT if is_spent else TOO_OLD
         ctx.sink(events.UpdateLate(round=ctx.round, tokens=left.carried_tokens, kept=False, reason=reason))
-    return LeftOver(Residual(ctx.run.fragments, ctx.replica.store.chunks))
+    return SavedResidual(Residual(ctx.run.fragments, ctx.replica.store.chunks))
 
 
 def _is_base_unchanged_since(ctx: Context, first_round: int) -> bool:
@@ -264,7 +264,7 @@ class RoundLoop:
     async def train(self, trainer: Trainer, on_round_end: Callable[[], None]) -> None:
         """Take part in rounds with a trainer's updates."""
         ctx = self.ctx
-        left = await self.checkpoints.left_over_at(ctx.head)
+        left = await self.checkpoints.restore_residual(ctx.head)
         training = TrainerRounds(ctx, trainer, left, self.presence, self.checkpoints, self.donor)
         self.training = training
         self._drop_work_after_rollback(training)

@@ -36,7 +36,7 @@ from swarm.node.lifecycle.state_lock import StateLock
 from swarm.observer.visitor_chain import VisitorChain
 from swarm.sovereignty.ledger import Ledger
 from swarm.storage.memory_store import MemoryStore
-from swarm.storage.name_book import MAX_BOOK_BYTES, MAX_NAMES
+from swarm.storage.name_book import MAX_NAMES, MAX_REGISTRY_BYTES
 from swarm.storage.store import DiskStore, Store
 
 PLACE_VARIABLE = "TAPESTRY_RECORD_CACHE"
@@ -105,7 +105,7 @@ class Entrance:
 
         async def ask(peer: PeerId) -> wire.NamesAre | None:
             request = wire.GetNames(kept.digest if (kept := held.get(peer)) else b"")
-            answer = await self.caller.try_ask(peer, request, wire.NamesAre, MAX_BOOK_BYTES, _NAMES_LIMIT_S)
+            answer = await self.caller.try_ask(peer, request, wire.NamesAre, MAX_REGISTRY_BYTES, _NAMES_LIMIT_S)
             return answer if answer and len(answer.names) <= MAX_NAMES else kept
 
         keepers = keepers_of(self.run, chain.decided(chain.end.round).roster if chain.end.round else None)

@@ -29,7 +29,7 @@ from swarm.round.due import poll_s
 from swarm.round.handover import handover_limit_s
 from swarm.storage.documents import DocumentStore
 from swarm.storage.memory_store import MemoryStore
-from swarm.storage.name_book import Names
+from swarm.storage.name_book import NameVerifier
 from swarm.storage.stored_chain import Archive
 from swarm.storage.tokens import TokensOnRecord
 
@@ -113,7 +113,7 @@ class Steering:
     async def names(self) -> tuple[dict[PeerId, str], bool]:
         """The names on the run's page, and whether all their keepers have answered."""
         books = (await self._entrance.names(self._chain, {})).values()
-        stated = Names(self._genesis.id).newest(sealed for book in books if book for sealed in book.names)
+        stated = NameVerifier(self._genesis.id).newest(sealed for book in books if book for sealed in book.names)
         return {peer: each.name for peer, each in stated.items()}, all(books)
 
     def tokens(self) -> int:

@@ -77,7 +77,7 @@ def measure_rms(codec: Codec, data: Buffer, elements: int) -> float:
     """Return the root mean square of an encoded mean, or NaN if the bytes are not a valid encoding."""
     try:
         if isinstance(codec, BlockCodec):
-            return math.sqrt(kernels.squares(*codec.checked(data, elements)) / elements)
+            return math.sqrt(kernels.squares(*codec.parse(data, elements)) / elements)
         mean_n = scratch(elements)
         codec.decode_into(data, mean_n)
     except ProtocolError:

@@ -118,7 +118,7 @@ def _has_scores(ctx: Context) -> bool:
 
 def _has_pending_documents(ctx: Context) -> bool:
     """Return whether amendments, revocations or restarts are waiting for a record to carry them."""
-    return bool(ctx.replica.rulebook.brings or ctx.voter_set.restarts)
+    return bool(ctx.replica.rulebook.unrecorded or ctx.voter_set.restarts)
 
 
 # --- leaving a run ----------------------------------------------------------------------------------------------------

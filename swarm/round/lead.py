@@ -38,7 +38,7 @@ from swarm.round.joining import make_signed_join, vote_to_propose_again
 from swarm.round.outcome import AttemptError, Committed, ComputedState, Offer, TrainerLink
 from swarm.round.shared_steps import Candidate, begin_reduction, commit, reduce, save_results, verify_candidate, vote
 from swarm.round.witness_client import ask_vote
-from swarm.storage.head import unchanged
+from swarm.storage.head import unchanged_successor
 
 _NO_UPDATE = "nobody gave an update"
 
@@ -196,7 +196,7 @@ class Leader:
 
         self._send_roster(roster, signed_roster)
         encoded = records.pack_value(empty_value)
-        return Candidate(encoded, records.value_digest(encoded), empty_value, (), unchanged(ctx.head))
+        return Candidate(encoded, records.value_digest(encoded), empty_value, (), unchanged_successor(ctx.head))
 
     def _sign_roster(self) -> wire.Sealed:
         """Return the signed roster of this leader and its current followers."""
@@ -231,7 +231,7 @@ class Leader:
             chunk_digests=(),
             contributors=(),
             state_digest=ctx.head.state_digest,
-            documents=ctx.replica.rulebook.brings,
+            documents=ctx.replica.rulebook.unrecorded,
             amended_in=ctx.head.rules.since,
             service=service_after(ctx.voter_set.origin.service, roster, ()),
             lengths=ctx.means.recorded_lengths(),

@@ -37,7 +37,7 @@ from swarm.round.outcome import ComputedState
 from swarm.round.replica import Replica
 from swarm.round.scorer import Scorer
 from swarm.sovereignty.permit import Denied, Permit
-from swarm.storage.head import Successor, unchanged
+from swarm.storage.head import Successor, unchanged_successor
 
 _IN_TRANSIT_SHARE = 0.5
 """How long a voter waits after a proposal for quality votes that are still in transit, as a share of `floor_s`."""
@@ -88,7 +88,7 @@ class QualityFloor:
         candidate = computed.successor.state_digest
         votes = await self._collect_votes(roster, followers, computed, scorer)
         tally = tally_of(self._replica.run, roster, votes, base=self._replica.head.state_digest, candidate=candidate)
-        successor = unchanged(self._replica.head) if tally.is_rejected else computed.successor
+        successor = unchanged_successor(self._replica.head) if tally.is_rejected else computed.successor
         return QualityOutcome(candidate, votes, tally.is_rejected, successor)
 
     async def _collect_votes(

@@ -21,11 +21,11 @@ from swarm.net.tasks import Signal
 from swarm.net.transport import Buffer
 from swarm.round.acceptor import Acceptor
 from swarm.storage.documents import Rulebook
-from swarm.storage.head import Head, Successor, foresee, head_after
+from swarm.storage.head import Head, Successor, compute_successor, head_after
 from swarm.storage.residual import residual_store
 from swarm.storage.store import Store
 from swarm.storage.stored_chain import Archive, load_restarts
-from swarm.storage.tokens import limited
+from swarm.storage.tokens import limit_claims
 from swarm.vector.chunk_store import ChunkStore
 from swarm.vector.outer import OuterStep
 
@@ -188,7 +188,7 @@ class Replica:
             return step_without_results(self.head.step, is_rejected=is_rejected)
 
         # Count tokens as the trainers' learning rate decay does, so that the momentum fades at the same pace.
-        tokens = limited(run.genesis.charter, roster.claimed_tokens())
+        tokens = limit_claims(run.genesis.charter, roster.claimed_tokens())
         return next_step(run, self.head.step, self.round, max(roster.effective_peers(bitmaps)), tokens)
 
     async def compute(self, results: Sequence[Buffer], peers: Sequence[float], step: OuterStep | None) -> Successor:
@@ -198,7 +198,7 @@ class Replica:
             StateError: The disk refuses the new state.
         """
         self.release_successor()  # first, so that the new successor can reuse its slots
-        successor = await foresee(self.run, self.head, results, peers, step)
+        successor = await compute_successor(self.run, self.head, results, peers, step)
         self.release_successor()  # another call may have finished during the await
         self._successor = successor
         return successor

@@ -26,8 +26,8 @@ from swarm.round.context import Context
 from swarm.round.deadlines import reduce_limit_s
 from swarm.round.outcome import Committed, ComputedState, Offer
 from swarm.round.replica import Replica
-from swarm.storage.head import Successor, unchanged
-from swarm.storage.stored_chain import Archive, keep
+from swarm.storage.head import Successor, unchanged_successor
+from swarm.storage.stored_chain import Archive, save_decided
 from swarm.sync.results import fetch_results
 from swarm.vector.threads import Yielder
 
@@ -181,7 +181,7 @@ async def verify_candidate(
     if value.step != ctx.replica.step_for(run, roster, value.contributors, is_rejected=value.is_rejected):
         raise ProtocolError("a value with another outer step than follows from its roster and the last record")
     if value.keeps_base:
-        return Candidate(encoded, digest, value, (), unchanged(ctx.head))
+        return Candidate(encoded, digest, value, (), unchanged_successor(ctx.head))
 
     effective_peers = roster.effective_peers(value.contributors)
     computed = None if early is None else await early.result_for(value.chunk_digests)
@@ -317,6 +317,6 @@ async def commit(ctx: Context, record: bytes, candidate: Candidate | None, holde
             await ctx.replica.store.save_results(candidate.value.round, candidate.digest, candidate.results)
 
     # The record is stored after its results, so that the round can be replayed after a crash.
-    await keep(ctx.replica.store, decided)
+    await save_decided(ctx.replica.store, decided)
     ctx.broadcast.pass_on(wire.Committed(record))
     return Committed(decided, candidate.successor)

@@ -22,7 +22,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net.tasks import all_of
 from swarm.storage import write_budget
 from swarm.storage.head import Head
-from swarm.storage.residual import LeftOver, Residual, read_left_over
+from swarm.storage.residual import Residual, SavedResidual, read_saved_residual
 from swarm.storage.store import Store
 from swarm.storage.stored_chain import Archive
 from swarm.vector.digest import state_leaves_async
@@ -80,7 +80,7 @@ class Checkpoints:
         self._run = run
         self._me = me
         self._store = store
-        store.keeps_zero = run.charter.model.is_from_folder
+        store.keeps_initial_state = run.charter.model.is_from_folder
         self._sink = sink
         self._states = _Newest[Head](Head.release)
         self._residuals = _Newest[Iterator[Buffer]]()
@@ -119,7 +119,7 @@ class Checkpoints:
     def keep_last(self, head: Head | None, carried_tokens: int) -> None:
         """Hands over everything that is not saved yet. Rounds have ended, perhaps in the middle of one."""
         if self._unsaved is not None and self._store.keeps_residual:
-            # Not the head's round: that may be unsettled. `left_over_at` then finds this peer in its roster.
+            # Not the head's round: that may be unsettled. `restore_residual` then finds this peer in its roster.
             residual, round_number = self._unsaved
             self._residuals.put(residual.parts(round_number, carried_tokens))
         if head is not None:
@@ -140,14 +140,14 @@ class Checkpoints:
         await self._residuals.at_rest.wait()
         await self._states.at_rest.wait()
 
-    async def left_over_at(self, head: Head) -> LeftOver:
+    async def restore_residual(self, head: Head) -> SavedResidual:
         """The residual from when this peer last stopped; an empty one if the file does not fit `head`."""
         store, fragments = self._store, self._run.fragments
-        nothing = LeftOver(Residual(fragments, store.chunks))
+        nothing = SavedResidual(Residual(fragments, store.chunks))
         if store.load_residual(0, 0) is None:
             return nothing
         try:
-            found = await read_left_over(store.load_residual, fragments, store.chunks)
+            found = await read_saved_residual(store.load_residual, fragments, store.chunks)
             cause = "its file is damaged" if found is None else ""
         except StateError as error:
             found, cause = None, str(error)

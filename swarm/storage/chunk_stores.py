@@ -38,7 +38,7 @@ class ChunkStores:
         """The store for a vector of a state; vector 0 is the base. Raises StateError."""
         return self.of("outer" if number else "base", slot_bytes(grid, dtype))
 
-    async def take_in(self, grid: Grid, vectors: Sequence[Readable]) -> tuple[StoredVector, ...]:
+    async def copy_state(self, grid: Grid, vectors: Sequence[Readable]) -> tuple[StoredVector, ...]:
         """Copies the vectors of a state into their stores, or pins those that lie there. Raises StateError."""
         with ExitStack() as taken:
             stored: list[StoredVector] = []

@@ -118,7 +118,7 @@ class Rulebook:
     def __init__(self, genesis: Run, document_store: DocumentStore) -> None:
         self.document_store = document_store
         """Amendments and revocations."""
-        self.brings: tuple[bytes, ...] = ()
+        self.unrecorded: tuple[bytes, ...] = ()
         """Documents that are in force here and on no record yet. The next value carries them."""
         self._genesis = genesis
         self._adopted: Run | None = None
@@ -134,6 +134,6 @@ class Rulebook:
         Returns whether the rules have changed.
         """
         before = (self._adopted or self._genesis).rules.in_force
-        rules, self.brings = in_force_for(on_record, self.document_store.held, round_number, least_epoch)
+        rules, self.unrecorded = in_force_for(on_record, self.document_store.held, round_number, least_epoch)
         self._adopted = self._genesis.under(rules)
         return rules.in_force != before

@@ -1,6 +1,6 @@
 """The head of a peer: the last committed round, its Shared Base and outer state, and the next electorate.
 
-A round goes through the state once. Before the vote, `foresee` writes the next state into pins of the head's vectors,
+A round goes through the state once. Before the vote, `compute_successor` writes the next state into pins of the head's vectors,
 so only the round's fragment takes new room. The commit adopts them (`head_after`), and a failed round releases them.
 
 Every head and every successor holds pins of its own. The caller of a function that returns one releases it.
@@ -112,12 +112,12 @@ class Successor(Pinned):
         release_all(self.vectors)
 
 
-def unchanged(head: Head) -> Successor:
+def unchanged_successor(head: Head) -> Successor:
     """The successor after a rejected or empty round, which has the same state."""
     return Successor(head.state_digest, None, head.leaves, checksums=head.checksums)
 
 
-async def foresee(
+async def compute_successor(
     run: Run, head: Head, results: Sequence[Buffer], peers: Sequence[float], step: OuterStep | None = None
 ) -> Successor:
     """The successor that the results of round `head.round + 1` lead to. The head stays as it is.
@@ -129,7 +129,7 @@ async def foresee(
         StateError: the disk refuses the next state.
     """
     with head.pin() as beside:
-        return await _write_over(run, beside, results, peers, step)
+        return await _step_in_place(run, beside, results, peers, step)
 
 
 def head_after(run: Run, head: Head, successor: Successor, decided: Decided) -> Head:
@@ -154,8 +154,8 @@ async def replay_round(run: Run, head: Head, decided: Decided, results: Sequence
     """
     with head:
         if decided.value.keeps_base:
-            return head_after(run, head, unchanged(head), decided)
-        with await _write_over(run, head, results, decided.effective_peers, decided.value.step) as successor:
+            return head_after(run, head, unchanged_successor(head), decided)
+        with await _step_in_place(run, head, results, decided.effective_peers, decided.value.step) as successor:
             is_signed = successor.state_digest == decided.value.state_digest
             return head_after(run, head, successor, decided) if is_signed else None
 
@@ -185,7 +185,7 @@ async def _all_have(run: Run, head: Head, chunks: range, find: Callable[..., obj
         return all(await map_chunks(whole, has, chunks, *held.vectors))
 
 
-async def _write_over(
+async def _step_in_place(
     run: Run, head: Head, results: Sequence[Buffer], peers: Sequence[float], step: OuterStep | None
 ) -> Successor:
     """Takes the outer step in the head's own vectors, on each chunk that the next round averages."""
@@ -229,7 +229,7 @@ def _step_chunk(
     """
     codec, mean = run.result_codec, mean_n
     if isinstance(codec, BlockCodec) and run.secure is None:
-        mean = codec.checked(result, mean_n.size)
+        mean = codec.parse(result, mean_n.size)
     else:
         codec.decode_into(result, mean_n)
     base_n, *state_n = (vector_N.chunk(chunk) for vector_N in vectors)

@@ -40,7 +40,7 @@ def hour_rounds(round_s: float) -> int:
     return max(1, round(HOUR_S / round_s))
 
 
-def by_worth(rounds: Sequence[int], round_s: float, losses: Mapping[int, float]) -> list[int]:
+def rank_checkpoints(rounds: Sequence[int], round_s: float, losses: Mapping[int, float]) -> list[int]:
     """The rounds whose checkpoints are worth keeping, the most valuable first. Some rounds have no loss.
 
     1. the one with the lowest held-out loss, and the one before the largest rise of that loss
@@ -63,7 +63,7 @@ def by_worth(rounds: Sequence[int], round_s: float, losses: Mapping[int, float])
     return list(dict.fromkeys(number for number in ranked if number is not None))
 
 
-def reach(count: int) -> tuple[int, int]:
+def coverage(count: int) -> tuple[int, int]:
     """The hours of hourly checkpoints, and the days of daily ones, that so many checkpoints cover at least."""
     free = max(0, count - _BY_LOSS)
     hours = min(HOURS_A_DAY, free // 2)
@@ -75,7 +75,7 @@ def _firsts(rounds: Sequence[int], width: int) -> list[int]:
     return list({number // width: number for number in sorted(rounds, reverse=True)}.values())
 
 
-def room_for_rounds(run: Run) -> int:
+def bytes_needed_to_vote(run: Run) -> int:
     """Free bytes with which a peer can vote, if it writes no checkpoint."""
     return 2 * run.of_round(1).encoded_bytes_total + _SMALL_FILES_BYTES
 
@@ -105,7 +105,7 @@ class History:
     @property
     def budget(self) -> events.CheckpointBudget:
         """Says how far back a rollback can go."""
-        hours, days = reach(self._count)
+        hours, days = coverage(self._count)
         run_days = (self._run.charter.run.expires - self._run.charter.run.created) / 86_400
         return events.CheckpointBudget(
             bytes=self._budget_bytes,
@@ -129,13 +129,13 @@ class History:
                 seen, worthy = rounds, await self._ranked()
                 for number in set(self._older()).intersection(rounds).difference(worthy[: self._count]):
                     await self._store.remove_snapshot(number)
-            has_room = await self.make_room()
+            has_room = await self.free_space()
             self._store.kept_rounds = self._run.kept_rounds + has_room * self._more_rounds
             await asyncio.sleep(min(_LOOK_EVERY_S, self._round_s))
 
-    async def make_room(self) -> bool:
+    async def free_space(self) -> bool:
         """Gives up older checkpoints until the next one fits. Returns whether it does. Raises StateError."""
-        needed_bytes = self._run.state_bytes + room_for_rounds(self._run)
+        needed_bytes = self._run.state_bytes + bytes_needed_to_vote(self._run)
         if self._free_bytes() >= needed_bytes:
             return True
         self._store.remove_aside()
@@ -155,7 +155,7 @@ class History:
         worthy = (await self._ranked(lacking - {0}))[: self._count]
         wanted = next((number for number in (*worthy, 0) if number in lacking), None)
         # The download, its checkpoint, and this peer's own next one.
-        if wanted is not None and self._free_bytes() < 3 * self._run.state_bytes + room_for_rounds(self._run):
+        if wanted is not None and self._free_bytes() < 3 * self._run.state_bytes + bytes_needed_to_vote(self._run):
             raise StateError("its disk is nearly full: make room there")
         return wanted
 
@@ -165,7 +165,11 @@ class History:
 
     def _older(self) -> list[int]:
         """The checkpoints that count against the budget."""
-        return [number for number in self._store.snapshots()[self._newest :] if number or not self._store.keeps_zero]
+        return [
+            number
+            for number in self._store.snapshots()[self._newest :]
+            if number or not self._store.keeps_initial_state
+        ]
 
     async def _ranked(self, more: Collection[int] = ()) -> list[int]:
         """The older checkpoints that are worth keeping if `more` were here too, the most valuable first."""
@@ -180,7 +184,7 @@ class History:
             await asyncio.sleep(0)
         # The newest checkpoint's own loss may not be on record yet.
         self._losses = {digests[number]: losses[number] for number in rounds[1:] if number in losses}
-        return [number for number in by_worth(rounds, self._round_s, losses) if number in older]
+        return [number for number in rank_checkpoints(rounds, self._round_s, losses) if number in older]
 
     def _roster(self, round_number: int) -> Roster | None:
         with suppress(ProtocolError):  # a damaged record

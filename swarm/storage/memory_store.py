@@ -14,7 +14,7 @@ class MemoryStore:
     """A store that survives the death of a simulated peer, because the test keeps it."""
 
     keeps_residual = True
-    keeps_zero = False
+    keeps_initial_state = False
 
     def __init__(self) -> None:
         self.chunks = ChunkStores()
@@ -75,7 +75,7 @@ class MemoryStore:
     async def save_snapshot(self, round_number: int, vectors: Sequence[Readable]) -> None:
         self._snapshots[round_number] = tuple(np.array(vector_N[:]) for vector_N in vectors)
         for old in self.snapshots()[self.kept_snapshots :]:
-            if old != round_number and (old or not self.keeps_zero):
+            if old != round_number and (old or not self.keeps_initial_state):
                 del self._snapshots[old]
 
     def snapshots(self) -> Sequence[int]:

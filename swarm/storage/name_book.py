@@ -22,7 +22,7 @@ NAMES_FILE = "names"
 MAX_NAMES = 16_384
 MAX_NAME_BYTES = 384
 """Of one signed statement."""
-MAX_BOOK_BYTES = MAX_NAMES * (MAX_NAME_BYTES + 192)
+MAX_REGISTRY_BYTES = MAX_NAMES * (MAX_NAME_BYTES + 192)
 """Of all statements with their authors and signatures."""
 
 
@@ -43,12 +43,12 @@ def read_name(sealed: wire.Sealed, run_id: str) -> wire.Name:
     return msgspec.structs.replace(stated, name="") if display_names.find_name_problem(stated.name) else stated
 
 
-def kept_names(folder: Path) -> list[wire.Sealed]:
+def load_names(folder: Path) -> list[wire.Sealed]:
     """The statements in a state folder, unverified. Raises StateError."""
     return [entry.sealed for entry in _load(folder)]
 
 
-class Names:
+class NameVerifier:
     """Verifies the names that keepers hold, each statement once, and picks the newest of every peer."""
 
     def __init__(self, run_id: str) -> None:
@@ -66,7 +66,7 @@ class Names:
         return {sealed.author: stated for sealed, stated in in_order}
 
 
-class NameBook:
+class NameRegistry:
     """The names at one keeper."""
 
     def __init__(self, folder: Path, most: int = MAX_NAMES) -> None:

@@ -53,7 +53,7 @@ def read_trail(state: Path) -> Trail:
     )
 
 
-def as_round(decided: Decided) -> Round:
+def to_audit_round(decided: Decided) -> Round:
     """A verified record, as the audit of a withdrawal needs it."""
     value, roster = decided.value, decided.roster
     return Round(
@@ -72,7 +72,7 @@ def record_reader(state: Path) -> LoadRecord:
     return lambda number: read_file(state / "records" / f"{number:09d}")
 
 
-def restorable(states: Sequence[Path], until: int) -> tuple[int, Path] | None:
+def find_restorable(states: Sequence[Path], until: int) -> tuple[int, Path] | None:
     """The latest round up to `until` that one of these folders can restore, and that folder; None if none can."""
     found: list[tuple[int, Path]] = []
     for state in states:
@@ -86,7 +86,7 @@ def restorable(states: Sequence[Path], until: int) -> tuple[int, Path] | None:
     return max(found, key=lambda each: each[0], default=None)
 
 
-def copies(state: Path, since: int) -> tuple[Path, ...]:
+def derived_files(state: Path, since: int) -> tuple[Path, ...]:
     """Files in a state folder that are made from the base of round `since` or a later one, as far as names tell."""
     found = [
         path

@@ -86,7 +86,7 @@ def footprint(charter: Charter, placement: Placement, *, has_trainer: bool) -> F
     )
 
 
-def choose(charter: Charter, memory_bytes: int | None, *, has_trainer: bool) -> Placement:
+def choose_placement(charter: Charter, memory_bytes: int | None, *, has_trainer: bool) -> Placement:
     """The placement with the fewest files whose vectors take at most so much memory; None is no limit."""
 
     for placement in PLACEMENTS:

@@ -58,18 +58,18 @@ class Residual:
         """x = scale * x + residual. Returns the `largest_rms` of x, if the pass has measured all of it."""
         return await self._apply(fragment, x_F, scale, 1.0)
 
-    async def take_from(self, fragment: int, x_F: Writable) -> None:
+    async def subtract_from(self, fragment: int, x_F: Writable) -> None:
         """x -= residual"""
         await self._apply(fragment, x_F, 1.0, -1.0)
 
     async def keep(self, fragment: int, x_F: Readable) -> None:
         """residual = x, whose values are finite. Raises StateError as `anew` does."""
-        with self.anew(fragment) as kept:
+        with self.replacing(fragment) as kept:
             grid = kept.grid
             await map_chunks(grid, lambda chunk: kept.put(chunk, x_F[grid.bounds(chunk)]), range(grid.chunks), x_F)
 
     @contextmanager
-    def anew(self, fragment: int) -> Generator[Int8Chunks]:
+    def replacing(self, fragment: int) -> Generator[Int8Chunks]:
         """Replaces the residual of a fragment with the chunks that are put meanwhile.
 
         Raises:
@@ -183,7 +183,7 @@ def _put_by_fragment(fragments: Fragments, kept: Sequence[Int8Chunks], read: Cal
 
 
 @dataclass(frozen=True)
-class LeftOver:
+class SavedResidual:
     """A residual as it was saved."""
 
     residual: Residual
@@ -193,7 +193,9 @@ class LeftOver:
     """Tokens of the whole updates in it."""
 
 
-async def read_left_over(read_at: ReadAt, fragments: Fragments, chunks: ChunkStores | None = None) -> LeftOver | None:
+async def read_saved_residual(
+    read_at: ReadAt, fragments: Fragments, chunks: ChunkStores | None = None
+) -> SavedResidual | None:
     """The residual in a file, which is read chunk by chunk; None if the file is damaged. Raises StateError."""
     digest, offset = blake3.blake3(), 0
 
@@ -208,7 +210,7 @@ async def read_left_over(read_at: ReadAt, fragments: Fragments, chunks: ChunkSto
 
     try:
         number, tokens = _HEADER.unpack(read(_HEADER.size))
-        left = LeftOver(Residual(fragments, chunks), number & ~_BY_CHUNK, tokens)
+        left = SavedResidual(Residual(fragments, chunks), number & ~_BY_CHUNK, tokens)
         await left.residual.load(read, is_by_chunk=fragments.count == 1 or bool(number & _BY_CHUNK))
     except (ProtocolError, ValueError):
         return None

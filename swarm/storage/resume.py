@@ -45,7 +45,7 @@ async def resume(run: Run, store: Store, say: Callable[[str], None], *, until: i
     return None
 
 
-def read_state_zero(path: Path) -> FileVector | None:
+def read_initial_weights(path: Path) -> FileVector | None:
     """Opens the base of state 0 in its safetensors file; None if there is no such file.
 
     Raises:
@@ -59,15 +59,15 @@ def read_state_zero(path: Path) -> FileVector | None:
         raise StateError(f"{path} is not a state 0 file: {error}") from None
 
 
-def leaves_of_zero(run: Run, base_N: Readable) -> tuple[bytes, ...] | None:
+def initial_state_leaves(run: Run, base_N: Readable) -> tuple[bytes, ...] | None:
     """The Merkle leaves of state 0, or None if this is not the base in the charter. Nothing is copied."""
     if not _fits(run, base_N) or dtype_of(base_N) != FLOAT32:
         return None
-    leaves = state_leaves(run.fragments.whole, base_N, outer_zeros(run))
+    leaves = state_leaves(run.fragments.whole, base_N, initial_outer_state(run))
     return leaves if merkle_root(leaves).hex() == run.charter.model.state_digest else None
 
 
-def outer_zeros(run: Run, chunks: ChunkStores | None = None) -> tuple[StoredVector, ...]:
+def initial_outer_state(run: Run, chunks: ChunkStores | None = None) -> tuple[StoredVector, ...]:
     """The outer optimiser's vectors of state 0. They take no room."""
     grid = run.fragments.whole
     store = (chunks or ChunkStores()).of_vector(grid, 1, run.rule.state_dtype)
@@ -113,12 +113,12 @@ async def _head_at(run: Run, store: Store, round_number: int) -> Head | None:
     if mark is None:
         return None
     try:
-        vectors = await store.chunks.take_in(grid, found if round_number else found[:1])
+        vectors = await store.chunks.copy_state(grid, found if round_number else found[:1])
     except StateError:
         if await digest_of_snapshot(run, found) is None:
             return None
         raise  # the chunk store has refused, and the snapshot is not to blame
-    with Head.at(mark, vectors if round_number else (*vectors, *outer_zeros(run, store.chunks))) as head:
+    with Head.at(mark, vectors if round_number else (*vectors, *initial_outer_state(run, store.chunks))) as head:
         leaves = await state_leaves_async(grid, head.vectors)
         return (
             Head.at(mark, head.pin().vectors, leaves) if await merkle_root_async(leaves) == mark.state_digest else None
@@ -182,19 +182,19 @@ class Restorer:
         if (head.round, head.record_digest) != (round_number, record):
             head.release()
             return False
-        self.let_go()
+        self.release()
         self._restored = head
         return True
 
     async def take(self, at: ChainPosition) -> Head | None:
         """The state at a point of this peer's chain, for the caller to release; None if it cannot be restored."""
         if self._restored is None or self._restored.mark != at:
-            self.let_go()
+            self.release()
             await self.prepare(at.round, at.digest)
         head, self._restored = self._restored, None
         return head
 
-    def let_go(self) -> None:
+    def release(self) -> None:
         if self._restored is not None:
             self._restored.release()
         self._restored = None

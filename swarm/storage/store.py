@@ -65,7 +65,7 @@ class Store(Protocol):
     """Rounds back for which results are kept."""
     kept_snapshots: int
     """The newest snapshots that stay when one is saved."""
-    keeps_zero: bool
+    keeps_initial_state: bool
     """Whether the snapshot of state 0 stays beside the newest ones."""
 
     def load_acceptor(self) -> bytes | None: ...
@@ -143,7 +143,7 @@ class DiskStore:
     """A store in a folder. Every error of the disk is a StateError that names the file."""
 
     keeps_residual = True
-    keeps_zero = False
+    keeps_initial_state = False
 
     def __init__(
         self,
@@ -270,7 +270,7 @@ class DiskStore:
     def _remove_old_snapshots(self, saved: int) -> None:
         with disk_errors(self.folder / "snapshots"):
             for old in self.snapshots()[self.kept_snapshots :]:
-                if old != saved and (old or not (self._archive or self.keeps_zero)):
+                if old != saved and (old or not (self._archive or self.keeps_initial_state)):
                     (self.folder / "snapshots" / _name(old)).unlink(missing_ok=True)
 
     def snapshots(self) -> Sequence[int]:

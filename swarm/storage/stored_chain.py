@@ -31,7 +31,7 @@ from swarm.vector.grid import Buffer
 from swarm.vector.threads import Yielder
 
 
-async def keep(store: Store, decided: Decided) -> None:
+async def save_decided(store: Store, decided: Decided) -> None:
     """Saves a verified record, and the restarts it carries."""
     restarts = () if decided.voters is None else decided.voters.restarts
     if restarts:
@@ -91,7 +91,7 @@ class StoredChain:
 
     async def add(self, decided: Decided) -> None:
         """Saves a record that was verified from `mark`."""
-        await keep(self.store, decided)
+        await save_decided(self.store, decided)
         self.mark = ChainPosition.after(self.run, decided)
 
     async def add_batch(self, records: Sequence[bytes]) -> None:

@@ -49,16 +49,16 @@ def read_claims(charter: Charter, load_record: LoadRecord, number: int) -> Claim
         return None
     claims = {peer: tokens for peer, tokens in claims.items() if standing[peer] is not Standing.FAILED}
     claims = {} if value.keeps_base else {peer: tokens for peer, tokens in claims.items() if tokens > 0}
-    by_peer = dict(zip(claims, limited(charter, list(claims.values())), strict=True))
+    by_peer = dict(zip(claims, limit_claims(charter, list(claims.values())), strict=True))
     return Claims(by_peer, value_digest(encoded), value.previous)
 
 
-def counted(charter: Charter, claims: Sequence[int]) -> int:
+def count_tokens(charter: Charter, claims: Sequence[int]) -> int:
     """The tokens that the claims of one round count for."""
-    return sum(limited(charter, claims))
+    return sum(limit_claims(charter, claims))
 
 
-def limited(charter: Charter, claims: Sequence[int]) -> list[int]:
+def limit_claims(charter: Charter, claims: Sequence[int]) -> list[int]:
     """The tokens that each of them counts for."""
     training, median = charter.training, median_low(claims or [0])
     usual = training.target_tokens or training.round_steps * training.batch_size * training.sequence_length

@@ -108,9 +108,9 @@ class BlockCodec(Codec):
         return data.data
 
     def check(self, data: Buffer, elements: int) -> None:
-        self.checked(data, elements)
+        self.parse(data, elements)
 
-    def checked(self, data: Buffer, elements: int) -> Quantised:
+    def parse(self, data: Buffer, elements: int) -> Quantised:
         """Check some bytes like `check`, and return their codes and scales, for a loop that decodes as it goes."""
         check_size(data, self.encoded_bytes(elements))
         bits_K, codes_N = self._split(data, elements)

@@ -24,7 +24,7 @@ from swarm.chain.run import Run
 from swarm.charter import files
 from swarm.corpora import model_files
 from swarm.identity.key import Identity
-from swarm.storage.resume import outer_zeros, read_state_zero
+from swarm.storage.resume import initial_outer_state, read_initial_weights
 from swarm.storage.store import DiskStore
 from tests.summary import write_summary
 from tests.unit.peers.models.architectures import make_model
@@ -60,7 +60,7 @@ def _measured(name: str, folder: Path, *arguments: str) -> dict[str, Any]:
 
 
 def _as_checkpoint(run: Path, folder: Path) -> None:
-    base_N = read_state_zero(run / "charter.state0.safetensors")
+    base_N = read_initial_weights(run / "charter.state0.safetensors")
     assert base_N is not None
     make_model("llama", folder)  # for its tokenizer
     save_model(files.read(run / "charter.toml").charter.model, base_N, None, folder, "bfloat16")
@@ -70,9 +70,9 @@ def _as_checkpoint(run: Path, folder: Path) -> None:
 def _as_state(run: Path, state: Path) -> None:
     """The state folder of the run's first peer."""
     charter, state0 = files.read(run / "charter.toml").charter, run / "charter.state0.safetensors"
-    base_N = read_state_zero(state0)
+    base_N = read_initial_weights(state0)
     assert base_N is not None
-    asyncio.run(DiskStore(state).save_snapshot(0, (base_N, *outer_zeros(Run(charter)))))
+    asyncio.run(DiskStore(state).save_snapshot(0, (base_N, *initial_outer_state(Run(charter)))))
     model_files.unpack(state0, charter.model.files_digest, state)
     shutil.copy(run / "charter.toml", state)
     Identity.generate().save(state / "identity.key")

@@ -13,7 +13,7 @@ import pytest
 
 from swarm import events
 from swarm.node.lifecycle.paths import OPENING_KEY_NAME
-from swarm.storage.name_book import kept_names
+from swarm.storage.name_book import load_names
 from tests.long import LAB
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import MODEL, write_data
@@ -85,7 +85,7 @@ def test_volunteers_who_take_turns_train_one_model(run: Founded) -> None:
 
     bo = run.train("bo", "--name", "attic <pc>", "--jurisdiction", "Brazil")
     bo.wait_for(events.FirstCounted)
-    wait_for("bo's name", lambda: any(sealed.author == bo.id for sealed in kept_names(server.state)))
+    wait_for("bo's name", lambda: any(sealed.author == bo.id for sealed in load_names(server.state)))
     assert 'work done and name "attic <pc>"' in bo.stdout
     assert bo.happened(events.StateReady)[0].round >= ada.round > 0
     assert bo.end(signal.SIGTERM) == 0, bo.stderr

@@ -10,7 +10,7 @@ from peers.running import consent
 from peers.running.options import PeerOptions
 from swarm.errors import ProtocolError, UsageError
 from swarm.net import wire
-from swarm.storage.name_book import MAX_NAME_BYTES, NAMES_FILE, NameBook, Names, kept_names, read_name
+from swarm.storage.name_book import MAX_NAME_BYTES, NAMES_FILE, NameRegistry, NameVerifier, load_names, read_name
 from swarm.text import display_names
 from tests.processes.processes import in_process
 from tests.simulation import peer_identity
@@ -83,22 +83,22 @@ def test_a_statement_needs_its_author_its_run_and_a_country() -> None:
     for sealed in bad:
         with pytest.raises(ProtocolError):
             read_name(sealed, RUN)
-    assert Names(RUN).newest(bad) == {}
+    assert NameVerifier(RUN).newest(bad) == {}
 
 
 def test_the_newest_statement_of_any_keeper_wins() -> None:
-    found = Names(RUN).newest([stated(0, "", 9), stated(0, "old", 5), stated(1, "a", 1), stated(1, "b", 2)])
+    found = NameVerifier(RUN).newest([stated(0, "", 9), stated(0, "old", 5), stated(1, "a", 1), stated(1, "b", 2)])
     assert [found[peer_identity(number).peer_id].name for number in (0, 1)] == ["", "b"]
 
 
 def test_a_full_book_drops_the_peer_with_the_fewest_rounds(tmp_path: Path) -> None:
     (tmp_path / NAMES_FILE).write_bytes(b"damaged")
-    book, ids = NameBook(tmp_path, most=3), [peer_identity(number).peer_id for number in range(9)]
+    book, ids = NameRegistry(tmp_path, most=3), [peer_identity(number).peer_id for number in range(9)]
     for number in range(9):
         book.take(stated(number))
     book.count(ids[:2])
     for newcomer in ids[2:8]:
         book.count([*ids[:2], newcomer])
     asyncio.run(book.save())
-    assert [sealed.author for sealed in kept_names(tmp_path)] == [ids[0], ids[1], ids[7]]
-    assert NameBook(tmp_path).digest == book.digest
+    assert [sealed.author for sealed in load_names(tmp_path)] == [ids[0], ids[1], ids[7]]
+    assert NameRegistry(tmp_path).digest == book.digest

@@ -145,13 +145,13 @@ def _read_restart(file: Path) -> SignedRestart:
 
 def _unrestorable_warning(state: Path | None, round_number: int) -> str:
     """Return why the state after a round may be gone, or an empty string if the folder can restore it."""
-    from swarm.storage.past_rounds import restorable
+    from swarm.storage.past_rounds import find_restorable
 
     if not round_number:  # A bootstrap node keeps the initial weights.
         return ""
     if state is None:
         return f"without --state, nothing shows that round {round_number} can be restored"
-    nearest_round, _ = restorable([state], round_number) or (0, state)
+    nearest_round, _ = find_restorable([state], round_number) or (0, state)
     if nearest_round == round_number:
         return ""
     return f"{state} cannot restore round {round_number}; the nearest earlier one is --round {nearest_round}"

@@ -41,7 +41,7 @@ from swarm.net.invite import Invite
 from swarm.node.discovery.address_book import AddressBook
 from swarm.node.discovery.entry import select_batch
 from swarm.node.lifecycle.paths import CHARTER_NAME
-from swarm.storage.resume import leaves_of_zero, read_state_zero
+from swarm.storage.resume import initial_state_leaves, read_initial_weights
 from swarm.storage.shared_base import EXPORT
 from swarm.storage.store import snapshot_rounds
 from swarm.vector.grid import Readable
@@ -255,7 +255,7 @@ def _read_initial_weights(run: Run, location: str, fetcher: BaseFetcher) -> Read
     files = [path for path in paths if os.path.isfile(path)]  # noqa: PTH113 - the name may be too long for `Path`
     source = read_source(location)
     if files:
-        base_N = read_state_zero(files[0])
+        base_N = read_initial_weights(files[0])
     elif source is not None:
         base_N = fetcher.get_base(source, 0).base_N
     else:
@@ -312,6 +312,6 @@ def _read_adopted_weights(run: Run, folder: Path, fetcher: BaseFetcher) -> Reada
 
 
 def _verify_initial_weights(run: Run, base_N: Readable | None, source_name: str) -> Readable:
-    if base_N is None or leaves_of_zero(run, base_N) is None:
+    if base_N is None or initial_state_leaves(run, base_N) is None:
         raise ModelError(f"{source_name} gives other weights than those that the run began with")
     return base_N

@@ -23,7 +23,7 @@ from swarm.node.lifecycle import cgroup
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.head import Head, replay_round
 from swarm.storage.placement import Placement
-from swarm.storage.resume import leaves_of_zero, outer_zeros, read_state_zero
+from swarm.storage.resume import initial_outer_state, initial_state_leaves, read_initial_weights
 from swarm.storage.store import DiskStore
 from swarm.storage.stored_chain import Archive
 from swarm.sync.folder import VerifiedRound, end_of
@@ -124,7 +124,7 @@ async def _outer_step(
     if means is None:
         return None
     if isinstance(before, _Checkpoint):
-        vectors = await _choose_chunk_stores(run, store.folder).take_in(run.grid, before.vectors)
+        vectors = await _choose_chunk_stores(run, store.folder).copy_state(run.grid, before.vectors)
         before = Head.at(step.before, vectors, before.leaves)
     after = await replay_round(run, before, decided, means)
     if after is None:
@@ -151,11 +151,11 @@ def _choose_chunk_stores(run: Run, state: Path) -> ChunkStores:
 
 def _load_initial_weights(run: Run, path: Path) -> _Checkpoint:
     """Return the state of round 0, after checking the file against the charter. Raises LineageError."""
-    base_N = read_state_zero(path)
-    leaves = None if base_N is None else leaves_of_zero(run, base_N)
+    base_N = read_initial_weights(path)
+    leaves = None if base_N is None else initial_state_leaves(run, base_N)
     if base_N is None or leaves is None:
         raise LineageError(f"{path} does not have the initial weights that the charter names")
-    return _Checkpoint((base_N, *outer_zeros(run)), leaves)
+    return _Checkpoint((base_N, *initial_outer_state(run)), leaves)
 
 
 def _load_checkpoint(run: Run, store: DiskStore, position: ChainPosition) -> _Checkpoint | None:

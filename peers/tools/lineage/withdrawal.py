@@ -22,7 +22,7 @@ from swarm.node.lifecycle.paths import CHARTER_NAME
 from swarm.node.lifecycle.state_lock import StateLock
 from swarm.sovereignty.auditing.withdrawal import Base, Impact, Round, Trail, assess_impact
 from swarm.sovereignty.sessions import read_sessions
-from swarm.storage.past_rounds import as_round, copies, read_trail, record_reader, restorable
+from swarm.storage.past_rounds import derived_files, find_restorable, read_trail, record_reader, to_audit_round
 from swarm.sync.folder import last_record
 from swarm.text.escaping import shell_word
 
@@ -122,13 +122,13 @@ def withdraw_dataset(dataset: str, states: Sequence[Path], unaffected: Collectio
         restart = None
         if effect.affected:
             # Round 0 is always possible, because the founders and the bootstrap node keep the initial weights.
-            round_number, state = restorable(states, effect.last_clean.round) or (0, states[0])
+            round_number, state = find_restorable(states, effect.last_clean.round) or (0, states[0])
             trainers = {trail.peer for trail in trails if trail.peer is not None and trail.sessions}
             restart = _plan_restart(run, state, round_number, newest, trainers.union(effect.missing_peers))
         return Withdrawal(
             impact=effect,
             last_round=newest.end.round,
-            copies=[path for state in states for path in copies(state, effect.last_clean.round + 1)],
+            copies=[path for state in states for path in derived_files(state, effect.last_clean.round + 1)],
             erased=[path for state in stopped for path in erase(state, dataset)],
             restart=restart,
             warnings=warnings,
@@ -176,7 +176,7 @@ def _read_history(run: Run, state: Path) -> _History:
     peers_by_member: dict[str, set[PeerId]] = defaultdict(set)
     for position, decided in walk_stored_chain(run, record_reader(state)):
         end = position
-        rounds.append(as_round(decided))
+        rounds.append(to_audit_round(decided))
         for participant in decided.roster.participants:
             peers_by_member[participant.member].add(participant.peer)
     return _History(read_trail(state), rounds, end, dict(peers_by_member))

@@ -20,7 +20,7 @@ from swarm.charter.holdings import newest_of
 from swarm.clock import WallClock
 from swarm.errors import ProtocolError, StateError
 from swarm.net import wire
-from swarm.storage.name_book import Names
+from swarm.storage.name_book import NameVerifier
 
 _RECORDS_PER_BATCH = 200
 """The number of records that are read between two progress messages."""
@@ -69,7 +69,7 @@ class Page:
         self._sums = Sums.load(sums_path, run.id)
         self._saved_digest = self._sums.now.digest
         self._saved_at_s = 0.0
-        self._names = Names(run.id)
+        self._names = NameVerifier(run.id)
         self._published: Figures | None = None
 
     async def refresh(self, status: SourceStatus, report: Callable[[str], None]) -> Figures | None:

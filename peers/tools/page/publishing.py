@@ -34,7 +34,7 @@ from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, INVITE_NAME, OPENING_
 from swarm.observer.entrance import Books, Entrance, Visitor, enter
 from swarm.observer.visitor_chain import VisitorChain
 from swarm.storage.disk import disk_errors, read_file, replace_file
-from swarm.storage.name_book import kept_names
+from swarm.storage.name_book import load_names
 from swarm.storage.store import DiskStore
 
 _REQUEST_TIMEOUT_S = 30.0
@@ -168,7 +168,7 @@ class Folder:
         # The bootstrap node of a consortium is no peer, and gets no records however far the run is.
         is_consortium = len(self.run.charter.members) > 1
         may_be_behind = is_consortium and not _has_records_or_peer(self.path)
-        return SourceStatus(kept_names(self.path), invite=invite, may_be_behind=may_be_behind)
+        return SourceStatus(load_names(self.path), invite=invite, may_be_behind=may_be_behind)
 
 
 @dataclass(frozen=True, kw_only=True)

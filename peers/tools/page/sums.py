@@ -30,7 +30,7 @@ from swarm.net import wire
 from swarm.storage.disk import read_file, replace_file
 from swarm.storage.store import DiskStore
 from swarm.storage.stored_chain import load_restarts
-from swarm.storage.tokens import counted
+from swarm.storage.tokens import count_tokens
 
 _COPY_EVERY = 16
 """The number of rounds between two copies of the totals."""
@@ -143,7 +143,7 @@ class Records:
             for index, participant in enumerate(participants)
             if participant.contributes and roster.credited_tokens[participant.peer]
         }
-        tokens = counted(charter, list(claims.values()))
+        tokens = count_tokens(charter, list(claims.values()))
         # Weights that do not follow tokens say nothing about work, so such a round is divided by the claims.
         weights = {index: roster.weights[index] for index in claims} if charter.weights.policy == "tokens" else claims
         total_weight = sum(weights.values())

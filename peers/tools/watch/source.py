@@ -32,7 +32,7 @@ from swarm.observer import observer
 from swarm.observer.entrance import cached_records
 from swarm.observer.observed_chain import ObservedChain
 from swarm.observer.reporting import PeerEvents, remarker, run_seen
-from swarm.storage.name_book import kept_names
+from swarm.storage.name_book import load_names
 from swarm.sync.client import ChainClient
 from swarm.sync.folder import folder_source
 from swarm.telemetry.facts import Facts, apply
@@ -91,7 +91,7 @@ class Logs:
             return None
 
         def rank(folder: Path) -> tuple[int, int, Path]:
-            return len(kept_names(folder)), len(list(folder.glob("records/*[0-9]"))), folder
+            return len(load_names(folder)), len(list(folder.glob("records/*[0-9]"))), folder
 
         return Folder(self._client.stored.run, max(self._record_folders, key=rank))
 

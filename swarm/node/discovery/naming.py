@@ -23,7 +23,7 @@ from swarm.net.calls import Caller
 from swarm.net.transport import StreamLostError
 from swarm.node.discovery.announcements import idle_period_s
 from swarm.round.context import Context
-from swarm.storage.name_book import NameBook, read_name
+from swarm.storage.name_book import NameRegistry, read_name
 from swarm.text import display_names
 
 _GENESIS_KEEPERS = 2
@@ -60,7 +60,7 @@ class Naming:
         # None means that the user never chose a name, and an empty one that it is being withdrawn.
         self._is_withdrawing = name == ""
         self._signed_name = wire.seal(identity, wire.Name(run.id, name or "", country, int(now_s)))
-        self._book = NameBook(state)
+        self._book = NameRegistry(state)
         self._book.take(self._signed_name)
 
         self._last_read_round = 0

@@ -35,7 +35,7 @@ from swarm.sovereignty.dispatch import WorkRequest, check_dispatch, protections_
 from swarm.sovereignty.gate import ActivePolicy
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.uses import Privacy, Use
-from swarm.storage.resume import leaves_of_zero, outer_zeros, read_state_zero
+from swarm.storage.resume import initial_outer_state, initial_state_leaves, read_initial_weights
 from swarm.storage.store import Store
 from swarm.text.escaping import shell_word
 
@@ -206,14 +206,14 @@ async def import_initial_weights(config: NodeConfig, run: Run, store: Store, say
     )
     # Gigabytes are read and hashed in threads, because other peers may be waiting for this one's answers.
     await asyncio.to_thread(model_files.unpack, path, run.charter.model.files_digest, state)
-    base_N = None if store.snapshots() else await asyncio.to_thread(read_state_zero, path)
+    base_N = None if store.snapshots() else await asyncio.to_thread(read_initial_weights, path)
 
     if base_N is not None:
         if base_N.size >= _SLOW_ELEMENTS:
             say(f"checking and copying the model of round 0 ({4e-9 * base_N.size:.1f} GB)")
-        matches_charter = await asyncio.to_thread(leaves_of_zero, run, base_N)
+        matches_charter = await asyncio.to_thread(initial_state_leaves, run, base_N)
         if matches_charter:
-            await store.save_snapshot(0, (base_N, *outer_zeros(run)))
+            await store.save_snapshot(0, (base_N, *initial_outer_state(run)))
         else:
             where = "on this machine" if config.charter is None else f"beside {config.charter}"
             say(f"the weights {where} are not the charter's initial weights: asking the swarm for them")

@@ -26,7 +26,7 @@ from swarm.errors import StateError
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.credentials import read_stored_run
 from swarm.node.lifecycle.state_lock import StateLock
-from swarm.storage.history import History, room_for_rounds
+from swarm.storage.history import History, bytes_needed_to_vote
 from swarm.storage.placement import footprint
 from swarm.storage.store import DiskStore
 
@@ -70,10 +70,10 @@ def _wait_for_space(
     """Delete old checkpoints, and wait until the disk has enough space for a node or a stop is requested."""
     # The chunk stores' files disappeared with the old node, but the next one will need that space again.
     chunk_file_bytes = footprint(run.charter, config.placement, has_trainer=False).file_bytes
-    needed_bytes = room_for_rounds(run) + chunk_file_bytes
+    needed_bytes = bytes_needed_to_vote(run) + chunk_file_bytes
     state = Path(config.state)
     store = DiskStore(state, kept_snapshots=config.checkpoints, read_only=True)  # It is only used to remove files.
-    store.keeps_zero = True
+    store.keeps_initial_state = True
 
     def free_bytes() -> int:
         return shutil.disk_usage(state).free if _can_allocate(state, needed_bytes) else 0

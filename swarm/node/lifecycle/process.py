@@ -383,7 +383,7 @@ class Node:
 
     def _set_up_hosting(self, hosting: Hosting, engine: Engine, store: DiskStore) -> bool:
         """Give the engine a bootstrap node's duties, and return whether its corpora include the model's files."""
-        store.keeps_zero = True
+        store.keeps_initial_state = True
         engine.membership.outlasts_run = True
         has_model_files = hosting.keep_tokenizer(self._current_run().charter, self._state)
         for corpus in hosting.corpora:

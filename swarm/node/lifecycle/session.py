@@ -19,7 +19,7 @@ from swarm.sovereignty.privacy import Budget
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.disk import disk_errors
 from swarm.storage.history import History
-from swarm.storage.placement import IN_MEMORY, choose, footprint
+from swarm.storage.placement import IN_MEMORY, choose_placement, footprint
 from swarm.storage.store import DiskStore
 from swarm.vector.chunk_store import ChunkStore
 
@@ -29,7 +29,7 @@ def with_placement(config: NodeConfig, charter: Charter, sink: events.Sink) -> N
     if config.vectors_bytes is None:
         return config
 
-    placement = choose(charter, config.vectors_bytes, has_trainer=config.has_trainer)
+    placement = choose_placement(charter, config.vectors_bytes, has_trainer=config.has_trainer)
     if placement != IN_MEMORY:
         written_bytes = footprint(charter, placement, has_trainer=config.has_trainer).written_bytes
         needed_bytes = footprint(charter, IN_MEMORY, has_trainer=config.has_trainer).memory_bytes

@@ -249,7 +249,7 @@ class UpdateTracker:
             self._drop(round_number, offer.tokens - self._carried[fragment], RESTARTED)
             return False
         if offer is not None:
-            await self._residual.take_from(fragment, offer.x_N)
+            await self._residual.subtract_from(fragment, offer.x_N)
             offer.tokens -= self._carried[fragment]
         self._forget(round_number)
         return True
@@ -261,7 +261,7 @@ class UpdateTracker:
         if decided.roster.index[self._me] in decided.counted:
             self.counted_round = decided.value.round
         try:
-            with self._residual.anew(fragment) as left:
+            with self._residual.replacing(fragment) as left:
                 is_fit = await settle(self.run, self._me, offer, decided, reduction, left)
         except StateError as error:
             is_fit = True  # nothing of an unfit update is written

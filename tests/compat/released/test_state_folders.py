@@ -38,7 +38,7 @@ from swarm.storage.checkpoints import Checkpoints
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.documents import DocumentStore
 from swarm.storage.head import Head
-from swarm.storage.name_book import NAMES_FILE, kept_names, read_name
+from swarm.storage.name_book import NAMES_FILE, load_names, read_name
 from swarm.storage.past_rounds import read_trail
 from swarm.storage.placement import IN_FILES, IN_MEMORY, Placement
 from swarm.storage.policies import kept_policies, policies_of
@@ -83,7 +83,7 @@ def test_a_kept_invite_leads_to_the_run(stored: Stored) -> None:
 
 def test_kept_names_are_signed_by_the_peers(stored: Stored, peer: Path) -> None:
     """Releases before 0.10 keep none."""
-    statements = kept_names(peer)
+    statements = load_names(peer)
     assert bool(statements) == (peer / NAMES_FILE).exists()
     assert {sealed.author for sealed in statements} <= {key.peer_id for key in stored.peers.values()}
     assert all(read_name(sealed, stored.run.id).country in ("DE", "FR", "JP") for sealed in statements)
@@ -158,7 +158,7 @@ def test_votes_and_promises_hold(stored: Stored, state: Path) -> None:
 @pytest.mark.parametrize("placement", [IN_MEMORY, IN_FILES], ids=["memory", "files"])
 def test_what_was_left_over_of_updates_is_taken_up(stored: Stored, peer: Path, placement: Placement) -> None:
     head, store = head_of(stored, peer), DiskStore(peer, chunks=ChunkStores(placement, peer))
-    left = asyncio.run(Checkpoints(stored.run, stored.peers[peer.name].peer_id, store, fail).left_over_at(head))
+    left = asyncio.run(Checkpoints(stored.run, stored.peers[peer.name].peer_id, store, fail).restore_residual(head))
     assert left.round == head.round and not left.residual.is_empty
 
 

@@ -15,7 +15,7 @@ from swarm.chain.run import Run
 from swarm.charter.manifest import MEASURED_DEADLINES, Deadlines, Reduce
 from swarm.round import replica
 from swarm.round.checks import MeanChecks
-from swarm.storage.head import Head, Successor, foresee
+from swarm.storage.head import Head, Successor, compute_successor
 from swarm.vector.grid import Buffer
 from swarm.vector.outer import OuterStep
 from tests.simulation import REGIONS, Simulation, make_charter
@@ -85,7 +85,7 @@ class SizedSimulation(Simulation):
             run: Run, head: Head, results: Sequence[Buffer], peers: Sequence[float], step: OuterStep | None
         ) -> Successor:
             await asyncio.sleep(4 * ELEMENTS * (1 + run.rule.vectors) * self.scale / WORK_BYTES_PER_S)
-            return await foresee(run, head, results, peers, step)
+            return await compute_successor(run, head, results, peers, step)
 
         # An owner's signature is a third of a chunk here, and a thousandth of a real one.
         with patch.object(replica, "foresee", slowly), patch.object(MeanChecks, "inspector_of", lambda *_: None):

@@ -10,7 +10,7 @@ from benchmarks.memory_network import run_virtual
 from swarm import events
 from swarm.chain.run import Run
 from swarm.clock import monotonic_s
-from swarm.storage.head import Head, Successor, foresee
+from swarm.storage.head import Head, Successor, compute_successor
 from swarm.vector.outer import OuterStep
 from tests.simulated.home import ROUND_S, context, counted, end, flip_bit, home_run, more_rounds, voters
 from tests.simulation import Simulation, clocked, make_charter
@@ -32,7 +32,7 @@ def miscompute(monkeypatch: pytest.MonkeyPatch, sim: Simulation, number: int, ti
     async def faulty(
         run: Run, head: Head, results: Sequence[bytes], peers: Sequence[float], step: OuterStep | None
     ) -> Successor:
-        made = await foresee(run, head, results, peers, step)
+        made = await compute_successor(run, head, results, peers, step)
         is_wrong = head is context(sim, number).head and next(left, None) is not None
         return replace(made, state_digest=bytes(32)) if is_wrong else made
 
@@ -81,7 +81,7 @@ def test_followers_take_their_one_outer_step_while_the_leader_takes_its_own(monk
     ) -> Successor:
         began_s.setdefault(head.round, []).append(monotonic_s())
         await asyncio.sleep(step_s)
-        return await foresee(run, head, results, peers, step)
+        return await compute_successor(run, head, results, peers, step)
 
     async def main() -> None:
         sim = Simulation(make_charter(3))

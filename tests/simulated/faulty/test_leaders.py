@@ -16,7 +16,7 @@ from swarm.round import joining, lead
 from swarm.round.context import Context
 from swarm.round.lead import Leader
 from swarm.round.outcome import AttemptError
-from swarm.storage.tokens import counted
+from swarm.storage.tokens import count_tokens
 from tests.simulated.faulty.charters import CHUNK_ELEMENTS, CHUNKS, ROUND_S, founded_charter
 from tests.simulated.faulty.scenario import KINDS, UNSOLVED, Play, Scenario, unsolved
 from tests.simulated.home import voters
@@ -155,7 +155,7 @@ def test_a_leader_cannot_end_the_learning_rate_schedule_with_invented_volunteers
 @UNSOLVED
 def test_one_roster_cannot_use_up_the_tokens_of_a_full_size_public_run() -> None:
     charter = founded_charter("open", parameters=10**9, round_s=None)
-    assert counted(charter, [10**12] * 400) < charter.lr_decay.tokens / 100
+    assert count_tokens(charter, [10**12] * 400) < charter.lr_decay.tokens / 100
 
 
 @UNSOLVED

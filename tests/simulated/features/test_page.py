@@ -20,7 +20,7 @@ from swarm.errors import ProtocolError, UsageError
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
 from swarm.node.discovery.naming import Naming
-from swarm.storage.name_book import kept_names, read_name
+from swarm.storage.name_book import load_names, read_name
 from swarm.storage.store import DiskStore
 from swarm.storage.tokens import TokensOnRecord
 from tests.governing import amendment, revocation
@@ -66,7 +66,7 @@ class Named:
 
     def kept(self, number: int) -> dict[int, str]:
         numbers = {peer.id: each for each, peer in self.sim.peers.items()}
-        found = kept_names(self.folder / str(number))
+        found = load_names(self.folder / str(number))
         return {numbers[sealed.author]: read_name(sealed, self.sim.run_info.id).name for sealed in found}
 
     def stop(self) -> None:

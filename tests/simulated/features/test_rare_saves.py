@@ -8,7 +8,7 @@ from benchmarks.memory_network import run_virtual
 from swarm import events
 from swarm.node.lifecycle.stopping import leave
 from swarm.storage import write_budget
-from swarm.storage.residual import read_left_over
+from swarm.storage.residual import read_saved_residual
 from tests.long import LONG
 from tests.simulated.chaos.interrupt import say_goodbye
 from tests.simulated.home import ROUND_S, counted, end, home_run, more_rounds, until
@@ -52,7 +52,7 @@ def test_a_clean_stop_saves_all_and_the_next_start_uses_the_residual_once() -> N
         sim = await home_run(2, behind_nat=[2])
         pc = sim.peers[2]
         await say_goodbye(sim, 2)
-        left = await read_left_over(pc.store.load_residual, sim.run_info.fragments)
+        left = await read_saved_residual(pc.store.load_residual, sim.run_info.fragments)
         assert left is not None and left.round == pc.store.snapshots()[0] == sim.committed(2)
         residual_N = await left.residual.values(0)
         assert residual_N.any()

@@ -20,7 +20,7 @@ from swarm.observer.rollback import GoneError
 from swarm.observer.visit import ModelDownload
 from swarm.round.acceptor import Acceptor
 from swarm.round.polling import receive_documents
-from swarm.storage.history import History, room_for_rounds
+from swarm.storage.history import History, bytes_needed_to_vote
 from swarm.storage.resume import Restorer
 from swarm.sync.partial import Target
 from tests.long import LAB, LONG
@@ -37,7 +37,7 @@ async def start_auxiliary(
     sim: Simulation, number: int = 0, states: int = 8, free_bytes: Callable[[], int] = lambda: _PLENTY_BYTES
 ) -> None:
     peer = sim._machine(number)
-    peer.store.kept_snapshots, peer.store.keeps_zero = 2, True
+    peer.store.kept_snapshots, peer.store.keeps_initial_state = 2, True
     history = History(sim.run_info, peer.store, states * sim.run_info.state_bytes, free_bytes, peer.see)
     await sim.start(number, trains=False, history=history)
 
@@ -369,7 +369,7 @@ def test_a_full_disk_costs_old_checkpoints_and_no_round() -> None:
         disk = {"states": 100}
 
         def free_bytes() -> int:
-            return room_for_rounds(sim.run_info) + (disk["states"] - len(store.snapshots())) * size_bytes
+            return bytes_needed_to_vote(sim.run_info) + (disk["states"] - len(store.snapshots())) * size_bytes
 
         await start_auxiliary(sim, free_bytes=free_bytes)
         await sim.start(1)

@@ -21,7 +21,7 @@ from swarm.sovereignty.policy import read_policy
 from swarm.sovereignty.reasons import Reason
 from swarm.sovereignty.sessions import TRAINED_NAME, Session, read_sessions
 from swarm.sovereignty.uses import Privacy, Use
-from swarm.storage.past_rounds import read_trail, restorable
+from swarm.storage.past_rounds import find_restorable, read_trail
 from swarm.storage.store import DiskStore
 from tests.simulated.acceptance.papers import table, write_data
 
@@ -196,10 +196,10 @@ def test_where_a_run_can_go_back_to(tmp_path: Path) -> None:
         for number in results:
             (tmp_path / name / "results" / f"{number:09d}-ab").touch()
     states = [tmp_path / name for name in "abc"]
-    assert restorable(states, 8) == (6, states[0]), "the results of round 7 are gone"
-    assert restorable(states, 5) == (5, states[0])
-    assert restorable(states, 3) == (3, states[1])
-    assert restorable(states, 1) is None
+    assert find_restorable(states, 8) == (6, states[0]), "the results of round 7 are gone"
+    assert find_restorable(states, 5) == (5, states[0])
+    assert find_restorable(states, 3) == (3, states[1])
+    assert find_restorable(states, 1) is None
 
 
 def assumed_rounds(trails: list[Trail], rounds: list[Round]) -> list[int]:

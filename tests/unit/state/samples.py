@@ -21,8 +21,8 @@ from swarm.charter.passport import issue
 from swarm.compat.charters import stated_release
 from swarm.identity.key import Identity
 from swarm.net import wire
-from swarm.storage.head import Head, foresee, head_after
-from swarm.storage.resume import leaves_of_zero, outer_zeros
+from swarm.storage.head import Head, compute_successor, head_after
+from swarm.storage.resume import initial_outer_state, initial_state_leaves
 from swarm.storage.store import Store
 from swarm.vector.stored import StoredVector
 from tests.simulation import CREATED_S, MEMBER_KEYS, base_zero, make_charter, peer_identity
@@ -40,9 +40,9 @@ def small_charter(genesis: int = 3, *, witnesses: int = 0) -> Charter:
 
 def zero_head(run: Run) -> Head:
     base_N = StoredVector.of(run.fragments.whole, base_zero(run.charter.model.parameters))
-    leaves = leaves_of_zero(run, base_N)
+    leaves = initial_state_leaves(run, base_N)
     assert leaves is not None
-    return Head.at(ChainPosition.genesis(run), (base_N, *outer_zeros(run)), leaves)
+    return Head.at(ChainPosition.genesis(run), (base_N, *initial_outer_state(run)), leaves)
 
 
 def passport_of(run: Run, identity: Identity, *, member: int = 0, jurisdiction: str = "DE") -> bytes:
@@ -142,7 +142,7 @@ async def make_round(
         [participant.tokens for participant in roster.participants],
     )
     step = next_step(run, head.step, head.round + 1, max(peers), tokens) if run.is_adaptive else None
-    successor = await foresee(run, head, results, peers, step)
+    successor = await compute_successor(run, head, results, peers, step)
     value = Value(
         run_id=run.id,
         epoch=run.rules.epoch,

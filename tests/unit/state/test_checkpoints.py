@@ -96,7 +96,7 @@ def left_over(store: Store, head: Head, me: str = ME) -> tuple[np.ndarray, list[
 
 async def take_left_over(store: Store, head: Head, me: str = ME) -> tuple[np.ndarray, list[str]]:
     said: list[events.AnyEvent] = []
-    found = await Checkpoints(RUN, me, store, said.append).left_over_at(head)  # type: ignore[arg-type]
+    found = await Checkpoints(RUN, me, store, said.append).restore_residual(head)  # type: ignore[arg-type]
     return await found.residual.values(0), [event.text for event in said if isinstance(event, events.Note)]
 
 
@@ -245,7 +245,7 @@ def test_a_late_update_that_came_into_the_residual_is_on_disk_with_its_tokens(tm
         await checkpoints.finish()
 
     played(store, play)
-    found = asyncio.run(Checkpoints(RUN, ME, store, lambda _: None).left_over_at(CHAIN[1].after))
+    found = asyncio.run(Checkpoints(RUN, ME, store, lambda _: None).restore_residual(CHAIN[1].after))
     assert (found.round, found.carried_tokens) == (2, 70)
     assert np.allclose(asyncio.run(found.residual.values(0)), 3 * RESIDUAL_N, atol=0.03 * np.abs(RESIDUAL_N).max())
 

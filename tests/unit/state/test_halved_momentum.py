@@ -21,7 +21,7 @@ from swarm.net import wire
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.head import has_checksums
 from swarm.storage.placement import IN_FILES, IN_MEMORY, Placement
-from swarm.storage.resume import read_state_zero, resume
+from swarm.storage.resume import read_initial_weights, resume
 from swarm.storage.store import DiskStore
 from swarm.sync.partial import DownloadStore, Target
 from swarm.vector.bfloat16 import from_bfloat16
@@ -103,7 +103,7 @@ def test_a_download_survives_its_process_follows_a_round_and_becomes_the_snapsho
 def test_a_base_in_bfloat16_is_no_state_0(tmp_path: Path) -> None:
     save_file({"base": torch.ones(ELEMENTS, dtype=torch.bfloat16)}, tmp_path / "zero")
     with pytest.raises(StateError, match="no vector of float32"):
-        read_state_zero(tmp_path / "zero")
+        read_initial_weights(tmp_path / "zero")
 
 
 def test_a_newcomer_and_a_rollback_end_on_the_bits_of_all() -> None:

@@ -13,7 +13,7 @@ import pytest
 from swarm.chain.run import Run
 from swarm.errors import StateError
 from swarm.storage.chunk_stores import ChunkStores
-from swarm.storage.head import Head, foresee, replay_round
+from swarm.storage.head import Head, compute_successor, replay_round
 from swarm.storage.placement import IN_FILES, IN_MEMORY, Placement
 from swarm.storage.resume import resume
 from swarm.storage.store import DiskStore
@@ -31,7 +31,7 @@ STATE_SLOTS = RUN.grid.chunks * (1 + RUN.rule.vectors)
 
 async def first_head(chunks: ChunkStores) -> Head:
     head = CHAIN[0].after
-    return Head.at(head.mark, await chunks.take_in(RUN.grid, head.vectors), head.leaves)
+    return Head.at(head.mark, await chunks.copy_state(RUN.grid, head.vectors), head.leaves)
 
 
 def digest(head: Head) -> bytes:
@@ -80,7 +80,7 @@ def test_a_disk_that_stands_still_holds_up_no_other_task(tmp_path: Path, monkeyp
         chunks = ChunkStores(IN_FILES, tmp_path)
         head = await first_head(chunks)
         monkeypatch.setattr(chunk_store, "write_all", write)
-        stepping = asyncio.create_task(foresee(RUN, head, CHAIN[1].results, [3.0] * RUN.grid.chunks))
+        stepping = asyncio.create_task(compute_successor(RUN, head, CHAIN[1].results, [3.0] * RUN.grid.chunks))
         await asyncio.to_thread(is_writing.wait, 30)
         for _ in range(2):
             stepping.cancel()
@@ -136,7 +136,7 @@ def test_only_an_unreadable_checkpoint_is_set_aside(
 def test_zeros_take_no_room_and_negative_zeros_stay() -> None:
     chunks = ChunkStores()
     zero = CHAIN[0].before
-    with Head.at(zero.mark, asyncio.run(chunks.take_in(RUN.grid, zero.vectors))) as head:
+    with Head.at(zero.mark, asyncio.run(chunks.copy_state(RUN.grid, zero.vectors))) as head:
         assert digest(head) == head.state_digest and taken_slots(chunks) == RUN.grid.chunks
     values_N = np.array([0.0, 0.0, 0.0, -0.0], np.float32)
     stored = StoredVector.of(Grid(4, 2), values_N)

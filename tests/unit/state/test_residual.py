@@ -11,7 +11,7 @@ import pytest
 
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.placement import IN_FILES
-from swarm.storage.residual import ReadAt, Residual, read_left_over, residual_store
+from swarm.storage.residual import ReadAt, Residual, read_saved_residual, residual_store
 from swarm.vector.bfloat16 import Bfloat16FileVector
 from swarm.vector.grid import Fragments, Grid
 from swarm.vector.stored import Int8Chunks
@@ -51,7 +51,7 @@ def test_a_residual_goes_into_the_fragment_that_it_was_left_of(count: int) -> No
         x_F = np.ones_like(values[last])
         await residual.add_to(last, x_F)
         assert near(x_F - 1, values[last])
-        await residual.take_from(last, x_F)
+        await residual.subtract_from(last, x_F)
         np.testing.assert_allclose(x_F, 1, atol=1e-5)
         residual.forget(last)
         assert not (await residual.values(last)).any() and residual.is_empty == (count == 1)
@@ -70,7 +70,7 @@ def test_it_comes_back_from_the_disk_as_it_was_when_it_was_handed_over(fragments
             values[1][:] = 0
         parts = residual.parts(7, 300)
         await residual.keep(0, np.zeros_like(values[0]))  # the disk is slow
-        found = await read_left_over(file_of(b"".join(parts)), fragments)
+        found = await read_saved_residual(file_of(b"".join(parts)), fragments)
         assert found is not None and (found.round, found.carried_tokens) == (7, 300)
         for fragment, x_F in enumerate(values):
             assert near(await found.residual.values(fragment), x_F)
@@ -87,7 +87,7 @@ def test_a_file_of_release_0_5_has_its_fragments_one_after_the_other() -> None:
     data = struct.pack("<QQ", 7, 0) + b"".join(kept.codes(chunk) for chunk in range(WHOLE.chunks))
 
     async def main() -> None:
-        found = await read_left_over(file_of(data + blake3.blake3(data).digest()), fragments)
+        found = await read_saved_residual(file_of(data + blake3.blake3(data).digest()), fragments)
         assert found is not None and found.round == 7
         for fragment, x_F in enumerate(values):
             assert near(await found.residual.values(fragment), x_F)
@@ -99,7 +99,7 @@ def test_a_damaged_file_is_none() -> None:
     async def main() -> None:
         data = b"".join((await left(Fragments(WHOLE), values_of(Fragments(WHOLE)))).parts(7, 0))
         for damaged in (b"", data[:-1], data[:40] + bytes([data[40] ^ 1]) + data[41:], data + b"\0"):
-            assert await read_left_over(file_of(damaged), Fragments(WHOLE)) is None
+            assert await read_saved_residual(file_of(damaged), Fragments(WHOLE)) is None
 
     asyncio.run(main())
 
@@ -110,7 +110,9 @@ def test_a_file_is_read_chunk_by_chunk_into_files_and_no_pin_outlasts_its_saving
 
     async def main() -> None:
         data = b"".join((await left(fragments, values_of(fragments))).parts(7, 0))
-        found = await read_left_over(lambda at, size: lengths.append(size) or data[at : at + size], fragments, chunks)
+        found = await read_saved_residual(
+            lambda at, size: lengths.append(size) or data[at : at + size], fragments, chunks
+        )
         assert found is not None and store.slots.is_on_disk and max(lengths) == store.slots.slot_bytes
         parts = found.residual.parts(7, 0)
         await found.residual.keep(0, np.ones(fragments.grid(0).elements, np.float32))
@@ -136,7 +138,7 @@ def test_an_update_in_a_file_is_written_once_and_only_where_it_changes(
     x_F[:] = np.full(x_F.size, 4, np.float32)
     written.clear()
     residual = Residual(Fragments(WHOLE))
-    with residual.anew(0) as kept:
+    with residual.replacing(0) as kept:
         for chunk in range(kept_chunks):
             kept.put(chunk, np.full(256, 127, np.float32))
     asyncio.run(residual.add_to(0, x_F, scale))

@@ -11,7 +11,7 @@ from swarm.chain.run import Run
 from swarm.net import wire
 from swarm.storage.head import Head
 from swarm.storage.memory_store import MemoryStore
-from swarm.storage.resume import leaves_of_zero, resume
+from swarm.storage.resume import initial_state_leaves, resume
 from swarm.storage.store import DiskStore, Store
 from swarm.vector.digest import merkle_root
 from tests.simulation import base_zero, make_charter
@@ -148,8 +148,8 @@ def test_the_state_of_another_charter_is_not_taken() -> None:
 
 def test_state_zero_is_the_charters_and_no_other() -> None:
     base_N = base_zero(ELEMENTS)
-    assert merkle_root(leaves_of_zero(RUN, base_N) or ()).hex() == RUN.charter.model.state_digest
+    assert merkle_root(initial_state_leaves(RUN, base_N) or ()).hex() == RUN.charter.model.state_digest
     bent_N = base_N.copy()
     bent_N[5] = np.nextafter(bent_N[5], np.float32(9))
     for wrong in (bent_N, base_N[:-1], base_N.astype(np.float64), base_N.reshape(1, -1)):
-        assert leaves_of_zero(RUN, wrong) is None
+        assert initial_state_leaves(RUN, wrong) is None

@@ -5,7 +5,7 @@ from itertools import pairwise
 
 import pytest
 
-from swarm.storage.history import by_worth, reach
+from swarm.storage.history import coverage, rank_checkpoints
 from tests.long import LAB
 
 ROUND_S, HOUR, DAY = 300.0, 12, 288
@@ -19,7 +19,7 @@ def kept_after(
     kept: list[int] = []
     for number in range(0, rounds + 1, every):
         kept.append(number)
-        worthy = by_worth(kept, round_s, {} if loss is None else {each: loss(each) for each in kept})
+        worthy = rank_checkpoints(kept, round_s, {} if loss is None else {each: loss(each) for each in kept})
         kept = sorted([each for each in worthy if each not in kept[-NEWEST:]][:count] + kept[-NEWEST:])
     return kept
 
@@ -30,7 +30,7 @@ def test_recent_hours_and_older_days_reach_as_far_as_the_peer_says(count: int, h
     now = (count // 2 + 6) * DAY + hours_more * HOUR
     # Two places go to the losses.
     kept = kept_after(now, count, lambda number: {3 * HOUR: 1.0, 8 * HOUR: 9.0}.get(number, 4.0))
-    hours, days = reach(count)
+    hours, days = coverage(count)
     assert len(kept) <= count + NEWEST
     assert set(range(now - hours * HOUR, now + 1, HOUR)) <= set(kept)
     assert set(range((now // DAY - days) * DAY, now + 1, DAY)) <= set(kept)

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from swarm.storage.past_rounds import copies
+from swarm.storage.past_rounds import derived_files
 from swarm.storage.shared_base import EXPORT, exports, set_aside
 
 
@@ -19,4 +19,4 @@ def test_an_older_one_keeps_its_files(tmp_path: Path) -> None:
         (f"{EXPORT}.before-1", "first"),
         (f"{EXPORT}.before-2", "second"),
     ]
-    assert set(copies(tmp_path, 0)) == set(exports(tmp_path)), "a withdrawal names them all"
+    assert set(derived_files(tmp_path, 0)) == set(exports(tmp_path)), "a withdrawal names them all"

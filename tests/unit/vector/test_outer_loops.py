@@ -85,7 +85,7 @@ def test_a_momentum_in_bfloat16_has_the_bits_of_torch(compiled: ModuleType, kind
         g_N.view(np.uint32)[:], halves_N[:] = halves_N.astype(np.uint32) << 16 | lower_N, 0
     elif kind == "codes":
         data = (codec := Int8Block(128)).encode(inputs(g_N.size, 2))
-        mean_N, g_N = codec.checked(data, g_N.size), codec.decode(data, g_N.size)
+        mean_N, g_N = codec.parse(data, g_N.size), codec.decode(data, g_N.size)
     lr, momentum, lookahead = torch.from_numpy(constants := np.array([0.7, 0.9, 0.4], np.float32))
     m_N = torch.from_numpy(halves_N).view(torch.bfloat16).float() * momentum + torch.from_numpy(g_N)
     wanted_N = torch.from_numpy(base_N) - (m_N * lookahead + torch.from_numpy(g_N)) * lr
@@ -116,7 +116,7 @@ def test_a_mean_in_codes_gives_the_bits_of_the_decoded_one(name: str, codec: Int
     data = codec.encode(inputs(elements, 2))
     before = tuple(np.abs(inputs(elements, 3 + number)) for number in range(1 + rule.vectors))
     found, expected = (tuple(map(np.empty_like, before)) for _ in range(2))
-    rule.step(before[0], before[1:], codec.checked(data, elements), 3, found)
+    rule.step(before[0], before[1:], codec.parse(data, elements), 3, found)
     mean_N = codec.decode(data, elements)
     rule.step(before[0], before[1:], mean_N, 3, expected := (mean_N, *expected[1:]))
     assert bits_of(found) == bits_of(expected)

@@ -13,7 +13,7 @@ from swarm.chain.run import Run
 from swarm.charter.manifest import MIN_SHARE, Charter, Genesis, Reduce, SecureSum
 from swarm.charter.rules import check_charter
 from swarm.diloco.pace import RunTokenEstimate
-from swarm.storage.tokens import counted
+from swarm.storage.tokens import count_tokens
 from tests.unit.charter import samples
 
 
@@ -79,9 +79,9 @@ def test_claims_of_speeds_one_to_ten_count_in_full_and_impossible_ones_do_not(pa
     charter = founded(parameters, RunOptions())
     training = charter.training
     slow = int(training.round_seconds / step_seconds(charter)) * training.batch_size * training.sequence_length
-    assert counted(charter, [slow, slow, 10 * slow]) == 12 * slow
-    assert counted(charter, [slow, slow, 2**40]) == 34 * slow
-    assert counted(charter, [2**40]) < 250 * slow
+    assert count_tokens(charter, [slow, slow, 10 * slow]) == 12 * slow
+    assert count_tokens(charter, [slow, slow, 2**40]) == 34 * slow
+    assert count_tokens(charter, [2**40]) < 250 * slow
 
 
 @pytest.mark.parametrize(("peers", "round_steps"), [(1, 5000), (8, 100), (50, 3)])

@@ -28,7 +28,7 @@ from swarm.charter.manifest import Charter
 from swarm.identity.key import Identity
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.credentials import import_initial_weights
-from swarm.storage.resume import read_state_zero
+from swarm.storage.resume import read_initial_weights
 from swarm.storage.store import DiskStore
 from tests.unit.peers.leaving.test_bundle import tapestry
 from tests.unit.peers.models.architectures import BOS, CONFIGS, EOS, make_model
@@ -62,7 +62,7 @@ def adopted(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
     Identity.generate().save(state / "identity.key")
     tapestry("export", state, "--out", folder / "export")
     model = build(charter.model.config_json).eval()
-    load_vector(model, read_state_zero(path.with_suffix(".state0.safetensors")))
+    load_vector(model, read_initial_weights(path.with_suffix(".state0.safetensors")))
     model.load_state_dict(adopted_buffers(charter.model, files_of(state, charter.model)), strict=False)
     return Adopted(original, charter, state, folder / "export", model)
 

@@ -23,7 +23,7 @@ from peers.tools.lineage.weights import is_base
 from swarm.charter.manifest import Nesterov, Reduce
 from swarm.charter.model import Model
 from swarm.errors import ModelError, StateError
-from swarm.storage.resume import read_state_zero
+from swarm.storage.resume import read_initial_weights
 from swarm.vector.grid import Readable, Vector
 from tests.long import LONG
 from tests.unit.peers.models.architectures import CONFIGS
@@ -173,5 +173,5 @@ def test_founding_export_adoption_and_verification_take_a_fraction_of_the_model_
         adopted = adopt(tmp_path / "m", OUTER, REDUCE, None, file.room, watch)
     assert watch.looks > 400 and watch.peak_bytes < 4 * made.parameters / 3
     assert is_base(tmp_path / "m", adopted.state.base)
-    written_N = read_state_zero(tmp_path / "state0")
+    written_N = read_initial_weights(tmp_path / "state0")
     assert written_N is not None and model.initial_state_digest(written_N, OUTER, REDUCE) == made.state_digest

@@ -32,7 +32,7 @@ from swarm.charter.manifest import Charter
 from swarm.identity.key import Identity
 from swarm.node.lifecycle.config import NodeConfig
 from swarm.node.lifecycle.credentials import import_initial_weights
-from swarm.storage.resume import read_state_zero
+from swarm.storage.resume import read_initial_weights
 from swarm.storage.store import DiskStore
 from tests.unit.peers.build.ground import Member
 from tests.unit.peers.export.ground import told
@@ -60,7 +60,7 @@ def found(original: Path, folder: Path, *options: object) -> tuple[Charter, Path
     asyncio.run(import_initial_weights(config, Run(charter), DiskStore(state), pytest.fail))
     shutil.copy(path, state)
     Identity.generate().save(state / "identity.key")
-    return charter, state, read_state_zero(path.with_suffix(".state0.safetensors"))
+    return charter, state, read_initial_weights(path.with_suffix(".state0.safetensors"))
 
 
 def whole_model(folder: Path) -> Any:
