@@ -1,4 +1,7 @@
-"""Accounts for all files of a folder of text: each is read, or left out with a cause."""
+"""Reports what a command did not read in a data folder, so that no file or row is dropped silently.
+
+Every file is either read or left out for a stated cause. The report goes to the terminal, or into a command's `--json`.
+"""
 
 import os
 import sys
@@ -14,76 +17,87 @@ from swarm.sovereignty.files.data_folder import LeftOut, describe_left_out, form
 from swarm.sovereignty.files.labelling import LabelledFile, Survey
 from swarm.text.escaping import printable
 
-_LISTED = 100
-"""Files that a JSON document names for each cause."""
+_MAX_LISTED_FILES = 100
+"""The number of files that a JSON document names for each cause."""
 
 
 @dataclass(frozen=True)
 class Accounting:
-    """The files of a folder that a command does not read."""
+    """The files of a folder that a command leaves out, and the rows that its readers skip."""
 
     folder: Path
     read_bytes: int
     """The size of the files that the command reads."""
     left_out: Sequence[LeftOut]
     hints: Sequence[str] = ()
-    """Sentences on likely mistakes in the policy."""
+    """Sentences about likely mistakes in the policy."""
     remarks: Remarks = field(default_factory=Remarks)
-    """Give this to the readers: they note the rows that they skip."""
+    """Pass this to the readers of text, which note the rows that they skip in it."""
     tally: ConversationTally = field(default_factory=ConversationTally)
-    """The same for conversations."""
+    """Pass this to the readers of conversations, which count those that they skip or cut in it."""
 
     @property
     def warnings(self) -> list[str]:
-        """Sentences on likely mistakes, such as a folder whose data is mostly left out."""
-        lost = [each for each in self.left_out if each.data_bytes]
-        lost_bytes = sum(each.data_bytes for each in lost)
+        """Sentences about likely mistakes, such as a folder whose data is mostly left out."""
+        lost = [file for file in self.left_out if file.data_bytes]
+        lost_bytes = sum(file.data_bytes for file in lost)
         if lost_bytes <= self.read_bytes:
             return list(self.hints)
-        most = f"warning: most of the data is left out: {format_size(lost_bytes)} in {format_file_count([e.path for e in lost])}"
-        return [*self.hints, f"{most}, while {format_size(self.read_bytes)} are read"]
+
+        lost_files = format_file_count([file.path for file in lost])
+        warning = (
+            f"warning: most of the data is left out: {format_size(lost_bytes)} in {lost_files}, "
+            f"while {format_size(self.read_bytes)} are read"
+        )
+        return [*self.hints, warning]
 
     @property
     def lines(self) -> list[str]:
-        """A few sentences that are safe for a terminal; none if every file is read."""
+        """The omitted files and the warnings, as a few sentences that are safe to print on a terminal."""
         return [printable(line) for line in (*describe_left_out(self.left_out), *self.warnings)]
 
     @property
     def about_files(self) -> dict[str, Any]:
-        """Fields for the `--json` of a command that leaves the reading to another process."""
+        """The fields for the `--json` output of a command that leaves the reading to another process."""
         groups = group_by_cause(self.left_out)
         return {
-            "left_out": [self.entry(each) for files in groups.values() for each in files[:_LISTED]],
-            "left_out_counts": {why: len(files) for why, files in groups.items()},
+            "left_out": [self.entry(file) for files in groups.values() for file in files[:_MAX_LISTED_FILES]],
+            "left_out_counts": {cause: len(files) for cause, files in groups.items()},
             "warnings": [printable(line) for line in (*self.warnings, *self.remarks.lines, *self.tally.lines)],
         }
 
     @property
     def document(self) -> dict[str, Any]:
-        """Fields for a command's `--json`, with the readers' remarks so far."""
+        """The fields for a command's `--json` output, including the number of rows skipped so far."""
         return self.about_files | {"skipped_rows": self.remarks.skipped_rows + self.tally.skipped}
 
     def print_notes(self) -> None:
-        """Prints the sentences on standard error, with the readers' remarks so far."""
+        """Print `lines` and the readers' remarks so far on standard error."""
         for line in (*self.lines, *self.remarks.lines, *self.tally.lines):
             print(line, file=sys.stderr, flush=True)
 
     def entry(self, file: LeftOut) -> dict[str, str]:
+        """Return the JSON object for one omitted file."""
         return {"path": relative_name(self.folder, file.path), "why": file.why}
 
 
-def accounting_of(folder: Path, found: Survey, read: Sequence[LabelledFile], why: str = "") -> Accounting:
-    """The accounting of a command that reads only some labelled files. `why` says what the other data sets are."""
-    paths = {file.path for file in read}
-    others = [
-        LeftOut(file.path, f"its data set {file.dataset.name} {why or 'is for ' + ', '.join(file.dataset.uses)}")
-        for file in found.labelled
-        if file.path not in paths
-    ]
-    left_out = sorted((*found.left_out, *others), key=lambda each: each.path.parts)
-    return Accounting(folder, sum(file.size_bytes for file in read), left_out, found.hints)
+def accounting_of(folder: Path, survey: Survey, read: Sequence[LabelledFile], why: str = "") -> Accounting:
+    """Return the accounting for a command that reads only some of a folder's labelled files.
+
+    Args:
+        read: the files that the command reads.
+        why: completes the sentence "its data set NAME ..." for the other files. By default it lists their uses.
+    """
+    read_paths = {file.path for file in read}
+    left_out = list(survey.left_out)
+    for file in survey.labelled:
+        if file.path not in read_paths:
+            reason = why or f"is for {', '.join(file.dataset.uses)}"
+            left_out.append(LeftOut(file.path, f"its data set {file.dataset.name} {reason}"))
+    left_out.sort(key=lambda file: file.path.parts)
+    return Accounting(folder, sum(file.size_bytes for file in read), left_out, survey.hints)
 
 
 def relative_name(folder: Path, path: Path) -> str:
-    """A path below the folder as text, also if its bytes are not UTF-8."""
+    """Return a path relative to the folder as text. Bytes that are not UTF-8 are escaped."""
     return os.fsencode(path.relative_to(folder)).decode("utf-8", "backslashreplace")

@@ -1,7 +1,9 @@
-"""Draws byte-level batches from text files, the same for the same seed and round.
+"""Draws batches of bytes from text files, for models whose tokens are bytes.
 
-Shapes: B sequences of L bytes each, plus the byte to predict. No state is kept between rounds: a peer that restarts in
-round 7 draws the batches of round 7, not those of round 0. Imports no torch.
+The batches depend only on the seed and the round. No state is kept between rounds, so a peer that restarts in round 7
+draws the batches of round 7, and not those of round 0. This module does not import torch.
+
+Shapes: B sequences of L bytes each, plus the byte to predict.
 """
 
 from collections.abc import Iterator, Sequence
@@ -16,10 +18,11 @@ from swarm.errors import DataError
 
 
 class ByteSampler:
-    """Draws windows of bytes from anywhere in the texts. A file counts by its size, and texts follow each other."""
+    """A sampler of windows at uniformly random offsets in the concatenated texts, so larger files count for more."""
 
     def __init__(self, texts: Text | Sequence[Path], batch_size: int, sequence_length: int, seed: int) -> None:
-        """
+        """Open the texts.
+
         Args:
             texts: the texts to draw from; files are read unchanged.
             batch_size: B, sequences per batch.
@@ -35,7 +38,7 @@ class ByteSampler:
         self._seed = seed
 
     def batches(self, round_number: int) -> Iterator[NDArray[np.int64]]:
-        """An endless stream of [B, L+1] arrays of byte values 0..255 for one round. Raises DataError if data change."""
+        """Yield one round's [B, L+1] arrays of byte values without end. Raises DataError if a file changes."""
         random = np.random.default_rng((self._seed, round_number))
         while True:
             rows = [self._text.draw(random, self._sequence_length + 1) for _ in range(self._batch_size)]
@@ -43,7 +46,7 @@ class ByteSampler:
 
 
 def join_texts(texts: Text | Sequence[Path], needed_bytes: int) -> Text:
-    """The texts as one. Raises DataError if they are unreadable or have fewer than `needed_bytes`."""
+    """Return the texts as one `Text`. Raises DataError if they are unreadable or shorter than `needed_bytes`."""
     if not isinstance(texts, Text):
         if not texts:
             raise DataError("no text files to train on")
@@ -54,5 +57,5 @@ def join_texts(texts: Text | Sequence[Path], needed_bytes: int) -> Text:
 
 
 def own_seed(seed: int, peer: str) -> int:
-    """A seed for one peer: peers with the same data and seed draw different batches, and the same after a restart."""
+    """Derive a peer's own seed, so that peers with the same data draw different batches, also after a restart."""
     return int.from_bytes(sha256(f"{seed} {peer}".encode()).digest()[:8])

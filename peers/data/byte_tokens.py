@@ -1,7 +1,7 @@
-"""UTF-8 bytes as a tokenizer, with a chat template.
+"""Provides a tokenizer and a chat template for runs whose tokens are UTF-8 bytes.
 
-Nothing is merged, so ids equal those of the built-in trainer. Five byte values that occur in no UTF-8 text are special
-tokens: padding, the end of an answer, and the three roles in a conversation. So the model's vocabulary stays the same.
+Nothing is merged, so a token's id is its byte value, as in the built-in trainer. Five values that never occur in UTF-8
+serve as special tokens: padding, the end of a turn, and the three roles. The vocabulary therefore stays at 256.
 """
 
 from typing import TYPE_CHECKING
@@ -9,9 +9,10 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from tokenizers import Tokenizer
 
-PAD, END = "<|pad|>", "<|end|>"
+PAD = "<|pad|>"
+END = "<|end|>"
 SPECIAL = {251: "<|system|>", 252: "<|assistant|>", 253: "<|user|>", 254: PAD, 255: END}
-"""All values are above 0xF4: no UTF-8 text holds such a byte."""
+"""The special tokens by id. All ids are above 0xF4, the highest byte in UTF-8."""
 
 CHAT_TEMPLATE = (
     "{% for message in messages %}{{ '<|' + message['role'] + '|>' + message['content'] + '<|end|>' }}{% endfor %}"
@@ -20,6 +21,7 @@ CHAT_TEMPLATE = (
 
 
 def byte_tokenizer() -> "Tokenizer":
+    """Return a tokenizer that encodes every byte as its own value."""
     from tokenizers import AddedToken, Tokenizer, decoders, models, pre_tokenizers
 
     tokenizer = Tokenizer(models.BPE(vocab=byte_vocabulary(), merges=[]))
@@ -30,10 +32,14 @@ def byte_tokenizer() -> "Tokenizer":
 
 
 def byte_vocabulary() -> dict[str, int]:
-    """Each byte's value, under the printable character that byte-level tokenizers write for it.
+    """Return the vocabulary, which maps the character that byte-level tokenizers write for a byte to its value.
 
     Printable Latin-1 characters stand for themselves. The other bytes take the characters from U+0100 on, in order.
     """
     printable = {*range(0x21, 0x7F), *range(0xA1, 0xAD), *range(0xAE, 0x100)}
-    others = iter(range(0x100, 0x200))
-    return {SPECIAL.get(byte, chr(byte if byte in printable else next(others))): byte for byte in range(256)}
+    substitutes = iter(range(0x100, 0x200))
+    vocabulary: dict[str, int] = {}
+    for byte in range(256):
+        code_point = byte if byte in printable else next(substitutes)
+        vocabulary[SPECIAL.get(byte, chr(code_point))] = byte
+    return vocabulary

@@ -1,4 +1,4 @@
-"""Counts the documents and conversations in a data file as a peer would take them, for `tapestry data show`."""
+"""Counts the documents or conversations in a data file as a peer would read them, for `tapestry data show`."""
 
 import json
 from collections.abc import Iterator
@@ -21,91 +21,136 @@ from swarm.sovereignty.files.labelling import LabelledFile
 
 @dataclass(frozen=True)
 class Census:
-    """Notes the skipped and cut conversations in `accounting`. All methods raise DataError or ModelError."""
+    """A dry run of reading data files, which notes skipped rows and cut conversations in `accounting`.
+
+    All methods may raise DataError or ModelError.
+    """
 
     accounting: Accounting
     template: ChatTemplate | None = None
-    """Without it, only rows without a conversation are known to be skipped."""
+    """The model's template. Without it, tokens are not counted, and only rows without a conversation are skipped."""
     sequence_length: int | None = None
     duplicates: Duplicates | None = None
-    """None for files that are only scored on."""
+    """The filter for duplicates, or None for evaluation files."""
 
     def describe(self, labelled: LabelledFile, *, with_text: bool) -> dict[str, Any]:
-        """A file's entry in the document of `--json`."""
+        """Read a file, and return its entry in the output of `--json`."""
         file = DataFile.of(labelled)
-        counts = _of_shard(Path(file.name)) if file.name.endswith(TOKENS_SUFFIX) else None
-        counts = counts or (self._of_chats if has_conversations(file) else self._of_text)(file, with_text=with_text)
-        with labelled.path.open("rb") as opened:
-            form = describe_format(opened, file.name, file.encoding)
+        counts = self._count(file, with_text=with_text)
+        with labelled.path.open("rb") as source:
+            file_format = describe_format(source, file.name, file.encoding)
         return {
             "path": relative_name(self.accounting.folder, labelled.path),
             "dataset": file.dataset,
             "label": labelled.dataset.label.value,
-            "format": form,
+            "format": file_format,
             "bytes": labelled.size_bytes,
         } | counts
 
-    def _of_text(self, file: DataFile, *, with_text: bool) -> dict[str, Any]:
-        remarks, documents, text_bytes = self.accounting.remarks, 0, 0
-        kept: list[bytes] = []
-        for part, ends_document in self.parts(file):
-            documents += ends_document
-            text_bytes += len(part)
-            if with_text:
-                kept.append(part)
-        counts = {"documents": documents, "skipped_rows": remarks.skipped_in(file.name), "text_bytes": text_bytes}
-        return counts | ({"text": b"".join(kept).decode()} if with_text else {})
-
-    def _of_chats(self, file: DataFile, *, with_text: bool) -> dict[str, Any]:
-        tally = self.accounting.tally
-        before, found = tally.skipped, {"conversations": 0, "text_bytes": 0}
-        kept: list[str] = []
-        for conversation, counts in self._taken(file):
-            for key, count in {"conversations": 1, "text_bytes": conversation.text_bytes, **counts}.items():
-                found[key] = found.get(key, 0) + count
-            if with_text:
-                kept.append(_as_text(conversation))
-        more = {"documents": found["conversations"], "skipped_rows": tally.skipped - before}
-        return found | more | ({"text": "".join(kept)} if with_text else {})
-
     def parts(self, file: DataFile) -> Parts:
-        return self.duplicates.parts(file) if self.duplicates else parts_of(file, remarks=self.accounting.remarks)
+        """Return the parts of a file's text, as `parts_of` does, without the duplicates that a peer would drop."""
+        if self.duplicates:
+            return self.duplicates.parts(file)
+        return parts_of(file, remarks=self.accounting.remarks)
 
     def texts(self, file: DataFile) -> Iterator[str]:
-        """Each conversation of a file, with the role before each turn."""
-        return (_as_text(conversation) for conversation, _ in self._taken(file))
+        """Yield each conversation of a file as text, with the role before each turn."""
+        return (_format_conversation(conversation) for conversation, _ in self._usable_conversations(file))
 
-    def _taken(self, file: DataFile) -> Iterator[tuple[Conversation, dict[str, int]]]:
-        tally, remarks = self.accounting.tally, self.accounting.remarks
-        longest = MAX_TOKENS if self.sequence_length is None else self.sequence_length + 1
-        found = read_from(file, lambda source: conversations_in(source, file, tally, remarks), None)
-        for each in self.duplicates.rows(file, found) if self.duplicates else found:
+    def _count(self, file: DataFile, *, with_text: bool) -> dict[str, Any]:
+        if file.name.endswith(TOKENS_SUFFIX):
+            counts = _count_conversation_shard(Path(file.name))
+            if counts is not None:
+                return counts
+        if has_conversations(file):
+            return self._count_conversations(file, with_text=with_text)
+        return self._count_documents(file, with_text=with_text)
+
+    def _count_documents(self, file: DataFile, *, with_text: bool) -> dict[str, Any]:
+        documents = 0
+        text_bytes = 0
+        parts: list[bytes] = []
+        for part, ends_document in self.parts(file):
+            if ends_document:
+                documents += 1
+            text_bytes += len(part)
+            if with_text:
+                parts.append(part)
+
+        skipped_rows = self.accounting.remarks.skipped_in(file.name)
+        counts: dict[str, Any] = {"documents": documents, "skipped_rows": skipped_rows, "text_bytes": text_bytes}
+        if with_text:
+            counts["text"] = b"".join(parts).decode()
+        return counts
+
+    def _count_conversations(self, file: DataFile, *, with_text: bool) -> dict[str, Any]:
+        tally = self.accounting.tally
+        skipped_before = tally.skipped
+        counts: dict[str, Any] = {"conversations": 0, "text_bytes": 0}
+        texts: list[str] = []
+        for conversation, token_counts in self._usable_conversations(file):
+            counts["conversations"] += 1
+            counts["text_bytes"] += conversation.text_bytes
+            for key, count in token_counts.items():
+                counts[key] = counts.get(key, 0) + count
+            if with_text:
+                texts.append(_format_conversation(conversation))
+
+        counts["documents"] = counts["conversations"]
+        counts["skipped_rows"] = tally.skipped - skipped_before
+        if with_text:
+            counts["text"] = "".join(texts)
+        return counts
+
+    def _usable_conversations(self, file: DataFile) -> Iterator[tuple[Conversation, dict[str, int]]]:
+        """Yield the conversations that a peer would train on, each with its token counts if there is a template."""
+        tally = self.accounting.tally
+        remarks = self.accounting.remarks
+        max_tokens = MAX_TOKENS if self.sequence_length is None else self.sequence_length + 1
+        conversations = read_from(file, lambda source: conversations_in(source, file, tally, remarks), None)
+        if self.duplicates:
+            conversations = self.duplicates.rows(file, conversations)
+
+        for conversation in conversations:
             if self.template is None:
-                yield each, {}
-            elif (tokens := self.template.encode(each, longest, tally)) is not None:
-                yield each, {"tokens": len(tokens.ids), "answer_tokens": sum(tokens.is_target)}
+                yield conversation, {}
+                continue
+            tokens = self.template.encode(conversation, max_tokens, tally)
+            if tokens is not None:
+                yield conversation, {"tokens": len(tokens.ids), "answer_tokens": sum(tokens.is_target)}
 
 
-def _of_shard(tokens: Path) -> dict[str, Any] | None:
+def _count_conversation_shard(tokens_file: Path) -> dict[str, Any] | None:
+    """Return the counts of a shard of conversations, or None if the shard holds plain text or cannot be opened."""
     try:
-        shard = Shard(shard_path(tokens))
+        shard = Shard(shard_path(tokens_file))
     except DataError:
-        return None  # reading it as text names the cause
+        return None  # reading it as text reports the cause
     if not shard.has_conversations:
         return None
-    counts = {"conversations": len(shard.ends_D), "documents": len(shard.ends_D), "skipped_rows": 0, "text_bytes": 0}
-    return counts | {"tokens": len(shard.tokens_T), "answer_tokens": shard.count_targets()}
+    return {
+        "conversations": len(shard.ends_D),
+        "documents": len(shard.ends_D),
+        "skipped_rows": 0,
+        "text_bytes": 0,
+        "tokens": len(shard.tokens_T),
+        "answer_tokens": shard.count_targets(),
+    }
 
 
-def _as_text(conversation: Conversation) -> str:
+def _format_conversation(conversation: Conversation) -> str:
     if conversation.form == "plain":
         return "".join(turn["content"] for turn in conversation.turns) + "\n"
+
     lines: list[str] = []
     if conversation.tools:
         lines.append(f"tools: {json.dumps(conversation.tools, ensure_ascii=False)}\n")
-    for number, turn in enumerate(conversation.turns):
-        lines += [f"reasoning: {turn['thinking']}\n"] if "thinking" in turn else []
-        mark = " (not learnt)" if turn["role"] == "assistant" and number not in conversation.answers else ""
+    for index, turn in enumerate(conversation.turns):
+        if "thinking" in turn:
+            lines.append(f"reasoning: {turn['thinking']}\n")
+        speaker = turn["role"]
+        if speaker == "assistant" and index not in conversation.answers:
+            speaker += " (not learnt)"
         calls = json.dumps(turn["tool_calls"], ensure_ascii=False, default=str) if "tool_calls" in turn else ""
-        lines.append(f"{turn['role']}{mark}: {turn['content']}{calls}\n")
+        lines.append(f"{speaker}: {turn['content']}{calls}\n")
     return "".join(lines) + "\n"

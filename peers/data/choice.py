@@ -1,4 +1,8 @@
-"""Chooses the files of a data folder that a peer trains on, for `tapestry join` and `tapestry data show`."""
+"""Selects the files of a data folder that a peer trains on, for `tapestry join` and `tapestry data show`.
+
+The folder's policy assigns files to data sets, and says what each data set may be used for. The result also lists the
+files that are left out, so that the user can see them before agreeing to train.
+"""
 
 import os
 import re
@@ -18,53 +22,54 @@ from swarm.sovereignty.policy import Policy, find_policy, read_policy
 from swarm.sovereignty.uses import Use
 from swarm.text.escaping import printable
 
-_SPLIT = re.compile(r"(?<![a-z])(train|test|validation|valid|dev)(?![a-z])")
+_SPLIT_NAME = re.compile(r"(?<![a-z])(train|test|validation|valid|dev)(?![a-z])")
 
 
 @dataclass(frozen=True)
 class DataSelection:
-    """A data folder as a peer uses it."""
+    """The files of a data folder, sorted by what a peer does with them."""
 
     rules: Policy
     trained: tuple[labelling.LabelledFile, ...]
     """The files that the Shared Base is trained on."""
     held_out: tuple[labelling.LabelledFile, ...]
-    """The files that new bases are scored on, if members vote on them."""
+    """The files on which a proposed model is scored, if members vote on its quality."""
     silent: tuple[str, ...]
-    """Evaluation data sets on which no vote may rest."""
+    """The names of the evaluation data sets whose policy forbids a vote that is based on them."""
     left_out: tuple[LeftOut, ...]
     """The files that are neither trained on nor scored on."""
     hints: tuple[str, ...]
-    """Sentences on likely mistakes in the policy, such as a pattern that matches nothing."""
+    """Sentences about likely mistakes in the policy, such as a pattern that matches nothing."""
     folder: Path = Path()
 
     @property
     def size_bytes(self) -> int:
+        """The total size of the training files."""
         return sum(file.size_bytes for file in self.trained)
 
     @property
     def sentence(self) -> str:
-        """The files that are trained on, and those left out with causes, in one line."""
+        """One line that says which files are trained on, and which are left out and why."""
         trained = f"trains on {format_file_count([file.path for file in self.trained])}, {format_size(self.size_bytes)}"
         return "; ".join((printable(trained), *self.for_peer().lines))
 
     @property
     def has_remarks(self) -> bool:
-        """Whether `sentence` names files that are left out, or a likely mistake. The user must know before agreeing."""
+        """Whether `sentence` names omitted files or a likely mistake, which the user must see before agreeing."""
         return bool(self.for_peer().lines)
 
     def for_peer(self) -> Accounting:
-        """The accounting of a command that reads the files for training and those for scores."""
+        """Return the accounting for a command that reads both the training files and the evaluation files."""
         return Accounting(self.folder, self.size_bytes, self.left_out, self.hints)
 
     def for_corpus(self) -> Accounting:
-        """The accounting of a command that reads only the files for training."""
+        """Return the accounting for a command that reads only the training files."""
         scored = (LeftOut(file.path, f"its data set {file.dataset.name} is for evaluation") for file in self.held_out)
         return replace(self.for_peer(), left_out=(*self.left_out, *scored))
 
 
 def select_data(folder: Path, policy: Path | None, *, shows_all: bool = False) -> DataSelection:
-    """Reads the policy and finds the files of each data set.
+    """Read a data folder's policy, and find the files of each data set.
 
     Args:
         policy: the policy file, if it is not the folder's own.
@@ -82,38 +87,45 @@ def select_data(folder: Path, policy: Path | None, *, shows_all: bool = False) -
 
 
 def select_by_policy(folder: Path, rules: Policy, *, shows_all: bool = False) -> DataSelection:
-    """`select_data` under a policy that need not be in a file."""
-    found = labelling.survey(folder, rules, script_sees_folder=shows_all)
+    """Select files as `select_data` does, but under a policy that need not be stored in a file."""
+    survey = labelling.survey(folder, rules, script_sees_folder=shows_all)
     if shows_all:
-        _require_nothing_hidden(found.left_out)
-    trained = labelling.files_for(found.labelled, Use.SHARED_BASE, require_all=shows_all)
-    held_out = tuple(file for file in found.labelled if labelling.is_held_out(file.dataset))
-    left_out = accounting_of(folder, found, (*trained, *held_out)).left_out
-    hints = [*found.hints, *_on_splits(folder, trained)]
-    documents = [file.path for file in trained if (form := format_of(file.path.name)) and form.is_document]
+        _require_nothing_hidden(survey.left_out)
+
+    trained = labelling.files_for(survey.labelled, Use.SHARED_BASE, require_all=shows_all)
+    held_out = tuple(file for file in survey.labelled if labelling.is_held_out(file.dataset))
+    left_out = accounting_of(folder, survey, (*trained, *held_out)).left_out
+    without_votes = {file.dataset.name for file in survey.labelled if labelling.is_held_out_without_votes(file.dataset)}
+
+    hints = [*survey.hints, *_split_hints(folder, trained)]
+    documents = [file.path for file in trained if _is_document(file.path)]
     if documents and not shows_all:  # releases before 0.10 left them out, even if a pattern named them
         hints.append(
             f"extracts the text of {format_file_count(documents)} for training: `tapestry data show --text` prints it"
         )
+
     return DataSelection(
         rules=rules,
         trained=trained,
         held_out=held_out,
-        silent=tuple(
-            sorted({file.dataset.name for file in found.labelled if labelling.is_held_out_without_votes(file.dataset)})
-        ),
-        left_out=tuple(each for each in left_out if not _is_of_corpus(each.path)),
+        silent=tuple(sorted(without_votes)),
+        left_out=tuple(file for file in left_out if not _is_corpus_metadata(file.path)),
         hints=tuple(hints),
         folder=folder,
     )
 
 
 def require_state_outside(state: Path, folder: Path, policy: Path | None, *, shows_all: bool) -> None:
-    """Raises UsageError if the next start would find the peer's own logs among its data."""
-    inner, outer = state.resolve(), folder.resolve()
-    if not inner.is_relative_to(outer):
+    """Raise UsageError if the next start would find the peer's own logs among its data.
+
+    A state folder inside the data folder is harmless only if it is hidden, and nothing reads hidden files.
+    """
+    resolved_state = state.resolve()
+    resolved_folder = folder.resolve()
+    if not resolved_state.is_relative_to(resolved_folder):
         return
-    is_hidden = any(part.startswith(".") for part in inner.relative_to(outer).parts)
+
+    is_hidden = any(part.startswith(".") for part in resolved_state.relative_to(resolved_folder).parts)
     if not is_hidden or shows_all or labelling.names_hidden_paths(read_policy(find_policy(folder, policy))):
         raise UsageError(
             f"the state folder {state} lies inside the data folder {folder}, where its logs would count as text: give "
@@ -121,29 +133,45 @@ def require_state_outside(state: Path, folder: Path, policy: Path | None, *, sho
         )
 
 
-def _on_splits(folder: Path, trained: Sequence[labelling.LabelledFile]) -> list[str]:
-    """A sentence if the test split of a data set is trained on beside its training split."""
+def _split_hints(folder: Path, trained: Sequence[labelling.LabelledFile]) -> list[str]:
+    """Return a hint if, judging by the paths, a test split is trained on beside a training split."""
     depth = len(folder.parts)
-    splits = [set(_SPLIT.findall("/".join(file.path.parts[depth:]))) for file in trained]
-    tests = [file.path for file, named in zip(trained, splits, strict=True) if named and "train" not in named]
-    if not tests or {"train"} not in splits:
+    has_training_split = False
+    test_files: list[Path] = []
+    for file in trained:
+        splits = set(_SPLIT_NAME.findall("/".join(file.path.parts[depth:])))
+        if splits == {"train"}:
+            has_training_split = True
+        elif splits and "train" not in splits:
+            test_files.append(file.path)
+
+    if not test_files or not has_training_split:
         return []
     remedy = 'to hold it out, give it a data set with uses = ["evaluation"]'
-    return [f"a test or validation split is trained on, in {format_file_count(tests)}: {remedy}"]
+    return [f"a test or validation split is trained on, in {format_file_count(test_files)}: {remedy}"]
 
 
-def _is_of_corpus(path: Path) -> bool:
-    """Whether a file belongs to a packed corpus, where only the shards are trained on."""
+def _is_document(path: Path) -> bool:
+    """Return whether a file is a document, such as a PDF, whose text has to be extracted."""
+    file_format = format_of(path.name)
+    return file_format is not None and file_format.is_document
+
+
+def _is_corpus_metadata(path: Path) -> bool:
+    """Return whether a file is the manifest, an index or a tokenizer file of a packed corpus."""
     if path.name == MANIFEST_NAME or path.name.endswith(INDEX_SUFFIX):
         return (path.parent / MANIFEST_NAME).exists()
     return path.parent.name == TOKENIZER_FOLDER and (path.parents[1] / MANIFEST_NAME).exists()
 
 
 def _require_nothing_hidden(left_out: Sequence[LeftOut]) -> None:
-    """Raises UnlabelledDataError for hidden text: a script that sees the whole folder could train on it."""
-    for each in left_out:
-        if each.why == HIDDEN:
-            below = (Path(parent, name) for parent, _, names in os.walk(each.path) for name in names)
-            for path in (each.path, *below):
-                if path.suffix in labelling.ALWAYS_DATA and not path.name.startswith("._"):
-                    raise UnlabelledDataError(f"{path} is hidden and has no label, and your script sees it")
+    """Raise UnlabelledDataError for hidden text, because a script that sees the whole folder could train on it."""
+    for entry in left_out:
+        if entry.why != HIDDEN:
+            continue
+        paths = [entry.path]
+        for parent, _, names in os.walk(entry.path):
+            paths.extend(Path(parent, name) for name in names)
+        for path in paths:
+            if path.suffix in labelling.ALWAYS_DATA and not path.name.startswith("._"):
+                raise UnlabelledDataError(f"{path} is hidden and has no label, and your script sees it")

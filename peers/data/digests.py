@@ -1,4 +1,4 @@
-"""Digests folders of weights, and refuses pickle files in them. Parses nothing."""
+"""Computes and checks the digest of a folder of weights, and refuses pickle files in it. No file is parsed."""
 
 import hashlib
 import os
@@ -15,7 +15,7 @@ _PICKLE_SUFFIXES = frozenset({".bin", ".pt", ".pth", ".pkl", ".pickle", ".ckpt"}
 
 
 def weights_digest(folder: Path) -> str:
-    """Hex BLAKE3 over names and contents of the safetensors files in a folder, in order of their names.
+    """Return the hex BLAKE3 digest of the names and contents of a folder's safetensors files, sorted by name.
 
     Raises:
         ModelError: the folder has no such file, or a file cannot be read.
@@ -27,7 +27,7 @@ def weights_digest(folder: Path) -> str:
 
 
 def files_digest(paths: Iterable[Path]) -> str:
-    """Hex BLAKE3 over names and contents of files, in this order. Raises ModelError if a file cannot be read."""
+    """Return the hex BLAKE3 digest of the names and contents of files, in the given order. Raises ModelError."""
     content: list[tuple[str, str]] = []
     try:
         for path in paths:
@@ -39,7 +39,7 @@ def files_digest(paths: Iterable[Path]) -> str:
 
 
 def matches_digest(folder: Path, digest: str) -> bool:
-    """Whether a folder's weights have this digest. False if they are gone, or damaged by a power cut."""
+    """Return whether a folder's weights have this digest. They may be missing, or damaged by a power cut."""
     try:
         return weights_digest(folder) == digest
     except ModelError:
@@ -47,23 +47,24 @@ def matches_digest(folder: Path, digest: str) -> bool:
 
 
 def refuse_pickles(folder: Path) -> None:
-    """Refuses a folder with files that could run code when they are read, judged by their names.
+    """Refuse a folder with files that, judging by their names, could run code when they are loaded.
 
     Raises:
         ModelError: a file could run code, the folder does not exist, or part of it cannot be read.
     """
 
-    def unseen(error: OSError) -> NoReturn:
+    def refuse_unreadable(error: OSError) -> NoReturn:
         raise ModelError(f"{error.filename} cannot be read: {error.strerror}")
 
-    for place, _, names in os.walk(folder, onerror=unseen):
-        for path in (Path(place, name) for name in sorted(names)):
+    for parent, _, names in os.walk(folder, onerror=refuse_unreadable):
+        for name in sorted(names):
+            path = Path(parent, name)
             if path.suffix.lower() in _PICKLE_SUFFIXES:
                 raise ModelError(f"{path} is a pickle file, which can run code when it is read: safetensors only")
 
 
 def require_digest(folder: Path, digest: str) -> None:
-    """Raises ModelError if the weights in a folder differ from those on record."""
+    """Raise ModelError if a folder's weights do not have this digest, or if it contains a pickle file."""
     refuse_pickles(folder)
     if weights_digest(folder) != digest:
         raise ModelError(f"the weights in {folder} are not those on record: they were changed after they were written")

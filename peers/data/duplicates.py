@@ -1,12 +1,13 @@
-"""Counts documents and conversations that equal an earlier one, and drops them if their data set says so.
+"""Finds documents and conversations that equal an earlier one, and drops them if their data set asks for that.
 
-A copy of what the policy holds out for evaluation is always dropped. The split within the training text is in
-`shards/held_out.py`. Digests lie in SQLite's file, so memory does not grow with the data.
+A copy of a document that the policy holds out for evaluation is always dropped. (The held-out part of the training
+text itself is the job of `shards/held_out.py`.) The digests of the documents seen so far are stored in an SQLite file,
+so memory does not grow with the data.
 """
 
 import json
 import sqlite3
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
@@ -26,69 +27,118 @@ _KEPT = Remark("duplicates of earlier documents are kept", "`drop_duplicates = t
 _DROPPED = Remark("duplicates of earlier documents are dropped")
 _EVALUATED = Remark("duplicates of documents for evaluation are not trained on")
 _HELD_OUT = -1
+"""The file number under which the digests of all evaluation files are stored."""
+_DIGEST_BYTES = 16
 T = TypeVar("T")
 
 
 class Duplicates:
-    """Give it each training file once. All methods raise DataError."""
+    """A filter that remembers every document that passes through it.
+
+    Pass each training file through `parts` or `rows` exactly once. All methods may raise DataError.
+    """
 
     def __init__(self, remarks: Remarks, held_out: Sequence[DataFile] = (), path: Path | str = "", first: int = 0):
-        """`path` keeps the digests for a later command, which goes on with file number `first`."""
-        self._remarks, self._counts = Remarks(), Counter[tuple[str, Remark]]()
-        self._seen = sqlite3.connect("", check_same_thread=False)
-        self._run("ATTACH ? AS kept", bytes(path) if isinstance(path, Path) else path)
-        self._run("CREATE TABLE IF NOT EXISTS kept.seen (digest BLOB PRIMARY KEY, file INTEGER) WITHOUT ROWID")
-        self._run("DELETE FROM seen WHERE file >= ?", first)
-        self.number, self._has_held_out = _HELD_OUT, False
+        """Open the database of digests, and enter those of the evaluation files.
+
+        Args:
+            remarks: receives the number of duplicates in each file.
+            held_out: the files for evaluation.
+            path: a file that keeps the digests for a later command. By default they are temporary.
+            first: the number of the file at which packing resumes. Digests from that file onwards are forgotten.
+        """
+        self._remarks = Remarks()  # remarks on the evaluation files are discarded
+        self._counts = Counter[tuple[str, Remark]]()
+        self._database = sqlite3.connect("", check_same_thread=False)
+        self._execute("ATTACH ? AS kept", bytes(path) if isinstance(path, Path) else path)
+        self._execute("CREATE TABLE IF NOT EXISTS kept.seen (digest BLOB PRIMARY KEY, file INTEGER) WITHOUT ROWID")
+        self._execute("DELETE FROM seen WHERE file >= ?", first)
+
+        self.number = _HELD_OUT
+        """The number of the file that is being read. A caller that wants to resume later must keep it current."""
+        self._has_held_out = False
         for file in held_out:
-            with suppress(DataError):  # it may hold a task's questions; a command that scores on it names any fault
-                deque(self.rows(file, rows_of(file)) if has_conversations(file) else self.parts(file), 0)
+            # The file may hold a task's questions instead of text. A command that scores on it reports any fault.
+            with suppress(DataError):
+                self._remember_file(file)
+
         self._remarks = remarks
-        self.number, self._has_held_out = first, bool(held_out)
+        self.number = first
+        self._has_held_out = bool(held_out)
 
     def close(self) -> None:
-        self._seen.close()
+        """Close the database. Digests that were added since the last `save` are lost."""
+        self._database.close()
 
     __del__ = close
 
     def parts(self, file: DataFile, read: Callable[[], Parts] | None = None) -> Parts:
-        """Filters the `parts_of` a file. Plain text may not fit into memory, so to drop it takes two readings."""
-        form, read = format_of(file.name), read or partial(parts_of, file, remarks=self._remarks)
-        if form is None or form.kind is not FileKind.TEXT:
-            yield from (part for part in read() if self._keeps(file, blake3(part[0])))
+        """Yield the parts of a file's text, as `parts_of` does, but without the duplicates that must be dropped.
+
+        Args:
+            read: reads the file from its beginning, in place of `parts_of`. It may be called twice.
+        """
+        file_format = format_of(file.name)
+        if read is None:
+            read = partial(parts_of, file, remarks=self._remarks)
+
+        if file_format is None or file_format.kind is not FileKind.TEXT:
+            for document, ends_document in read():
+                if self._should_keep(file, blake3(document)):
+                    yield document, ends_document
             return
-        digest, may_drop = blake3(), file.drop_duplicates or self._has_held_out
-        for part, ends in read():
-            digest.update(part)
+
+        # A plain text file is one document, which may not fit into memory. If it may have to be dropped, it is
+        # therefore read twice: first for its digest, and then for its content.
+        hasher = blake3()
+        may_drop = file.drop_duplicates or self._has_held_out
+        for part, ends_document in read():
+            hasher.update(part)
             if not may_drop:
-                yield part, ends
-            if ends and self._keeps(file, digest) and may_drop:
+                yield part, ends_document
+            if ends_document and self._should_keep(file, hasher) and may_drop:
                 yield from read()
 
     def rows(self, file: DataFile, rows: Iterable[T]) -> Iterator[T]:
-        """Filters conversations or preferences. The causes of skipped rows pass."""
+        """Yield conversations or preference pairs, without the duplicates that must be dropped.
+
+        A string is the `Cause` for which a row was skipped, and always passes.
+        """
         for row in rows:
             content = (row.turns, row.answers, row.tools) if isinstance(row, Conversation) else row
-            if isinstance(row, str) or self._keeps(file, blake3(json.dumps(content, default=str).encode())):
+            if isinstance(row, str) or self._should_keep(file, blake3(json.dumps(content, default=str).encode())):
                 yield row
 
     def save(self) -> None:
-        self._run("COMMIT")
-        self._run("BEGIN")
+        """Write the digests seen so far to the disk."""
+        self._execute("COMMIT")
+        self._execute("BEGIN")
 
-    def _keeps(self, file: DataFile, content: blake3) -> bool:
-        digest = content.digest(16)
-        is_new = self._run("INSERT OR IGNORE INTO seen VALUES (?, ?)", digest, self.number).rowcount
+    def _remember_file(self, file: DataFile) -> None:
+        documents = self.rows(file, rows_of(file)) if has_conversations(file) else self.parts(file)
+        for _ in documents:
+            pass
+
+    def _should_keep(self, file: DataFile, hasher: blake3) -> bool:
+        """Remember a document's digest, count it if it is a duplicate, and return whether to train on it."""
+        digest = hasher.digest(_DIGEST_BYTES)
+        is_new = self._execute("INSERT OR IGNORE INTO seen VALUES (?, ?)", digest, self.number).rowcount
         if is_new or self.number == _HELD_OUT:
             return True
-        (first,) = self._run("SELECT file FROM seen WHERE digest = ?", digest).fetchone()
-        remark = _EVALUATED if first == _HELD_OUT else _DROPPED if file.drop_duplicates else _KEPT
+
+        (original_file,) = self._execute("SELECT file FROM seen WHERE digest = ?", digest).fetchone()
+        if original_file == _HELD_OUT:
+            remark = _EVALUATED
+        elif file.drop_duplicates:
+            remark = _DROPPED
+        else:
+            remark = _KEPT
         self._counts[file.name, remark] += 1
         self._remarks.count(file.name, remark, self._counts[file.name, remark])
         return remark is _KEPT
 
-    def _run(self, statement: str, *values: object) -> sqlite3.Cursor:
+    def _execute(self, statement: str, *values: object) -> sqlite3.Cursor:
         try:
-            return self._seen.execute(statement, values)
+            return self._database.execute(statement, values)
         except sqlite3.Error as error:
             raise DataError(f"the digests that find duplicates cannot be kept on the disk: {error}") from None

@@ -1,10 +1,13 @@
-"""Gathers a peer's data files, of any format, into one long text.
+"""Reads a peer's data files, of any format, and gathers their documents into one long text.
 
-Documents are copied as UTF-8 into one file in the trainer's own folder, each with a line end behind it. That file has
-no name, so the node cannot open it, and it vanishes with the trainer. So thousands of files need one descriptor, and
-later changes to them do not harm the trainer. Large files of plain UTF-8 text are not copied.
+`gather` copies the documents as UTF-8 into one file in the trainer's scratch folder, each followed by a line end. That
+file has no name, so the node cannot open it, and it vanishes with the trainer. Thousands of files thus need only one
+descriptor, and later changes to them do not affect the trainer. Large files of plain UTF-8 text are read in place.
+
+Code that needs no random access streams a file's text with `parts_of`.
 """
 
+import math
 import os
 import re
 import tempfile
@@ -32,21 +35,22 @@ from swarm.text.decoding import detect_byte_order_mark
 from swarm.version import RELEASE
 
 IN_PLACE_BYTES = 2**26
-"""The least size of a file that is read in place."""
+"""The minimum size of a file that is read in place instead of being copied."""
 _MAX_IN_PLACE = 256
-"""Limit on files that are open at the same time; further files are copied."""
+"""The maximum number of files that are read in place, since each stays open. Further files are copied."""
 _MAX_SCORED = 256
-"""Limit on held-out files used for scores; a larger number is thinned out evenly."""
-_TEXT_COPY = re.compile(r"[0-9a-f]{64}\.(txt|part)")
+"""The maximum number of held-out files that are scored."""
+_COPY_NAME = re.compile(r"[0-9a-f]{64}\.(txt|part)")
 T = TypeVar("T")
 Parts = Iterator[tuple[bytes, bool]]
+"""A file's text as successive pieces of UTF-8, each with whether it ends a document."""
 
 
 class DataFile(msgspec.Struct, frozen=True, kw_only=True):
-    """A data file, as the trainer gets it."""
+    """A data file, with those settings of its `Dataset` that say how to read it."""
 
     path: bytes
-    """Bytes, since names need not be text."""
+    """The path as bytes, because a file's name need not be valid text."""
     field: str = "text"
     encoding: str = ""
     dataset: str = ""
@@ -55,16 +59,24 @@ class DataFile(msgspec.Struct, frozen=True, kw_only=True):
 
     @classmethod
     def of(cls, file: LabelledFile) -> "DataFile":
-        """A labelled file, with the settings of its data set."""
+        """Describe a labelled file."""
         return cls.at(file.path.absolute(), file.dataset)
 
     @classmethod
-    def at(cls, path: Path | str, of: Dataset) -> "DataFile":
-        settings = {key: getattr(of, key) for key in ("field", "encoding", "quoting", "drop_duplicates")}
-        return cls(path=os.fsencode(path), dataset=of.name, **settings)
+    def at(cls, path: Path | str, dataset: Dataset) -> "DataFile":
+        """Describe the file at a path, which belongs to this data set."""
+        return cls(
+            path=os.fsencode(path),
+            field=dataset.field,
+            encoding=dataset.encoding,
+            dataset=dataset.name,
+            quoting=dataset.quoting,
+            drop_duplicates=dataset.drop_duplicates,
+        )
 
     @property
     def name(self) -> str:
+        """The path as a string."""
         return os.fsdecode(self.path)
 
 
@@ -74,32 +86,26 @@ def gather(
     progress: Callable[[int], None] = lambda _: None,
     read: Callable[[DataFile], Parts] = lambda file: parts_of(file),
 ) -> Text:
-    """The text of all files: first those that are read in place, then the others in the given order.
+    """Return the text of all files: first those that are read in place, then the others in the given order.
 
     Args:
         scratch: the folder for the nameless copy; by default the system's folder for temporary files.
-        progress: called repeatedly with the bytes of text so far.
-        read: gives the parts of a file, or none if it is a duplicate to drop.
+        progress: called repeatedly with the total bytes of text so far.
+        read: yields the parts of a file, or nothing if the file is a duplicate to drop.
 
     Raises:
         DataError: a file or a row cannot be read (the message names it), or the copy cannot be written.
     """
-    pieces: list[OpenFile] = []
-    copied: list[DataFile] = []
-    for file in files:
-        with read_errors(file.name):
-            is_large = Path(file.name).stat().st_size >= IN_PLACE_BYTES
-        if not (is_large and len(pieces) < _MAX_IN_PLACE and _is_plain(file)):
-            copied.append(file)
-        elif sum(ends_document for _, ends_document in read(file)):
-            pieces.append(open_file(Path(file.name), file.name))
-    ends = np.cumsum([piece.size_bytes for piece in pieces], dtype=np.int64)
-    document_ends, file_ends = array("q", ends.tobytes()), array("q", ends.tobytes())
+    pieces, files_to_copy = _open_large_files(files, read)
+    in_place_ends = np.cumsum([piece.size_bytes for piece in pieces], dtype=np.int64)
+    document_ends = array("q", in_place_ends.tobytes())
+    file_ends = array("q", in_place_ends.tobytes())
     end = file_ends[-1] if file_ends else 0
+
     with copy_errors(scratch):
         copy = tempfile.TemporaryFile(dir=scratch)  # noqa: SIM115
     with copy:
-        for file in copied:
+        for file in files_to_copy:
             for part, ends_document in read(file):
                 with copy_errors(scratch):
                     copy.write(part)
@@ -114,15 +120,33 @@ def gather(
     return Text(pieces, np.frombuffer(document_ends, np.int64), np.frombuffer(file_ends, np.int64))
 
 
+def _open_large_files(
+    files: Sequence[DataFile], read: Callable[[DataFile], Parts]
+) -> tuple[list[OpenFile], list[DataFile]]:
+    """Open the files that can be read in place. Return those, and the files that have to be copied."""
+    opened: list[OpenFile] = []
+    files_to_copy: list[DataFile] = []
+    for file in files:
+        with read_errors(file.name):
+            is_large = Path(file.name).stat().st_size >= IN_PLACE_BYTES
+        if is_large and len(opened) < _MAX_IN_PLACE and _is_plain(file):
+            documents = sum(1 for _, ends_document in read(file) if ends_document)
+            if documents:  # a dropped duplicate has none
+                opened.append(open_file(Path(file.name), file.name))
+        else:
+            files_to_copy.append(file)
+    return opened, files_to_copy
+
+
 def parts_of(file: DataFile, progress: Callable[[int], None] | None = None, remarks: Remarks | None = None) -> Parts:
-    """A file's text for training in parts, each with whether a document ends there.
+    """Yield a file's training text in parts, each with whether it ends a document.
 
     Args:
         progress: called with numbers of bytes read from the file, which add up to its size.
-        remarks: gets the rows that are skipped.
+        remarks: receives the rows that are skipped.
 
     Raises:
-        DataError: the file or a row of it cannot be read.
+        DataError: the file or one of its rows cannot be read.
     """
     return read_from(file, lambda source: parts_in(source, file, remarks), progress)
 
@@ -130,95 +154,128 @@ def parts_of(file: DataFile, progress: Callable[[int], None] | None = None, rema
 def read_from(
     file: DataFile, read: Callable[[BinaryIO], Iterator[T]], progress: Callable[[int], None] | None
 ) -> Iterator[T]:
-    """Opens a file, and yields what `read` finds in it. `progress` is as in `parts_of`. Raises DataError."""
-    form = format_of(file.name)
-    # Parquet's reader starts with the last bytes, so its place in the file tells nothing.
-    goes_forward, told = form is not None and form.kind is not FileKind.PARQUET, 0
+    """Open a file, and yield what `read` finds in it. `progress` is called as in `parts_of`. Raises DataError."""
+    file_format = format_of(file.name)
+    # The Parquet reader starts with the last bytes, so its offset says nothing about its progress.
+    is_sequential = file_format is not None and file_format.kind is not FileKind.PARQUET
+    reported_bytes = 0
     with read_errors(file.name):
         descriptor = os.open(file.path, os.O_RDONLY | os.O_CLOEXEC)
         try:
-            with open(descriptor, "rb", closefd=False) as source:  # closefd: a reader may close the file
-                for part in read(source):
-                    yield part
-                    if progress is not None and goes_forward and (at := os.lseek(descriptor, 0, os.SEEK_CUR)) > told:
-                        progress(at - told)
-                        told = at
+            # A reader may close its file, but the descriptor is still needed for the progress.
+            with open(descriptor, "rb", closefd=False) as source:
+                for item in read(source):
+                    yield item
+                    if progress is None or not is_sequential:
+                        continue
+                    offset = os.lseek(descriptor, 0, os.SEEK_CUR)
+                    if offset > reported_bytes:
+                        progress(offset - reported_bytes)
+                        reported_bytes = offset
             if progress is not None:
-                progress(max(0, os.fstat(descriptor).st_size - told))
+                progress(max(0, os.fstat(descriptor).st_size - reported_bytes))
         finally:
             os.close(descriptor)
 
 
 def parts_in(source: BinaryIO, file: DataFile, remarks: Remarks | None) -> Parts:
-    """`parts_of` for a file that is open already. Raises DataError."""
-    form, read = format_of(file.name), documents_in(source, file, remarks)
-    if form is not None and form.kind is FileKind.TEXT:
-        return _one_document(read)
-    return ((_encoded(row if row.endswith("\n") else row + "\n"), True) for row in read if row)
+    """Yield the parts of a file that is already open, as `parts_of` does. Raises DataError."""
+    file_format = format_of(file.name)
+    texts = documents_in(source, file, remarks)
+    if file_format is not None and file_format.kind is FileKind.TEXT:
+        return _as_one_document(texts)
+    return _as_separate_documents(texts)
 
 
 def documents_in(source: BinaryIO, file: DataFile, remarks: Remarks | None) -> Iterator[str]:
-    """The documents in an open file of any format. Plain text is one, in several parts. Raises DataError."""
-    name, form, remarks = file.name, format_of(file.name), remarks or Remarks()
-    if form is not None and form.is_document:
-        found = extracted(source, name, form, file.encoding, remarks)
+    """Yield the documents in an open file of any format, without embedded base64 data. Raises DataError.
+
+    A plain text file is a single document, which is yielded in several parts.
+    """
+    name = file.name
+    file_format = format_of(name)
+    if remarks is None:
+        remarks = Remarks()
+
+    if file_format is not None and file_format.is_document:
+        texts = extracted(source, name, file_format, file.encoding, remarks)
     else:
-        found = documents(source, name, field=file.field, encoding=file.encoding, quoting=file.quoting, remarks=remarks)
-    return without_base64(cut_outside_base64(found) if form and form.kind is FileKind.TEXT else found, name, remarks)
+        texts = documents(source, name, field=file.field, encoding=file.encoding, quoting=file.quoting, remarks=remarks)
+    if file_format is not None and file_format.kind is FileKind.TEXT:
+        texts = cut_outside_base64(texts)
+    return without_base64(texts, name, remarks)
 
 
 def read_beginnings(files: Sequence[DataFile], limit_bytes: int, remarks: Remarks | None = None) -> bytes:
-    """The beginnings of the files' texts, equally long, within the limit together. Raises DataError."""
-    chosen, found = select_scored_files(files), list[bytes]()
-    for file in chosen:
-        text, size = b"", limit_bytes // len(chosen)
+    """Return the beginnings of the held-out files, with an equal share of `limit_bytes` each. Raises DataError."""
+    scored_files = select_scored_files(files)
+    beginnings: list[bytes] = []
+    for file in scored_files:
+        share_bytes = limit_bytes // len(scored_files)
+        text = b""
         for part, _ in parts_of(file, remarks=remarks):
             text += part
-            if len(text) >= size:
+            if len(text) >= share_bytes:
                 break
-        found.append(text[:size])
-    return b"\n".join(found)
+        beginnings.append(text[:share_bytes])
+    return b"\n".join(beginnings)
 
 
 def select_scored_files(files: Sequence[DataFile]) -> Sequence[DataFile]:
-    """The held-out files that are scored."""
-    return files[:: -(-len(files) // _MAX_SCORED) or 1]
+    """Return the held-out files that are scored: all of them, or an evenly spaced sample if there are too many."""
+    stride = max(1, math.ceil(len(files) / _MAX_SCORED))
+    return files[::stride]
 
 
-def _one_document(parts: Iterator[str]) -> Parts:
+def _as_one_document(parts: Iterator[str]) -> Parts:
+    """Encode the parts of a single document, and end it with a line end."""
     last = ""
     for part in parts:
         if part:
-            yield _encoded(part), False
+            yield _to_utf8(part), False
             last = part
     if last:
-        yield b"" if last.endswith("\n") else b"\n", True
+        line_end = b"" if last.endswith("\n") else b"\n"
+        yield line_end, True
 
 
-def _encoded(text: str) -> bytes:
-    return text.encode("utf-8", "replace")  # JSON can hold half a character
+def _as_separate_documents(texts: Iterator[str]) -> Parts:
+    """Encode each text that is not empty as a document with a line end."""
+    for text in texts:
+        if text:
+            yield _to_utf8(text if text.endswith("\n") else text + "\n"), True
+
+
+def _to_utf8(text: str) -> bytes:
+    return text.encode("utf-8", "replace")  # JSON can hold half of a surrogate pair
 
 
 @contextmanager
 def copy_errors(scratch: Path | None) -> Generator[None]:
-    """Words the errors of writing a copy of the data. Raises DataError."""
+    """Turn an OSError from writing a copy of the data into a DataError that names the folder."""
     try:
         yield
     except OSError as error:
-        place = scratch or tempfile.gettempdir()
-        raise DataError(f"no copy of the data can be kept in {place}: {error.strerror}") from None
+        folder = scratch or tempfile.gettempdir()
+        raise DataError(f"no copy of the data can be kept in {folder}: {error.strerror}") from None
 
 
 def as_text_files(files: Sequence[DataFile], scratch: Path, remarks: Remarks | None = None) -> list[Path]:
-    """Each file as plain text: the file itself, or a copy below `scratch`. Copies of files that are gone are removed.
+    """Return a plain text file for each data file: the file itself, or a converted copy within `scratch`.
 
-    `remarks` gets the rows that are skipped in new copies. Raises DataError, which names the place.
+    Copies are reused by later calls, and those that are no longer needed are deleted.
+
+    Args:
+        remarks: receives the rows that are skipped while new copies are written.
+
+    Raises:
+        DataError: a file cannot be read, or a copy cannot be written.
     """
     folder = scratch / "texts"
-    copies = {file: folder / _name_of_copy(file) for file in files if not _is_plain(file)}
-    for old in set(folder.glob("*")) - set(copies.values()):
-        if _TEXT_COPY.fullmatch(old.name):
-            old.unlink()
+    copies = {file: folder / _copy_name(file) for file in files if not _is_plain(file)}
+    for stale in set(folder.glob("*")) - set(copies.values()):
+        if _COPY_NAME.fullmatch(stale.name):
+            stale.unlink()
     for file, copy in copies.items():
         if not copy.exists():
             _write_copy(file, copy, remarks)
@@ -226,39 +283,44 @@ def as_text_files(files: Sequence[DataFile], scratch: Path, remarks: Remarks | N
 
 
 def _is_plain(file: DataFile) -> bool:
-    """Whether the file is UTF-8 text without a mark or base64, which is used in place. Raises DataError."""
+    """Return whether a file can be used as it is: UTF-8 text without a byte-order mark or base64. Raises DataError."""
     path = Path(file.name)
     if format_of(path.name) not in (Format(FileKind.TEXT), None) or file.encoding:
         return False
+
+    remarks = Remarks()
     with read_errors(path), path.open("rb") as source:
-        if detect_byte_order_mark(source.read(4))[1]:
+        has_byte_order_mark = detect_byte_order_mark(source.read(4))[1]
+        if has_byte_order_mark:
             return False
         source.seek(0)
+        # Decoding the whole file raises an error for text that is not UTF-8, which would be learnt as garbage.
         parts = cut_outside_base64(text_parts(source, file.name, "", ""))
-        for _ in without_base64(parts, file.name, remarks := Remarks()):
-            pass  # text that is not UTF-8 would be learnt as garbage
+        for _ in without_base64(parts, file.name, remarks):
+            pass
     return not remarks.counts
 
 
-def _name_of_copy(file: DataFile) -> str:
-    """It changes with the file, and with the way the file is read."""
+def _copy_name(file: DataFile) -> str:
+    """Return a name for a file's copy that changes with the file, and with the way in which it is read."""
     with read_errors(file.name):
         status = Path(file.name).stat()
-    known_by = [RELEASE, file.name, status.st_size, status.st_mtime_ns, file.field, file.encoding, file.quoting]
-    return blake3.blake3(msgspec.json.encode(known_by)).hexdigest() + ".txt"
+    identity = [RELEASE, file.name, status.st_size, status.st_mtime_ns, file.field, file.encoding, file.quoting]
+    return blake3.blake3(msgspec.json.encode(identity)).hexdigest() + ".txt"
 
 
 def _write_copy(file: DataFile, copy: Path, remarks: Remarks | None) -> None:
-    """Writes the file's text, with a line end behind each document."""
-    form, part = format_of(file.name), copy.with_suffix(".part")
-    separator = b"" if form is None or form.kind is FileKind.TEXT else b"\n"
+    """Write a file's text to `copy`, with a line end after each row or extracted document."""
+    file_format = format_of(file.name)
+    separator = b"" if file_format is None or file_format.kind is FileKind.TEXT else b"\n"
+    draft = copy.with_suffix(".part")
     try:
         copy.parent.mkdir(exist_ok=True)
-        with part.open("wb") as text:
+        with draft.open("wb") as output:
             for document in read_from(file, lambda source: documents_in(source, file, remarks), None):
-                text.write(_encoded(document) + separator)
-            text.flush()
-            os.fsync(text.fileno())  # a text with this name is trusted, also after a power cut
-        part.replace(copy)
+                output.write(_to_utf8(document) + separator)
+            output.flush()
+            os.fsync(output.fileno())  # a copy with its final name is trusted, even after a power cut
+        draft.replace(copy)
     except OSError as error:
         raise DataError(f"{copy} cannot be written: {error.strerror}") from None

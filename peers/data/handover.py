@@ -1,7 +1,7 @@
 """Passes the list of data files from the supervisor to the trainer, and the trainer's progress and remarks back.
 
-All are files in the trainer's own folder: a command line has limited length, and the trainer's socket leads to the
-node.
+All three travel as files in the trainer's scratch folder. A command line would be too short for the list, and the
+trainer's socket leads to the node, which must not learn the names of private files.
 """
 
 import os
@@ -17,95 +17,102 @@ from swarm.errors import DataError, disk_errors
 from swarm.sovereignty.policy import OPEN_ONLY, Policy
 from swarm.text.escaping import printable
 
-_NAME = "data.json"
-_READ_NAME = "read"
+_LIST_NAME = "data.json"
+_PROGRESS_NAME = "read"
 _REMARKS_NAME = "remarks"
 _MAX_REMARK_BYTES = 2**16
 _OWNER_ONLY = 0o600
-_SAID_EVERY_S = 10.0
+_REPORT_INTERVAL_S = 10.0
 
 
 class TrainerData(msgspec.Struct, frozen=True, kw_only=True):
-    """The files that a trainer gets."""
+    """The data files that a trainer may read, with their policy."""
 
     trained: tuple[DataFile, ...]
     held_out: tuple[DataFile, ...] = ()
-    """Files to score new bases on, if members vote on them."""
+    """The files on which a proposed model is scored, if members vote on its quality."""
     rules: Policy = OPEN_ONLY
     """The policy that labels the files."""
     digest: str = ""
-    """Changes whenever a training file's name or content changes."""
+    """A digest that changes whenever the name or the content of a training file changes."""
 
 
-def hand_over(given: TrainerData, scratch: Path) -> Path:
-    """Writes the list, and returns its path for `take_over`. Raises StateError."""
-    path = scratch / _NAME
+def hand_over(data: TrainerData, scratch: Path) -> Path:
+    """Write the list of files for the trainer, and return the path to pass to `take_over`. Raises StateError."""
+    path = scratch / _LIST_NAME
     with disk_errors(path, "write"):
         path.unlink(missing_ok=True)
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, _OWNER_ONLY)
         with os.fdopen(descriptor, "wb") as file:
-            file.write(msgspec.json.encode(given))
+            file.write(msgspec.json.encode(data))
     return path
 
 
 def take_over(path: Path) -> TrainerData:
-    """Reads the list and removes it, since names of files are private. Raises DataError."""
+    """Read the list of files, and delete it because their names are private. Raises DataError."""
     try:
-        given = msgspec.json.decode(path.read_bytes(), type=TrainerData)
+        data = msgspec.json.decode(path.read_bytes(), type=TrainerData)
         path.unlink()
     except (OSError, msgspec.DecodeError) as error:
         raise DataError(f"the list of data files in {path} cannot be read: {error}") from None
-    return given
+    return data
 
 
 def clear(scratch: Path) -> None:
-    """Removes the files of a trainer that ended before it had read its data."""
-    for name in (_NAME, _READ_NAME, _REMARKS_NAME):
+    """Delete this module's files, which remain if a trainer ends before it has read its data."""
+    for name in (_LIST_NAME, _PROGRESS_NAME, _REMARKS_NAME):
         with suppress(OSError):  # the next start replaces it
             (scratch / name).unlink()
 
 
 def leave_remarks(scratch: Path, lines: Sequence[str]) -> None:
-    """Leaves remarks on private data for the owner's screen. A warning would stay in the node's events."""
+    """Leave remarks about private data for the supervisor to show to the data's owner.
+
+    An ordinary warning would not do, because it would be stored among the node's events.
+    """
     if not lines:
         return
-    with suppress(OSError):  # a full disk ends the training itself, with its cause
+    with suppress(OSError):  # a full disk also ends the training, which reports the cause
         draft = scratch / f"{_REMARKS_NAME}.new"
         draft.write_text("\n".join([*take_remarks(scratch), *lines]), "utf-8")
         draft.replace(scratch / _REMARKS_NAME)
 
 
 def take_remarks(scratch: Path) -> list[str]:
-    """The lines of `leave_remarks`, once."""
+    """Return the lines that `leave_remarks` has left, and delete them."""
     try:
-        taken = (scratch / _REMARKS_NAME).replace(scratch / f"{_REMARKS_NAME}.{os.getpid()}")  # more may come meanwhile
-        with taken.open("rb") as file:
-            taken.unlink()
-            told = file.read(_MAX_REMARK_BYTES)
+        # Move the file aside first, because the trainer may leave more remarks in the meantime.
+        path = (scratch / _REMARKS_NAME).replace(scratch / f"{_REMARKS_NAME}.{os.getpid()}")
+        with path.open("rb") as file:
+            path.unlink()
+            content = file.read(_MAX_REMARK_BYTES)
     except OSError:
         return []
-    return [printable(line) for line in told.decode(errors="replace").splitlines()]
+    return [printable(line) for line in content.decode(errors="replace").splitlines()]
 
 
 class ReadProgress:
-    """Reports every ten seconds how much text the trainer has read: the trainer tells, and the supervisor hears."""
+    """One end of a channel through which the trainer tells the supervisor how much text it has read.
+
+    Both ends may be called as often as is convenient, because they touch the disk only every ten seconds.
+    """
 
     def __init__(self, scratch: Path) -> None:
-        self._path = scratch / _READ_NAME
-        self._next_s = process_s() + _SAID_EVERY_S
+        self._path = scratch / _PROGRESS_NAME
+        self._next_s = process_s() + _REPORT_INTERVAL_S
 
     def report(self, count: int) -> None:
-        """Called by the trainer, as often as it likes."""
+        """Publish the number of bytes read so far. The trainer calls this."""
         if process_s() >= self._next_s:
-            self._next_s = process_s() + _SAID_EVERY_S
-            with suppress(OSError):  # a full disk ends the reading itself, with its cause
+            self._next_s = process_s() + _REPORT_INTERVAL_S
+            with suppress(OSError):  # a full disk also ends the reading, which reports the cause
                 self._path.write_text(str(count))
 
     def poll(self) -> int | None:
-        """Called by the supervisor, as often as it likes: the bytes read, if there is a new report."""
+        """Return the number of bytes read so far, or None if there is no new report. The supervisor calls this."""
         if process_s() < self._next_s:
             return None
-        self._next_s = process_s() + _SAID_EVERY_S
+        self._next_s = process_s() + _REPORT_INTERVAL_S
         try:
             count = int(self._path.read_text())
             self._path.unlink()

@@ -1,4 +1,8 @@
-"""Notes beside a charter where its corpora and frozen weights are, for the run's first node."""
+"""Remembers where a new run's corpora and frozen weights are stored, so that its first node can find them.
+
+A charter names these folders only by digest. The command that founds the run therefore writes their paths into a file
+beside the charter.
+"""
 
 import json
 import os
@@ -9,28 +13,35 @@ import msgspec
 
 from swarm.storage.disk import read_file, replace_file
 
-_PLACES_SUFFIX = ".corpora.json"
+_LOCATIONS_SUFFIX = ".corpora.json"
 
 
 def save_locations(charter: Path, folders: Mapping[str, Path]) -> None:
-    """Notes folders by digest beside the charter. One of two paths stays right if the run moves with them or without.
+    """Write the paths of some folders, by digest, into a file beside the charter.
+
+    Each folder gets a relative and an absolute path, so the charter can be moved either with the folders or alone.
 
     Raises:
-        StateError: the disk refuses.
+        StateError: the file cannot be written.
     """
-    places = {
+    locations = {
         digest: [os.path.relpath(folder.resolve(), charter.parent.resolve()), str(folder.resolve())]
         for digest, folder in folders.items()
     }
-    if places:
-        replace_file(charter.with_suffix(_PLACES_SUFFIX), [json.dumps(places, indent=2).encode()])
+    if locations:
+        replace_file(charter.with_suffix(_LOCATIONS_SUFFIX), [json.dumps(locations, indent=2).encode()])
 
 
 def find_location(charter: Path, digest: str) -> Path | None:
-    """The folder of a corpus or of frozen weights when the run was founded; None if it is unknown or gone."""
+    """Return the folder that was saved for a digest, or None if it is unknown or no longer exists."""
     try:
-        noted = json.loads(read_file(charter.with_suffix(_PLACES_SUFFIX)) or b"{}")
-        places = msgspec.convert(noted, dict[str, list[str]]).get(digest, [])
+        locations = json.loads(read_file(charter.with_suffix(_LOCATIONS_SUFFIX)) or b"{}")
+        paths = msgspec.convert(locations, dict[str, list[str]]).get(digest, [])
     except (ValueError, msgspec.ValidationError):
         return None
-    return next((folder.resolve() for place in places if (folder := charter.parent / place).is_dir()), None)
+
+    for path in paths:
+        folder = charter.parent / path
+        if folder.is_dir():
+            return folder.resolve()
+    return None

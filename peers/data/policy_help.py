@@ -1,4 +1,4 @@
-"""Helps to write a policy: suggests one for a folder, and names all keys that a written one lacks."""
+"""Helps the user to write a data policy: suggests one for a folder, and names all keys that a written one lacks."""
 
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -31,38 +31,46 @@ _COMMENTS = {
 
 
 def suggested_policy(folder: Path, jurisdiction: str | None, *, shows_all: bool = False) -> str:
-    """A policy that labels all data files of a folder, as strictly as rounds allow. Raises as `data_patterns`."""
+    """Return the text of a policy for all data files of a folder, with the strictest label that allows rounds.
+
+    Raises:
+        DataError: see `data_patterns`.
+    """
     return policy_text(data_patterns(folder, shows_all=shows_all), jurisdiction)
 
 
 def data_patterns(folder: Path, *, shows_all: bool = False) -> tuple[str, ...]:
-    """A pattern for each ending of a folder's data. Cards and metadata add none. `shows_all` is as in `choose`.
+    """Return a glob pattern for each suffix among a folder's data files. Data set cards and metadata add none.
+
+    Args:
+        shows_all: whether the user's own script trains. Files in formats that Tapestry cannot read then count too.
 
     Raises:
-        DataError: the folder cannot be listed, or holds no data; the message names the files that it does hold.
+        DataError: the folder cannot be listed, or holds no data. The message names the files that it does hold.
     """
     listing = list_folder(folder, enter_hidden=False)
     patterns = {pattern_for(file.path.name) for file in listing.files if not metadata_keyword(file.path.name)}
     if shows_all:
-        others = (each.path.name for each in listing.left_out if each.why == NO_DATA_FORMAT)
-        patterns |= {f"**/*{normalise_name(ending)}" for name in others if (ending := Path(name).suffix)[1:].isalnum()}
-    if not patterns:
-        left_out = (*listing.left_out, *(LeftOut(file.path, ABOUT_DATA) for file in listing.files))
-        known, said = (
-            " or ".join(f"*{each}" for each in DATA_SUFFIXES),
-            "".join(f"; {e}" for e in describe_left_out(left_out)),
-        )
-        raise DataError(f"{folder} holds neither a {POLICY_NAME} nor data: no {known} file with text in it{said}")
-    return tuple(sorted(patterns))
+        suffixes = (entry.path.suffix for entry in listing.left_out if entry.why == NO_DATA_FORMAT)
+        patterns |= {f"**/*{normalise_name(suffix)}" for suffix in suffixes if suffix[1:].isalnum()}
+    if patterns:
+        return tuple(sorted(patterns))
+
+    left_out = (*listing.left_out, *(LeftOut(file.path, ABOUT_DATA) for file in listing.files))
+    known = " or ".join(f"*{suffix}" for suffix in DATA_SUFFIXES)
+    details = "".join(f"; {cause}" for cause in describe_left_out(left_out))
+    raise DataError(f"{folder} holds neither a {POLICY_NAME} nor data: no {known} file with text in it{details}")
 
 
 def policy_text(globs: Sequence[str], jurisdiction: str | None) -> str:
-    values = _examples(globs, jurisdiction or "??")
+    """Return the TOML of a policy with one data set, which covers the files that match `globs`."""
+    values = _example_values(globs, jurisdiction or "??")
     table = "\n".join(f"{key} = {value}{_COMMENTS.get(key, '')}" for key, value in values.items())
     return f"version = {POLICY_VERSION}\n\n[[dataset]]\n{table}"
 
 
-def _examples(globs: Sequence[str], residency: str) -> dict[str, str]:
+def _example_values(globs: Sequence[str], residency: str) -> dict[str, str]:
+    """Return an example in TOML for each key of a data set."""
     return {
         "name": '"my texts"',
         "files": "[" + ", ".join(f'"{glob}"' for glob in globs) + "]",
@@ -75,7 +83,7 @@ def _examples(globs: Sequence[str], residency: str) -> dict[str, str]:
 
 
 def unlabelled_error(folder: Path, jurisdiction: str | None, *, shows_all: bool = False) -> TapestryError:
-    """The refusal of a data folder without a policy file, with a policy to save in its notes."""
+    """Return the error for a data folder without a policy file. If the folder has data, it suggests a policy."""
     try:
         return missing_policy_error(folder, suggested_policy(folder, jurisdiction, shows_all=shows_all))
     except DataError as no_data:
@@ -83,6 +91,7 @@ def unlabelled_error(folder: Path, jurisdiction: str | None, *, shows_all: bool 
 
 
 def missing_policy_error(folder: Path, text: str) -> TapestryError:
+    """Return an error that asks the user to save `text`, which is attached as a note, as the folder's policy."""
     error = UnlabelledDataError(
         f"{folder} has no {POLICY_NAME}: data without a label is refused; save the text above there, once it is true"
     )
@@ -91,9 +100,9 @@ def missing_policy_error(folder: Path, text: str) -> TapestryError:
 
 
 def policy_errors(path: Path, jurisdiction: str | None) -> Iterator[TapestryError]:
-    """All keys that a policy file lacks, or the first other error in it."""
+    """Yield one error that names all keys that a policy file lacks, or else the first other error in it, if any."""
     missing = _missing_keys(path, jurisdiction)
-    if any("label = " in each for each in missing):
+    if any("label = " in entry for entry in missing):
         yield UnlabelledDataError(f"{path} lacks {'; '.join(missing)}: data without a label is refused")
     elif missing:
         yield PolicyError(f"{path} lacks {'; '.join(missing)}", Reason.MISSING_FIELD)
@@ -105,21 +114,25 @@ def policy_errors(path: Path, jurisdiction: str | None) -> Iterator[TapestryErro
 
 
 def _missing_keys(path: Path, jurisdiction: str | None) -> list[str]:
-    """Missing keys by table, as they could be written; none if the file is too broken to tell."""
+    """Return each table's missing keys with example values, or nothing if the file is too broken to tell."""
     try:
-        found: dict[str, Any] = msgspec.toml.decode(decode_document(path.read_bytes()))
+        document: dict[str, Any] = msgspec.toml.decode(decode_document(path.read_bytes()))
     except (OSError, NotTextError, msgspec.DecodeError, ValueError, RecursionError):
         return []
-    if found.get("version", POLICY_VERSION) != POLICY_VERSION:
+    if document.get("version", POLICY_VERSION) != POLICY_VERSION:
         return []  # another version has other keys
-    missing = [] if "version" in found else [f"version = {POLICY_VERSION}"]
-    tables = found.get("dataset", [])
-    if not isinstance(tables, list) or not all(isinstance(each, dict) for each in cast(list[object], tables)):
+    tables = document.get("dataset", [])
+    if not isinstance(tables, list) or not all(isinstance(table, dict) for table in cast(list[object], tables)):
         return []
-    examples = _examples(["**/*.txt"], jurisdiction or "??")
-    needed = [each.name for each in msgspec.structs.fields(Dataset) if each.required]
+
+    missing: list[str] = []
+    if "version" not in document:
+        missing.append(f"version = {POLICY_VERSION}")
+
+    examples = _example_values(["**/*.txt"], jurisdiction or "??")
+    required = [field.name for field in msgspec.structs.fields(Dataset) if field.required]
     for number, table in enumerate(cast(list[dict[str, object]], tables), 1):
-        lacking = [f"{key} = {examples.get(key, '...')}" for key in needed if key not in table]
+        lacking = [f"{key} = {examples.get(key, '...')}" for key in required if key not in table]
         if lacking:
             missing.append(f"in [[dataset]] {number} {', '.join(lacking)}")
     return missing

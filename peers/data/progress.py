@@ -7,23 +7,26 @@ from pathlib import Path
 from rich.console import Console
 from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TimeRemainingColumn
 
-_SHOWN_FROM_BYTES = 10**8
-"""Smaller data is read within a moment."""
+_MIN_SHOWN_BYTES = 10**8
+"""Less data than this is read within a moment, and gets no progress bar."""
 
 
 @contextmanager
-def show_progress(console: Console, doing: str, total_bytes: int) -> Generator[Callable[[int], None]]:
-    """Yields a function to call with numbers of bytes read. The line disappears afterwards; logs get none."""
-    columns = TextColumn("{task.description}"), BarColumn(), DownloadColumn(), TimeRemainingColumn()
-    is_quiet = not console.is_terminal or total_bytes < _SHOWN_FROM_BYTES
-    with Progress(*columns, console=console, transient=True, disable=is_quiet) as line:
-        task = line.add_task(doing, total=total_bytes)
-        yield lambda count: line.advance(task, count)
+def show_progress(console: Console, description: str, total_bytes: int) -> Generator[Callable[[int], None]]:
+    """Show a progress bar, and yield a function that advances it by a number of bytes.
+
+    The bar disappears afterwards, and is not shown at all unless the console is a terminal.
+    """
+    columns = (TextColumn("{task.description}"), BarColumn(), DownloadColumn(), TimeRemainingColumn())
+    is_quiet = not console.is_terminal or total_bytes < _MIN_SHOWN_BYTES
+    with Progress(*columns, console=console, transient=True, disable=is_quiet) as bar:
+        task = bar.add_task(description, total=total_bytes)
+        yield lambda count: bar.advance(task, count)
 
 
 @contextmanager
 def show_reading(folder: Path) -> Generator[Callable[[int], None]]:
-    """The same on standard error, for all files in a folder."""
+    """Show a progress bar on standard error for reading all files in a folder. See `show_progress`."""
     size_bytes = sum(path.stat().st_size for path in folder.glob("*") if path.is_file())
     with show_progress(Console(stderr=True), f"reading {folder.name}", size_bytes) as progress:
         yield progress

@@ -1,8 +1,8 @@
-"""Finds, digests, copies and reads the files of an adopted checkpoint's tokenizer.
+"""Finds, hashes, copies and reads the files of a run's tokenizer.
 
-A run's charter names the tokenizer by digest. A peer gets it from the run, or keeps the one of `--adopt` in
-STATE/tokenizer. So everything made from the state folder alone (a Shared Base, a build, a bundle) has the tokenizer as
-well. Every reader compares the digest.
+The charter names the tokenizer by a digest of its files, and every reader compares that digest. A peer either downloads
+the tokenizer from the run, or copies that of its `--adopt` checkpoint to STATE/tokenizer. Everything that is made from
+the state folder alone, such as an export, a build or a bundle, can therefore include the tokenizer.
 """
 
 import json
@@ -20,39 +20,51 @@ from swarm.storage.shared_base import exports
 TOKENIZER_NAME = "tokenizer.json"
 TOKENIZER_FILES = (
     TOKENIZER_NAME,
-    *("tokenizer_config.json", "special_tokens_map.json", "added_tokens.json", "chat_template.jinja"),
-    *("tokenizer.model", "vocab.json", "merges.txt", "vocab.txt", "spiece.model"),
+    "tokenizer_config.json",
+    "special_tokens_map.json",
+    "added_tokens.json",
+    "chat_template.jinja",
+    "tokenizer.model",
+    "vocab.json",
+    "merges.txt",
+    "vocab.txt",
+    "spiece.model",
 )
 TOKENIZER_FOLDER = "tokenizer"
-"""In a state folder."""
+"""The name of the tokenizer's folder within a state folder."""
 _MAX_FILE_BYTES = 2**26
-"""A tokenizer's settings list its added tokens, of which there may be many thousands."""
+"""The limit for a file of settings. It is generous because they may list many thousands of added tokens."""
 
 
 def tokenizer_files(folder: Path) -> list[str]:
-    """Names of the tokenizer's files in a folder; none if the folder does not exist."""
+    """Return the names of the tokenizer files in a folder. A missing folder has none."""
     return [name for name in TOKENIZER_FILES if (folder / name).is_file()]
 
 
 def tokenizer_digest_of(folder: Path) -> str:
-    """Hex BLAKE3 over the tokenizer's files; empty if there are none. Raises ModelError."""
+    """Return the hex BLAKE3 digest of a folder's tokenizer files, or "" if it has none. Raises ModelError."""
     names = tokenizer_files(folder)
-    return files_digest(folder / name for name in sorted(names)) if names else ""
+    if not names:
+        return ""
+    return files_digest(folder / name for name in sorted(names))
 
 
 def has_tokenizer(folder: Path, digest: str) -> bool:
-    """Whether a folder holds the tokenizer with this digest. True if the digest is empty. Raises ModelError."""
+    """Return whether a folder holds the tokenizer with this digest. Raises ModelError.
+
+    An empty digest means that tokens are bytes. That needs no files, so every folder qualifies.
+    """
     return not digest or tokenizer_digest_of(folder) == digest
 
 
 def copy_tokenizer(source: Path, folder: Path) -> None:
-    """Copies the tokenizer's files into a folder that has none. Raises OSError."""
+    """Copy the tokenizer files from `source` into a folder that has none. Raises OSError."""
     for name in tokenizer_files(source):
         shutil.copyfile(source / name, folder / name)
 
 
 def keep_tokenizer(state: Path, source: Path, digest: str) -> None:
-    """Keeps the run's tokenizer in its state folder, if `source` holds it and the state folder does not yet.
+    """Copy the run's tokenizer into the state folder, if `source` holds it and the state folder does not yet.
 
     Args:
         digest: the charter's digest of the tokenizer; empty where tokens are bytes.
@@ -61,36 +73,42 @@ def keep_tokenizer(state: Path, source: Path, digest: str) -> None:
         StateError: the disk refuses.
         ModelError: a file cannot be read.
     """
-    kept = state / TOKENIZER_FOLDER
-    if has_tokenizer(kept, digest) or not has_tokenizer(source, digest):
+    target = state / TOKENIZER_FOLDER
+    if has_tokenizer(target, digest) or not has_tokenizer(source, digest):
         return
-    with disk_errors(kept):
-        shutil.rmtree(kept, ignore_errors=True)  # leftovers of a crash
-        kept.mkdir()
-        copy_tokenizer(source, kept)
+    with disk_errors(target):
+        shutil.rmtree(target, ignore_errors=True)  # leftovers of a crash
+        target.mkdir()
+        copy_tokenizer(source, target)
 
 
 def find_tokenizer(state: Path, digest: str) -> Path:
-    """The folder below a state folder that holds the run's tokenizer. Raises ModelError if there is none."""
-    kept = state / TOKENIZER_FOLDER
-    provided = (state / FOLDER_NAME / TOKENIZER_FOLDER, *(state / CORPORA_NAME).glob(f"*/{TOKENIZER_FOLDER}"))
-    for folder in (*provided, state / FOLDER_NAME, kept, *exports(state)):
+    """Return the folder within a state folder that holds the run's tokenizer. Raises ModelError if there is none."""
+    own_copy = state / TOKENIZER_FOLDER
+    candidates = (
+        state / FOLDER_NAME / TOKENIZER_FOLDER,
+        *(state / CORPORA_NAME).glob(f"*/{TOKENIZER_FOLDER}"),
+        state / FOLDER_NAME,
+        own_copy,
+        *exports(state),
+    )
+    for folder in candidates:
         if has_tokenizer(folder, digest):
             return folder
     raise ModelError(
         f"{state} does not hold the tokenizer that this run began with ({digest[:16]}...): copy its files from the "
-        f"checkpoint that the run was begun from to {kept}"
+        f"checkpoint that the run was begun from to {own_copy}"
     )
 
 
 def token_text(token: object) -> str | None:
-    """A special token in a tokenizer's settings is its text, or an object that holds the text."""
+    """Return the text of a special token, which a tokenizer's settings give as a string or inside an object."""
     content = cast(dict[str, object], token).get("content") if isinstance(token, dict) else token
     return content if isinstance(content, str) else None
 
 
 def read_text_file(path: Path) -> str:
-    """A file's text; empty if there is no such file. Raises ModelError."""
+    """Return the text of one of a tokenizer's settings files, or "" if it does not exist. Raises ModelError."""
     try:
         if path.stat().st_size > _MAX_FILE_BYTES:
             raise ModelError(f"{path} is larger than {_MAX_FILE_BYTES:,} bytes, which no tokenizer's settings are")
@@ -102,9 +120,9 @@ def read_text_file(path: Path) -> str:
 
 
 def read_json_object(path: Path) -> dict[str, Any]:
-    """The object in a JSON file; empty if there is none. Raises ModelError."""
+    """Return the object in a JSON file, or {} if the file is missing or holds something else. Raises ModelError."""
     try:
-        found: object = json.loads(read_text_file(path) or "{}")
+        value: object = json.loads(read_text_file(path) or "{}")
     except (ValueError, RecursionError) as error:
         raise ModelError(f"{path} cannot be read: {error}") from None
-    return cast(dict[str, Any], found) if isinstance(found, dict) else {}
+    return cast(dict[str, Any], value) if isinstance(value, dict) else {}

@@ -1,6 +1,7 @@
-"""Reads an adopted checkpoint's tokenizer.
+"""Encodes ordinary text with a model's tokenizer, so that the text can never produce a special token.
 
-The `tokenizers` library reads the tokenizer from `tokenizer.json`, so that no code of a checkpoint runs.
+A document that contains the string "<|endoftext|>" must not end there, so such strings are encoded like any other text.
+The `tokenizers` library reads the tokenizer from `tokenizer.json`, which means that no code of a checkpoint runs.
 """
 
 import json
@@ -21,13 +22,17 @@ from swarm.errors import ModelError
 if TYPE_CHECKING:
     from tokenizers import Tokenizer
 
-_LEADS = "a0(|"
-"""One is put before the rest of a text that was cut, since many tokenizers add a space at the beginning of a text."""
+_PREFIXES = "a0(|"
+"""Dummy characters to put before a continuation, which is the rest of a text that was cut.
+
+Many tokenizers add a space at the beginning of a text. A continuation must not get one, so it is encoded behind a
+prefix whose tokens are then removed.
+"""
 
 
 @dataclass(frozen=True)
 class TextTokenizer:
-    """A tokenizer without its special tokens: their strings are text like any other."""
+    """A tokenizer that treats the strings of its special tokens as ordinary text."""
 
     tokenizer: "Tokenizer"
     reserved: frozenset[int] = frozenset()
@@ -35,46 +40,61 @@ class TextTokenizer:
 
     @property
     def size(self) -> int:
-        """The number of tokens, with special ones."""
+        """The size of the vocabulary, including special tokens."""
         return self.tokenizer.get_vocab_size(with_added_tokens=True)
 
     @property
     def bos(self) -> int | None:
-        """The token that the tokenizer puts before every text; None if it puts none."""
-        encoded = self.tokenizer.encode("a", add_special_tokens=True)
-        return encoded.ids[0] if len(encoded.ids) > 1 and encoded.special_tokens_mask[0] else None
+        """The token that the tokenizer puts before every text, or None if it puts none."""
+        encoding = self.tokenizer.encode("a", add_special_tokens=True)
+        if len(encoding.ids) > 1 and encoding.special_tokens_mask[0]:
+            return encoding.ids[0]
+        return None
 
     @cached_property
     def unknown(self) -> int | None:
-        """The token for text that the tokenizer lacks; None if it has no such token."""
+        """The token for text that the vocabulary lacks, or None if there is no such token."""
         model = self.tokenizer.model
-        if not hasattr(model, "unk_token"):  # Unigram tells it only in its file
+        if not hasattr(model, "unk_token"):  # a Unigram model reveals it only in its file
             return json.loads(self.tokenizer.to_str())["model"].get("unk_id")
         return model.unk_token and self.tokenizer.token_to_id(model.unk_token)
 
     def reserving(self, *tokens: int | None) -> "TextTokenizer":
-        """The same tokenizer, in which no text becomes one of these tokens, special or not."""
+        """Return a tokenizer in which no text becomes one of these tokens either, whether they are special or not."""
         return TextTokenizer(self.tokenizer, self.reserved | {token for token in tokens if token is not None})
 
     def encode(self, text: str) -> list[int]:
-        """The tokens of a text, without special tokens around them."""
-        return self._as_text(text, self._plainly(text), goes_on=False)
+        """Return the tokens of a text, without special tokens around them."""
+        return self._avoid_forbidden(text, self._encode_raw(text), is_continuation=False)
 
-    def encode_all(self, texts: Sequence[str], go_on: Sequence[bool] = ()) -> list[list[int]]:
-        """`encode` on all cores. `go_on` tells for each text whether it is the rest of a text that was cut."""
-        pairs = list(zip(texts, go_on or [False] * len(texts), strict=True))
-        led = [_LEADS[0] + text if goes_on else text for text, goes_on in pairs]
-        encoded = zip(pairs, self.tokenizer.encode_batch_fast(led, add_special_tokens=False), strict=True)
-        found = [self._behind_lead(text, each.ids) if goes_on else each.ids for (text, goes_on), each in encoded]
-        # One look at the whole batch spares nearly all of them a look at each token.
-        if not np.isin(
-            concatenate_tokens(found), [*self._forbidden, *([] if self.unknown is None else [self.unknown])]
-        ).any():
-            return found
-        return [self._as_text(text, ids, goes_on=goes_on) for (text, goes_on), ids in zip(pairs, found, strict=True)]
+    def encode_all(self, texts: Sequence[str], is_continuation: Sequence[bool] = ()) -> list[list[int]]:
+        """Encode many texts as `encode` does, on all cores.
+
+        Args:
+            is_continuation: for each text, whether it is the rest of a text that was cut. By default none is.
+        """
+        items = list(zip(texts, is_continuation or [False] * len(texts), strict=True))
+        prefixed = [_PREFIXES[0] + text if continues else text for text, continues in items]
+        encodings = self.tokenizer.encode_batch_fast(prefixed, add_special_tokens=False)
+        all_ids = [
+            self._strip_prefix(text, encoding.ids) if continues else encoding.ids
+            for (text, continues), encoding in zip(items, encodings, strict=True)
+        ]
+
+        # Suspect tokens are rare, so one check of the whole batch nearly always saves checking each text.
+        suspects = list(self._forbidden)
+        if self.unknown is not None:
+            suspects.append(self.unknown)
+        if not np.isin(concatenate_tokens(all_ids), suspects).any():
+            return all_ids
+        return [
+            self._avoid_forbidden(text, ids, is_continuation=continues)
+            for (text, continues), ids in zip(items, all_ids, strict=True)
+        ]
 
     @cached_property
     def _forbidden(self) -> frozenset[int]:
+        """The tokens that no text may become. The unknown token is allowed, because some text has no other."""
         special = {token for token, added in self.tokenizer.get_added_tokens_decoder().items() if added.special}
         return (self.reserved | special) - {self.unknown}
 
@@ -83,59 +103,66 @@ class TextTokenizer:
         return None if self.unknown is None else self.tokenizer.id_to_token(self.unknown)
 
     @cached_property
-    def _leads(self) -> dict[str, list[int]]:
-        return {lead: self._plainly(lead) for lead in (*_LEADS, "")}
+    def _prefix_ids(self) -> dict[str, list[int]]:
+        return {prefix: self._encode_raw(prefix) for prefix in (*_PREFIXES, "")}
 
-    def _plainly(self, text: str) -> list[int]:
+    def _encode_raw(self, text: str) -> list[int]:
         return self.tokenizer.encode(text, add_special_tokens=False).ids
 
-    def _behind_lead(self, text: str, ids: list[int]) -> list[int]:
-        """The tokens without those of the first lead. If that has merged with the text, the other leads are tried."""
-        for lead, first in self._leads.items():
-            ids = ids if lead == _LEADS[0] else self._plainly(lead + text)
-            if ids[: len(first)] == first:
-                return ids[len(first) :]
-        raise AssertionError("the empty lead fits every text")
+    def _strip_prefix(self, text: str, ids: list[int]) -> list[int]:
+        """Remove the tokens of the first prefix from `ids`. If it has merged with the text, try the other prefixes."""
+        for prefix, prefix_ids in self._prefix_ids.items():
+            if prefix != _PREFIXES[0]:
+                ids = self._encode_raw(prefix + text)
+            if ids[: len(prefix_ids)] == prefix_ids:
+                return ids[len(prefix_ids) :]
+        raise AssertionError("the empty prefix fits every text")
 
-    def _as_text(self, text: str, ids: list[int], *, goes_on: bool) -> list[int]:
-        """The tokens, or others if a forbidden one is among them: the text is then cut inside that token's string.
+    def _avoid_forbidden(self, text: str, ids: list[int], *, is_continuation: bool) -> list[int]:
+        """Return `ids`, or if they contain a forbidden token, encode the text again with a cut inside that token.
 
-        The library leaves special tokens alone, but a Unigram model such as T5's also has them among its own pieces.
+        The library does not match special tokens in text, but a Unigram model such as T5's also has them among its
+        ordinary pieces.
         """
-        unknown = self._unknown_string
-        if self._forbidden.isdisjoint(ids) and not (unknown and unknown in text and self.unknown in ids):
+        unknown_string = self._unknown_string
+        spells_unknown = unknown_string and unknown_string in text and self.unknown in ids
+        if self._forbidden.isdisjoint(ids) and not spells_unknown:
             return ids
-        found = self.tokenizer.encode(text, add_special_tokens=False)
+
+        encoding = self.tokenizer.encode(text, add_special_tokens=False)
         spans = [
             (start, end)
-            for token, (start, end) in zip(found.ids, found.offsets, strict=True)
-            if token in self._forbidden or (token == self.unknown and text[start:end].strip() == unknown)
+            for token, (start, end) in zip(encoding.ids, encoding.offsets, strict=True)
+            if token in self._forbidden or (token == self.unknown and text[start:end].strip() == unknown_string)
         ]
         cuts = sorted({(start + end) // 2 for start, end in spans if end - start > 1})
         if not cuts:
             return ids  # a single character cannot be cut
+
         parts = [text[start:end] for start, end in pairwise([0, *cuts, len(text)])]
-        return list(chain.from_iterable(self.encode_all(parts, [goes_on, *[True] * len(cuts)])))
+        continuations = [is_continuation] + [True] * len(cuts)
+        return list(chain.from_iterable(self.encode_all(parts, continuations)))
 
 
 def concatenate_tokens(texts: Sequence[list[int]]) -> NDArray[np.int32]:
-    """The tokens of all texts. An unsigned array converts them four times as fast as numpy does."""
-    tokens = array("I")
+    """Return the tokens of several texts as one array."""
+    tokens = array("I")  # an unsigned array converts lists four times as fast as numpy does
     for ids in texts:
         tokens.fromlist(ids)
     return np.frombuffer(tokens, np.int32)
 
 
 def read_tokenizer(folder: Path) -> TextTokenizer:
-    """The tokenizer of a checkpoint folder. Raises ModelError."""
+    """Load the tokenizer of a checkpoint folder. Raises ModelError."""
     from tokenizers import Tokenizer
 
     path = folder / TOKENIZER_NAME
     try:
         tokenizer = Tokenizer.from_file(str(path))
     except Exception as error:  # noqa: BLE001
-        # the library raises a bare Exception for missing and for unreadable files
-        raise ModelError(f"{path} cannot be read: {next(iter(str(error).splitlines()), '')}") from None
+        # The library raises a bare Exception for missing and for unreadable files.
+        lines = str(error).splitlines()
+        raise ModelError(f"{path} cannot be read: {lines[0] if lines else ''}") from None
     tokenizer.no_truncation()
     tokenizer.no_padding()
     tokenizer.encode_special_tokens = True  # as text: "<|endoftext|>" inside a document must not end it
@@ -143,15 +170,18 @@ def read_tokenizer(folder: Path) -> TextTokenizer:
 
 
 def config_of_tokens(vocabulary: int, boundary: int, bos: int | None = None) -> dict[str, int]:
-    """The fields about tokens in a new model's config; `boundary_of` reads them."""
+    """Return the fields of a new model's config that describe its tokens. `boundary_of` reads them back."""
     return {"vocab_size": vocabulary, "bos_token_id": boundary if bos is None else bos, "eos_token_id": boundary}
 
 
 def boundary_of(config: Any) -> int:
-    """The token that ends a text for a model, or else the one that begins it; 0 if its config names neither."""
-    parts = (config, getattr(config, "text_config", None))
-    for named in (getattr(part, key, None) for key in ("eos_token_id", "bos_token_id") for part in parts):
-        first = named[0] if isinstance(named, list) and named else named
-        if isinstance(first, int) and first >= 0:
-            return first
+    """Return the token that separates documents: the config's EOS token, else its BOS token, else 0."""
+    sections = (config, getattr(config, "text_config", None))
+    for key in ("eos_token_id", "bos_token_id"):
+        for section in sections:
+            token = getattr(section, key, None)
+            if isinstance(token, list) and token:
+                token = token[0]
+            if isinstance(token, int) and token >= 0:
+                return token
     return 0

@@ -121,9 +121,9 @@ def with_default_model(charter: Charter, options: RunOptions) -> Charter:
     pc = hypothetical_peer(options.gpu_gb, usual_memory_gb(options.gpu_gb) * 5 / 8)
     for draft in drafts:
         run = with_home_link_settings(draft, options)
-        setups = [pc.on("float32")]
+        setups = [pc.with_memory_mode("float32")]
         if run.model.parameters >= _MIN_PARAMETERS_FOR_LEAN:
-            setups.append(pc.on("lean"))
+            setups.append(pc.with_memory_mode("lean"))
         if any(setup.fit(run) is Fit.GOOD and setup.needs(run).placement == IN_MEMORY for setup in setups):
             return draft
     return drafts[-1]

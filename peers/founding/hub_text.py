@@ -312,7 +312,7 @@ class HubText:
             if has_conversations_in(io.BufferedReader(self._open(entry, progress)), file):
                 raise ConversationsError(file.name, partial(self._read_rows, entry, file)) from None
             raise DataError(
-                f"{error.lack}: name the one with the text, as in --field {shell_word(error.likely)}"
+                f"{error.problem}: name the one with the text, as in --field {shell_word(error.likely)}"
             ) from None
         progress(remote.unreported_bytes)
 

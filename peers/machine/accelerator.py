@@ -1,4 +1,7 @@
-"""Describes the device that a trainer computes on. Imports no torch."""
+"""Defines `Device`, which describes the hardware that a trainer computes on, and the types of the trainer's options.
+
+This module does not import torch, so the supervisor can use it too.
+"""
 
 import os
 import platform
@@ -11,76 +14,82 @@ from typing import Literal
 from swarm.errors import DeviceError
 
 Kind = str
-"""Torch's name, such as "cpu", "cuda" (ROCm's devices too), "mps" or "xpu"."""
+"""Torch's name for a type of device, such as "cpu", "cuda" (which includes ROCm), "mps" or "xpu"."""
 DeviceChoice = str
-"""A kind, or "auto"."""
+"""A `Kind`, or "auto"."""
 Precision = Literal["fp32", "bf16", "fp16"]
 Split = Literal["auto", "whole", "parts"]
-"""With several devices: all of the model for each, or a part."""
+"""Whether each of several devices gets the whole model or a part of it."""
 FrozenFormat = Literal["bf16", "nf4"]
 """How a device holds the frozen weights of an adapter run. "bf16" also stands for a float16 checkpoint's own bits."""
 Frozen = Literal["auto", "bf16", "nf4"]
-"""A form, or the one that fits."""
+"""A `FrozenFormat`, or "auto" for the best one that fits."""
 MemoryMode = Literal["float32", "lean", "streamed"]
-"""How a trainer holds all weights. Each memory mode needs less of a device than the one before it, and is slower."""
+"""How a trainer holds all weights. Each mode needs less device memory than the one before it, and is slower."""
 MemoryModeChoice = Literal["auto", "float32", "lean", "streamed"]
 States = Literal["full", "8bit"]
 """The precision of AdamW's states in float32 mode."""
-GPU_TFLOPS, CPU_TFLOPS = 10.0, 0.05
-"""Speeds in training: of a gaming GPU, and of one or two cores."""
+GPU_TFLOPS = 10.0
+"""The typical training speed of a gaming GPU."""
+CPU_TFLOPS = 0.05
+"""The typical training speed of one or two CPU cores."""
 PREFERRED: tuple[Precision, ...] = ("bf16", "fp16", "fp32")
-"""bf16 has float32's range and needs no loss scaling, fp16 does; float32 works everywhere."""
+"""The precisions, best first. Unlike fp16, bf16 has float32's range and needs no loss scaling."""
 
 
 @dataclass(frozen=True)
 class Device:
-    """One place to train on."""
+    """A CPU, an accelerator, or several accelerators of one kind."""
 
     kind: Kind
     name: str
     memory_bytes: int
     precisions: tuple[Precision, ...]
-    """Precisions that the device computes in hardware."""
+    """The precisions that the device computes in hardware."""
     count: int = 1
-    """The number of devices. Of unequal ones, the other fields describe what all of them have."""
+    """The number of devices. If they are unequal, the other fields describe what all of them have."""
     free_bytes: int | None = None
-    """Memory that was left when the driver had started, which takes some itself; None if unknown, and on a CPU."""
+    """The memory that was left after the driver had taken its part, or None if that is unknown or this is a CPU."""
     headroom_bytes: int = 0
-    """Memory that the trainer leaves free."""
+    """The memory that the trainer leaves free."""
     uuids: tuple[str, ...] = ()
-    """The UUIDs of NVIDIA's cards, in the order in which ranks take them; empty for other devices."""
+    """The UUIDs of NVIDIA's cards, in the order in which ranks take them. Other devices have none."""
     warning: str = ""
-    """Why the CPU trains although the machine has a GPU, with the remedy; empty otherwise."""
+    """Why the CPU trains although the machine has a GPU, with the remedy, if that is the case."""
 
     @property
     def precision(self) -> Precision:
-        """The precision that a trainer uses here. On a CPU always float32: bf16 is slower without a unit for it."""
+        """The precision that a trainer uses here. A CPU always uses float32, since bf16 is slower if it is emulated."""
         if self.kind == "cpu":
             return "fp32"
         return next(precision for precision in PREFERRED if precision in self.precisions)
 
 
 def combine_devices(cards: Sequence[Device]) -> Device:
-    """Several devices as one: the smallest memory, and the precisions that all of them have."""
-    free = [card.free_bytes for card in cards if card.free_bytes is not None]
+    """Describe several cards as one device, with their smallest memory and the precisions that all of them have."""
+    known_free_bytes = [card.free_bytes for card in cards if card.free_bytes is not None]
+    common_precisions: list[Precision] = []
+    for precision in cards[0].precisions:
+        if all(precision in card.precisions for card in cards):
+            common_precisions.append(precision)
     return Device(
         kind=cards[0].kind,
         name=" / ".join(dict.fromkeys(card.name for card in cards)),
         memory_bytes=min(card.memory_bytes for card in cards),
-        precisions=tuple(each for each in cards[0].precisions if all(each in card.precisions for card in cards)),
+        precisions=tuple(common_precisions),
         count=len(cards),
-        free_bytes=min(free, default=None),
+        free_bytes=min(known_free_bytes, default=None),
         uuids=tuple(uuid for card in cards for uuid in card.uuids),
     )
 
 
 def devices_to_use(device: Device, wanted: int | None, *, is_own_script: bool = False) -> int:
-    """The number of ranks of a trainer: `wanted`, or by default one for each accelerator, and one on a CPU.
+    """Return a trainer's number of ranks, which is `wanted`, or by default one for each accelerator and one on a CPU.
 
-    A user's own script is started once by default, since it may not know of other ranks.
+    A user's own script is started only once by default, since it may not be written for several ranks.
 
     Raises:
-        DeviceError: the machine has fewer devices.
+        DeviceError: the machine has fewer devices than are wanted.
     """
     if wanted is None:
         return 1 if is_own_script else device.count
@@ -89,28 +98,37 @@ def devices_to_use(device: Device, wanted: int | None, *, is_own_script: bool = 
     return wanted
 
 
-def devices_for(batch_size: int, most: int) -> int:
-    """The largest number of devices, up to `most`, that share a batch evenly."""
-    return next(count for count in range(min(batch_size, most), 0, -1) if batch_size % count == 0)
+def devices_for(batch_size: int, max_devices: int) -> int:
+    """Return the largest number of devices, up to `max_devices`, among which a batch can be divided evenly."""
+    return next(count for count in range(min(batch_size, max_devices), 0, -1) if batch_size % count == 0)
 
 
 def cpu() -> Device:
-    """This machine's processor."""
+    """Describe this machine's processor."""
     memory_bytes = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
+    flags = _read_cpu_flags()
+    if "avx512f" in flags:
+        instruction_set = "AVX512"
+    elif "avx2" in flags:
+        instruction_set = "AVX2"
+    else:
+        instruction_set = platform.machine()
+    return Device("cpu", f"{instruction_set}, {os.cpu_count()} cores", memory_bytes, cpu_precisions(flags))
+
+
+def _read_cpu_flags() -> set[str]:
     try:
-        listed = re.search(r"^(?:flags|Features)\s*:(.*)", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
+        match = re.search(r"^(?:flags|Features)\s*:(.*)", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
     except OSError:  # not Linux
-        listed = None
-    flags = set(listed[1].split() if listed else ())
-    units = "AVX512" if "avx512f" in flags else "AVX2" if "avx2" in flags else platform.machine()
-    return Device("cpu", f"{units}, {os.cpu_count()} cores", memory_bytes, cpu_precisions(flags))
+        return set()
+    return set(match[1].split()) if match else set()
 
 
 def cpu_precisions(flags: Set[str]) -> tuple[Precision, ...]:
-    """The precisions that a CPU with these flags (Linux's names, x86 and Arm) computes in hardware."""
-    found: list[Precision] = ["fp32"]
+    """Return the precisions that an x86 or Arm CPU with these flags, as Linux names them, computes in hardware."""
+    precisions: list[Precision] = ["fp32"]
     if flags & {"avx512_bf16", "amx_bf16", "bf16"}:
-        found.append("bf16")
+        precisions.append("bf16")
     if flags & {"avx512_fp16", "amx_fp16", "asimdhp"}:
-        found.append("fp16")
-    return tuple(found)
+        precisions.append("fp16")
+    return tuple(precisions)

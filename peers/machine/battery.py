@@ -1,4 +1,4 @@
-"""Tells whether this machine runs on battery."""
+"""Detects whether this machine runs on battery, in which case a shared machine pauses its training."""
 
 import sys
 from contextlib import suppress
@@ -8,7 +8,7 @@ import psutil
 
 
 def is_on_battery(root: Path = Path("/")) -> bool:
-    """Whether the machine has a battery of its own and is unplugged. `root` is where sysfs is looked for."""
+    """Return whether the machine has a battery of its own and is unplugged. `root` is where sysfs is looked for."""
     if sys.platform == "linux":
         # On Linux, psutil takes the battery of a wireless mouse for the machine's.
         return _sysfs_says_unplugged(root / "sys/class/power_supply")
@@ -21,7 +21,9 @@ def is_on_battery(root: Path = Path("/")) -> bool:
 def _sysfs_says_unplugged(folder: Path) -> bool:
     # The scope "Device" marks the power supply of a mouse, a gamepad or a headset.
     supplies = [supply for supply in folder.glob("*") if _read(supply / "scope") != "Device"]
-    batteries = [each for each in supplies if _read(each / "type") == "Battery" and _read(each / "present") != "0"]
+    batteries = [
+        supply for supply in supplies if _read(supply / "type") == "Battery" and _read(supply / "present") != "0"
+    ]
     states = {_read(battery / "status") for battery in batteries}
     if not batteries or "Charging" in states:
         return False
@@ -30,7 +32,7 @@ def _sysfs_says_unplugged(folder: Path) -> bool:
         return False
     if "Discharging" in states:
         return True
-    # The battery is full, or does not tell. Any source of power counts now, including a USB-C port.
+    # The battery is full, or its state is unknown. Any source of power counts now, including a USB-C port.
     sources = [supply for supply in supplies if _read(supply / "type") != "Battery"]
     has_adapter = any(_read(source / "type") == "Mains" for source in sources)
     return has_adapter and all(_read(source / "online") in ("0", "") for source in sources)

@@ -1,7 +1,8 @@
-"""Predicts what a day in a run takes of a machine: growth on its disk, writes to it, and traffic. Pure.
+"""Predicts what a day in a run costs a machine: the growth of its state folder, its disk writes, and its traffic.
 
-The figures are for 24 hours among the same peers. `tapestry bench home` and `make lab NAME=disk` compare them with
-simulated and with real peers.
+`tapestry join` and `tapestry doctor` show these figures. They are estimates for 24 hours among the same peers, made by
+counting a typical round's messages. `tapestry bench home` and `make lab NAME=disk` compare them with simulated and with
+real peers. All functions are pure.
 """
 
 import math
@@ -31,59 +32,72 @@ from swarm.storage import write_budget
 from swarm.storage.checkpoints import usual_rounds
 
 ENTRY_BYTES = 398
-"""A sent frame in the ledger and its tree."""
-DIGEST_BYTES, RECEIPT_BYTES, HEAD_BYTES = 43, 540, 370
-"""A frame on a receipt, a receipt without its frames, and a signed head of the ledger."""
+"""The space that a sent frame takes in the ledger and its hash tree."""
+DIGEST_BYTES = 43
+"""The space that a frame takes on a receipt."""
+RECEIPT_BYTES = 540
+"""The size of a receipt without its frames."""
+HEAD_BYTES = 370
+"""The size of a signed head of the ledger."""
 PAGE_BYTES = 4096
 """A file takes whole pages, and every sync writes its last page again."""
 UPKEEP_BYTES_PER_S = {False: 1300, True: 4400}
 """libp2p's own traffic, such as tests of reachability, by whether a peer is dialable. Measured among seven peers."""
-_JOIN_BYTES, _CHUNK_BYTES = 1300, 36
-"""A signed join with its vote, and a chunk's digest, in a record."""
+_JOIN_BYTES = 1300
+"""The space that a signed request to join, with its vote, takes in a commit record."""
+_CHUNK_DIGEST_BYTES = 36
 _DIALABLE_SHARE = 0.2
+"""The share of a large run's trainers that is assumed to be dialable."""
 _RELAYED_FRAMES = 10
-"""Frames of the questions that a peer behind NAT puts to others behind NAT in a round."""
+"""The frames that a peer behind NAT sends in a round to query others behind NAT."""
 _SMALL_FRAME_BYTES = 700
-"""On the wire, with its stream's opening and its packets' headers."""
+"""The size of a small frame on the wire, with its stream's opening and its packets' headers."""
 _ANNOUNCEMENT_BYTES = 1400
-_MEASURED_BYTES = 4_000_000
+_MIN_MEASURED_BYTES = 4_000_000
 """Rounds with fewer bytes each way measure no links (`swarm.net.tcp.rates`), so their owners get equal shares."""
 _INNER_BYTES_PER_S = 10e6
-"""A fiftieth of an SSD's rate: the most that the inner optimizer's saves take."""
+"""The highest average rate at which the inner optimizer's state is saved, which is a fiftieth of an SSD's."""
 
 
 class RunPeers(msgspec.Struct, frozen=True, kw_only=True):
-    """The peers of a run. Auxiliary peers are taken for dialable servers."""
+    """The numbers of peers in a run. Auxiliary peers are assumed to be dialable servers."""
 
     trainers: int
     auxiliary: int = 0
     dialable: int = 0
-    """Of both kinds."""
+    """The number of dialable peers of both kinds."""
 
     @property
     def participants(self) -> int:
+        """The number of all peers."""
         return self.trainers + self.auxiliary
 
     def joined(self, *, trains: bool, is_dialable: bool) -> "RunPeers":
-        """With one more peer. A lone peer sends nothing, and none but trainers make rounds: then one more is there."""
-        auxiliary = self.auxiliary + (not trains)
-        trainers = max(1, 2 - auxiliary, self.trainers + trains)
-        # The DHT shows only a sample of a large run.
-        least = auxiliary + round(_DIALABLE_SHARE * trainers) if self.participants > WHOLE_ENTRIES else 1
-        return RunPeers(trainers=trainers, auxiliary=auxiliary, dialable=max(least, self.dialable + is_dialable))
+        """Return the numbers after one more peer has joined."""
+        trainers = self.trainers + 1 if trains else self.trainers
+        auxiliary = self.auxiliary if trains else self.auxiliary + 1
+        dialable = self.dialable + 1 if is_dialable else self.dialable
+        # There is no traffic without a trainer or for a lone peer, so assume that another trainer will come.
+        trainers = max(1, 2 - auxiliary, trainers)
+
+        min_dialable = 1
+        if self.participants > WHOLE_ENTRIES:  # the DHT shows only a sample of a large run
+            min_dialable = auxiliary + round(_DIALABLE_SHARE * trainers)
+        return RunPeers(trainers=trainers, auxiliary=auxiliary, dialable=max(min_dialable, dialable))
 
 
 class Daily(msgspec.Struct, frozen=True, kw_only=True):
-    """Bytes a day."""
+    """What one day costs a peer, in bytes."""
 
     growth_bytes: int
-    """Ledger, receipts and records, which stay for good."""
+    """The growth of the ledger, the receipts and the records, which are never deleted."""
     written_bytes: int
     traffic_bytes: int
-    """In both directions."""
+    """The traffic in both directions together."""
 
     @property
     def sentence(self) -> str:
+        """The three figures in words."""
         return (
             f"in 24 hours its disk grows by about {format_size(self.growth_bytes)} and takes "
             f"{format_size(self.written_bytes)} of writes, and its traffic is {format_size(self.traffic_bytes)}"
@@ -92,11 +106,11 @@ class Daily(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass(frozen=True, kw_only=True)
 class PeerInRun:
-    """One peer in a run. The other trainers' links are taken to be as fast as its own."""
+    """A model of one peer's costs in a run. The other trainers' links are assumed to be as fast as its own."""
 
     charter: Charter
     company: RunPeers
-    """This peer included."""
+    """The run's peers, including this one."""
     is_dialable: bool
     choices: TrainerSetup = field(default_factory=TrainerSetup)
     link_bps: float = HOME_BPS
@@ -105,45 +119,49 @@ class PeerInRun:
 
     @property
     def owned(self) -> float:
-        """Its share of the chunks, once it has earned any."""
-        return self._shares[0] if self.is_dialable else 0.0
+        """The share of the chunks that it owns, once it has served long enough to own any."""
+        return self._owner_shares[0] if self.is_dialable else 0.0
 
     @property
     def peers_phrase(self) -> str:
+        """A phrase that says for how many peers the figures are."""
         return f"among {self.company.participants} peers, {self.company.dialable} of them dialable"
 
     @property
     def first_day_note(self) -> str:
-        """Goes on from a day's sentence, in a run with frozen weights."""
-        size_bytes = self.choices.has_trainer * self.charter.model.adapter.frozen_bytes
-        return (
-            f"; on the first day the frozen weights add up to {format_size(size_bytes)} to each" if size_bytes else ""
-        )
+        """The continuation of `Daily.sentence` if the peer has to download frozen weights, and otherwise ""."""
+        frozen_bytes = self.charter.model.adapter.frozen_bytes
+        if not self.choices.has_trainer or not frozen_bytes:
+            return ""
+        return f"; on the first day the frozen weights add up to {format_size(frozen_bytes)} to each"
 
     @property
     def round_bytes(self) -> tuple[float, float]:
-        """Sent and received in one all-reduce."""
-        return self._reduced(self.owned)
+        """The bytes that it sends and receives in one all-reduce."""
+        return self._all_reduce_bytes(self.owned)
 
     def daily(self, round_s: float) -> Daily:
-        """A day of rounds of this length."""
-        company, rounds = self.company, write_budget.DAY_S / round_s
+        """Return the costs of a day of rounds of this length."""
         needs = needs_of(self.charter, self.choices)
-        sent, received = self._chunk_frames()
-        small, partners = self._small_frames(round_s), self._partners()
-        evidence = (sent + small) * (ENTRY_BYTES + DIGEST_BYTES) + (received + small) * DIGEST_BYTES
-        record = self._record_bytes()
-        growth = evidence + 2 * partners * RECEIPT_BYTES + HEAD_BYTES + PAGE_BYTES * math.ceil(record / PAGE_BYTES)
-        written = growth + self._saved_bytes(round_s, needs.memory_mode or "float32") + PAGE_BYTES * 3 * (partners + 3)
-        written += needs.round_written_bytes
-        entries = (
-            min(company.participants, MAX_GROUP_PEERS)
-            + min(company.dialable, 20)
-            + self.is_dialable * company.participants
-        )
-        upkeep = self._announcements(round_s) * entries * _ANNOUNCEMENT_BYTES
-        upkeep += round_s * UPKEEP_BYTES_PER_S[self.is_dialable]
-        traffic = sum(self.round_bytes) + 2 * small * _SMALL_FRAME_BYTES + 2 * record + upkeep
+        chunks_sent, chunks_received = self._chunk_frames()
+        small_frames = self._small_frames(round_s)
+        exchanges = self._notary_exchanges()
+        record_bytes = self._record_bytes()
+
+        # Every frame is listed on a receipt, and those that it sends are also in its ledger.
+        frame_bytes = (chunks_sent + small_frames) * (ENTRY_BYTES + DIGEST_BYTES)
+        frame_bytes += (chunks_received + small_frames) * DIGEST_BYTES
+        record_file_bytes = PAGE_BYTES * math.ceil(record_bytes / PAGE_BYTES)
+        growth = frame_bytes + 2 * exchanges * RECEIPT_BYTES + HEAD_BYTES + record_file_bytes
+
+        saved_bytes = self._saved_bytes(round_s, needs.memory_mode or "float32")
+        synced_page_bytes = PAGE_BYTES * 3 * (exchanges + 3)
+        written = growth + saved_bytes + synced_page_bytes + needs.round_written_bytes
+
+        small_frame_bytes = 2 * small_frames * _SMALL_FRAME_BYTES
+        traffic = sum(self.round_bytes) + small_frame_bytes + 2 * record_bytes + self._upkeep_bytes(round_s)
+
+        rounds = write_budget.DAY_S / round_s
         return Daily(
             growth_bytes=round(rounds * growth),
             written_bytes=round(rounds * written),
@@ -154,94 +172,135 @@ class PeerInRun:
     def _run(self) -> Run:
         return Run(self.charter).of_round(1)
 
+    @property
+    def _other_dialable(self) -> int:
+        return self.company.dialable - 1 if self.is_dialable else self.company.dialable
+
     @cached_property
-    def _shares(self) -> list[float]:
-        """The dialable peers' shares of the chunks, as the plan of an all-reduce gives them. This peer is the first."""
-        run, (participants, dialable) = self._run, (self.company.participants, max(1, self.company.dialable))
-        servers = min(dialable - self.is_dialable, self.company.auxiliary - (not self.choices.has_trainer))
-        rates_bps = [min(MAX_RATE_BPS, int(self.link_bps))] * (dialable - servers) + [MAX_RATE_BPS] * servers
+    def _owner_shares(self) -> list[float]:
+        """The dialable peers' shares of the chunks, as the plan of an all-reduce assigns them. This peer is first."""
+        participants = self.company.participants
+        dialable = max(1, self.company.dialable)
         if not self.charter.training.round_seconds:
             return [1 / max(dialable, participants // MAX_GROUP_PEERS)] * dialable
+
+        other_owners = dialable - 1 if self.is_dialable else dialable
+        other_auxiliary = self.company.auxiliary if self.choices.has_trainer else self.company.auxiliary - 1
+        servers = min(other_owners, other_auxiliary)
+        rates_bps = [min(MAX_RATE_BPS, int(self.link_bps))] * (dialable - servers) + [MAX_RATE_BPS] * servers
+
         if participants > MAX_GROUP_PEERS:
-            loads = cohorts.choose_owners(dict(enumerate(rates_bps)), {}, participants, run.peer_bps)
-            weights = [loads.get(number, 0) for number in range(dialable)]
+            loads = cohorts.choose_owners(dict(enumerate(rates_bps)), {}, participants, self._run.peer_bps)
+            weights = [loads.get(index, 0) for index in range(dialable)]
         else:
-            if min(self._reduced(1 / dialable)) < _MEASURED_BYTES:
+            if min(self._all_reduce_bytes(1 / dialable)) < _MIN_MEASURED_BYTES:
                 rates_bps = [0] * dialable
-            weights = OwnerLimits.for_run(run, frozenset()).cap_at_half(
-                owner_shares(rates_bps, participants), rates_bps, participants
-            )
+            limits = OwnerLimits.for_run(self._run, frozenset())
+            weights = limits.cap_at_half(owner_shares(rates_bps, participants), rates_bps, participants)
         return [weight / sum(weights) for weight in weights]
 
-    def _reduced(self, owned: float) -> tuple[float, float]:
-        company, trains = self.company, self.choices.has_trainer
+    def _all_reduce_bytes(self, owned: float) -> tuple[float, float]:
         return round_traffic(
-            self.charter, participants=company.participants, trainers=company.trainers, owned=owned, trains=trains
+            self.charter,
+            participants=self.company.participants,
+            trainers=self.company.trainers,
+            owned=owned,
+            trains=self.choices.has_trainer,
         )
 
     def _chunk_frames(self) -> tuple[float, float]:
-        """Parts and results that it sends in a round, and those that it receives."""
-        company, trains, owned, chunks = self.company, self.choices.has_trainer, self.owned, self._run.grid.chunks
-        sent = trains * (1 - owned) + owned * (company.participants - 1)
-        return chunks * sent, chunks * (owned * (company.trainers - trains) + 1 - owned)
+        """Return the numbers of frames with chunks of updates or means that it sends and receives in a round."""
+        owned = self.owned
+        own_updates = 1 if self.choices.has_trainer else 0
+        sent_per_chunk = own_updates * (1 - owned) + owned * (self.company.participants - 1)
+        received_per_chunk = owned * (self.company.trainers - own_updates) + 1 - owned
+        chunks = self._run.grid.chunks
+        return chunks * sent_per_chunk, chunks * received_per_chunk
 
     def _small_frames(self, round_s: float) -> float:
-        """All other frames that it sends in a round."""
-        run, participants, dialable = self._run, self.company.participants, self.company.dialable
-        polls = round_s / usual_pause_s(run, round_s) * 0.8
-        lanes = sum(map(bool, self._shares)) if participants <= MAX_GROUP_PEERS else 1
-        # A question is two frames, with its hello. So are a lane's opening and a join.
-        called = min(MAX_NOTARIES_PER_ROUND, dialable - self.is_dialable)
-        frames = 2 * (polls + lanes - bool(self.owned) + 1) + 3 * called + self._announcements(round_s)
-        clocks = min(MAX_ASKED, participants - 1) * round_s / CHECK_EVERY_S
+        """Return the number of all other frames that it sends in a round."""
+        participants = self.company.participants
+        dialable = self.company.dialable
+        polls = round_s / usual_pause_s(self._run, round_s) * 0.8
+        owners = sum(1 for share in self._owner_shares if share) if participants <= MAX_GROUP_PEERS else 1
+        own_lane = 1 if self.owned else 0  # it opens no lane to itself
+        notary_calls = min(MAX_NOTARIES_PER_ROUND, self._other_dialable)
+        clock_checks = min(MAX_ASKED, participants - 1) * round_s / CHECK_EVERY_S
+
+        # A poll, the opening of a lane and the one request to join each take two frames, including their hello.
+        frames = 2 * (polls + owners - own_lane + 1) + 3 * notary_calls + self._announcements(round_s)
         if not self.is_dialable:
-            return frames + 3 * clocks * dialable / participants + _RELAYED_FRAMES
-        busy_s = min(0.8 * round_s, 8 * max(self.round_bytes) / self.link_bps)
-        as_leader = participants * (busy_s / max(HEARTBEAT_S, run.beat_s) + polls + 3)
+            return frames + 3 * clock_checks * dialable / participants + _RELAYED_FRAMES
+
+        # A dialable peer also answers as a notary, relays for others, and sometimes leads.
         relayed = _RELAYED_FRAMES * (participants - dialable) ** 2 / participants / dialable
-        return frames + 3 * clocks + self._partners() - called + relayed + self._leading_share() * as_leader
+        busy_s = min(0.8 * round_s, 8 * max(self.round_bytes) / self.link_bps)
+        heartbeats = busy_s / max(HEARTBEAT_S, self._run.beat_s)
+        as_leader = self._leading_share() * (participants * (heartbeats + polls + 3))
+        return frames + 3 * clock_checks + self._notary_exchanges() - notary_calls + relayed + as_leader
 
     def _voters(self) -> int:
-        return MAX_VOTERS if self.charter.quorum.spread and self.company.participants >= LARGE_ROSTER else VOTERS
+        """Return the size of the committee."""
+        is_large = self.charter.quorum.spread and self.company.participants >= LARGE_ROSTER
+        return MAX_VOTERS if is_large else VOTERS
 
     def _leading_share(self) -> float:
-        """The part of the rounds that it leads. A newcomer is in a committee only if that lacks dialable peers."""
+        """Return the share of the rounds that it leads, given that it is dialable."""
         company = self.company
         if self.charter.quorum.kind != "committee":
             return 1 / company.dialable
-        voters = self._voters()
-        has_place = company.auxiliary < VOTERS or not self.choices.has_trainer
-        votes = (self.votes and has_place) or company.dialable <= voters // 2 + 1 or company.participants <= voters
-        return votes / min(voters, company.dialable)
 
-    def _partners(self) -> float:
-        """Exchanges of heads and receipts in a round. Every peer calls dialable ones."""
-        others = self.company.dialable - self.is_dialable
-        callers = (self.company.participants - 1) * min(1.0, MAX_NOTARIES_PER_ROUND / max(1, self.company.dialable))
-        return min(MAX_NOTARIES_PER_ROUND, others) + self.is_dialable * callers
+        # A newcomer is in the committee only if that lacks peers, or lacks dialable ones.
+        voters = self._voters()
+        is_needed = company.dialable <= voters // 2 + 1 or company.participants <= voters
+        has_free_place = company.auxiliary < VOTERS or not self.choices.has_trainer
+        if is_needed or (self.votes and has_free_place):
+            return 1 / min(voters, company.dialable)
+        return 0.0
+
+    def _notary_exchanges(self) -> float:
+        """Return its exchanges of ledger heads and receipts in a round. Every peer calls some dialable ones."""
+        calls = min(MAX_NOTARIES_PER_ROUND, self._other_dialable)
+        if not self.is_dialable:
+            return calls
+        chance_of_call = min(1.0, MAX_NOTARIES_PER_ROUND / max(1, self.company.dialable))
+        return calls + (self.company.participants - 1) * chance_of_call
 
     def _announcements(self, round_s: float) -> float:
+        """Return how often it announces itself in the DHT during a round."""
         return 1 + round_s / max(5.0, idle_period_s(self._run))
 
+    def _upkeep_bytes(self, round_s: float) -> float:
+        """Return the traffic of the DHT and of libp2p itself during a round."""
+        entries = min(self.company.participants, MAX_GROUP_PEERS) + min(self.company.dialable, 20)
+        if self.is_dialable:
+            entries += self.company.participants
+        dht_bytes = self._announcements(round_s) * entries * _ANNOUNCEMENT_BYTES
+        return dht_bytes + round_s * UPKEEP_BYTES_PER_S[self.is_dialable]
+
     def _record_bytes(self) -> float:
+        """Return the size of a commit record."""
         participants = self.company.participants
-        signed = (
-            min(participants, self._voters() + self.company.auxiliary)
-            if allows_compact_entries(self._run)
-            else participants
-        )
-        return (
-            signed * _JOIN_BYTES + (participants - signed) * COMPACT_ENTRY_BYTES + self._run.grid.chunks * _CHUNK_BYTES
-        )
+        full_entries = participants
+        if allows_compact_entries(self._run):
+            full_entries = min(participants, self._voters() + self.company.auxiliary)
+        roster_bytes = full_entries * _JOIN_BYTES + (participants - full_entries) * COMPACT_ENTRY_BYTES
+        return roster_bytes + self._run.grid.chunks * _CHUNK_DIGEST_BYTES
 
     def _saved_bytes(self, round_s: float, memory_mode: MemoryMode) -> float:
-        """Results, checkpoints, residuals and the inner optimizer's states, as the mean of a round."""
-        charter, run, parameters = self.charter, self._run, self.charter.model.parameters
-        state, results = run.whole.state_bytes, run.encoded_bytes_total
+        """Return the average bytes of results, checkpoints, residuals and optimizer states that it saves per round."""
+        charter = self.charter
+        parameters = charter.model.parameters
+        state_bytes = self._run.whole.state_bytes
+        result_bytes = self._run.encoded_bytes_total
         if not self.choices.has_trainer:
-            return results + state / usual_rounds(run)
-        inner = inner_state_bytes(charter, self.choices, memory_mode) * parameters
-        inner_s = max(write_budget.pause_s(charter, inner), inner / _INNER_BYTES_PER_S)
-        checkpoints = state / max(usual_rounds(run), write_budget.checkpoint_rounds(charter, state, results))
-        residual = parameters * write_budget.fits_every_round(charter, parameters)
-        return results + checkpoints + residual + inner / max(1, math.ceil(inner_s / round_s))
+            return result_bytes + state_bytes / usual_rounds(self._run)
+
+        budget_rounds = write_budget.checkpoint_rounds(charter, state_bytes, result_bytes)
+        checkpoint_bytes = state_bytes / max(usual_rounds(self._run), budget_rounds)
+        residual_bytes = parameters if write_budget.fits_every_round(charter, parameters) else 0
+
+        inner_bytes = inner_state_bytes(charter, self.choices, memory_mode) * parameters
+        inner_interval_s = max(write_budget.pause_s(charter, inner_bytes), inner_bytes / _INNER_BYTES_PER_S)
+        inner_interval_rounds = max(1, math.ceil(inner_interval_s / round_s))
+        return result_bytes + checkpoint_bytes + residual_bytes + inner_bytes / inner_interval_rounds

@@ -1,11 +1,14 @@
-"""The device that torch computes on: an accelerator or the CPU, and the memory that it shares with other programs.
+"""Starts the device that torch computes on, and keeps track of the memory that it shares with other programs.
 
-Accelerators go through `torch.accelerator`: CUDA, ROCm, MPS, XPU and out-of-tree backends share one path. A precision
-is that of the forward and backward pass (torch's autocast). The mode decides that of weights and optimizer state.
-`python -m peers.machine.device CHOICE` starts the accelerator and describes all its cards as one:
-`peers.machine.discovery` runs that inside a trainer's sandbox.
+All accelerators go through `torch.accelerator`, so CUDA, ROCm, MPS, XPU and out-of-tree backends share one code path.
+A *precision* here is that of the forward and backward pass under torch's autocast. The memory mode decides that of the
+weights and the optimizer state.
 
-TF32 stays off: its cards have bf16, and it would round RoPE's angles and the clipping of differential privacy.
+`python -m peers.machine.device CHOICE` starts the accelerator, and describes all its cards as one `Device`.
+`peers.machine.discovery` runs this inside a trainer's sandbox.
+
+TF32 stays off, because the cards that have it also have bf16, and it would round RoPE's angles and the clipping of
+differential privacy.
 """
 
 import gc
@@ -27,19 +30,19 @@ from swarm.node.lifecycle.spawn import write_cause
 
 DTYPES: dict[Precision, torch.dtype] = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
 
-_LONGEST_CAUSE = 240
+_MAX_CAUSE_CHARACTERS = 240
 _AMD_WITH_BF16 = ("gfx908", "gfx90a", "gfx94", "gfx95", "gfx11", "gfx12")
-"""CDNA, and RDNA from its third generation on."""
-_NOTICEABLE = 1 / 32
-"""A share of a card's memory. Smaller changes are a desktop's noise."""
-_FOR_LIBRARIES = 0.01
-"""A share that stays free for cuBLAS and NCCL, which allocate beside torch."""
+"""The architectures with bf16, namely CDNA, and RDNA from its third generation on."""
+_NOTICEABLE_SHARE = 1 / 32
+"""Changes in a card's memory below this share are just the noise of a desktop."""
+_LIBRARY_SHARE = 0.01
+"""The share of a card's memory that stays free for cuBLAS and NCCL, which allocate outside torch."""
 _REPORT_EVERY_S = 0.25
 _COMPUTE_DEVICE = "compute_device"
 
 
 class NoMemoryError(DeviceError):
-    """Something does not fit into a device's memory, and no way to need less is left."""
+    """Something does not fit into a device's memory, and there is no way left to make it smaller."""
 
     def __init__(self, what: str, device: Device, cause: str) -> None:
         other = "" if device.kind == "cpu" else " (--device cpu is one)"
@@ -52,20 +55,21 @@ class NoMemoryError(DeviceError):
 
 
 def main() -> None:
-    """Starts the accelerator that was asked for, or with `auto` the one that this machine has."""
+    """Start the accelerator that the argument names, or with `auto` this machine's own, and print it as JSON."""
     choice = sys.argv[1]
     if choice == "auto":
-        here = torch.accelerator.current_accelerator()
-        choice = "cuda" if here is None else here.type
+        accelerator = torch.accelerator.current_accelerator()
+        choice = "cuda" if accelerator is None else accelerator.type
+
     try:
-        for index in range(max(1, torch.accelerator.device_count())):  # a build may have code for some cards only
-            with suppress(NoMemoryError):  # the driver works, and a trainer waits for memory
+        for index in range(max(1, torch.accelerator.device_count())):  # a build may have code for only some cards
+            with suppress(NoMemoryError):  # the driver works, and a trainer can wait for memory
                 probe(choice, index)
-        device = (
-            cpu()
-            if choice == "cpu"
-            else combine_devices([_card(choice, i) for i in range(torch.accelerator.device_count())])
-        )
+        if choice == "cpu":
+            device = cpu()
+        else:
+            cards = [_describe_card(choice, index) for index in range(torch.accelerator.device_count())]
+            device = combine_devices(cards)
     except DeviceError as error:
         write_cause(error)
         sys.exit(1)
@@ -73,10 +77,10 @@ def main() -> None:
 
 
 def probe(choice: DeviceChoice = "auto", index: int | None = None) -> Device:
-    """Starts the one device that this process computes on; `auto` is the accelerator if torch sees one.
+    """Start and return the one device that this process computes on. `auto` is the accelerator, if torch sees one.
 
     Args:
-        index: the card to use from now on, if not the present one.
+        index: the card to use from now on, if not the current one.
 
     Raises:
         NoMemoryError: the card is too full for the driver to start.
@@ -84,43 +88,50 @@ def probe(choice: DeviceChoice = "auto", index: int | None = None) -> Device:
     """
     if choice == "cpu" or (choice == "auto" and not torch.accelerator.is_available()):
         return cpu()
-    found = torch.accelerator.current_accelerator()
-    if found is None:
+    accelerator = torch.accelerator.current_accelerator()
+    if accelerator is None:
         raise DeviceError("torch is built for the CPU only")
-    if choice not in ("auto", found.type):
-        raise DeviceError(f"torch is built for {found.type}, not for {choice}")
-    _compute_on(found.type, index)
-    return _card(found.type, torch.accelerator.current_device_index())
+    if choice not in ("auto", accelerator.type):
+        raise DeviceError(f"torch is built for {accelerator.type}, not for {choice}")
+    _compute_on(accelerator.type, index)
+    return _describe_card(accelerator.type, torch.accelerator.current_device_index())
 
 
 def _compute_on(kind: str, index: int | None) -> None:
-    """Multiplies small matrices, to see whether the driver starts and has code for this device. Raises DeviceError."""
+    """Multiply small matrices, to see whether the driver starts and has code for this device. Raises DeviceError."""
     try:
         if index:
             torch.accelerator.set_device_index(index)
-        with torch.enable_grad():  # autograd's thread makes a cuBLAS handle of its own, best while the card is empty
+        # Autograd's thread creates a cuBLAS handle of its own, which is best done while the card is still empty.
+        with torch.enable_grad():
             ones_NN = torch.ones(8, 8, device=kind).requires_grad_()
-            torch.autograd.grad(ones_NN.mm(ones_NN).sum(), ones_NN)[0].sum().item()
+            [gradient_NN] = torch.autograd.grad(ones_NN.mm(ones_NN).sum(), ones_NN)
+            gradient_NN.sum().item()
     except (RuntimeError, AssertionError) as error:
         if is_out_of_memory(error):
-            raise NoMemoryError("the driver", _card(kind, index or 0), cause_of(error)) from None
+            raise NoMemoryError("the driver", _describe_card(kind, index or 0), cause_of(error)) from None
         raise DeviceError(cause_of(error)) from None
 
 
-def _card(kind: str, index: int) -> Device:
+def _describe_card(kind: str, index: int) -> Device:
     module: Any = torch.get_device_module(kind)
     name = module.get_device_name(index) if hasattr(module, "get_device_name") else f"{kind} {platform.machine()}"
-    has_bf16, has_fp16 = _has_units(kind, index)
-    has: dict[Precision, bool] = {"fp32": True, "bf16": has_bf16, "fp16": has_fp16}
+
+    has_bf16, has_fp16 = _has_half_precisions(kind, index)
+    precisions: list[Precision] = ["fp32"]
+    if has_bf16:
+        precisions.append("bf16")
+    if has_fp16:
+        precisions.append("fp16")
+
     free_bytes, total_bytes = memory_info(kind, index)
-    precisions = tuple[Precision, ...](each for each in has if has[each])
     is_nvidia = kind == "cuda" and not torch.version.hip
     uuids = (str(module.get_device_properties(index).uuid),) if is_nvidia else ()
-    return Device(kind, name, total_bytes, precisions, free_bytes=free_bytes, uuids=uuids)
+    return Device(kind, name, total_bytes, tuple(precisions), free_bytes=free_bytes, uuids=uuids)
 
 
-def _has_units(kind: str, index: int) -> tuple[bool, bool]:
-    """Whether a card computes bf16 and fp16 in hardware. Torch's own backends also list the types that they emulate."""
+def _has_half_precisions(kind: str, index: int) -> tuple[bool, bool]:
+    """Return whether a card computes bf16 and fp16 in hardware. Torch's own lists include types that it emulates."""
     match kind:
         case "cuda" if torch.version.hip:
             properties: Any = torch.cuda.get_device_properties(index)
@@ -136,32 +147,40 @@ def _has_units(kind: str, index: int) -> tuple[bool, bool]:
         case _:
             try:
                 dtypes = torch.accelerator.get_device_capability(index)["supported_dtypes"]
-            except RuntimeError:  # a backend need not tell
+            except RuntimeError:  # a backend need not implement this
                 return False, False
             return torch.bfloat16 in dtypes, torch.float16 in dtypes
 
 
 def memory_info(kind: str, index: int | None = None) -> tuple[int | None, int]:
-    """Free and total bytes of a card, by default this process's. Raises DeviceError if its backend tells neither."""
-    if kind == "mps":  # it shares the machine's memory
+    """Return the free bytes of a card, or None if they are unknown, and its total bytes.
+
+    Args:
+        index: the card; by default this process's current one.
+
+    Raises:
+        DeviceError: the backend reports neither figure.
+    """
+    if kind == "mps":  # it shares the host's memory
         return None, torch.mps.recommended_max_memory()
     try:
         return torch.accelerator.get_memory_info(index)
-    except RuntimeError as error:  # Intel's integrated GPUs do not tell, nor does a card that is too full for a context
+    except RuntimeError as error:  # from Intel's integrated GPUs, and from a card that is too full for a context
         module: Any = torch.get_device_module(kind)
         if not hasattr(module, "get_device_properties"):
             raise DeviceError(f"the backend {kind} does not tell the size of its memory: {error}") from None
-        return 0 if is_out_of_memory(error) else None, module.get_device_properties(index).total_memory
+        free_bytes = 0 if is_out_of_memory(error) else None
+        return free_bytes, module.get_device_properties(index).total_memory
 
 
 def wait_for(device: Device) -> None:
-    """Waits until the device has computed everything: an accelerator's calls return before their work is done."""
+    """Wait until the device has computed everything. An accelerator's calls return before their work is done."""
     if device.kind != "cpu":
         torch.accelerator.synchronize()
 
 
 def peak_bytes(device: Device) -> int | None:
-    """The most memory that tensors have held on an accelerator; None where torch does not count it."""
+    """Return the peak memory of tensors on an accelerator, or None for devices on which torch does not count it."""
     return None if device.kind in ("cpu", "mps") else torch.accelerator.max_memory_allocated()
 
 
@@ -171,76 +190,84 @@ _OUT_OF_MEMORY = re.compile(
     # Torch's allocator asks NVML who holds the memory, for its error message. A MIG slice refuses to answer.
     r"|NVML_SUCCESS == r INTERNAL ASSERT FAILED at .*CUDACachingAllocator"
 )
-"""Of plain RuntimeErrors, from the CPU's allocator and from libraries that ask an accelerator's driver directly."""
+"""Matches the plain RuntimeErrors of the CPU's allocator, and of libraries that allocate from the driver directly."""
 
 
 def is_out_of_memory(error: BaseException) -> bool:
-    """Whether an allocation failed: torch has an exception for most accelerators' failures, else messages."""
-    error = _unwrapped(error)
+    """Return whether an error is a failed allocation. Only some have an exception type of their own."""
+    error = _unwrap(error)
     if isinstance(error, torch.OutOfMemoryError | MemoryError):
         return True
     return isinstance(error, RuntimeError) and bool(_OUT_OF_MEMORY.search(str(error)))
 
 
 def cause_of(error: BaseException) -> str:
-    """An error's own words for a sentence of ours: its first line, and the next ones if that only announces them."""
-    error = _unwrapped(error)
-    first, *rest = [line.strip() for line in str(error).splitlines() if line.strip()] or [type(error).__name__]
-    if isinstance(output := getattr(error, "output", None), str):  # of a compiler, after pages of its command
-        rest = [line for line in output.splitlines() if "error" in line]
-        first += ":"
-    return " ".join([first, *rest] if first.endswith(":") else [first])[:_LONGEST_CAUSE]
+    """Return a short form of an error's message: its first line, and the following ones if that ends in a colon."""
+    error = _unwrap(error)
+    lines = [line.strip() for line in str(error).splitlines() if line.strip()]
+    cause = lines[0] if lines else type(error).__name__
+    details = lines[1:]
+
+    compiler_output = getattr(error, "output", None)
+    if isinstance(compiler_output, str):  # the message itself continues with pages of the compiler's command
+        cause += ":"
+        details = [line for line in compiler_output.splitlines() if "error" in line]
+
+    if cause.endswith(":"):
+        cause = " ".join([cause, *details])
+    return cause[:_MAX_CAUSE_CHARACTERS]
 
 
-def _unwrapped(error: BaseException) -> BaseException:
-    """`torch.compile` wraps the errors of its backend."""
-    while isinstance(inner := getattr(error, "inner_exception", None), BaseException):
-        error = inner
-    return error
+def _unwrap(error: BaseException) -> BaseException:
+    """Return the original error if `torch.compile` has wrapped it."""
+    inner = getattr(error, "inner_exception", None)
+    return _unwrap(inner) if isinstance(inner, BaseException) else error
 
 
 def release_memory() -> None:
-    """Frees the memory of a failed attempt, so that a smaller one can use it."""
+    """Free the memory of a failed attempt, so that a smaller one can use it."""
     gc.collect()
     if torch.accelerator.is_available():
         module: Any = torch.get_device_module(torch.accelerator.current_accelerator())
-        getattr(module, "empty_cache", torch.accelerator.empty_cache)()
+        empty_cache = getattr(module, "empty_cache", torch.accelerator.empty_cache)
+        empty_cache()
 
 
 class Shortage:
-    """Remembers how much other programs held when memory last ran out."""
+    """A note of how much memory other programs held when ours last ran out, to tell when a retry may succeed."""
 
     def __init__(self, device: Device) -> None:
         self._device = device
-        self._held_bytes = 0
+        self._other_bytes = 0
 
     def note(self) -> int:
-        """Call it when memory has run out. Returns the bytes that other programs and the driver hold; 0 if unknown."""
-        self._held_bytes, _ = _held_and_total(self._device)
-        return self._held_bytes
+        """Note that memory has run out. Return the bytes that other programs and the driver hold, or 0 if unknown."""
+        self._other_bytes, _ = _held_and_total(self._device)
+        return self._other_bytes
 
     def has_eased(self) -> bool:
-        """Whether other programs have given memory back since."""
-        held_bytes, total_bytes = _held_and_total(self._device)
-        return self._held_bytes - held_bytes > _NOTICEABLE * total_bytes
+        """Return whether other programs have given memory back since the last call of `note`."""
+        other_bytes, total_bytes = _held_and_total(self._device)
+        return self._other_bytes - other_bytes > _NOTICEABLE_SHARE * total_bytes
 
 
 def keep_within_free(device: Device) -> None:
-    """Makes allocations fail beyond the memory that is free now, less the headroom.
+    """Make allocations fail beyond the memory that is free now, less the device's headroom.
 
-    Otherwise WSL2 and macOS go on in the machine's own memory, many times slower than with smaller micro-batches.
+    Otherwise WSL2 and macOS would spill into host memory, which is many times slower than using smaller micro-batches.
     """
     module: Any = torch.get_device_module(device.kind)
-    if hasattr(module, "set_per_process_memory_fraction"):
-        held_bytes, total_bytes = _held_and_total(device)
-        most_bytes = total_bytes - held_bytes - max(device.headroom_bytes, _FOR_LIBRARIES * total_bytes)
-        module.set_per_process_memory_fraction(max(1e-9, most_bytes / total_bytes))  # MPS takes 0 for no limit
-        if held_bytes and torch.accelerator.memory_reserved() > most_bytes:
-            release_memory()  # torch looks at its limit only when no cached block fits
+    if not hasattr(module, "set_per_process_memory_fraction"):
+        return
+    other_bytes, total_bytes = _held_and_total(device)
+    limit_bytes = total_bytes - other_bytes - max(device.headroom_bytes, _LIBRARY_SHARE * total_bytes)
+    module.set_per_process_memory_fraction(max(1e-9, limit_bytes / total_bytes))  # for MPS, 0 would mean no limit
+    if other_bytes and torch.accelerator.memory_reserved() > limit_bytes:
+        release_memory()  # torch checks its limit only when no cached block fits
 
 
 def report_reserved(index: int) -> None:
-    """Tells the supervisor for ever how much of a card torch holds. Run it in a thread."""
+    """Keep reporting how much of a card torch holds, for the supervisor's `Contention`. Run this in a thread."""
     with tempfile.NamedTemporaryFile(prefix=RESERVED) as file:
         while True:
             file.truncate(torch.accelerator.memory_reserved(index) // 1024)
@@ -248,7 +275,7 @@ def report_reserved(index: int) -> None:
 
 
 def _held_and_total(device: Device) -> tuple[int, int]:
-    """Bytes of this process's card that are not torch's to use, and all of them."""
+    """Return the bytes of this process's card that other programs and the driver hold, and its total bytes."""
     if device.kind == "cpu":
         return 0, device.memory_bytes
     free_bytes, total_bytes = memory_info(device.kind)
@@ -258,13 +285,15 @@ def _held_and_total(device: Device) -> tuple[int, int]:
 
 
 def set_compute_device(model: Any, kind: str) -> None:
+    """Note that a model computes on another device than the one that stores its parameters, as a streamed one does."""
     setattr(model, _COMPUTE_DEVICE, kind)
 
 
 def compute_device(model: Any) -> Any:
-    """Where a model takes its tokens, as a torch device or its kind. A streamed model's parameters lie elsewhere."""
+    """Return the device on which a model expects its input, as a torch device or the name of its kind."""
     parameter = next(model.parameters(), None)
-    return getattr(model, _COMPUTE_DEVICE, "cpu" if parameter is None else parameter.device)
+    parameter_device = "cpu" if parameter is None else parameter.device
+    return getattr(model, _COMPUTE_DEVICE, parameter_device)
 
 
 if __name__ == "__main__":

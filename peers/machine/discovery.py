@@ -1,9 +1,9 @@
-"""Finds the device that this machine trains on, before anything is downloaded. Imports no torch.
+"""Finds the device that this machine trains on, before anything is downloaded and without importing torch.
 
-`tapestry join`, `tapestry doctor` and `tapestry bench device` share `find`. The driver's files say whether there is an
-accelerator. A throwaway process tries whether it starts, and at which level of the trainer's sandbox. An accelerator
-that starts at no level is an error with its cause and remedy. The CPU takes the place only of integrated graphics and
-of a card without a driver, and never without a warning.
+`tapestry join`, `tapestry doctor` and `tapestry bench device` all call `find`. The driver's files show whether there is
+an accelerator. A throwaway process then tests whether it starts, and at which level of the trainer's sandbox. An
+accelerator that starts at no level is an error, which names the cause and a remedy. We fall back to the CPU only for
+integrated graphics and for a card without a driver, and never without a warning.
 """
 
 import sys
@@ -28,20 +28,20 @@ from peers.machine.sandboxed import SandboxResult, run_inside
 from swarm.sandbox import levels
 
 LIMIT_S = 180.0
-"""Enough to import torch from a cold disk and to start the driver."""
+"""The time limit of one attempt, which is enough to import torch from a cold disk and to start the driver."""
 _NOTICE_AFTER_S = 30.0
 PROBE = (sys.executable, "-P", "-m", "peers.machine.device")
-"""Starts the accelerator that its argument names, and prints its description."""
+"""The command that starts the accelerator named by its argument, and prints a `Device` as JSON."""
 
 
 @dataclass(frozen=True)
 class StartAttempts:
-    """The attempts to start an accelerator."""
+    """The outcome of trying to start an accelerator at several levels of the sandbox."""
 
     result: SandboxResult
-    """At the highest level that worked; without a sandbox if none did."""
+    """The attempt at the highest level that worked, or the one without a sandbox if none did."""
     refused: SandboxResult | None = None
-    """The failure one level higher; None if the host has no higher level."""
+    """The failed attempt one level higher, or None if the host has no higher level."""
 
 
 _started: dict[tuple[DeviceChoice, tuple[Path, ...]], StartAttempts] = {}
@@ -55,30 +55,32 @@ def find(
     built_for: Set[str] | None = None,
     attempt: Callable[[DeviceChoice], SandboxResult] | None = None,
 ) -> Device:
-    """The device that a trainer will use: `auto` is the accelerator where there is one, and else the CPU.
+    """Return the device that a trainer will use. `auto` means the accelerator if there is one, and else the CPU.
 
     Args:
-        shown: folders that the trainer will see besides Python; some of them weaken the sandbox so that drivers fail.
+        shown: the folders that the trainer will see besides Python. Some weaken the sandbox so that drivers fail.
         root: where the system's files are looked for.
-        built_for: the builds of torch, as `builds` returns them.
-        attempt: starts the accelerator.
+        built_for: the accelerators that torch is built for; by default those that `builds` returns.
+        attempt: starts the accelerator, in place of `start`.
 
     Raises:
         AcceleratorError: an accelerator is present, or was asked for, and cannot be used.
     """
-    builds_here = builds() if built_for is None else built_for
-    here = detect_accelerator(root, builds_here)
+    if built_for is None:
+        built_for = builds()
+    accelerator = detect_accelerator(root, built_for)
     if choice == "cpu":
         return cpu()
-    if choice == "auto" and here is None:
+    if choice == "auto" and accelerator is None:
         return _cpu_by_default(root)
+
     hide_integrated(root)
-    came = attempt(choice) if attempt else start(choice, tuple(shown)).result
-    if came.code == 0:
-        return _described(came)
-    if choice == "auto" and here is not None and here.is_integrated:
-        return _cpu_by_default(root, f"the CPU trains, because {here.name} does not start: {here.remedy}")
-    raise explain_start_failure(choice, here, builds_here, came, root)
+    result = attempt(choice) if attempt else start(choice, tuple(shown)).result
+    if result.code == 0:
+        return _parse_device(result)
+    if choice == "auto" and accelerator is not None and accelerator.is_integrated:
+        return _cpu_by_default(root, f"the CPU trains, because {accelerator.name} does not start: {accelerator.remedy}")
+    raise explain_start_failure(choice, accelerator, built_for, result, root)
 
 
 def _cpu_by_default(root: Path, warning: str = "") -> Device:
@@ -89,53 +91,65 @@ def _cpu_by_default(root: Path, warning: str = "") -> Device:
 
 
 def start(choice: DeviceChoice, shown: tuple[Path, ...]) -> StartAttempts:
-    """Finds the highest level at which the accelerator starts.
+    """Find the highest level of the sandbox at which the accelerator starts.
 
-    Cached, also under the kind that `auto` has found: an attempt takes seconds, and a command asks several times.
+    An attempt takes seconds and a command asks several times, so the outcome is cached. That of `auto` is also cached
+    under the kind of device that it has found.
     """
-    if (choice, shown) not in _started:
-        notice = threading.Timer(_NOTICE_AFTER_S, _show_waiting)
-        notice.start()
-        try:
-            found = _started[choice, shown] = _try_levels(choice, shown)
-        finally:
-            notice.cancel()
-        if found.result.code == 0:
-            _started[_described(found.result).kind, shown] = found
-    return _started[choice, shown]
+    if (choice, shown) in _started:
+        return _started[choice, shown]
+
+    notice = threading.Timer(_NOTICE_AFTER_S, _show_waiting)
+    notice.start()
+    try:
+        attempts = _try_levels(choice, shown)
+    finally:
+        notice.cancel()
+    _started[choice, shown] = attempts
+    if attempts.result.code == 0:
+        _started[_parse_device(attempts.result).kind, shown] = attempts
+    return attempts
 
 
 def _show_waiting() -> None:
     print(f"waiting for the GPU to start: an attempt may take {LIMIT_S:.0f} s", file=sys.stderr, flush=True)
 
 
-def _described(came: SandboxResult) -> Device:
-    return msgspec.json.decode(came.output.splitlines()[-1], type=Device)
+def _parse_device(result: SandboxResult) -> Device:
+    return msgspec.json.decode(result.output.splitlines()[-1], type=Device)
 
 
 def _try_levels(choice: DeviceChoice, shown: tuple[Path, ...]) -> StartAttempts:
-    """The attempts read no text, so any level may be tried."""
+    """Try to start the accelerator, from the highest level down. The attempts read no data, so any level is safe."""
 
     def attempt(highest: str) -> SandboxResult:
         programs = (str(Path(__file__).parents[1]),)
         return run_inside((*PROBE, choice), LIMIT_S, programs, shown, highest=highest, has_driver=True)
 
-    refused = attempt(levels.CONFINED)
-    if refused.code == 0:
-        return StartAttempts(refused)
+    first = attempt(levels.CONFINED)
+    if first.code == 0:
+        return StartAttempts(first)
     # After a timeout, another attempt helps if a cold disk was slow, but not if the driver hangs.
-    if refused.timed_out and nvidia.query_driver(Path("/")).problem == "timeout":
-        return StartAttempts(refused)
-    # A broken driver fails at all levels, and its user should not wait for each.
-    bare = attempt(levels.NONE)
-    if bare.code != 0:
-        return StartAttempts(bare)
-    # The highest level once more: a driver makes its missing device files only outside a sandbox.
-    if (came := attempt(levels.CONFINED)).code == 0:
-        return StartAttempts(came)
+    if first.timed_out and nvidia.query_driver(Path("/")).problem == "timeout":
+        return StartAttempts(first)
+
+    # A broken driver fails at all levels, and its user should not have to wait for each.
+    unsandboxed = attempt(levels.NONE)
+    if unsandboxed.code != 0:
+        return StartAttempts(unsandboxed)
+
+    # Try the highest level once more, because a driver can create its missing device files only outside a sandbox.
+    result = attempt(levels.CONFINED)
+    if result.code == 0:
+        return StartAttempts(result)
+
+    refused = first
     for level in reversed(levels.LADDER[1:]):
-        if not levels.is_enough(level, refused.isolation or levels.CONFINED):
-            if (came := attempt(level)).code == 0:
-                return StartAttempts(came, refused)
-            refused = came if came.isolation else refused
-    return StartAttempts(bare, refused)
+        if levels.is_enough(level, refused.isolation or levels.CONFINED):
+            continue  # this is not below the level that has already failed
+        result = attempt(level)
+        if result.code == 0:
+            return StartAttempts(result, refused)
+        if result.isolation:
+            refused = result
+    return StartAttempts(unsandboxed, refused)

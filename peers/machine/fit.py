@@ -1,4 +1,8 @@
-"""Compares the needs of a run with the room on this machine, with a remedy where something is too small."""
+"""Compares what a run needs (`needs.py`) with what this machine has (`resources.py`), and suggests remedies.
+
+A peer calls `check_fit` before it starts. Other commands use the same comparisons to find the largest model that a
+machine could train.
+"""
 
 from bisect import bisect_left
 from collections.abc import Callable, Sequence
@@ -16,16 +20,20 @@ from swarm.charter.manifest import Charter
 from swarm.charter.model import Model
 from swarm.errors import CharterError, DeviceError, UsageError
 
-_TOO_LITTLE = 0.85
-"""Share of the need below which a peer cannot work: the needs are right within 15 %."""
-_TIGHT = 1.1
-"""Below so many times the need, other programs may take memory or disk that a peer counts on."""
-LINK, GRANTED = "link speed", "memory"
+_MIN_SHARE = 0.85
+"""The share of a need below which a peer cannot work. The predicted needs are accurate to within 15 %."""
+_COMFORTABLE_SHARE = 1.1
+"""With less than this multiple of a need, other programs may take memory or disk space that the peer counts on."""
+LINK = "link speed"
+GRANTED = "memory"
+"""The name of the comparison with `--memory-gb`."""
 REFERENCE_BPS = 100e6
-"""The speed assumed for a link whose speed is unknown."""
+"""The speed that is assumed for a link whose speed is unknown."""
 
 
 class Fit(StrEnum):
+    """The verdict on whether a machine has enough of something."""
+
     GOOD = "good"
     TIGHT = "tight"
     TOO_SMALL = "too small"
@@ -33,196 +41,236 @@ class Fit(StrEnum):
 
 @dataclass(frozen=True)
 class Comparison:
-    """One need of a run, beside what this machine has."""
+    """One need of a run, beside what this machine has. Amounts are in bytes, or in bits per second for `LINK`."""
 
     what: str
     needed: float
-    there: float
-    """Both in bytes, or in bits a second."""
+    available: float
     remedy: str
-    least_share: float = _TOO_LITTLE
-    """Share of the need below which a peer refuses to start."""
+    min_share: float = _MIN_SHARE
+    """The share of the need below which a peer refuses to start."""
 
     @property
     def fit(self) -> Fit:
-        if self.there < self.least_share * self.needed:
+        """The verdict."""
+        if self.available < self.min_share * self.needed:
             return Fit.TOO_SMALL
-        return Fit.TIGHT if self.there < _TIGHT * self.needed else Fit.GOOD
+        if self.available < _COMFORTABLE_SHARE * self.needed:
+            return Fit.TIGHT
+        return Fit.GOOD
 
     @property
     def sentence(self) -> str:
-        needed, there = map(format_mbit_s if self.what == LINK else format_size, (self.needed, self.there))
-        whose = "--memory-gb allows" if self.what == GRANTED else "this machine has"
-        return f"the run needs {needed} of {self.what}, and {whose} {there}"
+        """The two amounts in words."""
+        format_amount = format_mbit_s if self.what == LINK else format_size
+        source = "--memory-gb allows" if self.what == GRANTED else "this machine has"
+        return (
+            f"the run needs {format_amount(self.needed)} of {self.what}, and {source} {format_amount(self.available)}"
+        )
 
 
-def compare(needs: Needs, room: Resources) -> tuple[Comparison, ...]:
-    """Compares everything that this machine reports."""
-    found: list[Comparison] = []
-    if room.memory_bytes is not None:
-        found.append(_of_memory(needs, room, room.memory_bytes))
-    if needs.accelerator_bytes and room.accelerator_bytes is not None:
-        found.append(_of_accelerator(needs, room.accelerator_bytes, room.accelerator_free_bytes))
-    if room.disk_bytes is not None:
+def compare(needs: Needs, resources: Resources) -> tuple[Comparison, ...]:
+    """Compare the needs with every resource that this machine reports."""
+    comparisons: list[Comparison] = []
+    if resources.memory_bytes is not None:
+        comparisons.append(_compare_memory(needs, resources, resources.memory_bytes))
+    if needs.accelerator_bytes and resources.accelerator_bytes is not None:
+        comparisons.append(_compare_accelerator(needs, resources.accelerator_bytes, resources.accelerator_free_bytes))
+    if resources.disk_bytes is not None:
         remedy = "put --state on a larger disk, or keep fewer --checkpoints"
-        found.append(Comparison("disk", needs.disk_bytes, room.disk_bytes, remedy))
-    if room.link_bps is not None:
+        comparisons.append(Comparison("disk", needs.disk_bytes, resources.disk_bytes, remedy))
+    if resources.link_bps is not None:
         remedy = "try again while nothing else uses the link, or take part where it is faster"
-        found.append(Comparison(LINK, needs.min_link_bps, room.link_bps, remedy))
-    return tuple(found)
+        comparisons.append(Comparison(LINK, needs.min_link_bps, resources.link_bps, remedy))
+    return tuple(comparisons)
 
 
-def _of_memory(needs: Needs, room: Resources, there_bytes: int) -> Comparison:
-    if room.is_granted:  # the user's limit is a promise, so it has no tolerance
-        return Comparison(GRANTED, needs.memory_bytes, there_bytes, "raise --memory-gb", least_share=1)
-    remedy = (
-        "raise the limit of this container or service (`docker run --memory`, MemoryMax=)"
-        if room.is_limited
-        else "end other programs, or take a machine with more memory"
-    )
-    return Comparison("free memory", needs.memory_bytes, there_bytes, remedy)
+def _compare_memory(needs: Needs, resources: Resources, available_bytes: int) -> Comparison:
+    if resources.is_granted:  # we promise to stay within the user's limit, so it has no tolerance
+        return Comparison(GRANTED, needs.memory_bytes, available_bytes, "raise --memory-gb", min_share=1)
+    remedy = "end other programs, or take a machine with more memory"
+    if resources.is_limited:
+        remedy = "raise the limit of this container or service (`docker run --memory`, MemoryMax=)"
+    return Comparison("free memory", needs.memory_bytes, available_bytes, remedy)
 
 
-def _of_accelerator(needs: Needs, total_bytes: int, free_bytes: int | None) -> Comparison:
+def _compare_accelerator(needs: Needs, total_bytes: int, free_bytes: int | None) -> Comparison:
     needed_bytes = needs.accelerator_bytes
     tensor_bytes = needed_bytes - DRIVER_BYTES
     if needed_bytes <= total_bytes and free_bytes is not None and free_bytes < tensor_bytes:
-        # No refusal: a game ends, and the trainer waits for that.
+        # This never refuses the run, because a program such as a game will end, and the trainer waits for that.
         remedy = "end other programs that use it, or the trainer waits for them"
-        return Comparison("the accelerator's free memory", tensor_bytes, free_bytes, remedy, least_share=0)
-    more = " or more of them" if needs.frozen is None else ""  # each holds all frozen weights
-    remedy = f"take a larger accelerator{more}, or `--device cpu` if the machine's own memory suffices"
-    # The need is that of the smallest step already, so nothing can be saved below it.
-    return Comparison("the accelerator's memory", needed_bytes, total_bytes, remedy, least_share=1)
+        return Comparison("the accelerator's free memory", tensor_bytes, free_bytes, remedy, min_share=0)
+
+    # More accelerators do not help an adapter run, in which each holds all frozen weights.
+    or_more = " or more of them" if needs.frozen is None else ""
+    remedy = f"take a larger accelerator{or_more}, or `--device cpu` if the machine's own memory suffices"
+    # There is no tolerance, because the need is already that of the smallest possible step.
+    return Comparison("the accelerator's memory", needed_bytes, total_bytes, remedy, min_share=1)
 
 
 @dataclass(frozen=True, kw_only=True)
 class PlannedPeer:
-    """A peer that is about to start, as far as it decides the run's needs of this machine."""
+    """Everything about a peer that is about to start that decides whether a run fits its machine."""
 
     room: Resources
-    """Measured before the peer's processes started."""
+    """The machine's resources, measured before the peer's processes started."""
     choices: TrainerSetup = field(default_factory=TrainerSetup)
     upload_bps: int = 0
-    """The user's limit; 0 for none."""
+    """The user's upload limit, or 0 for none."""
     anyway: bool = False
     """Whether to start even if the run is too large."""
     is_returning: bool = False
-    """Whether this machine has joined the run before. A bad measurement of its link is then only worth a warning."""
+    """Whether this machine has joined the run before. A bad measurement of its link then only causes a warning."""
     frozen_here: Callable[[Model], tuple[int, int]] = lambda _: (0, 0)
-    """Bytes of a model's frozen weights that need no download, and those that need no room on the disk either."""
+    """Returns the bytes of a model's frozen weights that need no download, and those that need no disk space either."""
 
     def needs(self, charter: Charter) -> Needs:
-        """The run's needs, without room for the frozen weights that the disk has already."""
+        """Return the run's needs, without disk space for the frozen weights that are already here."""
         needs = needs_of(charter, self.choices)
         if not (charter.model.is_adapter and self.choices.has_trainer):
             return needs
-        return replace(needs, disk_bytes=needs.disk_bytes - self.frozen_here(charter.model)[1])
+        _, stored_bytes = self.frozen_here(charter.model)
+        return replace(needs, disk_bytes=needs.disk_bytes - stored_bytes)
 
     def fit(self, charter: Charter) -> Fit:
-        """The worst of all comparisons."""
-        found = {each.fit for each in compare(self.needs(charter), self.room)}
-        return next((fit for fit in (Fit.TOO_SMALL, Fit.TIGHT) if fit in found), Fit.GOOD)
+        """Return the worst verdict of all comparisons."""
+        verdicts = {comparison.fit for comparison in compare(self.needs(charter), self.room)}
+        if Fit.TOO_SMALL in verdicts:
+            return Fit.TOO_SMALL
+        return Fit.TIGHT if Fit.TIGHT in verdicts else Fit.GOOD
 
-    def on(self, memory_mode: MemoryModeChoice) -> "PlannedPeer":
-        """The same peer with `--memory-mode`."""
+    def with_memory_mode(self, memory_mode: MemoryModeChoice) -> "PlannedPeer":
+        """Return the same peer with another `--memory-mode`."""
         return replace(self, choices=replace(self.choices, memory_mode=memory_mode))
 
 
 def hypothetical_peer(gpu_gb: float, memory_gb: float) -> PlannedPeer:
-    """A peer with one GPU, or none for 0, that may take so much memory. Nothing else is known of its machine."""
-    card_bytes, memory_bytes = round(gpu_gb * 1e9), round(memory_gb * 1e9)
+    """Return a peer of which only the size of its one GPU (0 for none) and of its memory are known."""
+    card_bytes = round(gpu_gb * 1e9)
+    memory_bytes = round(memory_gb * 1e9)
     return PlannedPeer(
         room=Resources(memory_bytes=memory_bytes, is_granted=True, accelerator_bytes=card_bytes or None),
         choices=TrainerSetup(on_accelerator=card_bytes > 0, device_bytes=card_bytes, memory_bytes=memory_bytes),
     )
 
 
-def check_fit(charter: Path, planned: PlannedPeer) -> list[str]:
-    """Refuses a run that cannot work here; returns warnings for one that can.
+def check_fit(charter_path: Path, planned: PlannedPeer) -> list[str]:
+    """Refuse a run that cannot work on this machine, and return warnings for one that can.
 
     Raises:
-        DeviceError: something is too small; the message says what would do.
-        UsageError: the upload limit is too low.
+        DeviceError: something is too small. The message says what would help.
+        UsageError: the upload limit is too low, or the memory mode is not available.
     """
     try:
-        rules = files.read(charter).charter
+        charter = files.read(charter_path).charter
     except CharterError:
         return []  # the node reports the error
-    _check_memory_mode(rules, planned.choices)
-    needs = planned.needs(rules)
+    _check_memory_mode(charter, planned.choices)
+    needs = planned.needs(charter)
     if 0 < planned.upload_bps < needs.min_link_bps:
-        least = format_mbit_s(needs.min_link_bps)
-        raise UsageError(f"--upload-limit: rounds do not wait for a peer that sends less than {least}")
-    found = compare(needs, planned.room)
+        minimum = format_mbit_s(needs.min_link_bps)
+        raise UsageError(f"--upload-limit: rounds do not wait for a peer that sends less than {minimum}")
+
+    comparisons = compare(needs, planned.room)
     if planned.is_returning:
-        remedy = "it has taken part before and starts all the same, but rounds may go on without it"
-        found = [
-            replace(each, least_share=0, remedy=remedy) if (each.what, each.fit) == (LINK, Fit.TOO_SMALL) else each
-            for each in found
-        ]
-    short = [f"{each.sentence}: {each.remedy}" for each in found if each.fit is Fit.TOO_SMALL]
-    if short and needs.frozen == "bf16":
-        smaller = replace(planned, choices=replace(planned.choices, frozen="nf4"))
-        if smaller.fit(rules) is not Fit.TOO_SMALL:
-            short.append("it fits with --frozen nf4")
-    if short and planned.choices.memory_mode != "auto":
-        free = planned.on("auto")
-        if free.fit(rules) is not Fit.TOO_SMALL:
-            short.append(f"it fits in {free.needs(rules).memory_mode} mode: leave out --memory-mode")
-    if short and not planned.anyway:
-        causes = filter(None, (*short, planned.room.accelerator_warning))
-        raise DeviceError(f"{'; '.join(causes)} (--anyway starts all the same)")
-    tight = (each for each in found if each.fit is Fit.TIGHT)
-    said = [each.sentence + (", which is tight" if each.least_share else f": {each.remedy}") for each in tight]
+        comparisons = tuple(map(_tolerate_slow_link, comparisons))
+
+    shortfalls = [f"{item.sentence}: {item.remedy}" for item in comparisons if item.fit is Fit.TOO_SMALL]
+    if shortfalls:
+        shortfalls += _options_that_fit(charter, planned, needs)
+        if not planned.anyway:
+            causes = filter(None, (*shortfalls, planned.room.accelerator_warning))
+            raise DeviceError(f"{'; '.join(causes)} (--anyway starts all the same)")
+    return shortfalls + _warnings(charter, planned, comparisons)
+
+
+def _tolerate_slow_link(comparison: Comparison) -> Comparison:
+    if comparison.what != LINK or comparison.fit is not Fit.TOO_SMALL:
+        return comparison
+    remedy = "it has taken part before and starts all the same, but rounds may go on without it"
+    return replace(comparison, min_share=0, remedy=remedy)
+
+
+def _options_that_fit(charter: Charter, planned: PlannedPeer, needs: Needs) -> list[str]:
+    """Return a hint for each change of options with which a run that is too large would fit."""
+    hints: list[str] = []
+    if needs.frozen == "bf16":
+        quantised = replace(planned, choices=replace(planned.choices, frozen="nf4"))
+        if quantised.fit(charter) is not Fit.TOO_SMALL:
+            hints.append("it fits with --frozen nf4")
+    if planned.choices.memory_mode != "auto":
+        automatic = planned.with_memory_mode("auto")
+        if automatic.fit(charter) is not Fit.TOO_SMALL:
+            hints.append(f"it fits in {automatic.needs(charter).memory_mode} mode: leave out --memory-mode")
+    return hints
+
+
+def _warnings(charter: Charter, planned: PlannedPeer, comparisons: Sequence[Comparison]) -> list[str]:
+    warnings: list[str] = []
+    for comparison in comparisons:
+        if comparison.fit is not Fit.TIGHT:
+            continue
+        if comparison.min_share:
+            warnings.append(f"{comparison.sentence}, which is tight")
+        else:  # a real shortfall, which is tolerated
+            warnings.append(f"{comparison.sentence}: {comparison.remedy}")
+
     if planned.room.accelerator_warning:
-        said.append(planned.room.accelerator_warning)
-    if rules.model.is_adapter and planned.choices.split == "parts":
-        said.append("--split parts has no effect in an adapter run: each device holds all frozen weights")
-    if not rules.model.is_adapter and planned.choices.frozen != "auto":
-        said.append("--frozen has no effect: this run trains all weights")
-    return short + said
+        warnings.append(planned.room.accelerator_warning)
+    if charter.model.is_adapter and planned.choices.split == "parts":
+        warnings.append("--split parts has no effect in an adapter run: each device holds all frozen weights")
+    if not charter.model.is_adapter and planned.choices.frozen != "auto":
+        warnings.append("--frozen has no effect: this run trains all weights")
+    return warnings
 
 
-def _check_memory_mode(charter: Charter, choices: TrainerSetup) -> None:
-    if choices.memory_mode == "auto" or choices.memory_mode in available_memory_modes(charter, choices):
+def _check_memory_mode(charter: Charter, setup: TrainerSetup) -> None:
+    """Raise UsageError, with the reason, if `--memory-mode` names a mode that this peer does not have in this run."""
+    if setup.memory_mode == "auto" or setup.memory_mode in available_memory_modes(charter, setup):
         return
-    why = "passes layers through an accelerator, and the CPU trains here"
     if charter.model.is_adapter:
-        why = "is for runs that train all weights, and this one trains an adapter"
+        reason = "is for runs that train all weights, and this one trains an adapter"
     elif charter.training.mode != "diloco":
-        why = f"is for runs in mode diloco, and this one is in mode {charter.training.mode}"
-    elif choices.is_private:
-        why = "does not work with differential privacy, which the policy demands"
-    elif choices.found_kind == "mps":
-        why = "saves nothing on a Mac, whose GPU has no memory of its own"
-    elif choices.on_accelerator:
-        why = "needs a chain of layers, and the layers of this model take more than the output of the one before"
-    raise UsageError(f"--memory-mode {choices.memory_mode} {why}: leave it out")
+        reason = f"is for runs in mode diloco, and this one is in mode {charter.training.mode}"
+    elif setup.is_private:
+        reason = "does not work with differential privacy, which the policy demands"
+    elif setup.found_kind == "mps":
+        reason = "saves nothing on a Mac, whose GPU has no memory of its own"
+    elif setup.on_accelerator:
+        reason = "needs a chain of layers, and the layers of this model take more than the output of the one before"
+    else:
+        reason = "passes layers through an accelerator, and the CPU trains here"
+    raise UsageError(f"--memory-mode {setup.memory_mode} {reason}: leave it out")
 
 
-def describe_frozen(form: FrozenFormat) -> str:
-    return f"this machine holds the frozen weights in {'NF4' if form == 'nf4' else '16 bits'}"
+def describe_frozen(frozen_format: FrozenFormat) -> str:
+    """Return a sentence on how this machine holds an adapter run's frozen weights."""
+    return f"this machine holds the frozen weights in {'NF4' if frozen_format == 'nf4' else '16 bits'}"
 
 
 def describe_traffic(needs: Needs, link_bps: float | None) -> str:
+    """Return a phrase with the size of a round's traffic, and its duration on this link."""
     rate_bps = link_bps or REFERENCE_BPS
     size = f"{needs.round_bytes / 1e6:,.0f} MB" if needs.round_bytes >= 10**7 else format_size(needs.round_bytes)
-    seconds = f"{round_s:,.0f} s" if (round_s := needs.round_s(rate_bps)) >= 1 else "under 1 s"
-    return f"{size} each way a round, {seconds} at {format_mbit_s(rate_bps)}"
+    round_s = needs.round_s(rate_bps)
+    duration = f"{round_s:,.0f} s" if round_s >= 1 else "under 1 s"
+    return f"{size} each way a round, {duration} at {format_mbit_s(rate_bps)}"
 
 
 def largest_by_memory_mode(runs: Sequence[Charter], planned: PlannedPeer) -> dict[MemoryMode, Charter | None]:
-    """For each memory mode that the machine has, the last of `runs` that fits; they are in the order of their sizes."""
+    """Return, for each memory mode that the machine has, the largest of `runs` that fits. They are sorted by size."""
     return {
-        memory_mode: last_that_fits(runs, planned.on(memory_mode))
+        memory_mode: last_that_fits(runs, planned.with_memory_mode(memory_mode))
         for memory_mode in available_memory_modes(runs[0], planned.choices)
     }
 
 
 def last_that_fits(runs: Sequence[Charter], planned: PlannedPeer) -> Charter | None:
-    def is_too_large(run: Charter) -> bool:
-        return any(each.needed > each.there for each in compare(planned.needs(run), planned.room))
+    """Return the largest of `runs`, which are sorted by size, whose needs are met in full."""
 
-    fitting = bisect_left(runs, True, key=is_too_large)
-    return runs[fitting - 1] if fitting else None
+    def is_too_large(run: Charter) -> bool:
+        return any(comparison.needed > comparison.available for comparison in compare(planned.needs(run), planned.room))
+
+    fitting_runs = bisect_left(runs, True, key=is_too_large)
+    return runs[fitting_runs - 1] if fitting_runs else None

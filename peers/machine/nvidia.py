@@ -1,8 +1,13 @@
-"""Describes NVIDIA's driver and its cards, and chooses the CUDA build of torch for them. Imports no torch."""
+"""Describes NVIDIA's driver and its cards, and works out which CUDA build of torch they need. Imports no torch.
+
+A card can be used only if the build contains code for its compute capability, and the driver is new enough for the
+build's version of CUDA. `remedy` tells the user how to get there.
+"""
 
 import os
 import platform
 import re
+from collections.abc import Sequence
 from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,15 +19,15 @@ COMPILED_FOR: dict[str, dict[str, set[int]]] = {
     "13.0": {"x86_64": {75, 80, 86, 90, 100, 120}, "aarch64": {80, 90, 100, 110, 120}},
     "12.6": {"x86_64": {50, 60, 70, 75, 80, 86, 90}, "aarch64": {80, 90}},
 }
-"""Compute capabilities in torch's stable CUDA builds, the preferred one first; 75 is 7.5. A test holds them."""
+"""The compute capabilities in torch's stable CUDA builds, with the preferred build first. 75 means 7.5."""
 USUAL_CUDA = "13.0"
-"""That of PyPI's build."""
+"""The CUDA version of the build on PyPI."""
 _JETSONS = frozenset({53, 62, 72, 87, 101})
-"""These chips do not run the code for other cards of their generation."""
+"""The capabilities of Jetson chips, which do not run the code for other cards of their generation."""
 _MIN_DRIVER = {"12": 525, "13": 580}
-"""By the major version of CUDA."""
+"""The oldest driver series for each major version of CUDA."""
 BEST_DRIVER = 580
-"""The only series that runs both builds and every card that they have code for: later ones drop all before Turing."""
+"""The only series that runs both builds and all their cards, since later ones drop the cards before Turing."""
 _TURING = 75
 
 KERNEL_MODULE = "proc/driver/nvidia/version"
@@ -37,27 +42,27 @@ _TORCH_WARNING = re.compile(r"Found GPU\d+ (.+?) which is of compute capability 
 
 @dataclass(frozen=True)
 class Driver:
-    """The answers of NVIDIA's driver; all empty on a machine without one."""
+    """What NVIDIA's driver reports. All fields are empty on a machine without one."""
 
     series: int | None = None
-    """580 for version 580.65.06."""
+    """The first part of its version, such as 580 for 580.65.06."""
     cards: tuple[Card, ...] = ()
     problem: Problem | None = None
     error: str = ""
-    """The problem in words."""
+    """A description of the problem."""
 
     @property
     def restart_remedy(self) -> str:
-        """The remedy for a problem that takes a restart; empty for any other."""
+        """The remedy if the problem needs a restart, and otherwise ""."""
         return _RESTART_REMEDIES.get(self.problem, "")
 
 
-def query_driver(root: Path, torch_said: str = "") -> Driver:
-    """Return the driver's series and cards. Where NVML is missing or fails, /proc and torch's warnings tell a part."""
+def query_driver(root: Path, torch_errors: str = "") -> Driver:
+    """Return the driver's series and cards. If NVML is missing or fails, /proc and torch's warnings supply a part."""
     with closing(Nvml(root)) as nvml:
         answer = nvml.cards()
     series = int(answer.version.partition(".")[0]) if answer.version else _series_of_kernel_module(root)
-    warned_cards = tuple(Card(name, int(text.replace(".", ""))) for name, text in _TORCH_WARNING.findall(torch_said))
+    warned_cards = tuple(Card(name, int(text.replace(".", ""))) for name, text in _TORCH_WARNING.findall(torch_errors))
     if answer.problem == "no_library" and series is None:  # no driver is installed, so none is broken
         return Driver(cards=warned_cards)
     return Driver(series, answer.cards or warned_cards, answer.problem, answer.error)
@@ -72,46 +77,69 @@ def _series_of_kernel_module(root: Path) -> int | None:
 
 
 def remedy(driver: Driver, installed: str | None) -> str:
-    """The steps after which torch's build, the driver and the cards fit together; empty if they do.
+    """Return the steps after which torch's build, the driver and the cards fit together, or "" if they already do.
 
     Args:
         installed: the CUDA version of the installed torch; None for a build without CUDA.
     """
-    chosen = tuple(filter(None, os.environ.get("CUDA_VISIBLE_DEVICES", "").split(",")))
-    cards = [card for card in driver.cards if card.uuid.startswith(chosen)] or driver.cards
+    cards = _visible_cards(driver)
     usable = [card for card in cards if any(has_code(cuda, card) for cuda in COMPILED_FOR)]
     if cards and not usable:
-        other = ": take the torch of NVIDIA's JetPack" if cards[0].capability in _JETSONS else ""
-        return f"no build of torch {torch_builds.TORCH} has code for {cards[0]}{other}"
-    # Newer cards are faster, so they decide where no build has code for all.
+        hint = ": take the torch of NVIDIA's JetPack" if cards[0].capability in _JETSONS else ""
+        return f"no build of torch {torch_builds.TORCH} has code for {cards[0]}{hint}"
+
     usable.sort(key=lambda card: -(card.capability or 0))
-    runs = {cuda: [has_code(cuda, card) for card in usable] for cuda in COMPILED_FOR}
-    fitting = [cuda for cuda in COMPILED_FOR if runs[cuda] == max(runs.values())]
-    startable = [cuda for cuda in fitting if (driver.series or BEST_DRIVER) >= _MIN_DRIVER[cuda.partition(".")[0]]]
-    cuda = installed if installed in (startable or fitting) else (startable or fitting)[0]
-    kept = [card for card in usable if has_code(cuda, card)]
+    cuda, needs_new_driver = _choose_build(usable, driver.series, installed)
+    supported = [card for card in usable if has_code(cuda, card)]
+
     steps: list[str] = []
-    if not startable:
-        is_recent = bool(kept) and all((card.capability or 0) >= _TURING for card in kept)
-        wanted = f"{BEST_DRIVER}{' or newer' if is_recent else ''}"
+    if needs_new_driver:
+        are_recent = bool(supported) and all((card.capability or 0) >= _TURING for card in supported)
+        wanted = f"{BEST_DRIVER} or newer" if are_recent else f"{BEST_DRIVER}"
         steps.append(f"install NVIDIA's driver {wanted} (under WSL2, in Windows), since {driver.series} is too old")
-    if not startable and any(card.capability is None for card in kept):
+    if needs_new_driver and any(card.capability is None for card in supported):
         steps.append("let `tapestry doctor` name the build of torch")
     elif cuda != installed:
-        which = f" for {', '.join(dict.fromkeys(map(str, kept)))}" if kept else ""
-        line = torch_builds.command(f"cu{cuda.replace('.', '')}")
-        steps.append(f"install the CUDA build of torch{which} with `{line}`")
-    if left := [card for card in cards if card not in kept]:
-        uuids = ",".join(card.uuid for card in kept)
-        steps.append(f"hide {left[0]}, for which that build has no code, with `export CUDA_VISIBLE_DEVICES={uuids}`")
+        for_cards = f" for {', '.join(dict.fromkeys(map(str, supported)))}" if supported else ""
+        command = torch_builds.command(f"cu{cuda.replace('.', '')}")
+        steps.append(f"install the CUDA build of torch{for_cards} with `{command}`")
+
+    unsupported = [card for card in cards if card not in supported]
+    if unsupported:
+        uuids = ",".join(card.uuid for card in supported)
+        steps.append(
+            f"hide {unsupported[0]}, for which that build has no code, with `export CUDA_VISIBLE_DEVICES={uuids}`"
+        )
     return "; then ".join(steps)
 
 
+def _visible_cards(driver: Driver) -> Sequence[Card]:
+    """Return the cards that CUDA_VISIBLE_DEVICES names by UUID, or all cards if it names none."""
+    prefixes = tuple(filter(None, os.environ.get("CUDA_VISIBLE_DEVICES", "").split(",")))
+    named = [card for card in driver.cards if card.uuid.startswith(prefixes)]
+    return named or driver.cards
+
+
+def _choose_build(cards: Sequence[Card], series: int | None, installed: str | None) -> tuple[str, bool]:
+    """Return the CUDA version of the best build for the cards, newest first, and whether it needs a newer driver."""
+    # These lists compare lexicographically. So if no build runs all cards, the newest and fastest ones decide.
+    runs_card = {cuda: [has_code(cuda, card) for card in cards] for cuda in COMPILED_FOR}
+    best_builds = [cuda for cuda in COMPILED_FOR if runs_card[cuda] == max(runs_card.values())]
+    startable = [cuda for cuda in best_builds if (series or BEST_DRIVER) >= _MIN_DRIVER[cuda.partition(".")[0]]]
+
+    candidates = startable or best_builds
+    needs_new_driver = not startable
+    if installed in candidates:
+        return installed, needs_new_driver
+    return candidates[0], needs_new_driver
+
+
 def has_code(cuda: str, card: Card) -> bool:
-    """Code runs on the later cards of its generation too. A card of unknown capability may run any."""
+    """Return whether the build for a CUDA version can run on a card. One of unknown capability is assumed to."""
     if card.capability is None:
         return True
-    codes = COMPILED_FOR[cuda].get(platform.machine(), ())
-    return card.capability not in _JETSONS and any(
-        code // 10 == card.capability // 10 and code <= card.capability for code in codes
-    )
+    if card.capability in _JETSONS:
+        return False
+    # Code also runs on the later cards of its own generation, which is the major version.
+    compiled = COMPILED_FOR[cuda].get(platform.machine(), ())
+    return any(target // 10 == card.capability // 10 and target <= card.capability for target in compiled)

@@ -32,7 +32,7 @@ class Card:
 
     name: str
     capability: int | None
-    """The compute capability, such as 75 for 7.5; None if the driver does not tell."""
+    """The compute capability, such as 75 for 7.5, or None if the driver does not report it."""
     uuid: str = ""
 
     def __str__(self) -> str:
@@ -59,14 +59,14 @@ class Answer:
     loads: tuple[Load, ...] = ()
     problem: Problem | None = None
     error: str = ""
-    """The problem in words."""
+    """A description of the problem."""
 
 
 class Nvml:
     """A connection to NVML for one thread. A query starts the child process if necessary, and `close` ends it."""
 
     def __init__(self, root: Path = Path("/")) -> None:
-        """`root` is where the system's files are looked for."""
+        """Prepare the connection. `root` is where the system's files are looked for."""
         self._root = root
         self._worker: subprocess.Popen[bytes] | None = None
         self._killed: subprocess.Popen[bytes] | None = None
@@ -88,9 +88,10 @@ class Nvml:
 
     def close(self) -> None:
         """End the child process, without waiting for one that is stuck in the driver."""
-        worker, self._worker = self._worker, None
+        worker = self._worker
         if worker is None:
             return
+        self._worker = None
         worker.kill()
         self._killed = worker
         for pipe in filter(None, (worker.stdin, worker.stdout)):
@@ -104,7 +105,9 @@ class Nvml:
         if self._killed is not None and self._killed.poll() is None:
             return timed_out
         try:
-            worker = self._worker = self._worker or self._start()
+            if self._worker is None:
+                self._worker = self._start()
+            worker = self._worker
             assert worker.stdin is not None and worker.stdout is not None
             worker.stdin.write(msgspec.json.encode(request) + b"\n")
             poller = select.poll()

@@ -18,6 +18,7 @@ Json = dict[str, Any]
 
 
 def main() -> None:
+    """Answer requests until the input ends."""
     for line in sys.stdin:
         print(json.dumps(answer(json.loads(line))), flush=True)
 
@@ -108,7 +109,7 @@ def _busy_percent(handle: Handle, graphics_since_us: int | None) -> int:
             return int(pynvml.nvmlDeviceGetUtilizationRates(handle).gpu)
         drawing = {process.pid for process in pynvml.nvmlDeviceGetGraphicsRunningProcesses(handle)}
         samples = pynvml.nvmlDeviceGetProcessUtilization(handle, graphics_since_us)
-    except pynvml.NVMLError:  # WSL2 and MIG do not tell, and an idle card has no samples
+    except pynvml.NVMLError:  # WSL2 and MIG do not report this, and an idle card has no samples
         return 0
     percents_by_pid: defaultdict[int, list[int]] = defaultdict(list)
     for sample in samples:

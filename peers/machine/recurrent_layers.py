@@ -27,12 +27,12 @@ class RecurrentLayers:
     """Operands of matrix products, which have the precision of the passes."""
 
     def token_bytes(self, product_bytes: int) -> int:
-        """Returns the memory of one layer's scan for one token."""
+        """Return the memory of one layer's scan for one token."""
         return 4 * self.float32_values + product_bytes * self.product_values
 
 
 def recurrent_layers(config: Config, layers: int, width: int) -> RecurrentLayers:
-    """Reads a language model's config, which may come from a stranger and may leave out defaults."""
+    """Describe the recurrent layers of a model. Its config may come from a stranger, and may leave out defaults."""
     count = _count(config, layers)
     if count == 0:
         return RecurrentLayers()
@@ -47,10 +47,11 @@ def recurrent_layers(config: Config, layers: int, width: int) -> RecurrentLayers
 
 
 def _count(config: Config, layers: int) -> int:
-    """Returns the number of recurrent layers. Older configs state their pattern in other ways than `layer_types`."""
+    """Return the number of recurrent layers. Older configs state their pattern in other ways than `layer_types`."""
     for key in ("layer_types", "layers_block_type"):
-        if isinstance(types := config.get(key), list):
-            return sum(each in _RECURRENT_TYPES for each in types)
+        layer_types = config.get(key)
+        if isinstance(layer_types, list):
+            return sum(1 for layer_type in layer_types if layer_type in _RECURRENT_TYPES)
     match config.get("model_type"):
         case "mamba" | "falcon_mamba" | "mamba2" | "falcon_h1" | "granitemoehybrid" | "zamba2":
             return layers
@@ -90,6 +91,9 @@ def _gated_delta_net(config: Config, count: int) -> RecurrentLayers:
 
 
 def _size(config: Config, *names: str, default: int) -> int:
-    """Returns the first of these fields that is a positive integer."""
-    values = (config.get(name) for name in names)
-    return next((value for value in values if isinstance(value, int) and value > 0), default)
+    """Return the first of these fields that is a positive integer."""
+    for name in names:
+        value = config.get(name)
+        if isinstance(value, int) and value > 0:
+            return value
+    return default

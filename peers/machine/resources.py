@@ -1,6 +1,6 @@
-"""Measures what this machine has left for a peer: memory, the accelerator's memory, disk, and the speed of its link.
+"""Measures what this machine has left for a peer: memory, the accelerator's memory, disk space and link speed.
 
-Asks the kernel and never torch: a peer measures before anything slow is imported.
+It asks the kernel and never torch, because a peer measures these before anything slow is imported.
 """
 
 import os
@@ -16,89 +16,103 @@ from swarm.node.lifecycle import cgroup
 
 _STATE_PARTS = ("snapshots", "results", "residual", "shared-base", "download")
 """The parts of a peer's state folder that grow with the model."""
+_DEFAULT_ROUTE = "00000000"
 
 
 @dataclass(frozen=True, kw_only=True)
 class Resources:
-    """None for a resource that the system does not report."""
+    """The resources that are available to a peer. A figure is None if the system does not report it."""
 
     memory_bytes: int | None
     is_limited: bool = False
-    """Whether the limit of a container or a service decides."""
+    """Whether `memory_bytes` comes from the limit of a container or a service."""
     is_granted: bool = False
-    """Whether `--memory-gb` decides."""
+    """Whether `memory_bytes` comes from `--memory-gb`."""
     swap_bytes: int = 0
     """The part of `memory_bytes` that is swap space."""
     accelerator_bytes: int | None = None
-    """Memory of the smallest accelerator that will train; None if the CPU trains."""
+    """The memory of the smallest accelerator that will train, or None if the CPU trains."""
     accelerator_free_bytes: int | None = None
-    """The least that other programs and the driver have left on one of them."""
+    """The smallest amount that other programs and the driver have left on any of the accelerators."""
     accelerator_warning: str = ""
-    """Why the CPU trains although the machine has a GPU; empty otherwise."""
+    """Why the CPU trains although the machine has a GPU, if that is the case."""
     disk_bytes: int | None = None
-    """Free for the state folder, including what this peer has already written there."""
+    """The space for the state folder, including what this peer has already written there."""
     link_bps: float | None = None
-    """The rated speed of the network interface; the link behind it may be slower."""
+    """The rated speed of the network interface. The link behind it may be slower."""
 
     @property
     def planned_bytes(self) -> int:
-        """The memory that a peer plans with; 0 if unknown. Vectors in swap space would be files, only slower."""
+        """The memory that a peer plans with, or 0 if it is unknown.
+
+        Swap space does not count, because vectors in it would be like vectors in files, only slower.
+        """
         return 0 if self.memory_bytes is None else max(1, self.memory_bytes - self.swap_bytes)
 
 
 def measure_resources(state: Path, device: Device, granted_bytes: int | None = None) -> Resources:
-    """The room for a peer with this state folder that trains on this device, and may take so much memory."""
+    """Measure the resources of a peer with this state folder and device. `granted_bytes` is its `--memory-gb`."""
     return replace(
-        _memory(granted_bytes),
+        _measure_memory(granted_bytes),
         accelerator_bytes=None if device.kind == "cpu" else device.memory_bytes,
         accelerator_free_bytes=device.free_bytes,
         accelerator_warning=device.warning,
-        disk_bytes=_disk(state),
-        link_bps=_link_bps(),
+        disk_bytes=_measure_disk(state),
+        link_bps=_rated_link_bps(),
     )
 
 
-def _memory(granted_bytes: int | None) -> Resources:
+def _measure_memory(granted_bytes: int | None) -> Resources:
     try:
         memory = cgroup.memory()
         free_bytes = memory.free_bytes(psutil.swap_memory().free)
     except OSError:
         return Resources(memory_bytes=granted_bytes, is_granted=granted_bytes is not None)
-    most_bytes = min(free_bytes, granted_bytes or free_bytes)
+
+    usable_bytes = min(free_bytes, granted_bytes) if granted_bytes else free_bytes
     return Resources(
-        memory_bytes=most_bytes,
-        is_limited=most_bytes == memory.left_bytes,
-        is_granted=most_bytes == granted_bytes,
-        swap_bytes=max(0, most_bytes - memory.free_bytes()),
+        memory_bytes=usable_bytes,
+        is_limited=usable_bytes == memory.left_bytes,
+        is_granted=usable_bytes == granted_bytes,
+        swap_bytes=max(0, usable_bytes - memory.free_bytes()),
     )
 
 
-def _disk(state: Path) -> int | None:
-    place = next(folder for folder in (state, *state.absolute().parents) if folder.is_dir())
+def _measure_disk(state: Path) -> int | None:
+    """Return the free space for a state folder, which need not exist yet, plus the size of its large files."""
+    existing_folder = next(folder for folder in (state, *state.absolute().parents) if folder.is_dir())
     try:
-        paths = (path for name in _STATE_PARTS for path in (state / name, *(state / name).rglob("*")))
-        return shutil.disk_usage(place).free + sum(path.stat().st_size for path in paths if path.is_file())
+        available_bytes = shutil.disk_usage(existing_folder).free
+        for name in _STATE_PARTS:
+            paths = (state / name, *(state / name).rglob("*"))
+            available_bytes += sum(path.stat().st_size for path in paths if path.is_file())
     except OSError:
         return None
+    return available_bytes
 
 
-def _link_bps() -> float | None:
-    """The speed of the interface with the default route."""
+def _rated_link_bps() -> float | None:
+    """Return the speed of the network interface that has the default route."""
     try:
         routes = [line.split() for line in Path("/proc/net/route").read_text().splitlines()[1:]]
-        cards = psutil.net_if_stats()
+        interfaces = psutil.net_if_stats()
     except OSError:
         return None
-    mbits = (cards[name].speed for name, destination, *_ in routes if destination == "00000000" and name in cards)
-    return next((mbit * 1e6 for mbit in mbits if mbit > 0), None)  # virtual interfaces have no speed
+    for name, destination, *_ in routes:
+        # Virtual interfaces have no speed.
+        if destination == _DEFAULT_ROUTE and name in interfaces and interfaces[name].speed > 0:
+            return interfaces[name].speed * 1e6
+    return None
 
 
 def spare_cores() -> int:
-    """All physical cores that this process may use but one, unless OMP_NUM_THREADS names a number."""
+    """Return one fewer than the physical cores that this process may use, unless OMP_NUM_THREADS names a number."""
     with suppress(KeyError, ValueError):
         return max(1, int(os.environ["OMP_NUM_THREADS"]))
+
     cores = psutil.cpu_count(logical=False) or os.cpu_count() or 1
-    with suppress(AttributeError, OSError, ValueError):  # macOS has neither limit, and no quota reads "max"
+    # macOS has neither of these limits, and an unlimited quota reads "max".
+    with suppress(AttributeError, OSError, ValueError):
         cores = min(cores, len(os.sched_getaffinity(0)))
         quota, period = map(int, Path("/sys/fs/cgroup/cpu.max").read_text().split())
         cores = min(cores, quota // period)

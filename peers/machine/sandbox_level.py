@@ -1,7 +1,8 @@
-"""Chooses the level of a trainer's sandbox: the highest at which its accelerator starts and its ranks can meet.
+"""Chooses the level of a trainer's sandbox: the highest at which its accelerator starts and its ranks can connect.
 
-The text decides how low that may be. Open text may go down to `none`. Other text keeps a trainer without network,
-unless its owner types another level. No level is below the policy's `isolation`. Throwaway processes make the trials.
+The data decides how low that level may be. With open text it may go down to `none`. Any other text needs a trainer
+without network, unless its owner asks for a lower level with `--sandbox`. Nothing goes below the policy's `isolation`.
+Each level is tested with a throwaway process. `swarm.sandbox.levels` describes the levels.
 """
 
 import sys
@@ -18,55 +19,64 @@ from swarm.sandbox.levels import CONFINED, FILTERED, LEVELS, NONE, SITE, is_enou
 from swarm.sovereignty.reasons import Reason
 
 _LIMIT_S = 60.0
-_MEET = """import socket
+_CONNECT_TEST = """import socket
 server = socket.create_server(("127.0.0.1", 0))
 client = socket.create_connection(server.getsockname())
 server.accept()"""
-"""Ranks meet by TCP on the loopback interface."""
+"""A program that connects to itself as ranks connect to each other, by TCP on the loopback interface."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class AllowedLevels:
-    """The levels that a text and its owner allow."""
+    """The levels that the data and its owner allow."""
 
     is_open: bool
+    """Whether all of the data is labelled open."""
     required: str = NONE
     """The policy's `isolation`."""
     typed: str | None = None
-    """The level after --sandbox, which is then the only one."""
+    """The level given with `--sandbox`, which is then the only one allowed."""
 
     @property
     def lowest(self) -> str:
-        return self.typed or max(self.required, NONE if self.is_open else FILTERED, key=LEVELS.index)
+        """The lowest level at which the trainer may run."""
+        if self.typed:
+            return self.typed
+        needed_by_data = NONE if self.is_open else FILTERED
+        return max(self.required, needed_by_data, key=LEVELS.index)
 
 
 @dataclass(frozen=True, kw_only=True)
 class SandboxChoice:
-    """A trainer's sandbox. The default is the highest level that the host gives."""
+    """The sandbox in which a trainer will run. The default asks for the highest level that the host provides."""
 
     level: str = CONFINED
-    """As the trials reached it."""
+    """The level that the tests have reached."""
     lowest: str = NONE
+    """The lowest acceptable level."""
     highest: str = CONFINED
-    """The launcher's limit. It is above `level` where the host stops first, so that the record has the host's cause."""
+    """The launcher's limit. If the host stops first, this is above `level`, so that the host's reason is recorded."""
     has_driver: bool = False
+    """Whether the trainer starts an accelerator's driver."""
     ranks: int = 1
-    because: str = ""
+    reason: str = ""
     """Why the level is not `confined`."""
-    fewer: str = ""
-    """A warning, if fewer ranks train than there are devices."""
+    rank_warning: str = ""
+    """A warning if fewer ranks train than there are devices."""
 
     @property
     def sentence(self) -> str:
-        """For the screen."""
+        """A description of the trainer's sandbox, for the screen."""
         if self.level == NONE:
-            return f'the trainer has no sandbox (level "none"), and could use the network: {self.because}'
-        return f'the trainer has no network (sandbox level "{self.level}"){self.because and ": "}{self.because}'
+            return f'the trainer has no sandbox (level "none"), and could use the network: {self.reason}'
+        reason = f": {self.reason}" if self.reason else ""
+        return f'the trainer has no network (sandbox level "{self.level}"){reason}'
 
     @property
     def gateway_sentence(self) -> str:
+        """The same for a gateway, whose cluster job runs outside our sandbox."""
         if self.level == NONE:
-            return f'neither the gateway nor its job is isolated, and the ledger records "none": {self.because}'
+            return f'neither the gateway nor its job is isolated, and the ledger records "none": {self.reason}'
         return (
             f'the process that serves the job has no network (sandbox level "{self.level}"). The ledger records '
             f'"{SITE}": your statement that the site keeps the job off the internet. Otherwise give --sandbox none'
@@ -79,91 +89,113 @@ HIGHEST = SandboxChoice()
 def choose_level(
     device: Device, ranks: int, allowed: AllowedLevels, shown: Sequence[Path], *, needs_all: bool = False
 ) -> SandboxChoice:
-    """The sandbox for so many ranks on a device that `discovery.find` has returned.
+    """Choose the sandbox for this many ranks on a device that `discovery.find` has returned.
 
     Args:
-        shown: folders that the trainer will see besides Python.
-        needs_all: whether to refuse, rather than go on with one rank, if several cannot meet.
+        shown: the folders that the trainer will see besides Python.
+        needs_all: whether to raise an error, instead of continuing with one rank, if several cannot connect.
 
     Raises:
-        PolicyError: the text needs a level that the host does not give, or at which the accelerator does not start.
-        UsageError: --sandbox is below the policy's level, or does not work here.
+        PolicyError: the data needs a level that the host does not provide, or at which the accelerator does not start.
+        UsageError: `--sandbox` is below the policy's level, or does not work here.
         DeviceError: the launcher fails.
     """
     if not is_enough(allowed.lowest, allowed.required):
-        raise UsageError(
-            f'--sandbox {levels.format_option(allowed.lowest)}: the policy demands isolation "{allowed.required}" or more'
-        )
-    chosen = replace(_for_host(allowed, shown), has_driver=device.kind != "cpu")
-    if chosen.has_driver:
-        start = discovery.start(device.kind, tuple(shown))
-        level = start.result.isolation
-        if start.refused is not None and (level == NONE or not is_enough(level, chosen.level)):
-            cause = f'{device.name} does not start at the level "{start.refused.isolation}" ({start.refused.cause})'
-            if not is_enough(level, allowed.lowest):
-                raise _refusal(allowed, cause, level, "--device cpu trains on the processor")
-            chosen = replace(chosen, level=level, highest=level, because=cause)
-    return chosen if ranks == 1 else _for_ranks(chosen, ranks, allowed, shown, needs_all=needs_all)
+        option = levels.format_option(allowed.lowest)
+        raise UsageError(f'--sandbox {option}: the policy demands isolation "{allowed.required}" or more')
+
+    # Start from what the host provides. The accelerator and then the ranks may each lower that, as far as is allowed.
+    choice = _choose_for_host(allowed, shown)
+    if device.kind != "cpu":
+        choice = _adapt_to_accelerator(replace(choice, has_driver=True), device, allowed, shown)
+    if ranks != 1:
+        choice = _adapt_to_ranks(choice, ranks, allowed, shown, needs_all=needs_all)
+    return choice
 
 
 def probe_level(highest: str = CONFINED, shown: Sequence[Path] = ()) -> SandboxResult:
-    """The level that this host reaches, up to `highest`. Raises DeviceError if the launcher fails."""
-    came = run_inside((sys.executable, "-I", "-S", "-c", "pass"), _LIMIT_S, data=shown, highest=highest)
-    if came.code != 0:
-        raise DeviceError(f"no program starts in the trainer's sandbox: {came.cause}")
-    return came
+    """Run an empty program to see which level this host reaches, up to `highest`. Raises DeviceError if it fails."""
+    result = run_inside((sys.executable, "-I", "-S", "-c", "pass"), _LIMIT_S, data=shown, highest=highest)
+    if result.code != 0:
+        raise DeviceError(f"no program starts in the trainer's sandbox: {result.cause}")
+    return result
 
 
 def ranks_can_connect(highest: str, shown: Sequence[Path], *, has_driver: bool) -> bool:
-    """Whether several ranks can connect to each other in such a sandbox."""
-    command = (sys.executable, "-I", "-S", "-c", _MEET)
+    """Return whether several ranks can connect to each other in such a sandbox."""
+    command = (sys.executable, "-I", "-S", "-c", _CONNECT_TEST)
     return run_inside(command, _LIMIT_S, data=shown, highest=highest, has_driver=has_driver).code == 0
 
 
-def _for_host(allowed: AllowedLevels, shown: Sequence[Path]) -> SandboxChoice:
+def _choose_for_host(allowed: AllowedLevels, shown: Sequence[Path]) -> SandboxChoice:
     highest = allowed.typed or CONFINED
     try:
-        came = probe_level(highest, shown)
-        level, because = came.isolation, "--sandbox says so" if allowed.typed else came.detail
-        cause = "" if level == CONFINED else f'this machine reaches "{level}": {levels.with_remedy(level, came.detail)}'
+        result = probe_level(highest, shown)
+        level = result.isolation
+        reason = "--sandbox says so" if allowed.typed else result.detail
+        obstacle = ""
+        if level != CONFINED:
+            obstacle = f'this machine reaches "{level}": {levels.with_remedy(level, result.detail)}'
     except DeviceError as error:  # this Python may need files that no sandbox shows
-        level = highest = probe_level(NONE, shown).isolation
-        cause = because = str(error)
+        level = probe_level(NONE, shown).isolation
+        highest = level
+        reason = str(error)
+        obstacle = reason
+
     if not is_enough(level, allowed.lowest):
-        raise _refusal(allowed, cause, level)
+        raise _level_error(allowed, obstacle, level)
     return SandboxChoice(
-        level=level, lowest=allowed.lowest, highest=highest, because="" if level == CONFINED else because
+        level=level, lowest=allowed.lowest, highest=highest, reason="" if level == CONFINED else reason
     )
 
 
-def _for_ranks(
-    chosen: SandboxChoice, ranks: int, allowed: AllowedLevels, shown: Sequence[Path], *, needs_all: bool
+def _adapt_to_accelerator(
+    choice: SandboxChoice, device: Device, allowed: AllowedLevels, shown: Sequence[Path]
 ) -> SandboxChoice:
-    """Only `none` is tried besides the chosen level: no level between them gives more sockets."""
-    if ranks_can_connect(chosen.highest, shown, has_driver=chosen.has_driver):
-        return replace(chosen, ranks=ranks)
-    cause = f'{ranks} ranks cannot meet at the level "{chosen.level}"'
-    if not ranks_can_connect(NONE, shown, has_driver=chosen.has_driver):
+    """Lower the level to one at which the accelerator starts, or raise an error if that is not allowed."""
+    attempts = discovery.start(device.kind, tuple(shown))
+    refused = attempts.refused
+    level = attempts.result.isolation
+    if refused is None or (level != NONE and is_enough(level, choice.level)):
+        return choice
+
+    obstacle = f'{device.name} does not start at the level "{refused.isolation}" ({refused.cause})'
+    if not is_enough(level, allowed.lowest):
+        raise _level_error(allowed, obstacle, level, "--device cpu trains on the processor")
+    return replace(choice, level=level, highest=level, reason=obstacle)
+
+
+def _adapt_to_ranks(
+    choice: SandboxChoice, ranks: int, allowed: AllowedLevels, shown: Sequence[Path], *, needs_all: bool
+) -> SandboxChoice:
+    """If the ranks cannot connect, give up the sandbox where that is allowed, and otherwise all ranks but one."""
+    if ranks_can_connect(choice.highest, shown, has_driver=choice.has_driver):
+        return replace(choice, ranks=ranks)
+    # No level between the chosen one and `none` allows more sockets, so only `none` is worth trying.
+    if not ranks_can_connect(NONE, shown, has_driver=choice.has_driver):
         raise DeviceError(f"{ranks} ranks need 127.0.0.1, which does not answer here: --devices 1 trains on one device")
+
+    obstacle = f'{ranks} ranks cannot meet at the level "{choice.level}"'
     if allowed.lowest == NONE:
-        because = f"the text is open, and {cause}; --devices 1 keeps that level"
-        return replace(chosen, level=NONE, highest=NONE, ranks=ranks, because=because)
-    refusal = _refusal(allowed, cause, NONE, *(["--devices 1 trains on one device"] if needs_all else []))
+        reason = f"the text is open, and {obstacle}; --devices 1 keeps that level"
+        return replace(choice, level=NONE, highest=NONE, ranks=ranks, reason=reason)
     if needs_all:
-        raise refusal
-    return replace(chosen, fewer=f"only one of {ranks} devices trains: {refusal.args[0]}")
+        raise _level_error(allowed, obstacle, NONE, "--devices 1 trains on one device")
+    error = _level_error(allowed, obstacle, NONE)
+    return replace(choice, rank_warning=f"only one of {ranks} devices trains: {error.args[0]}")
 
 
-def _refusal(allowed: AllowedLevels, cause: str, works: str, *remedies: str) -> PolicyError | UsageError:
-    """The error for a trainer that works only at a level below the allowed ones."""
-    if not is_enough(works, allowed.required):
-        why = f'the policy demands isolation "{allowed.required}", and {cause}'
-        return PolicyError("; ".join((why, *remedies)), Reason.ISOLATION_TOO_LOW)
-    effect = "lets the trainer use the network" if works == NONE else "works here"
-    remedies = (*remedies, f"--sandbox {levels.format_option(works)} {effect}")
+def _level_error(allowed: AllowedLevels, obstacle: str, working_level: str, *remedies: str) -> PolicyError | UsageError:
+    """Return the error for a trainer that works only at a level below the allowed ones."""
+    if not is_enough(working_level, allowed.required):
+        # `--sandbox` cannot override the policy, so it is not suggested.
+        problem = f'the policy demands isolation "{allowed.required}", and {obstacle}'
+        return PolicyError("; ".join((problem, *remedies)), Reason.ISOLATION_TOO_LOW)
+
+    effect = "lets the trainer use the network" if working_level == NONE else "works here"
+    remedies = (*remedies, f"--sandbox {levels.format_option(working_level)} {effect}")
     if allowed.typed:
-        return UsageError(
-            "; ".join((f"--sandbox {levels.format_option(allowed.typed)} was given, and {cause}", *remedies))
-        )
-    why = f"this text needs a trainer without network, and {cause}"
-    return PolicyError("; ".join((why, *remedies)), Reason.ISOLATION_TOO_LOW)
+        problem = f"--sandbox {levels.format_option(allowed.typed)} was given, and {obstacle}"
+        return UsageError("; ".join((problem, *remedies)))
+    problem = f"this text needs a trainer without network, and {obstacle}"
+    return PolicyError("; ".join((problem, *remedies)), Reason.ISOLATION_TOO_LOW)

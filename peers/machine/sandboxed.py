@@ -1,4 +1,4 @@
-"""Runs one short program inside a trainer's sandbox, and returns its outcome."""
+"""Runs one short program inside a trainer's sandbox, to test what works there, and returns its outcome."""
 
 import os
 import signal
@@ -15,12 +15,12 @@ from swarm.node.lifecycle.spawn import describe_exit, make_shared_fd, read_error
 from swarm.sandbox.levels import CONFINED
 from swarm.sandbox.start import Scratch, start_sandboxed
 
-_MAX_WORD_BYTES = 65536
+_MAX_REPORT_BYTES = 65536
 _EXIT_TIMEOUT_S = 5.0
 
 
-class _Word(msgspec.Struct, frozen=True):
-    """The launcher's first message."""
+class _LauncherReport(msgspec.Struct, frozen=True):
+    """The launcher's first message, which says what isolation it has achieved."""
 
     isolation: str
     detail: str
@@ -31,10 +31,11 @@ class SandboxResult:
     """The outcome of the program."""
 
     code: int
-    """As in `subprocess`: negative for a signal, which also ends a program that takes too long."""
+    """The exit code as in `subprocess`. It is negative for a signal, which also ends a program that takes too long."""
     isolation: str
-    """The isolation level; empty if the launcher ended before it could report one."""
+    """The level of the sandbox, or "" if the launcher ended before it could report one."""
     detail: str
+    """The launcher's explanation of that level."""
     output: str
     errors: str
     timed_out: bool = False
@@ -56,21 +57,21 @@ def run_inside(
     highest: str = CONFINED,
     has_driver: bool = False,
 ) -> SandboxResult:
-    """Runs a command in a sandbox of its own, and waits for its end.
+    """Run a command in a sandbox of its own, and wait for it to end, for at most `limit_s` seconds.
 
     Args:
-        programs: folders and files that the command may execute, besides Python's.
-        data: folders and files that the command may read.
+        programs: the folders and files that the command may execute, besides Python's.
+        data: the folders and files that the command may read.
         highest: the level to stop at, if the host allows more.
         has_driver: whether the command starts an accelerator's driver.
     """
-    node, end = socket.socketpair()
-    with node, end, tempfile.TemporaryDirectory(prefix="tapestry-inside-") as folder:
+    our_end, launcher_end = socket.socketpair()
+    with our_end, launcher_end, tempfile.TemporaryDirectory(prefix="tapestry-inside-") as folder:
         shared_fd = make_shared_fd()
         try:
             process = start_sandboxed(
                 command,
-                control_fd=end.fileno(),
+                control_fd=launcher_end.fileno(),
                 shared_fd=shared_fd,
                 programs=programs,
                 data=data,
@@ -83,16 +84,28 @@ def run_inside(
             output, errors, timed_out = _communicate(process, limit_s)
         finally:
             os.close(shared_fd)
-        node.setblocking(False)
-        try:
-            said = node.recv(_MAX_WORD_BYTES)
-        except BlockingIOError:
-            said = b""
-    word = msgspec.json.decode(said.splitlines()[0], type=_Word) if said else _Word("", "")
-    code = -signal.SIGKILL if timed_out else process.returncode
+        report = _read_report(our_end)
+
     return SandboxResult(
-        code, word.isolation, word.detail, output.decode(errors="replace"), errors.decode(errors="replace"), timed_out
+        code=-signal.SIGKILL if timed_out else process.returncode,
+        isolation=report.isolation,
+        detail=report.detail,
+        output=output.decode(errors="replace"),
+        errors=errors.decode(errors="replace"),
+        timed_out=timed_out,
     )
+
+
+def _read_report(control: socket.socket) -> _LauncherReport:
+    """Return the report that the launcher has sent, or an empty one if it has sent none."""
+    control.setblocking(False)
+    try:
+        data = control.recv(_MAX_REPORT_BYTES)
+    except BlockingIOError:
+        data = b""
+    if not data:
+        return _LauncherReport("", "")
+    return msgspec.json.decode(data.splitlines()[0], type=_LauncherReport)
 
 
 def _communicate(process: subprocess.Popen[bytes], limit_s: float) -> tuple[bytes, bytes, bool]:

@@ -1,7 +1,7 @@
-"""Folders for unfinished and temporary files.
+"""Provides folders for unfinished output and for large temporary files.
 
-Files are made in a hidden folder before they get their name, so that nobody ever finds half of them. Large temporary
-ones need a folder on a disk, because /tmp is memory on many systems.
+Output is written in a hidden folder and then renamed, so that nobody ever finds half of it. Large temporary files need
+a folder on a disk, because /tmp is kept in memory on many systems.
 """
 
 import fcntl
@@ -16,16 +16,16 @@ import psutil
 
 from swarm.errors import StateError
 
-_IN_MEMORY = ("tmpfs", "ramfs")
+_MEMORY_FILE_SYSTEMS = ("tmpfs", "ramfs")
 _FOR_LARGE_FILES = Path("/var/tmp")
 
 
 @contextmanager
 def hidden_beside(out: Path, command: str) -> Generator[Path]:
-    """An empty folder beside `out`, removed at the end. Leftovers of a killed attempt are removed first.
+    """Yield an empty, locked folder beside `out`, and delete it afterwards. Leftovers of a killed attempt are removed.
 
     Args:
-        command: the command that the user typed, for the message.
+        command: the command that the user typed, for the error message.
 
     Raises:
         StateError: another process is writing `out`.
@@ -40,12 +40,13 @@ def hidden_beside(out: Path, command: str) -> Generator[Path]:
 
 
 def hidden_name(out: Path) -> Path:
+    """Return the path of the hidden folder in which `out` is prepared."""
     return out.with_name(f".{out.name}.new")
 
 
 @contextmanager
 def locked(folder: Path, refusal: str) -> Generator[None]:
-    """Makes a folder if need be, and holds it. Raises StateError with `refusal` if another process does."""
+    """Create a folder if necessary, and lock it. Raises StateError with `refusal` if another process has the lock."""
     folder.mkdir(mode=0o700, exist_ok=True)
     descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
@@ -59,29 +60,36 @@ def locked(folder: Path, refusal: str) -> Generator[None]:
 
 
 def empty_folder(folder: Path) -> None:
-    """Removes everything in a folder. Raises OSError."""
+    """Delete everything in a folder. Raises OSError."""
     for path in folder.iterdir():
-        shutil.rmtree(path) if path.is_dir() and not path.is_symlink() else path.unlink()
+        if path.is_dir() and not path.is_symlink():
+            shutil.rmtree(path)
+        else:
+            path.unlink()
 
 
 def folder_on_disk(size_bytes: int, *others: Path) -> Path | None:
-    """The first of TMPDIR, /var/tmp and `others` that is on a disk, may be written, and has so much room."""
+    """Return the first of TMPDIR, /var/tmp and `others` that is writable, on a disk, and has this much free space."""
     for folder in (Path(tempfile.gettempdir()), _FOR_LARGE_FILES, *others):
         with suppress(OSError):
             disk = shutil.disk_usage(folder)
-            has_room = disk.free >= size_bytes or not disk.total  # some network file systems report no size
-            if has_room and os.access(folder, os.W_OK | os.X_OK) and not _is_memory(folder):
+            has_space = disk.free >= size_bytes or not disk.total  # some network file systems report no size
+            if has_space and os.access(folder, os.W_OK | os.X_OK) and not _is_memory(folder):
                 return folder
     return None
 
 
 def temporary_folder(prefix: str) -> "tempfile.TemporaryDirectory[str]":
-    """A private folder that may have to take a model. It lies in memory only if no disk is at hand."""
+    """Create a private temporary folder that may have to hold a model. It is in memory only if no disk is available."""
     return tempfile.TemporaryDirectory(prefix=prefix, dir=folder_on_disk(0))
 
 
 def _is_memory(folder: Path) -> bool:
+    """Return whether a folder is on a file system that is kept in memory."""
     folder = folder.resolve()
-    above = [each for each in psutil.disk_partitions(all=True) if folder.is_relative_to(each.mountpoint)]
-    # Of two mounts at one place, the later one counts.
-    return bool(above) and max(reversed(above), key=lambda each: len(each.mountpoint)).fstype in _IN_MEMORY
+    mounts = [mount for mount in psutil.disk_partitions(all=True) if folder.is_relative_to(mount.mountpoint)]
+    if not mounts:
+        return False
+    # The innermost mount counts, and of two at the same path, the later one.
+    innermost = max(reversed(mounts), key=lambda mount: len(mount.mountpoint))
+    return innermost.fstype in _MEMORY_FILE_SYSTEMS

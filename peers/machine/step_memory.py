@@ -1,7 +1,8 @@
-"""Predicts the memory of an inner step beside weights, gradients and optimizer state. Imports nothing slow.
+"""Predicts the temporary memory of an inner step, which comes on top of weights, gradients and optimizer state.
 
-The counts are for today's decoders. `tests/lab/sizes` compares those of accelerators with torch's memory tracker.
-`tests/lab/adapter_memory` does so for an adapter run's frozen weights and passes, also with real processes.
+The counts describe today's decoder models, and come from the model's config alone, so nothing slow is imported.
+`tests/lab/sizes` compares those for accelerators with torch's memory tracker. `tests/lab/adapter_memory` does so for an
+adapter run's frozen weights and passes, also with real processes.
 """
 
 import json
@@ -14,219 +15,272 @@ from swarm.charter.model import Model, text_config
 
 FLOAT_BYTES = 4
 HALF_BYTES = 2
-"""Of bf16 and fp16, in which accelerators compute."""
-_KEPT_WIDTHS, _KEPT_INNER_WIDTHS, _KEPT_LOGITS = 10, 4, 3
-"""Floats kept for each token: per layer, for its width and its inner layer's width; at the end, for each word."""
-_PIECE_WORDS = 4096
-"""The loss holds two floats for each token and each of so many words (peers.models.loss)."""
-_CARRIED = 3
-"""Copies of the hidden states, and of their gradient, that a streamed passage holds beside the layers' inputs."""
+"""The size of bf16 and fp16, in which accelerators compute."""
+# The floats that the forward pass keeps for each token, as multiples of the model's width and inner width in every
+# layer, and of the vocabulary at the end.
+_KEPT_WIDTHS = 10
+_KEPT_INNER_WIDTHS = 4
+_KEPT_LOGITS = 3
+_LOSS_PIECE_ENTRIES = 4096
+"""The loss handles this many entries of the vocabulary at a time, with two floats per token (`peers.models.loss`)."""
+_STREAMED_HIDDEN_COPIES = 3
+"""The copies of the hidden states and their gradient that streaming holds besides the layers' inputs."""
 MUON_STACK_ELEMENTS = 2**21
-"""Of the matrices that Muon steps together. A larger matrix goes alone, and keeps a device busy by itself."""
+"""The size of a stack of matrices that Muon steps together. A larger matrix keeps a device busy by itself."""
 _MUON_COPIES = 6
-"""Float32 copies of one stack that are enough for its step."""
+"""The number of float32 copies of one stack that suffice for its step."""
 
-_NAMES = {
+_CONFIG_KEYS = {
     "width": ("hidden_size", "n_embd", "d_model", "dim"),
     "inner_width": ("intermediate_size", "n_inner", "ffn_dim", "d_ff"),
     "layers": ("num_hidden_layers", "n_layer", "n_layers", "num_layers"),
     "heads": ("num_attention_heads", "n_head", "n_heads"),
-    "words": ("vocab_size",),
+    "vocabulary": ("vocab_size",),
     "experts": ("num_local_experts", "num_experts", "n_routed_experts"),
     "expert_width": ("moe_intermediate_size", "intermediate_size"),
     "dense_layers": ("first_k_dense_replace",),
 }
-"""Their names in configs of transformers."""
-_BESIDE_HIDDEN_STATES = ("hidden_size_per_layer_input", "num_kv_shared_layers")
-"""Fields that give a layer further inputs. The trainer's trial finds any others (peers.training.streamed.parts)."""
+"""For each size in `DecoderShape`, the keys under which the configs of transformers may state it."""
+_EXTRA_INPUT_KEYS = ("hidden_size_per_layer_input", "num_kv_shared_layers")
+"""Keys that give a layer inputs besides the hidden states. `peers.training.streamed.parts` detects any others."""
 NF4_BLOCK = 64
-"""Weights with one scale."""
+"""The number of NF4 weights that share a scale."""
 MOVED_AT_ONCE = 2**21
-"""Weights that go from the files to a device in one piece."""
+"""The number of weights that are moved from the files to a device in one piece."""
 CONVERTED_AT_ONCE = 2**26
-"""Weights of 16 bits that a product converts in one piece."""
+"""The number of 16-bit weights that a matrix product converts in one piece."""
 _NF4_BYTES = 0.5 + FLOAT_BYTES / NF4_BLOCK
 
 
 @dataclass(frozen=True, kw_only=True)
 class DecoderShape:
-    """The sizes of a decoder. They are 0 for a model whose config does not tell."""
+    """The sizes of a decoder model. Those that its config does not state are 0."""
 
     parameters: int = 0
     width: int = 0
     inner_width: int = 0
+    """The width of a layer's feed-forward network."""
     layers: int = 0
     heads: int = 0
-    words: int = 0
+    vocabulary: int = 0
     experts: int = 0
-    """Of each layer of a mixture, but for its first `dense_layers`."""
+    """In a mixture of experts, their number in each layer after the first `dense_layers`."""
     expert_width: int = 0
     dense_layers: int = 0
     is_tied: bool = True
-    """Whether the head is the embedding."""
+    """Whether the output head shares its weights with the embedding."""
     is_chain: bool = True
-    """Whether each layer takes only the hidden states of the one before, as streaming needs."""
+    """Whether each layer takes only the hidden states of the one before, which streaming needs."""
     recurrent: RecurrentLayers = field(default_factory=RecurrentLayers)
 
     @property
-    def of_embedding(self) -> int:
-        """Its parameters."""
-        return self.words * self.width
+    def embedding_parameters(self) -> int:
+        """The number of parameters in the embedding, and likewise in the head."""
+        return self.vocabulary * self.width
 
     @property
     def outside_layers(self) -> int:
-        """The parameters of embedding and head."""
-        return min(self.parameters, self.of_embedding * (1 if self.is_tied else 2))
+        """The number of parameters in the embedding and the head together."""
+        return min(self.parameters, self.embedding_parameters * (1 if self.is_tied else 2))
 
     @property
-    def of_experts(self) -> int:
-        """The parameters of all experts, each with three matrices."""
-        stacked = 3 * self.width * self.expert_width * self.experts * max(0, self.layers - self.dense_layers)
-        return min(stacked, self.parameters - self.outside_layers)
+    def expert_parameters(self) -> int:
+        """The number of parameters in all experts, each of which has three matrices."""
+        expert_layers = max(0, self.layers - self.dense_layers)
+        parameters = 3 * self.width * self.expert_width * self.experts * expert_layers
+        return min(parameters, self.parameters - self.outside_layers)
 
     @property
-    def of_largest(self) -> int:
-        """The elements of the largest parameter. transformers stacks two matrices of all a layer's experts in one."""
-        return self.width * max(self.words, self.inner_width, 2 * self.expert_width * self.experts)
+    def largest_tensor_elements(self) -> int:
+        """The size of the largest parameter tensor. transformers stacks two matrices of all of a layer's experts."""
+        return self.width * max(self.vocabulary, self.inner_width, 2 * self.expert_width * self.experts)
 
     @property
-    def of_layer(self) -> int:
+    def layer_parameters(self) -> int:
+        """The average number of parameters in a layer."""
         return (self.parameters - self.outside_layers) // max(1, self.layers)
 
     @property
-    def kept_by_layer(self) -> int:
-        """Floats a token, between the forward and the backward pass."""
+    def layer_activations(self) -> int:
+        """The number of floats per token that a layer keeps between the forward and the backward pass."""
         return _KEPT_WIDTHS * self.width + _KEPT_INNER_WIDTHS * self.inner_width
 
 
 def shape_of(model: Model) -> DecoderShape:
+    """Read a model's sizes from the config in its charter, which may be missing or malformed."""
     try:
-        config = cast(object, json.loads(model.config_json or "null"))
+        full_config = cast(object, json.loads(model.config_json or "null"))
     except json.JSONDecodeError:
         return DecoderShape()
-    if not isinstance(config, dict):
+    if not isinstance(full_config, dict):
         return DecoderShape()
-    fields = text_config(cast(dict[str, Any], config))
-    found = {
-        ours: next((fields[name] for name in names if isinstance(fields.get(name), int)), 0)
-        for ours, names in _NAMES.items()
-    }
-    if not found["layers"] and isinstance(layer_types := fields.get("layers_block_type"), list):  # Nemotron H
-        found["layers"] = len(layer_types)
-    if not found["width"] or not found["layers"]:
+
+    config = text_config(cast(dict[str, Any], full_config))
+    sizes = {name: _first_integer(config, keys) for name, keys in _CONFIG_KEYS.items()}
+    layer_types = config.get("layers_block_type")
+    if not sizes["layers"] and isinstance(layer_types, list):  # Nemotron H
+        sizes["layers"] = len(layer_types)
+    if not sizes["width"] or not sizes["layers"]:
         return DecoderShape(parameters=model.adapter.frozen_parameters)
-    found["inner_width"] = found["inner_width"] or 4 * found["width"]
-    is_tied, is_chain = fields.get("tie_word_embeddings") is not False, not any(map(fields.get, _BESIDE_HIDDEN_STATES))
-    recurrent = recurrent_layers(fields, found["layers"], found["width"])
+    if not sizes["inner_width"]:
+        sizes["inner_width"] = 4 * sizes["width"]
+
     return DecoderShape(
-        parameters=model.all_parameters, is_tied=is_tied, is_chain=is_chain, recurrent=recurrent, **found
+        parameters=model.all_parameters,
+        is_tied=config.get("tie_word_embeddings") is not False,
+        is_chain=not any(config.get(key) for key in _EXTRA_INPUT_KEYS),
+        recurrent=recurrent_layers(config, sizes["layers"], sizes["width"]),
+        **sizes,
     )
 
 
+def _first_integer(config: dict[str, Any], keys: tuple[str, ...]) -> int:
+    for key in keys:
+        if isinstance(config.get(key), int):
+            return config[key]
+    return 0
+
+
 def on_cpu_bytes(shape: DecoderShape, tokens: int) -> int:
-    """For a float32 pass that keeps all activations and logits."""
-    scans = shape.recurrent.count * _scan_bytes(shape, tokens, FLOAT_BYTES)
-    return FLOAT_BYTES * tokens * (shape.layers * shape.kept_by_layer + _KEPT_LOGITS * shape.words) + scans
+    """Return the memory of a float32 pass that keeps all activations and logits."""
+    floats_per_token = shape.layers * shape.layer_activations + _KEPT_LOGITS * shape.vocabulary
+    scan_bytes = shape.recurrent.count * _scan_bytes(shape, tokens, FLOAT_BYTES)
+    return FLOAT_BYTES * tokens * floats_per_token + scan_bytes
 
 
 def min_whole_bytes(shape: DecoderShape, length: int) -> int:
-    """For one sequence on a device with the whole model, with activation checkpointing and the loss in pieces.
+    """Return the memory for one sequence on a device that has the whole model in float32.
 
-    Each new gradient exists beside the sum of earlier micro-batches until it is added.
+    This assumes activation checkpointing, and a loss that is computed in pieces.
     """
-    inputs = _inputs_bytes(shape, length)
-    of_head = FLOAT_BYTES * shape.of_embedding
-    # A tied head's gradient waits for the embedding's through the whole backward pass. Their sum is a third tensor.
-    waiting, at_end = (of_head, 3 * of_head) if shape.is_tied else (0, of_head)
-    in_layer = HALF_BYTES * (length * shape.kept_by_layer + 2 * shape.of_layer) + _scan_bytes(shape, length, HALF_BYTES)
-    return max(inputs + of_head + loss_piece_bytes(shape, length), inputs + waiting + in_layer, at_end)
+    activation_bytes = HALF_BYTES * (length * shape.layer_activations + 2 * shape.layer_parameters)
+    layer_bytes = activation_bytes + _scan_bytes(shape, length, HALF_BYTES)
+    return _backward_peak_bytes(shape, length, FLOAT_BYTES, layer_bytes)
 
 
 def kept_bytes(shape: DecoderShape, length: int) -> int:
-    """The further memory of one sequence without checkpointing: activations, and weights in half precision."""
-    of_token = HALF_BYTES * shape.kept_by_layer + FLOAT_BYTES * (2 * shape.width + shape.inner_width)
-    scans = max(0, shape.recurrent.count - 1) * _scan_bytes(shape, length, HALF_BYTES)
-    return max(0, shape.layers - 1) * (length * of_token + HALF_BYTES * shape.of_layer) + scans
+    """Return the further memory for one sequence without checkpointing: activations, and weights in half precision."""
+    token_bytes = HALF_BYTES * shape.layer_activations + FLOAT_BYTES * (2 * shape.width + shape.inner_width)
+    layer_bytes = length * token_bytes + HALF_BYTES * shape.layer_parameters
+    # One layer's activations are needed even with checkpointing.
+    scan_bytes = max(0, shape.recurrent.count - 1) * _scan_bytes(shape, length, HALF_BYTES)
+    return max(0, shape.layers - 1) * layer_bytes + scan_bytes
 
 
 def min_sharded_bytes(shape: DecoderShape, length: int, ranks: int) -> int:
-    """The same for one rank under FSDP. It gathers weights in half precision, and scatters float32 gradients."""
-    inputs = HALF_BYTES * length * shape.layers * shape.width
-    gathered = 2 * HALF_BYTES  # a weight and its gradient
-    # Beside a layer lie the next one, and the last one's float32 gradient on its way to the other ranks.
-    in_layer = HALF_BYTES * length * shape.kept_by_layer + (gathered + HALF_BYTES + FLOAT_BYTES) * shape.of_layer
-    in_layer += _scan_bytes(shape, length, HALF_BYTES)
-    in_passes = inputs + gathered * shape.of_embedding + max(in_layer, loss_piece_bytes(shape, length))
-    # The embedding's gradient is scattered last, beside a head of its own.
+    """Return the memory for one sequence on one rank under FSDP, which gathers half and scatters float32 precision."""
+    input_bytes = HALF_BYTES * length * shape.layers * shape.width
+    gathered = 2 * HALF_BYTES  # per parameter: a weight and its gradient
+
+    # Beside a layer, the device holds the next one, and the previous one's float32 gradient on its way to other ranks.
+    weight_bytes = (gathered + HALF_BYTES + FLOAT_BYTES) * shape.layer_parameters
+    activation_bytes = HALF_BYTES * length * shape.layer_activations + _scan_bytes(shape, length, HALF_BYTES)
+    layer_or_loss_bytes = max(weight_bytes + activation_bytes, loss_piece_bytes(shape, length))
+    during_passes = input_bytes + gathered * shape.embedding_parameters + layer_or_loss_bytes
+
+    # The embedding's gradient is scattered last, while a separate head is still there.
     scattered = FLOAT_BYTES + FLOAT_BYTES / ranks
-    at_end = (gathered + scattered + HALF_BYTES * (not shape.is_tied)) * shape.of_embedding
-    return round(max(in_passes, at_end))
+    separate_head = 0 if shape.is_tied else HALF_BYTES
+    at_end = (gathered + scattered + separate_head) * shape.embedding_parameters
+    return round(max(during_passes, at_end))
 
 
 def min_lean_bytes(shape: DecoderShape, length: int, precision: Precision) -> int:
-    """The same in lean mode, whose gradients are bf16."""
-    inputs, of_head = _inputs_bytes(shape, length), HALF_BYTES * shape.of_embedding
-    waiting, at_end = (of_head, 3 * of_head) if shape.is_tied else (0, of_head)
-    in_layer = _lean_layer_bytes(shape, length, precision)
-    return max(inputs + of_head + loss_piece_bytes(shape, length), inputs + waiting + in_layer, at_end)
+    """Return the memory for one sequence in lean mode, whose gradients are bf16."""
+    return _backward_peak_bytes(shape, length, HALF_BYTES, _lean_layer_bytes(shape, length, precision))
 
 
 def min_streamed_bytes(shape: DecoderShape, length: int, precision: Precision) -> int:
-    """All that the device holds in streamed mode, for one sequence in a passage."""
-    summed = 2 * HALF_BYTES + FLOAT_BYTES  # a weight, its gradient, and the sum of its gradients
-    at_head = summed * shape.of_embedding + loss_piece_bytes(shape, length)
-    # Beside a layer lie the next one, and a gradient on its way to the host. Activations end before the sum begins.
-    in_passes = HALF_BYTES * shape.of_layer + _lean_layer_bytes(shape, length, precision)
-    in_layer = 3 * HALF_BYTES * shape.of_layer + max(in_passes, FLOAT_BYTES * shape.of_layer)
-    carried = _CARRIED * FLOAT_BYTES * length * shape.width
-    return _inputs_bytes(shape, length) + carried + max(at_head, in_layer)
+    """Return everything that the device holds in streamed mode, for one sequence."""
+    bytes_per_weight = 2 * HALF_BYTES + FLOAT_BYTES  # a weight, its gradient, and the sum of its gradients
+    at_head = bytes_per_weight * shape.embedding_parameters + loss_piece_bytes(shape, length)
+
+    # Beside a layer, the device holds the next one, and a gradient on its way to the host. The layer's activations are
+    # freed before its gradients are summed.
+    during_passes = HALF_BYTES * shape.layer_parameters + _lean_layer_bytes(shape, length, precision)
+    during_sum = FLOAT_BYTES * shape.layer_parameters
+    at_layer = 3 * HALF_BYTES * shape.layer_parameters + max(during_passes, during_sum)
+
+    hidden_state_bytes = _STREAMED_HIDDEN_COPIES * FLOAT_BYTES * length * shape.width
+    return _layer_inputs_bytes(shape, length) + hidden_state_bytes + max(at_head, at_layer)
 
 
-def _inputs_bytes(shape: DecoderShape, length: int) -> int:
-    """Each layer's input, which activation checkpointing keeps."""
+def _backward_peak_bytes(shape: DecoderShape, length: int, gradient_bytes: int, layer_bytes: int) -> int:
+    """Return the highest of a backward pass's three peaks: at the head, within a layer, and at the embedding.
+
+    Each new gradient exists beside the sum of earlier micro-batches until it is added to that.
+
+    Args:
+        gradient_bytes: the size of one element of a gradient.
+        layer_bytes: the memory for recomputing one layer.
+    """
+    input_bytes = _layer_inputs_bytes(shape, length)
+    head_gradient_bytes = gradient_bytes * shape.embedding_parameters
+    at_head = input_bytes + head_gradient_bytes + loss_piece_bytes(shape, length)
+    at_layer = input_bytes + layer_bytes
+    at_embedding = head_gradient_bytes
+    if shape.is_tied:
+        # The head's gradient waits for the embedding's through the whole pass, and their sum is a third tensor.
+        at_layer += head_gradient_bytes
+        at_embedding = 3 * head_gradient_bytes
+    return max(at_head, at_layer, at_embedding)
+
+
+def _layer_inputs_bytes(shape: DecoderShape, length: int) -> int:
+    """Return the size of all layers' inputs, which activation checkpointing keeps."""
     return FLOAT_BYTES * length * shape.layers * shape.width
 
 
 def _lean_layer_bytes(shape: DecoderShape, length: int, precision: Precision) -> int:
-    """One layer's activations. Products in another type than bf16 need copies of its weights and their gradients."""
+    """Return the memory for computing one layer whose weights are stored in bf16."""
     product_bytes = FLOAT_BYTES if precision == "fp32" else HALF_BYTES
-    scan = _scan_bytes(shape, length, product_bytes)
-    return product_bytes * (length * shape.kept_by_layer + (precision != "bf16") * 2 * shape.of_layer) + scan
+    values = length * shape.layer_activations
+    if precision != "bf16":
+        values += 2 * shape.layer_parameters  # converted copies of its weights and their gradients
+    return product_bytes * values + _scan_bytes(shape, length, product_bytes)
 
 
 def _scan_bytes(shape: DecoderShape, tokens: int, product_bytes: int) -> int:
-    """What one recurrent layer keeps beyond an ordinary layer's activations; 0 if the model has none."""
+    """Return what one recurrent layer keeps beyond an ordinary layer's activations, or 0 if the model has none."""
     return tokens * shape.recurrent.token_bytes(product_bytes)
 
 
 def muon_bytes(largest: int, total: int) -> int:
-    """For Muon's step on matrices of `total` elements, of which the largest has `largest`. The passes are over then."""
+    """Return the memory of Muon's step on matrices with `total` elements, of which the largest has `largest`."""
     return FLOAT_BYTES * _MUON_COPIES * max(largest, min(total, MUON_STACK_ELEMENTS))
 
 
 def loss_piece_bytes(shape: DecoderShape, length: int) -> int:
-    return 2 * FLOAT_BYTES * length * min(shape.words, _PIECE_WORDS)
+    """Return the memory for one piece of the loss over `length` tokens."""
+    return 2 * FLOAT_BYTES * length * min(shape.vocabulary, _LOSS_PIECE_ENTRIES)
 
 
-def frozen_bytes(shape: DecoderShape, form: FrozenFormat) -> int:
-    """Embedding, head and stacked experts have 16 bits in both forms."""
-    linear = max(0, shape.parameters - shape.outside_layers - shape.of_experts) if form == "nf4" and shape.layers else 0
-    return round(_NF4_BYTES * linear + HALF_BYTES * (shape.parameters - linear))
+def frozen_bytes(shape: DecoderShape, frozen_format: FrozenFormat) -> int:
+    """Return the size of an adapter run's frozen weights. Embedding, head and experts have 16 bits in both formats."""
+    quantised = 0
+    if frozen_format == "nf4" and shape.layers:
+        quantised = max(0, shape.parameters - shape.outside_layers - shape.expert_parameters)
+    return round(_NF4_BYTES * quantised + HALF_BYTES * (shape.parameters - quantised))
 
 
 def adapter_passes_bytes(shape: DecoderShape, tokens: int, product_bytes: int, *, computes_twice: bool) -> int:
-    """For a forward and a backward pass with the loss in pieces.
+    """Return the memory of an adapter run's forward and backward pass, with the loss computed in pieces.
 
     Args:
-        product_bytes: of a value in the passes' precision.
-        computes_twice: with activation checkpointing.
+        product_bytes: the size of a value in the precision of the passes.
+        computes_twice: whether activation checkpointing is used.
     """
-    of_layer = product_bytes * tokens * shape.kept_by_layer
+    layer_bytes = product_bytes * tokens * shape.layer_activations
     if product_bytes < FLOAT_BYTES:  # norms compute in float32, and peft widens the factors' inputs
-        of_layer += FLOAT_BYTES * tokens * (2 * shape.width + shape.inner_width)
-    kept = shape.layers * (FLOAT_BYTES * tokens * shape.width if computes_twice else of_layer)
-    scan = _scan_bytes(shape, tokens, product_bytes)
-    if not computes_twice:
-        kept += shape.recurrent.count * scan
-    converted = product_bytes * max(shape.width * shape.inner_width, shape.of_experts // max(1, shape.layers))
-    return kept + max(of_layer + scan + converted, loss_piece_bytes(shape, tokens))
+        layer_bytes += FLOAT_BYTES * tokens * (2 * shape.width + shape.inner_width)
+    scan_bytes = _scan_bytes(shape, tokens, product_bytes)
+
+    if computes_twice:
+        saved_bytes = _layer_inputs_bytes(shape, tokens)
+    else:
+        saved_bytes = shape.layers * layer_bytes + shape.recurrent.count * scan_bytes
+
+    # A frozen matrix is converted to the precision of the passes while it is used.
+    largest_matrix = max(shape.width * shape.inner_width, shape.expert_parameters // max(1, shape.layers))
+    current_layer_bytes = layer_bytes + scan_bytes + product_bytes * largest_matrix
+    return saved_bytes + max(current_layer_bytes, loss_piece_bytes(shape, tokens))

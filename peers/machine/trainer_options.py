@@ -1,4 +1,4 @@
-"""The options of the built-in trainer. A field here is an option of `join` and `peer`, and reaches the trainer."""
+"""Declares the built-in trainer's options. Each field is an option of `tapestry join`, and is passed to the trainer."""
 
 import inspect
 from dataclasses import dataclass
@@ -17,7 +17,7 @@ _MEMORY_MODE_HELP = (
 
 @dataclass(frozen=True, kw_only=True)
 class MachineOptions:
-    """Those that also count without the built-in trainer."""
+    """The options that also apply to a peer without the built-in trainer."""
 
     device: Annotated[
         Literal["auto", "cpu", "cuda", "mps", "xpu"], _option(help="auto takes the accelerator, if there is one.")
@@ -30,6 +30,8 @@ class MachineOptions:
 
 @dataclass(frozen=True, kw_only=True)
 class TrainerOptions(MachineOptions):
+    """All options of the built-in trainer."""
+
     seed: Annotated[int, _option(help="Seed of the order in which data is drawn.", min=0, rich_help_panel="Data")] = 0
     memory_mode: Annotated[MemoryModeChoice, _option(help=_MEMORY_MODE_HELP, metavar="MODE")] = "auto"
     split: Annotated[Split, _option(help="whole: a replica on each rank; parts: FSDP; auto: FSDP if needed.")] = "auto"
@@ -39,4 +41,4 @@ class TrainerOptions(MachineOptions):
 
 
 TRAINER_OPTIONS = tuple(inspect.get_annotations(TrainerOptions))
-"""Without the inherited ones."""
+"""The names of the options that only the built-in trainer has."""

@@ -1,4 +1,7 @@
-"""Says in which memory mode a peer trains, where its vectors lie, and what their files cost its disk. Pure."""
+"""Tells the user a peer's memory mode, where its large vectors are stored, and how much that wears the disk.
+
+A peer that lacks memory keeps some vectors in files (`swarm.storage.placement`), and rewrites them in every round.
+"""
 
 import math
 
@@ -10,51 +13,67 @@ from swarm.storage.placement import IN_MEMORY
 from swarm.storage.write_budget import DAY_S
 
 HEAVY_BYTES_PER_DAY = 100e9
-"""From here on files wear a home PC's SSD noticeably, so its owner is asked."""
+"""Writing more than this wears a home PC's SSD noticeably, so its owner is asked first."""
 HOME_BPS = 20e6
-"""The uplink that is assumed where none was measured."""
+"""The uplink speed that is assumed if none was measured."""
 MEMORY_MODE_DESCRIPTIONS: dict[MemoryMode, str] = {
     "float32": "all weights lie on the device in float32",
     "lean": "weights are bf16 with a correction byte, and the optimizer's states have 8 bits",
     "streamed": "weights lie in memory, and the layers pass through the GPU",
 }
-_NAMES = {"state": "the Shared Base", "residual": "the residual", "update": "the update"}
+_VECTOR_NAMES = {"state": "the Shared Base", "residual": "the residual", "update": "the update"}
 
 
 def describe_memory_mode(memory_mode: MemoryMode) -> str:
+    """Return a sentence that names and explains a memory mode."""
     return f"it trains in {memory_mode} mode: {MEMORY_MODE_DESCRIPTIONS[memory_mode]}"
 
 
 def min_round_s(charter: Charter, needs: Needs, link_bps: float | None = None) -> float:
-    """A round lasts as long as the charter says, or else at least as long as the link needs."""
-    return charter.training.round_seconds or needs.round_s(link_bps or HOME_BPS)
+    """Return the duration of a round: what the charter says, or else the time that the link needs at least."""
+    if charter.training.round_seconds:
+        return charter.training.round_seconds
+    return needs.round_s(link_bps or HOME_BPS)
 
 
 def file_bytes_per_day(needs: Needs, round_s: float) -> float:
+    """Return the bytes that are written to the files of vectors in a day."""
     return needs.round_written_bytes * DAY_S / round_s
 
 
 def is_heavy(needs: Needs, round_s: float) -> bool:
+    """Return whether the files of vectors would wear an SSD noticeably."""
     return file_bytes_per_day(needs, round_s) > HEAVY_BYTES_PER_DAY
 
 
 def describe_wear(needs: Needs, round_s: float) -> str:
-    """The placement, with the writes of its files."""
+    """Return a sentence on which vectors are stored in files, and how much is written to those."""
     if needs.placement == IN_MEMORY:
         return "its vectors lie in memory"
-    *others, last = (name for field, name in _NAMES.items() if getattr(needs.placement, field) == "files")
-    placed = f"{', '.join(others)} and {last} lie in files" if others else f"{last} lies in a file"
-    a_day = file_bytes_per_day(needs, round_s)
-    a_year = f", {format_size(365 * a_day)} a year, which wears an SSD" if is_heavy(needs, round_s) else ""
-    return f"{placed}: up to {format_size(a_day)} of writes a day{a_year}"
+
+    in_files = [name for field, name in _VECTOR_NAMES.items() if getattr(needs.placement, field) == "files"]
+    *others, last = in_files
+    placement = f"{', '.join(others)} and {last} lie in files" if others else f"{last} lies in a file"
+    daily_bytes = file_bytes_per_day(needs, round_s)
+    sentence = f"{placement}: up to {format_size(daily_bytes)} of writes a day"
+    if is_heavy(needs, round_s):
+        sentence += f", {format_size(365 * daily_bytes)} a year, which wears an SSD"
+    return sentence
 
 
 def remedy(needs: Needs) -> str:
-    return f"with {math.ceil(needs.without_files_bytes / 1e8) / 10:,.1f} GB of memory for the peer, none lies in a file"
+    """Return a sentence on how much memory would avoid the files."""
+    memory_gb = math.ceil(needs.without_files_bytes / 1e8) / 10  # rounded up to one decimal
+    return f"with {memory_gb:,.1f} GB of memory for the peer, none lies in a file"
 
 
 def lines(needs: Needs, round_s: float) -> list[tuple[str, str]]:
-    """The memory mode and the placement for the screen, each with its style."""
-    placed = describe_wear(needs, round_s) + ("" if needs.placement == IN_MEMORY else f"; {remedy(needs)}")
-    memory_mode = [] if needs.memory_mode is None else [(describe_memory_mode(needs.memory_mode), "")]
-    return [*memory_mode, (placed, "yellow" if is_heavy(needs, round_s) else "")]
+    """Return the screen's lines on the memory mode and the vectors, each with its style."""
+    styled_lines: list[tuple[str, str]] = []
+    if needs.memory_mode is not None:
+        styled_lines.append((describe_memory_mode(needs.memory_mode), ""))
+    placement = describe_wear(needs, round_s)
+    if needs.placement != IN_MEMORY:
+        placement += f"; {remedy(needs)}"
+    styled_lines.append((placement, "yellow" if is_heavy(needs, round_s) else ""))
+    return styled_lines

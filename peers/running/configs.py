@@ -164,7 +164,7 @@ def trainer_config(
         allowed = replace(allowed, typed=parse_sandbox_level(options.sandbox))
         sandbox = choose_level(device, 1 if is_private else ranks, allowed, visible, needs_all=bool(options.devices))
     if is_private and ranks > 1:
-        sandbox = replace(sandbox, fewer=f"differential privacy trains on one device, not on {ranks}")
+        sandbox = replace(sandbox, rank_warning=f"differential privacy trains on one device, not on {ranks}")
 
     resources = measure_resources(options.folder, device, memory_limit_bytes(options.memory_gb))
     threads = options.threads

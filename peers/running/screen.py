@@ -199,8 +199,8 @@ class Screen:
         if is_important or self.is_detailed:
             text = sandbox.gateway_sentence if self.is_gateway else sandbox.sentence
             self.say(text, "yellow" if level == NONE else "")
-        if sandbox.fewer:
-            self.warn([sandbox.fewer])
+        if sandbox.rank_warning:
+            self.warn([sandbox.rank_warning])
 
     def show_stopping(self) -> None:
         """Change the hint to say that the peer is stopping. This writes nothing, so it is safe in a signal handler."""

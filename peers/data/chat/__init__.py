@@ -1,4 +1,8 @@
-"""Conversations: read from rows in the usual layouts, and turned into tokens whose answers are the targets."""
+"""Reads conversations from data files, and turns them into tokens of which only the answers are targets.
+
+`layouts` and `turns` parse the many spellings of chat data into a `Conversation`. `template` renders it with the
+model's chat template (`source`, `rendering`), finds the answers in the text (`answers`), and tokenizes it (`controls`).
+"""
 
 from peers.data.chat.layouts import conversation_of, conversations, holds_conversations
 from peers.data.chat.model_check import ModelCheck

@@ -1,10 +1,14 @@
-"""Finds the answers in a rendered conversation.
+"""Finds the answers in a rendered conversation, because only they are targets of the loss.
 
-A template with generation marks says where they are, and TRL's conventions do for some others. For any other, each
-answer is rendered as the last turn. It begins behind the generation prompt, and ends with the token that ends the turn.
+There are three methods, in order of preference:
 
-Some templates rewrite earlier answers, such as by dropping their reasoning. Each answer then stands as the model writes
-it.
+1. The template encloses its answers in `{% generation %}` tags.
+2. The template is a well-known one, for which a `Convention` reproduces the targets of TRL.
+3. Each answer is rendered as the last turn of a prefix of the conversation. It then begins after the generation prompt,
+   and ends with the token that ends the turn.
+
+Some templates rewrite earlier answers, for example by dropping their reasoning. With the third method, each answer
+still appears as the model would write it.
 """
 
 import hashlib
@@ -20,31 +24,35 @@ from peers.data.chat.turns import Turn
 from swarm.errors import ModelError
 
 Tools = Sequence[Mapping[str, Any]]
-_STAND_IN = "\ufdd1x\ufdd1"
-"""Content that shows where a template puts a turn."""
-_ASKED: Turn = {"role": "user", "content": "a"}
-_ANSWERED: Turn = {"role": "assistant", "content": _STAND_IN}
+Span = tuple[int, int]
+"""The start and end of a range of characters."""
+_PLACEHOLDER = "\ufdd1x\ufdd1"
+"""Content that no user's text contains, and that therefore shows where a template puts a turn."""
+_PROBE_QUESTION: Turn = {"role": "user", "content": "a"}
+_PROBE_ANSWER: Turn = {"role": "assistant", "content": _PLACEHOLDER}
 
 
 @dataclass(frozen=True)
 class Convention:
-    """The targets that TRL takes with some well-known chat templates, so that a peer needs no TRL to take the same.
+    """The targets that TRL uses with a well-known chat template, so that a peer gets the same ones without TRL.
 
-    TRL puts a training template with generation marks in place of each of these. The marks enclose a little more than
-    the answer, such as the line end behind it. A pattern finds the same characters: a user's text cannot hold its
-    tokens. Other templates that TRL replaces get its targets from their prefixes. `test_chat_trl.py` compares all with
-    TRL itself.
+    TRL replaces each of these templates by a training template with generation tags. The tags enclose a little more
+    than the answer, such as the line end after it. Our pattern finds the same characters, which is safe because control
+    tokens in user text are escaped. For the other templates that TRL replaces, rendering prefixes gives its targets.
+
+    All releases in a run must train alike, so the conventions stay those of TRL 1.16. See `test_chat_trl.py`.
     """
 
     pattern: str
-    """Matches the targets of one of the assistant's turns."""
+    """A regular expression that matches the targets of one of the assistant's turns."""
     as_written: bool = False
-    """Whether each answer stands as it does when it is the last turn, with its reasoning."""
+    """Whether each answer appears as it does when it is the last turn, that is, with its reasoning."""
     hidden: str = ""
-    """The end of the reasoning, if the template drops all before it from every answer."""
+    """The string that ends the reasoning, if the template would drop everything before it from every answer."""
 
-    def spans(self, text: str) -> list[tuple[int, int]]:
-        return [found.span() for found in re.finditer(self.pattern, text, re.DOTALL)]
+    def spans(self, text: str) -> list[Span]:
+        """Return the range of each answer in a rendered conversation."""
+        return [match.span() for match in re.finditer(self.pattern, text, re.DOTALL)]
 
 
 _CHATML = Convention(r"(?<=<\|im_start\|>assistant\n).*?<\|im_end\|>\n")
@@ -90,146 +98,230 @@ _BY_DIGEST = {
     "a4c9919cbbd4acdd": _GPT_OSS,  # gptoss
     "cfc67e5f349f3769": _MUSE,  # muse_glimmer
 }
-"""By the beginning of the template's SHA-256, with its name in TRL 1.16. TRL, too, knows only the exact text."""
+"""The conventions by the first digits of the template's SHA-256. TRL, too, recognises only the exact text.
+
+The comments give each template's name in TRL 1.16.
+"""
 
 
 @dataclass(frozen=True)
 class _Answer:
-    """An answer in the text that it is the last turn of."""
+    """An answer, located in the rendering of the conversation up to and including it."""
 
     turn: int
+    """The answer's index among the turns."""
     text: str
     start: int
     end: int
 
 
 class AnswerFinder:
-    """A template's way with the assistant's turns."""
+    """Locates the assistant's turns in the text that one chat template renders."""
 
     def __init__(self, renderer: Renderer, added: re.Pattern[str]) -> None:
-        """`added` matches the tokenizer's added tokens. Raises ModelError if the template fails on plain turns."""
+        """Render a few tiny conversations, to learn how the template begins and ends an answer.
+
+        Args:
+            added: matches the strings of the tokenizer's added tokens.
+
+        Raises:
+            ModelError: the template fails on plain turns.
+        """
         self.renderer = renderer
         self._added = added
-        self._convention = _BY_DIGEST.get(hashlib.sha256(renderer.source.encode("utf-8", "replace")).hexdigest()[:16])
+        digest = hashlib.sha256(renderer.source.encode("utf-8", "replace")).hexdigest()
+        self._convention = _BY_DIGEST.get(digest[:16])
+
         try:
-            last = renderer.render([_ASKED, _ANSWERED]).text
-            earlier = renderer.render([_ASKED, _ANSWERED, _ASKED]).text
-            asked, prompt = (renderer.render([_ASKED], asks=asks).text for asks in (False, True))
+            with_last_answer = renderer.render([_PROBE_QUESTION, _PROBE_ANSWER]).text
+            with_earlier_answer = renderer.render([_PROBE_QUESTION, _PROBE_ANSWER, _PROBE_QUESTION]).text
+            question = renderer.render([_PROBE_QUESTION]).text
+            prompt = renderer.render([_PROBE_QUESTION], add_generation_prompt=True).text
         except RefusedError as error:
             raise ModelError(f"the chat template fails on a question with its answer: {str(error)!r}") from None
-        self.renders_answers = _STAND_IN in last
-        closing, following = (text.partition(_STAND_IN)[2] for text in (last, earlier))
-        self.turn_tokens = frozenset([*added.findall(following), *added.findall(prompt, _shared(asked, prompt))[:1]])
-        """The added tokens that begin and end turns."""
-        # Some templates end a turn with two tokens. Others always go on with the next answer's beginning.
-        ends = [] if asked == prompt else list(added.finditer(closing, 0, _shared(closing, following)))
-        end = ends[-1] if ends else added.search(closing)
-        first = added.search(following)
-        self._behind = closing[end.end() :] if end else ""
-        self._next = first.group() if first and not end and following[: first.start()] == closing else ""
-        """The token that begins a user's turn, if only that shows the end of an answer."""
-        self.end_token = end.group() if end else self._next
-        """Empty if the template ends answers with plain text."""
-        self._earlier_end = self.end_token if ends or not first else first.group() if self.end_token else ""
+        self.renders_answers = _PLACEHOLDER in with_last_answer
+        """Whether the content of an answer appears in the text at all."""
+
+        # What the template writes after an answer's content, if it is the last turn and if a question follows.
+        closing = with_last_answer.partition(_PLACEHOLDER)[2]
+        following = with_earlier_answer.partition(_PLACEHOLDER)[2]
         self._closing = closing
+        prompt_tokens = added.findall(prompt, _common_length(question, prompt))
+        self.turn_tokens = frozenset([*added.findall(following), *prompt_tokens[:1]])
+        """The added tokens that begin and end turns."""
+
+        # Some templates end a turn with two tokens, so we take the last one that both cases share. That would be wrong
+        # for templates that always continue with the next answer's beginning, even without a generation prompt.
+        shared_ends: list[re.Match[str]] = []
+        if question != prompt:
+            shared_ends = list(added.finditer(closing, 0, _common_length(closing, following)))
+        end = shared_ends[-1] if shared_ends else added.search(closing)
+        first_following = added.search(following)
+
+        self._trailer = ""
+        """The text after the token that ends the last answer."""
+        self._next_turn_token = ""
+        """The token that begins a user's turn, if nothing else shows that an answer has ended."""
+        self.end_token = ""
+        """The token that ends an answer, or "" if the template ends answers with plain text."""
+        if end:
+            self._trailer = closing[end.end() :]
+            self.end_token = end.group()
+        elif first_following and following[: first_following.start()] == closing:
+            self._next_turn_token = first_following.group()
+            self.end_token = self._next_turn_token
+
+        self._earlier_end_token = self.end_token
+        """The token that ends an answer which is not the last turn."""
+        if self.end_token and first_following and not shared_ends:
+            self._earlier_end_token = first_following.group()
 
     def pieces(self, turns: Sequence[Turn], answers: Sequence[int], tools: Tools) -> Iterable[Piece]:
-        """The conversation's text in pieces. Raises RefusedError, or ModelError for a template beyond its limits."""
-        spoken = [number for number, turn in enumerate(turns) if turn["role"] == "assistant"]
-        text, spans = "", list[tuple[int, int]]()
-        if self.renderer.has_marks:
-            whole = self.renderer.render(turns, tools)
-            text, spans = whole.text, whole.marked
+        """Render a conversation, and cut its text at the borders of the answers.
+
+        Args:
+            answers: the indices of the assistant's turns that are to be learnt.
+
+        Raises:
+            RefusedError: the template fails on these turns.
+            ModelError: the template exceeds a limit.
+        """
+        assistant_turns = [index for index, turn in enumerate(turns) if turn["role"] == "assistant"]
+        text = ""
+        spans: list[Span] = []
+        if self.renderer.has_generation_tags:
+            rendered = self.renderer.render(turns, tools)
+            text = rendered.text
+            spans = rendered.generation_spans
         elif self._convention is not None:
-            if self._convention.as_written:
-                text = "".join(piece for piece, _ in self._by_prefixes(turns, spoken, tools))
-            elif hidden := self._convention.hidden:
-                masked = [
-                    {**turn, "content": turn["content"] and turn["content"].replace(hidden, _STAND_IN)}
-                    for turn in turns
-                ]
-                text = self._ended(masked, tools).replace(_STAND_IN, hidden)
-            else:
-                text = self._ended(turns, tools)
+            text = self._render_by_convention(self._convention, turns, assistant_turns, tools)
             spans = self._convention.spans(text)
-        if spans and list(answers) == spoken:
-            return _cut(text, spans)
-        if len(spans) == len(spoken):
-            return _cut(text, [span for turn, span in zip(spoken, spans, strict=True) if turn in answers])
-        return self._by_prefixes(turns, answers, tools)
 
-    def _ended(self, turns: Sequence[Turn], tools: Tools) -> str:
-        """Turns as text, with the token that ends the last one."""
-        text = self.renderer.render(turns, tools).text
-        if not self._next or "tool_calls" not in turns[-1]:
-            return text + self._next
-        answered = self.renderer.render([*turns, {"role": "tool", "content": ""}], tools).text
-        found = self._added.search(answered, _shared(text, answered))
-        return text + (found.group() if found else self._next)
-
-    def _by_prefixes(self, turns: Sequence[Turn], answers: Sequence[int], tools: Tools) -> Iterator[Piece]:
-        before: _Answer | None = None
-        for number, turn in enumerate(answers, 1):
-            answer = self.last_answer(turns[: turn + 1], tools)
-            begin = 0 if before is None else self._end_of(before, answer, turns, tools)
-            yield answer.text[begin : answer.start], 0
-            yield answer.text[answer.start : answer.end], number
-            before = answer
-        if before is not None:
-            yield before.text[before.end :], 0
+        if spans and list(answers) == assistant_turns:
+            return _cut_at_spans(text, spans)
+        # If only some answers are learnt, the spans are usable only if there is exactly one for each turn.
+        if len(spans) == len(assistant_turns):
+            learnt_spans = [span for turn, span in zip(assistant_turns, spans, strict=True) if turn in answers]
+            return _cut_at_spans(text, learnt_spans)
+        return self._pieces_by_prefixes(turns, answers, tools)
 
     def last_answer(self, turns: Sequence[Turn], tools: Tools) -> _Answer:
-        """Raises RefusedError, or ModelError for a template beyond its limits."""
-        render, last = self.renderer.render, len(turns) - 1
-        text = self._ended(turns, tools)
-        prompt = render(turns[:last], tools, asks=True).text if last else ""
+        """Render turns of which the last is an answer, and locate that answer. Raises as `pieces` does."""
+        last = len(turns) - 1
+        text = self._render_with_end(turns, tools)
+        prompt = self.renderer.render(turns[:last], tools, add_generation_prompt=True).text if last else ""
         start = len(prompt)
         if not last or not text.startswith(prompt):
-            start = self._start_of(text, prompt, turns, tools)
-        is_usual = self._behind and text.endswith(self._behind)
-        end = len(text) - len(self._behind) if is_usual else len(text.rstrip() if self.end_token else text)
+            start = self._find_start(text, prompt, turns, tools)
+
+        if self._trailer and text.endswith(self._trailer):
+            end = len(text) - len(self._trailer)
+        elif self.end_token:
+            end = len(text.rstrip())
+        else:
+            end = len(text)
         if end <= start:
             raise RefusedError("an answer is left out")
         return _Answer(last, text, start, end)
 
-    def _start_of(self, text: str, prompt: str, turns: Sequence[Turn], tools: Tools) -> int:
-        """Where the last turn begins, if the generation prompt is not the way in which the template begins it."""
-        other = self.renderer.render([*turns[:-1], _ANSWERED], tools).text
-        latest = len(text[: _shared(text, other)].rstrip(" "))  # the model writes the space before its first word
+    def _render_by_convention(
+        self, convention: Convention, turns: Sequence[Turn], assistant_turns: Sequence[int], tools: Tools
+    ) -> str:
+        """Return the text that TRL's training template would render."""
+        if convention.as_written:
+            return "".join(piece for piece, _ in self._pieces_by_prefixes(turns, assistant_turns, tools))
+        if not convention.hidden:
+            return self._render_with_end(turns, tools)
+
+        # Disguise the end of the reasoning while rendering, so that the template keeps what comes before it.
+        disguised = [dict(turn) for turn in turns]
+        for turn in disguised:
+            if turn["content"]:
+                turn["content"] = turn["content"].replace(convention.hidden, _PLACEHOLDER)
+        return self._render_with_end(disguised, tools).replace(_PLACEHOLDER, convention.hidden)
+
+    def _render_with_end(self, turns: Sequence[Turn], tools: Tools) -> str:
+        """Render the turns, and append the token that ends the last one if the template leaves it to the next turn."""
+        text = self.renderer.render(turns, tools).text
+        if not self._next_turn_token or "tool_calls" not in turns[-1]:
+            return text + self._next_turn_token
+
+        # A tool call is followed by the tool's result, which may begin with another token than a user's turn.
+        with_result = self.renderer.render([*turns, {"role": "tool", "content": ""}], tools).text
+        result_token = self._added.search(with_result, _common_length(text, with_result))
+        return text + (result_token.group() if result_token else self._next_turn_token)
+
+    def _pieces_by_prefixes(self, turns: Sequence[Turn], answers: Sequence[int], tools: Tools) -> Iterator[Piece]:
+        """Yield each answer, and the text since the previous one, from the rendering in which it is the last turn."""
+        previous: _Answer | None = None
+        for number, turn in enumerate(answers, 1):
+            answer = self.last_answer(turns[: turn + 1], tools)
+            begin = 0 if previous is None else self._find_previous_end(previous, answer, turns, tools)
+            yield answer.text[begin : answer.start], 0
+            yield answer.text[answer.start : answer.end], number
+            previous = answer
+        if previous is not None:
+            yield previous.text[previous.end :], 0
+
+    def _find_start(self, text: str, prompt: str, turns: Sequence[Turn], tools: Tools) -> int:
+        """Return where the last turn begins in `text`, if the template does not begin it with the generation prompt."""
+        # The answer begins at the latest where the text would change if the answer had other content.
+        with_other_content = self.renderer.render([*turns[:-1], _PROBE_ANSWER], tools).text
+        unchanged = text[: _common_length(text, with_other_content)]
+        latest = len(unchanged.rstrip(" "))  # the model writes the space before its first word
         if not prompt:
             return latest
-        shared = _shared(text, prompt)
-        # The prompt may end otherwise, as with "<think>". If it differs earlier, questions must not become targets.
-        is_behind_turns = shared >= _shared(prompt, self.renderer.render(turns[:-1], tools).text)
-        return min(shared, latest) if is_behind_turns else latest
 
-    def _end_of(self, before: _Answer, answer: _Answer, turns: Sequence[Turn], tools: Tools) -> int:
-        """Where the answer before ends in the text of this answer."""
-        if answer.text.startswith(before.text[: before.end]):
-            return before.end
-        following = before.turn + 1
-        changed = [*turns[:following], {**turns[following], "content": _STAND_IN}, *turns[following + 1 :]]
-        inside = _shared(answer.text, self.renderer.render(changed[: answer.turn + 1], tools).text)
-        inside = min(inside, answer.start)
-        own = self._added.findall(before.text, before.start, before.end)[-1:] if self.end_token else [self._closing]
-        endings = filter(None, (self._earlier_end, *own))
-        ends = [at + len(ending) for ending in endings if (at := answer.text.rfind(ending, 0, inside)) >= 0]
+        # The prompt may merely end differently, as with "<think>". If it already differs within the earlier turns, it
+        # is no guide, because questions must not become targets.
+        prompt_length = _common_length(text, prompt)
+        earlier_turns_length = _common_length(prompt, self.renderer.render(turns[:-1], tools).text)
+        if prompt_length >= earlier_turns_length:
+            return min(prompt_length, latest)
+        return latest
+
+    def _find_previous_end(self, previous: _Answer, answer: _Answer, turns: Sequence[Turn], tools: Tools) -> int:
+        """Return where the previous answer ends in the text of `answer`."""
+        if answer.text.startswith(previous.text[: previous.end]):
+            return previous.end
+
+        # The template has rewritten the previous answer. Find the content of the turn after it, by changing that.
+        next_index = previous.turn + 1
+        changed_turns = list(turns[: answer.turn + 1])
+        changed_turns[next_index] = {**turns[next_index], "content": _PLACEHOLDER}
+        changed_text = self.renderer.render(changed_turns, tools).text
+        limit = min(_common_length(answer.text, changed_text), answer.start)
+
+        # The previous answer ends with the last possible ending before that content.
+        if self.end_token:
+            own_endings = self._added.findall(previous.text, previous.start, previous.end)[-1:]
+        else:
+            own_endings = [self._closing]
+        ends: list[int] = []
+        for ending in (self._earlier_end_token, *own_endings):
+            offset = answer.text.rfind(ending, 0, limit)
+            if ending and offset >= 0:
+                ends.append(offset + len(ending))
         if not ends:
             raise RefusedError("it rewrites earlier answers, and nothing ends them")
         return max(ends)
 
 
-def _shared(one: str, other: str) -> int:
-    """The length of the common beginning."""
-    return len(commonprefix([one, other]))  # noqa: RUF071  # texts, not paths
+def _common_length(first: str, second: str) -> int:
+    """Return the length of the common prefix of two texts."""
+    return len(commonprefix([first, second]))  # noqa: RUF071  # texts, not paths
 
 
-def _cut(text: str, spans: Sequence[tuple[int, int]]) -> Iterator[Piece]:
-    at, number = 0, 0
+def _cut_at_spans(text: str, spans: Sequence[Span]) -> Iterator[Piece]:
+    """Cut a text into pieces, of which those within the spans are answers. Spans that touch are one answer."""
+    offset = 0
+    number = 0
     for start, end in spans:
-        if end > at:
-            number += start > at or not number  # marks that touch are one answer
-            yield text[at:start], 0
-            yield text[max(at, start) : end], number
-            at = end
-    yield text[at:], 0
+        if end <= offset:
+            continue
+        if start > offset or number == 0:
+            number += 1
+        yield text[offset:start], 0
+        yield text[max(offset, start) : end], number
+        offset = end
+    yield text[offset:], 0

@@ -1,19 +1,21 @@
-"""Reads the conversations in a file of rows, in these layouts:
+"""Reads the conversations in a file of rows, such as JSON lines, CSV or Parquet.
+
+A row may have any of these layouts. If it has several, the first that is not null counts.
 
     prompt, completion            two texts, or two lists of turns
     messages                      [{"role": ..., "content": ...}, ...]
     conversations                 [{"from": ..., "value": ...}, ...], as in ShareGPT
     instruction, output           as in Alpaca, or a question and its answer under other usual names
 
-A system prompt, context, history, tools, reasoning and marks may stand beside them. If a row has several layouts, the
-first that is not null counts. A field is taken out of its row when it is read, so that those left over can be named.
+Further fields may hold a system prompt, context, history, tools, reasoning and loss flags. The parsers remove each
+field from the row as they read it, so that the fields left over can be reported as unread.
 
-The first row tells such a file from one of text. A row with text under the policy's `field` is text, whatever else it
-holds.
+The first row decides whether a file holds conversations or text. A row with text under the policy's `field` is text,
+whatever else it holds.
 """
 
 import json
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 from typing import Any, BinaryIO
 
@@ -57,6 +59,7 @@ from swarm.sovereignty.policy import Quoting
 
 MESSAGES = "messages"
 _MAY_BE_TURNS = ("contents", "chosen")
+"""Fields that hold turns in some data sets, and text in others."""
 _PASSAGES = ("context", "contexts", "passage")
 _CONTEXTS = ("question", "input", *_PASSAGES)
 _SYSTEMS = ("system", "system_prompt", "system_message", "system_instruction", "systeminstruction")
@@ -65,7 +68,7 @@ _TOOLS = ("tools", "functions")
 _MEDIA = ("image", "images", "image_url", "image_path", "video", "videos", "audio", "audios")
 _MAIN = (*TURN_FIELDS, *_MAY_BE_TURNS, *QUESTION_FIELDS, *ANSWER_FIELDS)
 COLUMNS = frozenset((*_MAIN, *_CONTEXTS, *_SYSTEMS, *_HISTORIES, *_TOOLS, *REASONING_KEYS, *LOSS_FLAG_KEYS))
-"""All fields that a layout reads."""
+"""All fields that any layout reads."""
 _SKIPPING = Remark("fields for which rows are skipped", "rename a field that means something else")
 _BASE64 = Remark("conversations with a `data:` address in base64, which is kept", "take pictures out of their turns")
 _BEHIND = Remark("conversations whose turns behind the last answer to learn are left out")
@@ -74,32 +77,47 @@ _BEHIND = Remark("conversations whose turns behind the last answer to learn are 
 def holds_conversations(
     file: BinaryIO, name: str, *, field: str = TEXT_FIELD, encoding: str = "", quoting: Quoting = "auto"
 ) -> bool:
-    """Whether a file's first row is a conversation. The file is at its beginning, before and after.
+    """Return whether a file's first row is a conversation. The file must be at its beginning, and is left there.
 
-    A file that cannot be read holds none: `documents` then names the cause. The arguments are those of `documents`.
+    This never raises DataError, because reading the file afterwards reports any fault. The arguments are those of
+    `peers.data.formats.rows.documents`.
     """
-    for wanted in ((field,), COLUMNS):
+
+    def read_first_row(wanted: Collection[str]) -> tuple[str, Row | None]:
+        """Return the first row with its location. It is None in an empty file, and {} if no column is wanted."""
         try:
-            where, row = next(rows(file, name, wanted, encoding=encoding, quoting=quoting), (name, None))
+            return next(rows(file, name, wanted, encoding=encoding, quoting=quoting), (name, None))
         except DataError as error:
             if NO_HEADER not in str(error):
-                return wanted is COLUMNS  # it has no text, and `conversations` names the fault
-            where, row = name, dict[str, Any]()
+                raise
+            return name, {}
         finally:
             file.seek(0)
+
+    # First look at the field that the policy names, which often settles the question.
+    try:
+        where, row = read_first_row((field,))
+    except DataError:
+        return False
+    if row is None:
+        return False
+    value = value_at(row, field)
+    try:
+        if field == TEXT_FIELD and field in row:
+            return not isinstance(value, str) and are_turns(value, where)
+        if field not in (TEXT_FIELD, MESSAGES) or (isinstance(value, str) and not is_empty(value)):
+            return are_turns(value, where)
+    except DataError:
+        return True  # these are turns, which exceed a parsing limit
+
+    # The row has no text, so look for the columns of a layout.
+    try:
+        where, row = read_first_row(COLUMNS)
         if row is None:
-            return wanted is COLUMNS  # only a header
-        value = value_at(row, field)
-        try:
-            if wanted is COLUMNS:
-                return has_layout(row) or any(are_turns(row.get(key), where) for key in _MAY_BE_TURNS)
-            if field == TEXT_FIELD and field in row:
-                return not isinstance(value, str) and are_turns(value, where)
-            if field not in (TEXT_FIELD, MESSAGES) or (isinstance(value, str) and not is_empty(value)):
-                return are_turns(value, where)
-        except DataError:
-            return True  # turns beyond a limit
-    return False
+            return True  # a table that has only its header
+        return has_layout(row) or any(are_turns(row.get(key), where) for key in _MAY_BE_TURNS)
+    except DataError:
+        return True  # `conversations` reports the fault
 
 
 def conversations(
@@ -112,186 +130,313 @@ def conversations(
     tally: ConversationTally | None = None,
     remarks: Remarks | None = None,
 ) -> Iterator[Conversation]:
-    """The conversations in an open file, in order. The other arguments are those of `documents`.
+    """Yield the conversations in an open file, in order.
 
-    Args:
-        tally: gets the rows that are skipped.
+    `tally` counts the rows that are skipped. The other arguments are those of `peers.data.formats.rows.documents`.
 
     Raises:
-        DataError: the file cannot be read, or a row is malformed; the message names the place.
+        DataError: the file cannot be read, or a row is malformed. The message names the location.
     """
-    remarks = remarks or Remarks()
-    note, columns = remarks.counter(name), dict[str, None]()
-    wanted = COLUMNS | {field}
+    if remarks is None:
+        remarks = Remarks()
+    count_remarks = remarks.counter(name)
+    null_columns: dict[str, None] = {}
     try:
-        for where, row in rows(file, name, wanted, encoding=encoding, quoting=quoting, remarks=remarks):
-            # JSON may leave a field out where a table has null.
-            columns = columns or dict.fromkeys(key for key in row if key in _MAIN)
-            noted: list[Remark] = []
-            found = conversation_of({**columns, **row} if columns.keys() & row else row, where, field, noted)
-            note(noted if isinstance(found, Cause) else [*noted, *remarks.check(found)])
-            if not isinstance(found, Cause):
-                yield replace(found, file=name)
-            elif tally is not None:
-                tally.add(found, where, name)
+        for where, row in rows(file, name, COLUMNS | {field}, encoding=encoding, quoting=quoting, remarks=remarks):
+            # JSON may omit a field where a table would have null, so the first row's main fields are filled in.
+            if not null_columns:
+                null_columns = dict.fromkeys(key for key in row if key in _MAIN)
+            if null_columns.keys() & row:
+                row = {**null_columns, **row}
+
+            notes: list[Remark] = []
+            result = conversation_of(row, where, field, notes)
+            if isinstance(result, Cause):
+                count_remarks(notes)
+                if tally is not None:
+                    tally.add(result, where, name)
+            else:
+                count_remarks([*notes, *remarks.check(result)])
+                yield replace(result, file=name)
     except FieldError as error:
-        raise DataError(f"{error.lack}: {REQUIRED_FIELDS_HINT}, so rename its columns") from None
+        raise DataError(f"{error.problem}: {REQUIRED_FIELDS_HINT}, so rename its columns") from None
 
 
-def conversation_of(row: Row, where: str, field: str = "", noted: list[Remark] | None = None) -> Conversation | Cause:
-    """The conversation in a row, or the cause to skip the row.
+def conversation_of(row: Row, where: str, field: str = "", notes: list[Remark] | None = None) -> Conversation | Cause:
+    """Return the conversation in a row, or the reason to skip the row.
 
     Args:
-        where: the row's place, for messages.
-        field: the field with the turns, if it has a name of its own.
-        noted: gets what is not read.
+        where: the row's location, for messages.
+        field: the field with the turns, if it has an unusual name.
+        notes: receives remarks on the parts of the row that are not read.
 
     Raises:
-        DataError: the row has no layout, or a field or a turn is malformed.
+        DataError: the row has no known layout, or a field or a turn is malformed.
     """
-    noted = [] if noted is None else noted
-    fields = {key: each for key, each in by_lower_name(row).items() if not is_null(each) and each not in ("", [], {})}
+    if notes is None:
+        notes = []
+    fields = {key: value for key, value in by_lower_name(row).items() if _has_value(value)}
+
     media = [key for key in _MEDIA if not is_empty(fields.get(key))]
-    if skipping := media or take_loss_flags(fields):
-        noted += [_SKIPPING._replace(field=key) for key in skipping]
-        return Cause.MEDIA if media else Cause.MARKED
-    if is_named := are_turns(named := value_at(row, field), where):
-        fields[field.lower()] = named
-    elif not has_layout(row) and not is_empty(named) and row.keys().isdisjoint(_MAY_BE_TURNS):
+    if media:
+        notes += [_SKIPPING._replace(field=key) for key in media]
+        return Cause.MEDIA
+    forbidding_flags = take_loss_flags(fields)
+    if forbidding_flags:
+        notes += [_SKIPPING._replace(field=key) for key in forbidding_flags]
+        return Cause.MARKED
+
+    field_value = value_at(row, field)
+    turns_field = ""
+    if are_turns(field_value, where):
+        turns_field = field
+        fields[field.lower()] = field_value
+    elif not has_layout(row) and not is_empty(field_value) and row.keys().isdisjoint(_MAY_BE_TURNS):
         raise DataError(f"{where}: {REQUIRED_FIELDS_HINT}, and this row has {format_names(row)}: rename its fields")
-    marked, form = _exchange(fields, field.lower() if is_named else "", where, noted)
-    # Many data sets repeat a turn in a field of its own.
-    said = [turn["content"] for turn, _ in marked]
-    _add_passages(marked, fields, where)
-    found = _made(marked, form, fields, where, noted)
-    said += [turn["content"] for turn, _ in marked[:1]]  # a system prompt
-    spelt = {name.strip().lower(): name for name in row}
-    left = {key if key in row else spelt.get(key, key): each for key, each in fields.items() if each not in said}
-    noted += unread_remarks(left, field if is_named else "")
-    return found
+
+    turns, form = _take_turns(fields, turns_field.lower(), where, notes)
+    contents = [turn["content"] for turn, _ in turns]
+    _add_passages(turns, fields, where)
+    result = _build_conversation(turns, form, fields, where, notes)
+    if turns:
+        first_turn, _ = turns[0]
+        contents.append(first_turn["content"])  # a system prompt may have been inserted
+
+    # Report the remaining fields under their original names. Many data sets repeat a turn in a field of its own,
+    # which is no loss.
+    original_names = {name.strip().lower(): name for name in row}
+    remaining: dict[str, Any] = {}
+    for key, value in fields.items():
+        if value not in contents:
+            remaining[key if key in row else original_names.get(key, key)] = value
+    notes += unread_remarks(remaining, turns_field)
+    return result
 
 
-def _exchange(fields: dict[str, Any], listed: str, where: str, noted: list[Remark]) -> tuple[FlaggedTurns, Form]:
-    """Takes a row's turns, or its question, and then the answer. `listed` is the field with the turns, if known."""
-    question, answer = (next((key for key in keys if key in fields), "") for keys in (QUESTION_FIELDS, ANSWER_FIELDS))
-    if {"prompt", "completion"} <= fields.keys():
-        question, answer = "prompt", "completion"
-    elif not listed:
-        keys = (*TURN_FIELDS, *(() if question else _MAY_BE_TURNS))
-        listed = next((key for key in keys if not is_empty(fields.get(key))), "")
-    if not listed and not question:
+def _has_value(value: object) -> bool:
+    return not is_null(value) and value not in ("", [], {})
+
+
+def _first_present(fields: Row, keys: Sequence[str]) -> str:
+    """Return the first of the keys that the row has, or "" if it has none."""
+    for key in keys:
+        if key in fields:
+            return key
+    return ""
+
+
+def _find_layout(fields: Row, turns_key: str) -> tuple[str, str, str]:
+    """Return the keys of a row's turns, question and answer. Each is "" if the row has no such field."""
+    if "prompt" in fields and "completion" in fields:
+        return turns_key, "prompt", "completion"
+
+    question_key = _first_present(fields, QUESTION_FIELDS)
+    answer_key = _first_present(fields, ANSWER_FIELDS)
+    if not turns_key:
+        candidates = TURN_FIELDS if question_key else (*TURN_FIELDS, *_MAY_BE_TURNS)
+        for key in candidates:
+            if not is_empty(fields.get(key)):
+                return key, question_key, answer_key
+    return turns_key, question_key, answer_key
+
+
+def _take_turns(fields: dict[str, Any], turns_key: str, where: str, notes: list[Remark]) -> tuple[FlaggedTurns, Form]:
+    """Remove the main fields from a row, and return their turns with the conversation's form.
+
+    Args:
+        turns_key: the field with the turns, if the policy names one.
+    """
+    turns_key, question_key, answer_key = _find_layout(fields, turns_key)
+    if not turns_key and not question_key:
         return [], "turns"
-    is_list = bool(listed) or are_turns(fields[question], where)
-    # A table holds turns as text, but an answer may also be JSON that only looks like them.
-    given = fields.get(answer)
-    parsed = parse_structure(given, where) if is_list or answer in ("completion", "chosen") else given
-    replies = next(
-        (each for each in (parsed, [parsed]) if not isinstance(parsed, str) and are_turns(each, where)), None
-    )
-    if listed:
-        asked = read_turns(repeated := fields.pop(listed), listed, where, noted)
-        if answer == listed or (asked and asked[-1][0]["role"] == "assistant"):
-            if replies and replies == parse_structure(repeated, where):
-                fields.pop(answer, None)
-            return asked, "turns"
-    elif is_list:
-        asked = [(turn, False) for turn, _ in read_turns(fields.pop(question), question, where, noted)]
+    prompt_is_list = bool(turns_key) or are_turns(fields[question_key], where)
+
+    # A table stores turns as text, but an answer may also be JSON that only looks like turns. So the answer is parsed
+    # only if the layout suggests turns.
+    answer = fields.get(answer_key)
+    if prompt_is_list or answer_key in ("completion", "chosen"):
+        answer = parse_structure(answer, where)
+    replies = _as_turn_list(answer, where)
+
+    if turns_key:
+        raw_turns = fields.pop(turns_key)
+        prompt = read_turns(raw_turns, turns_key, where, notes)
+        ends_with_answer = bool(prompt) and prompt[-1][0]["role"] == "assistant"
+        if answer_key == turns_key or ends_with_answer:
+            if replies and replies == parse_structure(raw_turns, where):
+                fields.pop(answer_key, None)  # it only repeats the turns
+            return prompt, "turns"
+    elif prompt_is_list:
+        prompt = [(turn, False) for turn, _ in read_turns(fields.pop(question_key), question_key, where, notes)]
+    elif (question_key, answer_key) == ("prompt", "completion") and replies is None:
+        return _take_plain_pair(fields, where), "plain"
     else:
-        texts = [_text(fields, question, where), *_contexts(fields, where)]
-        if (question, answer) == ("prompt", "completion") and replies is None:
-            # As in TRL, the completion goes on where the prompt ends. So all else stands before the prompt.
-            before = [text for text in (take_text(fields, *_SYSTEMS), *texts[1:]) if text.strip() not in texts[0]]
-            prompt = {"role": "user", "content": "\n\n".join([*before, texts[0]])}
-            return [(prompt, False), ({"role": "assistant", "content": _text(fields, answer, where)}, True)], "plain"
-        asked = _history(fields, where, noted)
-        asked.append(({"role": "user", "content": "\n\n".join(text for text in texts if text.strip())}, False))
-    if not answer:
-        return asked, "turns"
-    answered = read_turns(
-        replies or [{"role": "assistant", "content": _text(fields, answer, where)}], answer, where, noted
-    )
-    fields.pop(answer, None)
-    if asked and asked[-1][0] in [turn for turn, _ in answered] and answered[0][0]["role"] != "assistant":
-        return answered, "turns"  # `chosen` often repeats the prompt
-    is_completion = not listed and (is_list or replies) and len(answered) == 1
-    return [*asked, *answered], "completion" if is_completion else "turns"
+        prompt = _take_question(fields, question_key, where, notes)
+    if not answer_key:
+        return prompt, "turns"
+
+    raw_answer = replies or [{"role": "assistant", "content": _pop_text(fields, answer_key, where)}]
+    answer_turns = read_turns(raw_answer, answer_key, where, notes)
+    fields.pop(answer_key, None)
+    if _repeats_prompt(answer_turns, prompt):
+        return answer_turns, "turns"
+    if not turns_key and (prompt_is_list or replies) and len(answer_turns) == 1:
+        return [*prompt, *answer_turns], "completion"
+    return [*prompt, *answer_turns], "turns"
 
 
-def _text(fields: dict[str, Any], key: str, where: str) -> str:
-    if not isinstance(value := fields.pop(key), str | int | float):
+def _as_turn_list(value: object, where: str) -> object | None:
+    """Return a list of turns as it is, and a single turn as a list. Return None for anything else."""
+    if isinstance(value, str):
+        return None
+    for candidate in (value, [value]):
+        if are_turns(candidate, where):
+            return candidate
+    return None
+
+
+def _repeats_prompt(answer_turns: FlaggedTurns, prompt: FlaggedTurns) -> bool:
+    """Return whether the answer's field holds the whole conversation, as `chosen` often does."""
+    if not prompt:
+        return False
+    last_question, _ = prompt[-1]
+    turns = [turn for turn, _ in answer_turns]
+    return last_question in turns and turns[0]["role"] != "assistant"
+
+
+def _take_plain_pair(fields: dict[str, Any], where: str) -> FlaggedTurns:
+    """Remove the texts `prompt` and `completion` from a row, and return them as two turns."""
+    prompt = _pop_text(fields, "prompt", where)
+    contexts = list(_take_contexts(fields, where))
+    system = take_text(fields, *_SYSTEMS)
+    # As in TRL, the completion continues where the prompt ends, so everything else has to go before the prompt.
+    preamble = [text for text in (system, *contexts) if text.strip() not in prompt]
+    question = {"role": "user", "content": "\n\n".join([*preamble, prompt])}
+    answer = {"role": "assistant", "content": _pop_text(fields, "completion", where)}
+    return [(question, False), (answer, True)]
+
+
+def _take_question(fields: dict[str, Any], key: str, where: str, notes: list[Remark]) -> FlaggedTurns:
+    """Remove a question in plain text from a row, and return it as a turn with its context, after any history."""
+    texts = [_pop_text(fields, key, where), *_take_contexts(fields, where)]
+    question = {"role": "user", "content": "\n\n".join(text for text in texts if text.strip())}
+    return [*_take_history(fields, where, notes), (question, False)]
+
+
+def _pop_text(fields: dict[str, Any], key: str, where: str) -> str:
+    """Remove a field, and return it as text. Raises DataError if it is neither text nor a number."""
+    value = fields.pop(key)
+    if not isinstance(value, str | int | float):
         raise DataError(f"{where}: {key!r} takes text, and holds a value of another type")
     return str(value)
 
 
-def _contexts(fields: dict[str, Any], where: str, keys: tuple[str, ...] = _CONTEXTS) -> Iterator[str]:
-    """Takes the texts that belong to the question. Alpaca's input stays as it is, also if it looks like a list."""
-    for key in (key for key in keys if key in fields):
+def _take_contexts(fields: dict[str, Any], where: str, keys: tuple[str, ...] = _CONTEXTS) -> Iterator[str]:
+    """Remove and yield the texts that accompany a question."""
+    for key in keys:
+        if key not in fields:
+            continue
+        # Alpaca's input stays as it is, even if it looks like a list.
         passages = fields[key] if key == "input" else parse_structure(fields[key], where)
-        if isinstance(passages, list) and all(isinstance(each, str) for each in passages):
+        if isinstance(passages, list) and all(isinstance(passage, str) for passage in passages):
             del fields[key]
             yield from passages
         elif isinstance(fields[key], list | dict):
             yield json.dumps(fields.pop(key), ensure_ascii=False)
         else:
-            yield _text(fields, key, where)
+            yield _pop_text(fields, key, where)
 
 
-def _add_passages(marked: FlaggedTurns, fields: dict[str, Any], where: str) -> None:
-    """Appends the context beside a list of turns to the first question, unless a prompt has it already."""
-    first = next((number for number, (turn, _) in enumerate(marked) if turn["role"] == "user"), None)
+def _add_passages(turns: FlaggedTurns, fields: dict[str, Any], where: str) -> None:
+    """Append the context fields beside a list of turns to the first question, unless a prompt already quotes them."""
     keys = tuple(key for key in _PASSAGES if key in fields and not are_turns(fields[key], where))
-    if keys and first is not None:
-        prompts = "\n".join(turn["content"] for turn, _ in marked if turn["role"] != "assistant")
-        if passages := "\n\n".join(each for each in _contexts(fields, where, keys) if each.strip() not in prompts):
-            question, is_learnt = marked[first]
-            marked[first] = {**question, "content": f"{question['content']}\n\n{passages}"}, is_learnt
+    if not keys:
+        return
+    questions = [index for index, (turn, _) in enumerate(turns) if turn["role"] == "user"]
+    if not questions:
+        return
+
+    prompts = "\n".join(turn["content"] for turn, _ in turns if turn["role"] != "assistant")
+    passages = "\n\n".join(text for text in _take_contexts(fields, where, keys) if text.strip() not in prompts)
+    if passages:
+        question, is_learnt = turns[questions[0]]
+        turns[questions[0]] = ({**question, "content": f"{question['content']}\n\n{passages}"}, is_learnt)
 
 
-def _history(fields: dict[str, Any], where: str, noted: list[Remark]) -> FlaggedTurns:
-    """Takes earlier turns, or pairs of a question and its answer. A text of that name is something else."""
-    key = next((key for key in _HISTORIES if key in fields), None)
-    if key is None or not isinstance(found := parse_structure(fields[key], where), list):
+def _take_history(fields: dict[str, Any], where: str, notes: list[Remark]) -> FlaggedTurns:
+    """Remove and parse a row's history, which is a list of turns or of pairs of a question and its answer."""
+    key = _first_present(fields, _HISTORIES)
+    if not key:
         return []
+    history = parse_structure(fields[key], where)
+    if not isinstance(history, list):
+        return []  # a text with this name is something else
     del fields[key]
-    turns: list[object] = []
-    for each in found:
-        match parse_structure(each, where):
-            case [asked, answered]:
-                turns += [{"role": "user", "content": asked}, {"role": "assistant", "content": answered}]
+
+    raw_turns: list[object] = []
+    for item in history:
+        match parse_structure(item, where):
+            case [question, answer]:
+                raw_turns += [{"role": "user", "content": question}, {"role": "assistant", "content": answer}]
             case _:
-                turns.append(each)
-    return read_turns(turns, key, where, noted)
+                raw_turns.append(item)
+    return read_turns(raw_turns, key, where, notes)
 
 
-def _made(
-    marked: FlaggedTurns, form: Form, fields: dict[str, Any], where: str, noted: list[Remark]
+def _add_system_prompt(turns: FlaggedTurns, fields: dict[str, Any], where: str, notes: list[Remark]) -> None:
+    """Move a system prompt from its own field to the front of the turns, unless they already have one."""
+    if any(turn["role"] == "system" for turn, _ in turns):
+        return
+    content = take(fields, *_SYSTEMS)
+    if content is None:
+        return
+
+    match parse_structure(content, where):
+        case {"parts": parts} | ([{"text": _}, *_] as parts):  # Gemini, Anthropic
+            system_turns = read_turn({"role": "system", "content": parts}, where, notes)
+        case _:
+            system_turns = read_turn({"role": "system", "content": content}, where, notes)
+    first_turn, _ = system_turns[0]
+    if first_turn["content"].strip():
+        turns[:0] = system_turns
+
+
+def _take_tools(fields: dict[str, Any], where: str) -> list[Row]:
+    for key in _TOOLS:
+        tools = read_tools(fields.get(key), where)
+        if tools:
+            del fields[key]
+            return tools
+    return []
+
+
+def _build_conversation(
+    turns: FlaggedTurns, form: Form, fields: dict[str, Any], where: str, notes: list[Remark]
 ) -> Conversation | Cause:
-    """Takes what stands beside the turns. The conversation ends with its last answer: later turns teach nothing."""
-    if not marked:
+    """Add a row's reasoning, system prompt and tools to its turns, and return the conversation or why there is none."""
+    if not turns:
         return Cause.EMPTY
     if form == "plain":
-        return Conversation((marked[0][0], marked[1][0]), (1,), form, where=where)
-    last, is_learnt = marked[-1]
+        (prompt, _), (completion, _) = turns
+        return Conversation((prompt, completion), (1,), form, where=where)
+
+    last, is_learnt = turns[-1]
     if last["role"] == "assistant" and "thinking" not in last:
-        marked[-1] = {**last, **reasoning_fields(take_text(fields, *REASONING_KEYS))}, is_learnt
-    if all(turn["role"] != "system" for turn, _ in marked) and (system := take(fields, *_SYSTEMS)) is not None:
-        match parse_structure(system, where):
-            case {"parts": parts} | ([{"text": _}, *_] as parts):  # Gemini, Anthropic
-                first = read_turn({"role": "system", "content": parts}, where, noted)
-            case _:
-                first = read_turn({"role": "system", "content": system}, where, noted)
-        marked[:0] = first if first[0][0]["content"].strip() else []
-    tools: list[Row] = []
-    for key in _TOOLS:
-        if not tools and (tools := read_tools(fields.get(key), where)):
-            del fields[key]
-    answers = tuple(number for number, (_, is_learnt) in enumerate(marked) if is_learnt)
+        turns[-1] = ({**last, **reasoning_fields(take_text(fields, *REASONING_KEYS))}, is_learnt)
+    _add_system_prompt(turns, fields, where, notes)
+    tools = _take_tools(fields, where)
+
+    answers = tuple(index for index, (_, is_learnt) in enumerate(turns) if is_learnt)
     if not answers:
         return Cause.NO_ANSWER
-    turns = tuple(turn for turn, _ in marked[: answers[-1] + 1])
-    noted += [_BEHIND] if len(turns) < len(marked) else []
-    noted += [_BASE64] if any(";base64," in turn["content"] for turn in turns) else []
-    prompt = turns[: answers[0]]
-    if prompt and not any(turn["content"].strip() for turn in prompt):
+    # Turns after the last answer teach nothing.
+    kept_turns = tuple(turn for turn, _ in turns[: answers[-1] + 1])
+    if len(kept_turns) < len(turns):
+        notes.append(_BEHIND)
+    if any(";base64," in turn["content"] for turn in kept_turns):
+        notes.append(_BASE64)
+
+    first_prompt = kept_turns[: answers[0]]
+    if first_prompt and not any(turn["content"].strip() for turn in first_prompt):
         return Cause.EMPTY
-    return Conversation(turns, answers, form, tuple(tools), where)
+    return Conversation(kept_turns, answers, form, tuple(tools), where)

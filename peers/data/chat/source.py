@@ -17,40 +17,49 @@ class TemplateSource:
     """The parts of a tokenizer's files that concern conversations."""
 
     template: str
-    """Jinja; empty if the model has no chat template."""
+    """The chat template in Jinja, or "" if the model has none."""
     named_tokens: Mapping[str, str]
-    """The template's variables such as `eos_token`."""
+    """The special tokens that the template sees as variables, such as `eos_token`."""
     tool_template: str = ""
-    """The template for conversations with tools, if the model has one of its own for them."""
+    """The template for conversations with tools, if the model has a separate one for them."""
 
 
 def read_source(folder: Path) -> TemplateSource:
-    """Raises ModelError if a file is unreadable or too large."""
+    """Read the chat template from a tokenizer's folder. Raises ModelError if a file is unreadable or too large."""
     settings = read_json_object(folder / "tokenizer_config.json")
-    named: dict[str, str] = {}
-    for key, token in (*read_json_object(folder / "special_tokens_map.json").items(), *settings.items()):
-        if key.endswith("_token") and (content := token_text(token)) is not None:
-            named[key] = content
-    found: object = (
-        read_text_file(folder / TEMPLATE_NAME)
-        or settings.get("chat_template")
-        or read_json_object(folder / "chat_template.json").get("chat_template")
-    )
-    by_name = _by_name(found, folder)
-    if any(len(text) > MAX_TEMPLATE_CHARACTERS for text in by_name.values()):
+    token_map = read_json_object(folder / "special_tokens_map.json")
+    named_tokens: dict[str, str] = {}
+    for key, token in (*token_map.items(), *settings.items()):
+        text = token_text(token)
+        if key.endswith("_token") and text is not None:
+            named_tokens[key] = text
+
+    # The template can be stored in three places, and the first that has one wins.
+    stored: object = read_text_file(folder / TEMPLATE_NAME)
+    if not stored:
+        stored = settings.get("chat_template")
+    if not stored:
+        stored = read_json_object(folder / "chat_template.json").get("chat_template")
+
+    templates = _templates_by_name(stored, folder)
+    if any(len(text) > MAX_TEMPLATE_CHARACTERS for text in templates.values()):
         raise ModelError(f"the chat template in {folder} is longer than {MAX_TEMPLATE_CHARACTERS:,} characters")
-    return TemplateSource(by_name.get("default", ""), named, by_name.get("tool_use", ""))
+    return TemplateSource(templates.get("default", ""), named_tokens, templates.get("tool_use", ""))
 
 
-def _by_name(found: object, folder: Path) -> dict[str, str]:
-    """A model has one template, or a list of named ones."""
-    if not found or isinstance(found, str):
-        return {"default": found} if isinstance(found, str) else {}
-    by_name: dict[str, str] = {}
-    for each in cast(list[object], found) if isinstance(found, list) else [found]:
-        match each:
+def _templates_by_name(stored: object, folder: Path) -> dict[str, str]:
+    """Return a model's templates by name. It stores either a single template or a list of named ones."""
+    if isinstance(stored, str):
+        return {"default": stored}
+    if not stored:
+        return {}
+
+    entries = cast(list[object], stored) if isinstance(stored, list) else [stored]
+    templates: dict[str, str] = {}
+    for entry in entries:
+        match entry:
             case {"name": str() as name, "template": str() as text}:
-                by_name[name] = text
+                templates[name] = text
             case _:
                 raise ModelError(f"the chat_template in {folder} is neither a text nor a list of named templates")
-    return by_name
+    return templates

@@ -1,4 +1,4 @@
-"""The tokens at which a model stops writing: the same in `tapestry sample` and in every folder that Tapestry writes."""
+"""Lists the tokens at which generation stops, both in `tapestry sample` and in every model that Tapestry exports."""
 
 from contextlib import suppress
 from pathlib import Path
@@ -9,13 +9,18 @@ from peers.data.shards.vocabulary import read_vocabulary
 from swarm.errors import ModelError
 
 
-def stop_tokens(tokenizer: Path, named: object = None) -> list[int]:
-    """The tokens of an `eos_token_id`, then those with which training ends a text and an answer.
+def stop_tokens(tokenizer: Path, configured: object = None) -> list[int]:
+    """Return the configured stop tokens, followed by those with which training ends a document and an answer.
 
-    The settings of a base model lack the last one, even if the model has a chat template.
+    A base model's settings lack the token that ends an answer, even if the model has a chat template.
+
+    Args:
+        tokenizer: the tokenizer's folder.
+        configured: the value of `eos_token_id` in the model's settings, which is a token, a list of tokens or None.
     """
-    ends = [*cast(list[object], named)] if isinstance(named, list) else [named]
+    tokens = [*cast(list[object], configured)] if isinstance(configured, list) else [configured]
     with suppress(ModelError):  # nothing was trained with a tokenizer or a template that is missing or unusable
-        ends.append(read_vocabulary(tokenizer)[1])
-        ends.append(ChatTemplate(tokenizer).end_of_turn())
-    return list(dict.fromkeys(token for token in ends if isinstance(token, int)))
+        _, boundary = read_vocabulary(tokenizer)
+        tokens.append(boundary)
+        tokens.append(ChatTemplate(tokenizer).end_of_turn())
+    return list(dict.fromkeys(token for token in tokens if isinstance(token, int)))

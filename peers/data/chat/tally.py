@@ -1,4 +1,4 @@
-"""Counts the conversations that are skipped or cut, by cause."""
+"""Counts the conversations that are skipped or cut, and describes the causes to the user."""
 
 import threading
 from collections import Counter, defaultdict
@@ -10,7 +10,7 @@ from swarm.text.escaping import printable
 
 
 class Cause(StrEnum):
-    """Why a conversation is not learnt as it stands in its row."""
+    """The reason why a conversation is skipped or cut. `_DESCRIPTIONS` explains each."""
 
     EMPTY = "empty"
     NO_ANSWER = "no_answer"
@@ -23,8 +23,9 @@ class Cause(StrEnum):
     CUT_INSIDE = "cut_inside"
 
 
-_KEPT = (Cause.CUT_BEHIND, Cause.CUT_INSIDE)
-_SAID = {
+_CUT_CAUSES = (Cause.CUT_BEHIND, Cause.CUT_INSIDE)
+"""The causes for which a part of the conversation is still learnt."""
+_DESCRIPTIONS = {
     Cause.EMPTY: "rows skipped, since their conversation or prompt is null or empty",
     Cause.NO_ANSWER: "conversations skipped, since they have no answer",
     Cause.MARKED: "conversations skipped, since their row is marked as not to be learnt",
@@ -43,47 +44,59 @@ _REMEDIES = {
 
 
 class ConversationTally:
-    """Counts by cause and file, and the first place of each. Several threads may add to it."""
+    """The number of skipped or cut conversations by cause and file. Several threads may call `add` at once."""
 
     def __init__(self, counts: Mapping[str, int] | None = None) -> None:
-        """`counts` are stored ones; causes that this release lacks are left out."""
+        """Start from stored counts, if any. Causes that this release does not know are ignored."""
         stored = counts or {}
         self.counts = Counter({cause: stored[cause] for cause in Cause if stored.get(cause)})
-        self._first: dict[Cause, str] = {}
-        self._files = defaultdict[Cause, Counter[str]](Counter)
+        self._first_location: dict[Cause, str] = {}
+        self._counts_by_file = defaultdict[Cause, Counter[str]](Counter)
         self._lock = threading.Lock()
 
     def add(self, cause: Cause, where: str = "", file: str = "") -> None:
+        """Count one conversation. `where` is the location of its row, for messages."""
         with self._lock:
             self.counts[cause] += 1
-            self._files[cause][file] += 1
-            self._first.setdefault(cause, where)
+            self._counts_by_file[cause][file] += 1
+            self._first_location.setdefault(cause, where)
 
     def update(self, later: "ConversationTally") -> None:
+        """Add the counts of a tally that covers later rows."""
         self.counts.update(later.counts)
-        self._first = later._first | self._first
-        for cause, files in later._files.items():
-            self._files[cause].update(files)
+        self._first_location = later._first_location | self._first_location
+        for cause, files in later._counts_by_file.items():
+            self._counts_by_file[cause].update(files)
 
     @property
     def skipped(self) -> int:
-        return sum(count for cause, count in self.counts.items() if cause not in _KEPT)
+        """The number of conversations of which nothing is learnt."""
+        return sum(count for cause, count in self.counts.items() if cause not in _CUT_CAUSES)
 
     @property
     def anonymous_lines(self) -> list[str]:
-        """A sentence for each cause. It names no file, so a trainer's warnings may hold it."""
-        return [self._line(cause) for cause in Cause if self.counts[cause]]
+        """A sentence for each cause that names no file, so that a trainer may send it to the node as a warning."""
+        return [self._summary(cause) for cause in Cause if self.counts[cause]]
 
     @property
     def lines(self) -> list[str]:
-        """The same with the files, the first place and a remedy, safe for a terminal."""
-        return [printable(self._line(cause) + self._places(cause)) for cause in Cause if self.counts[cause]]
+        """A sentence for each cause with its files, its first location and a remedy, safe to print on a terminal."""
+        return [
+            printable(self._summary(cause) + self._locations(cause) + _REMEDIES.get(cause, ""))
+            for cause in Cause
+            if self.counts[cause]
+        ]
 
-    def _places(self, cause: Cause) -> str:
-        files, first = self._files[cause], self._first.get(cause)
-        places = [format_counts_by_file(files)] if any(files) and (len(files) > 1 or not first) else []
-        places += [f"first: {first}"] if first else []
-        return f" ({'; '.join(places)})" * bool(places) + _REMEDIES.get(cause, "")
+    def _locations(self, cause: Cause) -> str:
+        files = self._counts_by_file[cause]
+        first = self._first_location.get(cause)
+        details: list[str] = []
+        # The first location names its file, so a single file need not be listed as well.
+        if any(files) and (len(files) > 1 or not first):
+            details.append(format_counts_by_file(files))
+        if first:
+            details.append(f"first: {first}")
+        return f" ({'; '.join(details)})" if details else ""
 
-    def _line(self, cause: Cause) -> str:
-        return f"{_SAID[cause]}: {self.counts[cause]:,}"
+    def _summary(self, cause: Cause) -> str:
+        return f"{_DESCRIPTIONS[cause]}: {self.counts[cause]:,}"

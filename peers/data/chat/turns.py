@@ -1,7 +1,7 @@
-"""A conversation and its tokens. Reads its turns in the spellings of OpenAI, Anthropic, Gemini and ShareGPT.
+"""Defines `Conversation`, and parses its turns from the spellings of OpenAI, Anthropic, Gemini and ShareGPT.
 
-A key is taken out of its object when it is read, so that those left over can be named.
-An error names the turn and the cause, and never shows the content.
+The parsers remove each key from its object as they read it, so that the keys left over can be reported as unread. These
+remarks are appended to a list, `notes`. An error names the turn and the cause, but never shows the private content.
 """
 
 import json
@@ -18,7 +18,7 @@ from swarm.errors import DataError
 Turn = Mapping[str, Any]
 """A message as chat templates take it: `role`, `content` as one text, and perhaps `tool_calls` or reasoning."""
 FlaggedTurns = list[tuple[Turn, bool]]
-"""Turns, and whether the model learns each."""
+"""Turns, each with whether the model learns it."""
 Form = Literal["turns", "completion", "plain"]
 _ROLES = {
     **dict.fromkeys(("user", "human", "prompter"), "user"),
@@ -27,7 +27,9 @@ _ROLES = {
     **dict.fromkeys(("tool", "function", "observation", "ipython", "function_response", "tool_response"), "tool"),
     **dict.fromkeys(("function_call", "tool_call"), "call"),
 }
-_ROLE_KEYS = ("role", "from", "speaker", "author")
+_SPEAKER_KEYS = ("role", "from", "speaker")
+"""The keys by which a list of turns is recognised."""
+_ROLE_KEYS = (*_SPEAKER_KEYS, "author")
 _CONTENT_KEYS = ("content", "value", "text", "parts")
 _CALL_KEYS = ("tool_calls", "function_call")
 REASONING_KEYS = ("reasoning_content", "thinking", "reasoning", "thought", "rationale", "cot", "complex_cot")
@@ -43,19 +45,23 @@ LOSS_FLAG_KEYS = (
     "is_correct",
     "masked",
 )
-_TRUTH: dict[str, bool] = dict.fromkeys(("true", "1", "1.0", "yes"), True)
-_TRUTH.update(dict.fromkeys(("false", "0", "0.0", "no", "-1", "-1.0"), False))
-_PARTS = {
+"""The keys with which data sets say whether a row, a turn or a part of one is to be learnt."""
+_TRUTH_VALUES = {
+    **dict.fromkeys(("true", "1", "1.0", "yes"), True),
+    **dict.fromkeys(("false", "0", "0.0", "no", "-1", "-1.0"), False),
+}
+_PART_KINDS = {
     **dict.fromkeys(("text", "input_text", "output_text", "refusal"), "text"),
     **dict.fromkeys(("reasoning", "thinking", "reasoning_text", "redacted_thinking"), "reasoning"),
     **dict.fromkeys(("tool_use", "tool_call", "function_call", "functioncall", "tooluse"), "call"),
     **dict.fromkeys(("tool_result", "function_response", "functionresponse", "toolresult"), "result"),
     "function_call_output": "result",
 }
-"""By a part's type. Parts of Gemini and Bedrock have no type, but such a key."""
+"""What a part of a turn's content holds, by its type. Gemini's and Bedrock's parts have such a key instead."""
 _LIST_OF_OBJECTS = re.compile(r"""\s*\[\s*['"]?\{""")
 _IN_RESULT = ", in a tool's result"
-_TYPE = re.compile(r"[a-z_]{1,30}")
+_PRINTABLE_TYPE = re.compile(r"[a-z_]{1,30}")
+"""Matches a part's type if it is safe to show in a message."""
 _UNREAD = Remark("keys within turns that are not read")
 _PARTLY = Remark("answers that are not learnt at all, since a part has a mark", "put the mark on whole turns")
 _NULLS = Remark("conversations whose calls lose null arguments, which Arrow adds", "arguments in a JSON text keep them")
@@ -63,16 +69,16 @@ _NULLS = Remark("conversations whose calls lose null arguments, which Arrow adds
 
 @dataclass(frozen=True)
 class Conversation:
-    """Turns, of which the last is an answer."""
+    """A sequence of turns, of which the last is an answer to be learnt."""
 
     turns: tuple[Turn, ...] = field(repr=False)
     answers: tuple[int, ...]
-    """The numbers of the assistant's turns that the model learns, in order."""
+    """The indices of the assistant's turns that the model learns, in order."""
     form: Form = "turns"
-    """`completion`: a prompt of turns, with one answer. `plain`: two texts, which are joined without a template."""
+    """`completion` is a prompt of turns with one answer. `plain` is two texts, which are joined without a template."""
     tools: tuple[Mapping[str, Any], ...] = field(default=(), repr=False)
     where: str = field(default="", compare=False)
-    """The row's place, for messages."""
+    """The location of the row, for messages."""
     file: str = field(default="", compare=False)
 
     @property
@@ -83,15 +89,28 @@ class Conversation:
 
 @dataclass(frozen=True)
 class Tokens:
-    """A whole conversation as a model reads it. Nothing has to stand before or behind it."""
+    """A whole conversation as a model reads it. It needs no further token before or after it."""
 
     ids: list[int]
     is_target: list[bool]
-    """For each token, whether its prediction counts in the loss. The first token is no target."""
+    """For each token, whether its prediction counts in the loss. The first token is never a target."""
+
+
+@dataclass
+class _Content:
+    """What has been collected so far from the parts of one turn."""
+
+    reasoning: str
+    calls: list[Row]
+    text: str = ""
+    results: FlaggedTurns = field(default_factory=FlaggedTurns)
+    """The results of tools among the parts, as turns of their own."""
+    excluding_flags: list[str] = field(default_factory=list[str])
+    """The names of the flags that exclude a part from the loss."""
 
 
 def take(fields: dict[str, Any], *keys: str) -> Any:
-    """Removes and returns the first of these fields that is neither null nor an empty text; else None."""
+    """Remove and return the first of these fields that is neither null nor "". Return None if there is none."""
     for key in keys:
         if key in fields and not is_null(fields[key]) and fields[key] != "":
             return fields.pop(key)
@@ -99,43 +118,69 @@ def take(fields: dict[str, Any], *keys: str) -> Any:
 
 
 def take_text(fields: dict[str, Any], *keys: str) -> str:
-    """The same for fields with text; else an empty text."""
-    return take(fields, *(key for key in keys if isinstance(fields.get(key), str))) or ""
+    """Remove and return the first of these fields that holds text. Return "" if there is none."""
+    text_keys = (key for key in keys if isinstance(fields.get(key), str))
+    return take(fields, *text_keys) or ""
 
 
 def take_loss_flags(fields: dict[str, Any]) -> list[str]:
-    """Removes the marks, and returns those that forbid learning. Any other value stays, such as a weight of 0.5."""
-    found = {key: _TRUTH.get(str(fields[key]).strip().lower()) for key in LOSS_FLAG_KEYS if key in fields}
-    for key in (key for key, truth in found.items() if truth is not None):
+    """Remove the loss flags, and return the names of those that forbid learning.
+
+    A value that is neither true nor false, such as a weight of 0.5, stays in `fields`.
+    """
+    forbidding: list[str] = []
+    for key in LOSS_FLAG_KEYS:
+        if key not in fields:
+            continue
+        truth = _TRUTH_VALUES.get(str(fields[key]).strip().lower())
+        if truth is None:
+            continue
         del fields[key]
-    return [key for key, truth in found.items() if truth == (key == "masked")]
+        forbids = truth if key == "masked" else not truth
+        if forbids:
+            forbidding.append(key)
+    return forbidding
 
 
 def are_turns(value: object, where: str) -> bool:
-    """Whether a value is a list that begins with a turn. Raises DataError beyond a limit."""
-    found = None if isinstance(value, str) and not _LIST_OF_OBJECTS.match(value) else parse_structure(value, where)
-    first = fields_of(found[0], where) if isinstance(found, list) and found else {}
-    return any(key in first for key in _ROLE_KEYS[:3]) and any(key in first for key in (*_CONTENT_KEYS, *_CALL_KEYS))
+    """Return whether a value is, or spells, a list that begins with a turn. Raises DataError beyond a parsing limit."""
+    if isinstance(value, str) and not _LIST_OF_OBJECTS.match(value):
+        return False
+    items = parse_structure(value, where)
+    if not isinstance(items, list) or not items:
+        return False
+
+    first = fields_of(items[0], where)
+    has_role = any(key in first for key in _SPEAKER_KEYS)
+    return has_role and any(key in first for key in (*_CONTENT_KEYS, *_CALL_KEYS))
 
 
-def read_turns(value: object, key: str, where: str, noted: list[Remark]) -> FlaggedTurns:
-    """The turns in a field. `noted` gets what is not read. Raises DataError."""
-    found = parse_structure(value, where)
-    if not isinstance(found, list):
+def read_turns(value: object, key: str, where: str, notes: list[Remark]) -> FlaggedTurns:
+    """Parse the list of turns in the field `key` of a row. Raises DataError."""
+    items = parse_structure(value, where)
+    if not isinstance(items, list):
         raise DataError(f'{where}: {key!r} is no list of turns such as [{{"role": "user", "content": "..."}}, ...]')
-    numbered = enumerate(cast(list[object], found), 1)
-    return [turn for number, each in numbered for turn in read_turn(each, f"{where}, turn {number} of {key!r}", noted)]
+
+    turns: FlaggedTurns = []
+    for number, item in enumerate(cast(list[object], items), 1):
+        turns += read_turn(item, f"{where}, turn {number} of {key!r}", notes)
+    return turns
 
 
 def read_tools(value: object, where: str) -> list[Row]:
-    """The descriptions of a row's tools, as OpenAI has them. There are none unless the field holds only objects."""
+    """Parse the descriptions of a row's tools into OpenAI's form. There are none unless all items are objects."""
     tools: list[Row] = []
-    for each in _listed(parse_structure(value, where)):
-        if not isinstance(given := parse_structure(each, where), dict):
+    for item in _as_list(parse_structure(value, where)):
+        description = parse_structure(item, where)
+        if not isinstance(description, dict):
             return []
-        tool = {"parameters" if key == "input_schema" else key: each for key, each in _without_nulls(given).items()}
-        if isinstance(declared := take(tool, "functionDeclarations", "function_declarations"), list):
-            tools += read_tools(declared, where)
+
+        tool: dict[str, Any] = {}
+        for key, entry in _without_nulls(description).items():
+            tool["parameters" if key == "input_schema" else key] = entry
+        declarations = take(tool, "functionDeclarations", "function_declarations")
+        if isinstance(declarations, list):
+            tools += read_tools(declarations, where)
         elif "function" in tool or tool.get("type", "function") != "function":
             tools.append(tool)
         elif tool:
@@ -143,117 +188,184 @@ def read_tools(value: object, where: str) -> list[Row]:
     return tools
 
 
-def read_turn(value: object, where: str, noted: list[Remark]) -> FlaggedTurns:
-    """One turn. Results of tools among its parts become turns before it. Raises DataError."""
-    match value:  # most turns are this plain, and the rest takes ten times as long
-        case {"role": "user" | "assistant" as plain, "content": str(text), **more} if not more:
-            return [({"role": plain, "content": text}, plain == "assistant" and bool(text.strip()))]
+def read_turn(value: object, where: str, notes: list[Remark]) -> FlaggedTurns:
+    """Parse one turn. Any results of tools among its parts become separate turns before it. Raises DataError."""
+    # Most turns are this simple, and the general case takes ten times as long.
+    match value:
+        case {"role": "user" | "assistant" as role, "content": str(text), **others} if not others:
+            return [({"role": role, "content": text}, role == "assistant" and bool(text.strip()))]
         case _:
-            fields: dict[str, Any] = fields_of(value, where)
-    if not fields:
-        raise DataError(f"{where}: a turn is an object with role and content, or with from and value")
-    names, said = list(fields), take(fields, *_ROLE_KEYS)
-    if said is None and _part_of(fields)[1] in ("call", "result"):  # OpenAI's Responses have them between the turns
-        said, fields = "assistant", dict[str, Any](content=[fields])
-    said = said or take(fields, "type")  # LangChain
-    if said is None or fields.keys().isdisjoint((*_CONTENT_KEYS, *_CALL_KEYS)):
-        raise DataError(f"{where}: a turn has role and content, or from and value; this one has {format_names(names)}")
-    role = _ROLES.get(said.strip().lower().replace("-", "_")) if isinstance(said, str) else None
-    if role is None:  # the role is not shown: it may be a person's name
-        raise DataError(f"{where}: an unknown role: call it system, user, assistant or tool")
-    given = take(fields, *_CONTENT_KEYS, "refusal")
-    if role == "call":
-        role, given, fields["tool_calls"] = "assistant", None, given or fields.get("tool_calls")
-    elif role == "tool" and not isinstance(given, str | None) and not (given and all(map(_is_part, _listed(given)))):
-        given = json.dumps(_without_nulls(given), ensure_ascii=False)
+            return _read_general_turn(fields_of(value, where), where, notes)
+
+
+def _read_general_turn(fields: dict[str, Any], where: str, notes: list[Remark]) -> FlaggedTurns:
+    role, fields = _take_role(fields, where)
+    raw_content = take(fields, *_CONTENT_KEYS, "refusal")
+    if role == "call":  # ShareGPT gives a tool call a role of its own
+        role = "assistant"
+        fields["tool_calls"] = raw_content or fields.get("tool_calls")
+        raw_content = None
+    elif role == "tool" and _is_structured_result(raw_content):
+        raw_content = json.dumps(_without_nulls(raw_content), ensure_ascii=False)
+
     is_answer = role == "assistant"
     is_learnt = not take_loss_flags(fields) and is_answer
-    texts = {"text": "", "reasoning": take_text(fields, *REASONING_KEYS) if is_answer else ""}
-    called = (
-        parse_structure(take(fields, *(key for key in _CALL_KEYS if fields.get(key))), where) if is_answer else None
-    )
-    calls = [_call(fields_of(each, where), where, noted) for each in _listed(called)]
-    details = _listed(take(fields, "train_detail"))  # axolotl's marks on ranges of characters
-    forbidding = ["train_detail" for each in details if take_loss_flags(fields_of(each, where))]
-    results: FlaggedTurns = []
-    for each in _listed(given):
-        if isinstance(each, str | int | float):
-            texts["text"] += str(each)
-            continue
-        part = fields_of(each, where)
-        name, kind = _part_of(part)
-        forbidding += take_loss_flags(part)
-        part.pop("type", None)
-        if kind == "text" or (kind == "reasoning" and is_answer):
-            is_thought = is_answer and part.pop("thought", None) is True
-            texts["reasoning" if is_thought else kind] += take_text(part, *_CONTENT_KEYS, name)
-        elif kind == "call" and is_answer:
-            calls.append(_call(fields_of(take(part, name, "value"), where) or part, where, noted))
-        elif kind == "result" and not where.endswith(_IN_RESULT):
-            part = fields_of(take(part, name), where) | part
-            result = {"content": take(part, *_CONTENT_KEYS, "response", "output")}
-            result["tool_call_id"] = take(part, "tool_call_id", "tool_use_id", "tooluseid", "call_id", "id")
-            results += read_turn(part | result | {"role": "tool"}, where + _IN_RESULT, noted)
-            continue
+    content = _Content(reasoning="", calls=[])
+    if is_answer:
+        content.reasoning = take_text(fields, *REASONING_KEYS)
+        raw_calls = take(fields, *(key for key in _CALL_KEYS if fields.get(key)))
+        for call in _as_list(parse_structure(raw_calls, where)):
+            content.calls.append(_read_call(fields_of(call, where), where, notes))
+    for detail in _as_list(take(fields, "train_detail")):  # axolotl's flags on ranges of characters
+        if take_loss_flags(fields_of(detail, where)):
+            content.excluding_flags.append("train_detail")
+    for part in _as_list(raw_content):
+        if isinstance(part, str | int | float):
+            content.text += str(part)
         else:
-            typed = f" of the type {name!r}" if _TYPE.fullmatch(name) else ""
-            hint = ", but perhaps an image" if re.search("image|data|file", name) else ""
-            raise DataError(f"{where}: a part{typed} is no text of this role{hint}: leave such rows out")
-        noted += unread_remarks(part, remark=_UNREAD)
-    turn: dict[str, Any] = {"role": role, "content": texts["text"]}
-    turn |= {key: text for key in ("name", "tool_call_id") if (text := take_text(fields, key))}
-    turn |= {"tool_calls": calls} if calls else {}
-    turn |= reasoning_fields(texts["reasoning"])
-    noted += unread_remarks(fields, remark=_UNREAD)
-    noted += [_PARTLY._replace(field=key) for key in forbidding if is_learnt]
-    has_content = bool(turn["content"].strip() or calls)
-    return results if results and not has_content else [*results, (turn, is_learnt and has_content and not forbidding)]
+            _read_part(fields_of(part, where), content, where, notes, is_answer=is_answer)
+
+    turn: dict[str, Any] = {"role": role, "content": content.text}
+    for key in ("name", "tool_call_id"):
+        text = take_text(fields, key)
+        if text:
+            turn[key] = text
+    if content.calls:
+        turn["tool_calls"] = content.calls
+    turn |= reasoning_fields(content.reasoning)
+
+    notes += unread_remarks(fields, remark=_UNREAD)
+    if is_learnt:
+        notes += [_PARTLY._replace(field=key) for key in content.excluding_flags]
+
+    has_content = bool(content.text.strip() or content.calls)
+    if content.results and not has_content:
+        return content.results
+    return [*content.results, (turn, is_learnt and has_content and not content.excluding_flags)]
+
+
+def _take_role(fields: dict[str, Any], where: str) -> tuple[str, dict[str, Any]]:
+    """Return a turn's role, as a value of `_ROLES`, and its other fields. Raises DataError if it is no turn."""
+    if not fields:
+        raise DataError(f"{where}: a turn is an object with role and content, or with from and value")
+    names = list(fields)
+    speaker = take(fields, *_ROLE_KEYS)
+    if speaker is None:
+        _, kind = _classify_part(fields)
+        if kind in ("call", "result"):  # OpenAI's Responses API puts these between the turns
+            return "assistant", {"content": [fields]}
+    if not speaker:
+        speaker = take(fields, "type")  # LangChain
+    if speaker is None or fields.keys().isdisjoint((*_CONTENT_KEYS, *_CALL_KEYS)):
+        raise DataError(f"{where}: a turn has role and content, or from and value; this one has {format_names(names)}")
+
+    role = _ROLES.get(speaker.strip().lower().replace("-", "_")) if isinstance(speaker, str) else None
+    if role is None:  # the message does not show the role, because it may be a person's name
+        raise DataError(f"{where}: an unknown role: call it system, user, assistant or tool")
+    return role, fields
+
+
+def _read_part(part: dict[str, Any], content: _Content, where: str, notes: list[Remark], *, is_answer: bool) -> None:
+    """Add one object from a turn's list of parts to `content`. Raises DataError if the role cannot have such a part."""
+    part_type, kind = _classify_part(part)
+    content.excluding_flags += take_loss_flags(part)
+    part.pop("type", None)
+
+    if kind == "text" or (kind == "reasoning" and is_answer):
+        is_thought = is_answer and part.pop("thought", None) is True
+        text = take_text(part, *_CONTENT_KEYS, part_type)
+        if is_thought or kind == "reasoning":
+            content.reasoning += text
+        else:
+            content.text += text
+    elif kind == "call" and is_answer:
+        nested_call = fields_of(take(part, part_type, "value"), where)
+        content.calls.append(_read_call(nested_call or part, where, notes))
+    elif kind == "result" and not where.endswith(_IN_RESULT):  # a result cannot contain another one
+        result = fields_of(take(part, part_type), where) | part
+        output = take(result, *_CONTENT_KEYS, "response", "output")
+        call_id = take(result, "tool_call_id", "tool_use_id", "tooluseid", "call_id", "id")
+        result |= {"content": output, "tool_call_id": call_id, "role": "tool"}
+        content.results += read_turn(result, where + _IN_RESULT, notes)
+        return  # `read_turn` has reported the unread keys
+    else:
+        typed = f" of the type {part_type!r}" if _PRINTABLE_TYPE.fullmatch(part_type) else ""
+        hint = ", but perhaps an image" if re.search("image|data|file", part_type) else ""
+        raise DataError(f"{where}: a part{typed} is no text of this role{hint}: leave such rows out")
+    notes += unread_remarks(part, remark=_UNREAD)
 
 
 def reasoning_fields(text: str) -> Turn:
-    """The keys of a turn for its reasoning. Templates read one or the other."""
+    """Return the fields that hold a turn's reasoning. There are two, because templates read one or the other."""
     return {"reasoning_content": text, "thinking": text} if text else {}
 
 
 def fields_of(value: object, where: str) -> dict[str, Any]:
-    """A copy of an object, also of one in a text; empty for anything else."""
-    found = parse_structure(value, where)
-    return by_lower_name(cast(Row, found)) if isinstance(found, dict) else {}
+    """Return a copy, with lower-case keys, of the object that a value is or spells. Anything else gives {}."""
+    parsed = parse_structure(value, where)
+    return by_lower_name(cast(Row, parsed)) if isinstance(parsed, dict) else {}
 
 
-def _part_of(part: Row) -> tuple[str, str]:
-    """A part's type, and what that means; the meaning is empty if the type is unknown."""
-    keys = [key for key, each in part.items() if each is not None] or [""]
-    name = str(part.get("type") or next((key for key in keys if key in _PARTS), keys[0]))
-    return name, _PARTS.get(name.lower(), "")
+def _classify_part(part: Row) -> tuple[str, str]:
+    """Return a part's type, and its kind from `_PART_KINDS`, which is "" if the type is unknown."""
+    part_type = part.get("type")
+    if not part_type:
+        keys = [key for key, value in part.items() if value is not None]
+        known_keys = [key for key in keys if key in _PART_KINDS]
+        candidates = [*known_keys, *keys, ""]
+        part_type = candidates[0]
+    name = str(part_type)
+    return name, _PART_KINDS.get(name.lower(), "")
+
+
+def _is_structured_result(content: object) -> bool:
+    """Return whether a tool's result is data, which has to be written as JSON, instead of text or a list of parts."""
+    if isinstance(content, str | None):
+        return False
+    return not content or not all(map(_is_part, _as_list(content)))
 
 
 def _is_part(value: object) -> bool:
-    """Tells the parts of a tool's result from its records, which may have a field `text` or `type` too."""
+    """Return whether an item of a tool's result is a part, and not data that happens to have a `text` or `type`."""
     part = fields_of(_without_nulls(value), "") if isinstance(value, dict) else {}
-    name, kind = _part_of(part)
-    return name in ("image", "image_url") if not kind else "type" in part or len(part) == 1
+    part_type, kind = _classify_part(part)
+    if not kind:
+        return part_type in ("image", "image_url")
+    return "type" in part or len(part) == 1
 
 
-def _call(call: dict[str, Any], where: str, noted: list[Remark]) -> Row:
-    """A tool call as `transformers` has it: the arguments are an object, where OpenAI has JSON in a text."""
+def _read_call(call: dict[str, Any], where: str, notes: list[Remark]) -> Row:
+    """Parse a tool call into the form of `transformers`, whose arguments are an object and not a string of JSON."""
     call |= fields_of(take(call, "function"), where)
-    name, given = take_text(call, "name"), take(call, "arguments", "args", "parameters", "params", "input") or "{}"
-    filled = _without_nulls(given)
-    arguments = parse_structure(filled, where)
+    name = take_text(call, "name")
+    raw_arguments = take(call, "arguments", "args", "parameters", "params", "input") or "{}"
+    cleaned_arguments = _without_nulls(raw_arguments)
+    arguments = parse_structure(cleaned_arguments, where)
     if not name or not isinstance(arguments, dict):
         raise DataError(f"{where}: a tool call is an object with a name, and with an object as its arguments")
-    named = {"id": text} if (text := take_text(call, "call_id", "id", "tooluseid")) else {}
-    noted += [*unread_remarks(call, "type", _UNREAD), *([] if filled == given else [_NULLS])]
-    return {**named, "type": "function", "function": {"name": name, "arguments": arguments}}
+
+    call_id = take_text(call, "call_id", "id", "tooluseid")
+    notes += unread_remarks(call, "type", _UNREAD)
+    if cleaned_arguments != raw_arguments:
+        notes.append(_NULLS)
+    id_field = {"id": call_id} if call_id else {}
+    return {**id_field, "type": "function", "function": {"name": name, "arguments": arguments}}
 
 
 def _without_nulls(value: Any) -> Any:
-    """Arrow gives all objects of a column the same keys, and the nulls stay in JSON or CSV that is made from it."""
+    """Return a copy of a value in which no object has a null field.
+
+    Arrow gives all objects of a column the same keys, and its nulls remain in JSON or CSV that is made from it.
+    """
     if isinstance(value, dict):
-        return {key: _without_nulls(each) for key, each in cast(Row, value).items() if each is not None}
-    return [_without_nulls(each) for each in cast(list[Any], value)] if isinstance(value, list) else value
+        return {key: _without_nulls(item) for key, item in cast(Row, value).items() if item is not None}
+    if isinstance(value, list):
+        return [_without_nulls(item) for item in cast(list[Any], value)]
+    return value
 
 
-def _listed(value: object) -> list[object]:
-    return cast(list[object], value) if isinstance(value, list) else [] if is_null(value) else [value]
+def _as_list(value: object) -> list[object]:
+    """Return a list as it is, null as an empty list, and any other value as a list of one item."""
+    if isinstance(value, list):
+        return cast(list[object], value)
+    return [] if is_null(value) else [value]

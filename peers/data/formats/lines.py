@@ -1,4 +1,4 @@
-"""Unpacks and decodes the text of a data file while it is read. A DataError names the file and the line."""
+"""Streams the text of a data file, decompressed and decoded, in parts or in lines. Errors name the file and line."""
 
 import io
 from collections.abc import Iterator
@@ -11,11 +11,11 @@ from swarm.sovereignty.files.formats import Packed
 from swarm.text.decoding import NotTextError, decode_chunks, is_encoding
 
 MAX_CHARACTERS = 2**26
-"""Limit for one document or line, which must be in memory at once. The Bible has four million."""
+"""The limit for one document or line, which must be in memory at once. The Bible has four million."""
 
 
 def text_parts(file: BinaryIO, name: str, packed: Packed, encoding: str) -> Iterator[str]:
-    """The whole text in order, about a million characters at a time, cut anywhere. Line ends stay unchanged.
+    """Yield a file's text in parts of about a million characters, which are cut anywhere. Line ends stay unchanged.
 
     Raises:
         DataError: the file cannot be unpacked, or is not text in this encoding.
@@ -30,30 +30,37 @@ def text_parts(file: BinaryIO, name: str, packed: Packed, encoding: str) -> Iter
     except DecompressionError as error:
         raise DataError(f"{name}, line {line}: {error}") from None
     except NotTextError as error:
-        remedy = f': save it as UTF-8, or set encoding = "{error.likely}" for it in the policy' if error.likely else ""
-        if error.likely == "utf-8":
-            remedy = ": label it in a data set without `encoding`"
-        raise DataError(f"{name}, {error}{remedy}") from None
+        raise DataError(f"{name}, {error}{_encoding_remedy(error)}") from None
     except OSError as error:
         raise DataError(f"{name} cannot be read: {error.strerror or error}") from None
 
 
+def _encoding_remedy(error: NotTextError) -> str:
+    if error.likely == "utf-8":
+        return ": label it in a data set without `encoding`"
+    if error.likely:
+        return f': save it as UTF-8, or set encoding = "{error.likely}" for it in the policy'
+    return ""
+
+
 def lines_of(parts: Iterator[str], name: str) -> Iterator[str]:
-    """The lines with their ends, from any system. Raises DataError for a line that is too long."""
-    number, size = 1, 0
-    unfinished: list[str] = []
-    held = ""  # "\r" at the end of a part may be half of a line's end
+    """Yield the lines in a text's parts with their ends: LF, CRLF or CR. Raises DataError if one is too long."""
+    line_number = 1
+    line_size = 0
+    line_pieces: list[str] = []
+    pending = ""  # a "\r" at the end of a part is held back, because it may be the first half of "\r\n"
     for part in chain(parts, [""]):
-        text = held + part
-        held = "\r" if part and text.endswith("\r") else ""
-        for piece in io.StringIO(text.removesuffix(held), newline=""):
-            unfinished.append(piece)
-            size += len(piece)
-            if size > MAX_CHARACTERS:
-                raise DataError(f"{name}, line {number}: longer than {MAX_CHARACTERS:,} characters")
+        text = pending + part
+        pending = "\r" if part and text.endswith("\r") else ""
+        for piece in io.StringIO(text.removesuffix(pending), newline=""):
+            line_pieces.append(piece)
+            line_size += len(piece)
+            if line_size > MAX_CHARACTERS:
+                raise DataError(f"{name}, line {line_number}: longer than {MAX_CHARACTERS:,} characters")
             if piece.endswith(("\n", "\r")):
-                yield "".join(unfinished)
-                number, size = number + 1, 0
-                unfinished.clear()
-    if unfinished:
-        yield "".join(unfinished)
+                yield "".join(line_pieces)
+                line_number += 1
+                line_size = 0
+                line_pieces.clear()
+    if line_pieces:
+        yield "".join(line_pieces)

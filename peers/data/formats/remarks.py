@@ -1,4 +1,8 @@
-"""Collects what readers have to say about files that they did read: what they left out, and guesses."""
+"""Collects the readers' remarks about files that they did read, such as skipped rows, unread fields and guesses.
+
+The remarks can be worded in two ways. `Remarks.lines` names files and fields, and is only for the data's owner.
+`Remarks.anonymous_lines` has just the totals, because a trainer's warnings pass through the node.
+"""
 
 import os
 from collections import Counter
@@ -9,119 +13,154 @@ from typing import Any, NamedTuple
 from swarm.sovereignty.files.data_folder import format_file_count
 from swarm.text.escaping import printable
 
-_MAX_NAMED = 20
-"""Files that one sentence names."""
+_MAX_NAMED_FILES = 20
+"""The number of files that one sentence names."""
 _MAX_FIELDS = 40
-"""Fields that are counted apart in one file. Keys may be data, and differ in every row."""
+"""The number of fields that are counted separately in one file. Keys may be data, and differ in every row."""
 
 
 class Remark(NamedTuple):
-    """Something that is counted for each file. It reads "WHAT: 3 in a.pdf, 1 in b.pdf; REMEDY"."""
+    """A kind of event that is counted for each file. It is printed as "WHAT: 3 in a.pdf, 1 in b.pdf; REMEDY"."""
 
     what: str
-    """Such as "pages without text". It may pass the node, so it holds nothing from a file."""
+    """A description such as "pages without text". It may reach the node, so it must hold nothing from a file."""
     remedy: str = ""
     field: str = ""
-    """With a field, each file gets a sentence, and only the data's owner sees it."""
+    """The field concerned, if any. Such a remark gets a sentence for each file, which only the data's owner sees."""
 
 
 def format_counts_by_file(counts: Counter[str]) -> str:
-    """Such as "3 in a.jsonl, 1 in b.jsonl"."""
-    above, most = _common_folder(counts), counts.most_common(_MAX_NAMED)
-    places = [f"{count:,} in {name.removeprefix(above)}" for name, count in most]
-    if rest := counts.total() - sum(count for _, count in most):
-        places.append(f"{rest:,} in {len(counts) - len(most):,} more")
-    return ", ".join(places)
+    """Return the largest counts as text, such as "3 in a.jsonl, 1 in b.jsonl"."""
+    folder = _common_folder(counts)
+    largest = counts.most_common(_MAX_NAMED_FILES)
+    entries = [f"{count:,} in {name.removeprefix(folder)}" for name, count in largest]
+    rest = counts.total() - sum(count for _, count in largest)
+    if rest:
+        entries.append(f"{rest:,} in {len(counts) - len(largest):,} more")
+    return ", ".join(entries)
 
 
 def _common_folder(names: Iterable[str]) -> str:
-    """Only this is left out of a name, because the splits of a data set often have files of the same name."""
-    return "".join(os.path.commonprefix(list(names)).rpartition("/")[:2])  # noqa: RUF071
+    """Return the folder that all paths share, with its final slash.
+
+    Messages omit only this much of a path, because the splits of a data set often have files of the same name.
+    """
+    folder, slash, _ = os.path.commonprefix(list(names)).rpartition("/")  # noqa: RUF071
+    return folder + slash
 
 
 class Remarks:
-    """Remarks by file, so a file that is read twice counts once."""
+    """The remarks on a set of files. Each count is the highest of any one reading, so rereading a file adds nothing."""
 
     def __init__(self, check: Callable[[Any], Iterable[Remark]] = lambda _: ()) -> None:
         self.check = check
-        """Says what a model would not learn of a row's text or conversation: `peers.data.chat.ModelCheck`."""
-        self._skipped: dict[str, int] = {}
+        """Yields remarks on what a model would not learn of a row. See `peers.data.chat.ModelCheck`."""
+        self._skipped_rows: dict[str, int] = {}
         self._guesses: dict[str, str] = {}
         self.counts: dict[Remark, dict[str, int]] = {}
-        """By the file's name."""
+        """How often each remark applies, by the file's name."""
 
     def count(self, name: str, remark: Remark, so_far: int) -> None:
-        """Notes how often a remark has applied since the beginning of a file."""
+        """Note how often a remark has applied since the beginning of a file."""
         if so_far:
             files = self.counts.setdefault(remark, {})
             files[name] = max(so_far, files.get(name, 0))
 
     def counter(self, name: str) -> Callable[[Iterable[Remark]], None]:
-        """For one reading of a file from its beginning. Call it once for each row, with that row's remarks."""
-        so_far: dict[Remark, int] = {}
+        """Return a function that counts remarks during one reading of a file. Call it with the remarks of each row."""
+        totals: dict[Remark, int] = {}
 
-        def count_row(found: Iterable[Remark]) -> None:
-            seen: set[Remark] = set()
-            for remark in found:
-                if len(so_far) >= _MAX_FIELDS and remark.field and remark not in so_far:
+        def count_row(row_remarks: Iterable[Remark]) -> None:
+            counted_in_row: set[Remark] = set()
+            for remark in row_remarks:
+                if len(totals) >= _MAX_FIELDS and remark.field and remark not in totals:
                     remark = remark._replace(field="...")
-                if remark not in seen:
-                    seen.add(remark)
-                    count = so_far[remark] = so_far.get(remark, 0) + 1
-                    self.count(name, remark, count)
+                if remark not in counted_in_row:
+                    counted_in_row.add(remark)
+                    total = totals.get(remark, 0) + 1
+                    totals[remark] = total
+                    self.count(name, remark, total)
 
         return count_row
 
     def note_skipped(self, name: str, rows: int) -> None:
-        """Notes that so many rows of a file had no text so far."""
-        self._skipped[name] = max(rows, self._skipped.get(name, 0))
+        """Note that this many rows have had no text since the beginning of a file."""
+        self._skipped_rows[name] = max(rows, self._skipped_rows.get(name, 0))
 
     def note_guess(self, name: str, sentence: str) -> None:
-        """Notes that a file can be read in two ways."""
+        """Note that a table can be read in two ways. The sentence says which one was chosen."""
         self._guesses[name] = sentence
 
     def skipped_in(self, name: str) -> int:
-        return self._skipped.get(name, 0)
+        """Return the number of rows without text in one file."""
+        return self._skipped_rows.get(name, 0)
 
     @property
     def skipped_rows(self) -> int:
-        return sum(self._skipped.values())
+        """The number of rows without text in all files."""
+        return sum(self._skipped_rows.values())
 
     @property
     def anonymous_lines(self) -> list[str]:
-        """The same for a trainer, whose warnings pass the node: names of files are private."""
-        said = [f"rows skipped, since their text is null or empty: {self.skipped_rows:,}"] if self._skipped else []
+        """A sentence for each cause, without the names of files or fields, which are private."""
+        lines: list[str] = []
+        if self._skipped_rows:
+            lines.append(f"rows skipped, since their text is null or empty: {self.skipped_rows:,}")
         if self._guesses:
-            said.append(f"tables whose quotation marks can be read in two ways: {len(self._guesses):,}")
-        said += [f"{each.what}: {sum(files.values()):,}" for each, files in self.counts.items() if not each.field]
-        return [f"{line} (`tapestry data show` names the files)" for line in said]
+            lines.append(f"tables whose quotation marks can be read in two ways: {len(self._guesses):,}")
+        for remark, files in self.counts.items():
+            if not remark.field:
+                lines.append(f"{remark.what}: {sum(files.values()):,}")
+        return [f"{line} (`tapestry data show` names the files)" for line in lines]
 
     @property
     def lines(self) -> list[str]:
-        """A sentence for each cause, safe for a terminal."""
-        said: list[str] = []
-        if rows := self.skipped_rows:
-            files = format_file_count([PurePath(name) for name in self._skipped])
-            said.append(f"skips {rows:,} {'row' if rows == 1 else 'rows'} whose text is null or empty, in {files}")
+        """A sentence for each cause with its files, safe to print on a terminal."""
+        lines: list[str] = []
+        if self.skipped_rows:
+            files = format_file_count([PurePath(name) for name in self._skipped_rows])
+            lines.append(f"skips {_format_rows(self.skipped_rows)} whose text is null or empty, in {files}")
         if self._guesses:
             first, *others = self._guesses
-            said.append(self._guesses[first])
-            said[-1] += f"; so for {format_file_count([PurePath(name) for name in others])}" if others else ""
-        above = len(_common_folder(name for files in self.counts.values() for name in files))
+            sentence = self._guesses[first]
+            if others:
+                sentence += f"; so for {format_file_count([PurePath(name) for name in others])}"
+            lines.append(sentence)
+        for (what, remedy), counts_by_file in self._group_by_cause().items():
+            lines += _describe_cause(what, remedy, counts_by_file)
+        return [printable(line) for line in lines]
+
+    def _group_by_cause(self) -> dict[tuple[str, str], dict[str, Counter[str]]]:
+        """Return the counts by a remark's description and remedy, then by a file's short name, then by field."""
+        folder = _common_folder(name for files in self.counts.values() for name in files)
         causes: dict[tuple[str, str], dict[str, Counter[str]]] = {}
         for remark, files in self.counts.items():
             for name, count in files.items():
-                causes.setdefault(remark[:2], {}).setdefault(name[above:], Counter())[remark.field] = count
-        for (what, remedy), files in causes.items():
-            places = list(files.items())[:_MAX_NAMED]
-            if rest := list(files.values())[_MAX_NAMED:]:
-                places.append((f"{len(rest):,} more", sum(rest, Counter[str]())))
-            if "" in places[0][1]:
-                said.append(f"{what}: " + ", ".join(f"{fields['']:,} in {name}" for name, fields in places))
-            else:
-                for name, fields in places:
-                    most = fields.most_common(_MAX_FIELDS + 1)
-                    counts = (f"{field!r} in {rows:,} {'row' if rows == 1 else 'rows'}" for field, rows in most)
-                    said.append(f"{name}: {what}: {', '.join(counts)}")
-            said[-1] += f"; {remedy}" if remedy else ""
-        return [printable(line) for line in said]
+                counts_by_file = causes.setdefault((remark.what, remark.remedy), {})
+                counts_by_field = counts_by_file.setdefault(name.removeprefix(folder), Counter())
+                counts_by_field[remark.field] = count
+        return causes
+
+
+def _describe_cause(what: str, remedy: str, counts_by_file: dict[str, Counter[str]]) -> list[str]:
+    """Return one sentence for all files, or one for each file if the remark concerns fields."""
+    files = list(counts_by_file.items())[:_MAX_NAMED_FILES]
+    others = list(counts_by_file.values())[_MAX_NAMED_FILES:]
+    if others:
+        files.append((f"{len(others):,} more", sum(others, Counter[str]())))
+
+    lines: list[str] = []
+    _, first_counts = files[0]
+    if "" in first_counts:  # the remark has no field
+        lines.append(f"{what}: " + ", ".join(f"{counts['']:,} in {name}" for name, counts in files))
+    else:
+        for name, counts in files:
+            fields = [f"{field!r} in {_format_rows(rows)}" for field, rows in counts.most_common(_MAX_FIELDS + 1)]
+            lines.append(f"{name}: {what}: {', '.join(fields)}")
+    if remedy:
+        lines[-1] += f"; {remedy}"
+    return lines
+
+
+def _format_rows(count: int) -> str:
+    return "1 row" if count == 1 else f"{count:,} rows"

@@ -1,1 +1,6 @@
-"""Text as tokens on disk: packed once with `tapestry corpus pack`, then read as fast as memory."""
+"""Packs text into shards of tokens, and draws training batches from them.
+
+`pack` implements `tapestry corpus pack`, and `own` packs a peer's own text when it starts. Both use `writing`, and
+produce the files that `layout` and `manifest` describe. `sampler` reads batches from some shards, and `provided` and
+`mixture` feed it the shards of a run's shared corpora.
+"""

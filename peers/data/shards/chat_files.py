@@ -22,11 +22,11 @@ from swarm.errors import UsageError
 from swarm.sovereignty.files.formats import format_of
 
 MAX_TOKENS = 2**20
-"""Of one packed conversation. A run cuts it again, at its own context."""
+"""The limit for one packed conversation. A run cuts it again to fit its own context."""
 Row = Conversation | Cause
 """A row's conversation, or the reason why it has none."""
 Rows = Callable[[OnProgress, Remarks | None], Iterator[Row]]
-"""Reads a file from its beginning."""
+"""A function that reads a file's rows from its beginning."""
 
 
 @dataclass(frozen=True)
@@ -37,7 +37,10 @@ class ChatFile(TextFile):
 
 
 class ConversationsError(UsageError):
-    """A file that is read as text holds conversations. That ends the command only if a tokenizer is to be trained."""
+    """A file that was being read as text holds conversations.
+
+    This ends the command only if a tokenizer is to be trained. Otherwise packing catches it, and reads `rows` instead.
+    """
 
     def __init__(self, name: str, rows: Rows) -> None:
         super().__init__(
@@ -48,7 +51,7 @@ class ConversationsError(UsageError):
 
 
 def local_file(file: DataFile) -> TextFile:
-    """A file of text, or a `ChatFile`. Raises DataError if the file is gone."""
+    """Return a file on this machine as a `TextFile` or a `ChatFile`. Raises DataError if it is gone."""
     text = TextFile.on_disk(file)
     if not has_conversations(file):
         return text
@@ -56,8 +59,9 @@ def local_file(file: DataFile) -> TextFile:
 
 
 def has_conversations(file: DataFile) -> bool:
-    """False also for a file that cannot be read: reading it as text names the cause."""
-    if (form := format_of(file.name)) is None or not form.has_rows:
+    """Return whether a file holds conversations. An unreadable one does not, since reading it as text reports why."""
+    file_format = format_of(file.name)
+    if file_format is None or not file_format.has_rows:
         return False
     try:
         with Path(file.name).open("rb") as source:
@@ -67,27 +71,29 @@ def has_conversations(file: DataFile) -> bool:
 
 
 def has_conversations_in(source: BinaryIO, file: DataFile) -> bool:
+    """Return whether a file that is already open holds conversations."""
     return holds_conversations(source, file.name, field=file.field, encoding=file.encoding, quoting=file.quoting)
 
 
 def conversations_in(
     source: BinaryIO, file: DataFile, tally: ConversationTally, remarks: Remarks | None
 ) -> Iterator[Conversation]:
+    """Yield the conversations in an open file, and count the skipped rows in `tally`. Raises DataError."""
     return conversations(
         source, file.name, field=file.field, encoding=file.encoding, quoting=file.quoting, tally=tally, remarks=remarks
     )
 
 
 def rows_of(file: DataFile, progress: OnProgress | None = None, remarks: Remarks | None = None) -> Iterator[Row]:
-    """The rows of a file on this machine. Raises DataError."""
+    """Yield the rows of a file on this machine, as `rows_in` does. Raises DataError."""
     return read_from(file, lambda source: rows_in(source, file, remarks), progress)
 
 
 def rows_in(source: BinaryIO, file: DataFile, remarks: Remarks | None) -> Iterator[Row]:
-    """The rows of an open file. Skipped ones stay in their places, so that resumed packing counts each once."""
+    """Yield the rows of an open file. A skipped row is yielded as its `Cause`, so resumed packing counts it once."""
     skipped = ConversationTally()
     for conversation in conversations_in(source, file, skipped, remarks):
-        yield from skipped.counts.elements()
+        yield from skipped.counts.elements()  # the rows since the previous conversation
         skipped.counts.clear()
         yield conversation
     yield from skipped.counts.elements()
@@ -96,12 +102,19 @@ def rows_in(source: BinaryIO, file: DataFile, remarks: Remarks | None) -> Iterat
 def encode_rows(
     template: ChatTemplate, rows: Sequence[Row], files: Sequence[str], tally: ConversationTally
 ) -> tuple[NDArray[np.uint32], NDArray[np.int64]]:
-    """The tokens [T], and where each row ends [P]. A skipped row has no tokens. Raises ModelError."""
-    found = [np.empty(0, CONVERSATIONS)] * len(rows)
-    for place, row in enumerate(rows):
+    """Return the rows' tokens [T], and where each row ends [P]. A skipped row has no tokens. Raises ModelError.
+
+    Args:
+        files: the name of each row's file.
+        tally: counts the rows that are skipped or cut.
+    """
+    row_tokens = [np.empty(0, CONVERSATIONS)] * len(rows)
+    for index, row in enumerate(rows):
         if isinstance(row, Cause):
-            tally.add(row, file=files[place])
-        elif (tokens := template.encode(row, MAX_TOKENS, tally)) is not None:
+            tally.add(row, file=files[index])
+            continue
+        tokens = template.encode(row, MAX_TOKENS, tally)
+        if tokens is not None:
             end = np.flatnonzero(tokens.is_target)[-1] + 1  # what follows the last target teaches nothing
-            found[place] = mask_prompts(tokens.ids[:end], tokens.is_target[:end])
-    return np.concatenate(found), np.cumsum([len(each) for each in found], dtype=np.int64)
+            row_tokens[index] = mask_prompts(tokens.ids[:end], tokens.is_target[:end])
+    return np.concatenate(row_tokens), np.cumsum([len(tokens_T) for tokens_T in row_tokens], dtype=np.int64)

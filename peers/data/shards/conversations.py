@@ -1,10 +1,11 @@
-"""Puts the conversations of some shards into sequences: each whole, and with little padding.
+"""Arranges the conversations of some shards into training sequences, each conversation whole and with little padding.
 
-Shards hold conversations of any length, since a corpus is packed before a run's context is known. One that is longer
-than a sequence is cut here, by the rule of peers.data.chat. All get their places at once, from their lengths
-alone. Only an index stays in memory: 16 bytes a conversation, and 8 a sequence.
+Shards hold conversations of any length, because a corpus is packed before a run's context is known. One that is longer
+than a sequence is cut here, by the same rule as in `peers.data.chat.template`. All conversations are assigned to
+sequences at once, from their lengths alone. Only an index stays in memory, which takes 16 bytes per conversation
+and 8 per sequence.
 
-Every twentieth conversation of a shard is held out, whatever the peer and the context (held_out.py).
+Every twentieth conversation of a shard is held out, whatever the peer and the context (`held_out.py`).
 
 Shapes: C conversations; D conversations of one shard; R sequences of L tokens each, plus the token to predict.
 """
@@ -26,136 +27,165 @@ from peers.data.shards.manifest import read_manifest
 from peers.data.shards.order import permute
 from peers.data.text import OpenFile, open_file
 
-_SHORT_SHARE = 0.1
+_MIN_GAP_QUANTILE = 0.1
+"""A gap that is shorter than this quantile of the conversations' lengths is unlikely to be filled."""
 
 
 class Conversations:
     """The conversations of some shards, as sequences to train on and sequences that are held out."""
 
-    def __init__(self, shards: Sequence[Path], length: int, seed: int, piece_of: Callable[[Path], OpenFile]) -> None:
-        """
+    def __init__(self, shards: Sequence[Path], length: int, seed: int, open_tokens: Callable[[Path], OpenFile]) -> None:
+        """Read the shards' indices, and assign every conversation to a sequence.
+
         Args:
             length: L.
             seed: decides which conversations share a sequence.
-            piece_of: opens a file of tokens.
+            open_tokens: opens a file of tokens.
 
         Raises:
-            DataError: a shard is missing or torn.
+            DataError: a shard is missing or damaged.
         """
         self._length = length
-        self._piece_of = piece_of
+        self._open_tokens = open_tokens
         self._files = [files_of(path)[0] for path in shards]
-        self._firsts = [0]
-        """The place of each shard's first token among the tokens of all."""
+        self._shard_starts = [0]
+        """The offset of each shard's first token among the tokens of all shards."""
         self.count = 0
-        self._long = ConversationTally()
-        trained, held = [np.empty((0, 2), np.int64)], [np.empty((0, 2), np.int64)]
+        """The number of conversations in the shards."""
+        self._too_long = ConversationTally()
+
+        training_spans = [np.empty((0, 2), np.int64)]
+        held_out_spans = [np.empty((0, 2), np.int64)]
         for path in shards:
-            spans_D2 = self._spans(shard := Shard(path))
-            is_held_D, fits_D = held_out_conversations(len(spans_D2)), spans_D2[:, 1] > 0
-            trained.append(spans_D2[fits_D & ~is_held_D])
-            held.append(spans_D2[fits_D & is_held_D & ~shard.has_copy_D])
-        self.trained = _Sequences(np.concatenate(trained), length, seed, self._read)
-        self.held_out = _Sequences(np.concatenate(held), length, 0, self._read)
+            shard = Shard(path)
+            spans_D2 = self._add_shard(shard)
+            is_held_D = held_out_conversations(len(spans_D2))
+            is_usable_D = spans_D2[:, 1] > 0
+            training_spans.append(spans_D2[is_usable_D & ~is_held_D])
+            held_out_spans.append(spans_D2[is_usable_D & is_held_D & ~shard.has_copy_D])
+        self.trained = _Sequences(np.concatenate(training_spans), length, seed, self._read)
+        self.held_out = _Sequences(np.concatenate(held_out_spans), length, 0, self._read)
 
     @property
     def sentences(self) -> list[str]:
         """Warnings that count the conversations that are cut or skipped."""
         remedy = f"the run's context is {self._length:,} tokens: shorten them, or found a run with longer sequences"
-        return [f"{line} of {self.count:,}; {remedy}" for line in self._long.anonymous_lines]
+        return [f"{line} of {self.count:,}; {remedy}" for line in self._too_long.anonymous_lines]
 
-    def _spans(self, shard: Shard) -> NDArray[np.int64]:
-        """[D, 2]: where each conversation begins, and how many of its tokens are used. Counts the long ones."""
+    def _add_shard(self, shard: Shard) -> NDArray[np.int64]:
+        """Count a shard's conversations. Return [D, 2]: where each begins, and how many of its tokens are used."""
+        shard_start = self._shard_starts[-1]
+        self._shard_starts.append(shard_start + len(shard.tokens_T))
         sizes_D = np.diff(shard.ends_D, prepend=0)
-        starts_D = shard.ends_D - sizes_D + self._firsts[-1]
-        self._firsts.append(self._firsts[-1] + len(shard.tokens_T))
+        starts_D = shard.ends_D - sizes_D + shard_start
         self.count += len(sizes_D)
-        for long in np.flatnonzero(sizes_D > self._length + 1):
-            sizes_D[long], cause = _cut(is_target(self._read(int(starts_D[long]), self._length + 2)))
-            self._long.add(cause)
+
+        capacity = self._length + 1
+        for index in np.flatnonzero(sizes_D > capacity):
+            beginning_T = self._read(int(starts_D[index]), capacity + 1)
+            sizes_D[index], cause = _cut_length(is_target(beginning_T))
+            self._too_long.add(cause)
         return np.stack([starts_D, sizes_D], 1)
 
     def _read(self, start: int, count: int) -> NDArray[np.uint32]:
-        number, size = bisect_right(self._firsts, start) - 1, np.dtype(CONVERSATIONS).itemsize
-        piece = self._piece_of(self._files[number])
-        return np.frombuffer(piece.read((start - self._firsts[number]) * size, count * size), CONVERSATIONS)
+        shard_index = bisect_right(self._shard_starts, start) - 1
+        offset = start - self._shard_starts[shard_index]
+        token_bytes = np.dtype(CONVERSATIONS).itemsize
+        file = self._open_tokens(self._files[shard_index])
+        return np.frombuffer(file.read(offset * token_bytes, count * token_bytes), CONVERSATIONS)
 
 
 def length_warnings(folder: Path, length: int) -> list[str]:
-    """Warnings on a corpus's conversations that exceed a context of `length` tokens. Raises DataError."""
+    """Return warnings about a corpus's conversations that exceed a context of `length` tokens. Raises DataError."""
     corpus = read_manifest(folder)
     shards = [folder / shard.name for shard in corpus.shards if shard.targets]
-    found = Conversations(shards, length, 0, lru_cache(1)(open_tokens_file))
-    return [f"corpus {corpus.name}: {sentence}" for sentence in found.sentences]
+    conversations = Conversations(shards, length, 0, lru_cache(1)(open_tokens_file))
+    return [f"corpus {corpus.name}: {sentence}" for sentence in conversations.sentences]
 
 
 def open_tokens_file(path: Path) -> OpenFile:
+    """Open a shard's file of tokens. Raises DataError."""
     return open_file(path, str(path))
 
 
 class _Sequences:
-    """Conversations, each in one of R sequences."""
+    """A list of R sequences, each of which holds some whole conversations and is read from the disk on demand."""
 
     def __init__(
         self, spans_C2: NDArray[np.int64], length: int, seed: int, read: Callable[[int, int], NDArray[np.uint32]]
     ) -> None:
-        spans_C2 = spans_C2[permute(np.arange(len(spans_C2)), len(spans_C2), seed)]
-        order_C, self._ends_R = fill_sequences(spans_C2[:, 1], length + 1)
-        self._spans_C2 = spans_C2[order_C]
+        count = len(spans_C2)
+        shuffled_C2 = spans_C2[permute(np.arange(count), count, seed)]
+        order_C, self._ends_R = fill_sequences(shuffled_C2[:, 1], length + 1)
+        self._spans_C2 = shuffled_C2[order_C]
         self._length = length
         self._read = read
 
     def __len__(self) -> int:
         return len(self._ends_R)
 
-    def __getitem__(self, number: int) -> NDArray[np.int64]:
-        """[L+1] tokens with masks. Raises DataError if a shard has changed."""
-        spans = self._spans_C2[self._ends_R[number - 1] if number else 0 : self._ends_R[number]].tolist()
+    def __getitem__(self, index: int) -> NDArray[np.int64]:
+        """Return [L+1] tokens with masks. Raises DataError if a shard has changed."""
+        first = self._ends_R[index - 1] if index else 0
+        spans = self._spans_C2[first : self._ends_R[index]].tolist()
         return sequence_of((self._read(start, count) for start, count in spans), self._length)
 
 
-def fill_sequences(sizes_C: NDArray[np.int64], room: int) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
-    """Fills sequences that have `room` for tokens. Each size is 1 to `room`.
+def fill_sequences(sizes_C: NDArray[np.int64], capacity: int) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+    """Distribute conversations over sequences of `capacity` tokens. Every size must be between 1 and `capacity`.
 
-    Conversations are taken in their order, and later ones that fit best close each sequence. Sorting them would fill
-    no better, and would give batches of only short or only long answers.
+    Conversations are taken in their order, and each sequence is topped up with the later ones that fit its gap best.
+    Sorting them would fill no better, and would give batches of only short or only long answers.
 
     Returns:
-        The conversations' numbers [C], sequence after sequence, and the place among them where each sequence ends [R].
+        The conversations' indices [C], sequence after sequence, and the offset in those where each sequence ends [R].
     """
-    by_size_C, counts = np.argsort(sizes_C, kind="stable"), np.bincount(sizes_C)
-    # Each size is used up from both ends: in order from its first conversation, and for gaps from its last.
-    left: list[int] = counts.tolist()
-    lasts: list[int] = np.cumsum(counts).tolist()
-    sizes = [size for size, count in enumerate(left) if count]
-    # Hardly any conversation fits a smaller gap.
-    least_gap = int(np.quantile(sizes_C, _SHORT_SHARE)) if sizes else 0
-    order, ends, free = array("q"), array("q"), room
+    # The conversations of each size are used up from both ends: in order from the first, and for gaps from the last.
+    by_size_C = np.argsort(sizes_C, kind="stable")
+    counts_by_size = np.bincount(sizes_C)
+    unused_counts: list[int] = counts_by_size.tolist()
+    unused_ends: list[int] = np.cumsum(counts_by_size).tolist()  # for each size, an offset in `by_size_C`
+    available_sizes = [size for size, count in enumerate(unused_counts) if count]
+    min_gap = int(np.quantile(sizes_C, _MIN_GAP_QUANTILE)) if available_sizes else 0
 
-    def take(number: int, size: int) -> int:
-        order.append(number)
-        left[size] -= 1
-        if not left[size]:
-            sizes.remove(size)
-        return size
+    order = array("q")
+    ends = array("q")
+    free = capacity
 
-    for number, size in enumerate(map(int, sizes_C)):
-        if left[size] and free < room and free - size < least_gap:
-            while fitting := bisect_right(sizes, free):
-                best = sizes[fitting - 1]
-                lasts[best] -= 1
-                free -= take(int(by_size_C[lasts[best]]), best)
+    def place(index: int, size: int) -> None:
+        nonlocal free
+        order.append(index)
+        free -= size
+        unused_counts[size] -= 1
+        if not unused_counts[size]:
+            available_sizes.remove(size)
+
+    for index, size in enumerate(map(int, sizes_C)):
+        # If this conversation does not fit, or would leave a useless gap, top up the sequence and begin a new one.
+        if unused_counts[size] and free < capacity and free - size < min_gap:
+            while available_sizes and available_sizes[0] <= free:
+                best_size = available_sizes[bisect_right(available_sizes, free) - 1]
+                unused_ends[best_size] -= 1
+                place(int(by_size_C[unused_ends[best_size]]), best_size)
             ends.append(len(order))
-            free = room
-        if left[size]:
-            free -= take(number, size)
-    if free < room:
+            free = capacity
+        if unused_counts[size]:  # otherwise it has already filled a gap
+            place(index, size)
+
+    if free < capacity:
         ends.append(len(order))
     return np.array(order, np.int64), np.array(ends, np.int64)
 
 
-def _cut(is_target_T: NDArray[np.bool_]) -> tuple[int, Cause]:
-    """The tokens that are kept of a conversation, from one token more than a sequence holds."""
-    if len(ends := np.flatnonzero(is_target_T[:-1] & ~is_target_T[1:])):
-        return int(ends[-1]) + 1, Cause.CUT_BEHIND
-    return (len(is_target_T) - 1, Cause.CUT_INSIDE) if is_target_T[-2] else (0, Cause.TOO_LONG)
+def _cut_length(is_target_T: NDArray[np.bool_]) -> tuple[int, Cause]:
+    """Return how many tokens of a long conversation to keep, and why.
+
+    Args:
+        is_target_T: the mask of its beginning, which is one token longer than a sequence can hold.
+    """
+    last_tokens_of_answers = np.flatnonzero(is_target_T[:-1] & ~is_target_T[1:])
+    if len(last_tokens_of_answers):
+        return int(last_tokens_of_answers[-1]) + 1, Cause.CUT_BEHIND
+    if is_target_T[-2]:
+        return len(is_target_T) - 1, Cause.CUT_INSIDE
+    return 0, Cause.TOO_LONG

@@ -1,4 +1,4 @@
-"""Turns pieces of text into tokens: with a tokenizer, or byte by byte.
+"""Turns pieces of text into tokens, either with a tokenizer or byte by byte.
 
 Shapes: T tokens of P pieces.
 """
@@ -16,33 +16,47 @@ from peers.data.shards.pieces import DocumentPart
 from peers.data.tokens import TextTokenizer, concatenate_tokens
 
 _WINDOW_BYTES = 128
-_WINDOWS = 384
-"""Drawn from one batch of texts. A smaller batch is compared in full."""
+_MAX_WINDOWS = 384
+"""The number of windows that are sampled from one batch of texts. A smaller batch is compared in full."""
 BYTE_VALUES = 256
 LINE_END = 10
 
 
-def estimate_lost_bytes(words: TextTokenizer, texts: Sequence[bytes]) -> float:
-    """An estimate of the bytes of these texts that do not come back from their tokens.
+def estimate_lost_bytes(tokenizer: TextTokenizer, texts: Sequence[bytes]) -> float:
+    """Estimate how many bytes of these texts would be missing after encoding and decoding them.
 
-    Decoding all tokens would slow packing by a third. So short windows are drawn evenly, encoded, decoded and compared.
+    Decoding all tokens would slow packing by a third, so only a random sample of short windows makes the round trip.
     """
     sizes = np.fromiter(map(len, texts), np.int64, len(texts))
-    counts = -(-sizes // _WINDOW_BYTES)
-    ends = np.cumsum(counts)
-    drawn = np.random.default_rng(0).choice(int(ends[-1]), min(_WINDOWS, int(ends[-1])), replace=False)
-    owners = np.searchsorted(ends, drawn, side="right")
-    starts = (drawn - (ends - counts)[owners]) * _WINDOW_BYTES
-    # Many tokenizers add or take a space at a text's ends, which is no loss inside a document.
-    windows = [
-        texts[owner][start : start + _WINDOW_BYTES].decode("utf-8", "ignore").strip()
-        for owner, start in zip(owners.tolist(), starts.tolist(), strict=True)
+    windows = _sample_windows(texts, sizes)
+    known_ids: list[list[int]] = []
+    for ids in tokenizer.encode_all(windows):
+        known_ids.append([token for token in ids if token != tokenizer.unknown])
+    decoded_windows = tokenizer.tokenizer.decode_batch(known_ids, skip_special_tokens=False)
+
+    lost_in_sample = 0
+    for window, decoded in zip(windows, decoded_windows, strict=True):
+        if window != decoded:
+            missing = Counter(window) - Counter(decoded)
+            lost_in_sample += sum(len(character.encode()) * count for character, count in missing.items())
+    sample_bytes = len("".join(windows).encode())
+    return lost_in_sample / max(1, sample_bytes) * int(sizes.sum())
+
+
+def _sample_windows(texts: Sequence[bytes], sizes: NDArray[np.int64]) -> list[str]:
+    """Cut the texts into short windows, and return a sample of them that is the same on every call."""
+    window_counts = (sizes + _WINDOW_BYTES - 1) // _WINDOW_BYTES
+    window_ends = np.cumsum(window_counts)
+    first_windows = window_ends - window_counts
+    total = int(window_ends[-1])
+    sampled = np.random.default_rng(0).choice(total, min(_MAX_WINDOWS, total), replace=False)
+    text_indices = np.searchsorted(window_ends, sampled, side="right")
+    starts = (sampled - first_windows[text_indices]) * _WINDOW_BYTES
+    # Many tokenizers add or drop a space at the ends of a text, which is no loss inside a document.
+    return [
+        texts[index][start : start + _WINDOW_BYTES].decode("utf-8", "ignore").strip()
+        for index, start in zip(text_indices.tolist(), starts.tolist(), strict=True)
     ]
-    known = [[token for token in found if token != words.unknown] for found in words.encode_all(windows)]
-    decoded = words.tokenizer.decode_batch(known, skip_special_tokens=False)
-    missing = (Counter(window) - Counter(back) for window, back in zip(windows, decoded, strict=True) if window != back)
-    lost = sum(len(character.encode()) * count for each in missing for character, count in each.items())
-    return lost / max(1, len("".join(windows).encode())) * int(sizes.sum())
 
 
 @dataclass(frozen=True)
@@ -57,9 +71,9 @@ class Encoded:
 
 @dataclass(frozen=True)
 class TokenizerEncoding:
-    """A tokenizer's tokens, encoded on all cores. Several threads may encode at once."""
+    """An encoding that runs a tokenizer on all cores. Several threads may use it at once."""
 
-    words: TextTokenizer
+    tokenizer: TextTokenizer
     boundary: int
     """The token after every document."""
     bos: int | None = None
@@ -67,34 +81,42 @@ class TokenizerEncoding:
 
     @property
     def size(self) -> int:
-        return self.words.size
+        """The size of the vocabulary."""
+        return self.tokenizer.size
 
     @property
     def kind(self) -> TokenType:
+        """The type in which shards store the tokens."""
         return token_type(self.size)
 
     @property
     def separator(self) -> str:
-        """The string that ends a document in a plain text file; empty for none."""
-        added = self.words.tokenizer.get_added_tokens_decoder().get(self.boundary)
-        return added.content if added is not None and added.content.strip() else ""
+        """The string that ends a document in a plain text file, or "" if the boundary token has no such string."""
+        added = self.tokenizer.tokenizer.get_added_tokens_decoder().get(self.boundary)
+        if added is None or not added.content.strip():
+            return ""
+        return added.content
 
     @cached_property
-    def _words(self) -> TextTokenizer:
-        return self.words.reserving(self.boundary, self.bos)
+    def _text_tokenizer(self) -> TextTokenizer:
+        """The tokenizer in which no text can become a token that begins or ends a document."""
+        return self.tokenizer.reserving(self.boundary, self.bos)
 
     def encode(self, pieces: Sequence[DocumentPart]) -> Encoded:
-        words = self._words
-        found = words.encode_all([piece.text.decode() for piece in pieces], [not piece.begins for piece in pieces])
-        lengths_P = np.fromiter(map(len, found), np.int64, len(found))
-        tokens_T = concatenate_tokens(found)
-        unknown = 0 if words.unknown is None else int(np.count_nonzero(tokens_T == words.unknown))
-        return Encoded(tokens_T, lengths_P, unknown, estimate_lost_bytes(words, [piece.text for piece in pieces]))
+        """Return the tokens of the pieces, with a measure of what the tokenizer has lost."""
+        tokenizer = self._text_tokenizer
+        is_continuation = [not piece.begins for piece in pieces]
+        piece_ids = tokenizer.encode_all([piece.text.decode() for piece in pieces], is_continuation)
+        lengths_P = np.fromiter(map(len, piece_ids), np.int64, len(piece_ids))
+        tokens_T = concatenate_tokens(piece_ids)
+        unknown_tokens = 0 if tokenizer.unknown is None else int(np.count_nonzero(tokens_T == tokenizer.unknown))
+        lost = estimate_lost_bytes(tokenizer, [piece.text for piece in pieces])
+        return Encoded(tokens_T, lengths_P, unknown_tokens, lost)
 
 
 @dataclass(frozen=True)
 class ByteEncoding:
-    """UTF-8 bytes, for runs without a tokenizer. Documents end with a line end."""
+    """An encoding whose tokens are UTF-8 bytes, for runs without a tokenizer. Documents end with a line end."""
 
     size: int = BYTE_VALUES
     boundary: int = LINE_END
@@ -103,10 +125,11 @@ class ByteEncoding:
     kind: TokenType = "uint8"
 
     def encode(self, pieces: Sequence[DocumentPart]) -> Encoded:
+        """Return the bytes of the pieces as tokens."""
         texts = [piece.text for piece in pieces]
         tokens_T = np.frombuffer(b"".join(texts), np.uint8).astype(np.int32)
         return Encoded(tokens_T, np.fromiter(map(len, texts), np.int64, len(texts)))
 
 
 Encoding = TokenizerEncoding | ByteEncoding
-"""The kind of tokens that a corpus is packed in."""
+"""The way in which a corpus's text becomes tokens."""

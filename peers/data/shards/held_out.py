@@ -1,7 +1,7 @@
-"""Says which tokens of a shard are held out, and marks the documents among them that have a copy in the corpus.
+"""Decides which part of a shard is held out from training, and finds the held-out documents that have a duplicate.
 
-A copy may be trained on, so a marked document is never scored. The marks are in each shard's index, because a peer may
-have only a few shards of a corpus.
+A duplicate may be trained on, so such a document is marked and never scored. The marks are stored in each shard's
+index, because a peer may have only a few shards of a corpus.
 
 Shapes: S shards; D documents of one shard; K different documents that may be held out.
 """
@@ -17,53 +17,74 @@ from peers.data.masks import ids_of
 from peers.data.shards.layout import Shard
 
 HELD_OUT_SEQUENCES = 64
-"""Most held-out sequences of a shard, and most that `PackedSampler.count_held_out_tokens` returns."""
-_TEXT_SHARE, _CONVERSATION_SHARE = 100, 20
-"""One sequence, or one conversation, in so many is held out."""
+"""The maximum number of held-out sequences in a shard, and also the most that `PackedSampler.held_out` returns."""
+_TEXT_RATIO = 100
+"""One sequence of plain text in this many is held out."""
+_CONVERSATION_RATIO = 20
+"""One conversation in this many is held out."""
 _MAX_CONVERSATIONS = 256
 _COMPARED_TOKENS = 2048
 """Plain documents are compared by their beginnings, because `--tokens` or a shard's end may have cut one."""
 
 
 def count_held_out_tokens(sizes_S: NDArray[np.int64], length: int) -> NDArray[np.int64]:
-    """The number of held-out tokens at each shard's end: whole sequences of `length`, and one token before them."""
-    sequences_S = np.minimum(HELD_OUT_SEQUENCES, sizes_S // (_TEXT_SHARE * length))
+    """Return the number of held-out tokens at each shard's end: whole sequences of `length`, and one token before."""
+    sequences_S = np.minimum(HELD_OUT_SEQUENCES, sizes_S // (_TEXT_RATIO * length))
     return np.where(sequences_S > 0, sequences_S * length + 1, 0)
 
 
 def held_out_conversations(count: int) -> NDArray[np.bool_]:
-    """Evenly spread, since files are often sorted by topic."""
-    is_held_D, held = np.zeros(count, np.bool_), min(_MAX_CONVERSATIONS, count // _CONVERSATION_SHARE)
-    is_held_D[np.arange(1, held + 1) * count // max(1, held) - 1] = True
+    """Return whether each of a shard's conversations is held out. They are evenly spread, as files are often sorted."""
+    held_count = min(_MAX_CONVERSATIONS, count // _CONVERSATION_RATIO)
+    indices = np.arange(1, held_count + 1) * count // max(1, held_count) - 1
+    is_held_D = np.zeros(count, np.bool_)
+    is_held_D[indices] = True
     return is_held_D
 
 
 def find_duplicated(paths: Sequence[Path], full_tokens: int) -> Iterator[NDArray[np.int64]]:
-    """For each shard, the documents that some sequence length would hold out, and that occur twice in the corpus."""
-    keys_K = np.unique(np.concatenate([_keys(shard, _candidates(shard)) for shard in map(Shard, paths)]))
-    counts_K = np.zeros(len(keys_K), np.int64)
-    for shard in map(Shard, paths if len(keys_K) else ()):
-        keys_D = _keys(shard, np.arange(len(shard.ends_D)))
-        places_D = np.searchsorted(keys_K, keys_D) % len(keys_K)
-        np.add.at(counts_K, places_D[keys_K[places_D] == keys_D], 1)
-    goes_on = False  # whether the shard may begin with the rest of a marked document
+    """Yield, for each shard, the indices of the documents that may be held out and occur more than once in the corpus.
+
+    Args:
+        paths: all shards of the corpus, in order.
+        full_tokens: the size of a full shard, whose last document may continue in the next shard.
+    """
+    # Hash the documents that may be held out.
+    hashes_K = np.unique(np.concatenate([_hash_documents(shard, _candidates(shard)) for shard in map(Shard, paths)]))
+
+    # Count how often each of them occurs in the whole corpus.
+    counts_K = np.zeros(len(hashes_K), np.int64)
+    if len(hashes_K):
+        for shard in map(Shard, paths):
+            hashes_D = _hash_documents(shard, np.arange(len(shard.ends_D)))
+            slots_D = np.searchsorted(hashes_K, hashes_D) % len(hashes_K)
+            is_candidate_D = hashes_K[slots_D] == hashes_D
+            np.add.at(counts_K, slots_D[is_candidate_D], 1)
+
+    continues_duplicate = False  # whether this shard may begin with the rest of a duplicated document
     for shard in map(Shard, paths):
-        numbers = _candidates(shard)
-        has_copy = (counts_K[np.searchsorted(keys_K, _keys(shard, numbers))] > 1) | (goes_on & (numbers == 0))
-        goes_on = len(shard.tokens_T) >= full_tokens and bool(has_copy[-1:].any())
-        yield numbers[has_copy]
+        candidates = _candidates(shard)
+        slots = np.searchsorted(hashes_K, _hash_documents(shard, candidates))
+        has_copy = counts_K[slots] > 1
+        if continues_duplicate:
+            has_copy |= candidates == 0
+        continues_duplicate = len(shard.tokens_T) >= full_tokens and bool(has_copy[-1:].any())
+        yield candidates[has_copy]
 
 
 def _candidates(shard: Shard) -> NDArray[np.int64]:
+    """Return the indices of the documents that some sequence length would hold out, at least in part."""
     if shard.has_conversations:
         return np.flatnonzero(held_out_conversations(len(shard.ends_D)))
-    return np.flatnonzero(shard.ends_D >= len(shard.tokens_T) - len(shard.tokens_T) // _TEXT_SHARE)
+    tokens = len(shard.tokens_T)
+    return np.flatnonzero(shard.ends_D >= tokens - tokens // _TEXT_RATIO)
 
 
-def _keys(shard: Shard, numbers: NDArray[np.int64]) -> NDArray[np.uint64]:
-    starts, ends = np.append(0, shard.ends_D)[numbers], shard.ends_D[numbers]
+def _hash_documents(shard: Shard, indices: NDArray[np.int64]) -> NDArray[np.uint64]:
+    starts = np.append(0, shard.ends_D)[indices]
+    ends = shard.ends_D[indices]
     if shard.has_conversations:
-        compared = map(ids_of, shard.read(zip(starts, ends, strict=True)))
+        documents = map(ids_of, shard.read(zip(starts, ends, strict=True)))
     else:
-        compared = shard.read(zip(starts, np.minimum(ends, starts + _COMPARED_TOKENS), strict=True))
-    return np.fromiter((int.from_bytes(blake3(each.tobytes()).digest(8)) for each in compared), np.uint64)
+        documents = shard.read(zip(starts, np.minimum(ends, starts + _COMPARED_TOKENS), strict=True))
+    return np.fromiter((int.from_bytes(blake3(tokens.tobytes()).digest(8)) for tokens in documents), np.uint64)

@@ -1,4 +1,4 @@
-"""One shard in Megatron's layout: NAME.tokens.bin has the tokens, NAME.tokens.idx the documents' ends.
+"""Reads and writes one shard in Megatron's layout: NAME.tokens.bin has the tokens, and NAME.tokens.idx is their index.
 
 The index is little-endian:
 
@@ -8,14 +8,14 @@ The index is little-endian:
     8 bytes        number of sequences S
     8 bytes        number of entries in the document index D
     S x int32      lengths of the sequences
-    S x int64      their places among the tokens, in bytes
-    D x int64      document indices
+    S x int64      their offsets in the file of tokens, in bytes
+    D x int64      document index: the first sequence of each document, and finally S
 
-Here each document is one sequence, so D is S + 1. But a held-out document that has a copy in the corpus stands twice
-in the document index (held_out.py). Other programs see an empty document before it.
+We write each document as one sequence, so D is normally S + 1. However, a held-out document that has a duplicate in the
+corpus (`held_out.py`) is marked by listing it twice in the document index. Other programs see an empty document there.
 
 A shard of conversations has tokens of a type that Megatron lacks: uint32, whose top bit marks a token that is no target
-(peers.data.masks). Programs that know no masks therefore refuse it, and do not train on prompts.
+(`peers.data.masks`). Programs that know nothing of masks therefore refuse it, instead of training on the prompts.
 """
 
 import os
@@ -36,159 +36,192 @@ from swarm.sovereignty.files.formats import TOKENS_SUFFIX
 TokenType = Literal["uint8", "uint16", "int32", "uint32"]
 CONVERSATIONS: Final = "uint32"
 """The type of tokens in a shard of conversations."""
-_CODES: dict[TokenType, int] = {"uint8": 1, "uint16": 8, "int32": 4, CONVERSATIONS: 32}
+_TYPE_CODES: dict[TokenType, int] = {"uint8": 1, "uint16": 8, "int32": 4, CONVERSATIONS: 32}
+_TYPES_BY_CODE: dict[int, TokenType] = {code: kind for kind, code in _TYPE_CODES.items()}
 INDEX_SUFFIX = ".tokens.idx"
 _MAGIC = b"MMIDIDX\x00\x00"
 _HEADER = struct.Struct("<9sQBQQ")
+_ENTRY_COUNT = struct.Struct("<Q")
+"""The header's last field, D."""
 _VERSION = 1
+_LENGTH_BYTES = 4
+_OFFSET_BYTES = 8
+_ENTRY_BYTES = 8
 _BLOCK_TOKENS = 2**18
 
 
 def files_of(path: Path) -> tuple[Path, Path]:
-    """The paths of a shard's tokens and index. `path` is the shard's path without a suffix."""
+    """Return the paths of a shard's tokens and index. `path` is the shard's path without a suffix."""
     return path.with_name(path.name + TOKENS_SUFFIX), path.with_name(path.name + INDEX_SUFFIX)
 
 
 def token_type(vocabulary: int) -> TokenType:
-    """The smallest type that holds every token."""
+    """Return the type in which the tokens of a vocabulary of this size are stored."""
     return "uint16" if vocabulary <= 2**16 else "int32"
 
 
 def can_resume(path: Path, kind: TokenType, tokens: int, documents: int) -> bool:
-    """Whether a shard's files are long enough for a `ShardWriter` to go on behind these. Raises OSError."""
-    sizes = zip(files_of(path), _sizes(kind, tokens, documents), strict=True)
+    """Return whether an unfinished shard has at least this many tokens and documents on the disk. Raises OSError."""
+    sizes = zip(files_of(path), _unfinished_sizes(kind, tokens, documents), strict=True)
     return all(file.stat().st_size >= size for file, size in sizes)
 
 
-def _sizes(kind: TokenType, tokens: int, documents: int) -> tuple[int, int]:
-    """Bytes of the two files of an unfinished shard, whose index has only the lengths behind room for its header."""
-    return tokens * np.dtype(kind).itemsize, _HEADER.size + 4 * documents
+def _unfinished_sizes(kind: TokenType, tokens: int, documents: int) -> tuple[int, int]:
+    """Return the sizes of an unfinished shard's two files. Its index has only space for the header, and the lengths."""
+    return tokens * np.dtype(kind).itemsize, _HEADER.size + _LENGTH_BYTES * documents
+
+
+def _document_index_offset(sequences: int) -> int:
+    return _HEADER.size + (_LENGTH_BYTES + _OFFSET_BYTES) * sequences
 
 
 class ShardWriter:
-    """Writes the two files of one shard; `close` makes them whole. All methods raise OSError."""
+    """Writes the two files of one shard, which are valid only after `close`. All methods may raise OSError."""
 
     def __init__(self, path: Path, kind: TokenType, tokens: int = 0, documents: int = 0) -> None:
-        """Keeps so many tokens and ended documents of an earlier writer. `path` has no suffix."""
-        for file, size in zip(files_of(path), _sizes(kind, tokens, documents), strict=True):
+        """Open the shard at `path`, which has no suffix, and keep this many of its earlier tokens and documents."""
+        for file, size in zip(files_of(path), _unfinished_sizes(kind, tokens, documents), strict=True):
             file.touch()
             os.truncate(file, size)
-        data, self._index = files_of(path)
+        tokens_path, self._index_path = files_of(path)
         self._kind: TokenType = kind
-        self._ended = int(self._lengths(documents).sum())
-        self._files = data.open("ab"), self._index.open("ab")
+        self._last_document_end = int(self._read_lengths(documents).sum())
+        self._tokens_file = tokens_path.open("ab")
+        self._index_file = self._index_path.open("ab")
         self.tokens = tokens
         self.documents = documents
 
     def add(self, tokens: NDArray[np.integer], *, ends_document: bool) -> None:
-        """Appends tokens of the current document."""
+        """Append tokens to the current document."""
         self.extend(tokens, np.array([len(tokens)] if ends_document else [], np.int64))
 
     def extend(self, tokens: NDArray[np.integer], ends_D: NDArray[np.int64]) -> None:
-        """Appends tokens, among which documents end at these places."""
-        lengths_D = np.diff(ends_D + self.tokens, prepend=self._ended)
+        """Append tokens, within which documents end at the offsets `ends_D`. Empty documents are dropped."""
+        lengths_D = np.diff(ends_D + self.tokens, prepend=self._last_document_end)
         lengths_D = lengths_D[lengths_D > 0]
-        self._files[0].write(tokens.astype(self._kind).tobytes())
-        self._files[1].write(lengths_D.astype(np.int32).tobytes())
-        self._ended += int(lengths_D.sum())
+        self._tokens_file.write(tokens.astype(self._kind).tobytes())
+        self._index_file.write(lengths_D.astype(np.int32).tobytes())
+        self._last_document_end += int(lengths_D.sum())
         self.tokens += len(tokens)
         self.documents += len(lengths_D)
 
     def sync(self) -> None:
-        for file in self._files:
+        """Write everything so far to the disk."""
+        for file in (self._tokens_file, self._index_file):
             file.flush()
             os.fsync(file.fileno())
 
     def close(self) -> None:
-        """Ends the last document and completes the index."""
+        """End the last document, complete the index, and close the files."""
         self.add(np.zeros(0, np.int64), ends_document=True)
-        self._files[1].flush()
-        lengths_D = self._lengths(self.documents)
-        places_D = (np.cumsum(lengths_D, dtype=np.int64) - lengths_D) * np.dtype(self._kind).itemsize
-        self._files[1].write(places_D.data)
-        self._files[1].write(np.arange(self.documents + 1, dtype=np.int64).data)
-        with self._index.open("r+b") as file:
-            file.write(_HEADER.pack(_MAGIC, _VERSION, _CODES[self._kind], self.documents, self.documents + 1))
+        self._index_file.flush()
+
+        lengths_D = self._read_lengths(self.documents)
+        offsets_D = (np.cumsum(lengths_D, dtype=np.int64) - lengths_D) * np.dtype(self._kind).itemsize
+        self._index_file.write(offsets_D.data)
+        self._index_file.write(np.arange(self.documents + 1, dtype=np.int64).data)
+        with self._index_path.open("r+b") as file:
+            file.write(_HEADER.pack(_MAGIC, _VERSION, _TYPE_CODES[self._kind], self.documents, self.documents + 1))
         self.sync()
         self.release()
 
     def release(self) -> None:
-        """Closes the files, also of a shard that will not be finished."""
-        for file in self._files:
-            with suppress(OSError):  # a full disk refuses the rest of the buffer, which lies behind the last sync
+        """Close the files, whether or not the shard is finished."""
+        for file in (self._tokens_file, self._index_file):
+            with suppress(OSError):  # a full disk refuses the rest of the buffer, but that came after the last sync
                 file.close()
 
-    def _lengths(self, documents: int) -> NDArray[np.int32]:
-        return np.fromfile(self._index, np.int32, documents, offset=_HEADER.size)
+    def _read_lengths(self, documents: int) -> NDArray[np.int32]:
+        return np.fromfile(self._index_path, np.int32, documents, offset=_HEADER.size)
 
 
-def mark_copied(path: Path, sequences: int, numbers: NDArray[np.int64]) -> None:
-    """Marks these documents of a finished shard, and no others. Raises OSError."""
-    with files_of(path)[1].open("r+b") as file:
-        file.seek(_HEADER.size + 12 * sequences)
-        file.write(np.insert(np.arange(sequences + 1, dtype=np.int64), numbers, numbers).data)
+def mark_copied(path: Path, sequences: int, documents: NDArray[np.int64]) -> None:
+    """Rewrite a finished shard's document index so that exactly these documents are marked. Raises OSError."""
+    _, index_path = files_of(path)
+    entries = np.insert(np.arange(sequences + 1, dtype=np.int64), documents, documents)
+    with index_path.open("r+b") as file:
+        file.seek(_document_index_offset(sequences))
+        file.write(entries.data)
         file.truncate()
-        file.seek(_HEADER.size - 8)
-        file.write(struct.pack("<Q", sequences + 1 + len(numbers)))
+        file.seek(_HEADER.size - _ENTRY_COUNT.size)
+        file.write(_ENTRY_COUNT.pack(len(entries)))
 
 
 class Shard:
-    """One memory-mapped shard. Opening it reads only its index."""
+    """A shard that is open for reading. Opening it reads only its index.
+
+    Attributes:
+        tokens_T: all tokens, memory-mapped.
+        ends_D: the offset at which each document ends.
+        has_copy_D: whether each document is marked as having a duplicate.
+    """
 
     def __init__(self, path: Path) -> None:
-        """`path` has no suffix. Raises DataError if a file is missing, torn or no shard."""
-        self._data, index = files_of(path)
+        """Open the shard at `path`, which has no suffix. Raises DataError if a file is missing or invalid."""
+        self._tokens_path, index_path = files_of(path)
         try:
-            self.tokens_T, self.ends_D, self.has_copy_D = _opened(index, self._data)
+            self.tokens_T, self.ends_D, self.has_copy_D = _open_shard(index_path, self._tokens_path)
         except OSError as error:
-            raise DataError(f"{error.filename or index} cannot be read: {error.strerror}") from None
+            raise DataError(f"{error.filename or index_path} cannot be read: {error.strerror}") from None
 
     @property
     def has_conversations(self) -> bool:
+        """Whether the shard holds conversations instead of plain text."""
         return self.tokens_T.dtype == CONVERSATIONS
 
     def read(self, spans: Iterable[tuple[int, int]]) -> Iterator[NDArray[np.integer]]:
-        """The tokens of each span. A pass over `tokens_T` would keep the whole shard in the process's memory."""
-        size = self.tokens_T.itemsize
-        with read_errors(str(self._data)), self._data.open("rb") as file:
+        """Yield the tokens of each span. Unlike a pass over `tokens_T`, this leaves nothing in the process's memory."""
+        token_bytes = self.tokens_T.itemsize
+        with read_errors(str(self._tokens_path)), self._tokens_path.open("rb") as file:
             for start, end in spans:
-                file.seek(start * size)
-                yield np.frombuffer(file.read((end - start) * size), self.tokens_T.dtype)
+                file.seek(start * token_bytes)
+                yield np.frombuffer(file.read((end - start) * token_bytes), self.tokens_T.dtype)
 
     def blocks(self) -> Iterator[NDArray[np.integer]]:
+        """Yield all tokens, a block at a time."""
         return self.read((start, start + _BLOCK_TOKENS) for start in range(0, len(self.tokens_T), _BLOCK_TOKENS))
 
     def count_targets(self) -> int:
-        """Reads the shard, and counts the tokens of answers; 0 for plain text."""
-        return sum(int(np.count_nonzero(is_target(each))) for each in self.blocks()) if self.has_conversations else 0
+        """Read the shard, and return the number of tokens in answers. Plain text has none."""
+        if not self.has_conversations:
+            return 0
+        return sum(int(np.count_nonzero(is_target(block))) for block in self.blocks())
 
 
-def _opened(index: Path, data: Path) -> tuple[NDArray[np.integer], NDArray[np.int64], NDArray[np.bool_]]:
-    """The tokens, the places where the documents end, and whether each is marked."""
-    index_bytes, data_bytes = index.stat().st_size, data.stat().st_size
+def _open_shard(index: Path, data: Path) -> tuple[NDArray[np.integer], NDArray[np.int64], NDArray[np.bool_]]:
+    """Check an index against its file of tokens, and return the three attributes of `Shard`."""
+    index_bytes = index.stat().st_size
+    data_bytes = data.stat().st_size
     with index.open("rb") as file:
-        head = file.read(_HEADER.size)
-        if len(head) < _HEADER.size or not head.startswith(_MAGIC):
+        header = file.read(_HEADER.size)
+        if len(header) < _HEADER.size or not header.startswith(_MAGIC):
             raise DataError(f"{index} is no index of token shards")
-        _, version, code, sequences, documents = _HEADER.unpack(head)
-        kind = next((kind for kind, known in _CODES.items() if known == code), None)
+        _, version, code, sequences, entries = _HEADER.unpack(header)
+        kind = _TYPES_BY_CODE.get(code)
         if version != _VERSION or kind is None:
             raise DataError(f"{index} holds tokens of a type that is not read here (version {version}, type {code})")
-        if index_bytes != _HEADER.size + 12 * sequences + 8 * documents:
+        if index_bytes != _document_index_offset(sequences) + _ENTRY_BYTES * entries:
             raise DataError(f"{index} is torn: {index_bytes:,} bytes are not what {sequences:,} documents take")
-        lengths_S = np.frombuffer(file.read(4 * sequences), np.int32)
-        places_S = np.frombuffer(file.read(8 * sequences), np.int64)
-        firsts_D = np.frombuffer(file.read(8 * documents), np.int64)
-    size = np.dtype(kind).itemsize
+        lengths_S = np.frombuffer(file.read(_LENGTH_BYTES * sequences), np.int32)
+        offsets_S = np.frombuffer(file.read(_OFFSET_BYTES * sequences), np.int64)
+        first_sequences_D = np.frombuffer(file.read(_ENTRY_BYTES * entries), np.int64)
+
+    token_bytes = np.dtype(kind).itemsize
     ends_S = np.cumsum(lengths_S, dtype=np.int64)
-    total = int(ends_S[-1]) if sequences else 0
-    if (lengths_S < 0).any() or total * size != data_bytes:
-        raise DataError(f"{data} is torn: it has {data_bytes:,} bytes, and its index says {total * size:,}")
-    if not np.array_equal(places_S, (ends_S - lengths_S) * size):
+    tokens = int(ends_S[-1]) if sequences else 0
+    if (lengths_S < 0).any() or tokens * token_bytes != data_bytes:
+        raise DataError(f"{data} is torn: it has {data_bytes:,} bytes, and its index says {tokens * token_bytes:,}")
+    if not np.array_equal(offsets_S, (ends_S - lengths_S) * token_bytes):
         raise DataError(f"{index}: the documents do not follow each other")
-    if (firsts_D < 0).any() or (firsts_D > sequences).any() or (np.diff(firsts_D) < 0).any():
+    is_out_of_range = (first_sequences_D < 0).any() or (first_sequences_D > sequences).any()
+    if is_out_of_range or (np.diff(first_sequences_D) < 0).any():
         raise DataError(f"{index}: the documents' places make no sense")
+
     # Files that other programs wrote may have several sequences in a document.
-    ends_D, times_D = np.unique(np.concatenate([[0], ends_S])[firsts_D], return_counts=True)
-    tokens_T = np.memmap(data, kind, "r") if total else np.zeros(0, kind)
-    return tokens_T, ends_D[ends_D > 0], np.roll(times_D > 1, 1)[ends_D > 0]
+    sequence_borders = np.concatenate([[0], ends_S])
+    borders, times_listed = np.unique(sequence_borders[first_sequences_D], return_counts=True)
+    # A border that is listed twice marks the document that begins there, and thus ends at the next border.
+    ends_marked_document = np.roll(times_listed > 1, 1)
+    is_end = borders > 0
+    tokens_T = np.memmap(data, kind, "r") if tokens else np.zeros(0, kind)
+    return tokens_T, borders[is_end], ends_marked_document[is_end]

@@ -1,4 +1,7 @@
-"""Mixes a run's corpora by their shares, sequence by sequence, so that every peer trains on the same mixture."""
+"""Mixes a run's corpora by their shares, sequence by sequence, so that every peer trains on the same mixture.
+
+Each corpus is a `ProvidedText`, which reads the shards that the node downloads for it.
+"""
 
 from collections import deque
 from collections.abc import Iterator, Mapping
@@ -16,7 +19,7 @@ from swarm.corpora import mailbox
 from swarm.node.training.link import TrainerEnd
 
 T = TypeVar("T")
-_LOOK_EVERY_BATCHES = 8
+_BATCHES_BETWEEN_POLLS = 8
 _MAX_STARTS = 2**15
 
 
@@ -24,84 +27,89 @@ class Mixture:
     """The corpora that the node offers, as one endless stream of batches."""
 
     drawn = 0
-    """Always 0: each corpus keeps its own place."""
+    """Always 0, because each corpus keeps its own position."""
 
     def __init__(self, scratch: Path, training: Training, seed: int) -> None:
         self._scratch = scratch
         self._batch_size = training.batch_size
         self.starts = deque[SequenceStart | None](maxlen=_MAX_STARTS)
-        """Of the sequences drawn lately, for audits."""
-        self._text_in = cache(partial(ProvidedText, training=training, seed=seed, starts=self.starts))
-        self._shares = self._offered_shares()
+        """The starts of the recently drawn sequences, for spot checks."""
+        self._corpus_in = cache(partial(ProvidedText, training=training, seed=seed, starts=self.starts))
+        self._shares = self._read_shares()
 
     @property
     def sentences(self) -> list[str]:
-        """Warnings on data that is cut or skipped, in the shards drawn from so far."""
-        return [sentence for text in self._shares for sentence in text.sentences]
-
-    def _offered_shares(self) -> dict[ProvidedText, float]:
-        return {self._text_in(folder): share for folder, share in mailbox.read_mixture(self._scratch).items()}
+        """Warnings about data that is cut or skipped, in the shards drawn from so far."""
+        return [sentence for corpus in self._shares for sentence in corpus.sentences]
 
     def await_first(self, end: TrainerEnd) -> Path:
-        """Waits for a shard of every corpus, and returns the folder of one. Raises NetworkError or DataError."""
-        folders = [folder for text in self._shares if (folder := text.await_first(end)) is not None]
-        if not folders:
-            raise NoShardError(NO_TEXT)
-        return folders[0]
+        """Wait for a shard of every corpus, and return the folder of one. Raises NetworkError or DataError."""
+        folders = [corpus.await_first(end) for corpus in self._shares]
+        for folder in folders:
+            if folder is not None:
+                return folder
+        raise NoShardError(NO_TEXT)
 
     def batches(self) -> Iterator[NDArray[np.int64]]:
-        """[B, L+1] arrays of tokens. Raises as `ProvidedText.batches`."""
+        """Yield [B, L+1] arrays of tokens without end. Raises as `ProvidedText.batches` does."""
         sequences = self._sequences()
         while True:
             yield np.stack(list(islice(sequences, self._batch_size)))
 
     def held_out(self) -> NDArray[np.int64]:
-        """[H, L+1] tokens that no peer trains on, corpus after corpus, about in their shares. Raises DataError."""
-        parts = [(text.held_out(), share) for text, share in self._shares.items()]
+        """Return [H, L+1] tokens on which no peer trains, from each corpus in about its share. Raises DataError."""
+        parts = [(corpus.held_out(), share) for corpus, share in self._shares.items()]
+        # The corpus with the fewest sequences for its share limits the total.
         total = min((len(part_hL) / share for part_hL, share in parts if len(part_hL)), default=0)
         return np.concatenate([part_hL[: max(1, round(total * share))] for part_hL, share in parts])
 
     def shared_held_out(self) -> NDArray[np.int64]:
-        """[H, L+1] tokens that all peers score; H is 0 if the node offers none. Raises DataError."""
-        return np.concatenate([text.shared_held_out() for text in self._shares])
+        """Return the [H, L+1] tokens that all peers score. H is 0 if the node offers none. Raises DataError."""
+        return np.concatenate([corpus.shared_held_out() for corpus in self._shares])
 
     def keep(self, sequences: int) -> None:
-        """Notes the places for a restart."""
-        for text in self._shares:
-            text.keep(sequences)
+        """Store the position in every corpus, for a restart."""
+        for corpus in self._shares:
+            corpus.keep(sequences)
+
+    def _read_shares(self) -> dict[ProvidedText, float]:
+        return {self._corpus_in(folder): share for folder, share in mailbox.read_mixture(self._scratch).items()}
 
     def _sequences(self) -> Iterator[NDArray[np.int64]]:
-        rows: dict[ProvidedText, Iterator[NDArray[np.int64]]] = {}
-        empty = set[ProvidedText]()
-        for text in self._turns():
-            if text not in rows:
-                rows[text] = chain.from_iterable(text.batches())
+        """Yield one sequence at a time from the corpora. Raises NoShardError once none of them has a shard."""
+        streams: dict[ProvidedText, Iterator[NDArray[np.int64]]] = {}
+        exhausted = set[ProvidedText]()
+        for corpus in self._schedule():
+            if corpus not in streams:
+                streams[corpus] = chain.from_iterable(corpus.batches())
             try:
-                yield next(rows[text])
-                empty.clear()
-            except NoShardError:  # the others fill its place, and its next turn tries again
-                del rows[text]
-                empty.add(text)
-                if empty >= self._shares.keys():
+                yield next(streams[corpus])
+                exhausted.clear()
+            except NoShardError:  # the other corpora fill in, and this one tries again at its next turn
+                del streams[corpus]
+                exhausted.add(corpus)
+                if exhausted >= self._shares.keys():
                     raise
 
-    def _turns(self) -> Iterator[ProvidedText]:
-        """The corpora by their shares. The node changes those when an amendment adds a corpus."""
-        turns = by_shares(self._shares)
+    def _schedule(self) -> Iterator[ProvidedText]:
+        """Yield the corpus for each sequence. The node changes the shares when an amendment adds a corpus."""
+        schedule = by_shares(self._shares)
         while True:
-            yield from islice(turns, _LOOK_EVERY_BATCHES * self._batch_size)
-            shares = self._offered_shares()
-            # A folder without a shard cannot replace those that have one.
-            if shares != self._shares and any(text in self._shares or text.has_shard for text in shares):
-                self._shares, turns = shares, by_shares(shares)
+            yield from islice(schedule, _BATCHES_BETWEEN_POLLS * self._batch_size)
+            shares = self._read_shares()
+            # Do not switch to a mixture that consists only of new corpora without a shard.
+            if shares != self._shares and any(corpus in self._shares or corpus.has_shard for corpus in shares):
+                self._shares = shares
+                schedule = by_shares(shares)
 
 
 def by_shares(shares: Mapping[T, float]) -> Iterator[T]:
-    """Smooth weighted round-robin: unlike random draws, it keeps the shares within a few sequences."""
-    credit, total = dict.fromkeys(shares, 0.0), sum(shares.values())
+    """Yield the keys in smooth weighted round-robin. Unlike random draws, this meets the shares within a few turns."""
+    credits = dict.fromkeys(shares, 0.0)
+    total = sum(shares.values())
     while True:
         for key, share in shares.items():
-            credit[key] += share
-        chosen = max(credit, key=credit.__getitem__)
-        credit[chosen] -= total
+            credits[key] += share
+        chosen = max(credits, key=credits.__getitem__)
+        credits[chosen] -= total
         yield chosen

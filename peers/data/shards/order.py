@@ -1,7 +1,7 @@
-"""A random order of n things that takes no memory: a permutation that follows from a key.
+"""Shuffles the numbers below n without storing them, by a permutation that is computed from a key.
 
-Four rounds of a Feistel network permute the numbers with an even number of bits. Results outside of n are permuted
-again until they fall inside. The permutation mixes well, but is no encryption.
+Four rounds of a Feistel network permute all numbers with a certain even number of bits. A result of n or more is
+permuted again until it falls below n, which is known as cycle walking. The permutation mixes well, but is not secure.
 """
 
 import numpy as np
@@ -14,21 +14,26 @@ _SHIFT = np.uint64(32)
 
 
 def permute(numbers_N: NDArray[np.int64], count: int, key: int) -> NDArray[np.int64]:
-    """The place of each number in the order of 0 to count - 1. Different numbers have different places."""
-    half = np.uint64(max(1, (max(count - 1, 1).bit_length() + 1) // 2))
-    mask = np.uint64((1 << int(half)) - 1)
-    found_N = numbers_N.astype(np.uint64)
-    is_outside_N = np.ones(len(found_N), bool)
-    while is_outside_N.any():
-        left, right = found_N[is_outside_N] >> half, found_N[is_outside_N] & mask
-        for turn in range(_ROUNDS):
-            left, right = right, left ^ (_mixed(right, key + turn) & mask)
-        found_N[is_outside_N] = (left << half) | right
-        is_outside_N = found_N >= np.uint64(count)
-    return found_N.astype(np.int64)
+    """Return where the permutation of 0 to `count` - 1 with this key sends each of the numbers."""
+    bits = max(count - 1, 1).bit_length()
+    half_bits = np.uint64((bits + 1) // 2)
+    half_mask = np.uint64((1 << int(half_bits)) - 1)
+
+    result_N = numbers_N.astype(np.uint64)
+    is_pending_N = np.ones(len(result_N), bool)
+    while is_pending_N.any():
+        left = result_N[is_pending_N] >> half_bits
+        right = result_N[is_pending_N] & half_mask
+        for round_index in range(_ROUNDS):
+            left ^= _mix(right, key + round_index) & half_mask
+            left, right = right, left
+        result_N[is_pending_N] = (left << half_bits) | right
+        is_pending_N = result_N >= np.uint64(count)
+    return result_N.astype(np.int64)
 
 
-def _mixed(values: NDArray[np.uint64], key: int) -> NDArray[np.uint64]:
+def _mix(values: NDArray[np.uint64], key: int) -> NDArray[np.uint64]:
+    """Hash each value with the key. This is the Feistel network's round function."""
     values = (values + np.uint64(key % 2**64)) * _MIX  # wraps around on purpose
     values = (values ^ (values >> _SHIFT)) * _MIX_AGAIN
     return values ^ (values >> _SHIFT)

@@ -1,7 +1,7 @@
-"""A member's own text as token shards: packed once, outside the state folder, where the node cannot read it.
+"""Packs a member's own text into shards once, and keeps this copy outside the state folder, where the node cannot read.
 
-The copy stays under the labels of its text, and only its owner can read it. If the text, its policy or the run's tokens
-change, the peer erases the copy and packs anew.
+The copy stays under the labels of its text, and only its owner can read it. If the text, its policy or the run's
+tokenizer changes, the peer erases the copy and packs it again.
 """
 
 import os
@@ -25,43 +25,44 @@ from swarm.errors import DataError, StateError, UsageError
 
 _SUFFIX = ".packed"
 _FORMAT_VERSION = 3
-"""Version of the copy's format, and of how text becomes tokens. A new version makes every peer pack anew."""
+"""The version of the copy's format, and of how text becomes tokens. Raising it makes every peer pack again."""
 _FOLDER_NAME = "text"
 
 
 def create_copy_folder(state: Path, data: Path) -> Path:
-    """Makes the folder for the copy: beside the state folder, or in /var/tmp.
+    """Create and return a private folder for the packed copy, beside the state folder or else in /var/tmp.
 
     Args:
-        data: the data folder, which must not hold the copy: the trainer would train on the copy too.
+        data: the data folder. The copy must not be inside it, or the trainer would train on the copy too.
 
     Raises:
-        StateError: neither place can be written.
+        StateError: neither location can be written.
     """
-    places = copy_locations(state)
-    for place in places:
-        if place.resolve().is_relative_to(data.resolve()):
+    locations = copy_locations(state)
+    for location in locations:
+        if location.resolve().is_relative_to(data.resolve()):
             continue
         try:
-            place.mkdir(mode=0o700, parents=True, exist_ok=True)
+            location.mkdir(mode=0o700, parents=True, exist_ok=True)
         except OSError:
             continue
-        if place.stat().st_uid == os.getuid() and os.access(place, os.W_OK) and not place.is_symlink():
-            place.chmod(0o700)
-            return place
-    raise StateError(f"no folder for the packed copy of the text can be made: {places[0]} has to be writable")
+        # Anybody can create this name in /var/tmp first, so make sure that the folder is really ours.
+        if location.stat().st_uid == os.getuid() and os.access(location, os.W_OK) and not location.is_symlink():
+            location.chmod(0o700)
+            return location
+    raise StateError(f"no folder for the packed copy of the text can be made: {locations[0]} has to be writable")
 
 
 def copy_locations(state: Path) -> tuple[Path, Path]:
-    """The two places where a peer with this state folder may have its copy."""
+    """Return the two folders in which a peer with this state folder may have its copy."""
     state = state.absolute()
-    own = blake3.blake3(os.fsencode(state)).hexdigest(8)
-    return state.with_name(state.name + _SUFFIX), Path(f"/var/tmp/tapestry-{os.getuid()}-{own}{_SUFFIX}")
+    state_id = blake3.blake3(os.fsencode(state)).hexdigest(8)
+    return state.with_name(state.name + _SUFFIX), Path(f"/var/tmp/tapestry-{os.getuid()}-{state_id}{_SUFFIX}")
 
 
 def packed_text(
-    given: TrainerData,
-    place: Path,
+    data: TrainerData,
+    location: Path,
     encoding: Encoding,
     tokenizer: str,
     progress: OnProgress,
@@ -69,76 +70,87 @@ def packed_text(
     tokenizer_folder: Path | None = None,
     tell_owner: Callable[[list[str]], None] = lambda _: None,
 ) -> Path:
-    """The folder with the packed text of some files. Packs the text if the folder is missing or outdated.
+    """Return the folder with the packed copy of the training files. Pack them first if it is missing or outdated.
 
     Args:
-        tokenizer: digest of the tokenizer's files; empty if tokens are bytes.
+        location: the folder from `create_copy_folder`.
+        tokenizer: the digest of the tokenizer's files; empty if tokens are bytes.
         progress: called with the number of bytes read.
         warn: called after packing, with a sentence for each way in which the tokens differ from the text.
-        tokenizer_folder: has the chat template for conversations; None if tokens are bytes.
-        tell_owner: gets the sentences that name files and fields, which must not pass the node.
+        tokenizer_folder: the folder with the chat template for conversations; None if tokens are bytes.
+        tell_owner: receives the sentences that name files and fields, which must not pass through the node.
 
     Raises:
-        DataError: a file cannot be read, there is no text, or the disk refuses.
+        DataError: a file cannot be read, there is no text, or the copy cannot be written.
         ModelError: conversations need a chat template, and the tokenizer has none.
     """
-    folder = place / _FOLDER_NAME
-    tokens = tokenizer if encoding.bos is None else f"{tokenizer} {encoding.bos}"
-    scored = [(file.path, local_file(file).stamp) for file in given.held_out]
-    name = blake3.blake3(
-        f"{_FORMAT_VERSION} {given.digest} {given.rules.digest} {tokens} {scored}".encode()
-    ).hexdigest()
-    if _is_whole(folder, name):
+    folder = location / _FOLDER_NAME
+    name = _copy_name(data, encoding, tokenizer)
+    if _is_complete(folder, name):
         return folder
+
     try:
-        empty_folder(place)
+        empty_folder(location)
         with hidden_beside(folder, "tapestry join") as scratch:
-            files = sort_by_dataset([local_file(file) for file in given.trained])
-            packing = Packing(files, encoding, tokenizer=tokenizer_folder, held_out=given.held_out)
+            files = sort_by_dataset([local_file(file) for file in data.trained])
+            packing = Packing(files, encoding, tokenizer=tokenizer_folder, held_out=data.held_out)
             end = write_shards(scratch, packing, PackPosition(), progress)
-            write_manifest_and_policy(scratch, packing, end, given.rules, name=name, tokenizer=tokenizer)
+            write_manifest_and_policy(scratch, packing, end, data.rules, name=name, tokenizer=tokenizer)
             for path in scratch.iterdir():
                 path.chmod(0o600)
             scratch.rename(folder)
     except OSError as error:
-        size = format_size(sum(Path(file.name).stat().st_size for file in given.trained))
+        size = format_size(sum(Path(file.name).stat().st_size for file in data.trained))
         raise DataError(
-            f"the packed copy of {size} of text cannot be kept in {place}: {error.strerror}; make room there, or put "
-            "--state on a larger disk"
+            f"the packed copy of {size} of text cannot be kept in {location}: {error.strerror}; make room there, or "
+            "put --state on a larger disk"
         ) from None
+
     remedy = "mend or remove those rows, which `tapestry data show --tokenizer MODEL` finds"
-    fates = (f"{line}; {remedy}" for line in packing.fates.anonymous_lines)
-    for sentence in (*packing.remarks.anonymous_lines, *fates, *end.tally.sentences(encoding.separator)):
+    chat_warnings = [f"{line}; {remedy}" for line in packing.chat_tally.anonymous_lines]
+    for sentence in (*packing.remarks.anonymous_lines, *chat_warnings, *end.tally.sentences(encoding.separator)):
         warn(sentence)
-    tell_owner([*packing.remarks.lines, *packing.fates.lines])
+    tell_owner([*packing.remarks.lines, *packing.chat_tally.lines])
     return folder
 
 
 def is_packed(state: Path, dataset: str) -> bool:
-    """Whether a peer with this state folder has a complete copy that holds the data set."""
-    corpora = (_corpus_in(place / _FOLDER_NAME) for place in copy_locations(state))
-    return any(source.name == dataset for corpus in corpora if corpus is not None for source in corpus.sources)
+    """Return whether a peer with this state folder has a finished copy that contains the data set."""
+    for location in copy_locations(state):
+        corpus = _read_corpus(location / _FOLDER_NAME)
+        if corpus is not None and _has_dataset(corpus, dataset):
+            return True
+    return False
 
 
 def erase(state: Path, dataset: str) -> tuple[Path, ...]:
-    """Removes copies that hold a data set. Returns their places. Raises StateError."""
+    """Delete the copies that may contain a data set, and return their locations. Raises StateError."""
     erased: list[Path] = []
-    for place in copy_locations(state):
-        corpus = _corpus_in(place / _FOLDER_NAME)
+    for location in copy_locations(state):
+        corpus = _read_corpus(location / _FOLDER_NAME)
         # Shards without a manifest, as after interrupted packing, may be of any data set.
-        if not (any(place.rglob("shard-*")) if corpus is None else dataset in {each.name for each in corpus.sources}):
+        may_have_dataset = any(location.rglob("shard-*")) if corpus is None else _has_dataset(corpus, dataset)
+        if not may_have_dataset:
             continue
         try:
-            shutil.rmtree(place)
+            shutil.rmtree(location)
         except OSError as error:
-            raise StateError(f"{place} cannot be removed: {error.strerror}") from None
-        erased.append(place)
+            raise StateError(f"{location} cannot be removed: {error.strerror}") from None
+        erased.append(location)
     return tuple(erased)
 
 
-def _is_whole(folder: Path, name: str) -> bool:
-    """Whether the folder holds a copy with this name and all its shards."""
-    corpus = _corpus_in(folder)
+def _copy_name(data: TrainerData, encoding: Encoding, tokenizer: str) -> str:
+    """Return a digest of everything that the copy depends on. It is stored as the name of the corpus."""
+    encoding_id = tokenizer if encoding.bos is None else f"{tokenizer} {encoding.bos}"
+    evaluation_files = [(file.path, local_file(file).stamp) for file in data.held_out]
+    inputs = f"{_FORMAT_VERSION} {data.digest} {data.rules.digest} {encoding_id} {evaluation_files}"
+    return blake3.blake3(inputs.encode()).hexdigest()
+
+
+def _is_complete(folder: Path, name: str) -> bool:
+    """Return whether the folder holds a copy with this name and all its shards."""
+    corpus = _read_corpus(folder)
     if corpus is None or corpus.name != name:
         return False
     try:
@@ -147,7 +159,11 @@ def _is_whole(folder: Path, name: str) -> bool:
         return False
 
 
-def _corpus_in(folder: Path) -> Corpus | None:
+def _has_dataset(corpus: Corpus, dataset: str) -> bool:
+    return any(source.name == dataset for source in corpus.sources)
+
+
+def _read_corpus(folder: Path) -> Corpus | None:
     try:
         return read_manifest(folder)
     except (DataError, UsageError):

@@ -1,4 +1,7 @@
-"""How far packing has come: enough to go on from there, and to tell what became of the text."""
+"""Describes how far packing has come, in enough detail to resume there and to report what became of the text.
+
+These types are stored in the journal of `pack.py`.
+"""
 
 from collections import Counter
 
@@ -12,17 +15,20 @@ from peers.terminal.figures import format_count
 
 
 class PackTally(msgspec.Struct, frozen=True, kw_only=True):
-    """Counts over all text that was encoded."""
+    """Counts of the ways in which the tokens packed so far differ from their text."""
 
     text_bytes: int = 0
     lost_bytes: float = 0.0
+    """An estimate of the bytes that decoding the tokens would not restore."""
     unknown_tokens: int = 0
     separators: int = 0
+    """How often the tokenizer's separator has ended a document in a plain text file."""
     idle_ends: int = 0
+    """How often `END` has appeared in a plain text file without effect, because the separator is another string."""
     conversations: dict[str, int] = msgspec.field(default_factory=dict[str, int])
-    """Those that were skipped or cut, by `peers.data.chat.Cause`."""
+    """The conversations that were skipped or cut, by `peers.data.chat.Cause`."""
     unscored: int = 0
-    """Held-out documents that have a copy. They are counted at the end."""
+    """The held-out documents that have a duplicate. They are counted only at the end, so adding ignores them."""
 
     def __add__(self, other: "PackTally") -> "PackTally":
         return PackTally(
@@ -36,59 +42,69 @@ class PackTally(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def lost_share(self) -> float:
+        """The estimated fraction of the text that the tokenizer loses."""
         return self.lost_bytes / max(1, self.text_bytes)
 
     def sentences(self, separator: str) -> list[str]:
-        """The ways in which the tokens differ from the text."""
-        said: list[str] = []
+        """Return a sentence for each way in which the tokens differ from the text."""
+        sentences: list[str] = []
         if self.unscored:
-            said.append(
+            sentences.append(
                 f"held-out documents that are not scored, since they have a duplicate: {self.unscored:,}; if no others "
                 "remain, there is no held-out loss until you drop duplicates"
             )
         if self.separators:
-            said.append(
+            sentences.append(
                 f"{separator} occurs {format_count(self.separators, 'time')} in plain text files, and ends a document "
                 "there; in rows it stays text"
             )
         if self.idle_ends:
-            said.append(
+            sentences.append(
                 f"{END} occurs {format_count(self.idle_ends, 'time')} in plain text files, and stays text: to end "
                 f"documents there, replace it with this tokenizer's {separator}"
             )
         if self.lost_bytes or self.unknown_tokens:
-            percent = 100 * self.lost_share
-            share = f"about {percent:.{0 if percent >= 10 else 1}f}%" if percent >= 0.1 else "less than 0.1%"
+            share = _format_percent(100 * self.lost_share)
             unknown = f" ({format_count(self.unknown_tokens, 'unknown token')})" if self.unknown_tokens else ""
-            said.append(
+            sentences.append(
                 f"the tokenizer loses {share} of the text{unknown}: it lacks, drops or normalises characters, and a "
                 "model cannot learn those"
             )
-        return said
+        return sentences
+
+
+def _format_percent(percent: float) -> str:
+    if percent >= 10:
+        return f"about {percent:.0f}%"
+    if percent >= 0.1:
+        return f"about {percent:.1f}%"
+    return "less than 0.1%"
 
 
 class PackPosition(msgspec.Struct, frozen=True, kw_only=True):
-    """A place between two pieces of the text. All tokens before it are written."""
+    """A point between two pieces of the input (`pieces.py`), up to which all tokens have been written."""
 
     file: int = 0
-    """Place of the file that is being read."""
+    """The index of the file that is being read."""
     pieces: int = 0
-    """Pieces of that file that are packed."""
+    """The number of pieces of that file that are packed."""
     shards: tuple[ShardEntry, ...] = ()
     """The finished shards."""
     source: int = 0
-    """Data set of the open shard, like `ShardEntry.source`."""
+    """The data set of the open shard, as in `ShardEntry.source`."""
     tokens_are: TokenType = "uint16"
-    """In the open shard."""
+    """The type of the open shard's tokens."""
     open_tokens: int = 0
+    """The number of tokens in the open shard."""
     open_documents: int = 0
-    """Documents that have ended in the open shard."""
+    """The number of documents that have ended in the open shard."""
     tally: PackTally = PackTally()
     skipped: tuple[tuple[int, int], ...] = ()
-    """For earlier files that had rows without text: the place of the file, and the number of such rows."""
+    """For each earlier file that had rows without text, its index and the number of those rows."""
     remarks: tuple[tuple[Remark, dict[int, int]], ...] = ()
-    """The counts of earlier files, by their places."""
+    """For each remark, its counts in the earlier files, by their indices."""
 
     @property
     def tokens(self) -> int:
+        """The number of tokens written so far."""
         return sum(shard.tokens for shard in self.shards) + self.open_tokens

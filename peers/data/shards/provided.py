@@ -1,7 +1,10 @@
-"""The run's own text for the built-in trainer: shards that the node has fetched, a few at a time.
+"""Feeds the built-in trainer from a run's shared corpus, whose shards the node downloads a few at a time.
 
-The trainer reads its portions (`swarm.corpora.shares`) one after the other. It never waits for them: while it has none,
-it reads spare shards in its own order, and without those it draws from the last shards again.
+The node and the trainer communicate through files in the scratch folder (`swarm.corpora.mailbox`). The node offers
+*turns*, each of which is one shard in one epoch, and the trainer notes which of them it has read.
+
+The trainer reads its assigned *portions* of the corpus (`swarm.corpora.shares`) one after the other, but never waits
+for them. While it has none, it reads spare shards in its own order, and without those it repeats the last shards.
 """
 
 from collections import deque
@@ -26,19 +29,23 @@ from swarm.net.wire import TokenBytes
 from swarm.node.training.link import TrainerEnd
 from swarm.storage.disk import read_file, replace_file
 
-POSITION_FILE, _PORTION_NAME = "drawn.json", "drawn-portion.json"
+POSITION_FILE = "drawn.json"
+_PORTION_POSITION_FILE = "drawn-portion.json"
 _POLL_INTERVAL_S = 0.5
-_REMEMBERED = 128
-"""Finished shards of portions. A peer holds fewer than these at any time."""
-_AGAIN = 2**32
-_MAX_SHORT = 20
-"""Shards may be shorter than a sequence so many times in a row."""
+_MAX_REMEMBERED_SHARDS = 128
+"""How many finished shards of portions are remembered. A peer holds fewer than this at any time."""
+_REPEAT_SEED_OFFSET = 2**32
+_PORTION_SEED_OFFSET = 2 * 2**32
+_MAX_SHORT_IN_A_ROW = 20
+"""How often in a row the offered shards may be too short for a sequence, before that is an error."""
 NO_TEXT = "the run provides no text any more: give --data, a folder of text of your own"
 SequenceStart = tuple[ShardId, TokenBytes, int]
-"""Where a sequence begins, in tokens."""
+"""Where a sequence begins: its shard, the size of that shard's tokens, and its offset in tokens."""
 
 
 class _Drawn(msgspec.Struct, frozen=True, kw_only=True):
+    """The content of a position file: a number of sequences, and the settings for which it is valid."""
+
     corpus: str
     seed: int
     sequence_length: int
@@ -46,25 +53,25 @@ class _Drawn(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class CorpusPosition:
-    """One peer's place in one corpus."""
+    """The number of sequences that a peer has drawn from some text, stored so that a restart can resume there."""
 
     def __init__(self, folder: Path, training: Training, seed: int, corpus: str, name: str = POSITION_FILE) -> None:
-        """`corpus` is the digest of the text."""
+        """Use the file `name` in `folder`. `corpus` identifies the text, for example by its digest."""
         self._path = folder / name
-        self._now = _Drawn(corpus=corpus, seed=seed, sequence_length=training.sequence_length, sequences=0)
+        self._start = _Drawn(corpus=corpus, seed=seed, sequence_length=training.sequence_length, sequences=0)
 
     def load(self) -> int:
-        """Sequences that an earlier trainer drew; 0 if it had another text, seed or sequence length."""
+        """Return the stored number of sequences, or 0 if it was stored for another text, seed or sequence length."""
         try:
-            before = msgspec.json.decode(read_file(self._path) or b"{}", type=_Drawn)
+            stored = msgspec.json.decode(read_file(self._path) or b"{}", type=_Drawn)
         except (StateError, msgspec.DecodeError):
             return 0
-        return before.sequences if msgspec.structs.replace(before, sequences=0) == self._now else 0
+        has_same_settings = replace(stored, sequences=0) == self._start
+        return stored.sequences if has_same_settings else 0
 
     def keep(self, sequences: int) -> None:
-        """Notes the number of drawn sequences. Raises StateError if the disk refuses."""
-        now = msgspec.structs.replace(self._now, sequences=sequences)
-        replace_file(self._path, [msgspec.json.encode(now)], mode=0o600)
+        """Store the number of drawn sequences. Raises StateError if it cannot be written."""
+        replace_file(self._path, [msgspec.json.encode(replace(self._start, sequences=sequences))], mode=0o600)
 
 
 class NoShardError(DataError):
@@ -72,81 +79,100 @@ class NoShardError(DataError):
 
 
 class ProvidedText:
-    """The shards that the node offers in the scratch folder, as an endless stream of batches."""
+    """The shards of one corpus that the node offers in the scratch folder, as an endless stream of batches."""
 
     def __init__(
         self, scratch: Path, training: Training, seed: int, starts: deque[SequenceStart | None] | None = None
     ) -> None:
-        """`starts` gets the place of every sequence that is drawn; None for one of conversations."""
+        """Read the mailbox in `scratch`. `starts` receives the start of every drawn sequence, or None for chat data."""
         self._starts = starts
         self.sentences: list[str] = []
-        """Warnings on data that is cut or skipped. They come from the first shards that have any."""
+        """Warnings about data that is cut or skipped. They come from the first shards that have any."""
         self._scratch = scratch
         self._training = training
         self._seed = seed
         self._trained = mailbox.read_progress(scratch)
-        self._reading: tuple[CorpusPosition, PackedSampler] | None = None
-        self._keeping = Lock()
-        """The thread that draws and the one that steps both note the place."""
+        self._current: tuple[CorpusPosition, PackedSampler] | None = None
+        """The sampler in use and the file for its position, or None while old shards are repeated."""
+        self._position_lock = Lock()
+        """Both the thread that draws batches and the one that trains store the position."""
 
     def await_first(self, end: TrainerEnd) -> Path | None:
-        """Waits for the first shard. Returns the folder of its corpus; None if the run withdraws the text.
+        """Wait for the first shard, and return the folder of its corpus, or None if the run withdraws the text.
 
         Raises:
             NetworkError: the node ended before there was any text.
         """
-        while not (offered := mailbox.read_offer(self._scratch)).turns:
-            if offered.is_withdrawn:
+        while True:
+            offer = mailbox.read_offer(self._scratch)
+            if offer.turns:
+                return Path(offer.turns[0].path).parent
+            if offer.is_withdrawn:
                 return None
             if end.has_message(_POLL_INTERVAL_S):
                 raise NetworkError("the node ended before there was any text")
-        return Path(offered.turns[0].path).parent
 
     @property
     def has_shard(self) -> bool:
-        return bool(self._coming())
+        """Whether the node offers a shard that has not been read yet."""
+        return bool(self._next_turns())
 
     def batches(self) -> Iterator[NDArray[np.int64]]:
-        """An endless stream of [B, L+1] arrays of tokens; a portion's last one may be shorter. Needs a shard.
+        """Yield [B, L+1] arrays of tokens without end. The last batch of a portion may have fewer sequences.
 
         Raises:
-            DataError: no shard can be read any more, or all are too short.
+            NoShardError: no shard is offered, and there is none to repeat.
+            DataError: an offered shard cannot be read, or all are too short.
         """
         turns: Sequence[Turn] = ()
-        short, cause = 0, ""
+        short_in_a_row = 0
+        detail = ""
         while True:
-            coming = self._coming()
-            turns, is_again = coming or turns, not coming
+            new_turns = self._next_turns()
+            is_repeat = not new_turns
+            if new_turns:
+                turns = new_turns
             if not turns:
                 raise NoShardError(NO_TEXT)
+
             try:
                 paths = [shard_path(Path(turn.path)) for turn in turns]
-                if self._may_do(paths):
-                    yield from self._pass(turns, paths, is_again=is_again)
-                    short = 0
+                if self._has_enough_text(paths):
+                    yield from self._read_turns(turns, paths, is_repeat=is_repeat)
+                    short_in_a_row = 0
                     continue
             except TooShortError as error:
-                cause = f": {error}"
+                detail = f": {error}"
             except DataError:
                 if set(turns) <= set(mailbox.read_offer(self._scratch).turns):
                     raise
-                turns = ()  # the run has withdrawn them
+                turns = ()  # the run has withdrawn these shards
                 continue
-            short += 1
-            if short > _MAX_SHORT:
+
+            # The shards are too short, so report them as read in order to get others.
+            short_in_a_row += 1
+            if short_in_a_row > _MAX_SHORT_IN_A_ROW:
                 length = self._training.sequence_length
-                raise DataError(f"the run's shards are too short for sequences of {length:,}{cause}")
-            self._drew(turns)
-            Event().wait(_POLL_INTERVAL_S)  # until the node has seen the note
+                raise DataError(f"the run's shards are too short for sequences of {length:,}{detail}")
+            self._note_finished(turns)
+            Event().wait(_POLL_INTERVAL_S)  # give the node time to see the note
 
     def held_out(self) -> NDArray[np.int64]:
-        """[H, L+1] tokens of the first shards that no peer trains on. Raises DataError if a shard cannot be read."""
-        return self._held_out_of([shard_path(Path(turn.path)) for turn in self._coming()])
+        """Return [H, L+1] tokens of the next shards on which no peer trains. Raises DataError."""
+        return self._held_out_of([shard_path(Path(turn.path)) for turn in self._next_turns()])
 
     def shared_held_out(self) -> NDArray[np.int64]:
-        """[H, L+1] tokens that all peers score; H is 0 if the node offers none. Raises DataError."""
+        """Return the [H, L+1] tokens that all peers score. H is 0 if the node offers none. Raises DataError."""
         path = mailbox.read_offer(self._scratch).held_out
         return self._held_out_of([shard_path(Path(path))] if path else [])
+
+    def keep(self, sequences: int) -> None:
+        """Store the sampler's position, and not `sequences`. A restart thus skips batches that were read ahead."""
+        current = self._current  # read it once, because another thread may replace it
+        if current is not None:
+            position, sampler = current
+            with self._position_lock:
+                position.keep(sampler.drawn)
 
     def _held_out_of(self, paths: Sequence[Path]) -> NDArray[np.int64]:
         training = self._training
@@ -155,64 +181,113 @@ class ProvidedText:
         except TooShortError:
             return np.empty((0, training.sequence_length + 1), np.int64)
 
-    def _may_do(self, paths: Sequence[Path]) -> bool:
-        """Whether shards have conversations, or text for more than two sequences."""
-        found = [(len(shard.tokens_T), shard.has_conversations) for shard in map(Shard, paths)]
-        return any(has for _, has in found) or sum(size for size, _ in found) > 2 * self._training.sequence_length
+    def _has_enough_text(self, paths: Sequence[Path]) -> bool:
+        """Return whether the shards have conversations, or text for more than two sequences."""
+        tokens = 0
+        has_conversations = False
+        for shard in map(Shard, paths):
+            tokens += len(shard.tokens_T)
+            has_conversations |= shard.has_conversations
+        return has_conversations or tokens > 2 * self._training.sequence_length
 
-    def keep(self, sequences: int) -> None:
-        """Notes the place for a restart. The restart skips batches that were read ahead."""
-        if (reading := self._reading) is not None:
-            place, sampler = reading
-            with self._keeping:
-                place.keep(sampler.drawn)
+    def _next_turns(self, current_portion: Portion | None = None) -> Sequence[Turn]:
+        """Return the unread turns to draw from together, which are all of one portion or all spares of one epoch.
 
-    def _coming(self, begun: Portion | None = None) -> Sequence[Turn]:
-        """The next shards to draw from together: of one portion, the `begun` one if it is still offered, or spares."""
-        offered = mailbox.read_offer(self._scratch)
-        new = [turn for turn in offered.turns if not self._trained.has_read(turn)]
-        new = [turn for turn in new if begun and turn.portion == begun] or new
-        return [turn for turn in new if (turn.epoch, turn.portion) == (new[0].epoch, new[0].portion)][: offered.at_once]
+        If `current_portion` is still offered, it takes precedence.
+        """
+        offer = mailbox.read_offer(self._scratch)
+        unread = [turn for turn in offer.turns if not self._trained.has_read(turn)]
+        if current_portion:
+            of_current_portion = [turn for turn in unread if turn.portion == current_portion]
+            if of_current_portion:
+                unread = of_current_portion
+        if not unread:
+            return []
 
-    def _pass(self, turns: Sequence[Turn], paths: Sequence[Path], *, is_again: bool) -> Iterator[NDArray[np.int64]]:
-        """Yields a portion, or every token of other shards, once. Stops early if the node offers better text."""
-        self._tell(replace(self._trained, now=tuple(turn.shard for turn in turns)))
-        training, portion = self._training, None if is_again else turns[0].portion
-        seed = portion.epoch + 2 * _AGAIN if portion else (self._seed + turns[0].epoch + is_again * _AGAIN) % 2**64
-        sampler = PackedSampler(paths, training.batch_size, training.sequence_length, seed)
-        self.sentences = self.sentences or [f"in shards of the run's text: {each}" for each in sampler.sentences]
-        named, start, stop = " ".join(f"{one.epoch} {one.shard[0]} {one.shard[1]}" for one in turns), 0, sampler.count
+        first = unread[0]
+        alike = [turn for turn in unread if turn.epoch == first.epoch and turn.portion == first.portion]
+        return alike[: offer.at_once]
+
+    def _read_turns(
+        self, turns: Sequence[Turn], paths: Sequence[Path], *, is_repeat: bool
+    ) -> Iterator[NDArray[np.int64]]:
+        """Yield the batches of a portion, or of one pass over other shards. Stop early if better text is offered."""
+        self._publish(replace(self._trained, now=tuple(turn.shard for turn in turns)))
+        portion = None if is_repeat else turns[0].portion
+        seed = self._seed_for(turns[0].epoch, portion, is_repeat=is_repeat)
+        sampler = PackedSampler(paths, self._training.batch_size, self._training.sequence_length, seed)
+        if not self.sentences:
+            self.sentences = [f"in shards of the run's text: {sentence}" for sentence in sampler.sentences]
+
+        # A portion is a range of the shuffled sequences. Other shards are read completely.
+        text_id = " ".join(f"{turn.epoch} {turn.shard[0]} {turn.shard[1]}" for turn in turns)
+        start = 0
+        stop = sampler.count
+        position_file = POSITION_FILE
         if portion:
-            start, stop = (sampler.count * edge // portion.tokens for edge in (portion.start, portion.stop))
-            named += f" from {start}"
-        place = CorpusPosition(self._scratch, training, seed, named, _PORTION_NAME if portion else POSITION_FILE)
-        sampler.drawn = 0 if is_again else max(start, place.load())
-        self._reading, batches = None if is_again else (place, sampler), sampler.batches()
-        shard_of = {files_of(path)[0]: turn.shard for path, turn in zip(paths, turns, strict=True)}
-        while (left := stop - sampler.drawn) > 0:
-            batch_BL = next(batches)[: left if portion else None]
-            if self._starts is not None:
-                self._starts.extend(at and (shard_of[at[0]], *at[1:]) for at in sampler.starts[: len(batch_BL)])
+            start = sampler.count * portion.start // portion.tokens
+            stop = sampler.count * portion.stop // portion.tokens
+            text_id += f" from {start}"
+            position_file = _PORTION_POSITION_FILE
+
+        if is_repeat:
+            self._current = None
+        else:
+            position = CorpusPosition(self._scratch, self._training, seed, text_id, position_file)
+            sampler.drawn = max(start, position.load())
+            self._current = (position, sampler)
+
+        batches = sampler.batches()
+        shard_ids = {files_of(path)[0]: turn.shard for path, turn in zip(paths, turns, strict=True)}
+        while sampler.drawn < stop:
+            sequences_left = stop - sampler.drawn
+            batch_BL = next(batches)
+            if portion:
+                batch_BL = batch_BL[:sequences_left]
+            self._note_starts(sampler, len(batch_BL), shard_ids)
             yield batch_BL
-            coming = self._coming(portion) if sampler.drawn < stop else ()
-            if coming and (is_again or coming[0].portion != portion):
+
+            new_turns = self._next_turns(portion) if sampler.drawn < stop else ()
+            if new_turns and (is_repeat or new_turns[0].portion != portion):
                 with suppress(StateError):
                     self.keep(sampler.drawn)
                 return
-        if not is_again:
-            self._drew(turns)
+        if not is_repeat:
+            self._note_finished(turns)
 
-    def _drew(self, turns: Sequence[Turn]) -> None:
-        """Notes that these shards, all of one portion or epoch, were drawn."""
-        epoch, shards, trained = turns[0].epoch, tuple(turn.shard for turn in turns), self._trained
-        if portion := turns[0].portion:
+    def _seed_for(self, epoch: int, portion: Portion | None, *, is_repeat: bool) -> int:
+        if portion:
+            # All peers shuffle these shards alike, so that their portions do not overlap.
+            return portion.epoch + _PORTION_SEED_OFFSET
+        offset = _REPEAT_SEED_OFFSET if is_repeat else 0
+        return (self._seed + epoch + offset) % 2**64
+
+    def _note_starts(self, sampler: PackedSampler, count: int, shard_ids: dict[Path, ShardId]) -> None:
+        """Remember where the first `count` sequences of the sampler's last batch begin."""
+        if self._starts is None:
+            return
+        for start in sampler.starts[:count]:
+            if start is None:
+                self._starts.append(None)
+            else:
+                path, token_bytes, offset = start
+                self._starts.append((shard_ids[path], token_bytes, offset))
+
+    def _note_finished(self, turns: Sequence[Turn]) -> None:
+        """Tell the node that these turns, which are all of one portion or epoch, have been read."""
+        trained = self._trained
+        shards = tuple(turn.shard for turn in turns)
+        epoch = turns[0].epoch
+        portion = turns[0].portion
+        if portion:
             finished = (*trained.portions, *((portion, shard) for shard in shards))
-            self._tell(replace(trained, portions=finished[-_REMEMBERED:], now=shards))
+            self._publish(replace(trained, portions=finished[-_MAX_REMEMBERED_SHARDS:], now=shards))
         else:
-            before = trained.done if trained.epoch == epoch else ()
-            self._tell(replace(trained, epoch=epoch, done=tuple(dict.fromkeys((*before, *shards))), now=shards))
+            done_earlier = trained.done if trained.epoch == epoch else ()
+            done = tuple(dict.fromkeys((*done_earlier, *shards)))
+            self._publish(replace(trained, epoch=epoch, done=done, now=shards))
 
-    def _tell(self, trained: TrainerProgress) -> None:
+    def _publish(self, trained: TrainerProgress) -> None:
         self._trained = trained
         with suppress(StateError):  # if the disk is full, a restart repeats some text
             mailbox.write_progress(self._scratch, trained)

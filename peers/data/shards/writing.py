@@ -1,8 +1,11 @@
-"""Writes the shards of a corpus, with its manifest and its policy.
+"""Tokenizes text and writes it as the shards of a corpus, with its manifest and its policy.
 
-One thread reads and writes, while the tokenizer encodes two batches on all cores. Batches are written in the order of
-the text, so the shards are the same for any number of cores. Every shard holds text of one data set, so that every
-token's label is known. Conversations have shards of their own, and each is one piece.
+The input is read in pieces (`pieces.py`), which are grouped into batches. A conversation is always a single piece.
+One thread reads and writes, while the tokenizer encodes two batches at a time on all cores. Batches are written in the
+order of the text, so the shards do not depend on the number of cores.
+
+Every shard holds text of a single data set, so that every token's label is known. Conversations have shards of their
+own.
 
 Shapes: T tokens of P pieces.
 """
@@ -40,147 +43,166 @@ from swarm.storage.disk import sync_folder
 from swarm.versioning import serialization
 
 SHARD_TOKENS = 2**25
-"""Tokens of a full shard: 64 MiB if a token takes two bytes."""
+"""The number of tokens in a full shard, which is 64 MiB if a token takes two bytes."""
 _BATCH_BYTES = 2**21
-"""Text that is encoded together. The tokenizer needs up to 150 times as much memory."""
+"""The amount of text that is encoded together. The tokenizer needs up to 150 times as much memory."""
+_MIN_BATCH_BYTES = 2**12
 _CHAT_BATCH_BYTES = 2**18
-"""Rendering takes most of a conversation's time, so larger batches would only take more memory."""
-_BYTES_A_PIECE = 16
-"""Added to each piece's size, since even the shortest row takes memory."""
-_AT_ONCE = 2
-"""Batches with the tokenizer: cores that have finished one go on with the other."""
+"""The same for conversations. Rendering takes most of their time, so larger batches would only take more memory."""
+_PIECE_OVERHEAD_BYTES = 16
+"""This is added to each piece's size, since even the shortest row takes memory."""
+_CONCURRENT_BATCHES = 2
+"""With two batches in the tokenizer, cores that have finished one can continue with the other."""
 
 
 @dataclass(frozen=True)
 class Packing:
-    """Text, and the tokens that it is to become."""
+    """A packing job: the input files, the encoding to apply, and the collectors of remarks."""
 
     files: Sequence[TextFile]
-    """In the order of `sort_by_dataset`."""
+    """The input, in the order of `sort_by_dataset`."""
     encoding: Encoding
     max_tokens: int | None = None
     remarks: Remarks = field(default_factory=Remarks)
-    """Gets the rows that are skipped."""
+    """Receives the rows that are skipped."""
     tokenizer: Path | None = None
-    """The folder of the encoding's tokenizer, for its chat template; None where tokens are bytes."""
+    """The folder of the encoding's tokenizer, for its chat template, or None if tokens are bytes."""
     held_out: Sequence[DataFile] = ()
-    """Files for evaluation, whose documents are not packed."""
+    """The files for evaluation. Copies of their documents are not packed."""
     digests: Path | str = ""
     """A file that keeps the documents' digests across interruptions."""
-    fates: chat.ConversationTally = field(default_factory=chat.ConversationTally)
-    """Gets the conversations that are skipped or cut. Those before a mark are counted without their files."""
+    chat_tally: chat.ConversationTally = field(default_factory=chat.ConversationTally)
+    """Counts the skipped and cut conversations. For those before an interruption, it does not know the files."""
 
     def __post_init__(self) -> None:
         self.remarks.check = self.model
 
     @cached_property
     def model(self) -> chat.ModelCheck:
+        """The check of rows against the tokenizer, which also holds its chat template."""
         return chat.ModelCheck(self.tokenizer)
 
     @property
     def datasets(self) -> list[str]:
+        """The names of the data sets, in the order in which they are packed."""
         return list(dict.fromkeys(text.file.dataset for text in self.files))
 
 
-@dataclass(frozen=True)
+@dataclass
 class _Batch:
-    """Pieces of one data set: all of plain text, or all rows of conversations."""
+    """Consecutive pieces of one data set, which are either all plain text or all rows of conversations."""
 
-    pieces: list[DocumentPart | Row]
     source: int
+    """The index of the data set."""
     kind: TokenType
-    files_P: list[int]
-    """Place of each piece's file."""
-    read: int
-    """Pieces of the last file, in this batch and before."""
+    pieces: list[DocumentPart | Row] = field(default_factory=list[DocumentPart | Row])
+    files_P: list[int] = field(default_factory=list[int])
+    """The index of each piece's file."""
+    last_file_pieces: int = 0
+    """The number of pieces of the last file, in this batch and earlier ones."""
+    size_bytes: int = 0
+
+    def add(self, piece: DocumentPart | Row, file_index: int, piece_number: int) -> None:
+        self.pieces.append(piece)
+        self.files_P.append(file_index)
+        self.last_file_pieces = piece_number
+        self.size_bytes += _text_bytes(piece) + _PIECE_OVERHEAD_BYTES
 
 
 @dataclass(frozen=True)
-class _Framed:
-    """The tokens of a batch, as a shard holds them."""
+class _EncodedBatch:
+    """The tokens of a batch as a shard holds them, including the special tokens around documents."""
 
     tokens_T: NDArray[np.integer]
     ends_P: NDArray[np.int64]
+    """The offset at which each piece's tokens end."""
     closes_P: NDArray[np.bool_]
     """Whether a document ends with the piece."""
     tally: PackTally
-    fates: chat.ConversationTally = field(default_factory=chat.ConversationTally)
+    chat_tally: chat.ConversationTally = field(default_factory=chat.ConversationTally)
 
 
 def sort_by_dataset(files: Sequence[TextFile]) -> list[TextFile]:
-    """The files in the order in which they are packed."""
+    """Return the files in the order in which they are packed: by data set, and within each, conversations last."""
     return sorted(files, key=lambda text: (text.file.dataset, isinstance(text, ChatFile)))
 
 
 def write_shards(
     folder: Path,
     packing: Packing,
-    mark: PackPosition,
+    start: PackPosition,
     progress: OnProgress,
-    reached: Callable[[PackPosition], None] | None = None,
+    on_position: Callable[[PackPosition], None] | None = None,
 ) -> PackPosition:
-    """Packs the text behind a mark. Returns the last mark, at which all shards are finished.
+    """Pack the text from `start` onwards, and return the final position, at which all shards are finished.
 
     Args:
         progress: called with numbers of bytes read.
-        reached: called with further marks, once the tokens before them are synced to the disk.
+        on_position: called with the position after each batch, once the tokens before it are synced to the disk.
 
     Raises:
         DataError: a file cannot be read.
         ModelError: conversations need a chat template, and the tokenizer has none.
-        OSError: the disk refuses.
+        OSError: the shards cannot be written.
     """
-    tally, last_file = mark.tally, len(packing.files)
-    packing.fates.update(chat.ConversationTally(tally.conversations))
-    left = None if packing.max_tokens is None else packing.max_tokens - mark.tokens
-    duplicates, saved = Duplicates(packing.remarks, packing.held_out, packing.digests, mark.file), mark.file
+    tally = start.tally
+    packing.chat_tally.update(chat.ConversationTally(tally.conversations))
+    tokens_left = None if packing.max_tokens is None else packing.max_tokens - start.tokens
+    end_file = len(packing.files)
+    duplicates = Duplicates(packing.remarks, packing.held_out, packing.digests, start.file)
+    current_file = start.file
+
     with (
         closing(duplicates),
-        closing(_Shards(folder, mark)) as shards,
-        closing(_encoded(_batches(packing, mark, progress, duplicates), packing)) as batches,
+        closing(_Shards(folder, start)) as shards,
+        closing(_encode_batches(_read_batches(packing, start, progress, duplicates), packing)) as batches,
     ):
-        for batch, found in batches:
-            tokens_T, ends_P, closes_P = found.tokens_T, found.ends_P, found.closes_P
-            tally += found.tally
-            packing.fates.update(found.fates)
-            if left is not None and len(tokens_T) >= left:
-                last = int(np.searchsorted(ends_P, left))
-                if batch.kind != CONVERSATIONS:
-                    tokens_T[left - 1], ends_P[last], closes_P[last] = packing.encoding.boundary, left, True
-                elif ends_P[last] > left:  # no part of a conversation is kept
-                    ends_P[last] = ends_P[last - 1] if last else 0
-                shards.add(batch, tokens_T, ends_P[: last + 1], closes_P[: last + 1])
-                last_file = batch.files_P[last]
+        for batch, encoded in batches:
+            tally += encoded.tally
+            packing.chat_tally.update(encoded.chat_tally)
+            if tokens_left is not None and len(encoded.tokens_T) >= tokens_left:
+                last_batch = _cut_at_limit(encoded, tokens_left, batch.kind, packing.encoding.boundary)
+                shards.add(batch, last_batch)
+                end_file = batch.files_P[len(last_batch.ends_P) - 1]
                 break
-            shards.add(batch, tokens_T, ends_P, closes_P)
-            left = None if left is None else left - len(tokens_T)
-            if reached is not None:
-                if saved < (saved := batch.files_P[-1]):  # the open file is read again after an interruption
+
+            shards.add(batch, encoded)
+            if tokens_left is not None:
+                tokens_left -= len(encoded.tokens_T)
+            if on_position is not None:
+                # The current file is read again after an interruption, so only finished files need saved digests.
+                if batch.files_P[-1] > current_file:
                     duplicates.save()
-                reached(shards.synced(batch.files_P[-1], batch.read, tally))
+                current_file = batch.files_P[-1]
+                on_position(shards.sync(current_file, batch.last_file_pieces, tally))
+
         shards.finish()
-        return shards.synced(last_file, 0, msgspec.structs.replace(tally, unscored=shards.mark_copies()))
+        tally = msgspec.structs.replace(tally, unscored=shards.mark_copies())
+        return shards.sync(end_file, 0, tally)
 
 
 def write_manifest_and_policy(
     folder: Path, packing: Packing, end: PackPosition, rules: Policy, *, name: str, tokenizer: str
 ) -> Corpus:
-    """Writes manifest and policy beside the finished shards, and returns the manifest.
+    """Write the manifest and the policy beside the finished shards, and return the manifest.
 
     Args:
+        end: the position that `write_shards` returned.
         rules: the policy that names the data set of each file.
-        name: name of the corpus, for people.
-        tokenizer: digest of the tokenizer's files; empty if tokens are bytes.
+        name: the name of the corpus, for people.
+        tokenizer: the digest of the tokenizer's files; empty if tokens are bytes.
 
     Raises:
-        OSError, StateError: the disk refuses.
+        OSError, StateError: the files cannot be written.
         DataError: there is no text.
     """
     if not end.shards:
-        causes = (*packing.fates.anonymous_lines, *packing.remarks.anonymous_lines)
+        causes = (*packing.chat_tally.anonymous_lines, *packing.remarks.anonymous_lines)
         raise DataError("; ".join(("there is no text to pack", *causes)))
+
     datasets = {dataset.name: dataset for dataset in rules.datasets}
-    sources = [datasets[each] for each in packing.datasets[: end.shards[-1].source + 1]]
+    packed_names = packing.datasets[: end.shards[-1].source + 1]
+    sources = [datasets[dataset_name] for dataset_name in packed_names]
     corpus = Corpus(
         name=name,
         vocabulary=packing.encoding.size,
@@ -191,152 +213,199 @@ def write_manifest_and_policy(
         shards=end.shards,
     )
     (folder / MANIFEST_NAME).write_bytes(encode_manifest(corpus))
-    (folder / POLICY_NAME).write_text(_policy(rules, sources), encoding="utf-8")
+    (folder / POLICY_NAME).write_text(_policy_for_shards(rules, sources), encoding="utf-8")
     sync_folder(folder)
     return corpus
 
 
-def open_shard_name(mark: PackPosition) -> str:
-    """Name of the shard that is open at a mark, or that comes next."""
-    return _next_name(mark.shards, mark.source)
+def open_shard_name(position: PackPosition) -> str:
+    """Return the name of the shard that is open at a position, or that comes next."""
+    return _next_shard_name(position.shards, position.source)
 
 
-def _batches(packing: Packing, mark: PackPosition, progress: OnProgress, duplicates: Duplicates) -> Iterator[_Batch]:
-    # Under a low limit, batches are small, so that little is read or downloaded in vain.
-    most_bytes = min(_BATCH_BYTES, max(2**12, (packing.max_tokens or 2 * _BATCH_BYTES) // 2))
+def _read_batches(
+    packing: Packing, start: PackPosition, progress: OnProgress, duplicates: Duplicates
+) -> Iterator[_Batch]:
+    """Read the pieces from `start` onwards, and group them into batches."""
+    # Under a low limit on tokens, batches are small, so that little is read or downloaded in vain.
+    wanted_bytes = packing.max_tokens // 2 if packing.max_tokens else _BATCH_BYTES
+    text_batch_bytes = min(_BATCH_BYTES, max(_MIN_BATCH_BYTES, wanted_bytes))
+    chat_batch_bytes = min(text_batch_bytes, _CHAT_BATCH_BYTES)
+    text_kind = packing.encoding.kind
     sources = {name: source for source, name in enumerate(packing.datasets)}
-    pieces: list[DocumentPart | Row] = []
-    files_P: list[int] = []
-    size = source = read = 0
-    kind: TokenType = packing.encoding.kind
-    for place, text in enumerate(packing.files[mark.file :], mark.file):
-        packed = mark.pieces if place == mark.file else 0
-        duplicates.number = place
-        rest = islice(_pieces_or_rows(text, packing, progress, duplicates), packed, None)
-        for number, piece in enumerate(rest, packed + 1):
+
+    batch: _Batch | None = None
+    for file_index, text in enumerate(packing.files[start.file :], start.file):
+        source = sources[text.file.dataset]
+        already_packed = start.pieces if file_index == start.file else 0
+        duplicates.number = file_index
+        pieces = islice(_read_pieces(text, packing, progress, duplicates), already_packed, None)
+        for piece_number, piece in enumerate(pieces, already_packed + 1):
             is_text = isinstance(piece, DocumentPart)
-            belongs = sources[text.file.dataset], packing.encoding.kind if is_text else CONVERSATIONS
-            if pieces and belongs != (source, kind):
-                yield _Batch(pieces, source, kind, files_P, read)
-                pieces, files_P, size = [], [], 0
-            (source, kind), read = belongs, number
-            pieces.append(piece)
-            files_P.append(place)
-            size += _bytes_of(piece) + _BYTES_A_PIECE
-            if size >= (most_bytes if is_text else min(most_bytes, _CHAT_BATCH_BYTES)):
-                yield _Batch(pieces, source, kind, files_P, read)
-                pieces, files_P, size = [], [], 0
-    if pieces:
-        yield _Batch(pieces, source, kind, files_P, read)
+            kind = text_kind if is_text else CONVERSATIONS
+            if batch is not None and (batch.source != source or batch.kind != kind):
+                yield batch
+                batch = None
+            if batch is None:
+                batch = _Batch(source, kind)
+
+            batch.add(piece, file_index, piece_number)
+            if batch.size_bytes >= (text_batch_bytes if is_text else chat_batch_bytes):
+                yield batch
+                batch = None
+    if batch is not None:
+        yield batch
 
 
-def _pieces_or_rows(
-    text: TextFile, packing: Packing, told: OnProgress, seen: Duplicates
+def _read_pieces(
+    text: TextFile, packing: Packing, progress: OnProgress, duplicates: Duplicates
 ) -> Iterator[DocumentPart | Row]:
-    def parts(progress: OnProgress, remarks: Remarks | None) -> Parts:
-        listeners: list[OnProgress] = [lambda _: None, progress]  # a file that is read twice counts once
-        return seen.parts(text.file, lambda: text.parts(listeners.pop(), remarks))
+    """Yield a file's pieces of text or its rows of conversations, without the duplicates that must be dropped."""
+
+    def parts_without_duplicates(on_progress: OnProgress, remarks: Remarks | None) -> Parts:
+        # The filter may read the file twice. Only the first reading reports progress, so that the file counts once.
+        listeners: list[OnProgress] = [on_progress, lambda _: None]
+        return duplicates.parts(text.file, lambda: text.parts(listeners.pop(0), remarks))
 
     try:
         if isinstance(text, ChatFile):
-            yield from seen.rows(text.file, text.rows(told, packing.remarks))
+            yield from duplicates.rows(text.file, text.rows(progress, packing.remarks))
         else:
-            yield from pieces_of(replace(text, parts=parts), packing.encoding.separator, told, packing.remarks)
-    except ConversationsError as found:  # a file of the hub tells its kind only when it is read
-        yield from seen.rows(text.file, found.rows(told, packing.remarks))
+            filtered = replace(text, parts=parts_without_duplicates)
+            yield from pieces_of(filtered, packing.encoding.separator, progress, packing.remarks)
+    except ConversationsError as chat_file:  # a file on the hub reveals its kind only when it is read
+        yield from duplicates.rows(text.file, chat_file.rows(progress, packing.remarks))
 
 
-def _bytes_of(piece: DocumentPart | Row) -> int:
+def _text_bytes(piece: DocumentPart | Row) -> int:
     if isinstance(piece, DocumentPart):
         return len(piece.text)
     return piece.text_bytes if isinstance(piece, chat.Conversation) else 0
 
 
-def _encoded(batches: Iterator[_Batch], packing: Packing) -> Generator[tuple[_Batch, _Framed]]:
-    """Each batch with its tokens, in order. A fault in a file is raised after the batches before it."""
-    waiting: deque[tuple[_Batch, Future[_Framed]]] = deque()
-    fault: DataError | None = None
-    pool = ThreadPoolExecutor(_AT_ONCE)
+def _encode_batches(batches: Iterator[_Batch], packing: Packing) -> Generator[tuple[_Batch, _EncodedBatch]]:
+    """Encode batches in worker threads, and yield them in order. An error in a file is raised after earlier batches."""
+    pending: deque[tuple[_Batch, Future[_EncodedBatch]]] = deque()
+    read_error: DataError | None = None
+    pool = ThreadPoolExecutor(_CONCURRENT_BATCHES)
     try:
         try:
             for batch in batches:
-                waiting.append((batch, pool.submit(_framed, batch, packing)))
-                if len(waiting) > _AT_ONCE:
-                    first, found = waiting.popleft()
-                    yield first, found.result()
+                pending.append((batch, pool.submit(_encode_batch, batch, packing)))
+                if len(pending) > _CONCURRENT_BATCHES:
+                    oldest, future = pending.popleft()
+                    yield oldest, future.result()
         except DataError as error:
-            fault = error
-        for batch, found in waiting:
-            yield batch, found.result()
-        if fault is not None:
-            raise fault
+            read_error = error
+        for batch, future in pending:
+            yield batch, future.result()
+        if read_error is not None:
+            raise read_error
     finally:
         pool.shutdown(cancel_futures=True)
 
 
-def _framed(batch: _Batch, packing: Packing) -> _Framed:
+def _encode_batch(batch: _Batch, packing: Packing) -> _EncodedBatch:
     if batch.kind != CONVERSATIONS:
-        return _framed_text(cast("list[DocumentPart]", batch.pieces), packing.encoding)
-    fates, files = chat.ConversationTally(), [packing.files[place].file.name for place in batch.files_P]
-    tokens_T, ends_P = encode_rows(packing.model.template, cast("list[Row]", batch.pieces), files, fates)
-    tally = PackTally(conversations={cause.value: count for cause, count in fates.counts.items()})
-    return _Framed(tokens_T, ends_P, np.ones(len(ends_P), np.bool_), tally, fates)
+        return _encode_text(cast("list[DocumentPart]", batch.pieces), packing.encoding)
+
+    chat_tally = chat.ConversationTally()
+    file_names = [packing.files[index].file.name for index in batch.files_P]
+    tokens_T, ends_P = encode_rows(packing.model.template, cast("list[Row]", batch.pieces), file_names, chat_tally)
+    tally = PackTally(conversations={cause.value: count for cause, count in chat_tally.counts.items()})
+    return _EncodedBatch(tokens_T, ends_P, np.ones(len(ends_P), np.bool_), tally, chat_tally)
 
 
-def _framed_text(pieces: Sequence[DocumentPart], encoding: Encoding) -> _Framed:
-    """With BOS and boundary around documents."""
-    found = encoding.encode(pieces)
-    opens_P = np.array([piece.begins for piece in pieces]) & (encoding.bos is not None)
+def _encode_text(pieces: Sequence[DocumentPart], encoding: Encoding) -> _EncodedBatch:
+    """Encode pieces of plain text, with the BOS token, if any, before each document and the boundary token after it."""
+    encoded = encoding.encode(pieces)
+    has_bos_P = np.array([piece.begins for piece in pieces]) & (encoding.bos is not None)
     closes_P = np.array([piece.ends for piece in pieces])
-    lengths_P = found.lengths_P + opens_P + closes_P
+    lengths_P = encoded.lengths_P + has_bos_P + closes_P  # each flag adds one token
     ends_P = np.cumsum(lengths_P)
-    firsts, lasts = (ends_P - lengths_P)[opens_P], ends_P[closes_P] - 1
-    tokens_T, is_text_T = np.empty(ends_P[-1], np.int32), np.ones(ends_P[-1], np.bool_)
-    is_text_T[firsts] = is_text_T[lasts] = False
-    tokens_T[is_text_T], tokens_T[firsts], tokens_T[lasts] = found.tokens_T, encoding.bos or 0, encoding.boundary
+    bos_offsets = (ends_P - lengths_P)[has_bos_P]
+    boundary_offsets = ends_P[closes_P] - 1
+
+    is_text_T = np.ones(ends_P[-1], np.bool_)
+    is_text_T[bos_offsets] = False
+    is_text_T[boundary_offsets] = False
+    tokens_T = np.empty(ends_P[-1], np.int32)
+    tokens_T[is_text_T] = encoded.tokens_T
+    tokens_T[bos_offsets] = encoding.bos or 0
+    tokens_T[boundary_offsets] = encoding.boundary
+
     tally = PackTally(
         text_bytes=sum(len(piece.text) for piece in pieces),
-        lost_bytes=found.lost_bytes,
-        unknown_tokens=found.unknown_tokens,
+        lost_bytes=encoded.lost_bytes,
+        unknown_tokens=encoded.unknown_tokens,
         separators=sum(piece.separators for piece in pieces),
         idle_ends=sum(piece.idle_ends for piece in pieces),
     )
-    return _Framed(tokens_T, ends_P, closes_P, tally)
+    return _EncodedBatch(tokens_T, ends_P, closes_P, tally)
+
+
+def _cut_at_limit(encoded: _EncodedBatch, max_tokens: int, kind: TokenType, boundary: int) -> _EncodedBatch:
+    """Return the pieces of a batch up to the one that reaches `max_tokens`. The batch's arrays are changed in place."""
+    last = int(np.searchsorted(encoded.ends_P, max_tokens))
+    ends_P = encoded.ends_P[: last + 1]
+    closes_P = encoded.closes_P[: last + 1]
+    if kind != CONVERSATIONS:
+        # End the document exactly at the limit.
+        encoded.tokens_T[max_tokens - 1] = boundary
+        ends_P[last] = max_tokens
+        closes_P[last] = True
+    elif ends_P[last] > max_tokens:
+        # A conversation is kept whole or not at all.
+        ends_P[last] = ends_P[last - 1] if last else 0
+    return replace(encoded, ends_P=ends_P, closes_P=closes_P)
 
 
 class _Shards:
-    """Fills one shard after another. All methods raise OSError."""
+    """The shards of a growing corpus, of which at most one is open for writing. All methods may raise OSError."""
 
-    def __init__(self, folder: Path, mark: PackPosition) -> None:
+    def __init__(self, folder: Path, start: PackPosition) -> None:
         self._folder = folder
-        self._kind: TokenType = mark.tokens_are
-        self._finished = list(mark.shards)
-        self._source = mark.source
-        self._writer = self._opened(mark.open_tokens, mark.open_documents) if mark.open_tokens else None
+        self._kind: TokenType = start.tokens_are
+        self._finished = list(start.shards)
+        self._source = start.source
+        self._writer = self._open_writer(start.open_tokens, start.open_documents) if start.open_tokens else None
 
-    def add(
-        self, batch: _Batch, tokens_T: NDArray[np.integer], ends_P: NDArray[np.int64], closes_P: NDArray[np.bool_]
-    ) -> None:
-        """A shard ends with the piece that fills it. The rest of an open document counts as another one."""
+    def add(self, batch: _Batch, encoded: _EncodedBatch) -> None:
+        """Append a batch, and begin new shards as needed.
+
+        A shard ends with the piece that fills it. If that is inside a document, the rest counts as another document.
+        """
         if (batch.source, batch.kind) != (self._source, self._kind):
             self.finish()
-            self._source, self._kind = batch.source, batch.kind
-        first = start = 0
+            self._source = batch.source
+            self._kind = batch.kind
+
+        ends_P = encoded.ends_P
+        first_piece = 0
+        start = 0
         while start < ends_P[-1]:
-            writer = self._writer = self._writer or self._opened(0, 0)
-            behind = min(len(ends_P), int(np.searchsorted(ends_P, start + SHARD_TOKENS - writer.tokens)) + 1)
-            end = int(ends_P[behind - 1])
-            writer.extend(tokens_T[start:end], ends_P[first:behind][closes_P[first:behind]] - start)
-            if writer.tokens >= SHARD_TOKENS:
+            if self._writer is None:
+                self._writer = self._open_writer(0, 0)
+            free_tokens = SHARD_TOKENS - self._writer.tokens
+            filling_piece = int(np.searchsorted(ends_P, start + free_tokens))
+            stop_piece = min(len(ends_P), filling_piece + 1)
+            end = int(ends_P[stop_piece - 1])
+
+            pieces = slice(first_piece, stop_piece)
+            document_ends = ends_P[pieces][encoded.closes_P[pieces]]
+            self._writer.extend(encoded.tokens_T[start:end], document_ends - start)
+            if self._writer.tokens >= SHARD_TOKENS:
                 self.finish()
-            first, start = behind, end
+            first_piece = stop_piece
+            start = end
 
     def finish(self) -> None:
-        """Finishes the open shard, if there is one."""
-        if (writer := self._writer) is None:
+        """Finish the open shard, if there is one."""
+        writer = self._writer
+        if writer is None:
             return
         writer.close()
-        name = _next_name(self._finished, self._source)
+        name = _next_shard_name(self._finished, self._source)
         entry = ShardEntry(
             name=name,
             source=self._source,
@@ -349,18 +418,23 @@ class _Shards:
         self._writer = None
 
     def mark_copies(self) -> int:
-        """Marks the held-out documents that have a copy, once all shards are finished. Returns their number."""
-        paths, count = [self._folder / entry.name for entry in self._finished], 0
-        for place, numbers in enumerate(find_duplicated(paths, SHARD_TOKENS) if paths else ()):
-            if len(numbers):
-                mark_copied(paths[place], (entry := self._finished[place]).documents, numbers)
-                self._finished[place] = msgspec.structs.replace(entry, digest=shard_digest(self._folder, entry.name))
-                count += len(numbers)
+        """Mark the held-out documents that have a duplicate, and return their number. All shards must be finished."""
+        if not self._finished:
+            return 0
+        paths = [self._folder / entry.name for entry in self._finished]
+        count = 0
+        for index, documents in enumerate(find_duplicated(paths, SHARD_TOKENS)):
+            if len(documents):
+                entry = self._finished[index]
+                mark_copied(paths[index], entry.documents, documents)
+                self._finished[index] = msgspec.structs.replace(entry, digest=shard_digest(self._folder, entry.name))
+                count += len(documents)
         return count
 
-    def synced(self, file: int, pieces: int, tally: PackTally) -> PackPosition:
-        """Syncs the open shard, and returns the mark behind its last token."""
-        if (writer := self._writer) is not None:
+    def sync(self, file: int, pieces: int, tally: PackTally) -> PackPosition:
+        """Sync the open shard to the disk, and return the position after its last token."""
+        writer = self._writer
+        if writer is not None:
             writer.sync()
         return PackPosition(
             file=file,
@@ -374,30 +448,31 @@ class _Shards:
         )
 
     def close(self) -> None:
+        """Close the files of the open shard without finishing it."""
         if self._writer is not None:
             self._writer.release()
 
-    def _opened(self, tokens: int, documents: int) -> ShardWriter:
-        path = self._folder / _next_name(self._finished, self._source)
+    def _open_writer(self, tokens: int, documents: int) -> ShardWriter:
+        path = self._folder / _next_shard_name(self._finished, self._source)
         return ShardWriter(path, self._kind, tokens, documents)
 
 
-def _next_name(finished: Sequence[ShardEntry], source: int) -> str:
-    return f"shard-{source}-{sum(shard.source == source for shard in finished):06d}"
+def _next_shard_name(finished: Sequence[ShardEntry], source: int) -> str:
+    number = sum(1 for shard in finished if shard.source == source)
+    return f"shard-{source}-{number:06d}"
 
 
-def _policy(rules: Policy, sources: Sequence[Dataset]) -> str:
-    """The policy of the text, rewritten for its shards. So a packed folder is a data folder like any other."""
+def _policy_for_shards(rules: Policy, sources: Sequence[Dataset]) -> str:
+    """Return the text's policy, rewritten to label the shards, so that a corpus is a data folder like any other."""
     tables: dict[str, Any] = {"version": rules.version, "isolation": rules.isolation}
     if rules.figures_to:
         tables["figures_to"] = list(rules.figures_to)
     if rules.dp is not None:
         tables["dp"] = serialization.to_builtins(rules.dp)
-    of_shards = {"encoding": "", "field": "text", "drop_duplicates": False}
-    tables["dataset"] = [
-        serialization.to_builtins(
-            msgspec.structs.replace(dataset, files=(f"shard-{source}-*{TOKENS_SUFFIX}",), **of_shards)
-        )
-        for source, dataset in enumerate(sources)
-    ]
+
+    tables["dataset"] = []
+    for source, dataset in enumerate(sources):
+        pattern = f"shard-{source}-*{TOKENS_SUFFIX}"
+        packed = msgspec.structs.replace(dataset, files=(pattern,), encoding="", field="text", drop_duplicates=False)
+        tables["dataset"].append(serialization.to_builtins(packed))
     return tomli_w.dumps(tables)

@@ -202,8 +202,8 @@ def choose_machine(
     allowed = AllowedLevels(is_open=False, required=policy.isolation, typed=parse_sandbox_level(sandbox))
     hardware = find(device, [build])
     choice = choose_level(hardware, devices_to_use(hardware, devices), allowed, [build], needs_all=bool(devices))
-    if choice.fewer:
-        print_message(choice.fewer)
+    if choice.rank_warning:
+        print_message(choice.rank_warning)
     return choice, hardware
 
 

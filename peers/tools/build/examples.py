@@ -135,7 +135,7 @@ def read_preferences(file: DataFile, remarks: Remarks) -> Iterator[Example]:
                 else:
                     yield {key: _as_text(row[key], key, where) for key in _PREFERENCE_KEYS}
     except FieldError as error:
-        raise DataError(f"{error.lack}: {_PREFERENCE_FORMAT}, so rename its columns") from None
+        raise DataError(f"{error.problem}: {_PREFERENCE_FORMAT}, so rename its columns") from None
 
 
 def _as_text(value: Any, key: str, where: str) -> str:

@@ -131,7 +131,7 @@ def memory_modes(runs: Sequence[Charter], planned: PlannedPeer) -> list[Finding]
             findings.append(note(check, f"too little room for {smallest} parameters", ""))
             continue
 
-        in_mode = planned.on(memory_mode)
+        in_mode = planned.with_memory_mode(memory_mode)
         needs = in_mode.needs(run)
         size = format_large_number(needs.parameters)
         files = "" if needs.placement == IN_MEMORY else "vectors in files and "

@@ -72,7 +72,7 @@ class TextFile:
         try:
             yield from documents_in(file, self.source, self.remarks)
         except FieldError as error:
-            raise DataError(f"{error.lack} (--field names another, such as {error.likely!r})") from None
+            raise DataError(f"{error.problem} (--field names another, such as {error.likely!r})") from None
 
 
 def find_text(

@@ -37,8 +37,8 @@ def machines() -> Rows:
         pc, cells = hypothetical_peer(gpu_gb, memory_gb), dict.fromkeys(get_args(MemoryMode), "")
         for memory_mode, run in largest_by_memory_mode(planned_llama_runs(), pc).items():
             assert run is not None
-            files = "" if pc.on(memory_mode).needs(run).placement == IN_MEMORY else " with files"
-            written_gb = round(written_bytes_a_day(run, pc.on(memory_mode)), -10) // 10**9
+            files = "" if pc.with_memory_mode(memory_mode).needs(run).placement == IN_MEMORY else " with files"
+            written_gb = round(written_bytes_a_day(run, pc.with_memory_mode(memory_mode)), -10) // 10**9
             cells[memory_mode] = f"**{billions(run)}**, {written_gb} GB{files}"
         yield f"{gpu_gb} GB" if gpu_gb else "none", f"{memory_gb} GB", *cells.values()
 

@@ -25,12 +25,12 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     "peers.data.shards.own.packed_text": ("demo",),  # it leaves the remedy out
     "peers.founding.charter._refuse_contradictions": ("found",),  # it has no secure sums
     "peers.machine.accelerator.devices_to_use": ("build evaluate", "build rebase"),  # they ask for one rank
-    "peers.machine.sandbox_level._for_ranks": ("build evaluate", "build rebase"),
+    "peers.machine.sandbox_level._adapt_to_ranks": ("build evaluate", "build rebase"),
     "peers.machine.device.NoMemoryError": ("demo", "bench curves"),  # they compute on the CPU
     "benchmarks.home.charters.of_release_0_8": ("bench scaling",),  # it asks for a billion parameters
     "peers.machine.fit.compare": ("found", "charter new", "bootstrap"),  # they use the verdicts only
-    "peers.machine.fit._of_accelerator": ("found", "charter new", "bootstrap"),
-    "peers.machine.fit._of_memory": ("found", "charter new"),
+    "peers.machine.fit._compare_accelerator": ("found", "charter new", "bootstrap"),
+    "peers.machine.fit._compare_memory": ("found", "charter new"),
     "peers.machine.fit.Comparison": ("found", "charter new"),
     "peers.models.lora.adapter.targets_in": ("join", "peer", "service install"),  # the charter has the layers
     "peers.tools.page.markup._join": ("page", "watch", "dashboard"),  # the page explains its line of `tapestry join`

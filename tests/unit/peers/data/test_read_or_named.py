@@ -79,7 +79,7 @@ SPELLINGS: dict[str, Row] = {
 
 
 def taken(row: Row, *named: str) -> Conversation:
-    found = conversation_of(row, "here", noted=(noted := list[Remark]()))
+    found = conversation_of(row, "here", notes=(noted := list[Remark]()))
     assert isinstance(found, Conversation) and sorted(each.field for each in noted) == sorted(named)
     return found
 
@@ -102,7 +102,7 @@ def test_damaged_spellings_are_read_or_refused() -> None:
             place = place[key]
         place[key] = draw.choice(values)
         try:
-            found = conversation_of(row, "here", noted=(noted := list[Remark]()))
+            found = conversation_of(row, "here", notes=(noted := list[Remark]()))
             told = repr([*noted, *(() if isinstance(found, Cause) else check(found))])
         except DataError as error:
             told = str(error)
@@ -219,5 +219,5 @@ def test_skipped_conversations_are_counted_for_each_file(tmp_path: Path) -> None
 
 def test_a_picture_in_base64_within_a_conversation_is_named() -> None:
     row = {"instruction": "Draw a loom.", "output": "![a loom](data:image/png;base64,QSBsb29t)"}
-    conversation_of(row, "a row", noted=(noted := []))
+    conversation_of(row, "a row", notes=(noted := []))
     assert ["base64" in each.what for each in noted] == [True]

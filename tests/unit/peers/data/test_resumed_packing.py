@@ -92,7 +92,7 @@ def test_the_same_command_goes_on_from_any_place(
     for call in count(2, 2):
         if not (said := interrupted(owner, name, call, fault, text, out, *given)):
             break
-        assert "the same command goes on" in said and not out.exists()
+        assert "the same command resumes" in said and not out.exists()
         again = pack(text, out, *given)
         assert contents(out) == contents(tmp_path / "whole") and not (tmp_path / ".out.new").exists()
         assert all(again[key] == whole[key] for key in ("warnings", "lost_share", "separators", "skipped_rows"))
@@ -180,6 +180,6 @@ def test_real_signals_and_any_number_of_cores_give_the_same_bytes(text: Path, tm
 
     assert packed("whole", 1, 0).returncode == 0
     assert packed("out", 4, signal.SIGKILL).returncode == -signal.SIGKILL
-    assert "the same command goes on" in packed("out", 2, signal.SIGTERM).stderr
-    assert "going on after 1," in packed("out", 3, 0).stderr
+    assert "the same command resumes" in packed("out", 2, signal.SIGTERM).stderr
+    assert "resuming after 1," in packed("out", 3, 0).stderr
     assert contents(tmp_path / "out") == contents(tmp_path / "whole")

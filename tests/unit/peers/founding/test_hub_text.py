@@ -106,7 +106,7 @@ def test_a_broken_stream_goes_on(hub: Hub, tmp_path: Path, monkeypatch: pytest.M
     given = ("--tokenizer", given_tokenizer("bytes", tmp_path))
     hub.most_bytes = 30_000
     said = run(AT, tmp_path / "out", *given).stderr
-    assert "the same command goes on" in said and f"answers 503 for {DATASET}" in said
+    assert "the same command resumes" in said and f"answers 503 for {DATASET}" in said
     hub.most_bytes, hub.downloaded = 2**60, []
     assert pack(AT, tmp_path / "out", *given)["resumed_tokens"] > 20_000
     assert hub.downloaded == ["2.jsonl", "3.jsonl"]

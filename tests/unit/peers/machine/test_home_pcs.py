@@ -43,7 +43,9 @@ def test_headroom_is_for_shared_cards_and_never_keeps_a_step_out() -> None:
 def test_a_macs_memory_counts_once() -> None:
     pc = hypothetical_peer(12.7, 12.9)
     mac = replace(pc, choices=replace(pc.choices, found_kind="mps"))
-    assert pc.on("float32").fit(RUN) is Fit.GOOD and mac.on("float32").fit(RUN) is not Fit.GOOD
+    assert (
+        pc.with_memory_mode("float32").fit(RUN) is Fit.GOOD and mac.with_memory_mode("float32").fit(RUN) is not Fit.GOOD
+    )
     needs = mac.needs(RUN)
     assert needs.memory_mode == "lean" and "streamed" not in available_memory_modes(RUN, mac.choices)
     assert needs.accelerator_bytes > pc.needs(RUN).accelerator_bytes, "attention keeps its scores"

@@ -98,7 +98,7 @@ def test_a_trainer_steps_down_only_where_memory_is_left() -> None:
     assert fallback_memory_modes(BILLION, hypothetical_peer(32, 20.3).choices) == ("lean",), (
         "the node's vectors stay in memory"
     )
-    assert fallback_memory_modes(BILLION, hypothetical_peer(32, 32).on("float32").choices) == ()
+    assert fallback_memory_modes(BILLION, hypothetical_peer(32, 32).with_memory_mode("float32").choices) == ()
 
 
 def test_other_trainers_stay_in_float32() -> None:
@@ -113,10 +113,10 @@ def test_other_trainers_stay_in_float32() -> None:
 def test_a_typed_memory_mode_or_limit_that_cannot_work_is_refused_with_what_would(tmp_path: Path) -> None:
     path = written(tmp_path, large())
     with pytest.raises(DeviceError, match="it fits in lean mode: leave out --memory-mode"):
-        check_fit(path, hypothetical_peer(12, 64).on("float32"))
+        check_fit(path, hypothetical_peer(12, 64).with_memory_mode("float32"))
     with pytest.raises(UsageError, match="the CPU trains here"):
-        check_fit(path, hypothetical_peer(0, 64).on("streamed"))
-    pc = hypothetical_peer(0, 64).on("lean")
+        check_fit(path, hypothetical_peer(0, 64).with_memory_mode("streamed"))
+    pc = hypothetical_peer(0, 64).with_memory_mode("lean")
     with pytest.raises(UsageError, match="differential privacy"):
         check_fit(path, replace(pc, choices=replace(pc.choices, is_private=True)))
     with pytest.raises(DeviceError, match=r"--memory-gb allows 7\.0 GB: raise --memory-gb"):
@@ -152,8 +152,8 @@ def test_the_largest_model_of_a_memory_mode_is_the_last_that_fits() -> None:
         runs, hypothetical_peer(0, 64)
     )
     for memory_mode, run in found.items():
-        assert run is not None and pc.on(memory_mode).fit(run) is not Fit.TOO_SMALL
-        assert pc.on(memory_mode).fit(runs[runs.index(run) + 1]) is Fit.TOO_SMALL
+        assert run is not None and pc.with_memory_mode(memory_mode).fit(run) is not Fit.TOO_SMALL
+        assert pc.with_memory_mode(memory_mode).fit(runs[runs.index(run) + 1]) is Fit.TOO_SMALL
     assert not any(largest_by_memory_mode(runs, hypothetical_peer(0.5, 64)).values())
 
 
@@ -179,4 +179,7 @@ def test_a_model_whose_layers_are_no_chain_is_refused_before_its_download(field:
     assert small.fit(gemma(0)) is Fit.GOOD and small.fit(gemma(8)) is Fit.TOO_SMALL
     assert fallback_memory_modes(gemma(8), hypothetical_peer(32, 32).choices) == ("lean",)
     with pytest.raises(UsageError, match="layers of this model take more"):
-        check_fit(written(tmp_path, msgspec.structs.replace(large(), model=gemma(8).model)), small.on("streamed"))
+        check_fit(
+            written(tmp_path, msgspec.structs.replace(large(), model=gemma(8).model)),
+            small.with_memory_mode("streamed"),
+        )
