@@ -39,7 +39,7 @@ from swarm.clock import unix_s
 from swarm.errors import CharterError, IdentityError, PassportError, PolicyError, ProtocolError, UsageError
 from swarm.governance.applicant import Applicant, Ask
 from swarm.governance.invitations import FINGERPRINT_DIGITS, digests_of, fingerprint, key_fingerprint
-from swarm.governance.wording import some, who_is_missing
+from swarm.governance.wording import format_names, who_is_missing
 from swarm.identity.key import Identity
 from swarm.net import wire
 from swarm.net.addresses import parse_join_address, peer_of
@@ -372,7 +372,7 @@ def format_terms(rules: Rules, country: str) -> list[str]:
     epsilon = charter.privacy.epsilon
     is_masked = isinstance(charter.aggregation, SecureSum)
 
-    members = some(member.name for member in charter.members if member.key in rules.voters)
+    members = format_names(member.name for member in charter.members if member.key in rules.voters)
     if charter.admits_volunteers:
         members += "; anybody may also join as a volunteer"
 

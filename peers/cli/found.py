@@ -334,11 +334,11 @@ def _report_lone_founder(charter: Charter, key_file: Path) -> _Report:
 def _report_draft(charter: Charter, countries: dict[str, str]) -> _Report:
     """Describe who has to sign the draft, and how their updates are protected."""
     from peers.privacy.demanded import PLANNED_EXAMPLES
-    from swarm.governance.wording import some
+    from swarm.governance.wording import format_names
 
     is_secure = isinstance(charter.aggregation, SecureSum)
     privacy = charter.privacy
-    lines = [f"the charter is a draft until its members have signed it: {some(countries)}"]
+    lines = [f"the charter is a draft until its members have signed it: {format_names(countries)}"]
     if is_secure:
         lines.append("updates are masked, so that none can be read alone, and every round needs three members")
     else:

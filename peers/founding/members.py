@@ -20,7 +20,7 @@ from swarm.charter.manifest import WARM_UP_SHARE, Charter, RateDecay, Region
 from swarm.charter.needs import with_needs
 from swarm.charter.rules import MAX_FOUNDERS, MAX_NOISE, SECURE_MEMBERS
 from swarm.errors import UsageError
-from swarm.governance.draft import has_small_region, people
+from swarm.governance.draft import has_small_region, membership_tables
 from swarm.identity.key import Identity
 
 _PRIVATE_ROUNDS = 30
@@ -60,7 +60,7 @@ def with_members(options: RunOptions, countries: Mapping[str, str], regions: Seq
         )
 
     placeholder_keys = {name: (Identity.generate().peer_id, Identity.generate().peer_id) for name in countries}
-    members, founders, genesis = people(placeholder_keys)
+    members, founders, genesis = membership_tables(placeholder_keys)
     default_rounds = _PRIVATE_ROUNDS if options.epsilon else None
     return dataclasses.replace(
         options,

@@ -18,7 +18,7 @@ from peers.provenance.subjects import STATEMENT_NAME
 from swarm.errors import LineageError, ModelError
 from swarm.storage.disk import disk_errors, replace_file
 
-RECORD_NAME, MODEL_FOLDER, BASE_FOLDER = "build.json", "model", "base"
+BUILD_MANIFEST_NAME, MODEL_FOLDER, BASE_FOLDER = "build.json", "model", "base"
 """Names in the folder of a build."""
 DOMAIN_KEY, SOVEREIGN = "tapestry_domain", "sovereign"
 """Key and value in config.json and in the header's metadata."""
@@ -54,7 +54,7 @@ def is_sovereign(path: Path) -> bool:
     A build's base does not count: it is the Shared Base.
     """
     place = (path if path.is_dir() else path.parent).absolute()
-    if place.name != BASE_FOLDER and (place.parent / RECORD_NAME).is_file():
+    if place.name != BASE_FOLDER and (place.parent / BUILD_MANIFEST_NAME).is_file():
         return True
     with suppress(OSError, msgspec.DecodeError, UnicodeDecodeError):
         config = msgspec.json.decode((place / "config.json").read_bytes(), type=dict[str, object])

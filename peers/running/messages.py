@@ -247,11 +247,11 @@ def describe_event(event: events.AnyEvent) -> list[StyledLine]:
 
 def describe_awaited_members(event: events.MembersAwaited) -> list[str]:
     """Return lines on the absent members, open invitations and proposals that the run is waiting for."""
-    from swarm.governance.wording import some
+    from swarm.governance.wording import format_names
 
     lines: list[str] = []
     if event.absent:
-        lines.append(f"members without a running peer: {some(event.absent)}")
+        lines.append(f"members without a running peer: {format_names(event.absent)}")
     if event.pauses:
         lines.append("rounds wait until three members are here, which a secure sum needs")
     return [*lines, *event.invited, *event.proposals]

@@ -20,7 +20,7 @@ from swarm.charter.manifest import Charter
 from swarm.charter.rules import check_charter
 from swarm.charter.signing import CHARTER_DOMAIN, SignedCharter, canonical_bytes, valid_signers, verify_charter
 from swarm.errors import CharterError
-from swarm.governance.draft import people
+from swarm.governance.draft import membership_tables
 from swarm.governance.invitations import USED, digests_of, reply_to
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
@@ -122,7 +122,7 @@ class Applicant:
         keys = {each.name: (each.key, peer) for each, peer in zip(charter.members, charter.genesis.peers, strict=False)}
         if keys.get(name) != (self.member.peer_id, self.peer) or not charter.region_of(country):
             fault = f"does not have this machine's keys for {name} in {country}"
-        elif people(keys) != (charter.members, charter.founders, charter.genesis):
+        elif membership_tables(keys) != (charter.members, charter.founders, charter.genesis):
             fault = "does not give every member one vote and one signature"
         else:
             return charter

@@ -24,7 +24,7 @@ from swarm.charter.restart import SignedRestart
 from swarm.charter.rules import is_jurisdiction
 from swarm.clock import WallClock
 from swarm.errors import CharterError, ProtocolError, StateError
-from swarm.governance.invitations import DECLINED, UNKNOWN, USED, VALID_S, admitting, read_reply
+from swarm.governance.invitations import DECLINED, UNKNOWN, USED, VALID_S, admission_amendment, read_reply
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
@@ -33,7 +33,7 @@ from swarm.storage.disk import read_file, replace_file
 from swarm.versioning import serialization
 
 BOARD_NAME = "proposals"
-MAX_OPEN_A_MEMBER = 16
+MAX_OPEN_PER_MEMBER = 16
 MAX_STATEMENT_BYTES = 256 * wire.KIB
 MAX_BYTES = wire.MAX_CONTROL_BYTES // 4
 MAX_STATEMENTS = 16_384
@@ -207,7 +207,7 @@ class _Admission:
             case wire.Endorsed(name, signatures):
                 is_whole = len(signatures) == self._documents.get(name) and all(map(is_canonical_hex, signatures))
                 return is_whole and author in self._authors and self._is_first((name, author))
-            case _ if author not in self._authors or self._opened.count(author) >= MAX_OPEN_A_MEMBER:
+            case _ if author not in self._authors or self._opened.count(author) >= MAX_OPEN_PER_MEMBER:
                 return False
             case _ if not self._now_s < statement.expires <= self._now_s + VALID_S + CLOCK_SKEW_S:
                 return False
@@ -269,5 +269,5 @@ def _is_open(data: bytes, rules: Rules, term: int) -> bool:
 
 @lru_cache(64)
 def _admitting(rules: Rules, invited: wire.Invited, key: PeerId) -> OpenProposal:
-    documents = (admitting(rules, invited.name, invited.country, key),)
+    documents = (admission_amendment(rules, invited.name, invited.country, key),)
     return OpenProposal(id_of(documents), documents)

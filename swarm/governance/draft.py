@@ -48,7 +48,7 @@ class Invitee(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
         return "signed" if self.signature else "declined" if self.declines else "here" if self.key else "invited"
 
 
-def people(keys: Mapping[str, tuple[PeerId, PeerId]]) -> tuple[tuple[Member, ...], Founders, Genesis]:
+def membership_tables(keys: Mapping[str, tuple[PeerId, PeerId]]) -> tuple[tuple[Member, ...], Founders, Genesis]:
     """The tables of equal members: each is a founder with one voter. `keys` are the member's and the peer's."""
     members = tuple(Member(name=name, key=key) for name, (key, _) in keys.items())
     founders = Founders(keys=tuple(each.key for each in members), threshold=2 * len(keys) // 3 + 1)
@@ -147,7 +147,7 @@ class Draft:
         if any(each.name not in stand_ins for each in self.invitees):
             raise UsageError(f"the members in {self._path} were changed: undo that, or found the run again")
         keys = {each.name: (each.key, each.peer) if each.key else stand_ins[each.name] for each in self.invitees}
-        members, founders, genesis = people(keys)
+        members, founders, genesis = membership_tables(keys)
         self.charter: Charter = replace(drafted, members=members, founders=founders, genesis=genesis)
         self.run_id, self._message, self._text = "", b"", b""
         if all(each.key for each in self.invitees):

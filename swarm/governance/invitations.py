@@ -65,7 +65,7 @@ def key_fingerprint(key: PeerId) -> str:
     return fingerprint(hashlib.sha256(key.encode()).hexdigest())
 
 
-def admitting(rules: Rules, name: str, country: str, key: PeerId) -> SignedAmendment:
+def admission_amendment(rules: Rules, name: str, country: str, key: PeerId) -> SignedAmendment:
     """The amendment that adds a member. Every signer computes the same one. Raises CharterError."""
     charter, voters = rules.charter, rules.voters
     if any(fold_name(each.name) == fold_name(name) and each.key in voters for each in charter.members):

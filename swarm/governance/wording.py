@@ -19,7 +19,7 @@ _MAX_NAMED = 8
 _STATUSES = {"invited": "not here yet", "declined": "declined", "here": "not signed yet"}
 
 
-def some(names: Iterable[str]) -> str:
+def format_names(names: Iterable[str]) -> str:
     """A list that fits on a line, however many members a run has."""
     listed = list(names)
     more = len(listed) - _MAX_NAMED
@@ -30,7 +30,7 @@ def who_is_missing(statuses: Sequence[tuple[str, wire.SigningStatus]]) -> str:
     groups = {status: [name for name, its in statuses if its == status] for status in _STATUSES}
     if groups["invited"]:  # nobody can sign before all have come
         del groups["here"]
-    return "; ".join(f"{_STATUSES[status]}: {some(names)}" for status, names in groups.items() if names)
+    return "; ".join(f"{_STATUSES[status]}: {format_names(names)}" for status, names in groups.items() if names)
 
 
 def changes_of(signed: SignedAmendment, rules: Rules) -> list[Change]:
@@ -65,16 +65,16 @@ def unsigned_by(document: proposal.Document, signers: Iterable[PeerId], rules: R
     )
 
 
-def open_proposal(found: OpenProposal, rules: Rules) -> str:
+def describe_proposal(found: OpenProposal, rules: Rules) -> str:
     first = found.documents[0]
     valid = len(found.signers & proposal.eligible_signers(first, rules))
-    what = some(line for document in found.documents for line in effects(document, rules))
+    what = format_names(line for document in found.documents for line in effects(document, rules))
     count = f"{valid} of {proposal.count_signatures(first, rules)[1]} signatures"
-    missing = some(unsigned_by(first, found.signers, rules)) or "nobody"
+    missing = format_names(unsigned_by(first, found.signers, rules)) or "nobody"
     return f"proposal {found.id[:SHORT_ID]}: {what} ({count}; not signed yet: {missing})"
 
 
-def open_invitations(board: Board) -> list[str]:
+def describe_invitations(board: Board) -> list[str]:
     return [
         f"{invited.name} in {invited.country} is invited, and has "
         + ("declined" if key else f"not come yet; it must see the fingerprint {fingerprint(board.now()[0].digest)}")

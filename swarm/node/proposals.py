@@ -89,7 +89,7 @@ def _describe_awaited(engine: Engine, ctx: Context, board: Board, announced_memb
     return events.MembersAwaited(
         # A sample of the DHT cannot show that a member is absent.
         absent=() if engine.is_sampled else absent,
-        invited=tuple(wording.open_invitations(board)),
-        proposals=tuple(wording.open_proposal(proposal, rules) for proposal in board.proposals(ctx.head.round)),
+        invited=tuple(wording.describe_invitations(board)),
+        proposals=tuple(wording.describe_proposal(proposal, rules) for proposal in board.proposals(ctx.head.round)),
         pauses=ctx.run.secure is not None and len(present) < SECURE_MEMBERS,
     )

@@ -39,11 +39,11 @@ from swarm.storage.memory_store import MemoryStore
 from swarm.storage.name_book import MAX_NAMES, MAX_REGISTRY_BYTES
 from swarm.storage.store import DiskStore, Store
 
-PLACE_VARIABLE = "TAPESTRY_RECORD_CACHE"
+CACHE_VARIABLE = "TAPESTRY_RECORD_CACHE"
 _FOLDERS = 3
 ASK_LIMIT_S, _NAMES_LIMIT_S = 10.0, 30.0
 F = TypeVar("F")
-Books = dict[PeerId, wire.NamesAre | None]
+NameRegistries = dict[PeerId, wire.NamesAre | None]
 """The unverified names at each keeper; None if it has not answered."""
 
 
@@ -100,7 +100,7 @@ class Entrance:
         await chain.look(peers)
         await chain.update()
 
-    async def names(self, chain: VisitorChain, held: Books) -> Books:
+    async def names(self, chain: VisitorChain, held: NameRegistries) -> NameRegistries:
         """Asks the keepers and the invite's nodes for names that differ from the last result, `held`."""
 
         async def ask(peer: PeerId) -> wire.NamesAre | None:
@@ -161,7 +161,7 @@ def cached_records(run_id: str) -> Generator[DiskStore]:
         store = None
         for number in range(_FOLDERS):
             with suppress(StateError, OSError, RuntimeError):  # the last: a user without a home folder
-                place = Path(os.environ.get(PLACE_VARIABLE) or Unix("tapestry").user_cache_path / "records") / run_id
+                place = Path(os.environ.get(CACHE_VARIABLE) or Unix("tapestry").user_cache_path / "records") / run_id
                 place.mkdir(mode=0o700, parents=True, exist_ok=True)  # only members may read a closed run's records
                 stack.enter_context(StateLock(place / str(number)))
                 store = DiskStore(place / str(number))

@@ -16,7 +16,7 @@ from swarm.storage.stored_chain import StoredChain
 from swarm.sync.records import RecordSource
 from swarm.telemetry import seen
 
-KEPT = 256
+KEPT_ROUNDS = 256
 """Rounds whose records are kept, to compare another chain with."""
 
 
@@ -57,9 +57,9 @@ class ObservedChain(StoredChain):
         curve = self.curve.after(decided.roster)
         await super().add(decided)
         self._points[self.mark.round] = self.mark, curve
-        self._points.pop(self.mark.round - KEPT - 1, None)
-        self.store.set_aside_record(self.mark.round - KEPT)
-        self._take(told_of(self.run, decided, self._number))
+        self._points.pop(self.mark.round - KEPT_ROUNDS - 1, None)
+        self.store.set_aside_record(self.mark.round - KEPT_ROUNDS)
+        self._take(record_to_seen(self.run, decided, self._number))
 
     def cut(self, mark: ChainPosition) -> None:
         if mark.round < self.mark.round:
@@ -68,7 +68,7 @@ class ObservedChain(StoredChain):
         super().cut(mark)
 
 
-def told_of(run: Run, decided: Decided, chain: int = 0) -> seen.Decided:
+def record_to_seen(run: Run, decided: Decided, chain: int = 0) -> seen.Decided:
     """A verified record as a value for the projection."""
     value, roster = decided.value, decided.roster
     record = wire.decode(decided.record, Record)

@@ -31,7 +31,7 @@ _DELIVERY_S = 60.0
 
 
 @dataclass(frozen=True)
-class Plan:
+class RecoveryPlan:
     """An unsigned restart, and what it gives up."""
 
     restart: Restart
@@ -52,7 +52,7 @@ class Recovery:
         self._say = say
         self._chain = VisitorChain(entrance.run.genesis, entrance.caller, say, entrance.records)
 
-    async def plan(self, *, anyway: bool = False) -> Plan:
+    async def plan(self, *, anyway: bool = False) -> RecoveryPlan:
         """The restart from the newest record whose state a reachable peer holds.
 
         Raises:
@@ -87,7 +87,7 @@ class Recovery:
         )
         claimed = [status.head for status in donors.values()] + [entry.round - 1 for entry in self._announced.values()]
         lost_rounds = max(self._chain.end.round, *claimed) - mark.round
-        return Plan(restart, tuple(sorted(voters.voters.difference(donors))), lost_rounds)
+        return RecoveryPlan(restart, tuple(sorted(voters.voters.difference(donors))), lost_rounds)
 
     async def deliver(self, document: bytes) -> list[PeerId]:
         """Hands a signed restart to all peers that answered, until its voters follow it. Returns all that do by then.

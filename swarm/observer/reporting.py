@@ -21,7 +21,7 @@ def run_seen(run_id: str, charter: Charter, at: float) -> RunSeen:
     )
 
 
-def remarker(take: Callable[[Seen], None], wall_clock: WallClock) -> Callable[[str, str], None]:
+def make_remarker(take: Callable[[Seen], None], wall_clock: WallClock) -> Callable[[str, str], None]:
     """A function of a subject and a text, which hands on a remark only when the text has changed."""
     said: dict[str, str] = {}
 

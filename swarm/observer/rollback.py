@@ -47,7 +47,7 @@ _COMMIT_S = 120.0
 
 
 @dataclass(frozen=True)
-class Past:
+class RestorableState:
     """A state of the verified chain that can be restored."""
 
     round: int
@@ -57,7 +57,7 @@ class Past:
 
 
 @dataclass(frozen=True)
-class Figures:
+class StateFigures:
     """The tokens and the held-out loss of a state, by the records."""
 
     tokens: int
@@ -130,7 +130,7 @@ class Rollback:
         found = await apply_documents(self._run.genesis, tuple(dict.fromkeys(held)), valid)
         self._run, self._documents = found if valid.load_documents() else self._run, tuple(valid.load_documents())
 
-    async def states(self, newest_until: int | None = None) -> list[Past]:
+    async def states(self, newest_until: int | None = None) -> list[RestorableState]:
         """The states that can be restored, oldest first. Raises NetworkError if no peer could vote on one.
 
         With `newest_until`, a holder is asked only for its newest state up to that round, which spares it much reading.
@@ -152,20 +152,20 @@ class Rollback:
         if 0 not in by_round:  # any voter can fetch state 0 from a bootstrap node that does not vote
             nodes = [peer for peer, status in self._chain.donors.items() if status.phase == BOOTSTRAP]
             if await offers_initial_state(self._run, self._entrance.caller, nodes, restore_limit_s(self._run)):
-                by_round[0] = Past(0, holders[0], None)
+                by_round[0] = RestorableState(0, holders[0], None)
         return [by_round[number] for number in sorted(by_round)]
 
-    def figures(self, rounds: Sequence[int]) -> dict[int, Figures]:
+    def figures(self, rounds: Sequence[int]) -> dict[int, StateFigures]:
         self._say("counting the tokens on record")
         chain, archive = self._chain, Archive(self._run.genesis, self._chain.stored.store)
-        tokens, found = TokensOnRecord(self._run.genesis.charter, chain.record), dict[int, Figures]()
+        tokens, found = TokensOnRecord(self._run.genesis.charter, chain.record), dict[int, StateFigures]()
 
         def roster_of(number: int) -> Roster | None:
             return None if chain.record(number) is None else archive.roster(number)
 
         for number in sorted(rounds):  # upwards, so that each record is counted once
             measured, loss = loss_near(roster_of, number, self._run.fragments.count) or (None, None)
-            found[number] = Figures(tokens.at(number, stored_digest(chain.record, number) or b""), loss, measured)
+            found[number] = StateFigures(tokens.at(number, stored_digest(chain.record, number) or b""), loss, measured)
         return found
 
     async def plan(self, wanted: int, *, or_earlier: bool = False) -> Restart:
@@ -224,9 +224,9 @@ class Rollback:
         await asyncio.gather(*(entrance.ask(peer, push, wire.Missing) for peer in self._chain.donors))
         return await self._committed(restart, document)
 
-    async def _offers_of(self, holder: PeerId, last: int, most: int) -> list[Past]:
+    async def _offers_of(self, holder: PeerId, last: int, most: int) -> list[RestorableState]:
         """The states of the verified chain that a peer can restore, from round `last` downwards."""
-        found, below = list[Past](), last + 1
+        found, below = list[RestorableState](), last + 1
         with suppress(StreamLostError, ProtocolError, TimeoutError):
             stream = await self._entrance.caller.open(holder, wire.GetRestorable(last), ASK_LIMIT_S)
             with closing(stream):
@@ -239,7 +239,7 @@ class Rollback:
                     self._say(f"peers check their checkpoints against the records: round {below}")
                     if offer.record == stored_digest(self._chain.record, below):
                         is_age = offer.age_s is not None and 0 <= offer.age_s < wire.MAX_ROUND
-                        found.append(Past(below, holder, offer.age_s if is_age else None))
+                        found.append(RestorableState(below, holder, offer.age_s if is_age else None))
         return found
 
     async def _committed(self, restart: Restart, document: bytes) -> int:

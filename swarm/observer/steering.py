@@ -23,7 +23,7 @@ from swarm.errors import CharterError, NetworkError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.observer.entrance import Entrance
-from swarm.observer.recovery import Plan, Recovery
+from swarm.observer.recovery import Recovery, RecoveryPlan
 from swarm.observer.visitor_chain import BOOTSTRAP, VisitorChain
 from swarm.round.due import poll_s
 from swarm.round.handover import handover_limit_s
@@ -56,7 +56,7 @@ class ConflictError(CharterError):
 class NoQuorum:
     """The voters that the documents leave in the run cannot carry them. A restart must name others."""
 
-    shut_out: tuple[PeerId, ...]
+    excluded: tuple[PeerId, ...]
 
 
 class Steering:
@@ -160,7 +160,7 @@ class Steering:
         await self._entrance.dial(others)
         await asyncio.gather(*(self._entrance.ask(peer, push, wire.Missing) for peer in others))
 
-    async def carried(self) -> ChainPosition | NoQuorum:
+    async def wait_until_committed(self) -> ChainPosition | NoQuorum:
         """Waits for the record with the delivered documents, and returns the newest point of the chain.
 
         Raises:
@@ -193,7 +193,7 @@ class Steering:
             self._say(f"waiting for a record after round {self.end.round}; the document stays if you press Ctrl+C")
             await asyncio.sleep(poll_s(run))
 
-    async def plan_restart(self) -> tuple[Recovery, Plan]:
+    async def plan_restart(self) -> tuple[Recovery, RecoveryPlan]:
         """A restart without the peers that the delivered documents shut out. Raises as `Recovery.plan`."""
         entrance = replace(self._entrance, run=self._genesis.under(self.rules))
         recovery = Recovery(entrance, self._say, without=self._shut_out(self.rules))

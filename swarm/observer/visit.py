@@ -51,7 +51,7 @@ _TO_BE_SURE = f"try again while more peers are online, or {_USE_STATE_FOLDER}"
 
 
 @dataclass(frozen=True)
-class Taken:
+class DownloadedBase:
     """A verified Shared Base."""
 
     mark: ChainPosition
@@ -103,7 +103,7 @@ class ModelDownload:
                 seen = await self._caller.try_ask(donor, wire.Observe(0), wire.Observed, MAX_SUMMARY_BYTES, ASK_LIMIT_S)
                 self._claimed = max(self._claimed, 0 if seen is None else seen.head)
 
-    async def take(self, round_number: int | None) -> Taken:
+    async def take(self, round_number: int | None) -> DownloadedBase:
         """The base after a round; None: the newest on the best chain.
 
         Raises:
@@ -129,7 +129,7 @@ class ModelDownload:
         base_N = await self._replayed(wanted) if vectors is None else vectors[0].pin()
         if base_N is not None:
             warning = doubt and f"round {wanted} may not be the newest, because {doubt}: {_TO_BE_SURE}"
-            return Taken(self.chain.position(wanted), base_N, warning)
+            return DownloadedBase(self.chain.position(wanted), base_N, warning)
         remedy = "take the newest round, or the state folder of a `tapestry join --archive`"
         if wanted and self.chain.has_only_bootstrap_nodes:
             remedy = f"only peers keep it, so try again while one is online, or {_USE_STATE_FOLDER}"
@@ -201,7 +201,7 @@ class ModelDownload:
 
 async def fetch_base(
     invite: Invite, visitor: Visitor, folder: Path, round_number: int | None, say: Callable[[str], None]
-) -> tuple[Run, Taken]:
+) -> tuple[Run, DownloadedBase]:
     """The run under its founding charter, and its base after a round (None: the newest).
 
     `folder` takes the base, and the charter and the model's files in the places that they have in a state folder.
@@ -213,7 +213,7 @@ async def fetch_base(
         StateError: the disk refuses.
     """
 
-    async def over(network: Network) -> tuple[Run, Taken]:
+    async def over(network: Network) -> tuple[Run, DownloadedBase]:
         entrance = await enter(network, invite, visitor)
         replace_file(folder / CHARTER_NAME, [entrance.charter_bytes])
         run, charter, caller = entrance.run.genesis, entrance.run.charter, entrance.caller
@@ -233,7 +233,7 @@ async def fetch_base(
     return await run_as_client(visitor.key, over)
 
 
-async def _take(entrance: Entrance, download: ModelDownload, round_number: int | None) -> Taken:
+async def _take(entrance: Entrance, download: ModelDownload, round_number: int | None) -> DownloadedBase:
     for tries_left in reversed(range(_TRIES)):
         donors = await _some_donors(entrance, tries_left)
         announced_round = max((entry.round - 1 for entry in entrance.known.values()), default=0)

@@ -30,7 +30,7 @@ from swarm.net.transport import DHT, StreamLostError
 from swarm.node.discovery.announcements import read_announcement
 from swarm.node.reporting.observer_service import MAX_RECORDS, MAX_SUMMARY_BYTES, MIN_INTERVAL_S, TOO_OFTEN
 from swarm.observer.observed_chain import ObservedChain
-from swarm.observer.reporting import remarker, run_seen
+from swarm.observer.reporting import make_remarker, run_seen
 from swarm.storage.documents import DocumentStore
 from swarm.storage.memory_store import MemoryStore
 from swarm.sync.client import ChainClient
@@ -84,7 +84,7 @@ class Watcher:
         self.announced: dict[PeerId, wire.Announcement] = {}
         """The latest announcement of each peer."""
         self._dialled: dict[PeerId, tuple[str, ...]] = {}
-        self._remark = remarker(self.take, self.wall_clock)
+        self._remark = make_remarker(self.take, self.wall_clock)
         self._rules = self.run.rules
         """The rules under which the known entries were read."""
         self.take(run_seen(self.run.id, self.run.charter, float(self.run.charter.run.created)))
@@ -120,9 +120,9 @@ class Watcher:
         asked = (self._follow(peer) if peer == source else self._ask(peer, 0) for peer in (*few, *relayed))
         await asyncio.gather(*asked)
         self._tell_of_chain()
-        self._tell_releases()
+        self._report_releases()
 
-    def _tell_releases(self) -> None:
+    def _report_releases(self) -> None:
         """Remarks on different releases while a run is being upgraded."""
         running = Counter(self._releases[peer] for peer in self._heads if peer in self._releases)
         # Sorts 0.9 before 0.10. It parses no numbers, because a peer may send any text as its release.
@@ -257,13 +257,13 @@ class Watcher:
         summary = wire.unseal(sealed, wire.Summary)
         if sealed.author != peer or summary.run_id != self.run.id:
             raise ProtocolError("a summary of another peer or run")
-        told, fault, slow_s = told_by(peer, summary, self.wall_clock()), summary.fault, summary.too_slow_s
+        told, fault, slow_s = summary_to_seen(peer, summary, self.wall_clock()), summary.fault, summary.too_slow_s
         self._remark(f"hardware {peer}", warnings.hardware_fault(peer, "by its own report", *fault) if fault else "")
         self._remark(f"slow {peer}", warnings.too_slow(f"…{peer[-8:]}", *slow_s) if slow_s else "")
         return told
 
 
-def told_by(peer: PeerId, summary: wire.Summary, now_s: float) -> seen.Told:
+def summary_to_seen(peer: PeerId, summary: wire.Summary, now_s: float) -> seen.Told:
     """A signed summary as a value for the projection. Raises ProtocolError for figures that cannot be."""
     numbers: list[float | None] = [summary.tokens_per_s, summary.delta, summary.loss, summary.epsilon]
     for part in summary.rounds:

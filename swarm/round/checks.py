@@ -266,4 +266,4 @@ class MeanChecks:
 
         useless_twice = sorted(useless_before & useless_now)
         if len(useless_twice) > max(1, _USELESS_SHARE * len(contributors)):
-            self._peer.warn(warnings.of_no_use(value.round, useless_twice, len(contributors)))
+            self._peer.warn(warnings.useless_updates(value.round, useless_twice, len(contributors)))

@@ -37,7 +37,7 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 @dataclass
-class Tally:
+class FiguresCollector:
     """Collects the next round's figures. Give `see` every event."""
 
     update: events.UpdateReady | None = None

@@ -89,7 +89,7 @@ def scaled_down(round_number: int, scaled: int, chunks: int) -> str:
     )
 
 
-def of_no_use(round_number: int, peers: Sequence[str], givers: int) -> str:
+def useless_updates(round_number: int, peers: Sequence[str], givers: int) -> str:
     return (
         f"round {round_number}: the updates of {len(peers)} of {givers} peers were empty, late or left out as broken, "
         f"as in the round before. If that goes on, look at those machines. {_ban(peers[:_MAX_NAMED])}"

@@ -68,12 +68,12 @@ async def enact(
         return
 
     await steering.deliver(signed)
-    position = await steering.carried()
+    position = await steering.wait_until_committed()
     if isinstance(position, NoQuorum):
         # The documents shut out so many voters that the rest cannot commit the record which would carry them.
-        if not await _restart_with_other_voters(visit, steering, len(position.shut_out), outcome):
+        if not await _restart_with_other_voters(visit, steering, len(position.excluded), outcome):
             return
-        position = await steering.carried()
+        position = await steering.wait_until_committed()
     if isinstance(position, NoQuorum):
         raise StateError("the voters have no quorum even after a restart: try `tapestry run recover --anyway`")
 

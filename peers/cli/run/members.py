@@ -56,8 +56,8 @@ def invite(
 
 async def post_invitation(name: str, country: str, secret: bytes, visit: Visit) -> Outcome:
     """Tell the invite's nodes to expect a new member. They get only a public key derived from the secret."""
-    from swarm.governance.board import MAX_OPEN_A_MEMBER
-    from swarm.governance.invitations import VALID_S, admitting, fingerprint, ticket_of
+    from swarm.governance.board import MAX_OPEN_PER_MEMBER
+    from swarm.governance.invitations import VALID_S, admission_amendment, fingerprint, ticket_of
     from swarm.net import wire
 
     steering = await open_steering(visit)
@@ -69,7 +69,7 @@ async def post_invitation(name: str, country: str, secret: bytes, visit: Visit) 
             "`found --member` founds a run of several members"
         )
     ticket = ticket_of(secret).peer_id
-    admitting(rules, name, country, ticket)  # This refuses now what the members could not sign later.
+    admission_amendment(rules, name, country, ticket)  # This refuses now what the members could not sign later.
 
     # A member that has left may be invited again under its name. The invitation then names the key that it replaces.
     former_keys = [member.key for member in charter.members if fold_name(member.name) == fold_name(name)]
@@ -80,7 +80,7 @@ async def post_invitation(name: str, country: str, secret: bytes, visit: Visit) 
     if not holders:
         raise NetworkError(
             "the invite's node has not taken the invitation: it needs release 0.10, both clocks must be right, and a "
-            f"member may have {MAX_OPEN_A_MEMBER} open proposals and invitations"
+            f"member may have {MAX_OPEN_PER_MEMBER} open proposals and invitations"
         )
 
     outcome = Outcome({"run_id": rules.run_id, "name": name, "country": country, "expires": invited.expires})

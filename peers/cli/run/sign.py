@@ -121,10 +121,10 @@ async def find_open_proposal(typed_id: str, visit: Visit) -> tuple[list[proposal
         else:
             which = " with that id" if typed_id else ""
             error = UsageError(f"no open proposal{which} waits for this key: it may be in force, outdated or expired")
-        for line in wording.open_invitations(board):
+        for line in wording.describe_invitations(board):
             error.add_note(line)
         for entry in all_open:
-            error.add_note(wording.open_proposal(entry, rules))
+            error.add_note(wording.describe_proposal(entry, rules))
         raise error
 
     (chosen,) = candidates

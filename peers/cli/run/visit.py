@@ -176,7 +176,7 @@ async def sign_or_propose(
         CharterError: The key may not sign.
     """
     from swarm.governance.board import id_of
-    from swarm.governance.wording import SHORT_ID, some, unsigned_by
+    from swarm.governance.wording import SHORT_ID, format_names, unsigned_by
 
     signed = [proposal.add_signature(document, rules, visit.key) for document in documents]
     if not proposal.count_missing_signatures(signed, rules):
@@ -206,7 +206,7 @@ async def sign_or_propose(
     outcome = Outcome(
         {"file": str(file) if file else None, "next": next_command, "proposal": short_id, "not_signed": not_signed}
     )
-    needs = f"it needs {format_count(missing, 'more signature')}; not signed yet: {some(not_signed)}"
+    needs = f"it needs {format_count(missing, 'more signature')}; not signed yet: {format_names(not_signed)}"
     outcome.add(f"signed, and not in force yet: {needs}", in_force=False, missing_signatures=missing)
     if not short_id:
         outcome.add(f"send {file} to one of them, who types this with their key for KEY:", next_command)

@@ -20,7 +20,7 @@ from typing import Literal
 
 import msgspec
 
-from peers.provenance.mark import RECORD_NAME
+from peers.provenance.mark import BUILD_MANIFEST_NAME
 from swarm.errors import StateError, UsageError
 from swarm.sovereignty.artefacts import DataUsed
 from swarm.storage.disk import disk_errors, read_file, replace_file, sync_folder
@@ -305,10 +305,10 @@ def read_manifest(build: Path) -> BuildManifest:
     """
     if not build.is_dir():
         raise UsageError(f"build folder {build} does not exist")
-    path = build / RECORD_NAME
+    path = build / BUILD_MANIFEST_NAME
     data = read_file(path)
     if data is None:
-        raise StateError(f"{build} holds no {RECORD_NAME}: begin with `tapestry build new {shell_word(build)}`")
+        raise StateError(f"{build} holds no {BUILD_MANIFEST_NAME}: begin with `tapestry build new {shell_word(build)}`")
     try:
         version = msgspec.json.decode(data, type=_Versioned).version
         if version != MANIFEST_VERSION:
@@ -324,4 +324,4 @@ def write_manifest(build: Path, manifest: BuildManifest) -> None:
         folders = [path for path in build.iterdir() if path.is_dir() and path.name != WORK_FOLDER]
     for folder in folders:
         sync_folder(folder)
-    replace_file(build / RECORD_NAME, [msgspec.json.format(serialization.to_json(manifest)) + b"\n"])
+    replace_file(build / BUILD_MANIFEST_NAME, [msgspec.json.format(serialization.to_json(manifest)) + b"\n"])

@@ -26,7 +26,7 @@ import msgspec
 
 from peers.data.tokenizer import TOKENIZER_FOLDER, has_tokenizer
 from peers.provenance.dsse import MAX_ENVELOPE_BYTES, unseal
-from peers.provenance.mark import RECORD_NAME
+from peers.provenance.mark import BUILD_MANIFEST_NAME
 from peers.provenance.subjects import STATEMENT_NAME, Subject, digests
 from peers.tools.build.sources import policy_digests
 from peers.tools.exit import manifest as manifests
@@ -283,7 +283,7 @@ def _check_tokenizer(state: Path, run: Run) -> None:
 
 def _check_policies(into: Path, session_policies: frozenset[str]) -> tuple[frozenset[str], frozenset[str]]:
     """Return the digests of the policies that sessions and builds name, and of the policy files in the bundle."""
-    builds = [path.parent for path in sorted((into / manifests.BUILDS_FOLDER).glob(f"*/{RECORD_NAME}"))]
+    builds = [path.parent for path in sorted((into / manifests.BUILDS_FOLDER).glob(f"*/{BUILD_MANIFEST_NAME}"))]
     needed = set(session_policies)
     included: set[str] = set()
     try:

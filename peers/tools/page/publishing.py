@@ -31,7 +31,7 @@ from swarm.node.discovery.charters import apply_documents
 from swarm.node.discovery.network import Network, fresh_identity, run_as_client
 from swarm.node.discovery.servers import with_servers
 from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, INVITE_NAME, OPENING_KEY_NAME
-from swarm.observer.entrance import Books, Entrance, Visitor, enter
+from swarm.observer.entrance import Entrance, NameRegistries, Visitor, enter
 from swarm.observer.visitor_chain import VisitorChain
 from swarm.storage.disk import disk_errors, read_file, replace_file
 from swarm.storage.name_book import load_names
@@ -60,7 +60,7 @@ class Mirror:
         self._store = DiskStore(folder)
         self._member = member
         self._report = report
-        self._names: Books = {}
+        self._names: NameRegistries = {}
         self._documents: tuple[bytes, ...] = ()
         self._has_trainers = False
         self._last_round = 0

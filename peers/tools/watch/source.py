@@ -31,7 +31,7 @@ from swarm.net.tasks import Signal, first_of
 from swarm.observer import observer
 from swarm.observer.entrance import cached_records
 from swarm.observer.observed_chain import ObservedChain
-from swarm.observer.reporting import PeerEvents, remarker, run_seen
+from swarm.observer.reporting import PeerEvents, make_remarker, run_seen
 from swarm.storage.name_book import load_names
 from swarm.sync.client import ChainClient
 from swarm.sync.folder import folder_source
@@ -67,7 +67,7 @@ class Logs:
         self._client: ChainClient | None = None
         self._record_folders: list[Path] = []
         self._bad_lines = 0
-        self._remark = remarker(take, unix_s)
+        self._remark = make_remarker(take, unix_s)
 
     async def read(self) -> bool:
         """Pass on what is new since the last call, and return whether there is more. Raises StateError."""
@@ -196,7 +196,7 @@ class Source:
         self._own_peer = None if passport is None or identity is None else Identity.load(identity).peer_id
         self.scene = Scene(unix_s, is_replay=log is not None)
         self._logs = None if log is None else Logs(log, self.scene.take)
-        self._remark = remarker(self.scene.take, unix_s)
+        self._remark = make_remarker(self.scene.take, unix_s)
         self.name = str(log) if address is None else target.addresses[0]
 
     async def watch(self) -> None:

@@ -25,7 +25,7 @@ from swarm.node.training.control import ControlSocket
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Denied, Kind, Permit
-from swarm.telemetry.figures import Figures, Tally
+from swarm.telemetry.figures import Figures, FiguresCollector
 from swarm.text.escaping import printable
 
 _CLOSE_LIMIT_S = END_LIMIT_S + 0.5
@@ -118,7 +118,7 @@ class Services:
         self._keys = take_keys(os.environ)
         self._gate: Gate | None = None
         self._permits: list[Permit] = []
-        self._tally = Tally()
+        self._tally = FiguresCollector()
         self.process: MetricsProcess | None = None
         """The metrics process, which runs only if a service is permitted."""
 

@@ -10,7 +10,7 @@ from typer.testing import CliRunner
 
 from peers.cli.app import app
 from peers.data.digests import require_digest
-from peers.provenance.mark import BASE_FOLDER, RECORD_NAME
+from peers.provenance.mark import BASE_FOLDER, BUILD_MANIFEST_NAME
 from peers.tools.build.manifest import read_manifest
 from tests.compat.released.stored import Stored
 
@@ -50,7 +50,7 @@ def test_a_model_comes_from_where_it_came_from(stored: Stored, model: str, kind:
 
 def test_the_record_of_a_build_says_what_it_said(stored: Stored) -> None:
     build = stored.folder / "build"
-    then = json.loads((build / RECORD_NAME).read_text())
+    then = json.loads((build / BUILD_MANIFEST_NAME).read_text())
     record = read_manifest(build)
     assert contains(json.loads(msgspec.json.encode(record)), then)
     assert record.result is not None

@@ -24,7 +24,7 @@ from benchmarks.home import charters
 from swarm import events
 from swarm.identity.key import Identity
 from swarm.node.lifecycle.paths import BOOTSTRAP_PASSPORT_NAME
-from swarm.observer.entrance import PLACE_VARIABLE
+from swarm.observer.entrance import CACHE_VARIABLE
 from swarm.sovereignty import statements
 from swarm.sovereignty.heads import HEADS_NAME
 from swarm.sovereignty.receipts import FrameInbox, Receipts
@@ -119,7 +119,7 @@ class Swarm:
 
     def visit(self) -> dict[str, float]:
         """`tapestry run recover`, which reads the chain and then finds that nothing is wrong."""
-        key, cache = self._folder / "founder.key", {PLACE_VARIABLE: str(self._folder / "cache")}
+        key, cache = self._folder / "founder.key", {CACHE_VARIABLE: str(self._folder / "cache")}
         if not key.exists():
             charters.FOUNDER.save(key)
         began_s, command = (

@@ -14,7 +14,7 @@ from swarm.charter.manifest import Charter, Data, Genesis, Member, Region
 from swarm.charter.needs import with_needs
 from swarm.charter.rules import check_charter
 from swarm.compat.charters import without_older_peers
-from swarm.governance.draft import people
+from swarm.governance.draft import membership_tables
 from swarm.vector.digest import state_digest
 from tests.simulation import CREATED_S, MEMBER_KEYS, base_zero, peer_identity
 
@@ -63,7 +63,7 @@ def _with_four_members(options: RunOptions, is_secure: bool) -> RunOptions:
     options = replace(options, peers=4, aggregation="secure_sum" if is_secure else "mean")
     options = members.with_members(options, dict.fromkeys("abcd", "DE"), [])
     keys = {name: (MEMBER_KEYS[number].peer_id, peer_identity(number).peer_id) for number, name in enumerate("abcd")}
-    named_members, founders, genesis = people(keys)
+    named_members, founders, genesis = membership_tables(keys)
     return replace(options, members=named_members, founders=founders.keys, genesis=genesis)
 
 

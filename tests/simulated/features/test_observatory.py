@@ -26,7 +26,7 @@ from swarm.net.server import Server
 from swarm.node.discovery.announcements import read_announcement
 from swarm.node.reporting import observer_service as watched
 from swarm.node.reporting.observer_service import ObserverService, PeerStatus
-from swarm.observer.watcher import Watcher, told_by
+from swarm.observer.watcher import Watcher, summary_to_seen
 from swarm.sovereignty.gate import Gate
 from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
@@ -344,9 +344,9 @@ def test_figures_that_cannot_be_are_refused(changes: dict[str, Any]) -> None:
         rounds=(),
         links=(),
     )
-    told_by(HOST.peer_id, summary, 1.0)
+    summary_to_seen(HOST.peer_id, summary, 1.0)
     with pytest.raises(ProtocolError):
-        told_by(HOST.peer_id, replace(summary, **changes), 1.0)
+        summary_to_seen(HOST.peer_id, replace(summary, **changes), 1.0)
 
 
 def test_an_observer_of_a_home_run_is_warned() -> None:

@@ -15,7 +15,7 @@ from swarm.charter import restart as restarts
 from swarm.charter.manifest import Charter, QualityVotes, Quorum
 from swarm.charter.restart import Restart, SignedRestart
 from swarm.charter.signing import run_id
-from swarm.observer.observed_chain import KEPT, ObservedChain
+from swarm.observer.observed_chain import KEPT_ROUNDS, ObservedChain
 from swarm.sync.client import ChainClient
 from swarm.telemetry.facts import Facts, apply
 from swarm.telemetry.seen import Decided, Parted, Seen
@@ -221,6 +221,6 @@ def test_old_records_are_let_go(monkeypatch: pytest.MonkeyPatch) -> None:
         )
         assert all(isinstance(each, Decided) for each in watching.told)
 
-    monkeypatch.setattr("swarm.observer.observed_chain.KEPT", 3)
-    assert KEPT > MOST
+    monkeypatch.setattr("swarm.observer.observed_chain.KEPT_ROUNDS", 3)
+    assert KEPT_ROUNDS > MOST
     played(script, make_charter(3))

@@ -19,7 +19,7 @@ from swarm.net import wire
 from swarm.net.calls import Caller
 from swarm.node import lost_votes
 from swarm.node.discovery.network import request_only_transport
-from swarm.observer.recovery import Plan, Recovery
+from swarm.observer.recovery import Recovery, RecoveryPlan
 from swarm.sovereignty.ledger import Ledger
 from tests.long import LAB
 from tests.simulated.chaos import checks
@@ -44,7 +44,7 @@ def naming(sim: Simulation, number: int, term: int = 1) -> Restart:
     )
 
 
-async def recover(sim: Simulation, through: int, *, anyway: bool = False) -> Plan:
+async def recover(sim: Simulation, through: int, *, anyway: bool = False) -> RecoveryPlan:
     passport = passports.volunteer(VISITOR, sim.charter, "DE", CREATED_S + 10**7, CREATED_S)
     door = request_only_transport(
         sim.network.transport(VISITOR.peer_id), Ledger(None, lambda: 0.0), min_release(sim.charter)

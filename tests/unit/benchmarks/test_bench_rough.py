@@ -121,7 +121,7 @@ def test_the_guards_notes_name_a_pc_and_lost_connections_do_not() -> None:
         judge.measured(SOUND, 5, 2)
         for agreement in (-1, 1, 1):  # it is left out, and then pardoned
             judge.observe_chunk({SOUND: (agreement, 1)}, {})
-        conduct.heard(events.Note(text=warnings.of_no_use(1, [SOUND], 2)))
+        conduct.heard(events.Note(text=warnings.useless_updates(1, [SOUND], 2)))
         conduct.heard(events.Note(text=f"{BROKEN} announces addresses that do not work"))
         assert [(case.host, case.messages) for case in conduct.honest_named.values()] == [(0, 3)]
 

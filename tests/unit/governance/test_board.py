@@ -13,9 +13,9 @@ from swarm.charter.amendment import SignedAmendment
 from swarm.charter.epochs import Rules
 from swarm.charter.restart import Restart, SignedRestart
 from swarm.errors import CharterError
-from swarm.governance.board import MAX_OPEN_A_MEMBER, Board, id_of
+from swarm.governance.board import MAX_OPEN_PER_MEMBER, Board, id_of
 from swarm.governance.invitations import DECLINED, UNKNOWN, USED, VALID_S, reply_to, ticket_of
-from swarm.governance.wording import open_invitations, open_proposal
+from swarm.governance.wording import describe_invitations, describe_proposal
 from swarm.net import wire
 from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
 
@@ -46,7 +46,7 @@ def test_a_proposal_outlasts_a_restart_until_it_expires_or_is_outdated(tmp_path:
         post(board, change(), member)
     post(board, change(2), 0)
     assert [len(each.signers) for each in board_at(path=path).proposals()] == [3, 1]
-    line = open_proposal(board.proposals()[1], RULES)
+    line = describe_proposal(board.proposals()[1], RULES)
     assert "run.expires" in line and "harmless" not in line and "1 of 3 signatures; not signed yet: m1, m2" in line
     amended = epochs.apply_document(RULES, proposal.encode(*board.with_signatures([change()])))
     assert not board_at(amended, path=path).proposals()
@@ -70,10 +70,10 @@ def test_a_member_fills_only_its_own_share_and_a_stranger_none() -> None:
         [wire.seal(FIRST, wire.Proposed(data, CREATED_S + 2 * VALID_S)), wire.seal(FIRST, replace(INVITED, run_id=""))]
     )
     assert not board.proposals() and not board.invitations()
-    for days in range(1, MAX_OPEN_A_MEMBER + 3):
+    for days in range(1, MAX_OPEN_PER_MEMBER + 3):
         post(board, change(days), 0)
     post(board, change(99), 1)
-    assert len(board.proposals()) == MAX_OPEN_A_MEMBER + 1
+    assert len(board.proposals()) == MAX_OPEN_PER_MEMBER + 1
 
 
 def test_an_invitation_becomes_a_proposal_for_the_first_key_that_accepts() -> None:
@@ -87,9 +87,9 @@ def test_an_invitation_becomes_a_proposal_for_the_first_key_that_accepts() -> No
     assert answer(3) != USED == answer(4)
     post(board, *board.proposals()[0].documents, 1)
     assert answer(3) == wire.Signing((("m0", "here"), ("m1", "signed"), ("m2", "here")))
-    assert "new region it of IT, new member rome with key fingerprint" in open_proposal(*board.proposals(), RULES)
+    assert "new region it of IT, new member rome with key fingerprint" in describe_proposal(*board.proposals(), RULES)
     assert answer(3, declines=True) == answer(3) == DECLINED
-    assert open_invitations(board) == ["rome in IT is invited, and has declined"]
+    assert describe_invitations(board) == ["rome in IT is invited, and has declined"]
 
 
 def test_a_signer_sees_a_delay_and_no_overtaken_recovery() -> None:
@@ -101,7 +101,7 @@ def test_a_signer_sees_a_delay_and_no_overtaken_recovery() -> None:
         0,
     )
     assert len(board.proposals(head=0)) == 2
-    assert "only from round 1,000,000,000" in open_proposal(*board.proposals(head=1), RULES)
+    assert "only from round 1,000,000,000" in describe_proposal(*board.proposals(head=1), RULES)
 
 
 def test_an_amendment_that_needs_no_known_release_is_refused() -> None:
@@ -123,5 +123,5 @@ def test_no_statement_of_a_member_breaks_the_board(which: int, field: int, value
     board = board_at()
     post(board, change(2), 1)
     board.take([wire.seal(FIRST, each) for each in statements])
-    lines = [*open_invitations(board), *(open_proposal(each, RULES) for each in board.proposals())]
+    lines = [*describe_invitations(board), *(describe_proposal(each, RULES) for each in board.proposals())]
     assert any("not signed yet: m0, m2" in line for line in lines)

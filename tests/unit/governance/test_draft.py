@@ -20,8 +20,8 @@ from swarm.charter.manifest import Charter, SecureSum
 from swarm.charter.signing import SignedCharter, sign_charter, valid_signers
 from swarm.errors import CharterError, ProtocolError, UsageError
 from swarm.governance.applicant import Applicant
-from swarm.governance.draft import Draft, Invitee, is_draft, people, save_invitees
-from swarm.governance.invitations import VALID_S, admitting, reply_to
+from swarm.governance.draft import Draft, Invitee, is_draft, membership_tables, save_invitees
+from swarm.governance.invitations import VALID_S, admission_amendment, reply_to
 from swarm.governance.wording import who_is_missing
 from swarm.identity.key import Identity
 from swarm.net import invite, wire
@@ -38,7 +38,7 @@ class Node:
     def __init__(self, folder: Path, count: int = 3) -> None:
         self.path, self.now_s, self.shown = folder / "charter.toml", float(CREATED_S), ""
         keys = {f"m{n}": (peer_identity(2 * n).peer_id, peer_identity(2 * n + 1).peer_id) for n in range(count)}
-        members, founders, genesis = people(keys)
+        members, founders, genesis = membership_tables(keys)
         charter = make_charter(1, aggregation=SecureSum(across_regions=True, block_elements=512))
         files.write(
             self.path, SignedCharter(charter=replace(charter, members=members, founders=founders, genesis=genesis))
@@ -203,7 +203,7 @@ def test_being_named_in_an_amendment_is_not_consent() -> None:
     signed = sign_charter(SignedCharter(charter=make_charter(1, members=1)), MEMBER_KEYS[0])
     rules = Rules.genesis(signed.charter)
     added = proposal.encode(
-        proposal.add_signature(admitting(rules, "rome", "IT", STRANGER.peer_id), rules, MEMBER_KEYS[0])
+        proposal.add_signature(admission_amendment(rules, "rome", "IT", STRANGER.peer_id), rules, MEMBER_KEYS[0])
     )
 
     async def ask(request: wire.Frame, _: UnionType) -> wire.Frame:

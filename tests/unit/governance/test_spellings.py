@@ -10,7 +10,7 @@ from peers.cli.run.enacting import describe_documents
 from swarm.charter import proposal
 from swarm.charter.epochs import Rules
 from swarm.errors import CharterError, UsageError
-from swarm.governance.invitations import admitting
+from swarm.governance.invitations import admission_amendment
 from swarm.net import invite
 from tests.simulation import MEMBER_KEYS, make_charter
 from tests.unit.governance.test_draft import ANYWHERE, STRANGER, Node
@@ -30,7 +30,7 @@ def test_invitations_survive_an_editor_but_no_country_outside_the_charter(tmp_pa
 def test_a_signer_learns_that_a_proposal_was_edited() -> None:
     rules = Rules.genesis(make_charter(3, members=3))
     data = proposal.encode(
-        proposal.add_signature(admitting(rules, "bern", "CH", STRANGER.peer_id), rules, MEMBER_KEYS[0])
+        proposal.add_signature(admission_amendment(rules, "bern", "CH", STRANGER.peer_id), rules, MEMBER_KEYS[0])
     )
     assert "warning" not in str(describe_documents(proposal.decode(data), rules).lines)
     assert (

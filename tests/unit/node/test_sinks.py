@@ -35,7 +35,7 @@ from swarm.sovereignty.ledger import Ledger
 from swarm.sovereignty.permit import Decision, Denied, Kind, Permit, read_decision
 from swarm.sovereignty.privacy import Budget
 from swarm.sovereignty.uses import Privacy
-from swarm.telemetry.figures import Figures, Tally
+from swarm.telemetry.figures import Figures, FiguresCollector
 from tests.lab.ecosystem.stand_in import ENTITY, Received, StandIn, right_answer
 
 HERE = parse_address("https://metrics.example")
@@ -139,7 +139,7 @@ def test_a_loss_under_a_budget_stays() -> None:
 
 @pytest.mark.parametrize("with_loss", [False, True])
 def test_a_round_is_told_once_it_is_committed(with_loss: bool) -> None:
-    tally = Tally()
+    tally = FiguresCollector()
     sent = events.BytesOut(round=6, by_kind={"update": 70, "vote": 30}, peers=3, inside_bytes=90, across_bytes=10)
     story = [
         events.TrainingProgress(round=7, step=1, loss=9.0, tokens=64, tokens_per_s=128.0),

@@ -156,7 +156,7 @@ def test_releases_are_listed_in_the_order_of_their_numbers() -> None:
         for number, release in enumerate(("0.10", "any text", "1.0", "0.9", "0.10")):
             peer = peer_identity(number).peer_id
             watch.watcher._heads[peer], watch.watcher._releases[peer] = 1, release
-        watch.watcher._tell_releases()
+        watch.watcher._report_releases()
         (remark,) = view(reduce(apply, watch.told, Facts()), wall_clock()).remarks
         assert remark.endswith("1 on 0.9, 2 on 0.10, 1 on 1.0, 1 on any text")
 

@@ -22,7 +22,7 @@ from swarm.errors import ProtocolError, StateError
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
-from swarm.observer.entrance import PLACE_VARIABLE, cached_records
+from swarm.observer.entrance import CACHE_VARIABLE, cached_records
 from swarm.observer.visitor_chain import VisitorChain
 from swarm.storage import tokens
 from swarm.storage.memory_store import MemoryStore
@@ -329,13 +329,13 @@ def test_a_second_visit_fetches_only_new_records_and_follows_a_rollback() -> Non
 def test_commands_at_one_time_have_caches_of_their_own_and_need_none(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv(PLACE_VARIABLE, str(tmp_path))
+    monkeypatch.setenv(CACHE_VARIABLE, str(tmp_path))
     with cached_records(RUN.id) as first, cached_records(RUN.id) as second:
         asyncio.run(first.save_record(1, b"one"))
         assert second.load_record(1) is None
     with cached_records(RUN.id) as again:
         assert again.load_record(1) == b"one"
-    monkeypatch.setenv(PLACE_VARIABLE, str(first.folder / "lock"))
+    monkeypatch.setenv(CACHE_VARIABLE, str(first.folder / "lock"))
     with cached_records(RUN.id) as temporary:
         asyncio.run(temporary.save_record(1, b"one"))
     assert not temporary.folder.exists()

@@ -11,7 +11,7 @@ from safetensors.torch import save_file
 from typer.testing import CliRunner
 
 from peers.cli.app import app
-from peers.provenance.mark import DOMAIN_KEY, RECORD_NAME, SOVEREIGN, is_sovereign, mark_weights
+from peers.provenance.mark import BUILD_MANIFEST_NAME, DOMAIN_KEY, SOVEREIGN, is_sovereign, mark_weights
 from peers.tools.build.manifest import write_manifest
 from swarm.errors import ModelError, UnlabelledDataError
 from swarm.sovereignty.files.labelling import label_folder
@@ -47,7 +47,7 @@ def new_charter(adopt: Path, out: Path) -> tuple[int, str]:
 
 def test_no_run_begins_with_anything_of_a_build(build: Path, tmp_path: Path) -> None:
     elsewhere = shutil.copytree(build / "model", tmp_path / "downloads")
-    assert not (elsewhere.parent / RECORD_NAME).exists()
+    assert not (elsewhere.parent / BUILD_MANIFEST_NAME).exists()
     for part in (
         build / "model",
         build / "model" / "model.safetensors",

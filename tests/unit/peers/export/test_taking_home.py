@@ -15,7 +15,7 @@ from swarm.errors import NetworkError
 from swarm.net import wire
 from swarm.net.calls import Caller
 from swarm.node.discovery.network import request_only_transport
-from swarm.observer.visit import ModelDownload, Taken
+from swarm.observer.visit import DownloadedBase, ModelDownload
 from swarm.sovereignty.ledger import Ledger
 from swarm.storage.resume import resume
 from swarm.storage.stored_chain import encode_restarts
@@ -39,7 +39,7 @@ def visitor(sim: Simulation) -> ModelDownload:
     return ModelDownload(sim.run_info, caller, lambda text: None)
 
 
-async def take(sim: Simulation, taking: ModelDownload, wanted: int | None, announced: int = 0) -> Taken:
+async def take(sim: Simulation, taking: ModelDownload, wanted: int | None, announced: int = 0) -> DownloadedBase:
     await taking.look([peer.id for peer in sim.peers.values()], announced)
     return await taking.take(wanted)
 
