@@ -78,7 +78,7 @@ def _wait_for_space(
     def free_bytes() -> int:
         return shutil.disk_usage(state).free if _can_allocate(state, needed_bytes) else 0
 
-    asyncio.run(History(run, store, 0, free_bytes, sink).make_room())
+    asyncio.run(History(run, store, 0, free_bytes, sink).free_space())
     if not _can_allocate(state, needed_bytes):
         text = (
             f"the disk is full ({cause}). This peer pauses, and so do rounds that need its vote. It resumes by "
