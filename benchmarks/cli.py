@@ -77,7 +77,7 @@ def allreduce(
     ] = None,
     baseline: Annotated[list[Baseline] | None, typer.Option(help="Measure this library too; repeatable.")] = None,
     fragments: Annotated[
-        int, typer.Option(min=1, max=64, help="Measure our memory with so many fragments (Streaming DiLoCo).")
+        int, typer.Option(min=1, max=64, help="Measure our memory with this many fragments (Streaming DiLoCo).")
     ] = 1,
     variant: Annotated[
         list[Variant] | None,
@@ -95,9 +95,11 @@ def allreduce(
     """
     from benchmarks.allreduce.run import OURS, run, table
 
-    others = [*map(str, baseline or []), *(f"{OURS}-{one}" for one in variant or [])]
-    repetitions = repetitions or (3 if baseline else 1)
-    document = run(peers, mb, codec, rounds, others, say, fragments, chunk_elements or 0, repetitions)
+    other_engines = [str(name) for name in baseline or []]
+    other_engines += [f"{OURS}-{name}" for name in variant or []]
+    if repetitions is None:
+        repetitions = 3 if baseline else 1
+    document = run(peers, mb, codec, rounds, other_engines, say, fragments, chunk_elements or 0, repetitions)
     say(str(document.machine))
     show(document, [table(document.results), *map(str, document.speedups)], as_json=json)
 
@@ -111,7 +113,7 @@ def wan(
         int, typer.Option(min=1, max=100, help="Divide every rate by this, where the processors would be the limit.")
     ] = 1,
     rest: Annotated[
-        float, typer.Option(min=0, help="Seconds that the links rest before each round, as while peers train.")
+        float, typer.Option(min=0, help="Seconds for which the links idle before each round, as while peers train.")
     ] = 12.0,
     codec: Annotated[
         Literal["int8", "int4", "int2", "bfloat16", "float32"], typer.Option(help="Wire format.")
@@ -123,9 +125,9 @@ def wan(
     """Measure all-reduce and checkpoint download on slow, distant and unequal links, in network namespaces (Linux)."""
     from benchmarks.wan import privilege, scenarios
 
-    selected = tuple(scenarios.slower(one, slower) for one in scenarios.chosen(scenario or []))
+    selected = tuple(scenarios.slower(chosen, slower) for chosen in scenarios.chosen(scenario or []))
     if list_:
-        lines = (f"{one.name:<16} {one.about}" for one in selected)
+        lines = (f"{case.name:<16} {case.about}" for case in selected)
         show({"scenarios": scenarios.listed(selected)}, lines, as_json=json)
         return
     privilege.become_root_of_a_user_namespace()
@@ -134,8 +136,8 @@ def wan(
     from benchmarks.wan.run import run, tables
 
     if links:
-        found = [probe.measure(one, say) for one in selected]
-        show({"links": found}, map(str, found), as_json=json)
+        measurements = [probe.measure(case, say) for case in selected]
+        show({"links": measurements}, map(str, measurements), as_json=json)
         return
     document = run(selected, mb=mb, rounds=rounds, rest_s=rest, codec=codec, say=say)
     say(f"{document.machine}, TCP {document.congestion_control}")
@@ -163,10 +165,10 @@ def home(
         str | None, typer.Option(metavar="N", help="Size of the model, such as 300M. Default: 1B.")
     ] = None,
     days: Annotated[float, typer.Option(min=0.001, max=90, help="Simulated time; 0.2 has every kind of event.")] = 1.0,
-    seed: Annotated[int, typer.Option(min=0, max=2**32, help="Draws keys, speeds, routers and times.")] = 0,
+    seed: Annotated[int, typer.Option(min=0, max=2**32, help="Seed for keys, speeds, routers and times.")] = 0,
     charter: Annotated[
         Path | None,
-        typer.Option(exists=True, dir_okay=False, help="Play this charter. Default: that of `tapestry found --open`."),
+        typer.Option(exists=True, dir_okay=False, help="Use this charter. Default: that of `tapestry found --open`."),
     ] = None,
     rules: Annotated[
         Literal["today", "0.8"], typer.Option(help="0.8: the charter that `found` wrote in that release.")
@@ -210,10 +212,13 @@ def home(
         night_share=night_share,
         rough=rough,
     )
-    played = charters.chosen(charter, parameters, rules, setup)
-    setup = replace(setup, servers=servers or max(charters.servers(played, peers), 2 if rough else 1))
+    simulated_charter = charters.chosen(charter, parameters, rules, setup)
+    if servers is None:
+        min_servers = 2 if rough else 1
+        servers = max(charters.servers(simulated_charter, peers), min_servers)
+    setup = replace(setup, servers=servers)
     save(out)
-    document = play(played, setup, say)
+    document = play(simulated_charter, setup, say)
     show(document, report.lines(document), as_json=json)
     if out is not None:
         save(out, "home", document, report.plot(document))
@@ -237,8 +242,8 @@ def curves(
 ) -> None:
     """Train a small model by DiLoCo with different settings, and compare held-out loss.
 
-    codecs: quantised pseudo-gradients, with and without error feedback. pacing: fragments and overlap. faults (or
-    crews): broken or missing peers. million: int2 with guards against int8, at a million parameters.
+    codecs: quantised pseudo-gradients, with and without error feedback. pacing: fragments and overlap. faults: broken
+    or missing peers (`crews` is its older name). million: int2 with guards against int8, at a million parameters.
 
     A training takes one core for a minute or two; ten, with a million parameters.
     """
@@ -259,13 +264,13 @@ def curves(
 @app.command()
 def scaling(
     peers: Annotated[
-        list[int] | None, typer.Option(min=1, max=64, help="Measure so many peers; repeatable. Default: 1, 2, 8, 32.")
+        list[int] | None, typer.Option(min=1, max=64, help="Measure this many peers; repeatable. Default: 1, 2, 8, 32.")
     ] = None,
     seed: Annotated[
-        list[int] | None, typer.Option(min=0, max=2**32 - 1, help="Of weights and batches; repeatable. Default: 1.")
+        list[int] | None, typer.Option(min=0, max=2**32 - 1, help="Seed for the training; repeatable. Default: 1.")
     ] = None,
     language: Annotated[
-        list[str] | None, typer.Option(help="Of the text: de, fr, id, ja, ko or vi; repeatable. Default: fr and id.")
+        list[str] | None, typer.Option(help="Train on de, fr, id, ja, ko or vi; repeatable. Default: fr and id.")
     ] = None,
     size: Annotated[
         Literal["long", "long-large", "short", "small", "large"] | None,
@@ -301,7 +306,15 @@ def scaling(
     if full and size is not None:
         raise UsageError("--full has a size of its own: leave out --size")
     save(out)
-    name = "full" if full else "short" if size == "small" else size or ("long" if adopt is None else "short")
+    if full:
+        name = "full"
+    elif size == "small":  # an older name
+        name = "short"
+    elif size is None:
+        name = "long" if adopt is None else "short"
+    else:
+        name = size
+
     if rough and name != "long":
         raise UsageError("--rough adds rows only to --size long: leave it out")
     if adopt is not None:
@@ -327,7 +340,7 @@ def device(
     charter: Charter = None,
     on: Device = "auto",
     largest: Annotated[
-        int | None, typer.Option(min=1, help="Begin with a micro-batch of so many sequences, not the trainer's own.")
+        int | None, typer.Option(min=1, help="Begin with a micro-batch of this many sequences, not the trainer's own.")
     ] = None,
     memory_mode: Annotated[
         Literal["all", "float32", "lean", "streamed"], typer.Option(help="Measure only this way to hold the model.")
@@ -377,5 +390,5 @@ def blocks(mb: InputMb = 64, json: Json = False) -> None:
     """Compare block sizes of int8, int4, int3 and int2: bytes per element, error with and without outliers, speed."""
     from benchmarks.quantise import blocks as sizes
 
-    found = sizes.run(mb, say)
-    show(found, [sizes.table(found)], as_json=json)
+    document = sizes.run(mb, say)
+    show(document, [sizes.table(document)], as_json=json)

@@ -1,10 +1,10 @@
-"""Repeats measurements, reduces them to medians, describes the machine, and writes results, for all benchmarks.
+"""Shared tools of all benchmarks: repeating measurements, taking medians, describing the machine and writing results.
 
-A measurement yields a `Sample` for each repetition. `summarise` turns the samples into a result, whose type declares and
-explains the figures. `show` and `save` write a document of results with the commit of the code that was measured.
+A measurement yields one `Sample` for each repetition. `summarise` turns the samples into a result, whose type declares
+and explains the figures. `show` and `save` write a document of results, together with the commit that was measured.
 
-`workers/` runs the processes of engines under test, and `report.py` has the tables and plots. This file stays quick to
-import, because `tapestry --help` loads it.
+The package `workers` runs the processes of the engines under test, and `report.py` makes tables and plots. This file
+must stay quick to import, because the help of `tapestry bench` loads it.
 """
 
 import os
@@ -27,27 +27,29 @@ from swarm.errors import TapestryError, UsageError
 from swarm.node.lifecycle import cgroup
 
 ELEMENTS_PER_MB = 250_000
-"""Sizes on the command line are of float32 vectors, in 10^6 bytes."""
+"""Sizes on the command line count float32 vectors in units of 10^6 bytes."""
 UNKNOWN = "unknown"
 _NOT_CODE = (":!benchmarks/results", ":!docs", ":!*.md")
+"""Git pathspecs that exclude the files whose changes cannot affect a measurement."""
 
 ProgressLog = Callable[[str], None]
+"""Reports one line of progress to the user."""
 Sample = Mapping[str, float]
 """The figures of one repetition, by their names in the result."""
 RunRound = Callable[[int], Sample | None]
-"""Plays the round with this number, counted from 1. Returns None if the round was incomplete."""
+"""Runs the round with the given number, counted from 1. It returns None if the round was incomplete."""
 Spread = dict[str, tuple[float, float]]
-"""The least and the greatest value of figures over the repetitions."""
+"""The minimum and maximum of each figure over the repetitions."""
 AnyDocument = msgspec.Struct | Mapping[str, object]
 _Result = TypeVar("_Result", bound=msgspec.Struct)
 
 
 class BenchError(TapestryError):
-    """A bench could not be finished; the message names the peer and the cause."""
+    """A benchmark could not be finished. The message names the peer and the cause."""
 
 
 class Machine(msgspec.Struct, frozen=True, kw_only=True):
-    """Enough to tell whether two measurements can be compared."""
+    """A description of the machine that is detailed enough to tell whether two measurements can be compared."""
 
     cpu: str
     cores: int
@@ -55,16 +57,17 @@ class Machine(msgspec.Struct, frozen=True, kw_only=True):
     kernel: str
     python: str
     packages: dict[str, str]
-    """Version of each library that the figures depend on."""
+    """The version of each library that the figures depend on."""
     load_1m: float
-    """Load average over the last minute before the bench; above a few tenths, other programs were at work."""
+    """The load average in the minute before the benchmark. Above a few tenths, other programs were running."""
 
     def __str__(self) -> str:
         return f"{self.cpu}, {self.cores} cores, load {self.load_1m:.2f} before the start"
 
 
 def fingerprint() -> Machine:
-    current_commit()  # read before the measurement, during which the checkout may move on
+    """Describe this machine and its current load. Call it before measuring."""
+    current_commit()  # cache the commit now, because the checkout may change during a long measurement
     cpuinfo = Path("/proc/cpuinfo")
     description = cpuinfo.read_text() if cpuinfo.exists() else ""  # macOS has no such file
     model = re.search(r"(?m)^(?:model name|Model|cpu model)\s*:(.*)", description)
@@ -80,28 +83,29 @@ def fingerprint() -> Machine:
 
 
 def available_memory_bytes() -> int:
-    """Memory that new programs could use without swapping, by the kernel's estimate and this container's limit."""
+    """Return the memory that new programs could use without swapping, within this container's limit."""
     return cgroup.memory().free_bytes()
 
 
 def commit_of(root: Path) -> str:
-    """The commit checked out in `root`, with `-dirty` if code has changed since; `UNKNOWN` outside a checkout."""
+    """Return the commit that is checked out in `root`, with `-dirty` if code has changed, or `UNKNOWN` without git."""
 
-    def git(*words: str) -> str:
+    def git(*arguments: str) -> str:
         # With --git-dir, a package that is installed inside another project does not report that project's commit.
-        command = ["git", "--no-optional-locks", "--git-dir=.git", *words]
+        command = ["git", "--no-optional-locks", "--git-dir=.git", *arguments]
         return subprocess.run(command, cwd=root, capture_output=True, text=True, check=True).stdout.strip()
 
     try:
-        changed = git("status", "--porcelain", "--untracked-files=no", "--", *_NOT_CODE)
-        return git("rev-parse", "--short=7", "HEAD") + ("-dirty" if changed else "")
+        changes = git("status", "--porcelain", "--untracked-files=no", "--", *_NOT_CODE)
+        short_hash = git("rev-parse", "--short=7", "HEAD")
+        return f"{short_hash}-dirty" if changes else short_hash
     except (OSError, subprocess.CalledProcessError):
         return UNKNOWN
 
 
 @cache
 def current_commit() -> str:
-    """The commit of the running code, as of the first call."""
+    """Return the commit of the running code, as of the first call."""
     return commit_of(Path(__file__).parents[1])
 
 
@@ -111,84 +115,101 @@ class Rounds:
 
     samples: list[Sample] = field(default_factory=list[Sample])
     incomplete: int = 0
-    """Further rounds that gave no sample."""
+    """The number of further rounds that gave no sample."""
 
 
 def take_turns(
     plays: Mapping[str, RunRound], progress: str, *, rounds: int, warm_up: int, say: ProgressLog
 ) -> dict[str, Rounds]:
-    """Play one round of each engine in turn, until each has so many complete `rounds` after the warm-up.
+    """Run one round of each engine in turn, until each has completed `rounds` rounds after the warm-up.
 
     A machine's speed drifts, and taking turns lets that affect all engines alike.
 
     Args:
-        progress: A format string for a sample.
+        plays: The function that runs a round, for each engine's name.
+        progress: A format string that describes a sample.
 
     Raises:
         BenchError: An engine had more incomplete rounds than `rounds`.
     """
-    played = {name: Rounds() for name in plays}
-    index = 0
-    while unfinished := [name for name in plays if len(played[name].samples) < rounds]:
-        index += 1
+    results = {name: Rounds() for name in plays}
+    round_number = 0
+    while True:
+        unfinished = [name for name in plays if len(results[name].samples) < rounds]
+        if not unfinished:
+            return results
+        round_number += 1
+        is_warm_up = round_number <= warm_up
+
         for name in unfinished:
-            so_far = played[name]
-            sample = plays[name](index)
-            title = "warm-up" if index <= warm_up else f"round {len(so_far.samples) + 1}/{rounds}"
+            result = results[name]
+            sample = plays[name](round_number)
+            title = "warm-up" if is_warm_up else f"round {len(result.samples) + 1}/{rounds}"
             outcome = "incomplete, not every peer was averaged" if sample is None else progress.format_map(sample)
             say(f"{name}: {title}: {outcome}")
-            if index <= warm_up:
+            if is_warm_up:
                 continue
+
             if sample is None:
-                so_far.incomplete += 1
+                result.incomplete += 1
             else:
-                so_far.samples.append(sample)
-            if so_far.incomplete > rounds:
-                raise BenchError(f"{name}: only {len(so_far.samples)} of {index - warm_up} rounds were complete")
-    return played
+                result.samples.append(sample)
+            if result.incomplete > rounds:
+                raise BenchError(f"{name}: only {len(result.samples)} of {round_number - warm_up} rounds were complete")
 
 
 def median_of(samples: Sequence[Sample], name: str) -> float:
+    """Return the median of one figure."""
     return median(sample[name] for sample in samples)
 
 
 def spread(samples: Sequence[Sample], *names: str) -> Spread:
-    """The spread of these figures, or of all."""
-    columns = {name: [float(sample[name]) for sample in samples] for name in names or samples[0]}
-    return {name: (min(values), max(values)) for name, values in columns.items()}
+    """Return the minimum and maximum of the named figures, or of all figures if none is named."""
+    ranges: Spread = {}
+    for name in names or samples[0]:
+        values = [float(sample[name]) for sample in samples]
+        ranges[name] = (min(values), max(values))
+    return ranges
 
 
-def summarise(kind: type[_Result], samples: Sequence[Sample], **given: Any) -> _Result:
-    """A result with the `given` fields. Each other field is the median of the samples' figure of that name."""
-    others = (
-        one
-        for one in msgspec.structs.fields(kind)
-        if one.name not in given and (one.required or one.name in samples[0])
-    )
-    medians = {one.name: (round if one.type is int else float)(median_of(samples, one.name)) for one in others}
-    return kind(**medians, **given)
+def summarise(kind: type[_Result], samples: Sequence[Sample], **fixed_fields: Any) -> _Result:
+    """Build a result from `fixed_fields`. Every other field is the median of the figure of that name."""
+    medians: dict[str, float] = {}
+    for result_field in msgspec.structs.fields(kind):
+        name = result_field.name
+        keeps_default = not result_field.required and name not in samples[0]
+        if name in fixed_fields or keeps_default:
+            continue
+        value = median_of(samples, name)
+        medians[name] = round(value) if result_field.type is int else float(value)
+    return kind(**medians, **fixed_fields)
 
 
 def to_json(document: AnyDocument) -> str:
-    """The document, with `current_commit` as its first field. A document that names its own commit keeps it."""
-    return msgspec.json.format(
-        msgspec.json.encode({"commit": current_commit(), **msgspec.to_builtins(document)})
-    ).decode()
+    """Format a document as JSON, with the commit as its first field. A document that names a commit keeps it."""
+    fields = {"commit": current_commit(), **msgspec.to_builtins(document)}
+    return msgspec.json.format(msgspec.json.encode(fields)).decode()
 
 
 def show(document: AnyDocument, for_people: Iterable[object], *, as_json: bool) -> None:
-    """Prints either the document, or its lines and tables."""
-    for one in [to_json(document)] if as_json else for_people:
-        (print if isinstance(one, str) else rich.print)(one)
+    """Print either the document as JSON, or the lines and tables in `for_people`."""
+    if as_json:
+        print(to_json(document))
+        return
+    for item in for_people:
+        if isinstance(item, str):
+            print(item)  # rich would take square brackets for markup
+        else:
+            rich.print(item)
 
 
 def save(folder: Path | None, name: str = "", document: AnyDocument | None = None, plot: bytes = b"") -> None:
-    """Writes NAME.json and NAME.png into the folder of `--out`, if there is one.
+    """Write NAME.json and NAME.png into the folder given by `--out`, if there is one.
 
-    A long benchmark first calls it without a document, so that a bad folder does not cost the measurement.
+    A long benchmark first calls this without a document, so that a bad folder is noticed before the measurement.
 
     Raises:
-        UsageError: the folder cannot be written.
+        UsageError: The folder cannot be written.
     """
     if folder is None:
         return
@@ -203,5 +224,5 @@ def save(folder: Path | None, name: str = "", document: AnyDocument | None = Non
 
 
 def say(line: str) -> None:
-    """Prints progress on stderr, so that stdout holds only the result."""
+    """Print progress on stderr, so that stdout holds only the result."""
     print(line, file=sys.stderr)

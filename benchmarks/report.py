@@ -1,4 +1,4 @@
-"""The tables and plots of all benchmarks, and the comparison of losses that several of them show."""
+"""Formats the tables and plots of all benchmarks."""
 
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, TypeVar
@@ -6,15 +6,18 @@ from typing import Any, TypeVar
 import numpy as np
 from rich.table import Table
 
-INK, MUTED = "#1c1f24", "#5d6470"
+INK = "#1c1f24"
+MUTED = "#5d6470"
 _Document = TypeVar("_Document")
 
 
 def table(header: Sequence[str], rows: Iterable[Sequence[str]], **style: Any) -> Table:
-    """Names in the first column, and figures in the others. `style` goes to rich's `Table`."""
-    grid, rows = Table(**style), list(rows)
+    """Build a table with names in the first column and figures in the others. `style` is passed to rich's `Table`."""
+    grid = Table(**style)
+    rows = list(rows)
     # A name of one word cannot be wrapped, so rich would cut it off.
-    grid.add_column(header[0], no_wrap=not any(" " in row[0] for row in rows))
+    has_long_names = any(" " in row[0] for row in rows)
+    grid.add_column(header[0], no_wrap=not has_long_names)
     for title in header[1:]:
         grid.add_column(title, justify="right")
     for row in rows:
@@ -22,26 +25,29 @@ def table(header: Sequence[str], rows: Iterable[Sequence[str]], **style: Any) ->
     return grid
 
 
-def with_range(middle: float, ends: Sequence[float], text: Callable[[float], str]) -> str:
-    """`median [min-max]` for a table's cell; the median alone without `ends`."""
-    return text(middle) + (f" \\[{'-'.join(map(text, ends))}]" if ends else "")
+def with_range(median: float, bounds: Sequence[float], format_value: Callable[[float], str]) -> str:
+    """Format a table cell as `median [min-max]`, or as the median alone if `bounds` is empty."""
+    if not bounds:
+        return format_value(median)
+    # The backslash keeps rich from reading the bracket as markup.
+    return f"{format_value(median)} \\[{'-'.join(map(format_value, bounds))}]"
 
 
 def with_quartiles(shares: Sequence[float]) -> str:
-    """The median of the shares of several pairs, and their quartiles."""
+    """Format the median and quartiles of ratios, each of which comes from one pair of measurements."""
     low, middle, high = np.quantile(shares, (0.25, 0.5, 0.75))
     return f"{middle:.1%} (half of the pairs: {low:.1%} to {high:.1%})"
 
 
 def changes_percent(losses: Iterable[float], baseline: Iterable[float]) -> list[float]:
-    """Each loss against its partner in the baseline; positive is worse."""
-    return [100 * (loss / other - 1) for loss, other in zip(losses, baseline, strict=True)]
+    """Return by how many per cent each loss exceeds the corresponding one in the baseline."""
+    return [100 * (loss / baseline_loss - 1) for loss, baseline_loss in zip(losses, baseline, strict=True)]
 
 
 def render_png(
     draw: Callable[[Any, _Document], None], document: _Document, inches: tuple[float, float], dpi: int
 ) -> bytes:
-    """The picture that `draw` makes of a document on a matplotlib figure, in the style of all plots."""
+    """Let `draw` plot a document on a matplotlib figure in the common style, and return the picture as PNG."""
     import matplotlib as mpl  # only `--out` needs it
     from matplotlib.figure import Figure
 

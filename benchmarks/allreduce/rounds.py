@@ -1,54 +1,47 @@
-"""Measures engines from outside. Each has N worker processes that all begin a round at once.
+"""Measures all-reduce engines from outside. Each engine has one worker process per peer, and all start a round at once.
 
-Measured for each round, in the same way for every engine:
+Every engine's rounds are measured in the same way:
 
-- `form_s`, `data_s`: the engine's own two phases, of the slowest peer; `round_s`: their sum, of the slowest peer (a
-  round ends when the last peer ends).
-- `commit_s`: from then until the engine can take the next vector (votes, certificate, outer step, residual), of the
-  slowest peer; 0 for engines that only average.
-- `cpu_s_per_peer`: user and system seconds of a worker's whole process group (helper processes and libp2p daemon
-  included) from the start signal until the last peer has ended; mean over peers. Resolution: a clock tick, 10 ms.
-  Votes and certificates are included. The outer step and the digest of its state are not: the engine itself counts
-  them, as `commit_cpu_s_per_peer`.
-- `wire_bytes_per_peer`: bytes that the process group's sockets handed to TCP in that time; mean over peers.
-  Encryption, framing and retransmissions are included. Traffic inside a peer is not, if it runs over Unix sockets
-  (libp2p's does). An engine has to report the bytes of sockets that it closes in the round (ours does). UDP is not
-  seen.
-- `rss_extra_bytes`: growth of the process group's private and shared memory (no library files) since `prepare`;
-  largest peer, sampled every 50 ms. Interpreter, libraries and the filled input vector are not in it. Every further
-  buffer is, even if the engine has kept it from an earlier round.
+- `form_s` and `data_s` are the engine's own two phases, and `round_s` is their sum. Each is that of the slowest peer,
+  because a round ends when the last peer has finished.
+- `commit_s` is the slowest peer's time from then until it can take the next vector. It covers the votes, the outer step
+  and the residual, and is 0 for engines that only average.
+- `cpu_s_per_peer` is the mean CPU time of a worker's whole process group, including its libp2p daemon, with a
+  resolution of 10 ms. It includes the votes, but not the outer step and the digest of the new state, which the engine
+  reports as `commit_cpu_s_per_peer`.
+- `wire_bytes_per_peer` is the mean number of bytes that a process group's sockets handed to TCP, including encryption,
+  framing and retransmissions. UDP and Unix sockets are not counted. An engine must report the bytes of sockets that it
+  closes during the round, as ours does.
+- `rss_extra_bytes` is the largest growth of a process group's private and shared memory since `prepare`, sampled every
+  50 ms. It excludes the interpreter, the libraries and the input vector, but includes every other buffer, even one that
+  the engine has kept from an earlier round.
 
-Two warm-up rounds are run and dropped. A round is incomplete, and not counted, if a peer averaged with fewer than all,
-or if the result is not the mean.
+Two warm-up rounds are discarded. A round is incomplete, and does not count, if some peer averaged with fewer than all
+peers, or if the result is not the mean.
 
-Memory is measured in runs of its own, as bytes per parameter of one peer with all its processes:
+Two further figures come from separate runs. Each subtracts an idle peer, whose vector has only 1,000 elements:
 
-    (peak with the vector asked for - peak with a vector of 1,000 elements) / parameters
+    memory per parameter   = (peak with the full vector - peak of an idle peer) / parameters
+    CPU time per parameter = (CPU time of a round with the full vector - that of an idle peer) / parameters
 
-Both peaks are taken the same way: anonymous and shared memory of the peer's process group (RssAnon and RssShmem of
-/proc/PID/status; a shared page counts once), read every 50 ms during whole rounds, the largest of all peers. The kernel
-keeps no peak of these two. The second peak is that of an idle peer: interpreter, libraries, libp2p daemon.
+A peak is the largest sum of anonymous and shared memory in any peer's process group. It is sampled every 50 ms, because
+the kernel records no peak of that sum. The input vector counts, and so does a base that the node and the trainer share.
+The model and its inner optimizer do not, since they belong to the trainer.
 
-The input vector counts, and so does a base that node and trainer share. A model and its inner optimizer do not: they
-are the trainer's.
+The CPU time is that of a whole node with guards, a ledger and a disk, using the chunk size of a 70 B model. It is the
+median over rounds of the mean over peers. The idle peer's time is the protocol's fixed cost, which is negligible beside
+the two billion parameters in one round of a large model.
 
-So is a whole node's time for a parameter, with guards, ledger and disk, and with the chunks of a 70 B model:
-
-    (CPU time of a round with the vector asked for - that with 1,000 elements) / parameters
-
-It is the median over rounds of the mean over peers, for all threads of the node and for its event loop's alone. The
-second term is the protocol's fixed cost, which is nothing beside the two billion parameters of a large model's round.
-
-Linux only (/proc, netlink).
+This works only on Linux, because it reads /proc and netlink.
 """
 
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
-from statistics import mean, median
+from statistics import mean
 
-from benchmarks.harness import ProgressLog, Rounds, RunRound, Sample, take_turns
+from benchmarks.harness import ProgressLog, Rounds, RunRound, Sample, median_of, take_turns
 from benchmarks.workers import process_group
 from benchmarks.workers.control import PROGRESS, Workers, start_workers
 from benchmarks.workers.interface import Plan, RoundFigures
@@ -57,74 +50,82 @@ from peers.founding.clusters import MAX_CHUNK_ELEMENTS
 WARM_UP_ROUNDS = 2
 _IDLE_ELEMENTS = 1_000
 _MEMORY_ROUNDS = 8
-"""For each fragment. In one of them the state is written to the disk."""
+"""The rounds over which memory is measured, for each fragment. In one of them the state is written to the disk."""
 
 
 def measure_in_turns(plans: Mapping[str, Plan], rounds: int, say: ProgressLog) -> dict[str, Rounds]:
-    """Start the engines of all named plans, and let them play so many rounds in turn. Raises BenchError."""
+    """Start the engines of all named plans, and let them take turns for `rounds` rounds each. Raises BenchError."""
     with ExitStack() as stack:
         engines: list[Workers] = []
-        plays: dict[str, RunRound] = {}
+        round_runners: dict[str, RunRound] = {}
         for name, plan in plans.items():
             say(f"{name}: starting {len(plan.sites)} peers")
             workers = stack.enter_context(start_workers(plan))
             engines.append(workers)
             resting_bytes = [process_group.memory_bytes(pids) for pids in workers.pids()]
-            plays[name] = partial(_round, workers, resting_bytes)
-        played = take_turns(plays, PROGRESS, rounds=rounds, warm_up=WARM_UP_ROUNDS, say=say)
+            round_runners[name] = partial(_round, workers, resting_bytes)
+        results = take_turns(round_runners, PROGRESS, rounds=rounds, warm_up=WARM_UP_ROUNDS, say=say)
         for workers in engines:
             workers.ask("close")
-    return played
+    return results
 
 
 def measure(plan: Plan, rounds: int, say: ProgressLog) -> tuple[list[Sample], int]:
-    """Return the samples of so many rounds of one engine, and the number of incomplete ones. Raises BenchError."""
-    played = measure_in_turns({plan.worker: plan}, rounds, say)[plan.worker]
-    return played.samples, played.incomplete
+    """Return the samples of `rounds` rounds of one engine, and the number of incomplete ones. Raises BenchError."""
+    result = measure_in_turns({plan.worker: plan}, rounds, say)[plan.worker]
+    return result.samples, result.incomplete
 
 
 def _round(workers: Workers, resting_bytes: Sequence[int], index: int) -> Sample | None:
-    """One round; None when it was incomplete."""
+    """Run and measure one round. Return None if it was incomplete."""
     workers.ask("fill", index)
-    pids_before, peak_bytes = workers.pids(), list(resting_bytes)
+    peak_bytes = list(resting_bytes)
+    pids_before = workers.pids()
     cpu_before_s = sum(map(process_group.cpu_s, pids_before))
     sent_before = process_group.tcp_bytes_sent()
-    figures: list[RoundFigures] = workers.ask("go", index, partial(_raise_peaks, peak_bytes, pids_before))
+
+    figures: list[RoundFigures] = workers.ask("go", index, partial(_update_peaks, peak_bytes, pids_before))
+
     sent_after = process_group.tcp_bytes_sent()
     pids_after = workers.pids()
     cpu_s = sum(map(process_group.cpu_s, pids_after)) - cpu_before_s
-    inodes = (inode for pids in pids_after for inode in process_group.socket_inodes(pids))
-    open_bytes = sum(sent_after.get(inode, 0) - sent_before.get(inode, 0) for inode in inodes)
-    if (phases := workers.check_round(index, figures)) is None:
+    open_socket_bytes = 0
+    for pids in pids_after:
+        for inode in process_group.socket_inodes(pids):
+            open_socket_bytes += sent_after.get(inode, 0) - sent_before.get(inode, 0)
+
+    phases = workers.check_round(index, figures)
+    if phases is None:
         return None
-    commit_cpu_s = sum(one.commit_cpu_s for one in figures) / len(figures)
-    wire_bytes = (open_bytes + sum(one.closed_bytes for one in figures)) / len(figures)
-    extra_bytes = max(peak - rest for peak, rest in zip(peak_bytes, resting_bytes, strict=True))
+    commit_cpu_s = sum(peer.commit_cpu_s for peer in figures) / len(figures)
+    closed_socket_bytes = sum(peer.closed_bytes for peer in figures)
+    extra_bytes = max(peak - resting for peak, resting in zip(peak_bytes, resting_bytes, strict=True))
     return {
         **phases,
         "cpu_s_per_peer": cpu_s / len(figures) - commit_cpu_s,
         "commit_cpu_s_per_peer": commit_cpu_s,
-        "node_cpu_s": mean(one.node_cpu_s for one in figures),
-        "loop_cpu_s": mean(one.loop_cpu_s for one in figures),
-        "wire_bytes_per_peer": wire_bytes,
+        "node_cpu_s": mean(peer.node_cpu_s for peer in figures),
+        "loop_cpu_s": mean(peer.loop_cpu_s for peer in figures),
+        "wire_bytes_per_peer": (open_socket_bytes + closed_socket_bytes) / len(figures),
         "rss_extra_bytes": extra_bytes,
-        "rss_beyond_bytes": extra_bytes - max(one.named_bytes for one in figures),
+        "rss_beyond_bytes": extra_bytes - max(peer.named_bytes for peer in figures),
     }
 
 
 def ns_per_parameter(plan: Plan, rounds: int, say: ProgressLog) -> tuple[float, float]:
-    """Measures a node's CPU time twice, idle and with the plan's vector: (all threads, event loop's thread)."""
-    idle, _ = measure(replace(plan, elements=_IDLE_ELEMENTS), rounds, say)
-    full, _ = measure(replace(plan, chunk_elements=MAX_CHUNK_ELEMENTS), rounds, say)
+    """Return a node's CPU nanoseconds per parameter, first for all its threads and then for its event loop alone."""
+    idle_samples, _ = measure(replace(plan, elements=_IDLE_ELEMENTS), rounds, say)
+    full_samples, _ = measure(replace(plan, chunk_elements=MAX_CHUNK_ELEMENTS), rounds, say)
 
-    def of(field: str) -> float:
-        return 1e9 * max(0.0, median(one[field] for one in full) - median(one[field] for one in idle)) / plan.elements
+    def extra_ns_per_parameter(figure: str) -> float:
+        extra_s = median_of(full_samples, figure) - median_of(idle_samples, figure)
+        return 1e9 * max(0.0, extra_s) / plan.elements
 
-    return of("node_cpu_s"), of("loop_cpu_s")
+    return extra_ns_per_parameter("node_cpu_s"), extra_ns_per_parameter("loop_cpu_s")
 
 
 def bytes_per_parameter(plan: Plan, say: ProgressLog) -> float:
-    """Measures an engine's memory twice, idle and with the plan's vector. Raises BenchError."""
+    """Return an engine's peak memory per parameter, beyond that of an idle peer. Raises BenchError."""
     say(f"{plan.worker}: memory of {len(plan.sites)} idle peers")
     idle_bytes = _peak_bytes(replace(plan, elements=_IDLE_ELEMENTS, fragments=1))
     say(f"{plan.worker}: memory with {plan.elements:,} parameters")
@@ -132,15 +133,17 @@ def bytes_per_parameter(plan: Plan, say: ProgressLog) -> float:
 
 
 def _peak_bytes(plan: Plan) -> int:
+    """Run a few rounds, and return the most memory that any peer used."""
     peak_bytes = [0] * len(plan.sites)
     with start_workers(plan) as workers:
         for index in range(1, _MEMORY_ROUNDS * plan.fragments + 1):
             workers.ask("fill", index)
-            workers.ask("go", index, partial(_raise_peaks, peak_bytes, workers.pids()))
+            workers.ask("go", index, partial(_update_peaks, peak_bytes, workers.pids()))
         workers.ask("close")
     return max(peak_bytes)
 
 
-def _raise_peaks(peak_bytes: list[int], pids: Sequence[Sequence[int]]) -> None:
-    """Both have an entry for each peer."""
-    peak_bytes[:] = map(max, peak_bytes, map(process_group.memory_bytes, pids))
+def _update_peaks(peak_bytes: list[int], pids_by_rank: Sequence[Sequence[int]]) -> None:
+    """Sample each peer's memory, and raise its entry in `peak_bytes` if it now uses more."""
+    for rank, pids in enumerate(pids_by_rank):
+        peak_bytes[rank] = max(peak_bytes[rank], process_group.memory_bytes(pids))

@@ -36,12 +36,14 @@ from swarm.errors import UsageError
 
 OURS = "tapestry"
 SECURE = "secagg16"
-"""Not a codec of results but a way to send updates: masked, 16 bits per element; results come back in int8."""
+"""Secure aggregation, which is chosen like a codec. Masked updates have 16 bits, and results are int8."""
 CODECS = ("int8", "int4", "int2", "bfloat16", "float32", SECURE)
 
 
 @dataclass(frozen=True, slots=True)
 class Engine:
+    """An all-reduce implementation that the benchmark can run."""
+
     worker: str
     codecs: dict[str, str]
     """The codec that the engine runs, by the codec that the user asks for."""
@@ -50,10 +52,11 @@ class Engine:
     fixed_bytes: int = 600_000_000
     """A peer's memory without vectors. The default suffices for hivemind's three processes and its libp2p daemon."""
     vectors: int = 4
-    """The input, and the vectors that a peer may hold besides it at its peak."""
+    """How many vectors a peer may hold at its peak, including the input."""
 
 
-_OUR_WORKERS, _OUR_CODECS = "benchmarks.engines.tapestry_worker", {codec: codec for codec in CODECS}
+_OUR_WORKERS = "benchmarks.engines.tapestry_worker"
+_OUR_CODECS = {codec: codec for codec in CODECS}
 ENGINES = {
     OURS: Engine(f"{_OUR_WORKERS}:TapestryWorker", _OUR_CODECS, memory_worker=f"{_OUR_WORKERS}:StoredWorker"),
     "tapestry-disk": Engine(f"{_OUR_WORKERS}:StoredWorker", _OUR_CODECS),
@@ -79,7 +82,7 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     mb: int
     """Float32 input per peer, in units of 10^6 bytes."""
     chunk_elements: int = 0
-    """Of our engines in the timed rounds."""
+    """The chunk size of our engines in the timed rounds."""
     rounds: int
     """Counted rounds in each repetition."""
     repetitions_whole_s: tuple[float, ...] = ()
@@ -90,12 +93,11 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     commit_s: float
     cpu_s_per_peer: float
     commit_cpu_s_per_peer: float
-    """For the outer step and the digest of its state, not in `cpu_s_per_peer`; 0 for engines that only average."""
+    """The CPU time of the outer step and its digest, which `cpu_s_per_peer` excludes. It is 0 for other engines."""
     wire_bytes_per_peer: float
     rss_extra_bytes: float
     rss_beyond_bytes: float
-    """`rss_extra_bytes` without the vectors that the engine names: residual, result, encoded result, base, outer state.
-    """
+    """`rss_extra_bytes` without the vectors that the algorithm needs: residual, result, base and outer state."""
     peak_bytes_per_parameter: float
     """Memory of one peer above that of an idle one; `rounds.py` defines it."""
     node_ns_per_parameter: float = 0.0
@@ -112,7 +114,7 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def whole_s(self) -> float:
-        """All-reduce, vote and outer step."""
+        """The time of the all-reduce, the vote and the outer step together."""
         return self.round_s + self.commit_s
 
     @property
@@ -139,10 +141,12 @@ class Speedup(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Document(msgspec.Struct, frozen=True, kw_only=True):
+    """The output of `tapestry bench allreduce`."""
+
     machine: Machine
     results: tuple[Result, ...]
     speedups: tuple[Speedup, ...] = ()
-    """Of the first result over each of the others."""
+    """The speed-up of the first result over each of the others."""
 
 
 def run(
@@ -156,13 +160,15 @@ def run(
     chunks: int = 0,
     repetitions: int = 1,
 ) -> Document:
-    """Time all engines, then measure their memory. Our memory is measured in a run with so many `fragments`.
+    """Time all engines, and then measure their memory.
 
-    `chunks` are the elements of our chunks in the timed rounds; by default as `found` plans for clusters.
+    Args:
+        fragments: The number of fragments in the run that measures our memory.
+        chunks: The elements in each of our chunks in the timed rounds. With 0, it is what `found` plans for clusters.
 
     Raises:
-        UsageError: the machine has not the memory, or there are too few peers for secure aggregation.
-        BenchError: an engine failed.
+        UsageError: The machine has too little memory, or there are too few peers for secure aggregation.
+        BenchError: An engine failed.
     """
     if codec == SECURE and peers < SECURE_MEMBERS:
         raise UsageError(
@@ -207,7 +213,7 @@ def result(engine: str, plan: Plan, repetitions: Sequence[Rounds], peak_bytes_pe
         for repetition in repetitions
         for sample in repetition.samples
     ]
-    whole_s = [median_of(each.samples, "round_s") + median_of(each.samples, "commit_s") for each in repetitions]
+    whole_s = [median_of(rounds.samples, "round_s") + median_of(rounds.samples, "commit_s") for rounds in repetitions]
     return summarise(
         Result,
         samples,
@@ -220,7 +226,7 @@ def result(engine: str, plan: Plan, repetitions: Sequence[Rounds], peak_bytes_pe
         repetitions_whole_s=tuple(whole_s),
         peak_bytes_per_parameter=peak_bytes_per_parameter,
         threads_per_peer=plan.threads,
-        incomplete_rounds=sum(each.incomplete for each in repetitions),
+        incomplete_rounds=sum(rounds.incomplete for rounds in repetitions),
         spread=spread(samples),
     )
 
@@ -250,16 +256,20 @@ def check_memory(*, peers: int, mb: int, available_bytes: int, engines: Sequence
 
 
 def table(results: Sequence[Result]) -> Table:
-    """One column per engine, ours first. One row per figure: median, spread, and the ratio to ours."""
+    """Build a table with a column for each engine, ours first, and a row for each figure."""
     ours = results[0]
     rounds = ours.rounds * len(ours.repetitions_whole_s)
 
     def row(title: str, field: str, digits: int = 2, unit: float = 1.0, *, is_compared: bool = True) -> list[str]:
-        cells, base = [title], getattr(ours, field)
-        for one in results:
-            value = getattr(one, field)
-            cell = report.with_range(value, one.spread.get(field, ()), lambda each: f"{each / unit:.{digits}f}")
-            cells.append(f"{cell}\n{value / base:.1f}x ours" if is_compared and one is not ours and base > 0 else cell)
+        """Format each engine's median and range of one figure, and its ratio to ours."""
+        cells = [title]
+        our_value = getattr(ours, field)
+        for engine in results:
+            value = getattr(engine, field)
+            cell = report.with_range(value, engine.spread.get(field, ()), lambda number: f"{number / unit:.{digits}f}")
+            if is_compared and engine is not ours and our_value > 0:
+                cell += f"\n{value / our_value:.1f}x ours"
+            cells.append(cell)
         return cells
 
     rows = (
@@ -281,7 +291,7 @@ def table(results: Sequence[Result]) -> Table:
         ["loop ns / param", f"{ours.loop_ns_per_parameter:.1f}"],
     )
     return report.table(
-        ["", *(f"{one.engine}, {one.codec}" for one in results)],
+        ["", *(f"{engine.engine}, {engine.codec}" for engine in results)],
         rows,
         title=f"all-reduce, {ours.peers} peers x {ours.mb} MB, median of {rounds} rounds \\[min-max]",
         caption="whole: with vote and outer step, which only Tapestry has; a sum of medians",

@@ -17,7 +17,7 @@ from benchmarks.workers.interface import RoundFigures, Worker, WorkerContext
 from swarm.clock import monotonic_s
 
 _STAGE_POLL_S = 0.005
-"""Resolution of the phases; costs the worker about one per cent of a core."""
+"""The resolution of the phase times. Polling at this rate costs the worker about one per cent of a core."""
 _COMPRESSIONS: dict[str, CompressionBase] = {"int8": Uniform8BitQuantization(), "float32": NoCompression()}
 
 
@@ -50,11 +50,15 @@ class HivemindWorker(Worker):
         called_s = monotonic_s()
         control = self._averager.step(wait=False)
         assert isinstance(control, StepControl)
-        grouped_s, polled_s, last_stage = None, called_s, AveragingStage.IDLE
+
+        grouped_s = None
+        polled_s = called_s
+        last_stage = AveragingStage.IDLE
         while not control.done():
-            stage, polled_s = control.stage, monotonic_s()
+            stage = control.stage
+            polled_s = monotonic_s()
             if stage is AveragingStage.RUNNING_ALLREDUCE and stage is not last_stage:
-                grouped_s = polled_s  # of the last attempt, should hivemind retry
+                grouped_s = polled_s  # if hivemind retries, its last attempt counts
             last_stage = stage
             await asyncio.sleep(_STAGE_POLL_S)
         ended_s = monotonic_s()

@@ -1,6 +1,6 @@
-"""A transport that changes one bit in the middle of every piece of the state that its peer gives.
+"""A faulty transport that flips one bit in every piece of the state that its peer serves.
 
-All other frames are right, the leaves before the pieces included. So only a check of each piece finds the error.
+All other frames are correct, including the hashes that precede the pieces, so only checking each piece finds the error.
 """
 
 from typing import Any, TypeVar, cast
@@ -13,7 +13,7 @@ _Honest = TypeVar("_Honest", Transport, Stream)
 
 
 class _Liar:
-    """Stands in for a `Transport`, or for one of the streams that it serves."""
+    """Wraps a `Transport`, or one of the streams that it serves, and passes on everything but `serve` and `send`."""
 
     def __init__(self, honest: Any) -> None:
         self._honest = honest
@@ -32,12 +32,12 @@ class _Liar:
 
 
 def with_corruption(honest: _Honest) -> _Honest:
-    """The same transport, but it lies on the streams that other peers open."""
+    """Wrap a transport so that it corrupts the state on the streams that other peers open."""
     return cast(_Honest, _Liar(honest))
 
 
 def corrupt_frame(frame: bytes) -> bytes:
-    """A piece of the state with one bit changed; any other frame as it is."""
+    """Flip one bit if the frame is a piece of the state, and return any other frame unchanged."""
     try:
         piece = wire.decode(frame, wire.StateChunk)
     except ProtocolError:

@@ -1,7 +1,7 @@
-"""One peer of a state bench: a donor with a state of random numbers, or the newcomer that downloads it.
+"""The workers that measure a download of the state: source peers with a random state, and a newcomer that fetches it.
 
-A donor is a whole engine and also averages vectors, as in the other benches. The newcomer's `round` downloads the state
-as `Engine.start` does: `CatchUp` from nothing, with a real disk.
+A source peer is a whole engine, and also averages vectors as in the other benchmarks. The newcomer's `round` downloads
+the state as `Engine.start` does, by running `CatchUp` from nothing onto a real disk.
 """
 
 import numpy as np
@@ -25,12 +25,15 @@ from swarm.sync.partial import DownloadStore
 
 
 class Donor(TapestryWorker):
+    """An honest source of the state."""
+
     async def prepare(self, context: WorkerContext) -> None:
-        await self._begin(context, await connect_peers(context, bench_charter, _base), VolatileStore())
+        setup = await connect_peers(context, bench_charter, _base)
+        await self._begin(context, setup, VolatileStore())
 
 
 class Liar(TapestryWorker):
-    """A donor that gives only wrong pieces of the state."""
+    """A source that serves only corrupt pieces of the state."""
 
     async def prepare(self, context: WorkerContext) -> None:
         setup = await connect_peers(context, bench_charter, _base)
@@ -47,11 +50,12 @@ class Newcomer(Worker):
         self._folder = context.rendezvous.folder / "newcomer"
 
     async def round(self) -> JoinFigures:
-        """Downloads the state once."""
-        setup, run = self._setup, self._setup.run
+        """Download the state once."""
+        setup = self._setup
+        run = setup.run
         hello = wire.Hello(run.id, passports.encode(setup.passport))
         transport = AuditedTransport(setup.transport, setup.ledger, setup.gate().protocol_permit)
-        catching = CatchUp(
+        catch_up = CatchUp(
             run,
             DiskStore(self._folder),
             Caller(transport, hello),
@@ -60,28 +64,35 @@ class Newcomer(Worker):
             self._watch,
         )
         began_s = monotonic_s()
-        caught = await catching.run(None)
+        result = await catch_up.run(None)
         ready_s = monotonic_s()
-        head = caught.head
-        right_N = _base(run.grid.elements)
+
+        # Only the initial weights are known here. `CatchUp` has verified a later state against its signed record.
+        head = result.head
+        is_right = True
+        if head.round == 0:
+            initial_N = _base(run.grid.elements)
+            is_right = bool(np.array_equal(head.base_N[:].view(np.uint32), initial_N.view(np.uint32)))
         return JoinFigures(
             download_s=self._complete_s - began_s,
             ready_s=ready_s - began_s,
             state_bytes=run.state_bytes,
-            received_bytes=caught.bytes_received,
-            is_right=head.round > 0 or bool(np.array_equal(head.base_N[:].view(np.uint32), right_N.view(np.uint32))),
+            received_bytes=result.bytes_received,
+            is_right=is_right,
         )
 
     async def close(self) -> None:
         await self._setup.stack.aclose()
 
     def _watch(self, event: events.AnyEvent) -> None:
-        if isinstance(event, events.StateProgress) and event.pieces == event.pieces_total:
-            self._complete_s = self._complete_s or monotonic_s()
+        """Note when the last piece first arrived."""
+        is_complete = isinstance(event, events.StateProgress) and event.pieces == event.pieces_total
+        if is_complete and not self._complete_s:
+            self._complete_s = monotonic_s()
 
 
 def _base(elements: int) -> np.ndarray:
-    """State 0, float32 [N]: the same for everybody, and no two pieces of it alike."""
+    """Return the initial weights, which are the same for every peer and have no two equal pieces."""
     base_N = torch.empty(elements)
     sample.fill(base_N, round_index=0, rank=0)
     return base_N.numpy()

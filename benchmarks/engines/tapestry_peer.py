@@ -1,7 +1,7 @@
-"""One peer of our own engine as a bench needs it: keys, charter, libp2p daemon, DHT, admission, then `Engine`.
+"""Sets up one peer of our own engine for a benchmark: its keys, libp2p daemon, charter, DHT and passport.
 
-Three things differ from a real peer. Keys and charter are made for this one run. The store has no disk
-(`volatile_store.py`). The ledger keeps totals only: it writes no lines and hashes no frames.
+Three things differ from a real peer. The keys and the charter are made for this one run, the store has no disk
+(`volatile_store.py`), and the ledger only keeps totals, without writing lines or hashing frames.
 """
 
 import asyncio
@@ -66,7 +66,7 @@ def zeros(elements: int) -> Vector:
 
 @dataclass(frozen=True, kw_only=True)
 class PeerSetup:
-    """Everything under an engine: its network, its run, its identity and its passport."""
+    """Everything that an engine is built from: its network, its run, its identity and its passport."""
 
     stack: AsyncExitStack
     """Closes the network."""
@@ -85,8 +85,8 @@ class PeerSetup:
     ledger: Ledger = field(default_factory=lambda: Ledger(None, unix_s))
 
     async def start_engine(self, store: Store, sink: events.Sink, transport: Transport | None = None) -> Engine:
-        """A real peer's engine that stands on state 0. `transport` is one around this footing's own."""
-        await store.save_snapshot(0, _state_0(self.run, self.base))
+        """Start a real engine from the initial weights. `transport` may be a wrapper around this peer's own."""
+        await store.save_snapshot(0, _initial_state(self.run, self.base))
         engine = Engine(
             run=self.run,
             identity=self.identity,
@@ -116,23 +116,28 @@ async def connect_peers(
     *,
     is_late: bool = False,
 ) -> PeerSetup:
-    """Connects this peer to all others, which it finds in the rendezvous folder, and agrees on one charter.
+    """Connect this peer to all others, which it finds in the rendezvous folder, and agree on one charter.
 
     Args:
-        make_charter: only rank 0 calls it. The digest of state 0 is added here.
-        base: makes the base of state 0 from its number of elements.
+        make_charter: Drafts the charter. Only rank 0 calls it, and then adds the digest of the initial state.
+        base: Makes the initial weights from their number.
+        is_late: Whether this peer is a newcomer, which the charter does not name as a first voter.
     """
+    # Tune the process as a real node does.
     torch.set_num_threads(1)
     keep_freed_chunks()
     schedule_as_batch()
-    leave_imports_out_of_collections()  # all as in a node process
-    identity, member = Identity.generate(), Identity.generate()
+    leave_imports_out_of_collections()
+
+    identity = Identity.generate()
+    member = Identity.generate()
     key = context.rendezvous.folder / f"key-{context.rank}"
     identity.save(key)
     stack = AsyncExitStack()
     network = await stack.enter_async_context(open_network(key, [Multiaddr(f"/ip4/{context.site.listen}/tcp/0")]))
     transport = network.transport
     addresses = tuple(str(address) for address in await transport.addresses())
+
     card = Introduction(
         peer=identity.peer_id,
         member=member.peer_id,
@@ -143,14 +148,16 @@ async def connect_peers(
     texts = await context.exchange("card", msgspec.json.encode(card).decode())
     cards = [msgspec.json.decode(text, type=Introduction) for text in texts]
     if context.rank == 0:
-        unsigned = SignedCharter(charter=_with_state_0(make_charter(context, cards), base))
+        unsigned = SignedCharter(charter=_with_state_digest(make_charter(context, cards), base))
         context.rendezvous.publish("charter", files.encode_toml(sign_charter(unsigned, member)))
     signed = files.decode_toml(await context.rendezvous.read("charter"))
     charter = verify_charter(signed)
     run = Run(charter)
+
     for card in cards[: context.rank]:  # each pair dials once
         await _connect(transport, card)
-    await context.exchange("connected")  # a DHT that dials back before makes libp2p back off from both
+    # Start the DHT only when all are connected. If it dialled a peer that is dialling it, libp2p would back off.
+    await context.exchange("connected")
     return PeerSetup(
         stack=stack,
         transport=transport,
@@ -166,19 +173,22 @@ async def connect_peers(
     )
 
 
-def _state_0(run: Run, base: Callable[[int], Vector]) -> tuple[Vector, ...]:
+def _initial_state(run: Run, base: Callable[[int], Vector]) -> tuple[Vector, ...]:
+    """Return the initial weights, followed by the outer optimizer's vectors."""
     return (base(run.grid.elements), *(zeros(run.grid.elements) for _ in range(run.rule.vectors)))
 
 
-def _with_state_0(charter: Charter, base: Callable[[int], Vector]) -> Charter:
+def _with_state_digest(charter: Charter, base: Callable[[int], Vector]) -> Charter:
     run = Run(charter)
-    base_N, *outer_VN = _state_0(run, base)
-    return replace(charter, model=replace(charter.model, state_digest=state_digest(run.grid, base_N, outer_VN).hex()))
+    base_N, *outer_VN = _initial_state(run, base)
+    digest = state_digest(run.grid, base_N, outer_VN)
+    return replace(charter, model=replace(charter.model, state_digest=digest.hex()))
 
 
 async def _connect(transport: LibP2PTransport, card: Introduction) -> None:
-    """Dials a peer, up to five times. Two peers that dial each other at one moment may both fail, and libp2p then waits
-    before it redials.
+    """Dial a peer, with a few retries.
+
+    Two peers that dial each other at the same moment may both fail, and libp2p then waits before it dials again.
     """
     for _ in range(_DIALS - 1):
         try:
@@ -190,11 +200,12 @@ async def _connect(transport: LibP2PTransport, card: Introduction) -> None:
 
 
 def bench_charter(context: WorkerContext, cards: list[Introduction]) -> Charter:
-    """A charter with a member for each peer and a region for each jurisdiction. Newcomers are not in its genesis.
+    """Draft a charter with a member for each peer and a region for each jurisdiction.
 
-    The new base is the old one minus the mean.
+    Its outer step simply subtracts the mean from the base.
     """
-    is_secure, now_s = context.plan.codec == SECURE, int(unix_s())
+    is_secure = context.plan.codec == SECURE
+    now_s = int(unix_s())
     codec = "int8" if is_secure else cast(Codec, context.plan.codec)
     reduce = Reduce(
         codec=codec,
@@ -205,7 +216,7 @@ def bench_charter(context: WorkerContext, cards: list[Introduction]) -> Charter:
         min_contributors=context.site.min_contributors,
         single_update_may_cross=context.site.min_contributors < CROSSING_MEMBERS,
     )
-    made = Charter(
+    charter = Charter(
         run=manifest.RunTable(name="bench", created=now_s, expires=now_s + _LIFETIME_S),
         model=manifest.Model(parameters=context.plan.elements, schema_digest=_NO_DIGEST, state_digest=_NO_DIGEST),
         outer=manifest.Nesterov(lr=1.0, momentum=0.0),
@@ -221,4 +232,4 @@ def bench_charter(context: WorkerContext, cards: list[Introduction]) -> Charter:
         founders=manifest.Founders(keys=(cards[0].member,), threshold=1),
         genesis=manifest.Genesis(peers=tuple(card.peer for card in cards if not card.is_late)),
     )
-    return with_needs(made)
+    return with_needs(charter)

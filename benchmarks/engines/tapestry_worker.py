@@ -1,8 +1,8 @@
-"""Our own engine in a bench: real rounds of `swarm.node.engine.Engine`, from signed joins to the outer step.
+"""The workers of our own engine, which run real rounds of `swarm.node.engine.Engine`, from joins to the outer step.
 
-`form_s` ends when this peer holds the closed roster, `data_s` when it has the last chunk's mean, `commit_s` when votes,
-outer step, new head and residual are done. Error feedback is on: each vector is averaged together with the peer's
-residual.
+`form_s` ends when this peer has the closed roster, and `data_s` when it has the last chunk's mean. `commit_s` ends when
+the votes are counted and the head and the residual are updated. Error feedback is on, so each vector is averaged
+together with the peer's residual.
 """
 
 import asyncio
@@ -39,7 +39,7 @@ _TICK_S = 0.1
 
 
 class VectorTrainer:
-    """A trainer whose updates are vectors of the bench."""
+    """A stand-in trainer that hands over the benchmark's vectors as its updates."""
 
     def __init__(self) -> None:
         self._pending: asyncio.Future[Update] | None = None
@@ -54,28 +54,29 @@ class VectorTrainer:
         return self._pending
 
     def give(self, vector_N: torch.Tensor) -> None:
+        """Hand the engine the update that it is waiting for."""
         assert self._pending is not None and self.began.is_set(), "the engine is still in the round before"
         self.began.clear()
         self._pending.set_result(Update(vector_N.numpy(), 1))
 
     def pause(self) -> None:
-        """A bench makes no steps."""
+        """Do nothing, because this trainer makes no steps."""
 
     def keep_training(self) -> None:
-        raise AssertionError("nobody cuts off the peers of a bench")
+        raise AssertionError("the peers of a benchmark are never partitioned")
 
     def finish(self) -> None:
-        """The vector comes whole, or not at all."""
+        """Do nothing, because this trainer has no partial update to hand over."""
 
     async def score(self, base_N: Readable) -> float | None:
         return None
 
     async def release(self) -> None:
-        """A round that ended without this vector is counted as incomplete."""
+        """Do nothing. The harness counts a round that ended without this vector as incomplete."""
 
 
 class TapestryWorker(Worker):
-    """One peer of a bench run. Its store is in memory, and it has no outer state."""
+    """One peer of a benchmark run, with a store in memory and no outer momentum."""
 
     _rostered_s: float | None = None
     _averaged_s: float | None = None
@@ -86,23 +87,30 @@ class TapestryWorker(Worker):
     async def _begin(
         self, context: WorkerContext, setup: PeerSetup, store: Store, transport: Transport | None = None
     ) -> None:
-        """Starts the engine, and returns when it waits for its first update."""
-        self._worker_context, self._setup, self._store, self._run = context, setup, store, setup.run
+        """Start the engine, and return when it waits for its first update."""
+        self._worker_context = context
+        self._setup = setup
+        self._store = store
+        self._run = setup.run
         self._trainer = VectorTrainer()
         self._engine = await setup.start_engine(store, self._watch, transport)
         self._engine_task = asyncio.create_task(self._engine.run(self._trainer, None))
         await self._ready()
 
     async def round(self) -> RoundFigures:
-        self._rostered_s = self._averaged_s = None
+        self._rostered_s = None
+        self._averaged_s = None
         if isinstance(self._store, VolatileStore):
             self._store.forget_results()
-        meter, abroad_bytes = self._setup.transport.lanes.meter, self._abroad_bytes()
-        meter.take_closed_bytes()  # sets the count to zero
+        meter = self._setup.transport.lanes.meter
+        meter.take_closed_bytes()  # resets the count
+        abroad_bytes = self._abroad_bytes()
+
         called_s = monotonic_s()
         self._trainer.give(self._worker_context.vector)
         await self._ready()
         settled_s = monotonic_s()
+
         averaged_s = self._averaged_s or settled_s  # a proposal may overtake this peer's own last chunks
         rostered_s = self._rostered_s or averaged_s
         run = self._run
@@ -142,7 +150,7 @@ class TapestryWorker(Worker):
 
     def _watch(self, event: events.AnyEvent) -> None:
         """Notes when the phases of a round end."""
-        if isinstance(event, events.RosterReady):  # of the last attempt, should there be several
+        if isinstance(event, events.RosterReady):  # if there are several attempts, the last one counts
             self._rostered_s = monotonic_s()
         elif isinstance(event, events.Reduced):
             self._averaged_s = monotonic_s()
@@ -160,21 +168,21 @@ class TapestryWorker(Worker):
 class StoredWorker(TapestryWorker):
     """A whole node: guards, a ledger, a store on a disk, outer momentum, and vectors shared with a trainer.
 
-    Memory and the time for a parameter are measured on it, and `--variant disk` times it. Its round ends when the new
-    state is on the disk, which in a real run is long before the next update.
+    The memory and the CPU time per parameter are measured on it, and `--variant disk` times it. Its round ends when
+    the new state is on the disk, which in a real run happens long before the next update.
     """
 
     async def prepare(self, context: WorkerContext) -> None:
-        setup, folder = (
-            await connect_peers(context, _as_founded),
-            context.rendezvous.folder / f"state-{context.rank}",
-        )
+        setup = await connect_peers(context, _as_founded)
+        folder = context.rendezvous.folder / f"state-{context.rank}"
         store = DiskStore(folder, chunks=self._chunk_stores(context, setup.run, folder))
         ledger = setup.stack.enter_context(Ledger(folder / LEDGER_NAME, unix_s))
         await self._begin(context, dataclasses.replace(setup, ledger=ledger), store)
 
     async def round(self) -> RoundFigures:
-        node_s, loop_s, ticks_s = process_cpu_s(), thread_cpu_s(), [process_s()]
+        node_s = process_cpu_s()
+        loop_s = thread_cpu_s()
+        ticks_s = [process_s()]
         ticking = asyncio.create_task(_tick(ticks_s))
         figures = await super().round()
         await self._setup.ledger.grow()
@@ -196,27 +204,28 @@ class StoredWorker(TapestryWorker):
 
 
 class FilesWorker(StoredWorker):
-    """With base, momentum, results and residual in files. The update stays in memory."""
+    """A whole node that keeps its base, momentum, results and residual in files. The update stays in memory."""
 
     def _chunk_stores(self, context: WorkerContext, run: Run, folder: Path) -> ChunkStores:
         return ChunkStores(Placement(state="files", residual="files"), folder)
 
 
 def counted_peers(engine: Engine, round_number: int) -> list[int]:
-    """For each chunk of a committed round, the number of peers that it counted."""
+    """Return for each chunk of a committed round how many peers contributed to it."""
     committed = engine.ctx and engine.ctx.replica.archive.committed(round_number)
     assert committed is not None
     return [int.from_bytes(bitmap, "little").bit_count() for bitmap in committed.value.contributors]
 
 
 async def _tick(times_s: list[float]) -> None:
+    """Append the time at regular intervals, so that gaps reveal when the event loop was blocked."""
     while True:
         await asyncio.sleep(_TICK_S)
         times_s.append(process_s())
 
 
 def _as_founded(context: WorkerContext, cards: list[Introduction]) -> Charter:
-    """The benches' charter with the outer step and the guards that `tapestry charter new` writes."""
+    """Draft the benchmark's charter with the outer step and the guards that `tapestry charter new` writes."""
     charter = bench_charter(context, cards)
     training = replace(charter.training, fragments=context.plan.fragments)
     aggregation = Mean(guarded=True) if isinstance(charter.aggregation, Mean) else charter.aggregation

@@ -1,6 +1,6 @@
-"""A store in memory for one peer of a bench. It keeps every record, and the results of one round.
+"""An in-memory store for one peer of a benchmark. It keeps every record, but the results of only one round.
 
-Vectors and results are kept by reference. So the figures hold no `fsync`, and memory grows by one record per round.
+Vectors and results are kept by reference, so timings include no `fsync`, and memory grows by only one record a round.
 """
 
 from collections.abc import Sequence
@@ -18,8 +18,10 @@ class VolatileStore(MemoryStore):
 
     def __init__(self) -> None:
         super().__init__()
-        self.kept_rounds = self.kept_snapshots = 1
+        self.kept_rounds = 1
+        self.kept_snapshots = 1
         self._latest: tuple[int, bytes, dict[int, Buffer]] = (0, b"", {})
+        """The last saved round, its digest, and its results by their byte offset."""
 
     async def save_results(self, round_number: int, digest: bytes, results: Sequence[Buffer]) -> None:
         offsets = accumulate((len(data) for data in results), initial=0)

@@ -1,1 +1,1 @@
-"""`tapestry bench home`: real engines on home PCs and one server, in virtual time. Begin with `play.py`."""
+"""`tapestry bench home` simulates a run of home PCs and servers, with real engines in virtual time. See `play.py`."""

@@ -16,63 +16,79 @@ from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 
-_BLAMING = events.OwnerRefused, events.OwnerBarred, events.HardwareFault, events.LedgerForked
-_BLAME, _PARDON = re.compile(r"\bupdates? of\b|\baudit|\brun ban\b"), "agree with the others' again"
-"""A note names a PC if it objects to its work. Notes about lost connections and busy donors do not."""
-_ID_END = 8
-"""Screens show so many last characters of a peer's id."""
+_BLAMING_EVENTS = events.OwnerRefused, events.OwnerBarred, events.HardwareFault, events.LedgerForked
+_BLAMING_NOTE = re.compile(r"\bupdates? of\b|\baudit|\bspot.check|\brun ban\b")
+"""Matches the notes that object to a PC's work, but not those about lost connections or busy peers."""
+_PARDONING_NOTE = "agree with the others' again"
+_SHORT_ID_LENGTH = 8
+"""Messages identify a peer by this many characters from the end of its id."""
 
 
 class Case(msgspec.Struct, kw_only=True):
-    """A PC that was broken, or named while it was honest."""
+    """A PC that was broken, or that was blamed although it was honest."""
 
     host: int
     fault: str = ""
     broken_s: int | None = None
     """When it made its first broken update."""
     named_s: int | None = None
+    """When a message first blamed it."""
     text: str = ""
-    """The first message that named it."""
+    """That first message."""
     messages: int = 0
 
 
 class Conduct:
-    """Sees every event and every new record."""
+    """Tracks which PCs broke, which were blamed, and how much credit each got. It sees every event and new record."""
 
     def __init__(self, run: Run, links: Mapping[PeerId, HostLink]) -> None:
         self._page = Records(run, Path())  # it is handed each record, and reads no file
         self._hosts = [link.host for link in links.values()]
         self._pcs = {peer: number for number, peer in enumerate(links) if self._hosts[number].kind != "server"}
-        self._broken_from: dict[int, int] = {}
+        self._first_broken_round: dict[int, int] = {}
         self.faulty_pcs = sum(bool(host.fault) for host in self._hosts)
         self.broken: dict[int, Case] = {}
         self.honest_named: dict[int, Case] = {}
-        self.tokens = self.credit = self.unearned_credit = self.checked_credit = self.spot_check_tokens = 0
+        self.tokens = 0
+        """The tokens that the run has trained on so far."""
+        self.credit = 0
+        """The tokens for which the run's public page has given credit."""
+        self.unearned_credit = 0
+        self.checked_credit = 0
+        self.spot_check_tokens = 0
 
     def broke(self, host: int, round_number: int) -> None:
-        """Notes a broken update. The PC earns nothing from that round on."""
-        self._broken_from.setdefault(host, round_number)
+        """Note a broken update. From that round on, the PC's credit counts as unearned."""
+        self._first_broken_round.setdefault(host, round_number)
         self.broken.setdefault(host, Case(host=host, fault=self._hosts[host].fault, broken_s=round(monotonic_s())))
 
     def heard(self, event: events.AnyEvent) -> None:
-        if isinstance(event, _BLAMING) or (isinstance(event, events.AuditVerdict) and not event.has_passed):
+        """Count an event against each PC that it blames."""
+        if isinstance(event, _BLAMING_EVENTS) or (isinstance(event, events.AuditVerdict) and not event.has_passed):
             text = f"{type(event).__name__}: {event.peer}"
-        elif isinstance(event, events.Note) and _BLAME.search(event.text) and _PARDON not in event.text:
+        elif isinstance(event, events.Note) and _BLAMING_NOTE.search(event.text) and _PARDONING_NOTE not in event.text:
             text = event.text
         else:
             return
-        for host in (host for peer, host in self._pcs.items() if peer[-_ID_END:] in text):
-            case = self.broken.get(host) or self.honest_named.setdefault(host, Case(host=host))
+
+        for peer, host in self._pcs.items():
+            if peer[-_SHORT_ID_LENGTH:] not in text:
+                continue
+            case = self.broken.get(host)
+            if case is None:
+                case = self.honest_named.setdefault(host, Case(host=host))
             case.messages += 1
             if case.named_s is None:
-                case.named_s, case.text = round(monotonic_s()), text
+                case.named_s = round(monotonic_s())
+                case.text = text
 
     def saw(self, decided: Decided) -> None:
-        """Adds a record's credit, as the run's public page gives it."""
-        found = self._page._round(decided, wire.decode(decided.record, Record))  # pyright: ignore[reportPrivateUsage]
-        self.tokens += found.tokens
-        for share in found.shares:
+        """Add the credit that the run's public page gives for a new record."""
+        summary = self._page._round(decided, wire.decode(decided.record, Record))  # pyright: ignore[reportPrivateUsage]
+        self.tokens += summary.tokens
+        for share in summary.shares:
             self.credit += share.tokens
-            self.checked_credit += share.tokens * (share.standing is Standing.CHECKED)
-            if found.number >= self._broken_from.get(self._pcs[share.peer], wire.MAX_ROUND):
+            if share.standing is Standing.CHECKED:
+                self.checked_credit += share.tokens
+            if summary.number >= self._first_broken_round.get(self._pcs[share.peer], wire.MAX_ROUND):
                 self.unearned_credit += share.tokens

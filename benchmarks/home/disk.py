@@ -1,7 +1,7 @@
 """A simulated machine's disk: reads and writes take the time of their real size, and written bytes are counted.
 
-The trainer's files, a download's file and a PC's vectors in files are only counted.
-Ledger and receipts are counted in `usage.py`.
+The simulation holds only a small copy of the model, so sizes are scaled up to the real ones. The trainer's files, a
+download's file and vectors that a PC keeps in files are counted, but take no time. `usage.py` counts the ledger.
 """
 
 import asyncio
@@ -22,14 +22,19 @@ from swarm.vector.grid import Buffer, Readable, bytes_of
 
 _SYNC_S = 0.01
 PC = TrainerSetup(on_accelerator=True, device_bytes=12 * 2**30, memory_bytes=32 * 2**30)
-"""Assumed for every PC. It decides the memory mode, and which vectors lie in files."""
+"""The hardware that is assumed for every PC. It decides the memory mode, and which vectors are kept in files."""
 
 
 class Disk(MemoryStore):
-    """Outlives the machine's processes. A write that is cancelled leaves nothing."""
+    """One machine's state folder, which outlives its processes. A write that is cancelled leaves nothing behind."""
 
     def __init__(self, scale: Scale, known: dict[bytes, bytes], on_record: Callable[[int], None]) -> None:
-        """`known` holds the records of all disks. `on_record` gets the round of each record that is new there."""
+        """Create an empty disk.
+
+        Args:
+            known: The records on all disks, shared so that each is held in memory only once.
+            on_record: Called with the round of each record that no disk had before.
+        """
         super().__init__()
         self._scale = scale
         self._known = known
@@ -40,7 +45,7 @@ class Disk(MemoryStore):
         needs = needs_of(charter, PC)
         self._inner_bytes = inner_state_bytes(charter, PC, needs.memory_mode or "float32") * charter.model.parameters
         self._round_written_bytes = needs.round_written_bytes
-        self._filed_state_bytes = (needs.placement.state == "files") * scale.real.state_bytes
+        self._state_file_bytes = scale.real.state_bytes if needs.placement.state == "files" else 0
         self._inner_saves: SaveSchedule | None = None
         self._inner_saved_s = -math.inf
 
@@ -68,9 +73,10 @@ class Disk(MemoryStore):
     async def fetch_snapshot(self, round_number: int) -> tuple[Readable, ...] | None:
         vectors = await super().fetch_snapshot(round_number)
         await asyncio.sleep(pass_s(bytes_of(vectors or ()) * self._scale.times))
-        if vectors is not None:  # the checkpoint goes into the files, and then each round after it
-            replayed = last_round(lambda number: self.load_record(number) is not None) - round_number
-            self.written_bytes += self._filed_state_bytes * (1 + replayed / self._scale.run.fragments.count)
+        if vectors is not None:
+            # A PC with its state in files rewrites them for the checkpoint, and one fragment for each later round.
+            replayed_rounds = last_round(lambda number: self.load_record(number) is not None) - round_number
+            self.written_bytes += self._state_file_bytes * (1 + replayed_rounds / self._scale.run.fragments.count)
         return vectors
 
     async def save_residual(self, parts: Iterable[Buffer]) -> None:
@@ -79,28 +85,30 @@ class Disk(MemoryStore):
         await super().save_residual([data])
 
     def count_downloads(self, partials: DownloadStore) -> None:
-        """Counts the pieces that a process would write into its download's file, and into a state in files."""
+        """Count the pieces that a process would write into its download's file, and again into a state in files."""
+        copies = 2 if self._state_file_bytes else 1
 
         async def write(partial: PartialState, index: int, data: Buffer) -> None:
-            self.written_bytes += len(data) * self._scale.times * (2 if self._filed_state_bytes else 1)
+            self.written_bytes += len(data) * self._scale.times * copies
 
         partials._write = write  # pyright: ignore[reportPrivateUsage]
 
     def start_trainer(self) -> None:
+        """Start the schedule by which a new trainer process saves its inner optimizer's state."""
         now_s = monotonic_s()
         pause_s = write_budget.pause_s(self._scale.run.charter, self._inner_bytes / self._scale.times)
         self._inner_saves = SaveSchedule(pause_s, now_s, now_s - self._inner_saved_s)
 
     def keep_inner_state(self, *, is_last: bool = False) -> None:
-        """Counts the inner optimizer's state if it is due."""
+        """Count a save of the inner optimizer's state, if one is due."""
         now_s = monotonic_s()
         if self._inner_saves is not None and self._inner_saves.is_due(now_s, is_last=is_last):
-            self._inner_saves.made(now_s - pass_s(self._inner_bytes), now_s)
+            self._inner_saves.note_saved(now_s - pass_s(self._inner_bytes), now_s)
             self._inner_saved_s = now_s
             self.written_bytes += self._inner_bytes
 
     def end_trainer(self) -> None:
-        """At a clean stop, the trainer saves its state and writes the Shared Base as a model."""
+        """Count a clean stop, at which the trainer saves its state and writes the Shared Base as a float32 model."""
         self.keep_inner_state(is_last=True)
         self.written_bytes += 4 * self._scale.real.grid.elements
 

@@ -1,4 +1,4 @@
-"""Makes the result of a simulation from its log, and judges it by the bars. Pure."""
+"""Computes the result of a simulation from its log, and compares the figures with their targets, called *bars*."""
 
 from collections.abc import Callable, Sequence
 from itertools import accumulate, pairwise
@@ -7,7 +7,7 @@ from statistics import median
 
 import msgspec
 
-from benchmarks import harness as computers
+from benchmarks import harness
 from benchmarks.home.conduct import Case, Conduct
 from benchmarks.home.day import DAY_S, HOUR_S, MINUTE_S, Setup, expected_swarm, mean_swarm, outages
 from benchmarks.home.links import DHT
@@ -18,27 +18,41 @@ from peers.founding.useful_size import UsefulSize, predict_useful_size
 from swarm.charter.manifest import DECAY_SHARE, Charter
 from swarm.storage.tokens import count_tokens
 
-_COMPUTE_SHARE, _COUNTED_SHARE = 0.95, 0.90
-_NEWCOMER_S, _RETURN_S = 30 * MINUTE_S, HOUR_S
-_PAUSE_ROUNDS, _USUAL_ROUND_S = 3, 300.0
-"""Rounds go on if no pause is longer than three rounds. Shorter rounds than the usual one get as much time."""
+# The bars of a plain run.
+_MIN_COMPUTE_SHARE = 0.95
+_MIN_COUNTED_SHARE = 0.90
+_MAX_NEWCOMER_WAIT_S = 30 * MINUTE_S
+_MAX_RETURN_WAIT_S = HOUR_S
+_MAX_PAUSE_ROUNDS = 3
+_MIN_FULL_ROUNDS = 10
+_MAX_LEADER_BYTES = 20_000_000
+# These three are per day, and only whole days are judged, because downloads and final saves dominate a shorter time.
+_MAX_GROWTH_BYTES = 100e6
+_MAX_OWNER_GROWTH_BYTES = 400e6
+_MAX_WRITTEN_BYTES = 100e9
+
+# The bars of a rough run.
+_MAX_ROUGH_PAUSE_S = 15 * MINUTE_S
+_MAX_UNNAMED_S = 2 * HOUR_S
+_MAX_UNEARNED_SHARE = 0.02
+_MAX_ARRIVAL_WAIT_S = 90 * MINUTE_S
+_BARS_KEPT_WHEN_ROUGH = ("forks", "counted_share", "errors", "decay_day")
+"""The other bars of a plain run assume equal links."""
+
+_USUAL_ROUND_S = 300.0
+"""Limits that count rounds allow at least this much time for each."""
 _OPEN_ROUNDS = 2
-_FULL_ROUNDS, _LEADER_BYTES = 10, 20_000_000
-_LATE = 1.1
-"""A round keeps its clock if its roster follows the last one within so many times `round_seconds`."""
-_GROWTH_BYTES, _OWNER_GROWTH_BYTES, _WRITTEN_BYTES = 100e6, 400e6, 100e9
-"""A day. Only whole days are judged: downloads and the last saves weigh too much in a shorter time."""
-_SAMPLES = 300
-_DAYS_WITH_STATE = 0.1
-"""The decay is judged after a day, or after so long if no PC has to download. That includes the server's outage."""
+"""How many rounds of work may still be unrecorded when the simulation ends."""
+_ON_TIME_FACTOR = 1.1
+"""A round is on time if its roster follows the previous one within this multiple of `round_seconds`."""
+_MAX_SAMPLES = 300
+_DECAY_DAYS_WITHOUT_DOWNLOADS = 0.1
+"""The decay is judged after a day, or after this time if no PC has to download. It includes the server's outage."""
 _MAX_HABIT_DAYS = 90
-_ROUGH_PAUSE_S, _NAMED_S, _UNEARNED_SHARE, _ARRIVAL_S = 15 * MINUTE_S, 2 * HOUR_S, 0.02, 90 * MINUTE_S
-_ALSO_ROUGH = ("forks", "counted_share", "errors", "decay_day")
-"""The other bars of a plain run are for equal links."""
 
 
 class Level(msgspec.Struct, frozen=True):
-    """A figure over the simulated time."""
+    """The mean and the peak of a figure over the simulated time."""
 
     mean: float
     peak: float
@@ -52,19 +66,25 @@ class SwarmSize(msgspec.Struct, frozen=True):
 
 
 def swarm_size(sessions: Sequence[Session], speeds: Sequence[float], end_s: float) -> SwarmSize:
-    """`speeds` has one entry for each host."""
+    """Measure how many PCs were on at once. `speeds` has one entry for each host."""
     return SwarmSize(_level(sessions, [1.0] * len(speeds), end_s), _level(sessions, speeds, end_s))
 
 
 def _level(sessions: Sequence[Session], weights: Sequence[float], end_s: float) -> Level:
-    spans = [(one.from_s, one.to_s or end_s, weights[one.host]) for one in sessions]
-    changes = sorted(change for from_s, to_s, weight in spans for change in ((from_s, weight), (to_s, -weight)))
-    mean = sum((to_s - from_s) * weight for from_s, to_s, weight in spans) / end_s
-    return Level(round(mean, 1), round(max(accumulate((weight for _, weight in changes), initial=0.0)), 1))
+    """Return the mean and the peak of the total weight of the hosts that were on."""
+    weighted_s = 0.0
+    changes: list[tuple[float, float]] = []
+    for session in sessions:
+        weight = weights[session.host]
+        to_s = session.to_s or end_s
+        weighted_s += (to_s - session.from_s) * weight
+        changes += [(session.from_s, weight), (to_s, -weight)]
+    totals = accumulate((change for _, change in sorted(changes)), initial=0.0)
+    return Level(mean=round(weighted_s / end_s, 1), peak=round(max(totals), 1))
 
 
 class Bar(msgspec.Struct, frozen=True):
-    """`met` is None if the simulation was too short to tell."""
+    """The target for one figure. `met` is None if the simulation was too short to tell."""
 
     name: str
     limit: float
@@ -72,7 +92,7 @@ class Bar(msgspec.Struct, frozen=True):
 
 
 class Sample(msgspec.Struct, frozen=True, array_like=True):
-    """A round with updates, or the worst figures of several in a row."""
+    """One point of the plot: a round with updates, or the worst figures of several consecutive rounds."""
 
     at_s: int
     counted: int
@@ -80,9 +100,9 @@ class Sample(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Document(msgspec.Struct, frozen=True, kw_only=True):
-    """The result. None means that the simulation had no such case."""
+    """The result of a simulation. A figure is None if the simulation had no such case."""
 
-    machine: computers.Machine
+    machine: harness.Machine
     cpu_s: float
     setup: Setup
     parameters: int
@@ -90,35 +110,35 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
     quorum: str
     rounds: int
     forks: int
-    """Records on any disk that follow the same record as another one."""
+    """The number of records, on any disk, that have the same predecessor as another one."""
     compute_share: float | None
-    """Time in inner steps, from a PC's first seat until it goes off."""
+    """The share of time that PCs spent in inner steps, from their first roster until they were switched off."""
     counted_share: float | None
-    """Tokens on record over all tokens that honest PCs trained, without the round that is open at the end."""
+    """The share of honest PCs' tokens that reached a record, without the round that is still open at the end."""
     newcomer_s: float | None
-    """The longest time from switching on to a counted update; `return_s` is the same for night PCs."""
+    """The longest time from switching on to a counted update. `return_s` is the same for night PCs."""
     return_s: float | None
     never_counted: int
     longest_pause_s: float
-    """Between two rounds with updates; `outage_pause_s` is the same while the server is down."""
+    """The longest time between two rounds with updates. `outage_pause_s` is the same while the server is down."""
     outage_pause_s: float | None
     largest_owner_share: float | None
-    """Median share of the chunks, over rounds with three dialable seats or more; `peak_owner_share` is the maximum."""
+    """The largest owner's share of the chunks, as the median of rounds with at least three dialable peers."""
     peak_owner_share: float | None
     leader_bytes_per_round: int
-    """All but model chunks and relayed frames, in the worst of the fullest rounds after the first."""
+    """The most bytes that a leader sent in a round with the most PCs, not counting model chunks and relayed frames."""
     busiest_bytes_per_round: int = 0
-    """The same for any machine and round, including the records that it gives to newcomers."""
+    """The same for any machine and any round, including the records that it serves to newcomers."""
     full_rounds: int = 0
-    """The most consecutive rounds that are on time and count every PC."""
+    """The largest number of consecutive rounds that are on time and count every PC."""
     on_time_share: float | None = None
-    """Rounds that follow the previous one within 1.1 times `round_seconds`."""
+    """The share of rounds that follow the previous one within 1.1 times `round_seconds`."""
     disk_bytes_per_day: int
-    """Growth of records, ledger and receipts at the busiest PC."""
+    """The growth of records, ledger and receipts at the busiest PC."""
     owner_disk_bytes_per_day: int | None = None
     other_disk_bytes_per_day: int | None = None
     written_bytes_per_day: int
-    """Also counts results, checkpoints, residuals, downloads and the inner optimizer's state."""
+    """All writes of the busiest PC, including results, checkpoints, residuals, downloads and optimizer state."""
     usual: Usual | None = None
     sent_bytes_per_day: int
     server_bytes_per_day: int
@@ -129,7 +149,7 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
     planned_tokens: int | None = None
     decay_day: float | None = None
     honest_named: int | None = None
-    """Healthy PCs that were named: some peer objected to their updates or means, or suggested a ban."""
+    """The number of healthy PCs that were named: some peer objected to their updates or means, or suggested a ban."""
     broken_named_s: float | None = None
     """The longest time from a PC's first broken update until it is named, or until the end."""
     broken_unnamed: int | None = None
@@ -143,59 +163,79 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
     cases: tuple[Case, ...] = ()
     errors: list[str]
     bars: list[Bar]
-    """The exit code does not depend on them."""
+    """The targets and their verdicts. The command's exit code does not depend on them."""
     samples: list[Sample]
 
 
 def document(
-    charter: Charter, setup: Setup, world: World, machines: Sequence[Machine], computer: computers.Machine, cpu_s: float
+    charter: Charter, setup: Setup, world: World, machines: Sequence[Machine], computer: harness.Machine, cpu_s: float
 ) -> Document:
-    log, usage = world.log, world.usage
-    end_s, rounds, server, pcs = setup.days * DAY_S, log.rounds(), machines[0], machines[setup.servers :]
+    """Compute all figures and bars of a finished simulation. `computer` is the real machine that ran it."""
+    log = world.log
+    end_s = setup.days * DAY_S
     round_s = max(_USUAL_ROUND_S, charter.training.round_seconds)
-    sessions = [session for session in log.sessions if session.is_pc]
-    honest = [session for session in sessions if not machines[session.host].link.host.fault]
-    nightly = [session for session in honest if machines[session.host].link.host.kind == "night"]
-    single = [session for session in honest if machines[session.host].link.host.kind == "steady"]
-    seated_s = sum((session.to_s or end_s) - session.seated_s for session in sessions if session.seated_s)
-    compute_share = _share(sum(session.computing_s for session in sessions), seated_s)
-    tokens = sum(session.tokens - _open_tokens(session, log.head, round_s) for session in honest)
-    counted_share = _share(sum(one.tokens for one in rounds), tokens)
-    pauses = list(pairwise([*([one.at_s for one in rounds] or [0.0]), end_s]))
-    without = [b - a for a, b in pauses for from_s, to_s in outages(setup) if a < to_s <= end_s and b > from_s]
-    owned = [one.owner_share for one in rounds if one.dialable >= 3]
-    fullest = max((one.counted for one in rounds), default=0)
-    leader_bytes = round(max((one.leader_bytes for one in rounds[1:] if one.counted == fullest), default=0))
-    on_time = [b.roster_s - a.roster_s <= _LATE * charter.training.round_seconds for a, b in pairwise(rounds)]
-    full_rounds = longest_row([one.counted == setup.peers for one in rounds], on_time)
+    rounds = log.rounds()
+    server = machines[0]
+    pcs = machines[setup.servers :]
 
-    def daily(size_bytes: float) -> int:
+    hosts = [machine.link.host for machine in machines]
+    sessions = [session for session in log.sessions if session.is_pc]
+    honest_sessions = [session for session in sessions if not hosts[session.host].fault]
+    night_sessions = [session for session in honest_sessions if hosts[session.host].kind == "night"]
+    steady_sessions = [session for session in honest_sessions if hosts[session.host].kind == "steady"]
+
+    # How much of the PCs' time and work was useful.
+    participating_s = sum((session.to_s or end_s) - session.seated_s for session in sessions if session.seated_s)
+    compute_share = _share(sum(session.computing_s for session in sessions), participating_s)
+    trained_tokens = sum(session.tokens - _open_tokens(session, log.head, round_s) for session in honest_sessions)
+    counted_share = _share(sum(record.tokens for record in rounds), trained_tokens)
+
+    # How steadily the rounds followed each other.
+    commit_times_s = [record.at_s for record in rounds] or [0.0]
+    pauses = list(pairwise([*commit_times_s, end_s]))
+    outage_pause_s = _longest_outage_pause_s(pauses, setup)
+    max_gap_s = _ON_TIME_FACTOR * charter.training.round_seconds
+    on_time = [later.roster_s - earlier.roster_s <= max_gap_s for earlier, later in pairwise(rounds)]
+    full_rounds = longest_row([record.counted == setup.peers for record in rounds], on_time)
+
+    # How evenly the load was spread.
+    owner_shares = [record.owner_share for record in rounds if record.dialable >= 3]
+    max_counted = max((record.counted for record in rounds), default=0)
+    fullest_rounds = [record for record in rounds[1:] if record.counted == max_counted]
+    leader_bytes = round(max((record.leader_bytes for record in fullest_rounds), default=0))
+
+    def per_day(size_bytes: float) -> int:
         return round(size_bytes / setup.days)
 
-    def most(figure: int, of_owners: bool | None = None) -> int | None:
-        return None if (size_bytes := usage.most(figure, of_owners=of_owners)) is None else daily(size_bytes)
+    def max_per_day(figure: int, of_owners: bool | None = None) -> int | None:
+        size_bytes = world.usage.most(figure, of_owners=of_owners)
+        return None if size_bytes is None else per_day(size_bytes)
 
-    of_owner, of_other, written_bytes = most(GROWTH, True), most(GROWTH, False), most(WRITTEN) or 0
+    owner_growth_bytes = max_per_day(GROWTH, of_owners=True)
+    other_growth_bytes = max_per_day(GROWTH, of_owners=False)
+    written_bytes = max_per_day(WRITTEN) or 0
     planned_days = (charter.run.expires - charter.run.created) / DAY_S
     decay_day = _decay_day(charter, setup, rounds, machines, planned_days)
-    is_a_day = setup.days >= 1
+
+    is_whole_day = setup.days >= 1
     bars = [
         _bar("forks", log.forks, le, 0),
-        _bar("compute_share", compute_share, ge, _COMPUTE_SHARE),
-        _bar("counted_share", counted_share, ge, _COUNTED_SHARE),
-        Bar("newcomer_s", _NEWCOMER_S, all_count_within(single, _NEWCOMER_S, end_s)),
-        Bar("return_s", _RETURN_S, all_count_within(nightly, _RETURN_S, end_s)),
-        _bar("outage_pause_s", max(without, default=None), le, _PAUSE_ROUNDS * round_s),
+        _bar("compute_share", compute_share, ge, _MIN_COMPUTE_SHARE),
+        _bar("counted_share", counted_share, ge, _MIN_COUNTED_SHARE),
+        Bar("newcomer_s", _MAX_NEWCOMER_WAIT_S, all_count_within(steady_sessions, _MAX_NEWCOMER_WAIT_S, end_s)),
+        Bar("return_s", _MAX_RETURN_WAIT_S, all_count_within(night_sessions, _MAX_RETURN_WAIT_S, end_s)),
+        _bar("outage_pause_s", outage_pause_s, le, _MAX_PAUSE_ROUNDS * round_s),
         _bar("errors", len(log.errors), le, 0),
-        _bar("leader_bytes_per_round", leader_bytes or None, le, _LEADER_BYTES),
-        _bar("other_disk_bytes_per_day", of_other if is_a_day else None, le, _GROWTH_BYTES),
-        _bar("owner_disk_bytes_per_day", of_owner if is_a_day else None, le, _OWNER_GROWTH_BYTES),
-        _bar("written_bytes_per_day", written_bytes if is_a_day else None, le, _WRITTEN_BYTES),
+        _bar("leader_bytes_per_round", leader_bytes or None, le, _MAX_LEADER_BYTES),
+        _bar("other_disk_bytes_per_day", other_growth_bytes if is_whole_day else None, le, _MAX_GROWTH_BYTES),
+        _bar("owner_disk_bytes_per_day", owner_growth_bytes if is_whole_day else None, le, _MAX_OWNER_GROWTH_BYTES),
+        _bar("written_bytes_per_day", written_bytes if is_whole_day else None, le, _MAX_WRITTEN_BYTES),
         bar_of_the_decay(decay_day, planned_days, setup),
     ]
     if setup.holds_state:
-        can_tell = full_rounds >= _FULL_ROUNDS or end_s / round_s >= _FULL_ROUNDS + _OPEN_ROUNDS
-        bars.append(_bar("full_rounds", full_rounds if can_tell else None, ge, _FULL_ROUNDS))
+        had_enough_time = end_s / round_s >= _MIN_FULL_ROUNDS + _OPEN_ROUNDS
+        can_judge = full_rounds >= _MIN_FULL_ROUNDS or had_enough_time
+        bars.append(_bar("full_rounds", full_rounds if can_judge else None, ge, _MIN_FULL_ROUNDS))
 
     plain = Document(
         machine=computer,
@@ -208,26 +248,26 @@ def document(
         forks=log.forks,
         compute_share=compute_share,
         counted_share=counted_share,
-        newcomer_s=_longest_wait_s(single, end_s),
-        return_s=_longest_wait_s(nightly, end_s),
+        newcomer_s=_longest_wait_s(steady_sessions, end_s),
+        return_s=_longest_wait_s(night_sessions, end_s),
         never_counted=sum(session.counted_s is None for session in sessions),
-        longest_pause_s=round(max(b - a for a, b in pauses)),
-        outage_pause_s=round(max(without)) if without else None,
-        largest_owner_share=median(owned) if owned else None,
-        peak_owner_share=max(owned, default=None),
+        longest_pause_s=round(max(to_s - from_s for from_s, to_s in pauses)),
+        outage_pause_s=None if outage_pause_s is None else round(outage_pause_s),
+        largest_owner_share=median(owner_shares) if owner_shares else None,
+        peak_owner_share=max(owner_shares, default=None),
         leader_bytes_per_round=leader_bytes,
-        busiest_bytes_per_round=round(max((one.busiest_bytes for one in rounds[1:]), default=0)),
+        busiest_bytes_per_round=round(max((record.busiest_bytes for record in rounds[1:]), default=0)),
         full_rounds=full_rounds,
         on_time_share=_share(sum(on_time), len(on_time)) if charter.training.round_seconds else None,
-        disk_bytes_per_day=most(GROWTH) or 0,
-        owner_disk_bytes_per_day=of_owner,
-        other_disk_bytes_per_day=of_other,
+        disk_bytes_per_day=max_per_day(GROWTH) or 0,
+        owner_disk_bytes_per_day=owner_growth_bytes,
+        other_disk_bytes_per_day=other_growth_bytes,
         written_bytes_per_day=written_bytes,
-        usual=usage.usual(charter),
-        sent_bytes_per_day=daily(max(sum(pc.link.sent_bytes.values()) for pc in pcs)),
-        server_bytes_per_day=daily(sum(server.link.sent_bytes.values())),
-        dht_bytes_per_day=daily(max(pc.link.sent_bytes[DHT] for pc in pcs)),
-        on=swarm_size(sessions, [machine.link.host.speed for machine in machines], end_s),
+        usual=world.usage.usual(charter),
+        sent_bytes_per_day=per_day(max(sum(pc.link.sent_bytes.values()) for pc in pcs)),
+        server_bytes_per_day=per_day(sum(server.link.sent_bytes.values())),
+        dht_bytes_per_day=per_day(max(pc.link.sent_bytes[DHT] for pc in pcs)),
+        on=swarm_size(sessions, [host.speed for host in hosts], end_s),
         enough=predict_useful_size(charter) if charter.training.round_seconds else None,
         planned_days=planned_days,
         planned_tokens=charter.lr_decay.tokens or None,
@@ -236,35 +276,59 @@ def document(
         bars=bars,
         samples=_samples(rounds),
     )
-    return plain if world.conduct is None else with_rough_bars(plain, world.conduct, nightly)
+    if world.conduct is None:
+        return plain
+    return with_rough_bars(plain, world.conduct, night_sessions)
 
 
-def with_rough_bars(plain: Document, conduct: Conduct, nightly: Sequence[Session]) -> Document:
-    """A PC that was never named, or never counted, adds its whole wait, and meets no bar."""
-    end_s, broken = plain.setup.days * DAY_S, conduct.broken.values()
-    named_s = max((round((case.named_s or end_s) - (case.broken_s or 0)) for case in broken), default=None)
-    unnamed = sum(case.named_s is None for case in broken)
-    can_tell = (named_s or 0) > _NAMED_S or len(broken) - unnamed == conduct.faulty_pcs
-    unearned = _share(conduct.unearned_credit, conduct.credit)
-    arrivals = [one for one in nightly if any(from_s <= one.from_s < to_s for from_s, to_s in outages(plain.setup))]
+def _longest_outage_pause_s(pauses: Sequence[tuple[float, float]], setup: Setup) -> float | None:
+    """Return the longest pause that overlaps an outage of the server, among outages that ended in time."""
+    end_s = setup.days * DAY_S
+    durations_s: list[float] = []
+    for outage_from_s, outage_to_s in outages(setup):
+        if outage_to_s <= end_s:
+            durations_s += [to_s - from_s for from_s, to_s in pauses if from_s < outage_to_s and to_s > outage_from_s]
+    return max(durations_s, default=None)
+
+
+def with_rough_bars(plain: Document, conduct: Conduct, night_sessions: Sequence[Session]) -> Document:
+    """Add the figures and bars of a rough run to a result.
+
+    A broken PC that was never named, or a PC that was never counted, has waited until the end, and meets no bar.
+    """
+    end_s = plain.setup.days * DAY_S
+    broken = conduct.broken.values()
+    unnamed_times_s = [round((case.named_s or end_s) - (case.broken_s or 0)) for case in broken]
+    longest_unnamed_s = max(unnamed_times_s, default=None)
+    never_named = sum(case.named_s is None for case in broken)
+    are_all_named = len(broken) - never_named == conduct.faulty_pcs
+    can_judge_naming = are_all_named or (longest_unnamed_s or 0) > _MAX_UNNAMED_S
+    unearned_share = _share(conduct.unearned_credit, conduct.credit)
+
+    outage_arrivals = [
+        session
+        for session in night_sessions
+        if any(from_s <= session.from_s < to_s for from_s, to_s in outages(plain.setup))
+    ]
+    late_arrivals = sum(all_count_within([session], _MAX_ARRIVAL_WAIT_S, end_s) is False for session in outage_arrivals)
     return msgspec.structs.replace(
         plain,
         honest_named=len(conduct.honest_named),
-        broken_named_s=named_s,
-        broken_unnamed=unnamed,
-        unearned_credit_share=unearned,
+        broken_named_s=longest_unnamed_s,
+        broken_unnamed=never_named,
+        unearned_credit_share=unearned_share,
         checked_credit_share=_share(conduct.checked_credit, conduct.credit),
         audit_share=_share(conduct.spot_check_tokens, conduct.credit),
-        outage_arrival_s=_longest_wait_s(arrivals, end_s),
-        late_arrivals=sum(all_count_within([one], _ARRIVAL_S, end_s) is False for one in arrivals),
+        outage_arrival_s=_longest_wait_s(outage_arrivals, end_s),
+        late_arrivals=late_arrivals,
         cases=(*broken, *conduct.honest_named.values()),
         bars=[
-            *(bar for bar in plain.bars if bar.name in _ALSO_ROUGH),
-            _bar("longest_pause_s", plain.longest_pause_s, le, _ROUGH_PAUSE_S),
+            *(bar for bar in plain.bars if bar.name in _BARS_KEPT_WHEN_ROUGH),
+            _bar("longest_pause_s", plain.longest_pause_s, le, _MAX_ROUGH_PAUSE_S),
             _bar("honest_named", len(conduct.honest_named), le, 0),
-            _bar("broken_named_s", named_s if can_tell else None, le, _NAMED_S),
-            _bar("unearned_credit_share", unearned if broken else None, le, _UNEARNED_SHARE),
-            Bar("outage_arrival_s", _ARRIVAL_S, all_count_within(arrivals, _ARRIVAL_S, end_s)),
+            _bar("broken_named_s", longest_unnamed_s if can_judge_naming else None, le, _MAX_UNNAMED_S),
+            _bar("unearned_credit_share", unearned_share if broken else None, le, _MAX_UNEARNED_SHARE),
+            Bar("outage_arrival_s", _MAX_ARRIVAL_WAIT_S, all_count_within(outage_arrivals, _MAX_ARRIVAL_WAIT_S, end_s)),
         ],
     )
 
@@ -276,62 +340,83 @@ def _bar(name: str, figure: float | None, meets: Callable[[float, float], bool],
 def _decay_day(
     charter: Charter, setup: Setup, rounds: Sequence[Round], machines: Sequence[Machine], planned_days: float
 ) -> float | None:
-    """When the rate begins to decay, if a GPU that is on keeps putting tokens on record at the simulated pace."""
-    on_record = sum(count_tokens(charter, one.claims) for one in rounds)
-    if not (charter.lr_decay.tokens and on_record):
+    """Extrapolate the day on which the learning rate begins to decay, from the tokens per GPU in the simulation."""
+    recorded_tokens = sum(count_tokens(charter, record.claims) for record in rounds)
+    if not (charter.lr_decay.tokens and recorded_tokens):
         return None
     end_s = rounds[-1].roster_s
-    _, gpus = mean_swarm((machine.link.host for machine in machines), end_s)
-    _, later_gpus = expected_swarm(setup, min(planned_days, _MAX_HABIT_DAYS))  # the first day has a short night
-    daily = on_record * (DAY_S / end_s) * (later_gpus / gpus)
-    return round((1 - DECAY_SHARE) * charter.lr_decay.tokens / daily, 2)
+    _, simulated_gpus = mean_swarm((machine.link.host for machine in machines), end_s)
+    # The first day has a short night, so later days have more GPUs on average.
+    _, later_gpus = expected_swarm(setup, min(planned_days, _MAX_HABIT_DAYS))
+    tokens_per_day = recorded_tokens * (DAY_S / end_s) * (later_gpus / simulated_gpus)
+    return round((1 - DECAY_SHARE) * charter.lr_decay.tokens / tokens_per_day, 2)
 
 
 def bar_of_the_decay(decay_day: float | None, planned_days: float, setup: Setup) -> Bar:
-    """The decay must begin in the last fifth of the planned days."""
+    """Judge whether the learning rate's decay begins in the last fifth of the planned days."""
     first_day = round((1 - DECAY_SHARE) * planned_days, 2)
-    is_short = setup.days < (_DAYS_WITH_STATE if setup.holds_state else 1)
-    return Bar("decay_day", first_day, None if decay_day is None or is_short else first_day <= decay_day < planned_days)
+    min_days = _DECAY_DAYS_WITHOUT_DOWNLOADS if setup.holds_state else 1
+    if decay_day is None or setup.days < min_days:
+        return Bar("decay_day", first_day, None)
+    return Bar("decay_day", first_day, first_day <= decay_day < planned_days)
 
 
 def longest_row(are_full: Sequence[bool], on_time: Sequence[bool]) -> int:
-    """The most full rounds in a row that keep the clock. `on_time` begins with the second round."""
-    longest = row = 0
-    for is_full, follows in zip(are_full, (False, *on_time), strict=False):
-        row = (row + 1 if follows else 1) if is_full else 0
-        longest = max(longest, row)
+    """Return the longest streak of full rounds that follow each other on time. `on_time` starts at the second round."""
+    longest = 0
+    streak = 0
+    for is_full, is_on_time in zip(are_full, (False, *on_time), strict=False):
+        if not is_full:
+            streak = 0
+        elif is_on_time:
+            streak += 1
+        else:
+            streak = 1
+        longest = max(longest, streak)
     return longest
 
 
 def all_count_within(sessions: Sequence[Session], limit_s: float, end_s: float) -> bool | None:
-    """Whether every PC was counted in time; None while one may still be."""
+    """Return whether every PC was counted within the limit, or None if it is too early to tell."""
     longest_s = _longest_wait_s(sessions, end_s)
     if longest_s is not None and longest_s > limit_s:
         return False
-    return True if sessions and all(session.counted_s for session in sessions) else None
+    if sessions and all(session.counted_s for session in sessions):
+        return True
+    return None
 
 
 def _longest_wait_s(sessions: Sequence[Session], end_s: float) -> float | None:
-    """A PC that was never counted has waited for as long as it was on."""
-    return max((round((one.counted_s or one.to_s or end_s) - one.from_s) for one in sessions), default=None)
+    """Return the longest wait for a first counted update. A PC that was never counted waited as long as it was on."""
+    waits_s = [round((session.counted_s or session.to_s or end_s) - session.from_s) for session in sessions]
+    return max(waits_s, default=None)
 
 
 def _open_tokens(session: Session, head: int, round_s: float) -> float:
-    """Tokens whose round was still to come when the simulation ended. Those of a stuck trainer count as lost."""
+    """Return the tokens whose round was still to come when the simulation ended. A stuck trainer's count as lost."""
     if session.to_s is not None:
         return 0.0
-    round_number, handed_over = session.handed_over
-    waiting = session.open_tokens + (handed_over if round_number > head else 0)
-    return min(waiting, _OPEN_ROUNDS * round_s * session.tokens_per_s)
+    pending_tokens = session.open_tokens
+    last_round, last_tokens = session.handed_over
+    if last_round > head:
+        pending_tokens += last_tokens
+    return min(pending_tokens, _OPEN_ROUNDS * round_s * session.tokens_per_s)
 
 
 def _samples(rounds: Sequence[Round]) -> list[Sample]:
-    pauses_s = [0.0, *(after.at_s - before.at_s for before, after in pairwise(rounds))]
-    size = 1 + len(rounds) // _SAMPLES
-    return [
-        Sample(round(rounds[some][-1].at_s), min(one.counted for one in rounds[some]), round(max(pauses_s[some])))
-        for some in (slice(first, first + size) for first in range(0, len(rounds), size))
-    ]
+    """Reduce the rounds to a few hundred points, each with the worst figures of the rounds that it covers."""
+    pauses_s = [0.0, *(later.at_s - earlier.at_s for earlier, later in pairwise(rounds))]
+    rounds_per_sample = 1 + len(rounds) // _MAX_SAMPLES
+    samples: list[Sample] = []
+    for first in range(0, len(rounds), rounds_per_sample):
+        window = slice(first, first + rounds_per_sample)
+        sample = Sample(
+            at_s=round(rounds[window][-1].at_s),
+            counted=min(record.counted for record in rounds[window]),
+            pause_s=round(max(pauses_s[window])),
+        )
+        samples.append(sample)
+    return samples
 
 
 def _share(part: float, whole: float) -> float | None:

@@ -1,7 +1,7 @@
 """Real updates for the rough run: each PC trains a tiny transformer on Python's manual, and some do it wrongly.
 
-The model's weights are the simulation's vector, so guards and codecs get real gradients under Muon and AdamW. A
-broken PC claims text like a sound one, and its fault spoils the audits that it makes for others.
+The model's weights are the simulation's vector, so the guards and codecs see real gradients under Muon and AdamW. A
+broken PC claims text just like a healthy one, and its fault also spoils the spot checks that it makes for others.
 
 Shapes: N elements of the vector, F of a fragment, S steps, B sequences, L tokens, D the model's width, H heads.
 """
@@ -26,25 +26,34 @@ from swarm.net import wire
 from swarm.node.spot_checks.trainer_side import MAX_CLAIMED, SpotCheck
 from swarm.vector.grid import Vector
 
-_VOCABULARY, _WIDTH, _HIDDEN, _HEADS, _LENGTH, _BATCH = 64, 64, 352, 4, 32, 4
-_LAYER = (3 * _WIDTH, _WIDTH), (_WIDTH, _WIDTH), (_HIDDEN, _WIDTH), (_WIDTH, _HIDDEN)
-_SHAPES = (_VOCABULARY, _WIDTH), *_LAYER, *_LAYER, (_VOCABULARY, _WIDTH)
+_VOCABULARY = 64
+_WIDTH = 64
+_HIDDEN = 352
+_HEADS = 4
+_LENGTH = 32
+_BATCH = 4
+_LAYER_SHAPES = ((3 * _WIDTH, _WIDTH), (_WIDTH, _WIDTH), (_HIDDEN, _WIDTH), (_WIDTH, _HIDDEN))
+"""The matrices of one layer: the attention's input and output, and the MLP's input and output."""
+_SHAPES = ((_VOCABULARY, _WIDTH), *_LAYER_SHAPES, *_LAYER_SHAPES, (_VOCABULARY, _WIDTH))
+"""The embedding, two layers, and the output head."""
 _SIZES = [rows * columns for rows, columns in _SHAPES]
 PARAMETERS = sum(_SIZES)
-_REAL_STEPS, _MAX_STEPS = 8, 16
-"""A step here stands for so many real ones, or for more if an update would take too many."""
+_REAL_STEPS_PER_STEP = 8
+"""Each step of the tiny model stands for this many real ones, or for more if an update would exceed `_MAX_STEPS`."""
+_MAX_STEPS = 16
 _CHECK_SLOWDOWN = 1.25
-"""Assumed time of a sequence in an audit, over that of one in a step."""
-_IDLE_CLAIMS = 16
-"""An idle PC claims this many times the tokens of its GPU: the most that a guarded run weighs."""
+"""The assumed time of a sequence in a spot check, relative to one in a training step."""
+_IDLE_CLAIM_FACTOR = 16
+"""An idle PC claims this many times the tokens of its GPU, which is the most that a guarded run accepts."""
 _WORDS = " ".join(reference_pages()).upper().split()
 _TEXT = np.frombuffer(" ".join(_WORDS).encode(), np.uint8) % _VOCABULARY
-_APART_LL = torch.arange(_LENGTH) - torch.arange(_LENGTH)[:, None]
-_ALIBI_HLL = (_APART_LL * 0.4 ** torch.arange(_HEADS)[:, None, None]).masked_fill(_APART_LL > 0, -math.inf)
+_DISTANCE_LL = torch.arange(_LENGTH) - torch.arange(_LENGTH)[:, None]
+_ALIBI_HLL = (_DISTANCE_LL * 0.4 ** torch.arange(_HEADS)[:, None, None]).masked_fill(_DISTANCE_LL > 0, -math.inf)
+"""The causal attention mask with ALiBi's linear biases, which replace position embeddings."""
 
 
 class Text:
-    """For examiners: one long shard that repeats the manual, so that a claim can list its real number of places."""
+    """The corpus that spot checks read: one shard that repeats the manual, long enough for a claim of real size."""
 
     def shard_bytes(self, corpus: str, shard: int) -> int:
         return _TEXT.size * MAX_CLAIMED
@@ -54,58 +63,73 @@ class Text:
 
 
 def starts(host: int, round_number: int, real_steps: int) -> NDArray[np.int64]:
-    """[S, B]: where the sequences of a PC's round begin."""
-    steps = min(_MAX_STEPS, math.ceil(real_steps / _REAL_STEPS))
+    """Return the positions in the text at which the sequences of a PC's round begin, with shape [S, B]."""
+    steps = min(_MAX_STEPS, math.ceil(real_steps / _REAL_STEPS_PER_STEP))
     return np.random.default_rng((host, round_number)).integers(_TEXT.size - _LENGTH, size=(steps, _BATCH))
 
 
 def batches(host: int, round_number: int, real_steps: int) -> Tensor:
-    """The text that a PC claims for a round, [S, B, L + 1]."""
-    return torch.as_tensor(_TEXT[starts(host, round_number, real_steps)[..., None] + np.arange(_LENGTH + 1)]).long()
+    """Return the tokens that a PC claims for a round, with shape [S, B, L + 1]."""
+    positions_SBL = starts(host, round_number, real_steps)[..., None] + np.arange(_LENGTH + 1)
+    return torch.as_tensor(_TEXT[positions_SBL]).long()
 
 
 def loss(weights_N: Tensor, tokens_BL: Tensor) -> Tensor:
-    def normed(x_BLD: Tensor, matrix: Tensor) -> Tensor:
+    """Return the next-token loss of a two-layer transformer whose weights are one flat vector."""
+
+    def norm_and_project(x_BLD: Tensor, matrix: Tensor) -> Tensor:
         return functional.layer_norm(x_BLD, (_WIDTH,)) @ matrix.mT
 
     embedding, *hidden, head = _matrices(weights_N)
     x_BLD = functional.one_hot(tokens_BL[:, :-1], _VOCABULARY).float() @ embedding
     for qkv, out, up, down in (hidden[:4], hidden[4:]):
-        q, k, v = normed(x_BLD, qkv).view(len(x_BLD), _LENGTH, 3, _HEADS, -1).permute(2, 0, 3, 1, 4)
-        x_BLD = x_BLD + functional.scaled_dot_product_attention(q, k, v, _ALIBI_HLL).transpose(1, 2).flatten(2) @ out.mT
-        x_BLD = x_BLD + normed(x_BLD, up).relu() @ down.mT
-    return functional.cross_entropy(normed(x_BLD, head).flatten(0, 1), tokens_BL[:, 1:].flatten())
+        q, k, v = norm_and_project(x_BLD, qkv).view(len(x_BLD), _LENGTH, 3, _HEADS, -1).permute(2, 0, 3, 1, 4)
+        attended_BLD = functional.scaled_dot_product_attention(q, k, v, _ALIBI_HLL).transpose(1, 2).flatten(2)
+        x_BLD = x_BLD + attended_BLD @ out.mT
+        x_BLD = x_BLD + norm_and_project(x_BLD, up).relu() @ down.mT
+    logits = norm_and_project(x_BLD, head)
+    return functional.cross_entropy(logits.flatten(0, 1), tokens_BL[:, 1:].flatten())
 
 
 def gradient(weights_N: Tensor, tokens_BL: Tensor) -> Tensor:
-    """With a row of weights for each sequence, a row for each sequence."""
+    """Return the loss's gradient. Given one row of weights for each sequence, it returns one gradient for each."""
     weights_N = weights_N.detach().requires_grad_()
     return torch.autograd.grad(loss(weights_N, tokens_BL), weights_N)[0]
 
 
 def _matrices(vector_N: Tensor) -> list[Tensor]:
+    """Return views of the model's matrices in a flat vector."""
     parts = torch.split(vector_N[..., :PARAMETERS], _SIZES, -1)
     return [part.unflatten(-1, shape) for part, shape in zip(parts, _SHAPES, strict=True)]
 
 
 class Learner:
-    """The `trainer.Updates` and the `CheckedTrainer` of one PC's process."""
+    """Trains the tiny model for one PC. It supplies that PC's updates, and makes the spot checks that it is given."""
 
     def __init__(self, run: Run, conduct: Conduct, number: int, host: Host) -> None:
         torch.set_num_threads(1)  # more threads only wait for each other at this size
-        self._run, self._conduct, self._number, self._host = run, conduct, number, host
-        self._weights_N, self._gradient_N = torch.zeros(run.grid.elements), torch.zeros(run.grid.elements)
+        self._run = run
+        self._conduct = conduct
+        self._number = number
+        self._host = host
+        self._weights_N = torch.zeros(run.grid.elements)
+        self._gradient_N = torch.zeros(run.grid.elements)
         self._unsent_N = np.zeros(run.grid.elements, np.float32)
-        self._sent: dict[int, Vector] = {}
-        """The last update of each fragment."""
-        self._steps: dict[int, int] = {}
-        self._audit: SpotCheck | None = None
-        self._cosines, self._passes_left = wire.Cosines(), 0.0
+        """The local progress on fragments whose round has not come yet."""
+        self._last_updates: dict[int, Vector] = {}
+        """The last update of each fragment, which a PC with the fault "repeats" sends again."""
+        self._steps_by_round: dict[int, int] = {}
+        self._spot_check: SpotCheck | None = None
+        self._passes_left = 0.0
+        self._cosines = wire.Cosines()
         self._noise = torch.Generator().manual_seed(number)
-        embedding, *hidden, head = matrices = _matrices(self._weights_N)
-        for matrix, its_gradient in zip(matrices, _matrices(self._gradient_N), strict=True):
-            matrix.grad = its_gradient
-        recipe, decay = run.charter.training.recipe, run.charter.training.inner_weight_decay
+
+        matrices = _matrices(self._weights_N)
+        for matrix, matrix_gradient in zip(matrices, _matrices(self._gradient_N), strict=True):
+            matrix.grad = matrix_gradient
+        embedding, *hidden, head = matrices
+        recipe = run.charter.training.recipe
+        decay = run.charter.training.inner_weight_decay
         self._optimizers: list[Any] = [
             Muon(hidden, lr=0.0, weight_decay=decay, dtype=torch.float32, momentum=recipe.muon_momentum),
             torch.optim.AdamW((embedding, head), 0.0, (recipe.beta1, recipe.beta2), weight_decay=decay, fused=True),
@@ -113,38 +137,61 @@ class Learner:
 
     @property
     def _fault(self) -> str:
+        """The fault that this PC has at the moment, or "" while it is healthy."""
         return self._host.fault if monotonic_s() >= self._host.trouble_from_s else ""
 
-    def claim(self, round_number: int) -> wire.Claim:
-        steps = self._steps.get(round_number, 0)
-        count = steps * self._run.charter.training.batch_size * (_IDLE_CLAIMS if self._fault == "idle" else 1)
-        places = np.resize(starts(self._number, round_number, steps), count := min(count, MAX_CLAIMED))
-        read = wire.Sequences(TEXT.digest, 0, 1, tuple((places + _TEXT.size * np.arange(count)).tolist()))
-        return wire.Claim((read,), can_audit=True)
+    def _claimed_steps(self, steps: int) -> int:
+        return steps * _IDLE_CLAIM_FACTOR if self._fault == "idle" else steps
 
-    def give(self, audit: SpotCheck) -> None:
-        self._audit, self._passes_left = audit, len(audit.sequences)
+    def claim(self, round_number: int) -> wire.Claim:
+        """List the sequences that this PC claims to have trained on in a round."""
+        steps = self._steps_by_round.get(round_number, 0)
+        count = min(self._claimed_steps(steps) * self._run.charter.training.batch_size, MAX_CLAIMED)
+        # A real claim lists distinct positions, so each sequence refers to another repetition of the text.
+        positions = np.resize(starts(self._number, round_number, steps), count) + _TEXT.size * np.arange(count)
+        sequences = wire.Sequences(TEXT.digest, 0, 1, tuple(positions.tolist()))
+        return wire.Claim((sequences,), can_audit=True)
+
+    def give(self, spot_check: SpotCheck) -> None:
+        """Accept a spot check, to be made alongside the next steps."""
+        self._spot_check = spot_check
+        self._passes_left = len(spot_check.sequences)
 
     def cosines(self) -> wire.Cosines:
         return self._cosines
 
     def check_beside(self, steps: int, step_s: float) -> float:
-        if (audit := self._audit) is None:
+        """Spend time on the current spot check alongside `steps` steps, and return the seconds that this takes."""
+        spot_check = self._spot_check
+        if spot_check is None:
             return 0.0
+
+        # First let the time of the real model's passes go by, and then compute the whole result at once.
         training = self._run.charter.training
         pass_s = _CHECK_SLOWDOWN * step_s / training.batch_size
-        if passes := min(self._passes_left, steps * training.batch_size / 2):
+        passes = min(self._passes_left, steps * training.batch_size / 2)
+        if passes:
             self._passes_left -= passes
             self._conduct.spot_check_tokens += round(_CHECK_SLOWDOWN * passes * training.sequence_length)
             return passes * pass_s
-        directions_Pn = np.stack([_levelled(update_n) for update_n in audit.updates(self._run)])
-        places, rows = audit.places(self._run), list[tuple[float, ...]]()
-        for tokens_BL in torch.tensor([list(data[: _LENGTH + 1]) for data in audit.sequences]).split(2 * _BATCH):
-            gradients_BN = np.asarray(self._gradient(self._weights_N.expand(len(tokens_BL), -1), tokens_BL))
-            for gradient_n in np.hstack([gradients_BN[:, at] for at in places]):
-                rows.append(tuple((directions_Pn @ _levelled(gradient_n)).clip(-1, 1).tolist()))
-        self._audit, self._cosines = None, wire.Cosines(audit.opened.id, tuple(rows), len(rows) * pass_s)
+
+        rows = self._measure_cosines(spot_check)
+        self._cosines = wire.Cosines(spot_check.opened.id, tuple(rows), len(rows) * pass_s)
+        self._spot_check = None
         return 0.0
+
+    def _measure_cosines(self, spot_check: SpotCheck) -> list[tuple[float, ...]]:
+        """Return for each sequence the cosines between its gradient and the updates under check."""
+        directions_Pn = np.stack([_normalise_blocks(update_n) for update_n in spot_check.updates(self._run)])
+        places = spot_check.places(self._run)
+        all_tokens_BL = torch.tensor([list(data[: _LENGTH + 1]) for data in spot_check.sequences])
+        rows: list[tuple[float, ...]] = []
+        for tokens_BL in all_tokens_BL.split(2 * _BATCH):
+            gradients_BN = np.asarray(self._gradient(self._weights_N.expand(len(tokens_BL), -1), tokens_BL))
+            for gradient_n in np.hstack([gradients_BN[:, place] for place in places]):
+                cosines_P = directions_Pn @ _normalise_blocks(gradient_n)
+                rows.append(tuple(cosines_P.clip(-1, 1).tolist()))
+        return rows
 
     def _gradient(self, weights_N: Tensor, tokens_BL: Tensor) -> Tensor:
         if self._fault == "noise":
@@ -158,19 +205,23 @@ class Learner:
 
     def make(self, round_number: int, base_N: Vector, steps: int) -> tuple[Vector, int]:
         fragment = self._run.fragments.of_round(round_number)
-        fault, self._steps[round_number] = self._fault, steps
-        if fault == "repeats" and fragment in self._sent:
+        self._steps_by_round[round_number] = steps
+        if self._fault == "repeats" and fragment in self._last_updates:
             self._conduct.broke(self._number, round_number)
-            return self._sent[fragment].copy(), steps
-        if fault in ("noise", "idle") and steps:
+            return self._last_updates[fragment].copy(), steps
+        if self._fault in ("noise", "idle") and steps:
             self._conduct.broke(self._number, round_number)
+
         self._weights_N.copy_(torch.as_tensor(base_N - self._unsent_N))
         self._train(batches(self._number, round_number, steps), steps)
         self._unsent_N = base_N - np.asarray(self._weights_N)
-        update_F = self._sent[fragment] = np.empty(self._run.fragments.grid(fragment).elements, np.float32)
-        for there, here in self._run.fragments.places(fragment):
-            update_F[here], self._unsent_N[there] = self._unsent_N[there], 0
-        return update_F.copy(), steps * (_IDLE_CLAIMS if fault == "idle" else 1)
+
+        update_F = np.empty(self._run.fragments.grid(fragment).elements, np.float32)
+        for in_vector, in_fragment in self._run.fragments.places(fragment):
+            update_F[in_fragment] = self._unsent_N[in_vector]
+            self._unsent_N[in_vector] = 0
+        self._last_updates[fragment] = update_F
+        return update_F.copy(), self._claimed_steps(steps)
 
     def _train(self, tokens_SBL: Tensor, real_steps: int) -> None:
         training = self._run.charter.training
@@ -179,13 +230,17 @@ class Learner:
         for tokens_BL in tokens_SBL:
             self._gradient_N.copy_(self._gradient(self._weights_N, tokens_BL))
             for optimizer in self._optimizers:
-                # An update grows with about the root of its steps.
+                # An update grows with about the square root of its steps, so fewer steps need a higher rate.
                 optimizer.param_groups[0]["lr"] = rate * math.sqrt(real_steps / len(tokens_SBL))
                 optimizer.step()
 
 
-def _levelled(values_n: Vector) -> Vector:
-    """At length 1, with blocks of equal length: a cheap stand-in for the whitening of `peers.training.spot_checks`."""
+def _normalise_blocks(values_n: Vector) -> Vector:
+    """Scale a vector to length 1, with equal length in every non-zero block.
+
+    This is a cheap stand-in for the whitening in `peers.training.spot_checks`.
+    """
     blocks = values_n.reshape(-1, 128)
     lengths = np.sqrt(np.einsum("ij,ij->i", blocks, blocks))[:, None]
-    return np.divide(blocks, np.where(lengths, lengths * np.float32(np.count_nonzero(lengths) ** 0.5), 1)).ravel()
+    divisors = np.where(lengths, lengths * np.float32(np.count_nonzero(lengths) ** 0.5), 1)
+    return np.divide(blocks, divisors).ravel()

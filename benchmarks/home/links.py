@@ -11,126 +11,152 @@ from benchmarks.home.day import Host
 from swarm.clock import monotonic_s
 from swarm.net.tcp.stripes import MAX_STRIPES
 
-DHT, RELAYED, TEXT = b"DHT", b"RelayData", b"Text"
+# Kinds of traffic. Most are the class names of frames.
+DHT = b"DHT"
+RELAYED = b"RelayData"
+TEXT = b"Text"
 REDUCED = (b"Part", b"Sum", b"ChunkResult")
-_GOODPUT = 0.94
-"""The part of a link that headers and acknowledgements leave."""
-_QUEUE_S = 0.05
-"""Assumed wait in the router of a busy link."""
-_SOON_S = 1e-6
-_WINDOW_BYTES, _KEPT_ROUNDS = 4_000_000, 3
-"""As in `swarm.net.tcp.rates`."""
 _NOT_COORDINATION = (*REDUCED, b"StateChunk", TEXT, RELAYED)
+
+_GOODPUT = 0.94
+"""The share of a link's rate that remains after headers and acknowledgements."""
+_QUEUE_S = 0.05
+"""The assumed wait in the router of a busy link."""
+_EPSILON_S = 1e-6
+# These two mirror the real meter in `swarm.net.tcp.rates`.
+_MIN_MEASURED_BYTES = 4_000_000
+_KEPT_ROUNDS = 3
 _CORE_BPS = 470e6
-"""Parts and means that one core encodes, checks or sums. `peers.founding.hyperparameters` has 24 ns for a parameter that another
-peer owns. In that time a node sends and receives it as int2 and as int3, which makes 1.3 bytes."""
+"""The rate at which one core encodes, checks or sums parts and means.
+
+`peers.founding.hyperparameters` assumes 24 ns for a parameter that another peer owns. In that time a node sends it as
+int2 and receives it as int3, which makes 1.3 bytes in both directions together."""
 _SEGMENT_BITS = 8 * 1448
 
 Done = Callable[[], None]
 
 
 def congestion_limit_bps(loss: float, round_trip_s: float, *, is_lane: bool) -> float:
-    """The most that a stream carries over a path that loses packets. This is the whole model of congestion control.
+    """Return the highest rate of a stream on a path that loses packets. This is the only model of congestion control.
 
-    Every machine has CUBIC, which under such loss follows the formula for Reno (Mathis et al., 1997).
+    Every machine is assumed to use CUBIC, which under such loss follows the formula for Reno (Mathis et al., 1997).
     """
-    return (MAX_STRIPES if is_lane else 1) * _SEGMENT_BITS / round_trip_s * math.sqrt(1.5 / loss)
+    connections = MAX_STRIPES if is_lane else 1
+    return connections * _SEGMENT_BITS / round_trip_s * math.sqrt(1.5 / loss)
 
 
 class Direction:
-    """An uplink or a downlink: a processor-sharing queue."""
+    """An uplink or a downlink, modelled as a processor-sharing queue: all current transfers move at the same rate.
+
+    So one counter, the bytes served to each transfer, describes the progress of all. A transfer ends when the counter
+    has grown by its size, and a single timer waits for the transfer that ends next.
+    """
 
     def __init__(self, rate_bps: float) -> None:
         self.bytes_per_s = _GOODPUT * rate_bps / 8
         self.carried: list[tuple[float, float, float]] | None = None
-        """Start, end and bytes of the transfers that ended during a measurement."""
-        self._each_bytes = 0.0
-        """Bytes that a transfer would have moved if it had always been there."""
+        """The start, end and size of each transfer that ended during the current measurement, if there is one."""
+        self._served_bytes = 0.0
+        """The bytes that a transfer would have moved if it had been there from the beginning."""
         self._transfers: list[tuple[float, int, Done]] = []
-        """A heap, by the `_each_bytes` at which a transfer ends."""
+        """A heap, ordered by the value of `_served_bytes` at which each transfer ends."""
         self._numbers = itertools.count()
-        self._at_s = self._free_s = 0.0
+        self._updated_s = 0.0
+        self._short_free_s = 0.0
+        """The time at which the last short message will have passed."""
         self._timer: asyncio.TimerHandle | None = None
 
     def begin(self, size_bytes: float, done: Done) -> None:
-        """Begins a transfer, and calls `done` at its end."""
+        """Begin a transfer, and call `done` at its end."""
         self._advance()
-        heapq.heappush(self._transfers, (self._each_bytes + size_bytes, next(self._numbers), done))
-        self._plan()
+        heapq.heappush(self._transfers, (self._served_bytes + size_bytes, next(self._numbers), done))
+        self._set_timer()
 
     async def carry(self, size_bytes: float) -> None:
-        through = asyncio.Event()
-        self.begin(size_bytes, through.set)
+        """Make a transfer, and return when it has ended."""
+        has_ended = asyncio.Event()
+        self.begin(size_bytes, has_ended.set)
         try:
-            await through.wait()
+            await has_ended.wait()
         finally:
-            self.drop(through.set)
+            self.drop(has_ended.set)
 
     def drop(self, done: Done) -> None:
-        """Ends a transfer early."""
+        """Abandon the transfer that was begun with this callback."""
         self._advance()
-        self._transfers = sorted(each for each in self._transfers if each[2] != done)
-        self._plan()
+        remaining = [(end, number, callback) for end, number, callback in self._transfers if callback != done]
+        self._transfers = sorted(remaining)  # a sorted list is a heap
+        self._set_timer()
 
     def short(self, now_s: float, size_bytes: float) -> float:
-        """Carries a short message without a timer, and returns when it is through. Transfers lose its time."""
-        alone_s, others = size_bytes / self.bytes_per_s, len(self._transfers)
-        self._free_s = max(self._free_s, now_s) + alone_s
-        if not others:
-            return self._free_s
-        self._each_bytes -= size_bytes / others
-        return self._free_s + others * alone_s + _QUEUE_S
+        """Carry a short message without setting a timer, and return the time at which it has passed.
+
+        The current transfers are delayed by the time that the message takes.
+        """
+        alone_s = size_bytes / self.bytes_per_s
+        self._short_free_s = max(self._short_free_s, now_s) + alone_s
+        transfers = len(self._transfers)
+        if not transfers:
+            return self._short_free_s
+        self._served_bytes -= size_bytes / transfers
+        return self._short_free_s + transfers * alone_s + _QUEUE_S
 
     def peak_bps(self) -> float:
-        """The highest rate in the current measurement; 0 if too few bytes went."""
-        if not self.carried or sum(size for _, _, size in self.carried) < _WINDOW_BYTES:
+        """Return the highest total rate in the current measurement, or 0 if too few bytes have been carried."""
+        if not self.carried or sum(size_bytes for _, _, size_bytes in self.carried) < _MIN_MEASURED_BYTES:
             return 0.0
-        changes = sorted(
-            (at_s, sign * size / max(to_s - from_s, _SOON_S))
-            for from_s, to_s, size in self.carried
-            for at_s, sign in ((from_s, 1), (to_s, -1))
-        )
-        return 8 * min(self.bytes_per_s, max(itertools.accumulate(change for _, change in changes)))
+        rate_changes: list[tuple[float, float]] = []
+        for from_s, to_s, size_bytes in self.carried:
+            bytes_per_s = size_bytes / max(to_s - from_s, _EPSILON_S)
+            rate_changes += [(from_s, bytes_per_s), (to_s, -bytes_per_s)]
+        total_rates = itertools.accumulate(change for _, change in sorted(rate_changes))
+        return 8 * min(self.bytes_per_s, max(total_rates))
 
     def _advance(self) -> None:
+        """Bring `_served_bytes` up to the present."""
         now_s = monotonic_s()
         if self._transfers:
-            self._each_bytes += (now_s - self._at_s) * self.bytes_per_s / len(self._transfers)
-        self._at_s = now_s
+            self._served_bytes += (now_s - self._updated_s) * self.bytes_per_s / len(self._transfers)
+        self._updated_s = now_s
 
-    def _next_s(self) -> float:
-        return (self._transfers[0][0] - self._each_bytes) * len(self._transfers) / self.bytes_per_s
+    def _time_to_next_end_s(self) -> float:
+        remaining_bytes = self._transfers[0][0] - self._served_bytes
+        return remaining_bytes * len(self._transfers) / self.bytes_per_s
 
-    def _plan(self) -> None:
+    def _set_timer(self) -> None:
         if not self._transfers:
             return
-        at_s = self._at_s + self._next_s()
+        next_end_s = self._updated_s + self._time_to_next_end_s()
         if self._timer is not None:
-            if self._timer.when() <= at_s:
-                return  # an early timer only plans anew
+            if self._timer.when() <= next_end_s:
+                return  # a timer that fires too early just sets the next one
             self._timer.cancel()
-        self._timer = asyncio.get_running_loop().call_at(at_s, self._ring)
+        self._timer = asyncio.get_running_loop().call_at(next_end_s, self._end_due_transfers)
 
-    def _ring(self) -> None:
+    def _end_due_transfers(self) -> None:
         self._advance()
-        while self._transfers and self._next_s() < _SOON_S:
-            heapq.heappop(self._transfers)[2]()
+        while self._transfers and self._time_to_next_end_s() < _EPSILON_S:
+            _, _, done = heapq.heappop(self._transfers)
+            done()
         if self._timer is not None:
             self._timer.cancel()
         self._timer = None
-        self._plan()
+        self._set_timer()
 
 
 class HostLink:
-    """Both directions of one machine's link, and what went through them."""
+    """Both directions of one machine's link, and counters of the traffic that went through them."""
 
     def __init__(self, host: Host) -> None:
         self.host = host
-        self.up, self.down = Direction(host.up_bps), Direction(host.down_bps)
+        self.up = Direction(host.up_bps)
+        self.down = Direction(host.down_bps)
         self.processor = Direction(host.cores * _CORE_BPS) if host.cores else None
+        """The node's cores, which parts and means pass through like a further link."""
         self.sent_bytes = defaultdict[bytes, float](float)
-        """By the kind of frame."""
+        """The bytes sent, by the kind of frame."""
         self.frames = 0.0
+        """The number of frames sent."""
         self.received_frames = defaultdict[bytes, float](float)
         self.received_bytes = 0.0
         self.peaks_bps = deque[tuple[float, float]](maxlen=_KEPT_ROUNDS)
@@ -141,12 +167,14 @@ class HostLink:
         return sum(size for kind, size in self.sent_bytes.items() if kind not in _NOT_COORDINATION)
 
     async def measure(self) -> None:
-        """Measures until cancelled. Like a real meter it sees the rates in use, which may be below the link's."""
-        self.up.carried, self.down.carried = [], []
+        """Measure until cancelled. Like a real meter, this sees the rates in use, which may be below the link's."""
+        self.up.carried = []
+        self.down.carried = []
         try:
             await asyncio.get_running_loop().create_future()
         finally:
-            peaks_bps = self.up.peak_bps(), self.down.peak_bps()
-            self.up.carried = self.down.carried = None
+            peaks_bps = (self.up.peak_bps(), self.down.peak_bps())
+            self.up.carried = None
+            self.down.carried = None
             if all(peaks_bps):
                 self.peaks_bps.append(peaks_bps)

@@ -1,4 +1,4 @@
-"""Notes what happens in a simulation. Rounds and counted tokens come from the records that peers write to disk."""
+"""Logs what happens in a simulation. Rounds and counted tokens come from the records that peers write to disk."""
 
 from collections import Counter, defaultdict
 from collections.abc import Mapping
@@ -14,25 +14,27 @@ from swarm.reduce.plan import ReducePlan
 
 @dataclass
 class Session:
-    """One machine, from when it is switched on until it goes off."""
+    """One machine's time from being switched on until it goes off."""
 
     host: int
     from_s: float
     is_pc: bool = True
     to_s: float | None = None
     seated_s: float | None = None
+    """When it first appeared in a committed roster."""
     counted_s: float | None = None
-    """When a record first held its update."""
+    """When a record first included its update."""
     computing_s: float = 0.0
-    """Since it was seated."""
+    """The time that it has spent in inner steps since its first roster."""
     tokens: float = 0.0
     tokens_per_s: float = 0.0
     open_tokens: float = 0.0
-    """Since its last update."""
+    """The tokens that it has trained on since its last update."""
     handed_over: tuple[int, int] = (0, 0)
-    """Round and tokens of its last update."""
+    """The round and the tokens of its last update."""
 
     def computed(self, from_s: float, to_s: float, tokens_per_s: float) -> None:
+        """Add a period of training."""
         self.tokens_per_s = tokens_per_s
         self.tokens += (to_s - from_s) * tokens_per_s
         self.open_tokens += (to_s - from_s) * tokens_per_s
@@ -42,90 +44,116 @@ class Session:
 
 @dataclass(frozen=True, kw_only=True)
 class Round:
-    """A record with updates."""
+    """The figures of one committed round with updates."""
 
     at_s: float
     roster_s: float
     """When its roster was closed."""
     counted: int
+    """The number of PCs whose updates counted, without those that have failed their spot checks."""
     tokens: float
-    """An update counts by the share of the chunks that hold it. PCs with a fault are left out."""
+    """The tokens of healthy PCs. Each update counts by the share of the chunks that include it."""
     claims: tuple[int, ...]
-    """The tokens that the rate's schedule follows: those of all seats that have not failed their audits."""
+    """The claims that advance the learning-rate schedule: those of all who have not failed their spot checks."""
     dialable: int
     owner_share: float
+    """The largest share of the chunks that one peer owned."""
     leader_bytes: float
+    """The leader's coordination traffic since the previous record."""
     busiest_bytes: float
-    """The most bytes of coordination that any machine has sent, the DHT's included."""
+    """The most coordination traffic that any machine sent in that time, including the DHT's."""
 
 
 @dataclass
 class Log:
-    """The notes of one simulation."""
+    """All sessions, rounds and errors of one simulation."""
 
     links: Mapping[PeerId, HostLink]
     sessions: list[Session] = field(default_factory=list)
     errors: list[str] = field(default_factory=list)
-    """Each ended a peer's process or a task of it."""
+    """The errors that ended a peer's process, or one of its tasks."""
     head: int = 0
-    _latest: dict[PeerId, Session] = field(default_factory=dict)
+    """The highest committed round."""
+    _latest_sessions: dict[PeerId, Session] = field(default_factory=dict)
     _rounds: dict[bytes, Round] = field(default_factory=dict)
     _previous: dict[bytes, bytes] = field(default_factory=dict)
-    _tip: bytes = b""
+    """Maps the digest of every record to that of its predecessor."""
+    _head_digest: bytes = b""
     _sent_bytes: dict[PeerId, float] = field(default_factory=lambda: defaultdict(float))
+    """Each machine's total coordination traffic at the time of the last record."""
 
     def begin(self, peer: PeerId, host: int) -> Session:
-        self._latest[peer] = session = Session(host, monotonic_s(), self.links[peer].host.kind != "server")
+        """Start the session of a machine that has just been switched on."""
+        session = Session(host, monotonic_s(), is_pc=self.links[peer].host.kind != "server")
+        self._latest_sessions[peer] = session
         self.sessions.append(session)
         return session
 
     def saw(self, decided: Decided, plan: ReducePlan | None, roster_s: float | None = None) -> None:
-        """Notes a record that a peer has saved, with the plan and the time of the roster that this peer had."""
+        """Log a record that a peer has saved, given that peer's plan of the round and the time of its roster."""
         if decided.digest in self._previous:
             return
-        value, roster, now_s = decided.value, decided.roster, monotonic_s()
+        value = decided.value
+        roster = decided.roster
+        now_s = monotonic_s()
         self._previous[decided.digest] = value.previous
         if value.round > self.head:
-            self.head, self._tip = value.round, decided.digest
-        held = Counter(participant for bitmap in value.contributors for participant in roster.contributors(bitmap))
-        for number, participant in enumerate(roster.participants):
-            session = self._latest[participant.peer]
-            if session.to_s is None:
-                session.seated_s = session.seated_s or now_s
-                if held[number] and participant.tokens and session.tokens:
-                    session.counted_s = session.counted_s or now_s
-        before, leader = self._sent_bytes, roster.ballot.leader
+            self.head = value.round
+            self._head_digest = decided.digest
+
+        counted_chunks: Counter[int] = Counter()
+        for bitmap in value.contributors:
+            counted_chunks.update(roster.contributors(bitmap))
+        for index, participant in enumerate(roster.participants):
+            session = self._latest_sessions[participant.peer]
+            if session.to_s is not None:
+                continue
+            if not session.seated_s:
+                session.seated_s = now_s
+            has_counted = counted_chunks[index] and participant.tokens and session.tokens
+            if has_counted and not session.counted_s:
+                session.counted_s = now_s
+
+        sent_before = self._sent_bytes
         self._sent_bytes = {peer: link.coordination_bytes for peer, link in self.links.items()}
-        if not held:
+        if not counted_chunks:
             return
+
         chunks = len(value.contributors)
-        owned = Counter(plan.owner(plan.root, chunk, frozenset()) for chunk in range(chunks)) if plan else Counter()
-        honest = [participant for participant in held if not self.links[roster.peers[participant]].host.fault]
+        owned_chunks = (
+            Counter(plan.owner(plan.root, chunk, frozenset()) for chunk in range(chunks)) if plan else Counter()
+        )
+        healthy = [index for index in counted_chunks if not self.links[roster.peers[index]].host.fault]
         failed = {peer for peer, standing in roster.standing.items() if standing is Standing.FAILED}
+        claims = [
+            participant.tokens
+            for participant in roster.participants
+            if participant.contributes and participant.tokens and participant.peer not in failed
+        ]
+        leader = roster.ballot.leader
         self._rounds[decided.digest] = Round(
             at_s=now_s,
             roster_s=roster_s or now_s,
-            counted=sum(roster.peers[participant] not in failed for participant in held),
-            tokens=sum(roster.participants[participant].tokens * held[participant] / chunks for participant in honest),
-            claims=tuple(
-                one.tokens for one in roster.participants if one.contributes and one.tokens and one.peer not in failed
-            ),
+            counted=sum(roster.peers[index] not in failed for index in counted_chunks),
+            tokens=sum(roster.participants[index].tokens * counted_chunks[index] / chunks for index in healthy),
+            claims=tuple(claims),
             dialable=sum(participant.dialable for participant in roster.participants),
-            owner_share=max(owned.values(), default=0) / chunks,
-            leader_bytes=self._sent_bytes[leader] - before[leader],
-            busiest_bytes=max(sent - before[peer] for peer, sent in self._sent_bytes.items()),
+            owner_share=max(owned_chunks.values(), default=0) / chunks,
+            leader_bytes=self._sent_bytes[leader] - sent_before[leader],
+            busiest_bytes=max(sent - sent_before[peer] for peer, sent in self._sent_bytes.items()),
         )
 
     @property
     def forks(self) -> int:
-        """Records that follow the same record as another one does."""
+        """The number of records that have the same predecessor as another one."""
         return len(self._previous) - len(set(self._previous.values()))
 
     def rounds(self) -> list[Round]:
-        """The rounds with updates in the longest chain, oldest first."""
-        found, digest = list[Round](), self._tip
+        """Return the rounds with updates in the longest chain, oldest first."""
+        newest_first: list[Round] = []
+        digest = self._head_digest
         while digest in self._previous:
             if digest in self._rounds:
-                found.append(self._rounds[digest])
+                newest_first.append(self._rounds[digest])
             digest = self._previous[digest]
-        return found[::-1]
+        return newest_first[::-1]

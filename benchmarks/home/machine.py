@@ -1,4 +1,4 @@
-"""One simulated machine: it starts a real engine whenever its day says so, and stops it with or without a goodbye."""
+"""One simulated machine, which starts a real engine for each of its stays, and stops it with or without a goodbye."""
 
 import asyncio
 from collections.abc import Callable
@@ -29,16 +29,20 @@ from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.resume import initial_outer_state
 from swarm.storage.stored_chain import Archive
 
-_NODE_START_S, _TRAINER_START_S = 10.0, 45.0
-"""Assumed: the network's start-up, and the trainer's imports and model."""
-_SEEDS = 16
-"""Peers that a starting peer has connections to."""
-_SHARD_BYTES, _SHARDS_AHEAD, _LOOK_EVERY_S = 2 * SHARD_TOKENS, 2 * MAX_MIXED_SHARDS, 60.0
+_NODE_START_S = 10.0
+"""The assumed time for starting the network."""
+_TRAINER_START_S = 45.0
+"""The assumed time for the trainer's imports and its model."""
+_INITIAL_PEERS = 16
+"""How many peers a starting peer is connected to."""
+_SHARD_BYTES = 2 * SHARD_TOKENS
+_SHARDS_AHEAD = 2 * MAX_MIXED_SHARDS
+_TEXT_POLL_S = 60.0
 _FIRST_SHARDS = 2
 """A trainer starts when it has the held-out text and one more shard."""
 
 See = Callable[[int, events.AnyEvent], None]
-"""Takes each event, after the number of its machine."""
+"""Receives the number of a machine and one of its events."""
 
 
 @dataclass(frozen=True)
@@ -49,16 +53,16 @@ class World:
     log: Log
     see: See
     holds_state: bool
-    """Whether all machines have the first state. Otherwise only the genesis peer has."""
+    """Whether all machines begin with the initial state. Otherwise only the genesis peer does."""
     conduct: Conduct | None = None
-    """Only in a rough run, whose PCs download text and train a model."""
+    """Present only in a rough run, whose PCs download text and train a model."""
     records: dict[bytes, bytes] = field(default_factory=dict)
-    """All disks hold one copy of the same bytes."""
+    """All records, so that the disks can share one copy of each."""
     chunks: ChunkStores = field(default_factory=ChunkStores)
-    """Machines with the same state pin the same slots."""
+    """The storage of all vectors, so that machines with the same state share its memory."""
     usage: Usage = field(default_factory=Usage)
     has_begun: asyncio.Event = field(default_factory=asyncio.Event)
-    """Set once the first peer has read state 0. Nobody has an invite before."""
+    """Set once the first peer has loaded the initial state. Before that, nobody has an invite."""
 
 
 class Machine:
@@ -70,7 +74,7 @@ class Machine:
         self._identity = identity
         self._run = world.network.scale.run
         self.link = world.network.links[identity.peer_id]
-        self.disk = Disk(world.network.scale, world.records, self._saved)
+        self.disk = Disk(world.network.scale, world.records, self._on_new_record)
         self.disk.chunks = world.chunks
         self._engine: Engine | None = None
         self._shards = 0
@@ -79,27 +83,32 @@ class Machine:
             world.usage.accounts[identity.peer_id] = Account(self.link, self.disk)
 
     async def live(self) -> None:
-        """Goes through all its stays."""
+        """Run the machine through all its stays."""
         if self._world.holds_state or self._identity.peer_id in self._run.charter.genesis.peers:
             await self.disk.save_snapshot(0, (self._world.network.scale.base_N, *initial_outer_state(self._run)))
         for at_s in self.link.host.new_addresses_s:
             asyncio.get_running_loop().call_at(at_s, self._world.network.change_address, self._identity.peer_id)
         for stay in self.link.host.stays:
             await asyncio.sleep(stay.from_s - monotonic_s())
-            await self._stay(stay)
+            await self._run_stay(stay)
 
-    async def _stay(self, stay: Stay) -> None:
-        me, is_silent = self._identity.peer_id, True
-        session = self._world.log.begin(me, self._number)
+    async def _run_stay(self, stay: Stay) -> None:
+        """Start the node and the trainer, and stop them at the end of the stay."""
+        peer_id = self._identity.peer_id
+        session = self._world.log.begin(peer_id, self._number)
         await asyncio.sleep(_NODE_START_S)
-        engine = self._engine = self._make_engine()
-        speed = self.link.host.speed
+        engine = self._make_engine()
+        self._engine = engine
         self.disk.count_downloads(engine._partials)  # pyright: ignore[reportPrivateUsage]
-        trainer = (
-            StandIn(self._world.network.scale, speed, session, self._updates(engine), self._stepped) if speed else None
-        )
-        rounds = self._watched(asyncio.create_task(self._take_part(engine, trainer)))
-        steps = self._watched(asyncio.create_task(all_of() if trainer is None else self._train(trainer)))
+
+        trainer = None
+        speed = self.link.host.speed
+        if speed:
+            trainer = StandIn(self._world.network.scale, speed, session, self._updates(engine), self._on_step)
+        rounds = self._log_errors(asyncio.create_task(self._take_part(engine, trainer)))
+        steps = self._log_errors(asyncio.create_task(self._train(trainer)))
+
+        has_left_cleanly = False
         try:
             await asyncio.sleep(stay.to_s - monotonic_s())
             steps.cancel()
@@ -111,27 +120,34 @@ class Machine:
                 await engine.leave()
                 if trainer is not None:
                     self.disk.end_trainer()
-            is_silent = not stay.says_goodbye
+            has_left_cleanly = stay.says_goodbye
         finally:
-            self._world.network.unplug(me, is_silent=is_silent)
+            self._world.network.unplug(peer_id, is_silent=not has_left_cleanly)
             for task in (rounds, steps, *engine.background_tasks):
                 task.cancel()
             if engine.ctx is not None:
                 engine.ctx.close()
 
     def _updates(self, engine: Engine) -> Updates:
+        """Return the source of this PC's updates: a real tiny model in a rough run, and synthetic vectors otherwise."""
         if self._world.conduct is None:
             return CommonGoal(self._run.fragments, self._number)
         from benchmarks.home.learning import Learner  # it loads torch
 
-        learner = engine.checked_trainer = Learner(self._run, self._world.conduct, self._number, self.link.host)
+        learner = Learner(self._run, self._world.conduct, self._number, self.link.host)
+        engine.checked_trainer = learner
         return learner
 
-    async def _train(self, trainer: StandIn) -> None:
-        await (trainer.run() if self._world.conduct is None else all_of(trainer.run(), self._fetch_text()))
+    async def _train(self, trainer: StandIn | None) -> None:
+        if trainer is None:
+            return
+        if self._world.conduct is None:
+            await trainer.run()
+        else:
+            await all_of(trainer.run(), self._fetch_text())
 
     async def _fetch_text(self) -> None:
-        """Stays as far ahead of the trainer as `ShardSupply` does."""
+        """Download shards of text, staying as far ahead of the trainer as `ShardSupply` does."""
         sessions = [session for session in self._world.log.sessions if session.host == self._number]
         while True:
             while self._shards < sum(session.tokens for session in sessions) / SHARD_TOKENS + _SHARDS_AHEAD:
@@ -140,26 +156,30 @@ class Machine:
                 self._shards += 1
                 if self._shards >= _FIRST_SHARDS:
                     self._has_text.set()
-            await asyncio.sleep(_LOOK_EVERY_S)
+            await asyncio.sleep(_TEXT_POLL_S)
 
     async def _take_part(self, engine: Engine, trainer: StandIn | None) -> None:
-        genesis, first_server = self._run.charter.genesis.peers, next(iter(self._world.network.links))
-        if trainer is None and first_server not in genesis:
-            return  # where a PC begins the run, servers only relay, and keep the DHT
-        if self._identity.peer_id not in genesis:
+        """Join the run and take part in its rounds, as a node process does."""
+        genesis_peers = self._run.charter.genesis.peers
+        first_server = next(iter(self._world.network.links))
+        is_server = trainer is None
+        if is_server and first_server not in genesis_peers:
+            return  # where a PC begins the run, the servers only relay and keep the DHT
+        if self._identity.peer_id not in genesis_peers:
             await self._world.has_begun.wait()
         others = [peer for peer in self._world.network.dialable() if peer != self._identity.peer_id]
-        await engine.start(others[:_SEEDS])
+        await engine.start(others[:_INITIAL_PEERS])
         self._world.has_begun.set()
-        if trainer is None and self._world.conduct is not None and engine.ctx is not None:
+
+        if is_server and self._world.conduct is not None and engine.ctx is not None:
             from benchmarks.home.learning import Text
 
-            engine.background_tasks.append(
-                asyncio.create_task(SpotCheckCoordinator(engine.ctx, Text(), Random(monotonic_s())).run())
-            )
+            coordinator = SpotCheckCoordinator(engine.ctx, Text(), Random(monotonic_s()))
+            engine.background_tasks.append(asyncio.create_task(coordinator.run()))
         for task in engine.background_tasks:
-            self._watched(task)
-        if trainer is not None:
+            self._log_errors(task)
+
+        if not is_server:
             if self._world.conduct is not None:
                 await self._has_text.wait()
             await asyncio.sleep(_TRAINER_START_S)
@@ -167,54 +187,69 @@ class Machine:
         await engine.catch_up()
         await engine.run(trainer, None)
 
-    def _stepped(self, tokens: int, tokens_per_s: float) -> None:
+    def _on_step(self, tokens: int, tokens_per_s: float) -> None:
         assert self._engine is not None
         self._engine.progress(tokens, tokens_per_s)
         self.disk.keep_inner_state()
 
+    def _make_passport(self) -> passport.SignedPassport:
+        """Return a passport from the founder for its own machines and in closed runs, and a volunteer's otherwise."""
+        charter = self._run.charter
+        peer_id = self._identity.peer_id
+        terms = (charters.JURISDICTION, charter.run.expires, charter.run.created)
+        is_founders_machine = peer_id in charter.genesis.peers or self.link.host.kind == "server"
+        if charter.members and (is_founders_machine or not charter.admits_volunteers):
+            return passport.issue(charters.FOUNDER, charter, peer_id, *terms)
+        return passport.volunteer(self._identity, charter, *terms)
+
     def _make_engine(self) -> Engine:
-        charter, me, host, network = self._run.charter, self._identity.peer_id, self.link.host, self._world.network
-        terms = charters.JURISDICTION, charter.run.expires, charter.run.created
-        if charter.members and (me in charter.genesis.peers or host.kind == "server" or not charter.admits_volunteers):
-            admitted = passport.issue(charters.FOUNDER, charter, me, *terms)
-        else:
-            admitted = passport.volunteer(self._identity, charter, *terms)
+        peer_id = self._identity.peer_id
+        network = self._world.network
+        own_passport = self._make_passport()
         return Engine(
             run=self._run,
             identity=self._identity,
-            passport=admitted,
+            passport=own_passport,
             charter_bytes=b"",
-            transport=network.plug_in(me),
-            dht=HomeDHT(network, me),
+            transport=network.plug_in(peer_id),
+            dht=HomeDHT(network, peer_id),
             ledger=Ledger(None, monotonic_s),
-            gate=Gate(region=admitted.payload.region, label=Label.OPEN, min_contributors=self._run.min_members),
+            gate=Gate(region=own_passport.payload.region, label=Label.OPEN, min_contributors=self._run.min_members),
             store=self.disk,
-            sink=self._heard,
+            sink=self._on_event,
             wall_clock=lambda: charters.CREATED_S + monotonic_s(),
-            is_dialable=host.is_dialable,
-            is_part_time=host.kind == "night",
+            is_dialable=self.link.host.is_dialable,
+            is_part_time=self.link.host.kind == "night",
         )
 
-    def _heard(self, event: events.AnyEvent) -> None:
+    def _on_event(self, event: events.AnyEvent) -> None:
         self._world.see(self._number, event)
         if self._world.conduct is not None:
             self._world.conduct.heard(event)
 
-    def _watched(self, task: asyncio.Task[None]) -> asyncio.Task[None]:
-        def ended(_: object) -> None:
+    def _log_errors(self, task: asyncio.Task[None]) -> asyncio.Task[None]:
+        """Make sure that the task's failure, if any, appears in the simulation's result. Return the task."""
+
+        def on_done(_: object) -> None:
             if not task.cancelled() and task.exception() is not None:
                 self._world.log.errors.append(f"machine {self._number} at {monotonic_s():.0f} s: {task.exception()!r}")
 
-        task.add_done_callback(ended)
+        task.add_done_callback(on_done)
         return task
 
-    def _saved(self, round_number: int) -> None:
+    def _on_new_record(self, round_number: int) -> None:
+        """Log a record that this machine is the first to save."""
         decided = Archive(self._run, self.disk).committed(round_number)
         assert decided is not None and self._engine is not None
-        reduction = self._engine.ctx and self._engine.ctx.aggregator.reduction
-        plan = reduction.plan if reduction and reduction.roster.round == round_number else None
         if decided.value.round > self._world.log.head:
             self._world.usage.saw(decided.roster)
             if self._world.conduct is not None:
                 self._world.conduct.saw(decided)
-        self._world.log.saw(decided, plan, self._engine.ctx and self._engine.ctx.open_round.roster_s)
+
+        ctx = self._engine.ctx
+        if ctx is None:
+            self._world.log.saw(decided, None)
+            return
+        reduction = ctx.aggregator.reduction
+        plan = reduction.plan if reduction and reduction.roster.round == round_number else None
+        self._world.log.saw(decided, plan, ctx.open_round.roster_s)

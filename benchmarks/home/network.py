@@ -1,7 +1,8 @@
-"""The in-memory network with home links: every frame takes time at its real size, on each link of its way.
+"""The in-memory network with home links, on which every frame takes the time of its real size on each link it crosses.
 
-Peers behind NAT keep connections to dialable ones, so those reach them. Two peers behind NAT talk through a relay; bulk
-streams go directly if both routers allow hole punching. A machine without power closes nothing, and only falls silent.
+Peers behind NAT keep connections to the dialable peers, which can therefore reach them. Two peers behind NAT talk
+through a relay, although their bulk streams go directly if both routers allow hole punching. A machine that loses power
+closes no connection, and just falls silent.
 """
 
 import asyncio
@@ -20,23 +21,24 @@ from swarm.reduce.plan import MAX_RATE_BPS
 
 _LATENCY = Link(min_latency_s=0.01, max_latency_s=0.05)
 FRAMING_BYTES = 150
-"""For each frame: its encryption, its last packet's headers, and its line in a receipt."""
+"""The overhead of each frame: its encryption, its last packet's headers, and its line in a receipt."""
 _CIRCUIT_FRAMES = 3
-"""For each of the three machines of a relayed stream: its opening and its handshake."""
+"""The frames that each of the three machines sends to open a relayed stream."""
 _SHORT_BYTES = 4096
+"""Frames up to this size are carried without a timer, which makes the simulation faster."""
 _BUFFER_BYTES = 256 * 1024
 _DIAL_LIMIT_S = 15.0
 _KEEPALIVE_S = 60.0
-"""Assumed time after which a connection to a silent machine breaks."""
+"""The assumed time after which a connection to a silent machine breaks."""
 _FOUND_AGAIN_S = 60.0
-"""For so long others dial a machine at its old address."""
+"""After a machine's address has changed, the others dial the old one for this long."""
 _LOSSY_LATENCY_S = 0.045
-"""A lossy link adds this each way, which makes a usual round trip 150 ms."""
-_COPIES = 20
+"""A lossy link adds this latency in each direction, which makes a typical round trip 150 ms."""
+_DHT_REPLICAS = 20
 _ADDRESS_BYTES = 300
-"""Addresses or relays in a real announcement."""
+"""The size of the addresses or relays in a real announcement."""
 _NAME_BYTES = 62
-"""A peer's id in a question, or a neighbour in an answer."""
+"""The size of a peer's id in a DHT request, or of a neighbour in its response."""
 
 
 class HomeNetwork(MemoryNetwork):
@@ -49,54 +51,64 @@ class HomeNetwork(MemoryNetwork):
         self.dht = MemoryDHT()
         self._dialable = [peer for peer, link in links.items() if link.host.is_dialable]
         self.addresses: dict[PeerId, set[PeerId]] = {}
-        """For peers that read only a part of the DHT, the peers that they have found there. They reach no others."""
-        self._alive: list[PeerId] | None = None
+        """For each peer that reads only a sample of the DHT, the peers that it found there. It reaches no others."""
+        self._live_dialable: list[PeerId] | None = None
+        """The cached result of `dialable`."""
         self._found_again_s: dict[PeerId, float] = {}
         self.households = {peer: link.host.household for peer, link in links.items() if link.host.household}
-        self._shared = {household: HostLink(links[peer].host) for peer, household in self.households.items()}
+        self._household_links = {household: HostLink(links[peer].host) for peer, household in self.households.items()}
 
     def plug_in(self, peer: PeerId) -> "HomeTransport":
-        """The transport of a new process, which has measured nothing."""
-        self._ends[peer], self._alive = {}, None
+        """Connect a machine's new process, which has not measured its link yet, and return its transport."""
+        self._ends[peer] = {}
+        self._live_dialable = None
         self.links[peer].peaks_bps.clear()
         return HomeTransport(self, peer)
 
     def unplug(self, peer: PeerId, *, is_silent: bool) -> None:
-        """Ends a machine's process, and the streams that it relays."""
-        for end in [end for ends in self._ends.values() for end in ends]:
-            if isinstance(end, HomeEnd) and (peer == end.relay or (is_silent and peer in (end.local, end.remote))):
+        """End a machine's process and the streams that it relays. If it is silent, others notice only by a timeout."""
+        for end in self._open_ends():
+            is_own_stream = peer in (end.local, end.remote)
+            if peer == end.relay or (is_silent and is_own_stream):
                 end.cut(_KEEPALIVE_S if is_silent else self.latency_s())
         self.kill(peer)
-        self._alive = None
+        self._live_dialable = None
 
     def change_address(self, peer: PeerId) -> None:
-        """The machine's streams fall silent. It can dial at once, but others need a while to find it."""
+        """Give a machine a new address. Its streams fall silent, and others need a while to find it again."""
         self._found_again_s[peer] = monotonic_s() + _FOUND_AGAIN_S
-        for end in [end for ends in self._ends.values() for end in ends]:
-            if isinstance(end, HomeEnd) and peer in (end.local, end.remote, end.relay):
+        for end in self._open_ends():
+            if peer in (end.local, end.remote, end.relay):
                 end.cut(_KEEPALIVE_S)
 
+    def _open_ends(self) -> "list[HomeEnd]":
+        return [end for ends in self._ends.values() for end in ends if isinstance(end, HomeEnd)]
+
     def path(self, source: PeerId, target: PeerId, *, is_lane: bool) -> tuple[list[Direction], float]:
-        """All that limits one direction of a new connection, and its latency."""
-        near, far = self.links[source], self.links[target]
-        way, latency_s = [near.up, far.down], self.latency_s()
+        """Return the bottlenecks that one direction of a new connection crosses, and its latency."""
+        near = self.links[source]
+        far = self.links[target]
+        bottlenecks = [near.up, far.down]
+        latency_s = self.latency_s()
         if near.host.household:
-            way.append(self._shared[near.host.household].up)
+            bottlenecks.append(self._household_links[near.host.household].up)
         if far.host.household:
-            way.append(self._shared[far.host.household].down)
-        if losses := [
-            host.loss for host in (near.host, far.host) if host.loss and monotonic_s() >= host.trouble_from_s
-        ]:
+            bottlenecks.append(self._household_links[far.host.household].down)
+
+        losses = [host.loss for host in (near.host, far.host) if host.loss and monotonic_s() >= host.trouble_from_s]
+        if losses:
             latency_s += len(losses) * _LOSSY_LATENCY_S
-            way.append(Direction(congestion_limit_bps(sum(losses), 2 * latency_s, is_lane=is_lane)))
-        return way, latency_s
+            bottlenecks.append(Direction(congestion_limit_bps(sum(losses), 2 * latency_s, is_lane=is_lane)))
+        return bottlenecks, latency_s
 
     async def fetch_text(self, peer: PeerId, size_bytes: int) -> None:
-        """Takes the time and the bandwidth of a download from a server. Waits while all servers are off."""
+        """Spend the time and the bandwidth of a download from a server. Wait while all servers are off."""
         while True:
-            if servers := [each for each in self.dialable() if self.links[each].host.kind == "server"]:
-                way, _ = self.path(server := self.random.choice(servers), peer, is_lane=True)
-                await all_of(*(direction.carry(size_bytes) for direction in way))
+            servers = [candidate for candidate in self.dialable() if self.links[candidate].host.kind == "server"]
+            if servers:
+                server = self.random.choice(servers)
+                bottlenecks, _ = self.path(server, peer, is_lane=True)
+                await all_of(*(direction.carry(size_bytes) for direction in bottlenecks))
                 self.links[server].sent_bytes[TEXT] += size_bytes
                 self.links[peer].received_bytes += size_bytes
                 if self.is_alive(server):
@@ -104,32 +116,42 @@ class HomeNetwork(MemoryNetwork):
             await asyncio.sleep(_DIAL_LIMIT_S)
 
     def dialable(self) -> list[PeerId]:
-        if self._alive is None:
-            self._alive = [peer for peer in self._dialable if self.is_alive(peer)]
-        return self._alive
+        """Return the dialable machines that are on, servers first."""
+        if self._live_dialable is None:
+            self._live_dialable = [peer for peer in self._dialable if self.is_alive(peer)]
+        return self._live_dialable
 
     def is_moving(self, peer: PeerId, other: PeerId) -> bool:
-        """Whether a long frame is on its way between two peers."""
-        ends = (end for end in self._ends.get(peer, ()) if end.remote == other)
-        return any(isinstance(each, HomeEnd) and each.is_moving for end in ends for each in (end, end.other))
+        """Return whether a long frame is in transit between two peers, in either direction."""
+        for end in self._ends.get(peer, ()):
+            if end.remote == other and any(isinstance(side, HomeEnd) and side.is_moving for side in (end, end.other)):
+                return True
+        return False
 
     async def connect(self, source: PeerId, target: PeerId, *, is_bulk: bool = False) -> StreamEnd:
         if not self.is_alive(target) and self.links[target].host.is_dialable:
-            await asyncio.sleep(_DIAL_LIMIT_S)  # a machine that is off refuses nothing
+            await asyncio.sleep(_DIAL_LIMIT_S)  # a machine that is off sends no refusal
         if monotonic_s() < self._found_again_s.get(target, 0.0):
             await asyncio.sleep(_DIAL_LIMIT_S)
             raise StreamLostError(f"{target} does not answer at its old address")
-        found = self.addresses.get(source)
-        if found is not None and target not in found and target != self._dialable[0]:  # the invite names that one
-            raise StreamLostError(f"{target} has no known address")
+
+        known_peers = self.addresses.get(source)
+        if known_peers is not None and target not in known_peers:
+            is_in_invite = target == self._dialable[0]
+            if not is_in_invite:
+                raise StreamLostError(f"{target} has no known address")
         return await super().connect(source, target, is_bulk=is_bulk)
 
     def _pair(self, source: PeerId, target: PeerId, is_bulk: bool) -> tuple[StreamEnd, StreamEnd]:
-        near, far, relay = self.links[source].host, self.links[target].host, None
+        near = self.links[source].host
+        far = self.links[target].host
+        relay = None
         if not (near.is_dialable or far.is_dialable):
-            if not (relays := self.dialable()):
+            relays = self.dialable()
+            if not relays:
                 raise StreamLostError(f"{target} has no relay")
-            if not (is_bulk and near.keeps_ports and far.keeps_ports):
+            can_punch_hole = is_bulk and near.keeps_ports and far.keeps_ports
+            if not can_punch_hole:
                 relay = self.random.choice(relays)
                 for peer in (source, relay, target):
                     self.links[peer].frames += _CIRCUIT_FRAMES
@@ -137,22 +159,24 @@ class HomeNetwork(MemoryNetwork):
 
 
 class HomeTransport(MemoryTransport):
-    """Reports the rates that its rounds have measured."""
+    """A machine's transport, which reports the link rates that were measured in its recent rounds."""
 
     _network: HomeNetwork
 
     @property
     def rates_bps(self) -> tuple[int, int]:
-        peaks_bps = self._network.links[self.peer_id].peaks_bps or [(0.0, 0.0)]
-        up, down = (self._network.scale.shrunk(min(MAX_RATE_BPS, max(way))) for way in zip(*peaks_bps, strict=True))
-        return up, down
+        peaks_bps = self._network.links[self.peer_id].peaks_bps
+        up_bps = max((up for up, _ in peaks_bps), default=0.0)
+        down_bps = max((down for _, down in peaks_bps), default=0.0)
+        scale = self._network.scale
+        return scale.shrunk(min(MAX_RATE_BPS, up_bps)), scale.shrunk(min(MAX_RATE_BPS, down_bps))
 
     async def measure(self) -> None:
         await self._network.links[self.peer_id].measure()
 
 
 class HomeEnd(StreamEnd):
-    """Sends one frame at a time, through all links of its way at once. The slowest of them sets the pace."""
+    """One end of a stream. It sends one frame at a time, through all bottlenecks at once, so the slowest decides."""
 
     def __init__(
         self, network: HomeNetwork, local: PeerId, remote: PeerId, relay: PeerId | None, is_bulk: bool
@@ -160,17 +184,21 @@ class HomeEnd(StreamEnd):
         super().__init__(network, local, remote, False, 0)
         self.relay = relay
         self._scale = network.scale
-        self._link, self._far = network.links[local], network.links[remote]
-        self._via = None if relay is None else network.links[relay]
-        self._way, self._latency_s = network.path(local, relay or remote, is_lane=is_bulk and not relay)
+        self._local_link = network.links[local]
+        self._remote_link = network.links[remote]
+        self._relay_link = None if relay is None else network.links[relay]
+        self._bottlenecks, self._latency_s = network.path(local, relay or remote, is_lane=is_bulk and not relay)
         if relay is not None:
-            onward, latency_s = network.path(relay, remote, is_lane=False)
-            self._way += onward
-            self._latency_s += latency_s
-        self._processors = [link.processor for link in (self._link, self._far) if link.processor]
+            onward_bottlenecks, onward_latency_s = network.path(relay, remote, is_lane=False)
+            self._bottlenecks += onward_bottlenecks
+            self._latency_s += onward_latency_s
+        self._processors = [link.processor for link in (self._local_link, self._remote_link) if link.processor]
+
         self._queue = deque[tuple[bytes, float]]()
-        self._queued_bytes = self._began_s = 0.0
-        self._links_left = 0
+        """The frames to send, with their real sizes. The first one is in transit."""
+        self._queued_bytes = 0.0
+        self._frame_began_s = 0.0
+        self._bottlenecks_left = 0
         self._is_cut = False
 
     @property
@@ -180,17 +208,7 @@ class HomeEnd(StreamEnd):
     async def send(self, frame: bytes) -> None:
         if self._closed:
             raise StreamLostError(f"stream to {self.remote} is closed")
-        kind = kind_of(frame)
-        size_bytes, frames = self._scale.of_frame(kind, len(frame))
-        size_bytes += frames * FRAMING_BYTES
-        self._link.frames += frames
-        self._link.sent_bytes[kind] += size_bytes
-        self._far.received_frames[kind] += frames
-        self._far.received_bytes += size_bytes
-        if self._via is not None:
-            self._via.frames += frames
-            self._via.received_bytes += size_bytes
-            self._via.sent_bytes[RELAYED] += size_bytes
+        size_bytes = self._count_traffic(frame)
         self._queue.append((frame, size_bytes))
         self._queued_bytes += size_bytes
         if len(self._queue) == 1 and not self._is_cut:
@@ -203,50 +221,70 @@ class HomeEnd(StreamEnd):
             self.close()
             raise
 
+    def _count_traffic(self, frame: bytes) -> float:
+        """Count the real traffic that a frame stands for at all machines involved, and return its size."""
+        kind = kind_of(frame)
+        size_bytes, frames = self._scale.of_frame(kind, len(frame))
+        size_bytes += frames * FRAMING_BYTES
+        self._local_link.frames += frames
+        self._local_link.sent_bytes[kind] += size_bytes
+        self._remote_link.received_frames[kind] += frames
+        self._remote_link.received_bytes += size_bytes
+        if self._relay_link is not None:
+            self._relay_link.frames += frames
+            self._relay_link.received_bytes += size_bytes
+            self._relay_link.sent_bytes[RELAYED] += size_bytes
+        return size_bytes
+
     def _send_next(self) -> None:
+        """Deliver the short frames at the front of the queue, and begin to transfer the first long one."""
         now_s = monotonic_s()
         while self._queue:
             frame, size_bytes = self._queue[0]
             if size_bytes > _SHORT_BYTES:
-                way = self._way + self._processors if kind_of(frame) in REDUCED else self._way
-                self._links_left, self._began_s = len(way), now_s
-                for direction in way:
-                    direction.begin(size_bytes, self._link_done)
+                bottlenecks = self._bottlenecks
+                if kind_of(frame) in REDUCED:
+                    bottlenecks = bottlenecks + self._processors
+                self._bottlenecks_left = len(bottlenecks)
+                self._frame_began_s = now_s
+                for direction in bottlenecks:
+                    direction.begin(size_bytes, self._on_bottleneck_passed)
                 return
-            self._deliver(max([direction.short(now_s, size_bytes) for direction in self._way]))
+            self._deliver(max([direction.short(now_s, size_bytes) for direction in self._bottlenecks]))
         if self._closed:
-            self._tell_closed()
+            self._close_other_end()
 
-    def _link_done(self) -> None:
-        self._links_left -= 1
-        if self._links_left:
+    def _on_bottleneck_passed(self) -> None:
+        self._bottlenecks_left -= 1
+        if self._bottlenecks_left:
             return
         now_s = monotonic_s()
-        for direction in self._way:
+        _, size_bytes = self._queue[0]
+        for direction in self._bottlenecks:
             if direction.carried is not None:
-                direction.carried.append((self._began_s, now_s, self._queue[0][1]))
+                direction.carried.append((self._frame_began_s, now_s, size_bytes))
         self._deliver(now_s)
         self._changed.fire()
         self._send_next()
 
-    def _deliver(self, through_s: float) -> None:
+    def _deliver(self, sent_s: float) -> None:
         frame, size_bytes = self._queue.popleft()
         self._queued_bytes -= size_bytes
-        self._arrive_at(through_s + self._latency_s, frame)
+        self._arrive_at(sent_s + self._latency_s, frame)
 
     def _drop_queue(self) -> None:
         if not self._queue:
             return
-        for direction in self._way + self._processors:
-            direction.drop(self._link_done)
+        for direction in self._bottlenecks + self._processors:
+            direction.drop(self._on_bottleneck_passed)
         self._queue.clear()
         self._queued_bytes = 0.0
         self._changed.fire()
         if self._closed:
-            self._tell_closed()
+            self._close_other_end()
 
     def cut(self, after_s: float) -> None:
-        """Lets nothing through from now on, and breaks the stream after a while."""
+        """Let nothing through from now on, and break the stream after `after_s` seconds."""
         self._is_cut = True
         self._drop_queue()
         asyncio.get_running_loop().call_later(after_s, self.close)
@@ -262,21 +300,24 @@ class HomeEnd(StreamEnd):
         if isinstance(self.other, HomeEnd) and self.other._closed:
             self.other._drop_queue()
         elif not self._queue:
-            self._tell_closed()
+            self._close_other_end()
 
-    def _tell_closed(self) -> None:
+    def _close_other_end(self) -> None:
+        """Close the other end once the last frame has arrived, unless the connection is cut and cannot tell it."""
         if not (self._is_cut or self.other._closed):
             at_s = max(self._last_arrival_s, monotonic_s()) + self._latency_s
             asyncio.get_running_loop().call_at(at_s, self.other.close)
 
 
 def kind_of(frame: bytes) -> bytes:
-    """The class name of an encoded frame: a short msgpack map that begins with the key "t" and a short string."""
-    return frame[4 : 4 + (frame[3] & 0x1F)]
+    """Return the class name of an encoded frame, without decoding it."""
+    # A frame is a short msgpack map whose first key is "t". The fourth byte holds the length of that key's value.
+    name_length = frame[3] & 0x1F
+    return frame[4 : 4 + name_length]
 
 
 class HomeDHT:
-    """One process's use of the DHT, with the bytes of `KademliaDHT`: it stores at 20 nodes, and reads from one of them.
+    """One process's access to the DHT, with the traffic of `KademliaDHT`: it stores at 20 nodes, and reads from one.
 
     The first dialable machines keep the entries, so the servers are among them.
     """
@@ -292,10 +333,10 @@ class HomeDHT:
         await self._view.announce(sealed, lifetime_s)
 
     async def announcements(self) -> Sequence[bytes]:
-        found = self._network.dht.live()
-        await self._read(0, found)
+        announcements = self._network.dht.live()
+        await self._read(0, announcements)
         self._network.addresses.pop(self._peer, None)
-        return found
+        return announcements
 
     async def sample(self, named: Collection[PeerId] = ()) -> AnnouncementSample:
         entries, total = self._network.dht.sample(self._peer, named)
@@ -307,24 +348,34 @@ class HomeDHT:
         return self._view.keep(entries, total)
 
     def _nodes(self) -> list[PeerId]:
-        if not (nodes := self._network.dialable()[:_COPIES]):
+        nodes = self._network.dialable()[:_DHT_REPLICAS]
+        if not nodes:
             raise TimeoutError("no node of the DHT answers")
         return nodes
 
-    async def _read(self, names: int, found: Sequence[bytes]) -> None:
+    async def _read(self, named_peers: int, announcements: Sequence[bytes]) -> None:
+        """Spend the time and the traffic of reading these announcements from a random node."""
         nodes = self._nodes()
-        size_bytes = sum(map(len, found)) + len(found) * _ADDRESS_BYTES + len(nodes) * _NAME_BYTES
-        await self._exchange([self._network.random.choice(nodes)], names * _NAME_BYTES, size_bytes)
+        response_bytes = sum(map(len, announcements)) + len(announcements) * _ADDRESS_BYTES + len(nodes) * _NAME_BYTES
+        await self._exchange([self._network.random.choice(nodes)], named_peers * _NAME_BYTES, response_bytes)
 
-    async def _exchange(self, nodes: Sequence[PeerId], asked_bytes: int, answer_bytes: int) -> None:
-        links, now_s = self._network.links, monotonic_s()
-        mine, others = links[self._peer], [links[peer] for peer in nodes if peer != self._peer]
-        asked_bytes, answer_bytes = asked_bytes + FRAMING_BYTES, answer_bytes + FRAMING_BYTES
-        mine.sent_bytes[DHT] += len(others) * asked_bytes
-        mine.received_bytes += len(others) * answer_bytes
-        ends_s = [mine.up.short(now_s, len(others) * asked_bytes), mine.down.short(now_s, len(others) * answer_bytes)]
-        for node in others:
-            node.sent_bytes[DHT] += answer_bytes
-            node.received_bytes += asked_bytes
-            ends_s += node.down.short(now_s, asked_bytes), node.up.short(now_s, answer_bytes)
+    async def _exchange(self, nodes: Sequence[PeerId], request_bytes: int, response_bytes: int) -> None:
+        """Spend the time and the traffic of one request to each of the nodes."""
+        now_s = monotonic_s()
+        own_link = self._network.links[self._peer]
+        node_links = [self._network.links[peer] for peer in nodes if peer != self._peer]
+        request_bytes += FRAMING_BYTES
+        response_bytes += FRAMING_BYTES
+
+        own_link.sent_bytes[DHT] += len(node_links) * request_bytes
+        own_link.received_bytes += len(node_links) * response_bytes
+        ends_s = [
+            own_link.up.short(now_s, len(node_links) * request_bytes),
+            own_link.down.short(now_s, len(node_links) * response_bytes),
+        ]
+        for link in node_links:
+            link.sent_bytes[DHT] += response_bytes
+            link.received_bytes += request_bytes
+            ends_s.append(link.down.short(now_s, request_bytes))
+            ends_s.append(link.up.short(now_s, response_bytes))
         await asyncio.sleep(max(ends_s) - now_s + 2 * self._network.latency_s())

@@ -1,7 +1,7 @@
-"""Patches the engines for the simulation.
+"""Patches the real engines so that they behave, on a small vector, as they would on the real model.
 
-One simulated frame stands for a train of real ones, so their few absolute limits are adapted. Their arithmetic takes
-its real time in the simulation, and little time on this processor.
+One simulated frame stands for many real ones, so the engines' few limits in absolute bytes or seconds are scaled. Their
+arithmetic takes as much virtual time as it would on the real model, but is computed only once for all machines.
 """
 
 # pyright: reportPrivateUsage=false
@@ -32,35 +32,38 @@ from swarm.vector.grid import Buffer
 from swarm.vector.outer import OuterStep
 from swarm.vector.stored import pin_all
 
-_COLLECTED_EVERY = 100_000, 20, 50
-"""Thresholds of the garbage collector. A thousand engines have millions of objects that stay."""
-_KEPT_STEPS, _KEPT_ANNOUNCEMENTS = 16, 4096
+_GC_THRESHOLDS = (100_000, 20, 50)
+"""These make garbage collection rare, because a thousand engines have millions of long-lived objects."""
+_KEPT_STEPS = 16
+_KEPT_ANNOUNCEMENTS = 4096
 
 
 @contextmanager
 def coarse_chunks(network: HomeNetwork) -> Generator[None]:
-    """While this lasts, a long frame on its way counts as a sign of life, and limits in bytes are shrunk."""
-    ask, scale = SilenceDetector._probe, network.scale
+    """Within the block, count a long frame in transit as a sign of life, and scale down all limits in bytes."""
+    scale = network.scale
+    real_probe = SilenceDetector._probe
 
-    async def ask_if_still(silence: SilenceDetector, peer: PeerId) -> None:
-        if network.is_moving(silence._caller.peer_id, peer):
-            silence._mark_alive(peer)
+    async def probe_unless_moving(detector: SilenceDetector, peer: PeerId) -> None:
+        if network.is_moving(detector._caller.peer_id, peer):
+            detector._mark_alive(peer)
         else:
-            await ask(silence, peer)
+            await real_probe(detector, peer)
 
     def is_really_long(frame: bytes) -> bool:
-        return scale.of_frame(kind_of(frame), len(frame))[0] > broadcast.SHORT_BYTES
+        real_bytes, _ = scale.of_frame(kind_of(frame), len(frame))
+        return real_bytes > broadcast.SHORT_BYTES
 
-    def record_turn(donor: StateServer, size_bytes: int) -> Awaitable[None]:
-        """Records keep their real size. Counted as they are, they would make a donor's uplink seem endless."""
-        return donor._upload.turn(scale.shrunk(size_bytes))
+    def record_turn(server: StateServer, size_bytes: int) -> Awaitable[None]:
+        # Records keep their real size, so they must be scaled down to match the uplink's rate as the engine sees it.
+        return server._upload.turn(scale.shrunk(size_bytes))
 
     spot_check_bytes = coordinator.spot_check_bytes(scale.real, scale.sampled_chunks) / scale.times
     with (
         patch.object(coordinator, "spot_check_bytes", return_value=spot_check_bytes),
         patch.object(StateServer, "_record_turn", record_turn),
         patch.object(broadcast, "is_long", is_really_long),
-        patch.object(SilenceDetector, "_probe", ask_if_still),
+        patch.object(SilenceDetector, "_probe", probe_unless_moving),
         # These two limits are for one real frame. The network itself breaks streams to dead machines.
         patch.object(audited, "SEND_LIMIT_S", None),
         patch.object(download, "STALL_LIMIT_S", download.STALL_LIMIT_S * scale.real.coarseness * scale.finer),
@@ -75,9 +78,9 @@ def coarse_chunks(network: HomeNetwork) -> Generator[None]:
 
 @contextmanager
 def local_work(scale: Scale) -> Generator[None]:
-    """While this lasts, outer steps take virtual time, and machines share the results of pure functions."""
+    """Within the block, let outer steps take virtual time, and let machines share the results of pure functions."""
     thresholds = gc.get_threshold()
-    gc.set_threshold(*_COLLECTED_EVERY)
+    gc.set_threshold(*_GC_THRESHOLDS)
     try:
         with (
             memoised(),
@@ -92,27 +95,28 @@ def local_work(scale: Scale) -> Generator[None]:
 
 
 def _no_check(*_: object) -> None:
-    """No simulated peer sends malformed chunks."""
+    """Skip the validation of chunks, because no simulated peer sends malformed ones."""
 
 
 class _OuterSteps:
-    """The outer step. It is computed once for the same state and results: all machines share their chunk stores."""
+    """Computes each outer step only once, which works because all machines share their chunk stores."""
 
     def __init__(self, scale: Scale) -> None:
-        self._real = head._step_in_place
+        self._real_step = head._step_in_place
         self._pass_s = pass_s(scale.real.state_bytes / scale.real.fragments.count)
-        self._known: dict[tuple[int, bytes, tuple[float, ...], OuterStep | None, bytes], Successor] = {}
+        self._cache: dict[tuple[int, bytes, tuple[float, ...], OuterStep | None, bytes], Successor] = {}
 
     async def __call__(
         self, run: Run, before: Head, results: Sequence[Buffer], peers: Sequence[float], step: OuterStep | None
     ) -> Successor:
-        key = before.round, before.state_digest, tuple(peers), step, b"".join(results)
+        key = (before.round, before.state_digest, tuple(peers), step, b"".join(results))
         await asyncio.sleep(self._pass_s)
-        if key not in self._known:
-            made = await self._real(run, before, results, peers, step)
-            if self._known.setdefault(key, made) is not made:
-                made.release()  # another machine was quicker
-            if len(self._known) > _KEPT_STEPS:
-                self._known.pop(next(iter(self._known))).release()
-        known = self._known[key]
-        return replace(known, results=results, step_cpu_s=self._pass_s, vectors=pin_all(known.vectors))
+        if key not in self._cache:
+            computed = await self._real_step(run, before, results, peers, step)
+            if self._cache.setdefault(key, computed) is not computed:
+                computed.release()  # another machine was quicker
+            if len(self._cache) > _KEPT_STEPS:
+                oldest_key = next(iter(self._cache))
+                self._cache.pop(oldest_key).release()
+        successor = self._cache[key]
+        return replace(successor, results=results, step_cpu_s=self._pass_s, vectors=pin_all(successor.vectors))

@@ -1,11 +1,18 @@
-"""Plays a run of home PCs in virtual time.
+"""Simulates a run of home PCs in virtual time. This is the entry point of the package, whose other modules are:
 
-day.py       the machines, and when they are on       scale.py     the small vector that stands for the model
-machine.py   one machine with its real engine         network.py   links, NATs, relays and the DHT
-log.py       notes from records and trainers          figures.py   the result, and its bars
-disk.py      one machine's files                      usage.py     a PC's growth, writes and traffic
-patches.py   changes to the engines                   report.py    the table and the plot
-learning.py  the rough run's real updates             conduct.py   its blame and credit
+day.py        draws the machines, and the times at which they are on
+machine.py    runs one machine's real engine
+scale.py      relates the small simulated vector to the real model
+patches.py    adapts the engines to that small vector
+network.py    models links, NATs, relays and the DHT, with `links.py`
+disk.py       models one machine's files
+trainer.py    models a trainer's timing
+learning.py   trains a tiny real model, in a rough run
+log.py        logs sessions and rounds
+usage.py      adds up each PC's disk growth, writes and traffic
+conduct.py    tracks blame and credit, in a rough run
+figures.py    computes the result
+report.py     formats it as a table and a plot
 """
 
 import asyncio
@@ -26,8 +33,10 @@ from swarm.charter.manifest import Charter
 from swarm.clock import monotonic_s, process_s, thread_cpu_s
 from swarm.reduce.cohorts import SERVER_BPS
 
-_SAY_EVERY_S = 10.0
-_LOOK_EVERY_S = 10.0
+_PROGRESS_EVERY_S = 10.0
+"""The real time between two lines of progress."""
+_POLL_EVERY_S = 10.0
+"""The virtual time between two checks whether such a line is due."""
 
 QuickLoop = VirtualTimeLoop  # for scripts written against 0.9
 
@@ -39,24 +48,32 @@ def play(
     see: See = lambda number, event: None,
     hosts: Sequence[day.Host] = (),
 ) -> Document:
-    """Simulates a run with the rules of a charter. `hosts` replaces the machines of `day.hosts`."""
-    computer, began_s = fingerprint(), thread_cpu_s()
-    ours = charters.with_our_keys(charter, setup.seed, setup.servers, has_text=setup.rough)
-    scale = Scale(ours, setup.peers, _chunks_a_round(charter, setup), _least_elements(setup))
+    """Simulate a run under the rules of a charter, and return its result.
+
+    Args:
+        see: Receives every machine's events.
+        hosts: Machines to simulate instead of those that `day.hosts` draws.
+    """
+    computer = fingerprint()
+    began_cpu_s = thread_cpu_s()
+    keyed_charter = charters.with_our_keys(charter, setup.seed, setup.servers, has_text=setup.rough)
+    scale = Scale(keyed_charter, setup.peers, _chunks_a_round(charter, setup), _min_elements(setup))
     identities = [charters.identity(number, setup.seed) for number in range(setup.servers + setup.peers)]
-    links = {
-        identity.peer_id: HostLink(host) for identity, host in zip(identities, hosts or day.hosts(setup), strict=True)
-    }
+    if not hosts:
+        hosts = day.hosts(setup)
+    links = {identity.peer_id: HostLink(host) for identity, host in zip(identities, hosts, strict=True)}
+
     conduct = Conduct(scale.run, links) if setup.rough else None
     world = World(HomeNetwork(setup.seed, scale, links), Log(links), see, setup.holds_state, conduct)
     machines = [Machine(world, number, identity) for number, identity in enumerate(identities)]
     with local_work(scale), coarse_chunks(world.network), asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
         runner.run(_live(machines, world.log, setup.days * day.DAY_S, say))
     world.log.errors += map(repr, world.network.errors)
-    return document(charter, setup, world, machines, computer, thread_cpu_s() - began_s)
+    return document(charter, setup, world, machines, computer, thread_cpu_s() - began_cpu_s)
 
 
-def _least_elements(setup: day.Setup) -> int:
+def _min_elements(setup: day.Setup) -> int:
+    """Return the least size of the simulated vector, which in a rough run must hold the tiny model."""
     if not setup.rough:
         return 1
     from benchmarks.home.learning import PARAMETERS  # it loads torch
@@ -65,23 +82,31 @@ def _least_elements(setup: day.Setup) -> int:
 
 
 def _chunks_a_round(charter: Charter, setup: day.Setup) -> int:
-    """Few, if several servers own all chunks from start to end."""
-    needed = max(2, charters.servers(charter, setup.peers))
-    servers_suffice = setup.servers >= needed and setup.server_mbit * 1e6 >= SERVER_BPS
-    return CHUNKS_OF_SERVERS if setup.holds_state and servers_suffice and not day.outages(setup) else CHUNKS_A_ROUND
+    """Return the number of simulated chunks in a round. Few suffice if the servers own all of them throughout."""
+    needed_servers = max(2, charters.servers(charter, setup.peers))
+    servers_suffice = setup.servers >= needed_servers and setup.server_mbit * 1e6 >= SERVER_BPS
+    if setup.holds_state and servers_suffice and not day.outages(setup):
+        return CHUNKS_OF_SERVERS
+    return CHUNKS_A_ROUND
 
 
 async def _live(machines: list[Machine], log: Log, end_s: float, say: ProgressLog) -> None:
-    said_s = process_s()
+    """Run all machines until the virtual time `end_s`, and report progress meanwhile."""
+    reported_s = process_s()
     async with asyncio.TaskGroup() as group:
-        lives = [group.create_task(machine.live()) for machine in machines]
-        while (left_s := end_s - monotonic_s()) > 1e-6:
-            await asyncio.sleep(min(left_s, _LOOK_EVERY_S))
-            if process_s() - said_s >= _SAY_EVERY_S:
-                said_s = process_s()
-                on = sum(session.is_pc and session.to_s is None for session in log.sessions)
-                counted = sum(last.counted for last in log.rounds()[-1:])
-                hour = f"hour {monotonic_s() / day.HOUR_S:.1f} of {end_s / day.HOUR_S:.1f}"
-                say(f"{hour}: round {log.head} counted {counted} PCs; {on} are on")
-        for life in lives:
-            life.cancel()
+        tasks = [group.create_task(machine.live()) for machine in machines]
+        while end_s - monotonic_s() > 1e-6:
+            await asyncio.sleep(min(end_s - monotonic_s(), _POLL_EVERY_S))
+            if process_s() - reported_s >= _PROGRESS_EVERY_S:
+                reported_s = process_s()
+                say(_describe_progress(log, end_s))
+        for task in tasks:
+            task.cancel()
+
+
+def _describe_progress(log: Log, end_s: float) -> str:
+    pcs_on = sum(session.is_pc and session.to_s is None for session in log.sessions)
+    rounds = log.rounds()
+    counted = rounds[-1].counted if rounds else 0
+    hour = f"hour {monotonic_s() / day.HOUR_S:.1f} of {end_s / day.HOUR_S:.1f}"
+    return f"{hour}: round {log.head} counted {counted} PCs; {pcs_on} are on"

@@ -1,4 +1,4 @@
-"""The result of `tapestry bench home` as a table and as a plot."""
+"""Formats the result of `tapestry bench home` as a table and as a plot."""
 
 from collections.abc import Callable
 from typing import Any
@@ -12,7 +12,9 @@ from benchmarks.report import render_png, table
 from peers.terminal.figures import format_count, format_size
 
 _SHOWN_ERRORS = 5
-_ON, _COUNTED, _OUTAGE = "#c9ced6", "#0072b2", "#d55e00"
+_ON_COLOUR = "#c9ced6"
+_COUNTED_COLOUR = "#0072b2"
+_OUTAGE_COLOUR = "#d55e00"
 VERDICTS = {True: "met", False: "missed", None: "not judged"}
 
 
@@ -26,7 +28,7 @@ def _minutes(seconds: float) -> str:
 
 FIGURES: dict[str, tuple[str, Callable[[Any], str]]] = {
     "forks": ("forks", str),
-    "compute_share": ("time in which seated GPUs compute", _percent),
+    "compute_share": ("time in which joined GPUs compute", _percent),
     "counted_share": ("tokens that count", _percent),
     "newcomer_s": ("longest wait of a newcomer", _minutes),
     "return_s": ("longest wait of the night PCs", _minutes),
@@ -50,7 +52,7 @@ FIGURES: dict[str, tuple[str, Callable[[Any], str]]] = {
     "owner_disk_bytes_per_day": ("the same if it owns chunks", format_size),
     "written_bytes_per_day": ("a PC's disk writes, a day", format_size),
 }
-"""Title and format of each field."""
+"""The title and the formatter of each field of the result."""
 ROUGH_FIGURES: dict[str, tuple[str, Callable[[Any], str]]] = {
     **{name: FIGURES[name] for name in ("forks", "longest_pause_s")},
     "counted_share": ("honest tokens that count", _percent),
@@ -59,7 +61,7 @@ ROUGH_FIGURES: dict[str, tuple[str, Callable[[Any], str]]] = {
     "broken_unnamed": ("broken PCs that were never named", str),
     "unearned_credit_share": ("credit that is unearned", _percent),
     "checked_credit_share": ("credit that is checked", _percent),
-    "audit_share": ("GPU work for audits, beside that with credit", _percent),
+    "audit_share": ("GPU work for spot checks, beside that with credit", _percent),
     "outage_arrival_s": ("longest wait with a server dead", _minutes),
     "late_arrivals": ("arriving PCs that missed that bar", str),
     **{name: FIGURES[name] for name in ("errors", "decay_day", "rounds", "on_time_share", "server_bytes_per_day")},
@@ -67,65 +69,92 @@ ROUGH_FIGURES: dict[str, tuple[str, Callable[[Any], str]]] = {
 
 
 def shown(name: str, value: object) -> str:
-    return "-" if value is None else (FIGURES | ROUGH_FIGURES)[name][1](value)
+    """Format the value of a figure for the table."""
+    if value is None:
+        return "-"
+    _, format_value = (FIGURES | ROUGH_FIGURES)[name]
+    return format_value(value)
 
 
 def title(document: Document) -> str:
+    """Describe the simulated run in one line."""
     setup = document.setup
     pace = f"rounds of {document.round_seconds:g} s" if document.round_seconds else "rounds by steps"
-    return (
+    text = (
         f"{document.parameters:,} parameters, {pace}; {setup.peers} PCs at {setup.up_mbit:g}/{setup.down_mbit:g} "
         f"Mbit/s, {100 * setup.nat_share:.0f} % behind NAT; {format_count(setup.servers, 'server')}"
-        f"{'; rough' * setup.rough}"
     )
+    return f"{text}; rough" if setup.rough else text
 
 
 def lines(document: Document) -> list[str | Table]:
-    rows, bars = list[tuple[str, ...]](), {bar.name: bar for bar in document.bars}
-    for name, (text, _) in (ROUGH_FIGURES if document.setup.rough else FIGURES).items():
-        judged = (shown(name, bars[name].limit), VERDICTS[bars[name].met]) if name in bars else ()
-        rows.append((text, shown(name, getattr(document, name)), *judged))
+    """Return the heading, the table of figures and the notes below it."""
+    bars = {bar.name: bar for bar in document.bars}
+    figures = ROUGH_FIGURES if document.setup.rough else FIGURES
+    rows: list[list[str]] = []
+    for name, (figure_title, _) in figures.items():
+        row = [figure_title, shown(name, getattr(document, name))]
+        if name in bars:
+            row += [shown(name, bars[name].limit), VERDICTS[bars[name].met]]
+        rows.append(row)
+    heading = f"{24 * document.setup.days:.1f} simulated hours: {title(document)}"
+    return [heading, table(("figure", "value", "bar", "verdict"), rows), *_notes(document)]
+
+
+def _notes(document: Document) -> list[str]:
+    setup = document.setup
     notes: list[str] = []
-    if (on := document.on) is not None:
-        pcs = f"{on.pcs.mean:,g} on average, {on.pcs.peak:,g} at the peak"
-        notes.append(f"PCs on at once: {pcs}; in gaming GPUs, {on.gpus.mean:,g} and {on.gpus.peak:,g}")
+    if document.on is not None:
+        pcs = f"{document.on.pcs.mean:,g} on average, {document.on.pcs.peak:,g} at the peak"
+        gpus = f"{document.on.gpus.mean:,g} and {document.on.gpus.peak:,g}"
+        notes.append(f"PCs on at once: {pcs}; in gaming GPUs, {gpus}")
     notes += [f"error: {error}" for error in document.errors[:_SHOWN_ERRORS]]
     for case in document.cases:
         if case.broken_s is not None:
             named = "never named" if case.named_s is None else f"named after {_minutes(case.named_s - case.broken_s)}"
             notes.append(f"broken machine {case.host} ({case.fault}): {named}")
-    if document.setup.holds_state:
+
+    if setup.holds_state:
         notes.append(f"above {MAX_DOWNLOADING} PCs, all hold the first state from the start, and stay on by day")
     elif any(bar.met is None for bar in document.bars):
-        days = 0.25 if document.setup.rough else 0.2
+        days = 0.25 if setup.rough else 0.2
         notes.append(f"a bar is not judged if its event is missing or not over: --days {days} has every kind of event")
-    if document.setup.days < 1 and document.setup.rough:
-        notes.append("the bars are set for a whole day, and that of the decay needs one")
-    elif document.setup.days < 1:
-        notes.append(f"the bars of the disk{' and of the decay' * (not document.setup.holds_state)} need a whole day")
-    figures = table(("figure", "value", "bar", "verdict"), rows)
-    return [f"{24 * document.setup.days:.1f} simulated hours: {title(document)}", figures, *notes]
+
+    if setup.days < 1:
+        if setup.rough:
+            notes.append("the bars are set for a whole day, and that of the decay needs one")
+        elif setup.holds_state:
+            notes.append("the bars of the disk need a whole day")
+        else:
+            notes.append("the bars of the disk and of the decay need a whole day")
+    return notes
 
 
 def plot(document: Document) -> bytes:
-    """PCs that are on and that count, and the time from round to round, as PNG."""
+    """Plot how many PCs are on and how many count, and the time from round to round. Return the picture as PNG."""
     return render_png(_draw, document, (8.4, 5.2), dpi=130)
 
 
 def _draw(figure: Any, document: Document) -> None:
     setup = document.setup
     times_T = np.linspace(0, setup.days * DAY_S, 2000)
-    on_T = sum((stay.from_s <= times_T) & (times_T < stay.to_s) for pc in hosts(setup) if pc.speed for stay in pc.stays)
+    pcs_on_T = np.zeros(times_T.size, int)
+    for host in hosts(setup):
+        if host.kind != "server":
+            for stay in host.stays:
+                pcs_on_T += (stay.from_s <= times_T) & (times_T < stay.to_s)
+
     hours = [sample.at_s / HOUR_S for sample in document.samples]
-    dots = {"color": _COUNTED, "marker": ".", "markersize": 4, "linestyle": ""}
+    dots = {"color": _COUNTED_COLOUR, "marker": ".", "markersize": 4, "linestyle": ""}
     pcs, pauses = figure.subplots(2, 1, sharex=True, height_ratios=(2, 1))
-    pcs.fill_between(times_T / HOUR_S, on_T, color=_ON, linewidth=0, label="switched on")
+    pcs.fill_between(times_T / HOUR_S, pcs_on_T, color=_ON_COLOUR, linewidth=0, label="switched on")
     pcs.plot(hours, [sample.counted for sample in document.samples], label="counted in a round", **dots)
     pauses.plot(hours[1:], [sample.pause_s / MINUTE_S for sample in document.samples[1:]], **dots)
     for number, (from_s, to_s) in enumerate(outages(setup)):
         for axes in (pcs, pauses):
-            label = "server off" if axes is pcs and not number else None
-            axes.axvspan(from_s / HOUR_S, to_s / HOUR_S, color=_OUTAGE, alpha=0.15, linewidth=0, label=label)
+            label = "server off" if axes is pcs and number == 0 else None
+            axes.axvspan(from_s / HOUR_S, to_s / HOUR_S, color=_OUTAGE_COLOUR, alpha=0.15, linewidth=0, label=label)
+
     pcs.set_title(title(document), fontsize=10)
     pcs.set(ylabel="PCs", ylim=(0, None), xlim=(0, 24 * setup.days))
     pcs.yaxis.get_major_locator().set_params(integer=True, nbins=10, steps=None)

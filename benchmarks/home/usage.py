@@ -1,7 +1,7 @@
-"""Adds up what a simulated run takes of each PC: growth on its disk, writes, and traffic.
+"""Adds up what a simulated run costs each PC: growth on its disk, writes, and traffic.
 
-Engines here keep no ledger and exchange no receipts. Their bytes follow from the frames that were sent and received,
-by the sizes that `make lab NAME=disk` checks on real peers.
+The simulated engines keep no ledger and exchange no receipts. Those bytes are computed from the frames that were sent
+and received, using sizes that `make lab NAME=disk` checks on real peers.
 """
 
 from collections import defaultdict
@@ -22,23 +22,25 @@ from swarm.identity.peer_id import PeerId
 from swarm.node.discovery.clocks import CHECK_EVERY_S, MAX_ASKED
 from swarm.node.reporting.evidence import MAX_NOTARIES_PER_ROUND
 
-GROWTH, WRITTEN = 0, 1
-"""Places in `Account.totals`."""
+# Indices into `Account.totals`.
+GROWTH = 0
+WRITTEN = 1
+
 _EVIDENCE_BYTES = 1500
-"""Hello, head and proof of one exchange on the wire. Its receipts come on top."""
+"""The traffic of one exchange with a notary, without its receipts: the hello, the ledger's head and a proof."""
 _FILES_A_ROUND = 9
-"""Small files that every round touches: ledger, tree, heads, events, totals and the like."""
+"""The number of small files that every round touches, such as the ledger, the event log and the totals."""
 
 
 class Pair(msgspec.Struct, frozen=True):
-    """A day of one kind of PC: the statement of `tapestry join`, and the mean of PCs that lead no rounds, if any."""
+    """The daily cost for one kind of PC, as simulated and as `tapestry join` would state it."""
 
     simulated: daily.Daily
     stated: daily.Daily
 
 
 class Usual(msgspec.Struct, frozen=True, kw_only=True):
-    """The rounds of the most frequent company, scaled to a day. None for a kind of PC that it lacks."""
+    """The daily costs during rounds with the most frequent mix of peers. A kind of PC that it lacks is None."""
 
     company: daily.RunPeers
     rounds: int
@@ -53,9 +55,9 @@ class Account:
     link: HostLink
     disk: Disk
     frames: float = 0.0
-    """Ledger entries that no simulated engine makes."""
+    """The ledger entries that a real node would make, but a simulated engine does not."""
     kept_bytes: float = 0.0
-    """Heads, and receipts without their frames."""
+    """The size of signed heads and receipts, without the digests of frames in them."""
     pages: float = 0.0
     traffic_bytes: float = 0.0
 
@@ -64,20 +66,23 @@ class Account:
         return self.link.received_frames[b"Part"] > 0
 
     def totals(self) -> np.ndarray:
-        """Bytes of growth, writes and traffic so far, [3]."""
-        link, disk = self.link, self.disk
-        sent, received = link.frames + self.frames, sum(link.received_frames.values()) + self.frames
-        receipts = self.kept_bytes + daily.DIGEST_BYTES * (sent + received)
-        evidence = daily.ENTRY_BYTES * sent + receipts
-        traffic = sum(link.sent_bytes.values()) + link.received_bytes + self.traffic_bytes + receipts
-        return np.array(
-            (disk.record_bytes + evidence, disk.written_bytes + evidence + daily.PAGE_BYTES * self.pages, traffic)
+        """Return the bytes of growth, writes and traffic so far, as an array of three."""
+        sent_frames = self.link.frames + self.frames
+        received_frames = sum(self.link.received_frames.values()) + self.frames
+        receipt_bytes = self.kept_bytes + daily.DIGEST_BYTES * (sent_frames + received_frames)
+        evidence_bytes = daily.ENTRY_BYTES * sent_frames + receipt_bytes
+
+        growth_bytes = self.disk.record_bytes + evidence_bytes
+        written_bytes = self.disk.written_bytes + evidence_bytes + daily.PAGE_BYTES * self.pages
+        traffic_bytes = (
+            sum(self.link.sent_bytes.values()) + self.link.received_bytes + self.traffic_bytes + receipt_bytes
         )
+        return np.array((growth_bytes, written_bytes, traffic_bytes))
 
 
 @dataclass
 class _Stretch:
-    """The rounds of one company."""
+    """The summed costs of all rounds with one mix of peers."""
 
     rounds: int = 0
     leaders: set[PeerId] = field(default_factory=set[PeerId])
@@ -91,74 +96,88 @@ class Usage:
     def __init__(self) -> None:
         self.accounts: dict[PeerId, Account] = {}
         self._stretches = defaultdict[daily.RunPeers, _Stretch](_Stretch)
-        self._before: dict[PeerId, np.ndarray] = {}
-        self._company, self._at_s = daily.RunPeers(trainers=0), 0.0
+        self._previous_totals: dict[PeerId, np.ndarray] = {}
+        self._previous_mix = daily.RunPeers(trainers=0)
+        self._previous_s = 0.0
 
     def saw(self, roster: Roster) -> None:
-        """Notes a new record's roster."""
-        participants, now_s = roster.participants, monotonic_s()
-        auxiliary, dialable = (
-            sum(participant.is_auxiliary for participant in participants),
-            sum(participant.dialable for participant in participants),
-        )
-        company = daily.RunPeers(trainers=len(participants) - auxiliary, auxiliary=auxiliary, dialable=dialable)
-        seated = {
-            participant.peer: self.accounts[participant.peer]
-            for participant in participants
-            if participant.peer in self.accounts
-        }
-        for account in seated.values():
-            _add_round(account, company, now_s - self._at_s)
-        totals = {peer: account.totals() for peer, account in seated.items()}
-        if company == self._company and totals.keys() == self._before.keys():
-            stretch = self._stretches[company]
+        """Charge the round of a new record to the PCs in its roster."""
+        now_s = monotonic_s()
+        round_s = now_s - self._previous_s
+        auxiliary = sum(participant.is_auxiliary for participant in roster.participants)
+        dialable = sum(participant.dialable for participant in roster.participants)
+        mix = daily.RunPeers(trainers=len(roster.participants) - auxiliary, auxiliary=auxiliary, dialable=dialable)
+
+        accounts = {peer: self.accounts[peer] for peer in roster.peers if peer in self.accounts}
+        for account in accounts.values():
+            _add_round(account, mix, round_s)
+        totals = {peer: account.totals() for peer, account in accounts.items()}
+
+        # Only a round between two equal rosters shows the steady cost, without arrivals and their downloads.
+        if mix == self._previous_mix and totals.keys() == self._previous_totals.keys():
+            stretch = self._stretches[mix]
             stretch.rounds += 1
             stretch.leaders.add(roster.ballot.leader)
             for peer, total in totals.items():
-                stretch.seconds[peer] += now_s - self._at_s
-                stretch.totals[peer] += total - self._before[peer]
-        self._company, self._at_s, self._before = company, now_s, totals
+                stretch.seconds[peer] += round_s
+                stretch.totals[peer] += total - self._previous_totals[peer]
+        self._previous_mix = mix
+        self._previous_s = now_s
+        self._previous_totals = totals
 
     def most(self, figure: int, *, of_owners: bool | None = None) -> float | None:
-        """The largest of one of `Account.totals`, over all PCs or one kind of them."""
-        accounts = (each for each in self.accounts.values() if of_owners in (None, each.owns_chunks))
-        return max((float(each.totals()[figure]) for each in accounts), default=None)
+        """Return the maximum of one of `Account.totals`, over all PCs, only owners of chunks, or only the others."""
+        accounts = [account for account in self.accounts.values() if of_owners in (None, account.owns_chunks)]
+        return max((float(account.totals()[figure]) for account in accounts), default=None)
 
     def usual(self, charter: Charter) -> Usual | None:
+        """Return the daily costs under the most frequent mix of peers, or None if no mix lasted for two rounds."""
         if not self._stretches:
             return None
-        company, stretch = max(self._stretches.items(), key=lambda item: item[1].rounds)
-
-        def pair(*, is_dialable: bool) -> Pair | None:
-            hosts = {peer: self.accounts[peer].link.host for peer in stretch.seconds}
-            peers = [peer for peer, host in hosts.items() if host.is_dialable == is_dialable]
-            if not peers:
-                return None
-            peers = [peer for peer in peers if peer not in stretch.leaders] or peers
-            days = [stretch.totals[peer] * DAY_S / stretch.seconds[peer] for peer in peers]
-            place = daily.PeerInRun(
-                charter=charter, company=company, is_dialable=is_dialable, choices=PC, link_bps=hosts[peers[0]].up_bps
-            )
-            round_s = charter.training.round_seconds or max(stretch.seconds.values()) / stretch.rounds
-            growth, written, traffic = (round(fmean(figure)) for figure in zip(*days, strict=True))
-            return Pair(
-                daily.Daily(growth_bytes=growth, written_bytes=written, traffic_bytes=traffic), place.daily(round_s)
-            )
-
+        mix = max(self._stretches, key=lambda candidate: self._stretches[candidate].rounds)
         return Usual(
-            company=company, rounds=stretch.rounds, dialable=pair(is_dialable=True), behind_nat=pair(is_dialable=False)
+            company=mix,
+            rounds=self._stretches[mix].rounds,
+            dialable=self._daily_costs(charter, mix, is_dialable=True),
+            behind_nat=self._daily_costs(charter, mix, is_dialable=False),
         )
 
+    def _daily_costs(self, charter: Charter, mix: daily.RunPeers, *, is_dialable: bool) -> Pair | None:
+        """Compare the mean simulated cost of one kind of PC with the estimate of `tapestry join`."""
+        stretch = self._stretches[mix]
+        peers = [peer for peer in stretch.seconds if self.accounts[peer].link.host.is_dialable == is_dialable]
+        if not peers:
+            return None
+        # The estimate is for a PC that leads no rounds, so prefer those.
+        followers = [peer for peer in peers if peer not in stretch.leaders]
+        if followers:
+            peers = followers
 
-def _add_round(account: Account, company: daily.RunPeers, seconds: float) -> None:
-    """Adds what a real node does beside its engine: it shows heads, exchanges receipts, and compares clocks."""
-    is_dialable, others = account.link.host.is_dialable, company.participants - 1
-    called = min(MAX_NOTARIES_PER_ROUND, company.dialable - is_dialable)
-    callers = is_dialable * others * min(1.0, MAX_NOTARIES_PER_ROUND / max(1, company.dialable))
-    clocks = min(MAX_ASKED, others) * seconds / CHECK_EVERY_S
-    if not is_dialable:
-        clocks *= company.dialable / max(1, others)  # the question takes no relay
-    account.frames += 1 + 3 * called + callers + 3 * clocks  # the gate's decision is an entry too
-    account.kept_bytes += daily.HEAD_BYTES + 2 * daily.RECEIPT_BYTES * (called + callers)
-    account.pages += _FILES_A_ROUND + 2 * called + 3 * callers
-    account.traffic_bytes += _EVIDENCE_BYTES * (called + callers) + seconds * daily.UPKEEP_BYTES_PER_S[is_dialable]
+        daily_totals = [stretch.totals[peer] * DAY_S / stretch.seconds[peer] for peer in peers]
+        growth, written, traffic = (round(fmean(figure)) for figure in zip(*daily_totals, strict=True))
+        simulated = daily.Daily(growth_bytes=growth, written_bytes=written, traffic_bytes=traffic)
+
+        link_bps = self.accounts[peers[0]].link.host.up_bps
+        estimate = daily.PeerInRun(charter=charter, company=mix, is_dialable=is_dialable, choices=PC, link_bps=link_bps)
+        round_s = charter.training.round_seconds or max(stretch.seconds.values()) / stretch.rounds
+        return Pair(simulated, estimate.daily(round_s))
+
+
+def _add_round(account: Account, mix: daily.RunPeers, seconds: float) -> None:
+    """Add the work that a real node does beside its engine in one round: notarising ledgers, and comparing clocks."""
+    is_dialable = account.link.host.is_dialable
+    other_peers = mix.participants - 1
+    clock_checks = min(MAX_ASKED, other_peers) * seconds / CHECK_EVERY_S
+    if is_dialable:
+        calls_made = min(MAX_NOTARIES_PER_ROUND, mix.dialable - 1)
+        calls_received = other_peers * min(1.0, MAX_NOTARIES_PER_ROUND / max(1, mix.dialable))
+    else:
+        calls_made = min(MAX_NOTARIES_PER_ROUND, mix.dialable)
+        calls_received = 0.0
+        clock_checks *= mix.dialable / max(1, other_peers)  # clocks are not compared through relays
+
+    calls = calls_made + calls_received
+    account.frames += 1 + 3 * calls_made + calls_received + 3 * clock_checks  # the gate's decision is an entry too
+    account.kept_bytes += daily.HEAD_BYTES + 2 * daily.RECEIPT_BYTES * calls
+    account.pages += _FILES_A_ROUND + 2 * calls_made + 3 * calls_received
+    account.traffic_bytes += _EVIDENCE_BYTES * calls + seconds * daily.UPKEEP_BYTES_PER_S[is_dialable]

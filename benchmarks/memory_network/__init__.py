@@ -15,5 +15,6 @@ __all__ = [
     "run_virtual",
 ]
 
-MemoryDirectoryView, _End = MemoryDHTView, StreamEnd
-"""For scripts written against 0.8."""
+# Scripts that were written against release 0.8 import these names.
+MemoryDirectoryView = MemoryDHTView
+_End = StreamEnd

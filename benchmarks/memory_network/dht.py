@@ -1,4 +1,4 @@
-"""The DHT of peers in one process."""
+"""An in-memory stand-in for the DHT, in which simulated peers announce themselves and find each other."""
 
 import asyncio
 from collections.abc import Collection, Mapping, Sequence
@@ -17,20 +17,23 @@ class MemoryDHT:
         self._listing = Listing()
 
     def of(self, peer: PeerId) -> "MemoryDHTView":
+        """Return one peer's handle on this DHT."""
         return MemoryDHTView(self, peer)
 
     def put(self, peer: PeerId, sealed: bytes, lifetime_s: float) -> None:
-        until_s = asyncio.get_running_loop().time() + lifetime_s
-        self._entries[peer] = (until_s, sealed)
-        self._listing.put(peer, sealed, until_s)
+        """Store a peer's signed announcement, replacing its previous one."""
+        expires_s = asyncio.get_running_loop().time() + lifetime_s
+        self._entries[peer] = (expires_s, sealed)
+        self._listing.put(peer, sealed, expires_s)
 
     def sample(self, asker: PeerId, named: Collection[PeerId]) -> tuple[dict[PeerId, Entry], int]:
-        """A node's answer, as the real DHT chooses it."""
+        """Return the announcements that a real DHT node would choose for `asker`, and the total number."""
         return self._listing.sample(asker, named, asyncio.get_running_loop().time())
 
     def live(self) -> Sequence[bytes]:
-        now = asyncio.get_running_loop().time()
-        return [sealed for until, sealed in self._entries.values() if until > now]
+        """Return all announcements that have not expired."""
+        now_s = asyncio.get_running_loop().time()
+        return [sealed for expires_s, sealed in self._entries.values() if expires_s > now_s]
 
 
 @dataclass(frozen=True)
@@ -39,7 +42,7 @@ class MemoryDHTView:
 
     shared: MemoryDHT
     peer: PeerId
-    _found: dict[PeerId, Entry] = field(default_factory=dict)
+    _known: dict[PeerId, Entry] = field(default_factory=dict)
 
     async def announce(self, sealed: bytes, lifetime_s: float) -> None:
         self.shared.put(self.peer, sealed, lifetime_s)
@@ -51,9 +54,10 @@ class MemoryDHTView:
         return self.keep(*self.shared.sample(self.peer, named))
 
     def keep(self, entries: Mapping[PeerId, Entry], total: int) -> AnnouncementSample:
-        """Adds an answer to the earlier ones that have not expired, as `KademliaDHT` does."""
-        now_s, found = asyncio.get_running_loop().time(), self._found
-        found.update(entries)
-        for peer in [peer for peer, (_, until_s) in found.items() if until_s <= now_s]:
-            del found[peer]
-        return AnnouncementSample(tuple(sealed for sealed, _ in found.values()), total)
+        """Merge an answer with the earlier ones that have not expired, as `KademliaDHT` does, and return them all."""
+        now_s = asyncio.get_running_loop().time()
+        self._known.update(entries)
+        expired = [peer for peer, (_, expires_s) in self._known.items() if expires_s <= now_s]
+        for peer in expired:
+            del self._known[peer]
+        return AnnouncementSample(tuple(sealed for sealed, _ in self._known.values()), total)

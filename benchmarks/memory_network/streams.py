@@ -1,4 +1,8 @@
-"""Streams between peers of one process, with seeded latency, bandwidth, kills, freezes and partitions."""
+"""An in-memory network for simulated peers, with seeded latency, limited bandwidth, kills, freezes and partitions.
+
+`MemoryNetwork` is the whole network, on which a test injects faults. `MemoryTransport` is one peer's access to it, and
+implements the same interface as the real transport. Each stream is a pair of `StreamEnd` objects.
+"""
 
 import asyncio
 import random
@@ -14,19 +18,20 @@ from swarm.net.transport import StreamHandler, StreamLostError
 from swarm.versioning import serialization
 
 _TICK_S = 1e-7
+"""The least time between two arrivals on one stream, which keeps its frames in order."""
 _GREETINGS = 2
-"""Frames that open a stream: hello and request."""
+"""The number of frames that open a stream: the hello and the request."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Link:
-    """Properties of every link."""
+    """The latency and bandwidth of every link in a network."""
 
     min_latency_s: float = 0.0005
     max_latency_s: float = 0.002
     bytes_per_s: float = 200e6
     window_bytes: int = 4 * 1024 * 1024
-    """Bytes in flight in one direction of one stream before its sender waits."""
+    """How many bytes may be in flight in one direction of a stream before its sender waits."""
 
 
 class _Pipe:
@@ -36,18 +41,19 @@ class _Pipe:
         self._bytes_per_s = bytes_per_s
         self._free_s = 0.0
 
-    def through_s(self, now_s: float, size_bytes: int) -> float:
-        """The time at which a frame that arrives now has gone through."""
+    def finish_time_s(self, now_s: float, size_bytes: int) -> float:
+        """Queue a frame that arrives now, and return the time at which it will have passed through."""
         self._free_s = max(self._free_s, now_s) + size_bytes / self._bytes_per_s
         return self._free_s
 
 
 class MemoryNetwork:
-    """All links, and the peers that are alive.
+    """The simulated network: its live peers, their open streams, and the faults that currently apply.
 
-    A link carries frames side by side, unless `limit_link` limits its total rate.
+    Frames do not delay each other, unless `limit_link` has limited the total rate of a peer's link.
 
-    `on_send(source, target)` runs before each frame, then `on_frame` with the frame's bytes: tests inject faults there.
+    Tests can inject faults in two hooks that run before each frame is sent: first `on_send(source, target)`, and then
+    `on_frame`, which also gets the frame's bytes.
     """
 
     def __init__(self, seed: int, link: Link | None = None) -> None:
@@ -56,14 +62,14 @@ class MemoryNetwork:
         self.on_send: Callable[[PeerId, PeerId], None] | None = None
         self.on_frame: Callable[[PeerId, PeerId, bytes], None] | None = None
         self.errors: list[BaseException] = []
-        """Errors of tasks that served streams. A handler that raises is a bug."""
+        """The errors of tasks that served streams. A handler that raises has a bug."""
         self.releases: dict[PeerId, str] = {}
-        """Releases that peers read; the first one if not listed."""
+        """The release whose messages each peer can read. An unlisted peer reads only the first release."""
         self.households: dict[PeerId, int] = {}
-        """Peers with the same number have one IP address."""
+        """Peers with the same number share one IP address."""
         self.handlers: dict[PeerId, StreamHandler] = {}
         self._ends: dict[PeerId, dict[StreamEnd, None]] = {}
-        """Open streams in order of opening, so that a seed means the same run every time."""
+        """Each live peer's open streams. They are ordered, unlike a set, so that a seed always gives the same run."""
         self._serving: dict[PeerId, dict[asyncio.Task[None], None]] = {}
         self._frozen: set[PeerId] = set()
         self._undialable: set[PeerId] = set()
@@ -73,14 +79,16 @@ class MemoryNetwork:
         self._slowness: dict[PeerId, float] = {}
         self.rates_bps: dict[PeerId, tuple[int, int]] = {}
         self._pipes: dict[PeerId, tuple[_Pipe, _Pipe]] = {}
-        """Up and down, for peers whose links have a limit."""
+        """The uplink and the downlink of each peer whose link is limited."""
         self.limits_bps: dict[PeerId, int] = {}
-        """The limits of these links in bits per second."""
 
     def transport(self, peer: PeerId, *, dialable: bool = True) -> "MemoryTransport":
-        """A fresh transport for `peer`, which is alive from now on; transports from before its death stay dead."""
+        """Bring a peer to life, and return its transport. Transports from before it was killed stay dead."""
         self._ends.setdefault(peer, {})
-        (self._undialable.discard if dialable else self._undialable.add)(peer)
+        if dialable:
+            self._undialable.discard(peer)
+        else:
+            self._undialable.add(peer)
         return MemoryTransport(self, peer)
 
     def kill(self, peer: PeerId) -> None:
@@ -101,28 +109,34 @@ class MemoryNetwork:
         self._thawed.fire()
 
     def slow(self, peer: PeerId, factor: float) -> None:
-        """Frames to and from the peer take `factor` times as long from now on; 1 is as fast as the link."""
+        """Make frames to and from the peer take `factor` times as long. A factor of 1 restores the normal speed."""
         self._slowness[peer] = factor
 
     def limit_link(self, peer: PeerId, bytes_per_s: float) -> None:
         """Limits the peer's link each way, for all bulk streams together. The peer's transport measures that rate.
 
-        Other streams ignore the limit: in tests with a small model, joins would take as long as chunks.
+        Other streams ignore the limit, because with the tiny model of a test, joins would take as long as chunks.
         """
         self._pipes[peer] = _Pipe(bytes_per_s), _Pipe(bytes_per_s)
         self.limits_bps[peer] = int(8 * bytes_per_s)
 
     def pipes_between(self, source: PeerId, target: PeerId) -> list[_Pipe]:
-        """The limited links that a bulk frame goes through."""
-        up, down = self._pipes.get(source), self._pipes.get(target)
-        return [*([] if up is None else [up[0]]), *([] if down is None else [down[1]])]
+        """Return the limited links that a bulk frame passes through, in order."""
+        pipes: list[_Pipe] = []
+        if source in self._pipes:
+            uplink, _ = self._pipes[source]
+            pipes.append(uplink)
+        if target in self._pipes:
+            _, downlink = self._pipes[target]
+            pipes.append(downlink)
+        return pipes
 
     def declare_rates(self, peer: PeerId, up_bps: int, down_bps: int) -> None:
         """Sets the rates that the peer's transport reports. Frames go as fast as before."""
         self.rates_bps[peer] = (up_bps, down_bps)
 
     def partition(self, *sides: Iterable[PeerId]) -> None:
-        """Only peers of one side reach each other; existing streams between sides break."""
+        """Let only peers on the same side reach each other, and break the open streams between sides."""
         self._side_of = {peer: number for number, side in enumerate(sides) for peer in side}
         for ends in list(self._ends.values()):
             for end in list(ends):
@@ -136,7 +150,7 @@ class MemoryNetwork:
         return self._side_of.get(a) == self._side_of.get(b)
 
     def kill_count(self, peer: PeerId) -> int:
-        """How often a peer has been killed."""
+        """Return how often a peer has been killed."""
         return self._deaths[peer]
 
     def is_alive(self, peer: PeerId) -> bool:
@@ -150,32 +164,43 @@ class MemoryNetwork:
         return self.random.uniform(self.link.min_latency_s, self.link.max_latency_s)
 
     def travel_s(self, source: PeerId, target: PeerId, size_bytes: int) -> float:
+        """Draw the time that a frame takes if no limited link is in its way."""
         slowness = max(self._slowness.get(source, 1.0), self._slowness.get(target, 1.0))
         return slowness * (self.latency_s() + size_bytes / self.link.bytes_per_s)
 
     async def connect(self, source: PeerId, target: PeerId, *, is_bulk: bool = False) -> "StreamEnd":
+        """Open a stream, start the target's handler on the far end, and return the near end.
+
+        Raises:
+            StreamLostError: The target is dead, undialable, not serving, or on the other side of a partition.
+        """
         await self.until_thawed(source, target)
         await asyncio.sleep(self.travel_s(source, target, 0))
         handler = self.handlers.get(target)
         reachable = target in self._ends and source in self._ends and self.connected(source, target)
         if handler is None or not reachable or target in self._undialable:
             raise StreamLostError(f"{target} cannot be reached")
+
         near, far = self._pair(source, target, is_bulk)
-        near.other, far.other = far, near
+        near.other = far
+        far.other = near
         self._ends[source][near] = None
         self._ends[target][far] = None
         task = asyncio.create_task(self._serve(handler, far))
         serving = self._serving.setdefault(target, {})
         serving[task] = None
-        task.add_done_callback(lambda done: self._served(serving, done))
+        task.add_done_callback(lambda done: self._on_handler_done(serving, done))
         return near
 
     def _pair(self, source: PeerId, target: PeerId, is_bulk: bool) -> "tuple[StreamEnd, StreamEnd]":
         return StreamEnd(self, source, target, is_bulk, _GREETINGS), StreamEnd(self, target, source, is_bulk, 0)
 
-    def _served(self, serving: dict[asyncio.Task[None], None], task: asyncio.Task[None]) -> None:
+    def _on_handler_done(self, serving: dict[asyncio.Task[None], None], task: asyncio.Task[None]) -> None:
         serving.pop(task, None)
-        if not task.cancelled() and (error := task.exception()) is not None:
+        if task.cancelled():
+            return
+        error = task.exception()
+        if error is not None:
             self.errors.append(error)
 
     def forget(self, end: "StreamEnd") -> None:
@@ -211,11 +236,12 @@ class MemoryTransport:
         return self._network.rates_bps.get(self.peer_id, (0, 0))
 
     async def measure(self) -> None:
-        """Waits until cancelled. The test sets the rates."""
+        """Pretend to measure the link until cancelled. A limited link then reports its limit as the measured rate."""
         try:
             await asyncio.get_running_loop().create_future()
         finally:
-            if (limit_bps := self._network.limits_bps.get(self.peer_id)) is not None:
+            limit_bps = self._network.limits_bps.get(self.peer_id)
+            if limit_bps is not None:
                 self._network.declare_rates(self.peer_id, limit_bps, limit_bps)
 
     async def serve(self, handler: StreamHandler) -> None:
@@ -229,23 +255,26 @@ class StreamEnd:
         self._network = network
         self._is_bulk = is_bulk
         self._greetings = greetings
-        """Frames still to come that only open the stream. Links with a limit take no time for them."""
+        """How many of the next frames only open the stream. They bypass limited links."""
         self.local = local
         self.remote = remote
         self.other: StreamEnd = self
         self._inbox: deque[bytes] = deque()
         self._in_flight_bytes = 0
         self._in_pipes = 0
-        """Frames that are on their way through links with a limit."""
+        """How many frames are currently passing through limited links."""
         self._last_arrival_s = 0.0
         self._closed = False
         self._changed = Signal()
 
     def find_host(self) -> str:
-        """The other end's IP address, as this one sees it."""
-        if (there := self._network.households.get(self.remote)) is None:
+        """Return the other end's IP address as this end sees it, or "" if the test has given it none."""
+        remote_household = self._network.households.get(self.remote)
+        if remote_household is None:
             return ""
-        return "::1" if there == self._network.households.get(self.local) else f"2001:db8:{there:x}::1"
+        if remote_household == self._network.households.get(self.local):
+            return "::1"
+        return f"2001:db8:{remote_household:x}::1"
 
     async def send(self, frame: bytes) -> None:
         network = self._network
@@ -253,22 +282,24 @@ class StreamEnd:
             network.on_send(self.local, self.remote)
         if network.on_frame is not None:
             network.on_frame(self.local, self.remote, frame)
+
         await network.until_thawed(self.local, self.remote)
         while self._in_flight_bytes > network.link.window_bytes and not self._closed:
             await self._changed.wait()
         if self._closed:
             raise StreamLostError(f"stream to {self.remote} is closed")
+
         loop = asyncio.get_running_loop()
-        took_s = network.travel_s(self.local, self.remote, len(frame))
+        travel_s = network.travel_s(self.local, self.remote, len(frame))
         pipes = network.pipes_between(self.local, self.remote) if self._is_bulk else []
         if self._greetings:
             self._greetings -= 1
         elif pipes:
             self._in_flight_bytes += len(frame)
             self._in_pipes += 1
-            self._pass(frame, pipes)
+            self._pass_through(frame, pipes)
             return
-        self._arrive_at(loop.time() + took_s, frame)
+        self._arrive_at(loop.time() + travel_s, frame)
 
     def _arrive_at(self, at_s: float, frame: bytes) -> None:
         # A frame with a short latency must not overtake the one before.
@@ -276,11 +307,12 @@ class StreamEnd:
         self._in_flight_bytes += len(frame)
         asyncio.get_running_loop().call_at(self._last_arrival_s, self._arrive, frame)
 
-    def _pass(self, frame: bytes, pipes: list[_Pipe]) -> None:
-        """Sends a frame through the limited links, one after the other."""
+    def _pass_through(self, frame: bytes, pipes: list[_Pipe]) -> None:
+        """Send a frame through the remaining limited links, one after the other, and then deliver it."""
         loop = asyncio.get_running_loop()
         if pipes:
-            loop.call_at(pipes[0].through_s(loop.time(), len(frame)), self._pass, frame, pipes[1:])
+            finish_s = pipes[0].finish_time_s(loop.time(), len(frame))
+            loop.call_at(finish_s, self._pass_through, frame, pipes[1:])
             return
         self._in_pipes -= 1
         self._arrive(frame)
@@ -316,7 +348,7 @@ class StreamEnd:
         self._network.forget(self)
         self._changed.fire()
         if self._in_pipes:
-            return
+            return  # `_pass_through` closes the other end after the last frame
         # The other end closes after the frames that are still on their way.
         loop = asyncio.get_running_loop()
         loop.call_at(max(self._last_arrival_s, loop.time()) + self._network.link.min_latency_s, self.other.close)

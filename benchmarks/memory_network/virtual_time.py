@@ -1,7 +1,7 @@
 """An event loop whose clock jumps to the next timer instead of waiting.
 
-A test sees minutes of protocol in milliseconds, the same way every time. If all tasks wait for ever, the loop raises
-`VirtualDeadlockError` instead of hanging.
+A test therefore runs minutes of the protocol in milliseconds, with the same order of events every time. If all tasks
+wait for ever, the loop raises `VirtualDeadlockError` instead of hanging.
 """
 
 import asyncio
@@ -33,7 +33,7 @@ class _NumberedTask(asyncio.Task[Any]):
 
 
 class _Call:
-    """asyncio's `TimerHandle`, without its means of debugging."""
+    """A scheduled callback, like asyncio's `TimerHandle` without its support for debugging."""
 
     __slots__ = ("args", "at_s", "callback", "context")
 
@@ -47,25 +47,29 @@ class _Call:
         return self.at_s
 
     def cancel(self) -> None:
-        self.callback = self.args = None
+        self.callback = None
+        self.args = None
 
 
 class VirtualTimeLoop(asyncio.SelectorEventLoop):
-    """An asyncio loop whose `time()` is virtual seconds since it was made. An error in a callback ends it.
+    """An asyncio loop whose `time()` counts virtual seconds since its creation. An error in a callback ends the loop.
 
-    asyncio compares timers in Python, checks every call, and polls sockets before each. Simulations have millions of
-    calls, so this loop has its own queues. Timers of one instant fire in the order in which they were set.
+    asyncio compares timers in Python, checks every call, and polls sockets in every iteration. Simulations make
+    millions of calls, so this loop has its own queues. Timers for the same instant fire in the order they were set.
     """
 
     _ready: deque[object]
     """asyncio's own queue, for the calls of threads and signal handlers."""
-    get_debug = bool  # pyright: ignore[reportAssignmentType] - every new future asks, and this answers without Python
+    # Every new future calls this. `bool()` returns False without running any Python code.
+    get_debug = bool  # pyright: ignore[reportAssignmentType]
 
     def __init__(self) -> None:
         self._now_s = 0.0
         self._calls = deque[_Call]()
         self._timers: list[tuple[float, int, _Call]] = []
-        self._numbers, self._task_numbers = itertools.count(), itertools.count()
+        """A heap ordered by time, and then by the order in which the timers were set."""
+        self._timer_numbers = itertools.count()
+        self._task_numbers = itertools.count()
         super().__init__()
 
     def time(self) -> float:
@@ -75,15 +79,18 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         return _NumberedTask(next(self._task_numbers), self, coro, **kwargs)
 
     def do_job(self, job: Job[Any]) -> None:
-        """Work on chunks takes no time here, so a simulation has the same events with threads as without."""
-        job.run()()
+        """Run a worker thread's job at once, so that a simulation has the same events with threads as without."""
+        deliver_result = job.run()
+        deliver_result()
 
     def call_soon(self, callback: Callable[..., object], *args: Any, context: Context | None = None) -> Any:
-        self._calls.append(call := _Call(0.0, callback, args, context))
+        call = _Call(0.0, callback, args, context)
+        self._calls.append(call)
         return call
 
     def call_at(self, when: float, callback: Callable[..., object], *args: Any, context: Context | None = None) -> Any:
-        heapq.heappush(self._timers, (when, next(self._numbers), call := _Call(when, callback, args, context)))
+        call = _Call(when, callback, args, context)
+        heapq.heappush(self._timers, (when, next(self._timer_numbers), call))
         return call
 
     def call_later(
@@ -92,10 +99,13 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         return self.call_at(self._now_s + delay, callback, *args, context=context)
 
     def _run_once(self) -> None:
-        calls, timers = self._calls, self._timers
         if self._ready:
             super()._run_once()  # pyright: ignore[reportAttributeAccessIssue]
             return
+
+        # Take the timers that are due. If there is nothing else to run, move the clock forward to the next one.
+        calls = self._calls
+        timers = self._timers
         while timers and (not calls or timers[0][0] <= self._now_s):
             when, _, call = heapq.heappop(timers)
             if call.callback is not None:
@@ -103,6 +113,8 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
                 calls.append(call)
         if not calls:
             raise VirtualDeadlockError("every task waits and no timer is set")
+
+        # As in asyncio, callbacks that these calls schedule wait for the next iteration.
         for _ in range(len(calls)):
             call = calls.popleft()
             if call.callback is not None:
@@ -110,6 +122,6 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
 
 
 def run_virtual(main: Coroutine[Any, Any, T]) -> T:
-    """Runs `main` to its end under virtual time and returns its result."""
+    """Run `main` to its end in virtual time, and return its result."""
     with asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
         return runner.run(main)

@@ -1,6 +1,6 @@
-"""Starts the worker processes of a bench, leads them through rounds, and ends them in any case.
+"""Starts the worker processes of a benchmark, sends them commands, and makes sure that they end.
 
-Every wait has a limit. A worker that dies, raises or keeps silent past it becomes one `BenchError`.
+Every wait has a time limit. If a worker dies, raises an error or exceeds that limit, the caller gets one `BenchError`.
 """
 
 import multiprocessing
@@ -22,10 +22,11 @@ from swarm.clock import process_s
 
 PROGRESS = "{form_s:.2f} + {data_s:.2f} + {commit_s:.2f} s, {cpu_s_per_peer:.2f} CPU s per peer"
 _TICK_S = 0.05
-_LIMITS_S = {"prepare": 180.0, "close": 15.0}
+_TIMEOUTS_S = {"prepare": 180.0, "close": 15.0}
+"""The time limits of the commands that are not part of a round."""
 
 Watch = Callable[[], None]
-"""Is called every 50 ms while workers are waited for."""
+"""A function that is called every 50 ms while the harness waits for workers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +44,7 @@ class WorkerProcess:
         return self.process.pid
 
     def reply(self) -> Any:
+        """Receive the worker's next reply. Raises BenchError if the worker has failed or died."""
         try:
             reply = self.connection.recv()
         except (EOFError, ConnectionResetError):
@@ -52,15 +54,16 @@ class WorkerProcess:
         return reply
 
     def exit_error(self) -> BenchError:
+        """Return an error that says how the process ended."""
         self.process.join(1.0)
         code = self.process.exitcode
-        how = f"killed by signal {-code}" if code is not None and code < 0 else f"exit code {code}"
-        return BenchError(f"peer {self.rank} died ({how})")
+        cause = f"killed by signal {-code}" if code is not None and code < 0 else f"exit code {code}"
+        return BenchError(f"peer {self.rank} died ({cause})")
 
 
 @dataclass(frozen=True)
 class Workers:
-    """The workers of a plan, or a slice of them."""
+    """The running workers of a plan, or a slice of them."""
 
     plan: Plan
     peers: list[WorkerProcess]
@@ -70,15 +73,15 @@ class Workers:
         return replace(self, peers=self.peers[ranks])
 
     def pids(self) -> list[tuple[int, ...]]:
-        """Of each worker with all that it has started."""
+        """Return for each worker the ids of its own process and of all that it has started."""
         return [process_group.members(peer.group) for peer in self.peers]
 
     def cpu_s(self) -> float:
-        """User and system seconds of all these processes so far."""
+        """Return the user and system seconds that all these processes have used so far."""
         return sum(map(process_group.cpu_s, self.pids()))
 
     def tell(self, command: Command, round_index: int = 0) -> None:
-        """Sends the command to all, and does not wait."""
+        """Send a command to all workers without waiting for their replies."""
         for peer in self.peers:
             try:
                 peer.connection.send((command, round_index))
@@ -86,55 +89,63 @@ class Workers:
                 raise peer.exit_error() from None
 
     def ask(self, command: Command, round_index: int = 0, watch: Watch | None = None) -> list[Any]:
-        """Sends the command to all, and returns their replies in the order of ranks."""
+        """Send a command to all workers, and return their replies in the order of their ranks."""
         self.tell(command, round_index)
-        timeout_s = _LIMITS_S.get(command, self.plan.timeout_s)
-        deadline_s, replies = process_s() + timeout_s, dict[int, Any]()
-        while waiting := [peer for peer in self.peers if peer.rank not in replies]:
+        if watch is None:
+            watch = self.watch
+        timeout_s = _TIMEOUTS_S.get(command, self.plan.timeout_s)
+        deadline_s = process_s() + timeout_s
+        replies: dict[int, Any] = {}
+        while len(replies) < len(self.peers):
+            waiting = [peer for peer in self.peers if peer.rank not in replies]
             if process_s() > deadline_s:
-                silent = ", ".join(str(peer.rank) for peer in waiting)
-                raise BenchError(f"no answer to {command!r} from peer {silent} within {timeout_s:g} s")
+                silent_ranks = ", ".join(str(peer.rank) for peer in waiting)
+                raise BenchError(f"no answer to {command!r} from peer {silent_ranks} within {timeout_s:g} s")
+
             wait([peer.connection for peer in waiting], timeout=_TICK_S)
             for peer in waiting:
-                # Look for the end before the pipe, since a last reply may come with the end. The pipe alone does not
-                # show it: a helper process that inherited the other end keeps the pipe open.
-                ended = peer.process.exitcode is not None
+                # Read the exit code before the pipe, so that a last reply just before the exit is not missed. The
+                # pipe alone cannot show an exit, because a child process that inherited it keeps it open.
+                has_exited = peer.process.exitcode is not None
                 if peer.connection.poll():
                     replies[peer.rank] = peer.reply()
-                elif ended:
+                elif has_exited:
                     raise peer.exit_error()
-            (watch or self.watch)()
+            watch()
         return [replies[peer.rank] for peer in self.peers]
 
     def check_round(self, round_index: int, figures: Sequence[RoundFigures]) -> Sample | None:
-        """A round's error and the phases of its slowest peers; None unless every peer has the mean of all."""
+        """Return a round's error and the durations of its slowest peers, or None if any lacks the true mean."""
         rms_error = max(self.ask("check", round_index))
-        # int2 comes to 0.6 with its residuals; a vector that was not averaged, to 1.
-        is_mean = rms_error < (0.8 if self.plan.codec == "int2" else 0.2)
-        if min(one.group_size for one in figures) < len(self.peers) or not is_mean:
+        # With its residuals, int2 reaches an error of 0.6. A vector that was not averaged has at least 1.
+        max_error = 0.8 if self.plan.codec == "int2" else 0.2
+        is_mean = rms_error < max_error
+        is_whole_group = min(peer.group_size for peer in figures) >= len(self.peers)
+        if not (is_mean and is_whole_group):
             return None
         return {
-            "form_s": max(one.form_s for one in figures),
-            "data_s": max(one.data_s for one in figures),
-            "round_s": max(one.form_s + one.data_s for one in figures),
-            "commit_s": max(one.commit_s for one in figures),
+            "form_s": max(peer.form_s for peer in figures),
+            "data_s": max(peer.data_s for peer in figures),
+            "round_s": max(peer.form_s + peer.data_s for peer in figures),
+            "commit_s": max(peer.commit_s for peer in figures),
             "rms_error": rms_error,
         }
 
 
 @contextmanager
 def start_workers(plan: Plan, watch: Watch = lambda: None) -> Generator[Workers]:
-    """Starts and prepares the workers. They and all their children end with the block."""
-    context, workers = multiprocessing.get_context("spawn"), Workers(plan, [], watch)
+    """Start and prepare the workers of a plan. They and all their children are killed at the end of the block."""
+    context = multiprocessing.get_context("spawn")
+    workers = Workers(plan, [], watch)
     with tempfile.TemporaryDirectory(prefix="tapestry-bench-") as folder:
         try:
             for rank in range(len(plan.sites)):
-                ours, theirs = context.Pipe()
-                process = context.Process(target=main, args=(plan, rank, Path(folder), theirs))
-                with defer_ctrl_c():  # Ctrl+C reaches the harness alone, which then ends the workers
+                parent_end, child_end = context.Pipe()
+                process = context.Process(target=main, args=(plan, rank, Path(folder), child_end))
+                with defer_ctrl_c():  # Ctrl+C reaches only the harness, which then ends the workers
                     process.start()
-                theirs.close()
-                workers.peers.append(WorkerProcess(rank, process, ours))
+                child_end.close()
+                workers.peers.append(WorkerProcess(rank, process, parent_end))
             workers.ask("prepare")
             yield workers
         finally:
@@ -148,9 +159,9 @@ def start_workers(plan: Plan, watch: Watch = lambda: None) -> Generator[Workers]
 
 @contextmanager
 def defer_ctrl_c() -> Generator[None]:
-    """Delays Ctrl+C until the block ends. A process started inside never gets it."""
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
+    """Delay Ctrl+C until the block ends. A process that is started inside the block never receives it."""
+    previous_mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
     try:
         yield
     finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+        signal.pthread_sigmask(signal.SIG_SETMASK, previous_mask)

@@ -1,7 +1,7 @@
-"""The interface of an engine under test: the `Worker` protocol, the plan of a bench, and each worker's seat in it.
+"""The interface between the benchmark harness and an engine under test: the `Worker` protocol and its data types.
 
-A worker's class is imported by name inside a process of its own, one per peer. So an engine may start whatever threads
-and child processes it likes: all of them are counted, and all of them die with the bench.
+Each peer's worker class is imported by name in a process of its own. An engine may therefore start any threads and
+child processes. The harness counts their resources, and kills all of them when the benchmark ends.
 """
 
 import asyncio
@@ -18,12 +18,12 @@ _POLL_S = 0.02
 
 @dataclass(frozen=True, slots=True)
 class Rendezvous:
-    """An empty folder that the workers of one bench share, to tell each other where they listen."""
+    """An initially empty folder that the workers of one benchmark share, to tell each other where they listen."""
 
     folder: Path
 
     def publish(self, name: str, text: str) -> None:
-        """Makes `text` readable to the others under `name`, all of it or nothing."""
+        """Make `text` readable to the other workers under `name`, atomically."""
         draft = self.folder / f".{name}"
         draft.write_text(text)
         draft.rename(self.folder / name)
@@ -37,52 +37,53 @@ class Rendezvous:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Site:
-    """A peer's place, and the run's rules about places; the default is one region on loopback."""
+    """One peer's location in the network, and the run's rules for borders. The default is one region on loopback."""
 
     namespace: Path | None = None
-    """A network namespace as a file, to move into before the engine is imported."""
+    """The file of a network namespace, which the worker enters before it imports the engine."""
     listen: str = "127.0.0.1"
-    """The IPv4 address that the others reach this peer at."""
+    """The IPv4 address at which the others reach this peer."""
     jurisdiction: str = "DE"
-    """Peers of one jurisdiction form a region."""
+    """The peer's country. Peers of one jurisdiction form a region."""
     levels: Literal[1, 2] = 2
-    """2: regions first, then across borders; 1: every peer reduces with every other. The same for all peers."""
+    """With 2, peers reduce within regions and then across borders. With 1, they ignore regions. All peers agree."""
     min_contributors: int = 1
-    """Members an aggregate must hold to cross a border; the same for all peers."""
+    """How many members an aggregate must include before it may cross a border. All peers agree."""
     worker: str = ""
+    """This peer's worker class, if it differs from the plan's."""
     played: Played | None = None
-    """The run that a stand-in trainer plays; None: the harness hands over vectors."""
+    """The run that a stand-in trainer imitates, or None if the harness supplies the vectors."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Plan:
-    """The workers of one bench. It crosses the border of their processes, so it holds plain values only."""
+    """The settings of one benchmark. It is sent to the worker processes, so it holds only plain values."""
 
     worker: str = ""
-    """A `Worker`, as `module:Class`, for the sites that name none."""
+    """The `Worker` class, written as `module:Class`, for all sites that name none."""
     sites: tuple[Site, ...]
-    """One for each peer."""
+    """One site for each peer."""
     codec: str
-    """An engine that does not have it raises ValueError in `prepare`."""
+    """The wire format. An engine that lacks it raises ValueError in `prepare`."""
     elements: int
     chunk_elements: int = 262_144
     fragments: int = 1
-    """Parts of the vector, of which a round averages one; engines that know no parts average all."""
+    """The number of parts of the vector, of which a round averages one. Other engines than ours average all."""
     threads: int = 1
-    """Torch threads per peer."""
+    """The number of torch threads for each peer."""
     timeout_s: float = 300.0
-    """For each command of a round."""
+    """The time limit for each command of a round."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class WorkerContext:
-    """One peer's place in a bench."""
+    """Everything that the harness gives to one worker: the plan, its rank, the rendezvous and its input vector."""
 
     plan: Plan
     rank: int
     rendezvous: Rendezvous
     vector: torch.Tensor
-    """Float32 input, shape (N,), filled anew before each round; an engine may move it to shared memory."""
+    """The float32 input of shape (N,), which is refilled before each round. An engine may move it to shared memory."""
 
     @property
     def world_size(self) -> int:
@@ -93,38 +94,40 @@ class WorkerContext:
         return self.plan.sites[self.rank]
 
     async def exchange(self, name: str, text: str = "") -> list[str]:
-        """Waits until every worker has given its text under this name, and returns them in the order of ranks."""
+        """Publish this worker's text under `name`, and return the texts of all workers in the order of their ranks."""
         self.rendezvous.publish(f"{name}-{self.rank}", text)
         return [await self.rendezvous.read(f"{name}-{rank}") for rank in range(self.world_size)]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RoundFigures:
-    """An engine's own figures of a round; the harness measures all others from outside."""
+    """The figures that an engine reports about a round. The harness measures all others from outside.
+
+    An engine leaves a figure at 0 if it does not measure it, or only averages and has no such phase.
+    """
 
     form_s: float
-    """From the call until this peer knew its group."""
+    """The time from the call until this peer knew its group."""
     data_s: float
-    """From then until this peer held the average."""
+    """The time from then until this peer held the average."""
     commit_s: float = 0.0
-    """From then until the result was agreed and acted on; 0 for engines that only average."""
+    """The time from then until the result was agreed on and applied."""
     closed_bytes: int = 0
-    """Sent on connections that were used in the round and are closed by now; the harness cannot see these bytes."""
+    """The bytes sent in this round on connections that have since been closed, which the harness cannot see."""
     abroad_bytes: int = 0
-    """Bytes of frames to peers of other jurisdictions, as a ledger counts them; 0 if the engine does not say."""
+    """The bytes sent to peers in other jurisdictions, as a ledger counts them."""
     commit_cpu_s: float = 0.0
-    """CPU seconds for acting on the average, such as an outer step; 0 for engines that only average."""
+    """The CPU time for applying the average, such as an outer step."""
     node_cpu_s: float = 0.0
+    """The CPU time of the engine's whole process."""
     loop_cpu_s: float = 0.0
-    """CPU seconds of the engine's process, and of its event loop's thread; 0 if the engine does not say."""
+    """The CPU time of the event loop's thread."""
     stall_s: float = 0.0
-    """The longest time for which that loop ran no timer."""
+    """The longest time for which the event loop ran no timer."""
     named_bytes: int = 0
-    """Bytes of the vectors that any engine needs besides its input: residual, result, encoded result, base and outer
-    state; 0 if the engine does not say.
-    """
+    """The size of the vectors that the algorithm needs besides its input: residual, result, base and outer state."""
     group_size: int
-    """Peers in the group, this one included; fewer than `world` makes the round incomplete."""
+    """The number of peers in the group, including this one. If any peer is missing, the round is incomplete."""
 
     def __post_init__(self) -> None:
         assert self.form_s >= 0 and self.data_s > 0, (self.form_s, self.data_s)
@@ -132,56 +135,57 @@ class RoundFigures:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class JoinFigures:
-    """A newcomer's download of the state."""
+    """The figures of a newcomer's download of the state."""
 
     download_s: float
-    """From its first question to the last verified piece."""
+    """The time from its first request to the last verified piece."""
     ready_s: float
-    """From its first question until the state was saved on disk, verified."""
+    """The time from its first request until the verified state was saved on disk."""
     state_bytes: int
     received_bytes: int
-    """Records and pieces, wrong pieces included."""
+    """The size of all records and pieces received, including corrupt pieces."""
     is_right: bool
-    """Whether the state is that of the donors, bit for bit."""
+    """Whether the downloaded state equals that of the source peers, bit for bit."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CommitFigures:
-    """Figures of a peer with a stand-in trainer when a round is committed."""
+    """The figures of a peer with a stand-in trainer, at the moment when a round is committed."""
 
     round: int
     at_s: float
-    """By the machine's monotonic clock."""
+    """The time of the commit, on the machine's monotonic clock."""
     computed_s: float
-    """Inside inner steps, since the peer began."""
+    """The time spent in inner steps since the peer started."""
     waited_s: float
-    """Seconds between steps in which the trainer had work and no processor, since the peer began."""
+    """The time since the peer started in which the trainer had work but no processor."""
     planned_steps: int
-    """Inner steps of a round, by the charter."""
+    """The number of inner steps that the charter plans for a round."""
     round_s: float
-    """From this peer's update to its new base."""
+    """The time from this peer's update to its new base."""
     parts: int
-    """Chunks times peers."""
+    """The number of chunks times the number of peers."""
     counted_parts: int
+    """How many of those parts were included in a mean."""
 
 
 class Worker(Protocol):
-    """One peer of the engine under test. Called strictly in the order prepare, round, round, ..., close."""
+    """One peer of the engine under test. The harness calls `prepare` once, then `round` repeatedly, then `close`."""
 
     async def prepare(self, context: WorkerContext) -> None:
-        """Connects to the others. Everything that is paid once per run and not per round belongs here."""
+        """Connect to the other peers. All work that is done once for a run, and not in every round, belongs here."""
         ...
 
     async def round(self) -> RoundFigures | JoinFigures | CommitFigures:
-        """Averages `seat.vector` over all peers with equal weights; an engine may use its memory as it likes.
+        """Average the context's vector over all peers, with equal weights. The engine may overwrite the vector.
 
-        A newcomer downloads the state instead. A peer with a stand-in trainer waits for the next commit.
+        A newcomer downloads the state instead, and a peer with a stand-in trainer waits for the next commit.
         """
         ...
 
     async def collect(self) -> None:
-        """Puts the average into `seat.vector`, if it lies elsewhere: for the check, after the clock has stopped."""
+        """Copy the average into the context's vector if it is stored elsewhere. This is not timed."""
 
     async def close(self) -> None:
-        """Leaves the swarm. Processes that still run a little later are killed."""
+        """Leave the swarm. Processes that are still running shortly afterwards are killed."""
         ...

@@ -1,7 +1,7 @@
-"""The process around one worker: carries out commands of the harness, with one reply to each, until told to close.
+"""The process that runs one worker. It carries out the harness's commands and replies to each, until told to close.
 
-It leads its own process group, and kills the whole group when the harness process ends. Engines start daemons, which
-would survive a kernel's death signal to this process alone.
+It leads its own process group, and kills that whole group when the harness ends. The kernel's parent-death signal would
+not suffice, because engines start daemons that would survive this process.
 """
 
 import asyncio
@@ -27,10 +27,12 @@ Command = Literal["prepare", "fill", "go", "check", "close"]
 
 
 def main(plan: Plan, rank: int, folder: Path, connection: Connection) -> None:
-    """Entry point of the process. If the worker raises, its last reply is a `BenchError`."""
+    """Run the worker of one rank. If it raises an error, its last reply is a `BenchError`."""
     os.setpgid(0, 0)
-    if network := plan.sites[rank].namespace:  # first of all: threads and processes stay where they begin
-        namespace.enter_path(network)
+    # Enter the namespace first, because threads and child processes stay in the one in which they start.
+    network_namespace = plan.sites[rank].namespace
+    if network_namespace:
+        namespace.enter_path(network_namespace)
     threading.Thread(target=_die_with_parent, name="die-with-parent", daemon=True).start()
     torch.set_num_threads(plan.threads)
     # Being spawned made "spawn" the default here; engines get the platform's own, as when started by hand.
@@ -39,7 +41,7 @@ def main(plan: Plan, rank: int, folder: Path, connection: Connection) -> None:
         uvloop.run(_serve(plan, rank, folder, connection))
     except (EOFError, BrokenPipeError):
         process_group.kill(os.getpid())  # the harness is gone, and the watching thread may not get another turn
-    except Exception as error:  # noqa: BLE001 (the supervisor of foreign code: any failure is one line for a person)
+    except Exception as error:  # noqa: BLE001 (this supervises foreign code, and reports any failure in one line)
         cause = (str(error).strip() or "no message").splitlines()[0]
         connection.send(BenchError(f"peer {rank} failed: {type(error).__name__}: {cause}"))
     # Engines leave non-daemon threads and processes behind that would keep the interpreter from ending.
@@ -53,7 +55,7 @@ async def _serve(plan: Plan, rank: int, folder: Path, connection: Connection) ->
     worker: Worker = resolve_name(plan.sites[rank].worker or plan.worker)()
     context = WorkerContext(plan=plan, rank=rank, rendezvous=Rendezvous(folder), vector=torch.zeros(plan.elements))
     while True:
-        # In a thread: the engine's own tasks (a transport answering its peers) go on between commands.
+        # Wait in a thread, so that the engine's own tasks, such as answering its peers, continue between commands.
         command, round_index = await asyncio.to_thread(connection.recv)
         reply: object = None
         match cast(Command, command):

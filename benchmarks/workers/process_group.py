@@ -1,8 +1,8 @@
-"""Reads how much a process group uses, on Linux: CPU seconds, memory, bytes sent over TCP.
+"""Reads the resources that a process group uses on Linux: CPU time, memory, and bytes sent over TCP.
 
-Each worker of a bench leads a process group of its own, so the group is the worker with everything it started (averager
-processes, libp2p daemons), even if their parent has ended. Children that left the group for a session of their own, as
-our daemon does, are found by their parent. Reading costs the observed processes nothing.
+Each worker of a benchmark leads its own process group, which therefore contains everything that it started, such as
+libp2p daemons, even if their parent has ended. Children that left the group for a session of their own, as our daemon
+does, are found through their parent. Reading the figures does not slow the observed processes.
 """
 
 import os
@@ -23,71 +23,80 @@ _GONE = (FileNotFoundError, ProcessLookupError, psutil.NoSuchProcess)
 _NETLINK_SOCK_DIAG = 4
 _SOCK_DIAG_BY_FAMILY = 20
 _REQUEST_DUMP = 0x1 | 0x300
-_DONE, _ERROR = 3, 2
+_ERROR = 2
+_DONE = 3
 _INET_DIAG_INFO = 2
 _ALL_STATES = 0xFFFF_FFFF
-_HEADER_BYTES, _DIAG_BYTES = 16, 72
-_INODE_AT = _HEADER_BYTES + 68
-_BYTES_SENT_AT = 200
+_HEADER_BYTES = 16
+_DIAG_BYTES = 72
+_ATTRIBUTE_HEADER_BYTES = 4
+_INODE_OFFSET = _HEADER_BYTES + 68
+_BYTES_SENT_OFFSET = 200
 _RECEIVE_BYTES = 1 << 18
 
 
 def members(group: int) -> tuple[int, ...]:
-    """Process ids in the group `group`, and of all their descendants."""
-    found: set[int] = set()
+    """Return the ids of the processes in a group, and of all their descendants."""
+    pids: set[int] = set()
     for pid in psutil.pids():
         with suppress(*_GONE):
-            if pid not in found and os.getpgid(pid) == group:
-                found |= {pid, *(child.pid for child in psutil.Process(pid).children(recursive=True))}
-    return tuple(sorted(found))
+            if pid not in pids and os.getpgid(pid) == group:
+                descendants = psutil.Process(pid).children(recursive=True)
+                pids.add(pid)
+                pids.update(child.pid for child in descendants)
+    return tuple(sorted(pids))
 
 
 def cpu_s(pids: Sequence[int]) -> float:
-    """User and system seconds used so far by these processes and by children of theirs that have ended."""
-    used_s = 0.0
+    """Return the user and system seconds used so far by these processes, and by their children that have ended."""
+    total_s = 0.0
     for pid in pids:
         with suppress(*_GONE):
-            used = psutil.Process(pid).cpu_times()
-            used_s += used.user + used.system + used.children_user + used.children_system
-    return used_s
+            times = psutil.Process(pid).cpu_times()
+            total_s += times.user + times.system + times.children_user + times.children_system
+    return total_s
 
 
 def memory_bytes(pids: Sequence[int]) -> int:
-    """Private memory of all these processes plus the shared memory of the one that maps most of it.
+    """Return the private memory of all these processes, plus the shared memory of the one that maps the most.
 
-    Adding up resident sizes would count a shared tensor once per process that touched it. Files (libraries)
-    are left out; psutil cannot tell them from shared memory.
+    Adding up resident sizes would count a shared tensor once for each process that touched it. Mapped files, such as
+    libraries, are left out. This reads /proc itself, because psutil cannot tell them from shared memory.
     """
-    private, shared = 0, 0
+    private_bytes = 0
+    shared_bytes = 0
     for pid in pids:
         with suppress(*_GONE):
-            fields = dict(
-                line.split(":", 1) for line in (_PROC / str(pid) / "status").read_text().splitlines() if ":" in line
-            )
+            status_lines = (_PROC / str(pid) / "status").read_text().splitlines()
+            fields = dict(line.split(":", 1) for line in status_lines if ":" in line)
             if "RssAnon" in fields:  # a process that has just ended has no memory lines
-                private += int(fields["RssAnon"].split()[0]) * _KIB
-                shared = max(shared, int(fields["RssShmem"].split()[0]) * _KIB)
-    return private + shared
+                private_bytes += int(fields["RssAnon"].split()[0]) * _KIB
+                shared_bytes = max(shared_bytes, int(fields["RssShmem"].split()[0]) * _KIB)
+    return private_bytes + shared_bytes
 
 
 def kill(group: int) -> None:
-    """Ends every process of the group at once."""
+    """Kill every process of the group at once."""
     with suppress(ProcessLookupError):
         os.killpg(group, signal.SIGKILL)
 
 
 def tcp_bytes_sent() -> dict[int, int]:
-    """Bytes each TCP socket of this network namespace has sent so far, retransmissions included, by inode."""
-    return {inode: sent for family in (socket.AF_INET, socket.AF_INET6) for inode, sent in _tcp_sockets(family)}
+    """Return the bytes that each TCP socket of this network namespace has sent, with retransmissions, by inode."""
+    bytes_by_inode: dict[int, int] = {}
+    for family in (socket.AF_INET, socket.AF_INET6):
+        bytes_by_inode.update(_tcp_sockets(family))
+    return bytes_by_inode
 
 
 def socket_inodes(pids: Sequence[int]) -> frozenset[int]:
-    """Inodes of all sockets these processes hold open."""
+    """Return the inodes of all sockets that these processes have open."""
     inodes: set[int] = set()
     for pid in pids:
         with suppress(*_GONE):
             for descriptor in (_PROC / str(pid) / "fd").iterdir():
                 with suppress(*_GONE):
+                    # The link of a socket reads "socket:[INODE]".
                     kind, _, number = str(descriptor.readlink()).partition(":[")
                     if kind == "socket":
                         inodes.add(int(number.rstrip("]")))
@@ -95,28 +104,38 @@ def socket_inodes(pids: Sequence[int]) -> frozenset[int]:
 
 
 def _tcp_sockets(family: int) -> Iterator[tuple[int, int]]:
-    request = struct.pack("=BBBxI", family, socket.IPPROTO_TCP, 1 << (_INET_DIAG_INFO - 1), _ALL_STATES) + bytes(48)
+    """Ask the kernel over netlink for all TCP sockets of an address family, and yield each inode and its bytes sent."""
+    any_socket_id = bytes(48)
+    request = struct.pack("=BBBxI", family, socket.IPPROTO_TCP, 1 << (_INET_DIAG_INFO - 1), _ALL_STATES) + any_socket_id
     header = struct.pack("=IHHII", _HEADER_BYTES + len(request), _SOCK_DIAG_BY_FAMILY, _REQUEST_DUMP, 1, 0)
-    with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as link:
-        link.send(header + request)
+    with socket.socket(socket.AF_NETLINK, socket.SOCK_DGRAM, _NETLINK_SOCK_DIAG) as netlink:
+        netlink.send(header + request)
         while True:
-            data, at = link.recv(_RECEIVE_BYTES), 0
-            while at < len(data):
-                length, kind = struct.unpack_from("=IH", data, at)
+            data = netlink.recv(_RECEIVE_BYTES)
+            offset = 0
+            while offset < len(data):
+                length, kind = struct.unpack_from("=IH", data, offset)
                 if kind == _DONE:
                     return
                 if kind == _ERROR:
-                    code = -struct.unpack_from("=i", data, at + _HEADER_BYTES)[0]
+                    code = -struct.unpack_from("=i", data, offset + _HEADER_BYTES)[0]
                     raise OSError(code, os.strerror(code))
-                yield struct.unpack_from("=I", data, at + _INODE_AT)[0], _bytes_sent(data[at : at + length])
-                at += -(-length // 4) * 4
+                inode = struct.unpack_from("=I", data, offset + _INODE_OFFSET)[0]
+                yield inode, _bytes_sent(data[offset : offset + length])
+                offset += _aligned(length)
 
 
 def _bytes_sent(message: bytes) -> int:
-    at = _HEADER_BYTES + _DIAG_BYTES
-    while at < len(message):
-        length, kind = struct.unpack_from("=HH", message, at)
+    """Read `tcpi_bytes_sent` from one socket's message. It is 0 if the message has no `tcp_info` attribute."""
+    offset = _HEADER_BYTES + _DIAG_BYTES
+    while offset < len(message):
+        length, kind = struct.unpack_from("=HH", message, offset)
         if kind == _INET_DIAG_INFO:
-            return struct.unpack_from("=Q", message, at + 4 + _BYTES_SENT_AT)[0]
-        at += -(-length // 4) * 4
+            return struct.unpack_from("=Q", message, offset + _ATTRIBUTE_HEADER_BYTES + _BYTES_SENT_OFFSET)[0]
+        offset += _aligned(length)
     return 0
+
+
+def _aligned(length: int) -> int:
+    """Round a length up to netlink's alignment of four bytes."""
+    return (length + 3) // 4 * 4

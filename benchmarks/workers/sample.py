@@ -1,7 +1,7 @@
-"""Makes the vectors that a bench averages, and checks that a result is their mean.
+"""Generates the vectors that a benchmark averages, and checks that a result is their mean.
 
-Standard normal values, seeded by (round, rank, piece), so that any peer can compute the exact mean of a few pieces
-without holding the others' vectors. No network and no clock.
+The values are standard normal, with a seed for each round, rank and piece. Any peer can therefore compute the exact
+mean of a few pieces without holding the other peers' vectors.
 """
 
 import struct
@@ -25,13 +25,14 @@ def rms_error(vector_N: torch.Tensor, *, round_index: int, world: int) -> float:
     An exact mean has 0, an 8-bit codec a few per cent, and a vector without averaging about sqrt(world - 1).
     """
     pieces_P: Sequence[torch.Tensor] = vector_N.split(PIECE_ELEMENTS)
-    error_energy, true_energy = 0.0, 0.0
+    error_energy = 0.0
+    true_energy = 0.0
     for index in sorted({0, len(pieces_P) // 2, len(pieces_P) - 1}):
         mean = torch.zeros(pieces_P[index].numel(), dtype=torch.float64)
         for rank in range(world):
-            one = torch.empty(mean.numel())
-            _fill_piece(one, round_index=round_index, rank=rank, index=index)
-            mean += one.double() / world
+            peer_piece = torch.empty(mean.numel())
+            _fill_piece(peer_piece, round_index=round_index, rank=rank, index=index)
+            mean += peer_piece.double() / world
         error_energy += float((pieces_P[index].double() - mean).square().sum())
         true_energy += float(mean.square().sum())
     return (error_energy / true_energy) ** 0.5

@@ -145,8 +145,8 @@ def test_naming_and_arrival_are_judged_by_their_time(hours: float, acts_s: int, 
 
 
 def test_a_short_run_judges_the_credit_of_an_idle_pc(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(day, "_FAULTS", {1: "idle"})
-    monkeypatch.setattr(day, "_HOUSEMATE", None)
+    monkeypatch.setattr(day, "_FAULT_BY_PC", {1: "idle"})
+    monkeypatch.setattr(day, "_HOUSEMATE_LAST_DIGIT", None)
     options = "--rough --peers 2 --night-share 0 --down-mbit 1000 --days 0.02 --json"
     found = json.loads(bench(*options.split()).stdout)
     bars = {bar["name"]: bar["met"] for bar in found["bars"]}
