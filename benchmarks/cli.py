@@ -212,10 +212,10 @@ def home(
         night_share=night_share,
         rough=rough,
     )
-    simulated_charter = charters.chosen(charter, parameters, rules, setup)
+    simulated_charter = charters.from_options(charter, parameters, rules, setup)
     if servers is None:
         min_servers = 2 if rough else 1
-        servers = max(charters.servers(simulated_charter, peers), min_servers)
+        servers = max(charters.servers_needed(simulated_charter, peers), min_servers)
     setup = replace(setup, servers=servers)
     save(out)
     document = play(simulated_charter, setup, say)

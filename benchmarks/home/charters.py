@@ -30,7 +30,7 @@ _MAX_PARAMETERS = 10**11
 _VALID_S = 91 * 86_400
 
 
-def servers(charter: Charter, peers: int) -> int:
+def servers_needed(charter: Charter, peers: int) -> int:
     """Return the number of auxiliary peers that `tapestry found` asks for."""
     if not charter.training.round_seconds:
         return 1
@@ -42,22 +42,22 @@ def identity(host: int, seed: int) -> Identity:
     return Identity.from_seed(seed.to_bytes(16) + (host + 1).to_bytes(16))
 
 
-def chosen(path: Path | None, parameters: str | None, rules: str, setup: day.Setup) -> Charter:
+def from_options(path: Path | None, parameters: str | None, rules: str, setup: day.Setup) -> Charter:
     """Return the charter that the command's options ask for. Raises TapestryError if they contradict each other."""
     if setup.rough and setup.holds_state:
         raise UsageError(f"--rough needs PCs that download the state: take --peers {day.MAX_DOWNLOADING} or fewer")
     if path is not None:
         if parameters is not None or rules != "today":
             raise UsageError("--charter has its own model and rules: leave out --parameters and --rules")
-        return of_file(path)
+        return read_charter(path)
 
     size = parse_count("1B" if parameters is None else parameters, "--parameters", _MAX_PARAMETERS)
     if rules == "today":
         return planned_for(size, setup)
-    return of_release_0_8(size)
+    return charter_of_release_0_8(size)
 
 
-def of_found(parameters: int, link_mbit: float) -> Charter:
+def founded_charter(parameters: int, link_mbit: float) -> Charter:
     """Return the charter that `tapestry found --open` writes."""
     return with_home_link_settings(draft(parameters), RunOptions(link_mbit=link_mbit))
 
@@ -79,7 +79,7 @@ def _data_table(*, has_text: bool) -> manifest.Data:
     return manifest.Data(corpora=(TEXT,) if has_text else ())
 
 
-def of_release_0_8(parameters: int) -> Charter:
+def charter_of_release_0_8(parameters: int) -> Charter:
     """Return the charter that `tapestry found --open` wrote for a large model in release 0.8. Raises UsageError."""
     if parameters < _LARGE_PARAMETERS:
         raise UsageError(
@@ -97,7 +97,7 @@ def of_release_0_8(parameters: int) -> Charter:
     )
 
 
-def of_file(path: Path) -> Charter:
+def read_charter(path: Path) -> Charter:
     """Read a founder's own charter. Raises CharterError, or UsageError for features that cannot be simulated."""
     charter = files.read(path).charter
     features = {

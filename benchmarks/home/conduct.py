@@ -57,12 +57,12 @@ class Conduct:
         self.checked_credit = 0
         self.spot_check_tokens = 0
 
-    def broke(self, host: int, round_number: int) -> None:
+    def add_broken_update(self, host: int, round_number: int) -> None:
         """Note a broken update. From that round on, the PC's credit counts as unearned."""
         self._first_broken_round.setdefault(host, round_number)
         self.broken.setdefault(host, Case(host=host, fault=self._hosts[host].fault, broken_s=round(monotonic_s())))
 
-    def heard(self, event: events.AnyEvent) -> None:
+    def add_event(self, event: events.AnyEvent) -> None:
         """Count an event against each PC that it blames."""
         if isinstance(event, _BLAMING_EVENTS) or (isinstance(event, events.AuditVerdict) and not event.has_passed):
             text = f"{type(event).__name__}: {event.peer}"
@@ -82,7 +82,7 @@ class Conduct:
                 case.named_s = round(monotonic_s())
                 case.text = text
 
-    def saw(self, decided: Decided) -> None:
+    def add_record(self, decided: Decided) -> None:
         """Add the credit that the run's public page gives for a new record."""
         summary = self._page._round(decided, wire.decode(decided.record, Record))  # pyright: ignore[reportPrivateUsage]
         self.tokens += summary.tokens

@@ -211,7 +211,7 @@ def _add_rough_conditions(setup: Setup, machines: list[Host]) -> list[Host]:
     return [replace(host, cores=_NODE_CORES) for host in (*servers, *pcs)]
 
 
-def mean_swarm(machines: Iterable[Host], end_s: float) -> tuple[float, float]:
+def average_swarm(machines: Iterable[Host], end_s: float) -> tuple[float, float]:
     """Return the average number of PCs that are on until `end_s`, and their average total speed in gaming GPUs."""
     mean_pcs = 0.0
     mean_gpus = 0.0
@@ -227,11 +227,11 @@ def mean_swarm(machines: Iterable[Host], end_s: float) -> tuple[float, float]:
 
 
 def expected_swarm(setup: Setup, days: float) -> tuple[float, float]:
-    """Return `mean_swarm` for the simulated PCs if they kept their habits for this many days."""
+    """Return `average_swarm` for the simulated PCs if they kept their habits for this many days."""
     # Speeds are drawn after the stays, so a longer setup has other speeds. Take only its stays.
     longer_hosts = hosts(msgspec.structs.replace(setup, days=days))
     machines = [replace(host, stays=longer.stays) for host, longer in zip(hosts(setup), longer_hosts, strict=True)]
-    return mean_swarm(machines, days * DAY_S)
+    return average_swarm(machines, days * DAY_S)
 
 
 def _steady_stays(setup: Setup, count: int, rng: random.Random) -> list[tuple[Stay, ...]]:

@@ -62,17 +62,17 @@ class Disk(MemoryStore):
             self._on_record(round_number)
 
     async def save_results(self, round_number: int, digest: bytes, results: Sequence[Buffer]) -> None:
-        await self._write(sum(map(len, results)) * self._scale.times)
+        await self._write(sum(map(len, results)) * self._scale.element_factor)
         self.written_bytes += self._round_written_bytes  # an outer step has led to these results' state
         await super().save_results(round_number, digest, results)
 
     async def save_snapshot(self, round_number: int, vectors: Sequence[Readable]) -> None:
-        await self._write(bytes_of(vectors) * self._scale.times)
+        await self._write(bytes_of(vectors) * self._scale.element_factor)
         await super().save_snapshot(round_number, vectors)
 
     async def fetch_snapshot(self, round_number: int) -> tuple[Readable, ...] | None:
         vectors = await super().fetch_snapshot(round_number)
-        await asyncio.sleep(pass_s(bytes_of(vectors or ()) * self._scale.times))
+        await asyncio.sleep(pass_s(bytes_of(vectors or ()) * self._scale.element_factor))
         if vectors is not None:
             # A PC with its state in files rewrites them for the checkpoint, and one fragment for each later round.
             replayed_rounds = last_round(lambda number: self.load_record(number) is not None) - round_number
@@ -81,7 +81,7 @@ class Disk(MemoryStore):
 
     async def save_residual(self, parts: Iterable[Buffer]) -> None:
         data = b"".join(parts)
-        await self._write(len(data) * self._scale.times)
+        await self._write(len(data) * self._scale.element_factor)
         await super().save_residual([data])
 
     def count_downloads(self, partials: DownloadStore) -> None:
@@ -89,14 +89,14 @@ class Disk(MemoryStore):
         copies = 2 if self._state_file_bytes else 1
 
         async def write(partial: PartialState, index: int, data: Buffer) -> None:
-            self.written_bytes += len(data) * self._scale.times * copies
+            self.written_bytes += len(data) * self._scale.element_factor * copies
 
         partials._write = write  # pyright: ignore[reportPrivateUsage]
 
     def start_trainer(self) -> None:
         """Start the schedule by which a new trainer process saves its inner optimizer's state."""
         now_s = monotonic_s()
-        pause_s = write_budget.pause_s(self._scale.run.charter, self._inner_bytes / self._scale.times)
+        pause_s = write_budget.pause_s(self._scale.run.charter, self._inner_bytes / self._scale.element_factor)
         self._inner_saves = SaveSchedule(pause_s, now_s, now_s - self._inner_saved_s)
 
     def keep_inner_state(self, *, is_last: bool = False) -> None:

@@ -9,7 +9,7 @@ import msgspec
 
 from benchmarks import harness
 from benchmarks.home.conduct import Case, Conduct
-from benchmarks.home.day import DAY_S, HOUR_S, MINUTE_S, Setup, expected_swarm, mean_swarm, outages
+from benchmarks.home.day import DAY_S, HOUR_S, MINUTE_S, Setup, average_swarm, expected_swarm, outages
 from benchmarks.home.links import DHT
 from benchmarks.home.log import Round, Session
 from benchmarks.home.machine import Machine, World
@@ -167,7 +167,7 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
     samples: list[Sample]
 
 
-def document(
+def compute_result(
     charter: Charter, setup: Setup, world: World, machines: Sequence[Machine], computer: harness.Machine, cpu_s: float
 ) -> Document:
     """Compute all figures and bars of a finished simulation. `computer` is the real machine that ran it."""
@@ -185,7 +185,7 @@ def document(
     steady_sessions = [session for session in honest_sessions if hosts[session.host].kind == "steady"]
 
     # How much of the PCs' time and work was useful.
-    participating_s = sum((session.to_s or end_s) - session.seated_s for session in sessions if session.seated_s)
+    participating_s = sum((session.to_s or end_s) - session.joined_s for session in sessions if session.joined_s)
     compute_share = _share(sum(session.computing_s for session in sessions), participating_s)
     trained_tokens = sum(session.tokens - _open_tokens(session, log.head, round_s) for session in honest_sessions)
     counted_share = _share(sum(record.tokens for record in rounds), trained_tokens)
@@ -196,7 +196,7 @@ def document(
     outage_pause_s = _longest_outage_pause_s(pauses, setup)
     max_gap_s = _ON_TIME_FACTOR * charter.training.round_seconds
     on_time = [later.roster_s - earlier.roster_s <= max_gap_s for earlier, later in pairwise(rounds)]
-    full_rounds = longest_row([record.counted == setup.peers for record in rounds], on_time)
+    full_rounds = longest_streak([record.counted == setup.peers for record in rounds], on_time)
 
     # How evenly the load was spread.
     owner_shares = [record.owner_share for record in rounds if record.dialable >= 3]
@@ -208,7 +208,7 @@ def document(
         return round(size_bytes / setup.days)
 
     def max_per_day(figure: int, of_owners: bool | None = None) -> int | None:
-        size_bytes = world.usage.most(figure, of_owners=of_owners)
+        size_bytes = world.usage.maximum(figure, of_owners=of_owners)
         return None if size_bytes is None else per_day(size_bytes)
 
     owner_growth_bytes = max_per_day(GROWTH, of_owners=True)
@@ -230,7 +230,7 @@ def document(
         _bar("other_disk_bytes_per_day", other_growth_bytes if is_whole_day else None, le, _MAX_GROWTH_BYTES),
         _bar("owner_disk_bytes_per_day", owner_growth_bytes if is_whole_day else None, le, _MAX_OWNER_GROWTH_BYTES),
         _bar("written_bytes_per_day", written_bytes if is_whole_day else None, le, _MAX_WRITTEN_BYTES),
-        bar_of_the_decay(decay_day, planned_days, setup),
+        judge_decay(decay_day, planned_days, setup),
     ]
     if setup.holds_state:
         had_enough_time = end_s / round_s >= _MIN_FULL_ROUNDS + _OPEN_ROUNDS
@@ -345,14 +345,14 @@ def _decay_day(
     if not (charter.lr_decay.tokens and recorded_tokens):
         return None
     end_s = rounds[-1].roster_s
-    _, simulated_gpus = mean_swarm((machine.link.host for machine in machines), end_s)
+    _, simulated_gpus = average_swarm((machine.link.host for machine in machines), end_s)
     # The first day has a short night, so later days have more GPUs on average.
     _, later_gpus = expected_swarm(setup, min(planned_days, _MAX_HABIT_DAYS))
     tokens_per_day = recorded_tokens * (DAY_S / end_s) * (later_gpus / simulated_gpus)
     return round((1 - DECAY_SHARE) * charter.lr_decay.tokens / tokens_per_day, 2)
 
 
-def bar_of_the_decay(decay_day: float | None, planned_days: float, setup: Setup) -> Bar:
+def judge_decay(decay_day: float | None, planned_days: float, setup: Setup) -> Bar:
     """Judge whether the learning rate's decay begins in the last fifth of the planned days."""
     first_day = round((1 - DECAY_SHARE) * planned_days, 2)
     min_days = _DECAY_DAYS_WITHOUT_DOWNLOADS if setup.holds_state else 1
@@ -361,7 +361,7 @@ def bar_of_the_decay(decay_day: float | None, planned_days: float, setup: Setup)
     return Bar("decay_day", first_day, first_day <= decay_day < planned_days)
 
 
-def longest_row(are_full: Sequence[bool], on_time: Sequence[bool]) -> int:
+def longest_streak(are_full: Sequence[bool], on_time: Sequence[bool]) -> int:
     """Return the longest streak of full rounds that follow each other on time. `on_time` starts at the second round."""
     longest = 0
     streak = 0

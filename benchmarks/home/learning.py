@@ -207,10 +207,10 @@ class Learner:
         fragment = self._run.fragments.of_round(round_number)
         self._steps_by_round[round_number] = steps
         if self._fault == "repeats" and fragment in self._last_updates:
-            self._conduct.broke(self._number, round_number)
+            self._conduct.add_broken_update(self._number, round_number)
             return self._last_updates[fragment].copy(), steps
         if self._fault in ("noise", "idle") and steps:
-            self._conduct.broke(self._number, round_number)
+            self._conduct.add_broken_update(self._number, round_number)
 
         self._weights_N.copy_(torch.as_tensor(base_N - self._unsent_N))
         self._train(batches(self._number, round_number, steps), steps)

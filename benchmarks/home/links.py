@@ -88,7 +88,7 @@ class Direction:
         self._transfers = sorted(remaining)  # a sorted list is a heap
         self._set_timer()
 
-    def short(self, now_s: float, size_bytes: float) -> float:
+    def carry_short(self, now_s: float, size_bytes: float) -> float:
         """Carry a short message without setting a timer, and return the time at which it has passed.
 
         The current transfers are delayed by the time that the message takes.

@@ -20,7 +20,7 @@ class Session:
     from_s: float
     is_pc: bool = True
     to_s: float | None = None
-    seated_s: float | None = None
+    joined_s: float | None = None
     """When it first appeared in a committed roster."""
     counted_s: float | None = None
     """When a record first included its update."""
@@ -33,13 +33,13 @@ class Session:
     handed_over: tuple[int, int] = (0, 0)
     """The round and the tokens of its last update."""
 
-    def computed(self, from_s: float, to_s: float, tokens_per_s: float) -> None:
+    def add_training(self, from_s: float, to_s: float, tokens_per_s: float) -> None:
         """Add a period of training."""
         self.tokens_per_s = tokens_per_s
         self.tokens += (to_s - from_s) * tokens_per_s
         self.open_tokens += (to_s - from_s) * tokens_per_s
-        if self.seated_s is not None:
-            self.computing_s += to_s - max(from_s, self.seated_s)
+        if self.joined_s is not None:
+            self.computing_s += to_s - max(from_s, self.joined_s)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -89,7 +89,7 @@ class Log:
         self.sessions.append(session)
         return session
 
-    def saw(self, decided: Decided, plan: ReducePlan | None, roster_s: float | None = None) -> None:
+    def add_record(self, decided: Decided, plan: ReducePlan | None, roster_s: float | None = None) -> None:
         """Log a record that a peer has saved, given that peer's plan of the round and the time of its roster."""
         if decided.digest in self._previous:
             return
@@ -108,8 +108,8 @@ class Log:
             session = self._latest_sessions[participant.peer]
             if session.to_s is not None:
                 continue
-            if not session.seated_s:
-                session.seated_s = now_s
+            if not session.joined_s:
+                session.joined_s = now_s
             has_counted = counted_chunks[index] and participant.tokens and session.tokens
             if has_counted and not session.counted_s:
                 session.counted_s = now_s

@@ -11,7 +11,7 @@ from benchmarks.home.day import Stay
 from benchmarks.home.disk import Disk
 from benchmarks.home.log import Log
 from benchmarks.home.network import HomeDHT, HomeNetwork
-from benchmarks.home.trainer import CommonGoal, StandIn, Updates
+from benchmarks.home.trainer import CommonGoal, SimulatedTrainer, Updates
 from benchmarks.home.usage import Account, Usage
 from peers.data.shards.writing import SHARD_TOKENS
 from swarm import events
@@ -41,7 +41,7 @@ _TEXT_POLL_S = 60.0
 _FIRST_SHARDS = 2
 """A trainer starts when it has the held-out text and one more shard."""
 
-See = Callable[[int, events.AnyEvent], None]
+EventObserver = Callable[[int, events.AnyEvent], None]
 """Receives the number of a machine and one of its events."""
 
 
@@ -51,7 +51,7 @@ class World:
 
     network: HomeNetwork
     log: Log
-    see: See
+    see: EventObserver
     holds_state: bool
     """Whether all machines begin with the initial state. Otherwise only the genesis peer does."""
     conduct: Conduct | None = None
@@ -104,7 +104,7 @@ class Machine:
         trainer = None
         speed = self.link.host.speed
         if speed:
-            trainer = StandIn(self._world.network.scale, speed, session, self._updates(engine), self._on_step)
+            trainer = SimulatedTrainer(self._world.network.scale, speed, session, self._updates(engine), self._on_step)
         rounds = self._log_errors(asyncio.create_task(self._take_part(engine, trainer)))
         steps = self._log_errors(asyncio.create_task(self._train(trainer)))
 
@@ -138,7 +138,7 @@ class Machine:
         engine.checked_trainer = learner
         return learner
 
-    async def _train(self, trainer: StandIn | None) -> None:
+    async def _train(self, trainer: SimulatedTrainer | None) -> None:
         if trainer is None:
             return
         if self._world.conduct is None:
@@ -158,7 +158,7 @@ class Machine:
                     self._has_text.set()
             await asyncio.sleep(_TEXT_POLL_S)
 
-    async def _take_part(self, engine: Engine, trainer: StandIn | None) -> None:
+    async def _take_part(self, engine: Engine, trainer: SimulatedTrainer | None) -> None:
         """Join the run and take part in its rounds, as a node process does."""
         genesis_peers = self._run.charter.genesis.peers
         first_server = next(iter(self._world.network.links))
@@ -225,7 +225,7 @@ class Machine:
     def _on_event(self, event: events.AnyEvent) -> None:
         self._world.see(self._number, event)
         if self._world.conduct is not None:
-            self._world.conduct.heard(event)
+            self._world.conduct.add_event(event)
 
     def _log_errors(self, task: asyncio.Task[None]) -> asyncio.Task[None]:
         """Make sure that the task's failure, if any, appears in the simulation's result. Return the task."""
@@ -242,14 +242,14 @@ class Machine:
         decided = Archive(self._run, self.disk).committed(round_number)
         assert decided is not None and self._engine is not None
         if decided.value.round > self._world.log.head:
-            self._world.usage.saw(decided.roster)
+            self._world.usage.add_record(decided.roster)
             if self._world.conduct is not None:
-                self._world.conduct.saw(decided)
+                self._world.conduct.add_record(decided)
 
         ctx = self._engine.ctx
         if ctx is None:
-            self._world.log.saw(decided, None)
+            self._world.log.add_record(decided, None)
             return
         reduction = ctx.aggregator.reduction
         plan = reduction.plan if reduction and reduction.roster.round == round_number else None
-        self._world.log.saw(decided, plan, ctx.open_round.roster_s)
+        self._world.log.add_record(decided, plan, ctx.open_round.roster_s)

@@ -121,10 +121,12 @@ class HomeNetwork(MemoryNetwork):
             self._live_dialable = [peer for peer in self._dialable if self.is_alive(peer)]
         return self._live_dialable
 
-    def is_moving(self, peer: PeerId, other: PeerId) -> bool:
+    def is_in_transit(self, peer: PeerId, other: PeerId) -> bool:
         """Return whether a long frame is in transit between two peers, in either direction."""
         for end in self._ends.get(peer, ()):
-            if end.remote == other and any(isinstance(side, HomeEnd) and side.is_moving for side in (end, end.other)):
+            if end.remote == other and any(
+                isinstance(side, HomeEnd) and side.is_in_transit for side in (end, end.other)
+            ):
                 return True
         return False
 
@@ -169,7 +171,7 @@ class HomeTransport(MemoryTransport):
         up_bps = max((up for up, _ in peaks_bps), default=0.0)
         down_bps = max((down for _, down in peaks_bps), default=0.0)
         scale = self._network.scale
-        return scale.shrunk(min(MAX_RATE_BPS, up_bps)), scale.shrunk(min(MAX_RATE_BPS, down_bps))
+        return scale.shrink(min(MAX_RATE_BPS, up_bps)), scale.shrink(min(MAX_RATE_BPS, down_bps))
 
     async def measure(self) -> None:
         await self._network.links[self.peer_id].measure()
@@ -202,7 +204,7 @@ class HomeEnd(StreamEnd):
         self._is_cut = False
 
     @property
-    def is_moving(self) -> bool:
+    def is_in_transit(self) -> bool:
         return bool(self._queue) and not self._is_cut
 
     async def send(self, frame: bytes) -> None:
@@ -224,7 +226,7 @@ class HomeEnd(StreamEnd):
     def _count_traffic(self, frame: bytes) -> float:
         """Count the real traffic that a frame stands for at all machines involved, and return its size."""
         kind = kind_of(frame)
-        size_bytes, frames = self._scale.of_frame(kind, len(frame))
+        size_bytes, frames = self._scale.real_size(kind, len(frame))
         size_bytes += frames * FRAMING_BYTES
         self._local_link.frames += frames
         self._local_link.sent_bytes[kind] += size_bytes
@@ -250,7 +252,7 @@ class HomeEnd(StreamEnd):
                 for direction in bottlenecks:
                     direction.begin(size_bytes, self._on_bottleneck_passed)
                 return
-            self._deliver(max([direction.short(now_s, size_bytes) for direction in self._bottlenecks]))
+            self._deliver(max([direction.carry_short(now_s, size_bytes) for direction in self._bottlenecks]))
         if self._closed:
             self._close_other_end()
 
@@ -370,12 +372,12 @@ class HomeDHT:
         own_link.sent_bytes[DHT] += len(node_links) * request_bytes
         own_link.received_bytes += len(node_links) * response_bytes
         ends_s = [
-            own_link.up.short(now_s, len(node_links) * request_bytes),
-            own_link.down.short(now_s, len(node_links) * response_bytes),
+            own_link.up.carry_short(now_s, len(node_links) * request_bytes),
+            own_link.down.carry_short(now_s, len(node_links) * response_bytes),
         ]
         for link in node_links:
             link.sent_bytes[DHT] += response_bytes
             link.received_bytes += request_bytes
-            ends_s.append(link.down.short(now_s, request_bytes))
-            ends_s.append(link.up.short(now_s, response_bytes))
+            ends_s.append(link.down.carry_short(now_s, request_bytes))
+            ends_s.append(link.up.carry_short(now_s, response_bytes))
         await asyncio.sleep(max(ends_s) - now_s + 2 * self._network.latency_s())

@@ -45,20 +45,20 @@ def coarse_chunks(network: HomeNetwork) -> Generator[None]:
     real_probe = SilenceDetector._probe
 
     async def probe_unless_moving(detector: SilenceDetector, peer: PeerId) -> None:
-        if network.is_moving(detector._caller.peer_id, peer):
+        if network.is_in_transit(detector._caller.peer_id, peer):
             detector._mark_alive(peer)
         else:
             await real_probe(detector, peer)
 
     def is_really_long(frame: bytes) -> bool:
-        real_bytes, _ = scale.of_frame(kind_of(frame), len(frame))
+        real_bytes, _ = scale.real_size(kind_of(frame), len(frame))
         return real_bytes > broadcast.SHORT_BYTES
 
     def record_turn(server: StateServer, size_bytes: int) -> Awaitable[None]:
         # Records keep their real size, so they must be scaled down to match the uplink's rate as the engine sees it.
-        return server._upload.turn(scale.shrunk(size_bytes))
+        return server._upload.turn(scale.shrink(size_bytes))
 
-    spot_check_bytes = coordinator.spot_check_bytes(scale.real, scale.sampled_chunks) / scale.times
+    spot_check_bytes = coordinator.spot_check_bytes(scale.real, scale.sampled_chunks) / scale.element_factor
     with (
         patch.object(coordinator, "spot_check_bytes", return_value=spot_check_bytes),
         patch.object(StateServer, "_record_turn", record_turn),
@@ -66,12 +66,12 @@ def coarse_chunks(network: HomeNetwork) -> Generator[None]:
         patch.object(SilenceDetector, "_probe", probe_unless_moving),
         # These two limits are for one real frame. The network itself breaks streams to dead machines.
         patch.object(audited, "SEND_LIMIT_S", None),
-        patch.object(download, "STALL_LIMIT_S", download.STALL_LIMIT_S * scale.real.coarseness * scale.finer),
-        patch.object(cohorts, "SERVER_BPS", scale.shrunk(cohorts.SERVER_BPS)),
-        patch.object(upload, "_UNMEASURED_BPS", scale.shrunk(upload._UNMEASURED_BPS)),
-        patch.object(catchup, "_BYTES_AT_ONCE", scale.shrunk(catchup._BYTES_AT_ONCE)),
-        patch.object(catchup, "_COLLECTED_BYTES", scale.shrunk(catchup._COLLECTED_BYTES)),
-        patch.object(write_budget, "BYTES_A_DAY", write_budget.BYTES_A_DAY / scale.times),
+        patch.object(download, "STALL_LIMIT_S", download.STALL_LIMIT_S * scale.real.coarseness * scale.chunk_factor),
+        patch.object(cohorts, "SERVER_BPS", scale.shrink(cohorts.SERVER_BPS)),
+        patch.object(upload, "_UNMEASURED_BPS", scale.shrink(upload._UNMEASURED_BPS)),
+        patch.object(catchup, "_BYTES_AT_ONCE", scale.shrink(catchup._BYTES_AT_ONCE)),
+        patch.object(catchup, "_COLLECTED_BYTES", scale.shrink(catchup._COLLECTED_BYTES)),
+        patch.object(write_budget, "BYTES_A_DAY", write_budget.BYTES_A_DAY / scale.element_factor),
     ):
         yield
 

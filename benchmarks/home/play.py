@@ -21,10 +21,10 @@ from collections.abc import Sequence
 from benchmarks.harness import ProgressLog, fingerprint
 from benchmarks.home import charters, day
 from benchmarks.home.conduct import Conduct
-from benchmarks.home.figures import Document, document
+from benchmarks.home.figures import Document, compute_result
 from benchmarks.home.links import HostLink
 from benchmarks.home.log import Log
-from benchmarks.home.machine import Machine, See, World
+from benchmarks.home.machine import EventObserver, Machine, World
 from benchmarks.home.network import HomeNetwork
 from benchmarks.home.patches import coarse_chunks, local_work
 from benchmarks.home.scale import CHUNKS_A_ROUND, CHUNKS_OF_SERVERS, Scale
@@ -45,7 +45,7 @@ def play(
     charter: Charter,
     setup: day.Setup,
     say: ProgressLog,
-    see: See = lambda number, event: None,
+    see: EventObserver = lambda number, event: None,
     hosts: Sequence[day.Host] = (),
 ) -> Document:
     """Simulate a run under the rules of a charter, and return its result.
@@ -67,9 +67,9 @@ def play(
     world = World(HomeNetwork(setup.seed, scale, links), Log(links), see, setup.holds_state, conduct)
     machines = [Machine(world, number, identity) for number, identity in enumerate(identities)]
     with local_work(scale), coarse_chunks(world.network), asyncio.Runner(loop_factory=VirtualTimeLoop) as runner:
-        runner.run(_live(machines, world.log, setup.days * day.DAY_S, say))
+        runner.run(_run_machines(machines, world.log, setup.days * day.DAY_S, say))
     world.log.errors += map(repr, world.network.errors)
-    return document(charter, setup, world, machines, computer, thread_cpu_s() - began_cpu_s)
+    return compute_result(charter, setup, world, machines, computer, thread_cpu_s() - began_cpu_s)
 
 
 def _min_elements(setup: day.Setup) -> int:
@@ -83,14 +83,14 @@ def _min_elements(setup: day.Setup) -> int:
 
 def _chunks_a_round(charter: Charter, setup: day.Setup) -> int:
     """Return the number of simulated chunks in a round. Few suffice if the servers own all of them throughout."""
-    needed_servers = max(2, charters.servers(charter, setup.peers))
+    needed_servers = max(2, charters.servers_needed(charter, setup.peers))
     servers_suffice = setup.servers >= needed_servers and setup.server_mbit * 1e6 >= SERVER_BPS
     if setup.holds_state and servers_suffice and not day.outages(setup):
         return CHUNKS_OF_SERVERS
     return CHUNKS_A_ROUND
 
 
-async def _live(machines: list[Machine], log: Log, end_s: float, say: ProgressLog) -> None:
+async def _run_machines(machines: list[Machine], log: Log, end_s: float, say: ProgressLog) -> None:
     """Run all machines until the virtual time `end_s`, and report progress meanwhile."""
     reported_s = process_s()
     async with asyncio.TaskGroup() as group:

@@ -68,7 +68,7 @@ ROUGH_FIGURES: dict[str, tuple[str, Callable[[Any], str]]] = {
 }
 
 
-def shown(name: str, value: object) -> str:
+def format_figure(name: str, value: object) -> str:
     """Format the value of a figure for the table."""
     if value is None:
         return "-"
@@ -93,9 +93,9 @@ def lines(document: Document) -> list[str | Table]:
     figures = ROUGH_FIGURES if document.setup.rough else FIGURES
     rows: list[list[str]] = []
     for name, (figure_title, _) in figures.items():
-        row = [figure_title, shown(name, getattr(document, name))]
+        row = [figure_title, format_figure(name, getattr(document, name))]
         if name in bars:
-            row += [shown(name, bars[name].limit), VERDICTS[bars[name].met]]
+            row += [format_figure(name, bars[name].limit), VERDICTS[bars[name].met]]
         rows.append(row)
     heading = f"{24 * document.setup.days:.1f} simulated hours: {title(document)}"
     return [heading, table(("figure", "value", "bar", "verdict"), rows), *_notes(document)]

@@ -29,7 +29,7 @@ class Scale:
     """A real run, its small copy, and the factors between them."""
 
     def __init__(
-        self, charter: Charter, peers: int, chunks_a_round: int = CHUNKS_A_ROUND, least_elements: int = 1
+        self, charter: Charter, peers: int, chunks_a_round: int = CHUNKS_A_ROUND, min_elements: int = 1
     ) -> None:
         real = Run(charter)
         self.real = real
@@ -39,11 +39,11 @@ class Scale:
         # A simulated chunk must hold whole blocks of every codec.
         chunks = max(fragments, min(real.grid.chunks, chunks_a_round * fragments))
         chunk_elements = math.lcm(charter.reduce.block_elements, *BLOCK_ELEMENTS.values())
-        chunk_elements *= math.ceil(least_elements / (chunks * chunk_elements))
+        chunk_elements *= math.ceil(min_elements / (chunks * chunk_elements))
         elements = chunks * chunk_elements
-        self.times = real.grid.elements / elements
+        self.element_factor = real.grid.elements / elements
         """The number of real elements that each simulated one stands for."""
-        self.finer = real.grid.chunks / chunks
+        self.chunk_factor = real.grid.chunks / chunks
         """The number of real chunks that each simulated one stands for."""
 
         self.base_N = np.random.default_rng(0).standard_normal(elements, np.float32) * np.float32(0.02)
@@ -52,7 +52,7 @@ class Scale:
             charter,
             model=replace(charter.model, parameters=elements, state_digest=digest.hex()),
             reduce=replace(charter.reduce, chunk_elements=chunk_elements),
-            deadlines=replace(charter.deadlines, slowest_bps=self.shrunk(charter.deadlines.slowest_bps)),
+            deadlines=replace(charter.deadlines, slowest_bps=self.shrink(charter.deadlines.slowest_bps)),
         )
         self.run = Run(small_charter)
 
@@ -74,11 +74,11 @@ class Scale:
         self._extra_bytes[b"AuditedParts"] = self.sampled_chunks * real.part_bytes(0)
         self._extra_bytes[b"CorpusPiece"] = charter.training.sequence_length  # real tokens have two bytes
 
-    def shrunk(self, rate_bps: float) -> int:
+    def shrink(self, rate_bps: float) -> int:
         """Convert a real rate or size to the one that the engines see."""
-        return math.ceil(rate_bps / self.times)
+        return math.ceil(rate_bps / self.element_factor)
 
-    def of_frame(self, kind: bytes, size_bytes: int) -> tuple[float, float]:
+    def real_size(self, kind: bytes, size_bytes: int) -> tuple[float, float]:
         """Return the real bytes and the number of real frames that one simulated frame stands for."""
         payload_bytes = self._payload_bytes.get(kind)
         if payload_bytes is None:
@@ -86,7 +86,7 @@ class Scale:
         if kind == b"StateChunk" and size_bytes < payload_bytes:  # a piece of a momentum in bfloat16
             payload_bytes //= 2
         header_bytes = size_bytes - payload_bytes
-        return payload_bytes * self.times + header_bytes * self.finer, self.finer
+        return payload_bytes * self.element_factor + header_bytes * self.chunk_factor, self.chunk_factor
 
 
 def pass_s(size_bytes: float) -> float:

@@ -80,7 +80,7 @@ class _Request:
     """Whether the node has asked for the update ahead of time."""
 
 
-class StandIn:
+class SimulatedTrainer:
     """One PC's simulated trainer. It implements the node's `Trainer` interface, and `run` stands for its process."""
 
     def __init__(
@@ -178,7 +178,7 @@ class StandIn:
         try:
             await asyncio.sleep(steps * self._step_s)
         finally:
-            self._session.computed(began_s, monotonic_s(), tokens_per_s)
+            self._session.add_training(began_s, monotonic_s(), tokens_per_s)
         self._steps += steps
         self._progress(self._steps * self._step_tokens, tokens_per_s)
 

@@ -100,7 +100,7 @@ class Usage:
         self._previous_mix = daily.RunPeers(trainers=0)
         self._previous_s = 0.0
 
-    def saw(self, roster: Roster) -> None:
+    def add_record(self, roster: Roster) -> None:
         """Charge the round of a new record to the PCs in its roster."""
         now_s = monotonic_s()
         round_s = now_s - self._previous_s
@@ -125,7 +125,7 @@ class Usage:
         self._previous_s = now_s
         self._previous_totals = totals
 
-    def most(self, figure: int, *, of_owners: bool | None = None) -> float | None:
+    def maximum(self, figure: int, *, of_owners: bool | None = None) -> float | None:
         """Return the maximum of one of `Account.totals`, over all PCs, only owners of chunks, or only the others."""
         accounts = [account for account in self.accounts.values() if of_owners in (None, account.owns_chunks)]
         return max((float(account.totals()[figure]) for account in accounts), default=None)

@@ -87,7 +87,9 @@ class Setting:
             device=device,
         )
         shape = size.parameters, size.batch_size, size.sequence_length
-        return cls.scaled_down(task, corpus.source, lambda each: charters.of_found(each, LINK_MBIT), shape, size.steps)
+        return cls.scaled_down(
+            task, corpus.source, lambda each: charters.founded_charter(each, LINK_MBIT), shape, size.steps
+        )
 
     @classmethod
     def scaled_down(cls, task: Task, corpus: str, found: Callable[[int], Charter], shape: Shape, steps: int) -> Self:
@@ -101,7 +103,9 @@ class Setting:
             task=task,
             corpus=corpus,
             defaults=_scaled_down(public, found(shape[0]).training, shape, round_steps),
-            release_0_8=_scaled_down(charters.of_release_0_8(_PUBLIC_PARAMETERS), inner_0_8, shape, round_steps),
+            release_0_8=_scaled_down(
+                charters.charter_of_release_0_8(_PUBLIC_PARAMETERS), inner_0_8, shape, round_steps
+            ),
             rounds=max(1, steps // round_steps),
             delay_steps=math.ceil(away * round_steps),
         )

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from benchmarks.device.measure import charter_model
 from benchmarks.harness import Machine, ProgressLog, fingerprint
-from benchmarks.home.charters import of_found
+from benchmarks.home.charters import founded_charter
 from benchmarks.report import with_quartiles
 from benchmarks.train.loops import Spent, take_turns
 from peers.founding.options import RunOptions
@@ -91,7 +91,7 @@ def run(charter: Path | None, choice: DeviceChoice, steps: int, count: int, say:
     machine, device = fingerprint(), find(choice)
     model: Any = build(config_json)
     parameters = sum(parameter.numel() for parameter in model.parameters())
-    founded = of_found(parameters, RunOptions.link_mbit)
+    founded = founded_charter(parameters, RunOptions.link_mbit)
     if training.recipe == Recipe():
         training = founded.training if charter is None else replace(training, recipe=founded.training.recipe)
     training = replace(training, inner_steps=steps, fragments=1, mode="diloco", target_tokens=0, waits=False)

@@ -29,7 +29,7 @@ AT_S, LIMIT_S, PAST = 100 * MINUTE_S, 60 * MINUTE_S, 2
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--peers", type=int, default=50)
-    peers, live = parser.parse_args().peers, play._live
+    peers, live = parser.parse_args().peers, play._run_machines
     counted_before: set[str] = set()
     again_s: dict[str, float] = {}
     commits_s: list[float] = []
@@ -60,8 +60,10 @@ def main() -> None:
 
     links = {"up_mbit": 20.0, "down_mbit": 100.0, "server_mbit": 1000.0}
     setup = Setup(peers=peers, days=(AT_S + LIMIT_S) / DAY_S, seed=0, nat_share=0.8, night_share=0.0, **links)
-    with patch.object(play, "_live", with_rollback):
-        play.play(charters.chosen(None, None, "today", setup), setup, lambda text: print(text, file=sys.stderr), see)
+    with patch.object(play, "_run_machines", with_rollback):
+        play.play(
+            charters.from_options(None, None, "today", setup), setup, lambda text: print(text, file=sys.stderr), see
+        )
     minutes = [round(seconds / MINUTE_S, 1) for seconds in sorted(again_s.values())]
     assert minutes, "no PC counts again"
     found = {"peers": len(counted_before), "back": len(minutes), "record_min": round(commits_s[0] / MINUTE_S, 1)}

@@ -31,7 +31,7 @@ def measure(slow: int, up_mbit: float, down_mbit: float) -> dict[str, float]:
         fault = "idle" if number == slow else ""  # outside rough runs this only keeps its tokens out of the log
         link = {"up_bps": 20e6, "down_bps": 100e6, "is_dialable": number <= 3}
         hosts.append(Host(kind="steady", speed=1.0, stays=stays, fault=fault, **link))
-    logs, live = list[Log](), play._live
+    logs, live = list[Log](), play._run_machines
 
     async def with_slow_link(machines: list[Machine], log: Log, end_s: float, say: Callable[[str], None]) -> None:
         async def slow_down() -> None:
@@ -46,8 +46,8 @@ def measure(slow: int, up_mbit: float, down_mbit: float) -> dict[str, float]:
 
     links = {"up_mbit": 20.0, "down_mbit": 100.0, "server_mbit": 1000.0}
     setup = Setup(peers=PCS, days=END_S / DAY_S, seed=0, nat_share=0.6, night_share=0.0, **links)
-    with patch.object(play, "_live", with_slow_link):
-        play.play(charters.chosen(None, None, "today", setup), setup, lambda text: None, hosts=hosts)
+    with patch.object(play, "_run_machines", with_slow_link):
+        play.play(charters.from_options(None, None, "today", setup), setup, lambda text: None, hosts=hosts)
     assert not logs[0].forks and not logs[0].errors
     pairs = [(a, b) for a, b in pairwise(logs[0].rounds()) if b.at_s > AT_S]
     return {

@@ -20,9 +20,9 @@ BARS = ("full_rounds", "counted_share", "leader_bytes_per_round", "forks", "erro
 
 def played(peers: int, days: float) -> Document:
     """The public run with more PCs, as `tapestry bench home --peers N --days D` plays it."""
-    charter = charters.of_found(10**9, 20)
+    charter = charters.founded_charter(10**9, 20)
     links = {"up_mbit": 20.0, "down_mbit": 100.0, "server_mbit": 1000.0, "nat_share": 0.8, "night_share": 0.8}
-    setup = Setup(peers=peers, days=days, seed=0, servers=charters.servers(charter, peers), **links)
+    setup = Setup(peers=peers, days=days, seed=0, servers=charters.servers_needed(charter, peers), **links)
     return play(charter, setup, lambda text: print(text, file=sys.stderr, flush=True))
 
 
@@ -37,7 +37,7 @@ def main() -> int:
     print(report.title(document))
     bars = [bar for bar in document.bars if bar.name in BARS]
     for bar in bars:
-        print(f"{bar.name}: {report.shown(bar.name, getattr(document, bar.name))}, {report.VERDICTS[bar.met]}")
+        print(f"{bar.name}: {report.format_figure(bar.name, getattr(document, bar.name))}, {report.VERDICTS[bar.met]}")
     return 0 if all(bar.met for bar in bars) else 1
 
 

@@ -40,7 +40,7 @@ class OldRun:
     """The charter and the keys of a run, and its chain."""
 
     def __init__(self) -> None:
-        public = charters.with_our_keys(charters.of_found(10**9, 20), 0)
+        public = charters.with_our_keys(charters.founded_charter(10**9, 20), 0)
         grid = Grid(Run(public).grid.chunks * _CHUNK_ELEMENTS, _CHUNK_ELEMENTS)
         base_N = np.random.default_rng(0).normal(0.0, 0.02, grid.elements).astype(np.float32)
         self.vectors = (base_N, *Run(public).rule.zero_state(base_N.size))

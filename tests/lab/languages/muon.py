@@ -17,7 +17,7 @@ import torch
 from msgspec.structs import replace
 
 from benchmarks.harness import fingerprint
-from benchmarks.home.charters import of_found
+from benchmarks.home.charters import founded_charter
 from peers.founding.default_model import SHAPES, llama_config
 from peers.founding.options import RunOptions
 from peers.machine.accelerator import cpu
@@ -86,7 +86,7 @@ def main() -> int:
     parser.add_argument("--out", type=Path, help="a JSON file for the result")
     given, machine = parser.parse_args(), fingerprint()
     given.cache.mkdir(parents=True, exist_ok=True)
-    training = of_found(SHAPES[-1].parameters(256), RunOptions.link_mbit).training
+    training = founded_charter(SHAPES[-1].parameters(256), RunOptions.link_mbit).training
     training = replace(training, batch_size=BATCH_SIZE, sequence_length=SEQUENCE_LENGTH)
     x_RPN = updates(training, given.cache.resolve())
     measured = lengths(x_RPN, training.inner_lr * INNER_STEPS)

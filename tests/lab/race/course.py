@@ -10,7 +10,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from benchmarks.home.charters import of_found
+from benchmarks.home.charters import founded_charter
 from benchmarks.wan.topology import Host, Topology
 from peers.founding.hyperparameters import step_seconds
 from peers.models.model import initial_state
@@ -76,7 +76,7 @@ def lay_out(folder: Path) -> dict[int, Course]:
 
 
 def scaled_links(link_mbit: int, parameters: int) -> Topology:
-    faster = step_seconds(of_found(_FULL_PARAMETERS, link_mbit)) / STEP_S
+    faster = step_seconds(founded_charter(_FULL_PARAMETERS, link_mbit)) / STEP_S
     up_bps = round(link_mbit * 1e6 * faster * parameters / _FULL_PARAMETERS)
     hosts = (Host(rate_bps=up_bps, down_bps=5 * up_bps),) * PEERS
     return Topology(hosts=hosts, round_trip_s=_ROUND_TRIP_S / faster, burst_bytes=_BURST_BYTES)
@@ -87,7 +87,7 @@ def with_scaled_rounds(small: Charter, link_mbit: int) -> Charter:
 
     For the small model itself, `found` writes rounds for loopback, with fewer chunks than there are peers.
     """
-    full, own = of_found(_FULL_PARAMETERS, link_mbit), small.training
+    full, own = founded_charter(_FULL_PARAMETERS, link_mbit), small.training
     training = replace(
         full.training,
         batch_size=own.batch_size,

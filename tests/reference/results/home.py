@@ -3,7 +3,7 @@
 from pathlib import Path
 from typing import Any
 
-from benchmarks.home.report import FIGURES, ROUGH_FIGURES, shown
+from benchmarks.home.report import FIGURES, ROUGH_FIGURES, format_figure
 from peers.terminal.figures import format_size
 from swarm.charter.manifest import DECAY_SHARE
 from tests.reference.results.table import RESULTS_LINK, Rows, Source, matching, read, table, verdict
@@ -27,8 +27,12 @@ def _days(folder: str, figures: dict[str, Any]) -> Rows:
             continue
         bars = [next((bar for bar in one["bars"] if bar["name"] == field), {}) for one in runs]
         marks = [{True: "", False: ", **missed**", None: ", not judged"}[bar.get("met", True)] for bar in bars]
-        cells = (shown(field, one.get(field)) + mark for one, mark in zip(runs, marks, strict=True))
-        yield title, shown(field, bars[-1]["limit"]) if bars[-1] else "", *(cell.removeprefix("-, ") for cell in cells)
+        cells = (format_figure(field, one.get(field)) + mark for one, mark in zip(runs, marks, strict=True))
+        yield (
+            title,
+            format_figure(field, bars[-1]["limit"]) if bars[-1] else "",
+            *(cell.removeprefix("-, ") for cell in cells),
+        )
     yield from map(_source, names)
 
 
@@ -100,7 +104,7 @@ def decay() -> Rows:
     yield "PCs", "simulated hours", "planned tokens", "the decay begins", "and ends", "target"
     for run in map(read, names):
         setup, (bar,) = run["setup"], (bar for bar in run["bars"] if bar["name"] == "decay_day")
-        days = (shown("decay_day", run["decay_day"] / share) for share in (1, 1 - DECAY_SHARE))
+        days = (format_figure("decay_day", run["decay_day"] / share) for share in (1, 1 - DECAY_SHARE))
         tokens = f"{run['planned_tokens'] / 1e9:,.0f} B"
         yield setup["peers"], f"{24 * setup['days']:.1f}", tokens, *days, verdict(bar["met"])
     yield from map(_source, names)
@@ -123,10 +127,14 @@ def thousand() -> Rows:
     yield f"{run['setup']['peers']:,} PCs and {run['setup']['servers']} servers", "value", "target"
     for field in ("full_rounds", "counted_share", "leader_bytes_per_round", "forks", "errors"):
         limit = bars[field]["limit"]
-        stated = str(round(limit)) if field == "errors" else shown(field, limit)
-        yield FIGURES[field][0], shown(field, run[field]), f"{stated}: {'met' if bars[field]['met'] else '**missed**'}"
+        stated = str(round(limit)) if field == "errors" else format_figure(field, limit)
+        yield (
+            FIGURES[field][0],
+            format_figure(field, run[field]),
+            f"{stated}: {'met' if bars[field]['met'] else '**missed**'}",
+        )
     for field in ("on_time_share", "busiest_bytes_per_round", "peak_owner_share", "server_bytes_per_day"):
-        yield FIGURES[field][0], shown(field, run[field]), ""
+        yield FIGURES[field][0], format_figure(field, run[field]), ""
     yield _source(name)
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from benchmarks.home import day
-from benchmarks.home.figures import longest_row
+from benchmarks.home.figures import longest_streak
 from benchmarks.home.network import HomeDHT
 from swarm.identity.peer_id import PeerId
 from swarm.net.dht.listing import WHOLE_ENTRIES
@@ -32,9 +32,9 @@ def test_peers_that_read_samples_find_their_owners_and_keep_the_clock(monkeypatc
 
 
 def test_a_late_round_or_a_missing_pc_ends_a_row_of_full_rounds() -> None:
-    assert longest_row([True] * 5, [True] * 4) == 5
-    assert longest_row([True] * 5, [True, False, True, True]) == 3
-    assert longest_row([True, False, True, True, False], [True] * 4) == 2
+    assert longest_streak([True] * 5, [True] * 4) == 5
+    assert longest_streak([True] * 5, [True, False, True, True]) == 3
+    assert longest_streak([True, False, True, True, False], [True] * 4) == 2
 
 
 def test_a_thousand_pcs_stay_on_for_an_hour_and_then_some_lose_power() -> None:

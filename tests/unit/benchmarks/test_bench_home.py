@@ -31,7 +31,7 @@ from tests.long import LAB, LONG
 PUBLIC = day.Setup(
     peers=50, days=1, seed=0, up_mbit=20, down_mbit=100, server_mbit=1000, nat_share=0.8, night_share=0.8
 )
-CHARTER = charters.with_our_keys(charters.of_found(10**9, 20), 0)
+CHARTER = charters.with_our_keys(charters.founded_charter(10**9, 20), 0)
 OPEN, HIDDEN, OTHER = map(PeerId, ("open", "hidden", "other"))
 OF_A_DAY = ("other_disk_bytes_per_day", "owner_disk_bytes_per_day", "written_bytes_per_day")
 PIECE = wire.encode(wire.StateChunk(0, bytes(1024)))
@@ -127,7 +127,7 @@ def test_two_records_after_the_same_one_are_a_fork() -> None:
         log, roster = Log({}), SimpleNamespace(participants=(), ballot=SimpleNamespace(leader=OPEN))
         for digest, forks in ((b"a", 0), (b"ab", 0), (b"ab", 0), (b"ac", 1), (b"acd", 1)):
             value = SimpleNamespace(previous=digest[:-1], round=len(digest), contributors=())
-            log.saw(SimpleNamespace(digest=digest, value=value, roster=roster), None)
+            log.add_record(SimpleNamespace(digest=digest, value=value, roster=roster), None)
             assert log.forks == forks
 
     run_virtual(main())
@@ -159,7 +159,7 @@ def test_a_small_run_of_a_founders_charter_meets_the_bars(tmp_path: Path, days: 
 
 @pytest.mark.parametrize(("parameters", "is_filed"), [(10**9, False), (3 * 10**9, True)])
 def test_a_pcs_writes_count_a_state_in_files(parameters: int, is_filed: bool) -> None:
-    scale = Scale(charters.of_found(parameters, 20), 4)
+    scale = Scale(charters.founded_charter(parameters, 20), 4)
     disk = Disk(scale, {}, print)
     run_virtual(disk.save_results(1, b"", []))
     results_bytes = scale.real.of_round(1).encoded_bytes_total

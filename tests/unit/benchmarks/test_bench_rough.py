@@ -30,7 +30,7 @@ from tests.unit.benchmarks.test_swarm_size import STORED
 
 ROUGH = replace(PUBLIC, rough=True, servers=2)
 PC = day.Host(kind="steady", up_bps=20e6, down_bps=100e6)
-SCALE = Scale(CHARTER, 3, least_elements=learning.PARAMETERS)
+SCALE = Scale(CHARTER, 3, min_elements=learning.PARAMETERS)
 SOUND, BROKEN = "12D3sound-pc", "12D3broken-pc"
 
 
@@ -117,12 +117,12 @@ def test_only_a_sound_update_follows_the_text_that_it_claims(fault: day.Fault) -
 def test_the_guards_notes_name_a_pc_and_lost_connections_do_not() -> None:
     async def main() -> None:
         conduct = conduct_of_two()
-        judge = Judge(lambda text: conduct.heard(events.Note(text=text)))
+        judge = Judge(lambda text: conduct.add_event(events.Note(text=text)))
         judge.measured(SOUND, 5, 2)
         for agreement in (-1, 1, 1):  # it is left out, and then pardoned
             judge.observe_chunk({SOUND: (agreement, 1)}, {})
-        conduct.heard(events.Note(text=warnings.useless_updates(1, [SOUND], 2)))
-        conduct.heard(events.Note(text=f"{BROKEN} announces addresses that do not work"))
+        conduct.add_event(events.Note(text=warnings.useless_updates(1, [SOUND], 2)))
+        conduct.add_event(events.Note(text=f"{BROKEN} announces addresses that do not work"))
         assert [(case.host, case.messages) for case in conduct.honest_named.values()] == [(0, 3)]
 
     run_virtual(main())
@@ -132,9 +132,9 @@ def test_the_guards_notes_name_a_pc_and_lost_connections_do_not() -> None:
 def test_naming_and_arrival_are_judged_by_their_time(hours: float, acts_s: int, met: bool | None) -> None:
     async def main() -> None:
         conduct = conduct_of_two()
-        conduct.broke(1, 1)
+        conduct.add_broken_update(1, 1)
         await asyncio.sleep(acts_s)
-        conduct.heard(events.OwnerBarred(round=2, peer=BROKEN if acts_s else SOUND, rounds=1))
+        conduct.add_event(events.OwnerBarred(round=2, peer=BROKEN if acts_s else SOUND, rounds=1))
         plain = replace(msgspec.json.decode(STORED.read_bytes(), type=Document), setup=replace(ROUGH, days=hours / 24))
         found = with_rough_bars(plain, conduct, [Session(0, 3600, counted_s=3600 + acts_s if acts_s else None)])
         bars = {bar.name: bar.met for bar in found.bars}

@@ -7,11 +7,13 @@ import pytest
 from msgspec.structs import replace
 
 from benchmarks.home import charters, report
-from benchmarks.home.figures import Document, Level, SwarmSize, bar_of_the_decay, swarm_size
+from benchmarks.home.figures import Document, Level, SwarmSize, judge_decay, swarm_size
 from benchmarks.home.log import Session
 from peers.founding.useful_size import predict_useful_size
 
-ENOUGH = replace(predict_useful_size(charters.of_found(10**9, 20)), gpus=80, peers_by_batch=80, gpus_by_outer_steps=800)
+ENOUGH = replace(
+    predict_useful_size(charters.founded_charter(10**9, 20)), gpus=80, peers_by_batch=80, gpus_by_outer_steps=800
+)
 STORED = Path(__file__).parents[3] / "benchmarks/results/home/rules-0.8/home.json"
 
 
@@ -35,4 +37,4 @@ def test_a_result_is_read_and_shown_with_and_without_the_swarms_size() -> None:
 )
 def test_the_decay_must_begin_in_the_last_fifth(days: float, decay_day: float, met: bool | None) -> None:
     setup = replace(msgspec.json.decode(STORED.read_bytes(), type=Document).setup, days=days)
-    assert bar_of_the_decay(decay_day, 90, setup).met is met
+    assert judge_decay(decay_day, 90, setup).met is met

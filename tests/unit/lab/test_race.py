@@ -2,7 +2,7 @@
 
 import pytest
 
-from benchmarks.home.charters import of_found
+from benchmarks.home.charters import founded_charter
 from benchmarks.wan import plan
 from peers.founding.hyperparameters import step_seconds
 from tests.lab.race.course import STEP_S, scaled_links, with_scaled_rounds
@@ -36,7 +36,7 @@ def test_hivemind_races_with_the_best_settings_of_each_link() -> None:
 
 
 def test_a_link_carries_as_many_bits_for_each_parameter_and_step_as_at_home() -> None:
-    full, topology = of_found(10**9, 20), scaled_links(20, 250_000)
+    full, topology = founded_charter(10**9, 20), scaled_links(20, 250_000)
     up_bps = topology.hosts[0].rate_bps
     assert up_bps * STEP_S / 250_000 == pytest.approx(20e6 * step_seconds(full) / 10**9, rel=1e-4)
     shaped = {(step.namespace, step.lines[0]) for step in plan.steps(topology, str) if step.tool == "tc"}
@@ -46,7 +46,7 @@ def test_a_link_carries_as_many_bits_for_each_parameter_and_step_as_at_home() ->
 
 
 def test_a_round_holds_as_many_steps_as_at_home() -> None:
-    full, small = of_found(10**9, 20), with_scaled_rounds(of_found(250_000, 20), 20)
+    full, small = founded_charter(10**9, 20), with_scaled_rounds(founded_charter(250_000, 20), 20)
     steps = full.training.round_seconds / step_seconds(full)
     assert small.training.round_seconds / STEP_S == pytest.approx(steps, rel=0.01)
     assert (small.outer, small.reduce.codec) == (full.outer, full.reduce.codec)

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from benchmarks.home.charters import of_found
+from benchmarks.home.charters import founded_charter
 from swarm.chain.roster import Participant, Roster
 from swarm.chain.run import Run
 from swarm.identity.peer_id import PeerId
@@ -15,7 +15,7 @@ from swarm.reduce.cohorts import SERVER_BPS, auxiliary_peers_needed
 from swarm.reduce.plan import OwnerLimits, ReducePlan
 from tests.long import example_count
 
-RUN = Run(of_found(10**9, 20)).of_round(1)
+RUN = Run(founded_charter(10**9, 20)).of_round(1)
 CHUNKS, ROUND_S, HOME_BPS = RUN.grid.chunks, RUN.charter.training.round_seconds, 18_800_000
 
 

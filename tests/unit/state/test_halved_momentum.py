@@ -8,7 +8,7 @@ import torch
 from msgspec.structs import replace
 from safetensors.torch import load_file, save_file
 
-from benchmarks.home.charters import of_found
+from benchmarks.home.charters import founded_charter
 from benchmarks.home.scale import Scale
 from benchmarks.memory_network import run_virtual
 from swarm import events
@@ -51,11 +51,11 @@ FIRST, SECOND = make_chain(RUN, 2)
     ("outer", "size_bytes"), [(HALVED, 6), (replace(HALVED, momentum=0.0), 4), (Nesterov(), 8), (AdamW(), 12)]
 )
 def test_plans_and_simulations_count_the_bytes_of_a_state(outer: Outer, size_bytes: int) -> None:
-    scale = Scale(replace(of_found(10**9, 20.0), outer=outer), peers=8)
+    scale = Scale(replace(founded_charter(10**9, 20.0), outer=outer), peers=8)
     assert (state_bytes(outer), scale.real.state_bytes) == (size_bytes, size_bytes * 10**9)
     grid = scale.run.grid
     frames = [wire.encode(wire.StateChunk(0, bytes(each.itemsize * grid.length(0)))) for each in scale.run.rule.dtypes]
-    sent_bytes = grid.chunks * sum(scale.of_frame(b"StateChunk", len(frame))[0] for frame in frames)
+    sent_bytes = grid.chunks * sum(scale.real_size(b"StateChunk", len(frame))[0] for frame in frames)
     assert sent_bytes == pytest.approx(size_bytes * 1e9, rel=1e-3)
 
 

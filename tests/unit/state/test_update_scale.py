@@ -5,11 +5,11 @@ import math
 import pytest
 from msgspec.structs import replace
 
-from benchmarks.home.charters import of_found
+from benchmarks.home.charters import founded_charter
 from swarm.chain.run import Run
 from swarm.charter.manifest import Nesterov
 
-CHARTER = of_found(10**9, 20.0)
+CHARTER = founded_charter(10**9, 20.0)
 STEP = CHARTER.training.batch_size * CHARTER.training.sequence_length
 
 

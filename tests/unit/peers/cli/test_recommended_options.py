@@ -27,7 +27,7 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     "peers.machine.accelerator.devices_to_use": ("build evaluate", "build rebase"),  # they ask for one rank
     "peers.machine.sandbox_level._adapt_to_ranks": ("build evaluate", "build rebase"),
     "peers.machine.device.NoMemoryError": ("demo", "bench curves"),  # they compute on the CPU
-    "benchmarks.home.charters.of_release_0_8": ("bench scaling",),  # it asks for a billion parameters
+    "benchmarks.home.charters.charter_of_release_0_8": ("bench scaling",),  # it asks for a billion parameters
     "peers.machine.fit.compare": ("found", "charter new", "bootstrap"),  # they use the verdicts only
     "peers.machine.fit._compare_accelerator": ("found", "charter new", "bootstrap"),
     "peers.machine.fit._compare_memory": ("found", "charter new"),

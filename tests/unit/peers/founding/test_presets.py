@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from benchmarks.home.charters import of_found
+from benchmarks.home.charters import founded_charter
 from peers.founding import summary
 from peers.founding.hyperparameters import step_seconds
 from peers.founding.options import RunOptions
@@ -101,7 +101,7 @@ def test_the_decay_ends_with_the_planned_tokens_however_many_steps_a_round_has(p
 
 
 def test_found_says_how_many_auxiliary_peers_the_bytes_need() -> None:
-    public, on_fibre = of_found(10**9, 20), of_found(10**9, 100)
+    public, on_fibre = founded_charter(10**9, 20), founded_charter(10**9, 100)
     assert "1 for 50 PCs, 2 for 200 PCs, 6 for 1,000 PCs" in summary.format_auxiliary_peers(public)
     assert summary.auxiliary_peers_json(on_fibre)[-1]["needed"] > 6, "shorter rounds need more"
 

@@ -10,8 +10,8 @@ from peers.tools.doctor.needs import USUAL_OTHERS, daily_findings
 from tests.lab.disk.steady import TOLERANCE, ratios, usual
 from tests.long import LAB, LONG
 
-PUBLIC = charters.of_found(10**9, 20)
-SMALL = charters.of_found(10**6, 20)
+PUBLIC = charters.founded_charter(10**9, 20)
+SMALL = charters.founded_charter(10**6, 20)
 SMALL = replace(SMALL, training=replace(SMALL.training, round_seconds=4.0))
 ALL = ("growth_bytes", "written_bytes", "traffic_bytes")
 
@@ -58,5 +58,5 @@ def test_the_doctor_states_both_kinds_of_day_where_rounds_have_a_length() -> Non
     hidden, dialable = daily_findings(PUBLIC, USUAL_OTHERS, TrainerSetup())
     assert "among 51 peers, 10 of them dialable" in hidden.found and "11 of them" in dialable.found
     assert "of writes" in hidden.found and not daily_findings(
-        charters.of_release_0_8(10**9), USUAL_OTHERS, TrainerSetup()
+        charters.charter_of_release_0_8(10**9), USUAL_OTHERS, TrainerSetup()
     )
