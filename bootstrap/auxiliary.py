@@ -1,4 +1,8 @@
-"""Runs a bootstrap node as an auxiliary peer: the node of `tapestry join`, in this process and without a trainer."""
+"""Runs a bootstrap node as an auxiliary peer, which averages, votes and stores the model but does not train.
+
+This is the same node as that of `tapestry join`, but it runs in this process and has no trainer. Beside it, the server
+keeps its invite up to date, and mirrors the run's other servers (`mirror.py`).
+"""
 
 import asyncio
 from collections.abc import Callable, Sequence
@@ -27,18 +31,22 @@ from swarm.node.lifecycle.spawn import CUT_OFF, SECOND_INTERRUPT_AFTER_S
 from swarm.node.run_files import Hosting
 from swarm.storage.store import snapshot_rounds
 
-_LOOK_EVERY_S = 1.0
+_POLL_EVERY_S = 1.0
 
 
 def serve(config: NodeConfig, hosting: Hosting, announce: Announce, sink: events.Sink) -> None:
-    """Serves until it is told to stop. A second signal cuts the hand-over off. Raises as `Node.run`.
+    """Run the peer until a signal stops it. Raises the same errors as `Node.run`.
 
-    `announce` is called again whenever another server comes or goes.
+    The first signal lets the peer hand its vote over to another, and a second one cuts that short.
+
+    Args:
+        announce: Called once the node is listening, and again whenever another server comes or goes.
     """
-    announced: tuple[str, ...] = ()
+    last_addresses: tuple[str, ...] = ()
 
-    async def opened(engine: Engine, own: Sequence[Multiaddr], outside: Sequence[Multiaddr]) -> None:
-        assert config.charter, "a bootstrap node has its papers"
+    async def on_listening(engine: Engine, own: Sequence[Multiaddr], outside: Sequence[Multiaddr]) -> None:
+        assert config.charter, "a bootstrap node has its charter"
+        # An auxiliary peer leads round 1 itself, so it does not need the key with which a plain node starts a run.
         remove_opening_key(Path(config.charter).with_name(OPENING_KEY_NAME), sink)
         await first_of(
             keep_announcing(engine, offered_by(engine.caller.peer_id, own, outside)),
@@ -46,30 +54,36 @@ def serve(config: NodeConfig, hosting: Hosting, announce: Announce, sink: events
         )
 
     async def keep_announcing(engine: Engine, own: OfferedAddresses) -> None:
-        nonlocal announced
+        """Announce this server's addresses together with those of the other servers, whenever they change."""
+        nonlocal last_addresses
         run_id = engine.run_info.id
         while True:
             addresses = with_servers(Invite(run_id, own.addresses), engine.announced()).addresses
-            if addresses != announced:
-                announced, offered = addresses, replace(own, addresses=addresses)
-                has_zero = 0 in snapshot_rounds(Path(config.state))
-                announce(Entrance(run_id=run_id, offered=offered, serves_state_0=has_zero, is_witness=False))
-            await asyncio.sleep(_LOOK_EVERY_S)
+            if addresses != last_addresses:
+                last_addresses = addresses
+                entrance = Entrance(
+                    run_id=run_id,
+                    offered=replace(own, addresses=addresses),
+                    serves_state_0=0 in snapshot_rounds(Path(config.state)),
+                    is_witness=False,
+                )
+                announce(entrance)
+            await asyncio.sleep(_POLL_EVERY_S)
 
     async def run(config: NodeConfig, on_stop: Callable[[], None]) -> None:
-        asked_s: float | None = None
+        first_signal_s: float | None = None
 
         def stop() -> None:
-            nonlocal asked_s
-            if asked_s is None:
-                asked_s = process_s()
+            nonlocal first_signal_s
+            if first_signal_s is None:
+                first_signal_s = process_s()
                 on_stop()
                 node.stopping.ask()
-            elif process_s() - asked_s > SECOND_INTERRUPT_AFTER_S and node.stopping.is_handing_over:
+            elif process_s() - first_signal_s > SECOND_INTERRUPT_AFTER_S and node.stopping.is_handing_over:
                 sink(CUT_OFF)
                 running.cancel()
 
-        node = Node(config, lambda _, event: sink(event), replace(hosting, opened=opened))
+        node = Node(config, lambda _, event: sink(event), replace(hosting, opened=on_listening))
         running = asyncio.create_task(node.run())
         stop_in_loop(stop)
         with suppress(asyncio.CancelledError):

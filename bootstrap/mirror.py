@@ -1,6 +1,6 @@
 """Copies the corpora and older checkpoints that a server lacks from the run's other servers.
 
-No server is trusted: text is checked against the charter, and checkpoints against the commit records.
+No server is trusted, so text is checked against the charter, and checkpoints against the commit records.
 """
 
 import asyncio
@@ -22,76 +22,112 @@ from swarm.storage.placement import IN_FILES
 from swarm.sync.download import Download
 from swarm.sync.partial import DownloadStore, Target
 
-_LOOK_EVERY_S, _TRY_AGAIN_S = 1.0, 30.0
+_POLL_EVERY_S = 1.0
+_TRY_AGAIN_S = 30.0
 _MAX_OFFERS = 4096
+
+_Faults = dict[str, Exception]
+"""The errors of one pass, by a description of what could not be copied."""
 
 
 async def keep_mirroring(engine: Engine, state: Path, served: Collection[str]) -> None:
-    """Lasts as long as the node. `served` has the digests of the corpora that it gives from other folders."""
+    """Keep copying whatever other servers have and this one lacks, until cancelled.
+
+    Args:
+        engine: The running auxiliary peer.
+        state: Its state folder.
+        served: The digests of the corpora that it already serves from other folders.
+    """
     assert engine.ctx is not None, "it has started"
-    # From here on, this server writes its own checkpoints.
-    began, whole, compared = engine.head.round, set(served), set[PeerId]()
-    hosted, sink, warned = engine.hosted, engine.ctx.sink, set[str]()
+    sink = engine.ctx.sink
+    last_round = engine.head.round - 1  # From its current head on, this server writes its own checkpoints.
+    complete_corpora = set(served)
+    compared_servers = set[PeerId]()
+    reported = set[str]()
     while True:
-        await asyncio.sleep(_LOOK_EVERY_S)
-        others = [peer for peer in servers_in(engine.announced()) if peer != engine.caller.peer_id]
-        faults: dict[str, Exception] = {}
-        whole &= engine.run_now.charter.shared  # a withdrawn corpus is deleted, and may be named again
-        for corpus in engine.run_now.charter.data.corpora:
+        await asyncio.sleep(_POLL_EVERY_S)
+        servers = [peer for peer in servers_in(engine.announced()) if peer != engine.caller.peer_id]
+        complete_corpora &= engine.run_now.charter.shared  # A withdrawn corpus is deleted, and may be named again.
+        faults = await _copy_corpora(engine, servers, complete_corpora, sink)
+
+        for server in sorted(set(servers) - compared_servers):
             try:
-                if (
-                    hosted
-                    and others
-                    and corpus.digest not in whole
-                    and await hosted.copy(corpus, engine.caller, others)
-                ):
-                    whole.add(corpus.digest)
-                    sink(events.Note(text=f"this server has all of corpus {corpus.name}"))
-            except (StateError, DataError) as error:
-                faults[f"corpus {corpus.name}"] = error
-        for peer in sorted(set(others) - compared):
-            try:
-                await _copy_checkpoints(engine, peer, began - 1, state, sink)
-                compared.add(peer)
+                await _copy_checkpoints(engine, server, last_round, state, sink)
+                compared_servers.add(server)
             except (StateError, StreamLostError, ProtocolError, TimeoutError) as error:
                 faults["older checkpoints"] = error
-        for subject in sorted(faults.keys() - warned):
+
+        for subject in sorted(faults.keys() - reported):
             text = f"this server cannot copy {subject} yet, and keeps trying: {str(faults[subject]) or 'no answer'}"
             sink(events.Note(text=text, is_warning=True))
-        if warned := set(faults):
+        reported = set(faults)
+        if faults:
             await asyncio.sleep(_TRY_AGAIN_S)
 
 
-async def _copy_checkpoints(engine: Engine, peer: PeerId, last: int, state: Path, sink: events.Sink) -> None:
-    """Copies a peer's checkpoints up to a round, as far as this server's budget would keep them."""
-    assert engine.ctx is not None and engine.history is not None, "it has started as an auxiliary peer"
-    run, store, limit_s = engine.run_info, engine.ctx.replica.store, restore_limit_s(engine.run_info)
-    offered = set[int]()
-    with closing(await engine.caller.open(peer, wire.GetRestorable(last), limit_s)) as stream:
-        for _ in range(_MAX_OFFERS):
-            async with asyncio.timeout(limit_s):
-                offer = await stream.receive(wire.Restorable | wire.Missing, wire.MAX_REQUEST_BYTES)
-            if isinstance(offer, wire.Missing) or not 0 <= offer.round <= last:
-                break
-            offered.add(offer.round)
-    # Some offers are rounds that the peer would replay. It refuses those, and the next best ones take their places.
-    while (number := await engine.history.most_wanted(offered)) is not None:
-        offered.remove(number)
-        if (digest := stored_state_digest(run, store.load_record, number)) is None:
+async def _copy_corpora(engine: Engine, servers: list[PeerId], complete: set[str], sink: events.Sink) -> _Faults:
+    """Copy the charter's corpora that are not in `complete`, add them to it, and return the failures."""
+    faults: _Faults = {}
+    hosted = engine.hosted
+    if not hosted or not servers:
+        return faults
+
+    for corpus in engine.run_now.charter.data.corpora:
+        if corpus.digest in complete:
             continue
-        partials = DownloadStore(
-            run, None, lambda _: None, ChunkStores(IN_FILES, state)
-        )  # memory may hold only one state
+        try:
+            if await hosted.copy(corpus, engine.caller, servers):
+                complete.add(corpus.digest)
+                sink(events.Note(text=f"this server has all of corpus {corpus.name}"))
+        except (StateError, DataError) as error:
+            faults[f"corpus {corpus.name}"] = error
+    return faults
+
+
+async def _copy_checkpoints(engine: Engine, server: PeerId, last_round: int, state: Path, sink: events.Sink) -> None:
+    """Copy another server's checkpoints up to `last_round`, as far as this server's disk budget would keep them."""
+    assert engine.ctx is not None and engine.history is not None, "it has started as an auxiliary peer"
+    run = engine.run_info
+    store = engine.ctx.replica.store
+    offered_rounds = await _ask_restorable(engine, server, last_round)
+
+    # The server also offers rounds that it could only replay. It refuses to send those, and the next best are tried.
+    while True:
+        number = await engine.history.most_wanted(offered_rounds)
+        if number is None:
+            return
+        offered_rounds.remove(number)
+        digest = stored_state_digest(run, store.load_record, number)
+        if digest is None:
+            continue
+
+        # Download into files, because the memory may have space for only one state.
+        partials = DownloadStore(run, None, lambda _: None, ChunkStores(IN_FILES, state))
         download = Download(run, engine.caller, partials, Target(number, digest), set(), lambda _: None)
         try:
-            if (vectors := await download.run([peer])) is not None:
-                async with engine.restorer.lock:
-                    if digest == stored_state_digest(
-                        run, store.load_record, number
-                    ):  # or a rollback has undone that round
-                        await store.save_snapshot(number, vectors)
-                        sink(events.Note(text=f"this server has copied the checkpoint of round {number}"))
-            elif download.is_queued or not download.is_refused:
-                raise StreamLostError(f"{peer} did not give round {number}")
+            vectors = await download.run([server])
+            if vectors is None:
+                if download.is_queued or not download.is_refused:
+                    raise StreamLostError(f"{server} did not give round {number}")
+                continue
+            async with engine.restorer.lock:
+                # A rollback may have undone that round during the download.
+                if digest == stored_state_digest(run, store.load_record, number):
+                    await store.save_snapshot(number, vectors)
+                    sink(events.Note(text=f"this server has copied the checkpoint of round {number}"))
         finally:
             await partials.clear()
+
+
+async def _ask_restorable(engine: Engine, server: PeerId, last_round: int) -> set[int]:
+    """Return the rounds up to `last_round` whose states another server says that it can restore."""
+    limit_s = restore_limit_s(engine.run_info)
+    rounds = set[int]()
+    with closing(await engine.caller.open(server, wire.GetRestorable(last_round), limit_s)) as stream:
+        for _ in range(_MAX_OFFERS):
+            async with asyncio.timeout(limit_s):
+                answer = await stream.receive(wire.Restorable | wire.Missing, wire.MAX_REQUEST_BYTES)
+            if isinstance(answer, wire.Missing) or not 0 <= answer.round <= last_round:
+                break
+            rounds.add(answer.round)
+    return rounds

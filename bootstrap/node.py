@@ -1,8 +1,11 @@
-"""The plain bootstrap node: a well-known address that serves the charter, state 0 and the DHT. It may be a witness.
+"""Runs a plain bootstrap node: a server at a known address with the charter, the initial weights and the DHT.
 
-The node is no coordinator: it sees no update and decides nothing alone. Once two peers know each other, the run goes on
-without it. If the charter names the node a witness, it also votes, without holding any state (swarm.round.witness).
-In a run that `tapestry found` makes, the node is an auxiliary peer instead, if its machine suffices (`auxiliary.py`).
+The node is not a coordinator. It sees no update and decides nothing alone, and once two peers know each other, the run
+continues without it. It also relays streams, serves corpora and records, and acts as a notary for the peers' ledgers.
+If the charter names it as a witness, it votes too, without holding the model (`swarm.round.witness`).
+
+In a run made by `tapestry found`, the server is an auxiliary peer instead if its machine is large enough
+(`auxiliary.py`).
 """
 
 import asyncio
@@ -65,16 +68,18 @@ from swarm.sync.records import donor_source
 from swarm.sync.upload import unlimited_upload
 
 _PASSPORT_S = 600.0
+"""The lifetime of the volunteer's passport that the node signs for its own calls."""
 _ASK_LIMIT_S = 5.0
 
 
 @dataclass(frozen=True, kw_only=True)
 class Entrance:
-    """Facts to announce once the node answers."""
+    """What a bootstrap node tells its operator once it is listening, including the addresses for its invite."""
 
     run_id: str
     offered: OfferedAddresses
     serves_state_0: bool
+    """Whether the node can supply the run's initial weights."""
     is_witness: bool
 
 
@@ -82,19 +87,25 @@ Announce = Callable[[Entrance], None]
 
 
 def offered_by(me: PeerId, own: Sequence[Multiaddr], chosen: Sequence[Multiaddr]) -> OfferedAddresses:
-    """The addresses for a node's invite: the chosen ones, or else its own."""
-    return offer_addresses(announced_addresses(chosen, port_of(own), me) or map(str, own), bridged_hosts())
+    """Return the addresses for a node's invite, which are those that its operator chose, or else its own."""
+    addresses = announced_addresses(chosen, port_of(own), me)
+    if not addresses:
+        addresses = tuple(map(str, own))
+    return offer_addresses(addresses, bridged_hosts())
 
 
 async def follow(chain: StoredChain, caller: Caller, peer: PeerId) -> None:
-    """Takes a peer's records if they lead further or are the better chain, to tell the newest round while all rest."""
+    """Adopt a peer's records if they lead further or form a better chain.
+
+    The node keeps them so that it can still tell newcomers the newest round while all peers are offline.
+    """
     status = await caller.try_ask(peer, wire.GetStatus(), wire.Status, wire.MAX_REQUEST_BYTES, _ASK_LIMIT_S)
     if status is not None and status.head_digest != chain.mark.digest:
         await ChainClient(chain).switch(donor_source(caller, peer), status.head)
 
 
 class BootstrapNode:
-    """One bootstrap node, from its files to its door."""
+    """One plain bootstrap node. The constructor loads its files, and `run` serves them."""
 
     def __init__(
         self,
@@ -107,10 +118,18 @@ class BootstrapNode:
         forward_port: bool = False,
         sink: events.Sink,
     ) -> None:
-        """Reads and verifies the documents. `chosen` are addresses that others dial, instead of the machine's own.
+        """Read and verify the node's documents.
+
+        Args:
+            charter: The charter's file. The initial weights and the node's passport, if any, are stored beside it.
+            identity: The node's key file.
+            state: The node's state folder.
+            listen: The address to listen on.
+            chosen: The addresses that others should dial instead of the machine's own.
+            forward_port: Whether to ask the router to forward the port.
 
         Raises:
-            CharterError, IdentityError, StateError, UsageError: a document cannot be used.
+            CharterError, IdentityError, StateError, UsageError: A document cannot be used.
         """
         self._charter_bytes, signed = files.load(charter)
         self._run = Run(verify_charter(signed))
@@ -122,46 +141,54 @@ class BootstrapNode:
         self._chosen = chosen
         self._forward_port = forward_port
         self._sink = sink
-        state0 = charter.with_suffix(".state0.safetensors")
-        base_N = read_initial_weights(state0)
-        self._zero = () if base_N is None else (base_N, *initial_outer_state(self._run))
-        """State 0 stays in its file, so that this node can give a model that is larger than its memory."""
+
+        weights_file = charter.with_suffix(".state0.safetensors")
+        base_N = read_initial_weights(weights_file)
+        self._initial_state = () if base_N is None else (base_N, *initial_outer_state(self._run))
+        """The initial weights stay in their file, so that this node can serve a model larger than its memory."""
         self._leaves = None if base_N is None else initial_state_leaves(self._run, base_N)
-        self._evidence: EvidenceExchange | None = None
-        """Checks peers' ledgers. Exists once the node listens."""
-        self._donor = StateServer(self._run, self._store, unlimited_upload())
-        of_model = model_files.unpack(state0, self._run.charter.model.files_digest, state)
+        """The Merkle leaves of the initial state, or None if this node does not have it."""
+        self._state_server = StateServer(self._run, self._store, unlimited_upload())
+
+        model_folder = model_files.unpack(weights_file, self._run.charter.model.files_digest, state)
         self._gate = Gate(region="", label=Label.PRIVATE, min_contributors=self._run.min_members)
         self._corpus_server = CorpusServer(self._gate, unlimited_upload(), self._log)
-        if of_model is not None:
-            self.serve(of_model)
+        if model_folder is not None:
+            self.serve(model_folder)
             if self._run.charter.model.is_adapter:
                 self.serve(frozen.folder_in(state, self._run.charter.model.adapter))
-        self._relay = Relay()
+
         self._witness = Witness(self._run, self._identity, Acceptor(self._store), StoredChain(self._run, self._store))
-        witnesses = self._run.charter.genesis.witnesses
-        self._is_witness = self._identity.peer_id in {*witnesses, *self._witness.chain.mark.voter_set.witnesses}
+        """Holds this node's chain of records, even if the node does not vote."""
+        witnesses = {*self._run.charter.genesis.witnesses, *self._witness.chain.mark.voter_set.witnesses}
+        self._is_witness = self._identity.peer_id in witnesses
         self._opening = Opening.of(self._run, self._identity.peer_id, self._store, charter, sink)
-        issued = charter.with_name(BOOTSTRAP_PASSPORT_NAME)
-        self._issued = read_document(issued, passports.MAX_PASSPORT_BYTES, PassportError) if issued.exists() else b""
-        self._dht: KademliaDHT | None = None
+
+        passport_file = charter.with_name(BOOTSTRAP_PASSPORT_NAME)
+        self._issued_passport = b""
+        if passport_file.exists():
+            self._issued_passport = read_document(passport_file, passports.MAX_PASSPORT_BYTES, PassportError)
         self._documents = DocumentStore(self._store, sink)
         self._documents.look(self._witness.chain.mark.rules)
         check_not_expired(self._run_now.charter, unix_s())
 
+        self._relay = Relay()
+        # These two exist once the node is listening.
+        self._evidence: EvidenceExchange | None = None
+        self._dht: KademliaDHT | None = None
+
     def serve(self, corpus: CorpusFolder) -> None:
-        """Gives a corpus to peers as long as the charter names it."""
+        """Serve a corpus to peers for as long as the charter names it."""
         self._corpus_server.offer(corpus)
 
     async def run(self, announce: Announce) -> None:
-        """Serves until Ctrl+C, SIGTERM or a closed terminal."""
+        """Serve until Ctrl+C, SIGTERM or a closed terminal. `announce` is called once the node is listening."""
         stopping = asyncio.Event()
         stop_in_loop(stopping.set)
         async with open_network(
             self._identity_path, [self._listen], self._log, outside=self._chosen, forward_port=self._forward_port
         ) as network:
-            transport, stack = network.transport, network.stack
-            ledger = stack.enter_context(Ledger(self._state / "ledger.jsonl", unix_s))
+            ledger = network.stack.enter_context(Ledger(self._state / "ledger.jsonl", unix_s))
             self._evidence = EvidenceExchange(
                 run_id=self._run.id,
                 identity=self._identity,
@@ -170,91 +197,119 @@ class BootstrapNode:
                 sink=self._sink,
                 wall_clock=unix_s,
             )
-            audited = AuditedTransport(transport, ledger, self._gate.protocol_permit, min_release(self._run.charter))
-            observer_service = ObserverService(
-                run=self._run,
-                gate=self._gate,
-                head=lambda: self._witness.chain.mark.round,
-                load_record=self._witness.chain.record,
-                portrait=None,
-                wall_clock=unix_s,
-            )
-            server = Server(
-                transport=audited,
-                charter=self._run.charter,
-                run_id=self._run.id,
-                charter_bytes=self._charter_bytes,
-                dispatch=self._answer,
-                sink=self._sink,
-                wall_clock=unix_s,
-                observe=observer_service.answer,
-                judge=lambda signed, remote: self._run_now.rules.admit(signed, remote, unix_s()),
-                documents=lambda: self._documents.held,
-                proposals=Board(self._newest, unix_s, self._state / BOARD_NAME),
-            )
-            await audited.serve(server.handle)
+            release = min_release(self._run.charter)
+            transport = AuditedTransport(network.transport, ledger, self._gate.protocol_permit, release)
+            await transport.serve(self._build_server(transport).handle)
             self._dht = await network.join_dht(lambda: self._run_now, ())
+
             if self._opening is not None:
-                keeping = self._opening.keep(self._present, partial(self._tell, audited))
-                stack.callback(asyncio.create_task(keeping).cancel)
-                if self._issued or self._run.charter.admits_volunteers:
-                    stack.callback(asyncio.create_task(self._keep_records(audited, self._opening)).cancel)
-            ways = offered_by(self._identity.peer_id, await transport.addresses(), network.outside)
-            has_zero = self._leaves is not None
-            announce(Entrance(run_id=self._run.id, offered=ways, serves_state_0=has_zero, is_witness=self._is_witness))
+                watching = asyncio.create_task(
+                    self._opening.keep(self._present, partial(self._send_restart, transport))
+                )
+                network.stack.callback(watching.cancel)
+                # Asking peers for their records takes a passport.
+                if self._issued_passport or self._run.charter.admits_volunteers:
+                    following = asyncio.create_task(self._keep_records(transport, self._opening))
+                    network.stack.callback(following.cancel)
+
+            entrance = Entrance(
+                run_id=self._run.id,
+                offered=offered_by(self._identity.peer_id, await network.transport.addresses(), network.outside),
+                serves_state_0=self._leaves is not None,
+                is_witness=self._is_witness,
+            )
+            announce(entrance)
             await network.daemon.during(stopping.wait())
 
-    def _caller(self, door: AuditedTransport) -> Caller:
-        """Calls with the passport that the founder issued, or else with a volunteer's."""
-        run, now_s = self._run, unix_s()
-        code = run.charter.regions[0].jurisdictions[0]
-        passport = self._issued or passports.encode(
-            passports.volunteer(self._identity, run.charter, code, now_s + _PASSPORT_S, now_s, run=run.id)
+    def _build_server(self, transport: AuditedTransport) -> Server:
+        observer_service = ObserverService(
+            run=self._run,
+            gate=self._gate,
+            head=lambda: self._witness.chain.mark.round,
+            load_record=self._witness.chain.record,
+            portrait=None,
+            wall_clock=unix_s,
         )
-        return Caller(door, wire.Hello(run.id, passport))
+        return Server(
+            transport=transport,
+            charter=self._run.charter,
+            run_id=self._run.id,
+            charter_bytes=self._charter_bytes,
+            dispatch=self._answer,
+            sink=self._sink,
+            wall_clock=unix_s,
+            observe=observer_service.answer,
+            judge=lambda signed, remote: self._run_now.rules.admit(signed, remote, unix_s()),
+            documents=lambda: self._documents.held,
+            proposals=Board(self._newest, unix_s, self._state / BOARD_NAME),
+        )
 
-    async def _tell(self, door: AuditedTransport, peer: PeerId, documents: tuple[bytes, ...]) -> None:
-        """Hands a restart to a peer. A peer that misses it gets it again soon."""
+    def _caller(self, transport: AuditedTransport) -> Caller:
+        """Return a caller that shows the passport which the founder issued, or else a fresh volunteer's passport."""
+        run = self._run
+        passport = self._issued_passport
+        if not passport:
+            now_s = unix_s()
+            country = run.charter.regions[0].jurisdictions[0]
+            signed = passports.volunteer(self._identity, run.charter, country, now_s + _PASSPORT_S, now_s, run=run.id)
+            passport = passports.encode(signed)
+        return Caller(transport, wire.Hello(run.id, passport))
+
+    async def _send_restart(self, transport: AuditedTransport, peer: PeerId, documents: tuple[bytes, ...]) -> None:
+        """Send a restart to a peer. Failure is harmless, because a peer that misses it will get it again soon."""
         request = wire.PushRestarts(documents)
-        await self._caller(door).try_ask(peer, request, wire.Missing, wire.MAX_REQUEST_BYTES, _ASK_LIMIT_S)
+        await self._caller(transport).try_ask(peer, request, wire.Missing, wire.MAX_REQUEST_BYTES, _ASK_LIMIT_S)
 
-    async def _keep_records(self, door: AuditedTransport, opening: Opening) -> None:
-        """Asks the peers in turn for their records. A witness gets them from leaders instead."""
+    async def _keep_records(self, transport: AuditedTransport, opening: Opening) -> None:
+        """Keep asking the peers in turn for their records, unless this node is a witness and gets them from leaders."""
         chain = self._witness.chain
         for turn in count():
             await asyncio.sleep(POLL_EVERY_S)
             peers = opening.with_final_records(await self._present())
-            if peers and not self._is_witness:
-                try:
-                    await follow(chain, self._caller(door), peers[turn % len(peers)])
-                except StateError as error:
-                    self._log(f"{error}: this node keeps no further records until it is started again")
-                    return
-                if chain.mark.rules.since != self._documents.carried_since:  # newcomers ask this node for documents
-                    since = self._documents.carried_since = chain.mark.rules.since
-                    await self._documents.save(self._documents.hold(carried_documents(self._store.load_record, since)))
-                    self._documents.drop_outvoted(chain.mark.rules)
-                if chain.mark.round:
-                    opening.end()
+            if not peers or self._is_witness:
+                continue
+
+            try:
+                await follow(chain, self._caller(transport), peers[turn % len(peers)])
+            except StateError as error:
+                self._log(f"{error}: this node keeps no further records until it is started again")
+                return
+            await self._save_carried_documents()
+            if chain.mark.round:
+                opening.end()
+
+    async def _save_carried_documents(self) -> None:
+        """Store the amendments and revocations that new records have put in force, as newcomers ask for them here."""
+        chain = self._witness.chain
+        since = chain.mark.rules.since
+        if since == self._documents.carried_since:
+            return
+        self._documents.carried_since = since
+        carried = carried_documents(self._store.load_record, since)
+        await self._documents.save(self._documents.hold(carried))
+        self._documents.drop_outvoted(chain.mark.rules)
 
     async def _answer(self, stream: AuditedStream, request: wire.Request, passport: Passport) -> None:
+        """Serve an admitted peer's request. Raises ProtocolError for one that only a full peer can answer."""
         match request:
             case wire.Park() | wire.RelayTo() | wire.ForwardTo():
                 await self._relay.attend(stream, request, is_observer=passport.role == "observer")
             case wire.ShowHead() if self._evidence is not None:
                 await self._evidence.serve(stream, request)
             case wire.GetRecords():
-                await self._donor.give_records(stream, request)
+                await self._state_server.give_records(stream, request)
             case wire.GetStatus():
-                mark = self._witness.chain.mark
-                await stream.send(wire.Status(mark.round, mark.digest, 0, "bootstrap", term=mark.voter_set.term))
+                position = self._witness.chain.mark
+                status = wire.Status(position.round, position.digest, 0, "bootstrap", term=position.voter_set.term)
+                await stream.send(status)
             case wire.JoinRound() if self._opening is not None:
+                # The charter names this node as the first voter, so the first peers try to join it as their leader.
                 present = await self._present()
                 documents = await self._opening.hand_over(stream.remote, passport.member, present)
                 not_yet = wire.Refusal("no_beginning", "the run begins as soon as a peer comes that others can dial")
                 await stream.send(wire.RestartsAre(documents) if documents else not_yet)
             case wire.GetState(round=0) if self._leaves is not None:
-                await self._donor.give_vectors(stream, request, self._zero, self._leaves)
+                await self._state_server.give_vectors(stream, request, self._initial_state, self._leaves)
             case wire.GetCorpus() | wire.GetCorpusPieces():
                 await self._corpus_server.answer(stream, request, self._run_now.charter.shared)
             case wire.GetState() | wire.GetResults() | wire.TellName() | wire.GetNames():
@@ -282,21 +337,24 @@ class BootstrapNode:
                 raise ProtocolError(f"a bootstrap node does not answer {type(request).__name__}")
 
     async def _present(self) -> list[wire.Announcement]:
+        """Return the valid announcements in the DHT."""
         if self._dht is None:
             return []
-        found = await self._dht.announcements()
-        return [entry for data in found if (entry := read_announcement(data, self._run_now, unix_s())) is not None]
+        signed_entries = await self._dht.announcements()
+        entries = [read_announcement(data, self._run_now, unix_s()) for data in signed_entries]
+        return [entry for entry in entries if entry is not None]
 
     @property
     def _run_now(self) -> Run:
-        """The run under the rules in force. Only a witness knows the round; other nodes use the newest amendment."""
-        mark = self._witness.chain.mark
-        open_round = mark.round + 1 if self._is_witness else None
-        return self._run.under(in_force_now(mark.rules, self._documents.held, open_round))
+        """The run under the rules in force. Only a witness knows the round, so other nodes use the newest amendment."""
+        position = self._witness.chain.mark
+        open_round = position.round + 1 if self._is_witness else None
+        return self._run.under(in_force_now(position.rules, self._documents.held, open_round))
 
     def _newest(self) -> tuple[Rules, int]:
-        mark = self._witness.chain.mark
-        return newest_of(mark.rules, self._documents.held), next_term(self._run, mark.voter_set.term)
+        """Return the newest known rules and the next restart's term, which new proposals have to build on."""
+        position = self._witness.chain.mark
+        return newest_of(position.rules, self._documents.held), next_term(self._run, position.voter_set.term)
 
     def _log(self, text: str) -> None:
         self._sink(events.Note(text=text))

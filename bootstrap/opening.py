@@ -1,10 +1,11 @@
-"""Begins a run of `tapestry found` at a plain bootstrap node: the first dialable peer votes on round 1, and leads it.
+"""Lets a plain bootstrap node start a run, by appointing the first dialable peer that joins to vote on round 1.
 
-The charter of such a run names its bootstrap node as the only elector of round 1. It also names a founder whose key
-lies beside the charter. When a peer joins, the node signs a founders' restart that names this peer as elector instead.
+When `tapestry found` writes a charter, no peer is known yet. The charter therefore names the bootstrap node as the only
+voting peer of round 1, and names a founder whose key is stored beside it. When a peer joins, the node uses that key to
+sign a founders' restart, which makes this peer the voter and leader instead.
 
-If all peers leave while the run is young, the node lets it begin anew. After that the node removes the key. So nobody
-who gets into the machine later can restart the run.
+If all peers leave while the run is young, the node appoints another in the same way, and the run begins anew. After
+that period it deletes the key, so that nobody who later breaks into the machine can restart the run.
 """
 
 import asyncio
@@ -30,21 +31,21 @@ from swarm.storage.store import Store
 from swarm.storage.stored_chain import encode_restarts, load_restarts
 
 YOUNG_ROUNDS = 8
-"""An open run takes back as many rounds by itself."""
+"""The rounds during which a run may begin anew. An open run can also take back this many rounds by itself."""
 ARRIVING_S = 60.0
-"""Time for a named peer to appear in the DHT."""
+"""The time that an appointed peer has to appear in the DHT."""
 AWAY_S = 600.0
-"""After a longer absence, the node does not let its run begin anew."""
+"""If the node has been offline for longer than this, it does not let its run begin anew."""
 POLL_EVERY_S = 5.0
 
 Present = Sequence[wire.Announcement]
-"""Announcements of the peers in the DHT."""
+"""The announcements of the peers in the DHT."""
 
 
 def remove_opening_key(key: Path, sink: events.Sink) -> None:
-    """The run is under way, and an intruder could restart it with this key."""
+    """Delete the founder's key with which an intruder could restart the run, or warn the user if that fails."""
     try:
-        if key.exists():  # a read-only file system refuses to remove even a missing file
+        if key.exists():  # A read-only file system refuses to remove even a missing file.
             key.unlink()
     except OSError as error:
         text = f"cannot remove {key} ({error.strerror}): delete it, since its holder can restart the run"
@@ -53,92 +54,107 @@ def remove_opening_key(key: Path, sink: events.Sink) -> None:
 
 @dataclass
 class Opening:
-    """The beginning of one run, at its bootstrap node."""
+    """The period in which a bootstrap node may appoint the peer that begins its run."""
 
     run: Run
     store: Store
     key: Path
+    """The founder's key file. Its modification time records when this node last checked on the run."""
     sink: events.Sink
-    _named_s: float = float("-inf")
+    _appointed_s: float = float("-inf")
     is_over: bool = False
-    """Whether the run cannot begin anew any more. Needed if the key lies in a folder that cannot be written."""
+    """Whether the run can no longer begin anew. This holds even if the key could not be deleted."""
 
     @classmethod
     def of(cls, run: Run, me: PeerId, store: Store, charter: Path, sink: events.Sink) -> "Opening | None":
-        """The opening of a run; None if the founders have named the first peers."""
+        """Return a run's opening, or None if the founders have named the first peers themselves."""
         if run.charter.genesis.peers != (me,) or run.charter.founders.threshold != 1:
             return None
+
         opening = cls(run, store, charter.with_name(OPENING_KEY_NAME), sink)
-        is_gone = not opening.key.exists()
-        if is_gone or (load_restarts(store) and unix_s() - opening.key.stat().st_mtime > AWAY_S):
-            opening.end()  # the run's progress during the absence is unknown
+        if not opening.key.exists() or opening._was_away_too_long():
+            opening.end()
         return opening
 
+    def _was_away_too_long(self) -> bool:
+        """Return whether the run has begun, and may have got far while this node was offline."""
+        has_begun = bool(load_restarts(self.store))
+        return has_begun and unix_s() - self.key.stat().st_mtime > AWAY_S
+
     def end(self) -> None:
-        """Removes the key, since the run is under way."""
+        """End the opening and delete the key, because the run is under way."""
         if not self.is_over:
             remove_opening_key(self.key, self.sink)
         self.is_over = True
 
     async def hand_over(self, peer: PeerId, member: str, present: Present) -> tuple[bytes, ...]:
-        """The restart that names the peer which begins the run: `peer`, unless an earlier named peer is still there.
+        """Appoint `peer` to begin the run if that is allowed, and return the restart that is then in force, if any.
 
         Raises:
-            IdentityError: the key cannot be read.
-            StateError: the disk refuses.
+            IdentityError: The key cannot be read.
+            StateError: The disk fails.
         """
         documents = load_restarts(self.store)
+        # A peer that others cannot dial could not lead a round.
         is_behind_nat = any(entry.peer == peer and not entry.dialable for entry in present)
         if is_behind_nat or not self._may_begin(documents, present):
-            return documents  # a peer that others cannot dial leads no round
+            return documents
+
         term = read_restarts(documents, self.run).term + 1 if documents else 1
-        begun = Restart(run_id=self.run.id, term=term, round=0, record="", peers=(peer,), members=(member,))
-        signed = restarts.sign_restart(SignedRestart(restart=begun), self.run.charter, Identity.load(self.key))
+        appointment = Restart(run_id=self.run.id, term=term, round=0, record="", peers=(peer,), members=(member,))
+        signed = restarts.sign_restart(SignedRestart(restart=appointment), self.run.charter, Identity.load(self.key))
         documents = (restarts.encode(signed),)
         await self.store.save_restarts(encode_restarts(documents))
-        self._named_s = monotonic_s()
+        self._appointed_s = monotonic_s()
         return documents
 
     async def keep(
-        self, look: Callable[[], Awaitable[Present]], tell: Callable[[PeerId, tuple[bytes, ...]], Awaitable[None]]
+        self,
+        find_present: Callable[[], Awaitable[Present]],
+        send_restart: Callable[[PeerId, tuple[bytes, ...]], Awaitable[None]],
     ) -> None:
-        """Watches until the run is under way. If the named peer leaves before, tells the next waiting peer to begin.
+        """Watch the run until it is under way. If the appointed peer of an open run leaves, appoint a waiting one.
 
-        Raises as `hand_over`.
+        This raises the same errors as `hand_over`.
         """
         while not self.is_over:
             await asyncio.sleep(POLL_EVERY_S)
-            present = await look()
+            present = await find_present()
             if not _is_young(present):
                 self.end()
                 return
             with suppress(OSError):
-                os.utime(self.key)  # the key's time says when the node last looked
+                os.utime(self.key)
+
             documents = load_restarts(self.store) if self.run.charter.admits_volunteers else ()
             waiting = [entry for entry in present if entry.phase != "leaving" and entry.dialable]
             if documents and waiting and self._may_begin(documents, present):
-                first = waiting[0]
-                member = passports.decode(first.passport).payload.member
-                await tell(first.peer, await self.hand_over(first.peer, member, present))
+                successor = waiting[0]
+                member = passports.decode(successor.passport).payload.member
+                new_documents = await self.hand_over(successor.peer, member, present)
+                await send_restart(successor.peer, new_documents)
 
     def with_final_records(self, present: Present) -> list[PeerId]:
-        """The peers whose records the node may keep, because no new beginning will replace them."""
-        first = 0 if self.is_over else first_final_round(self.run.charter)
-        return sorted(entry.peer for entry in present if entry.phase != "leaving" and entry.round >= first)
+        """Return the peers whose records this node may keep, because no new beginning will replace them."""
+        min_round = 0 if self.is_over else first_final_round(self.run.charter)
+        return sorted(entry.peer for entry in present if entry.phase != "leaving" and entry.round >= min_round)
 
     def _may_begin(self, documents: tuple[bytes, ...], present: Present) -> bool:
-        """Whether a new peer may begin the run: no named peer is there, and no peer has gone on to a later round."""
+        """Return whether a new peer may be appointed, because no earlier one is there and nobody is past round 1."""
         if self.is_over or not self.key.exists() or not _is_young(present):
             return False
         if any(entry.round > 1 and entry.phase != "leaving" for entry in present):
             return False
         if not documents:
             return True
+
         phases = {entry.peer: entry.phase for entry in present}
-        named = read_restarts(documents, self.run).peers
-        if any(peer in phases for peer in named):
-            return all(phases.get(peer, "leaving") == "leaving" for peer in named)
-        return monotonic_s() - self._named_s > ARRIVING_S
+        appointed = read_restarts(documents, self.run).peers
+        appointed_phases = [phases[peer] for peer in appointed if peer in phases]
+        if appointed_phases:
+            return all(phase == "leaving" for phase in appointed_phases)
+        # The appointed peer is not in the DHT, but it may just not have announced itself yet.
+        return monotonic_s() - self._appointed_s > ARRIVING_S
 
 
 def _is_young(present: Present) -> bool:

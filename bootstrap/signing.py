@@ -1,4 +1,8 @@
-"""Serves a draft until all members have signed it. The node then goes on at the same address, as for any charter."""
+"""Serves a draft charter to the invited members until all of them have signed it.
+
+During this time, the node answers only `AnswerInvitation`. Afterwards it continues at the same address as the bootstrap
+node of the signed charter.
+"""
 
 import asyncio
 from collections.abc import Callable
@@ -18,29 +22,37 @@ _NOT_BEGUN = wire.Refusal("draft", "the run begins when all invited members have
 
 
 async def collect_signatures(draft: Draft, transport: Transport, report: Callable[[], None]) -> None:
-    """Calls `report` once it serves, and after each change. Raises StateError if the disk refuses."""
-    door, news = (
-        request_only_transport(transport, Ledger(None, unix_s), serialization.CURRENT_RELEASE),
-        asyncio.Queue[StateError | None](),
-    )
+    """Answer the invited members until the draft is fully signed.
+
+    Args:
+        report: Called once the node is listening, and after each change in the members' replies.
+
+    Raises:
+        StateError: The draft cannot be saved.
+    """
+    public_transport = request_only_transport(transport, Ledger(None, unix_s), serialization.CURRENT_RELEASE)
+    # Streams are handled in tasks of their own, which put None here after a change, or else a fatal error.
+    changes = asyncio.Queue[StateError | None]()
 
     async def handle(raw: Stream) -> None:
-        with closing(door.audit(raw)) as stream, suppress(ProtocolError, StreamLostError, TimeoutError):
+        with closing(public_transport.audit(raw)) as stream, suppress(ProtocolError, StreamLostError, TimeoutError):
             async with asyncio.timeout(HELLO_LIMIT_S):
                 await stream.receive(wire.Hello, wire.MAX_HELLO_BYTES)
                 request = await stream.receive(wire.Request, wire.MAX_REQUEST_BYTES)
-            before = list(draft.invitees)
+
+            invitees_before = list(draft.invitees)
             try:
                 answer = draft.answer(request) if isinstance(request, wire.AnswerInvitation) else _NOT_BEGUN
             except StateError as error:
-                news.put_nowait(error)
+                changes.put_nowait(error)
                 return
-            if draft.invitees != before:
-                news.put_nowait(None)
+            if draft.invitees != invitees_before:
+                changes.put_nowait(None)
             await stream.send(answer)
 
-    await door.serve(handle)
+    await public_transport.serve(handle)
     while not draft.is_signed:
         report()
-        if error := await news.get():
-            raise error
+        failure = await changes.get()
+        if failure is not None:
+            raise failure

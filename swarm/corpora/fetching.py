@@ -1,4 +1,8 @@
-"""Fetches corpora: contents by their digest, and files from many donors at once (`swarm.sync.sources`)."""
+"""Downloads a corpus from other peers (donors): first its list of files, and then single files from many at once.
+
+The charter names the digest of the list (`contents.py`), and the list names the digest of each file, so no donor has to
+be trusted. `swarm.sync.sources` schedules the requests for a file's pieces.
+"""
 
 import asyncio
 from collections.abc import Callable, Sequence
@@ -17,25 +21,29 @@ from swarm.net.transport import StreamLostError
 from swarm.sync.sources import STALL_LIMIT_S, PieceDownload, PieceScheduler
 
 _CONTENTS_LIMIT_S = 120.0
-"""Enough for 32 MiB at 3 Mbit/s."""
+"""This is enough for the largest list of files, 32 MiB, at 3 Mbit/s."""
 
 Report = Callable[[PeerId, str], None]
+"""Receives a donor that failed, and the reason."""
 
 
 async def fetch_contents(
     caller: Caller, donors: Sequence[PeerId], digest: str, path: Path, report: Report
 ) -> CorpusFolder | None:
-    """The folder of a corpus, with the contents that it has, or else those of the first honest donor; None without.
+    """Return a corpus's folder at `path`, fetching its list of files if necessary, or None if no donor supplies that.
 
     Raises:
-        StateError: the disk refuses.
+        StateError: The disk fails.
     """
-    if (begun := await asyncio.to_thread(CorpusFolder.open, path, digest)) is not None:
-        return begun
-    request, most_bytes = wire.GetCorpus(digest), MAX_CONTENTS_BYTES + wire.MAX_CHUNK_OVERHEAD_BYTES
+    existing = await asyncio.to_thread(CorpusFolder.open, path, digest)
+    if existing is not None:
+        return existing
+
+    request = wire.GetCorpus(digest)
+    max_bytes = MAX_CONTENTS_BYTES + wire.MAX_CHUNK_OVERHEAD_BYTES
     for donor in donors:
         try:
-            answer = await caller.ask(donor, request, wire.CorpusIs | wire.Missing, most_bytes, _CONTENTS_LIMIT_S)
+            answer = await caller.ask(donor, request, wire.CorpusIs | wire.Missing, max_bytes, _CONTENTS_LIMIT_S)
             if isinstance(answer, wire.Missing):
                 continue
             if digest_of(answer.contents) != digest:
@@ -47,7 +55,7 @@ async def fetch_contents(
 
 
 class FileFetch(PieceDownload):
-    """Fetches one file of a corpus into its folder."""
+    """One download of one of a corpus's files into its folder. It resumes from the pieces of an earlier attempt."""
 
     def __init__(
         self,
@@ -58,21 +66,22 @@ class FileFetch(PieceDownload):
         report: Report,
         subject: str = "a shard",
     ) -> None:
-        """Donors that send data that is not in the corpus are added to `liars`."""
+        """Prepare to fetch the file with index `number`. Donors that send wrong data are added to `bad_sources`."""
         super().__init__(caller, bad_sources, report, subject)
         self.progress: Callable[[int], None] = lambda _: None
-        """Gets the bytes of the file that are here."""
+        """Called after each piece with the number of the file's bytes that are here."""
         self._folder = folder
         self._number = number
         self._file = folder.files[number]
         self._digests = b""
+        """The concatenated digests of the file's pieces, once a donor has shown them."""
         self._beginning = asyncio.Lock()
 
     async def run(self, donors: Sequence[PeerId]) -> bool:
-        """Fetches the file. Returns whether it is whole on this disk now.
+        """Fetch the file, and return whether it is now complete.
 
         Raises:
-            StateError: the disk refuses.
+            StateError: The disk fails.
         """
         if not await self.gather(donors):
             return False
@@ -90,15 +99,17 @@ class FileFetch(PieceDownload):
             return answer
         if file_digest(answer.digests) != self._file.digest:
             raise ProtocolError(f"its {self._file.name} is not the one of this corpus")
+
         async with self._beginning:
             if self._pieces is None:
                 self._digests = answer.digests
-                held = await asyncio.to_thread(self._held)
-                self._pieces = PieceScheduler(index for index in range(self._file.pieces) if index not in held)
+                present = await asyncio.to_thread(self._find_valid_pieces)
+                self._pieces = PieceScheduler(index for index in range(self._file.pieces) if index not in present)
                 self._changed.fire()
         return None
 
-    def _held(self) -> set[int]:
+    def _find_valid_pieces(self) -> set[int]:
+        """Return the pieces that an earlier attempt has left on the disk and that match their digests."""
         return {index for index, data in enumerate(self._folder.begun(self._number)) if self._is_valid(index, data)}
 
     def _report_progress(self, *, is_due: bool) -> None:
@@ -111,8 +122,8 @@ class FileFetch(PieceDownload):
         return (answer.index, answer.data) if isinstance(answer, wire.CorpusPiece) else answer
 
     def _is_valid(self, index: int, data: bytes) -> bool:
-        begin = index * DIGEST_BYTES
-        return blake3.blake3(data).digest() == self._digests[begin : begin + DIGEST_BYTES]
+        start = index * DIGEST_BYTES
+        return blake3.blake3(data).digest() == self._digests[start : start + DIGEST_BYTES]
 
     async def _keep(self, index: int, data: bytes) -> None:
         await asyncio.to_thread(self._folder.put, self._number, index, data)

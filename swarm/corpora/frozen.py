@@ -1,11 +1,11 @@
-"""Keeps the frozen weights of an adapter run on a peer's disk, and fetches them from other peers.
+"""Stores and fetches the frozen weights of a run that trains only an adapter, such as LoRA, on a pretrained model.
 
-    STATE/frozen/                      config, safetensors and their index, with their contents (`folder.py`)
-    STATE/model-files/frozen.pieces    the same contents: every peer has them, with the weights or without
-    STATE/frozen.searched              while it exists the node may write to the folder, and else the supervisor
+    STATE/frozen/                      the model's config, its safetensors files and their index
+    STATE/model-files/frozen.pieces    the list of those files, which every peer has even if it lacks the weights
+    STATE/frozen.searched              while this exists, the node may write to the folder, and otherwise the supervisor
 
-They travel like a corpus of one shard, and the charter names the digest of their contents.
-A file may be a hard link to a file of the user's. So it is replaced or removed, and never written to.
+The weights travel like a corpus with one shard, and the charter names the digest of their list of files. A file may be
+a hard link to one of the user's own, so it is only ever replaced or removed, and never written to.
 """
 
 import math
@@ -34,50 +34,58 @@ _NAME = re.compile(r"config\.json|model\.safetensors\.index\.json|[^/]+\.safeten
 
 
 def folder_in(state: Path, adapter: Adapter) -> CorpusFolder:
-    """The place of the frozen weights below a state folder that has the model's files. Writes nothing.
+    """Return the folder for the frozen weights in a state folder that has the model's files. This writes nothing.
 
     Raises:
-        ModelError: the contents are missing or changed, or they name other files or sizes than a model may have.
-        StateError: the disk refuses.
+        ModelError: Their list of files is missing or changed, or names files or sizes that a model may not have.
+        StateError: The disk fails.
     """
-    listed = state / model_files.FOLDER_NAME / CONTENTS_NAME
-    encoded = read_file(listed) or b""
+    contents_path = state / model_files.FOLDER_NAME / CONTENTS_NAME
+    encoded = read_file(contents_path) or b""
     if contents.digest_of(encoded) != adapter.frozen_digest:
-        raise ModelError(f"{listed} is missing or changed: start the peer, which fetches it again")
+        raise ModelError(f"{contents_path} is missing or changed: start the peer, which fetches it again")
     return CorpusFolder(state / FOLDER_NAME, encoded, decode(encoded, adapter))
 
 
 def decode(encoded: bytes, adapter: Adapter) -> contents.Contents:
-    """Reads contents that a stranger may have written. Raises ModelError."""
+    """Decode and check the list of the frozen weights' files, which a stranger may have written. Raises ModelError."""
     try:
-        found = contents.decode(encoded)
+        listing = contents.decode(encoded)
     except DataError as error:
         fault = str(error)
     else:
-        if other := [file.name for file in found.files if not is_weights_file(file.name)]:
-            fault = f"{other[0]} is no config, safetensors file or index"
-        elif len(found.files) > MAX_FILES:
-            fault = f"they have more than {MAX_FILES} files"
-        elif found.bytes != adapter.frozen_bytes:
-            fault = f"they have {found.bytes:,} bytes, and the charter says {adapter.frozen_bytes:,}"
-        else:
-            return found
+        fault = _find_fault(listing, adapter)
+        if not fault:
+            return listing
     raise ModelError(f"peers refuse these frozen weights ({fault}): the founder must adopt another model")
 
 
+def _find_fault(listing: contents.Contents, adapter: Adapter) -> str:
+    """Return why these files cannot be the adapter's frozen weights, or "" if they can."""
+    for file in listing.files:
+        if not is_weights_file(file.name):
+            return f"{file.name} is no config, safetensors file or index"
+    if len(listing.files) > MAX_FILES:
+        return f"they have more than {MAX_FILES} files"
+    if listing.bytes != adapter.frozen_bytes:
+        return f"they have {listing.bytes:,} bytes, and the charter says {adapter.frozen_bytes:,}"
+    return ""
+
+
 def is_weights_file(name: str) -> bool:
-    """Whether a file of this name may be one of the weights'."""
+    """Return whether a file of this name may be part of the frozen weights. Code and pickles may not."""
     return _NAME.fullmatch(name) is not None
 
 
 def check_free_space(folder: CorpusFolder) -> None:
-    """Raises StateError unless the disk can take the rest of the weights."""
+    """Raise StateError unless the disk has space for the rest of the weights."""
     with disk_errors(folder.path):
-        needed_bytes, room_bytes = folder.missing_bytes(), free_bytes(folder.path)
-    if room_bytes < needed_bytes:
+        needed_bytes = folder.missing_bytes()
+        available_bytes = free_bytes(folder.path)
+    if available_bytes < needed_bytes:
         raise StateError(
             f"the frozen weights need {needed_bytes / 1e9:,.1f} GB more in {folder.path}, and its disk has "
-            f"{room_bytes / 1e9:,.1f} GB free: make room there"
+            f"{available_bytes / 1e9:,.1f} GB free: make room there"
         )
 
 
@@ -87,40 +95,41 @@ async def fetch(
     folder: CorpusFolder,
     bad_sources: set[PeerId],
     report: Report,
-    tell: Callable[[int], None],
+    on_progress: Callable[[int], None],
 ) -> bool:
-    """Fetches the files that a checked folder lacks. Returns whether all are here now.
+    """Fetch the files that a folder lacks, and return whether all are now here. Existing files are not checked again.
 
     Args:
-        liars: donors that are not asked; those that send other weights are added.
-        tell: gets the number of bytes that are here.
+        bad_sources: The donors that must not be asked. Those that send wrong data are added to it.
+        on_progress: Receives the number of the weights' bytes that are here.
 
     Raises:
-        StateError: the disk refuses, or is too small.
+        StateError: The disk fails, or is too small.
     """
     check_free_space(folder)
     for number in folder.lacking():
         before_bytes = folder.whole_bytes()
-        fetching = FileFetch(caller, folder, number, bad_sources, report, folder.files[number].name)
-        fetching.progress = lambda count: tell(before_bytes + count)  # noqa: B023 - used within the turn
-        await fetching.run(donors)  # these donors may have the next file, if not this one
+        download = FileFetch(caller, folder, number, bad_sources, report, folder.files[number].name)
+        download.progress = lambda count: on_progress(before_bytes + count)  # noqa: B023 - used within the iteration
+        await download.run(donors)  # Even if the donors lack this file, they may have the next.
     return not folder.lacking()
 
 
 @dataclass
 class Progress:
-    """Tells how far the weights are: at once, and then now and then."""
+    """A callback that reports the progress of work on the frozen weights, first at once and then periodically."""
 
     doing: str
-    """Goes on from "the frozen weights"."""
+    """The words that follow "the frozen weights" in the message."""
     total_bytes: int
     sink: Callable[[events.Note], None]
     poll: Callable[[], None] = lambda: None
-    """Is called for every piece. It may raise, to end the work."""
+    """Called for every piece. It may raise an exception to abort the work."""
     _done_bytes: int = 0
     _next_s: float = -math.inf
 
     def __call__(self, done_bytes: int) -> None:
+        """Note the total number of bytes that are done."""
         self.poll()
         self._done_bytes = done_bytes
         if process_s() >= self._next_s:
@@ -129,4 +138,5 @@ class Progress:
             self.sink(events.Note(text=text, holds_up="files"))
 
     def add(self, size_bytes: int) -> None:
+        """Note that this many more bytes are done."""
         self(self._done_bytes + size_bytes)

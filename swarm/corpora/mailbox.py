@@ -1,15 +1,17 @@
-"""Passes news of shards between node and trainer, in files of the trainer's scratch folder.
+"""Lets a node and its trainer tell each other about shards and model files, through files in the scratch folder.
 
-    shards-offered.json   by the node: shards that are here, whole, in the order in which to train on them
-    shards-trained.json   by the trainer: how far it is
-    mixture.json          by the node: the share of each corpus, if the charter has shares
-    model-files.json      by the node: whether the model's files are whole
-    frozen.json           by the node: the same of the frozen weights
+    file                  writer    contents
+    shards-offered.json   node      the complete shards on disk, in the order in which to train on them
+    shards-trained.json   trainer   how far it has read
+    mixture.json          node      each corpus's share of the training, if the charter sets shares
+    model-files.json      node      whether the model's files are complete
+    frozen.json           node      whether the frozen weights are complete
 
-With shares, each corpus has the first two files in a folder of its own.
-Each file has one writer. In the state folder a trainer sees only its scratch folder and, read-only, the corpora and
-the model's files. It must not look for a file there before the node names it: the sandbox's overlay remembers for good
-that a file was missing.
+If the charter sets shares, each corpus has the first two files in a folder of its own.
+
+Within the state folder, a trainer sees only its scratch folder and, read-only, the corpora and the model's files. It
+must not look for a file there before the node has named it, because the sandbox's overlay file system permanently
+remembers that a file was missing. Functions that write raise StateError if the disk fails.
 """
 
 from collections.abc import Sequence
@@ -22,61 +24,74 @@ from swarm.charter.manifest import Corpus
 from swarm.errors import StateError
 from swarm.storage.disk import disk_errors, read_file, replace_file
 
-_OFFERED, _TRAINED = "shards-offered.json", "shards-trained.json"
-_MIXTURE, _MODEL_FILES, _FROZEN = "mixture.json", "model-files.json", "frozen.json"
+_OFFER_FILE = "shards-offered.json"
+_PROGRESS_FILE = "shards-trained.json"
+_MIXTURE_FILE = "mixture.json"
+_MODEL_FILES_FILE = "model-files.json"
+_FROZEN_FILE = "frozen.json"
 _OWNER_ONLY = 0o600
 
 T = TypeVar("T")
 ShardId = tuple[str, int]
-"""A corpus by its digest, and the shard's place in its contents."""
+"""A corpus's digest, and a shard's index within that corpus."""
 
 
 class Portion(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Text that only one peer reads in an epoch: a stretch of some shards' sequences, which all peers shuffle alike."""
+    """The text that one peer alone reads in an epoch (`shares.py`).
+
+    All peers shuffle the sequences of `shards` in the same way, and the portion is the stretch from `start` to `stop`.
+    """
 
     epoch: int
     shards: tuple[ShardId, ...]
     tokens: int
-    """Of these shards together. `start` and `stop` lie between 0 and this."""
+    """The tokens of these shards together. `start` and `stop` are between 0 and this."""
     start: int
     stop: int
 
     @property
     def size(self) -> int:
+        """The number of tokens in the portion."""
         return self.stop - self.start
 
 
 class Turn(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """One shard in one epoch."""
+    """An instruction to the trainer to read one shard in one epoch."""
 
     epoch: int
     shard: ShardId
     path: str = ""
-    """Of its tokens."""
+    """The path of the shard's file of tokens."""
     portion: Portion | None = None
-    """None for a spare shard, which a peer reads only while it has no portion. `epoch` is then the peer's own count."""
+    """The portion to read, or None for a spare shard. A peer reads spare shards only while it has no portion, and
+    counts their epochs by itself."""
 
 
 class ShardOffer(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The shards that the node has ready for the trainer."""
+
     turns: tuple[Turn, ...] = ()
     at_once: int = 1
-    """Shards to draw from at the same time. Others still have room on the disk then."""
+    """The number of shards to draw from at the same time, which leaves disk space for downloading the next ones."""
     is_withdrawn: bool = False
-    """Whether no shard will come, since the charter no longer names the text."""
+    """Whether no more shards will come, because the charter no longer names the corpus."""
     held_out: str = ""
-    """The tokens of the shard whose held-out sequences all peers score, if it is here."""
+    """The path of the shard whose held-out sequences all peers score, if it is on disk."""
 
 
 class TrainerProgress(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The trainer's report of what it has read, from which the node knows what to fetch and what to delete."""
+
     epoch: int = 0
     done: tuple[ShardId, ...] = ()
-    """Spare shards of this epoch that the trainer has finished."""
+    """The spare shards that the trainer has finished in this epoch."""
     now: tuple[ShardId, ...] = ()
-    """Shards that the trainer draws from now."""
+    """The shards that the trainer is drawing from now."""
     portions: tuple[tuple[Portion, ShardId], ...] = ()
-    """The last shards of portions that it has finished."""
+    """The shards of portions that it has finished most recently."""
 
     def has_read(self, turn: Turn) -> bool:
+        """Return whether the trainer has finished a turn."""
         if turn.portion is not None:
             return (turn.portion, turn.shard) in self.portions
         return turn.epoch < self.epoch or (turn.epoch == self.epoch and turn.shard in self.done)
@@ -84,73 +99,79 @@ class TrainerProgress(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
 
 class _Mixture(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     shares: dict[str, float] = {}
-    """By the digests of the corpora."""
+    """Each corpus's share, by its digest."""
 
 
 def write_mixture(scratch: Path, corpora: Sequence[Corpus]) -> None:
-    """Writes the shares of the corpora, and takes back the offers of an earlier node. Raises StateError."""
-    _write(scratch / _MIXTURE, _Mixture(shares={corpus.digest: corpus.share for corpus in corpora if corpus.share}))
+    """Write the shares of the corpora, and clear the offers that an earlier node has left."""
+    shares = {corpus.digest: corpus.share for corpus in corpora if corpus.share}
+    _write(scratch / _MIXTURE_FILE, _Mixture(shares=shares))
     for folder in read_mixture(scratch):
         write_offer(folder, ShardOffer())
 
 
 def read_mixture(scratch: Path) -> dict[Path, float]:
-    """The folders in which the node offers shards, each with its share."""
-    shares = _read(scratch / _MIXTURE, _Mixture()).shares
-    return {folder_of(scratch, digest): share for digest, share in shares.items()} or {scratch: 1.0}
+    """Return the folders in which the node offers shards, each with its share."""
+    shares = _read(scratch / _MIXTURE_FILE, _Mixture()).shares
+    if not shares:
+        return {scratch: 1.0}
+    return {folder_of(scratch, digest): share for digest, share in shares.items()}
 
 
 def folder_of(scratch: Path, digest: str) -> Path:
-    """The folder for the news of one corpus that has a share."""
+    """Return the folder for the offer and the progress of one corpus that has a share."""
     return scratch / f"corpus-{digest[:16]}"
 
 
 def offer_model_files(scratch: Path, *, are_whole: bool) -> None:
-    """Tells the trainer whether it may read the model's files. Raises StateError."""
-    _write(scratch / _MODEL_FILES, are_whole)
+    """Tell the trainer whether it may read the model's files."""
+    _write(scratch / _MODEL_FILES_FILE, are_whole)
 
 
 def has_model_files(scratch: Path) -> bool:
-    return _read(scratch / _MODEL_FILES, False)
+    """Return whether the node has reported that the model's files are complete."""
+    return _read(scratch / _MODEL_FILES_FILE, False)
 
 
 def offer_frozen(scratch: Path, *, are_whole: bool) -> None:
-    """Tells the trainer whether it may read the frozen weights. Raises StateError."""
-    _write(scratch / _FROZEN, are_whole)
+    """Tell the trainer whether it may read the frozen weights."""
+    _write(scratch / _FROZEN_FILE, are_whole)
 
 
 def has_frozen(scratch: Path) -> bool:
-    return _read(scratch / _FROZEN, False)
+    """Return whether the node has reported that the frozen weights are complete."""
+    return _read(scratch / _FROZEN_FILE, False)
 
 
-def write_offer(scratch: Path, offered: ShardOffer) -> None:
-    """Writes the node's offer. Raises StateError."""
-    _write(scratch / _OFFERED, offered)
+def write_offer(scratch: Path, shard_offer: ShardOffer) -> None:
+    """Replace the node's offer of shards."""
+    _write(scratch / _OFFER_FILE, shard_offer)
 
 
 def read_offer(scratch: Path) -> ShardOffer:
-    """Reads the offer for the trainer; empty if there is none."""
-    return _read(scratch / _OFFERED, ShardOffer())
+    """Return the node's offer of shards, which is empty if it has made none."""
+    return _read(scratch / _OFFER_FILE, ShardOffer())
 
 
-def write_progress(scratch: Path, trained: TrainerProgress) -> None:
-    """Writes the trainer's progress. Raises StateError."""
-    _write(scratch / _TRAINED, trained)
+def write_progress(scratch: Path, progress: TrainerProgress) -> None:
+    """Replace the trainer's report of its progress."""
+    _write(scratch / _PROGRESS_FILE, progress)
 
 
 def read_progress(scratch: Path) -> TrainerProgress:
-    """The trainer's progress, also after its end; at the beginning without a readable file."""
-    return _read(scratch / _TRAINED, TrainerProgress())
+    """Return the trainer's last report, even after it has ended. Without a readable one, it is at the beginning."""
+    return _read(scratch / _PROGRESS_FILE, TrainerProgress())
 
 
-def _write(path: Path, news: msgspec.Struct | bool) -> None:
+def _write(path: Path, message: msgspec.Struct | bool) -> None:
     with disk_errors(path.parent):
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    replace_file(path, [msgspec.json.encode(news)], mode=_OWNER_ONLY)
+    replace_file(path, [msgspec.json.encode(message)], mode=_OWNER_ONLY)
 
 
-def _read(path: Path, otherwise: T) -> T:
+def _read(path: Path, default: T) -> T:
+    """Decode a file as the type of `default`, or return `default` if the file is missing or malformed."""
     try:
-        return msgspec.json.decode(read_file(path) or b"", type=type(otherwise))
+        return msgspec.json.decode(read_file(path) or b"", type=type(default))
     except (StateError, msgspec.DecodeError, UnicodeDecodeError):
-        return otherwise
+        return default

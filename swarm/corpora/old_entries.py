@@ -1,7 +1,8 @@
-"""Tells model files from text in the ledgers of releases before 0.10, which gave both the kind `corpus`.
+"""Distinguishes model files from text in old ledgers. Releases before 0.10 recorded both under the kind `corpus`.
 
-An entry names a folder's digest in its permit, and the digest of its frame. Both are compared with the files in the
-state folder, so a missing or changed file leaves an entry unclear, and never turns text into a model file.
+An entry's permit names the folder that was sent from, and the entry has the digest of its frame. Both are compared with
+the files in the state folder. A missing or changed file therefore leaves an entry unclassified, and can never make text
+pass for a model file.
 """
 
 from collections.abc import Iterator
@@ -21,36 +22,40 @@ from swarm.sovereignty.permit import Kind
 
 
 class OldEntries:
-    """Recognises the `corpus` entries of one state folder's ledger."""
+    """Classifies the `corpus` entries in one state folder's ledger."""
 
     def __init__(self, state: Path) -> None:
         self._state = state
 
     def kind_of(self, entry: Entry) -> Kind | None:
-        """The kind that this entry would have today; None if the state folder does not tell."""
-        if entry.permit not in self._textless:
+        """Return the kind that this entry would have today, or None if the state folder does not show it."""
+        if entry.permit not in self._model_frames:
             return None
-        frames = self._textless[entry.permit]
-        return Kind.MODEL_FILES if frames is None or entry.digest in frames else Kind.CORPUS
+        digests = self._model_frames[entry.permit]
+        if digests is None or entry.digest in digests:
+            return Kind.MODEL_FILES
+        return Kind.CORPUS
 
     @cached_property
-    def _textless(self) -> dict[str, set[str] | None]:
-        """By permit, the digests of the frames without text; None if no frame has any."""
-        found: dict[str, set[str] | None] = {}
-        lists = *self._state.glob(f"{model_files.FOLDER_NAME}/*.pieces"), *self._state.glob(f"*/*/{CONTENTS_NAME}")
-        for path in filter(Path.is_file, lists):
+    def _model_frames(self) -> dict[str, set[str] | None]:
+        """For each intact folder's permit, the digests of its frames without text, or None if it has no text at all."""
+        by_permit: dict[str, set[str] | None] = {}
+        paths = [*self._state.glob(f"{model_files.FOLDER_NAME}/*.pieces"), *self._state.glob(f"*/*/{CONTENTS_NAME}")]
+        for path in filter(Path.is_file, paths):
             with suppress(OSError, DataError, StateError), path.open("rb") as file:
                 encoded = file.read(MAX_CONTENTS_BYTES + 1)
                 folder = CorpusFolder(path.parent, encoded, decode(encoded))
                 if all(map(folder.is_intact, folder.common)):
-                    frames = {blake3(wire.encode(frame)).hexdigest() for frame in _common_frames(folder)}
-                    found[f"corpus/{folder.digest[:16]}"] = frames if folder.text else None
-        return found
+                    digests = {blake3(wire.encode(frame)).hexdigest() for frame in _common_frames(folder)}
+                    by_permit[f"corpus/{folder.digest[:16]}"] = digests if folder.text else None
+        return by_permit
 
 
 def _common_frames(folder: CorpusFolder) -> Iterator[wire.Frame]:
+    """Yield every frame in which a folder's list of files or its common files, such as the tokenizer, can be sent."""
     yield wire.CorpusIs(folder.encoded)
     for file in folder.contents.common:
-        yield wire.CorpusFileIs(piece_digests(pieces_of(folder.path / file.name)))
-        for index, data in enumerate(pieces_of(folder.path / file.name)):
+        path = folder.path / file.name
+        yield wire.CorpusFileIs(piece_digests(pieces_of(path)))
+        for index, data in enumerate(pieces_of(path)):
             yield wire.CorpusPiece(index, data)

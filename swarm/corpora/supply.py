@@ -1,14 +1,17 @@
-"""Supplies a peer's trainer with shards: fetches those of its next portions, offers them, and deletes old ones.
+"""Keeps a peer's trainer supplied with shards of the run's shared text, within a limit on disk space.
 
-    STATE/corpora/DIGEST/   a corpus of the charter, as much of it as there is room for (`folder.py`)
+The node works out this peer's next portions (`shares.py`), fetches their shards, offers them to the trainer
+(`mailbox.py`), and deletes old ones. Each corpus is stored in `STATE/corpora/DIGEST/`. A peer that has no portion, for
+example because it has just joined, reads *spare* shards in a random order of its own.
 
-One shard is fetched at a time, from several donors. An error is reported once, and the fetch tried again. Meanwhile the
-trainer goes on with the shards that are here. `TextSupply` tells when it has read them all.
+One shard is fetched at a time, from several peers (donors). A failure is reported once, and the fetch is retried.
+Meanwhile the trainer continues with the shards that it has, and a `TextSupply` event warns when it begins to repeat
+them.
 """
 
 import asyncio
 import shutil
-from collections.abc import Callable, Sequence, Set
+from collections.abc import Callable, Iterable, Iterator, Sequence, Set
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import lru_cache
@@ -38,306 +41,405 @@ _POLL_EVERY_S = 2.0
 _TRY_AGAIN_S = 10.0
 _FULL_PAUSE_S = 60.0
 PATIENCE_S = 60.0
-"""How long no donor may give anything before that is reported."""
+"""How long the supply may go without receiving anything before it warns the user."""
 _NO_DONOR = "no peer gives other shards: check the connection, or ask the founder to start a server with the corpus"
 
 
 @dataclass(frozen=True)
 class NodeView:
-    """Calls to the node for its current view."""
+    """The functions through which the supply learns the node's current view of the run."""
 
     corpora: Callable[[], Sequence[Corpus]]
-    """Of the charter in force."""
+    """Returns the corpora of the charter in force."""
     head: Callable[[], tuple[int, bytes]]
-    """The last committed round, and the digest of its record."""
+    """Returns the last committed round, and the digest of its record."""
     claims: Callable[[int], Claims | None]
-    """Of a round. It is called in a thread."""
+    """Returns the tokens that each peer claimed in a round. It is called in a worker thread."""
     donors: Callable[[], Sequence[PeerId]]
-    """Peers to ask, the likeliest first: those that this peer joined through may have whole corpora."""
+    """Returns the peers to ask, most promising first. Those that this peer joined through may have whole corpora."""
     downloading: asyncio.Lock = field(default_factory=asyncio.Lock)
-    """Held by the node's one download of a file: a donor ends a peer's earlier stream when that peer asks again."""
+    """Limits the node to one download of a file, because a donor ends a peer's earlier stream when it asks again."""
 
 
 @dataclass(kw_only=True, eq=False)
 class ShardSupply:
-    """The shards of one peer. `run` lasts as long as the node."""
+    """Fetches, offers and deletes one peer's shards. `run` continues for as long as the node does."""
 
     run_id: str
     caller: Caller
-    giver: CorpusServer
-    """Serves the shards that are here to other peers."""
+    server: CorpusServer
+    """Serves this peer's shards to other peers."""
     node: NodeView
     folder: Path
-    """Holds all corpora."""
+    """The folder that holds all corpora."""
     scratch: Path
-    """The trainer's own folder."""
+    """The folder through which the node and the trainer exchange offers and progress."""
     limit_bytes: int
-    """The most bytes of all shards together."""
+    """The disk space that all shards together may take."""
     sink: events.Sink
     only: str | None = None
-    """The digest of the one corpus to supply; None for all."""
+    """The digest of the one corpus to supply, or None to supply all."""
     scored: str = ""
     """The digest of the corpus that has the run's held-out text."""
 
     def __post_init__(self) -> None:
         self._folders: dict[str, CorpusFolder] = {}
+        """The corpora whose list of files and common files have arrived, by digest."""
         self._bad_sources = set[PeerId]()
         self._random = Random(self.caller.peer_id)
-        self._offered: ShardOffer | None = None
-        self._absent = set[ShardId]()
-        """Shards that no donor had when asked. Other shards come first."""
+        self._last_offer: ShardOffer | None = None
+        self._unavailable = set[ShardId]()
+        """The shards that no donor had when asked. Other shards are preferred for now."""
         self._retry_at_s: dict[str, float] = {}
-        """When to ask again for a corpus that no donor gave."""
+        """When to ask again for each corpus that no donor supplied."""
+
         self._queue = ShardQueue(self.run_id, {})
-        self._queued: tuple[list[Corpus], float] = [], 0.0
-        """The corpora of the queue, and their share."""
-        self._head = 0, b""
-        self._own_order = lru_cache(2)(self._shuffled)
-        self._since_s = monotonic_s()
-        """When a shard last came, or none was missing."""
-        self._last_warning = ""
-        self._read = set[ShardId]()
-        """Shards that the trainer has finished since they came."""
+        self._queue_inputs: tuple[list[Corpus], float] = ([], 0.0)
+        """The corpora that the queue was built for, and their share."""
+        self._head = (0, b"")
+        self._spare_order = lru_cache(2)(self._shuffle_spares)
+
+        self._supplied_s = monotonic_s()
+        """When a shard last arrived, or none was missing."""
+        self._finished_shards = set[ShardId]()
+        """The shards that the trainer has finished since they arrived."""
         self._is_used_up = False
-        self._repeated = ""
-        """The name of the corpus, while the user has been told that its text repeats."""
+        """Whether the trainer has nothing left but spare shards that it has already read."""
+        self._repeating_corpus = ""
+        """The name of the corpus, while the user has been warned that its text is being repeated."""
+        self._last_warning = ""
         self._reported = set[tuple[PeerId, str]]()
 
     async def run(self) -> None:
-        """Raises DataError if no shard can ever be used here."""
+        """Keep the trainer supplied until cancelled. Raises DataError if the shards can never fit the allowed space."""
         while True:
             try:
                 pause_s = await self.step()
             except StateError as error:
-                self._log(f"{error}: this peer trains on with the shards it has")
+                self._warn(f"{error}: this peer trains on with the shards it has")
                 self._report_repeats(f"no other shard can be saved ({error}): make room on the disk")
                 pause_s = _FULL_PAUSE_S
             await asyncio.sleep(pause_s)
 
     async def step(self) -> float:
-        """Does the next step, and returns how many seconds to wait for another.
+        """Update the trainer's offer, fetch at most one of its next shards, and return the seconds until the next step.
 
         Raises:
-            StateError: the disk refuses.
-            DataError: two shards do not fit into the allowed room.
+            StateError: The disk fails.
+            DataError: Two shards do not fit into the allowed space.
         """
         corpora = self.node.corpora()
-        await asyncio.to_thread(self._forget, {corpus.digest for corpus in corpora})
+        await asyncio.to_thread(self._delete_withdrawn, {corpus.digest for corpus in corpora})
         if not corpora:
-            self._log("the charter names no corpus any more: this peer needs --data to train on", holds_up="files")
+            self._warn("the charter names no corpus any more: this peer needs --data to train on", holds_up="files")
         corpora = [corpus for corpus in corpora if self.only in (None, corpus.digest)]
         if not corpora:
             self._offer(ShardOffer(is_withdrawn=True))
             return _FULL_PAUSE_S
-        begun = [await self._begin(corpus) for corpus in corpora]
-        if not any(begun):
+
+        are_open = [await self._open_corpus(corpus) for corpus in corpora]
+        if not any(are_open):
             self._warn_if_overdue(f"corpus {corpora[0].name}")
             return _TRY_AGAIN_S
-        trained = mailbox.read_progress(self.scratch)
-        largest = max(one.shard_bytes(n) for one in self._folders.values() for n in range(len(one.contents.shards)))
-        scored = await self._keep_scored(trained, largest)
-        if 2 * largest > self.limit_bytes:
-            raise DataError(
-                f"shards of this run take up to {largest / 1e9:.2f} GB and two must fit, but --data-disk allows "
-                f"{self.limit_bytes / 1e9:g} GB{' for each corpus' if self.only else ''}: allow more"
-            )
-        # The shards to draw from at once may fill half of the room that the scored one leaves.
-        at_once = min(MAX_MIXED_SHARDS, (self.limit_bytes - len(scored) * largest) // (2 * largest))
+
+        progress = mailbox.read_progress(self.scratch)
+        largest_bytes = max(self._shard_bytes(shard) for shard in self._all_shards(self._folders))
+        held_out = await self._obtain_held_out(progress, largest_bytes)
+        at_once = self._count_at_once(largest_bytes, has_held_out=held_out is not None)
+
         portions = await asyncio.to_thread(self._portions, self.node.corpora(), self.node.head())
-        coming = await asyncio.to_thread(self._next_turns, portions, trained, at_once)
-        missing = [turn for turn in coming if not self._has(turn.shard)]
-        # The shards of a portion are shuffled together, so the trainer gets all of them or none.
-        partial = {turn.portion for turn in missing if turn.portion}
-        here = tuple(turn for turn in coming if turn not in missing and turn.portion not in partial)
-        self._offer(ShardOffer(turns=here, at_once=at_once, held_out=scored[0].path if scored else ""))
-        self._read.update(trained.done, (shard for _, shard in trained.portions))
-        self._is_used_up = bool(trained.now) and all(not turn.portion and turn.shard in self._read for turn in here)
+        turns = await asyncio.to_thread(self._next_turns, portions, progress, at_once)
+        missing = [turn for turn in turns if not self._has(turn.shard)]
+        # The shards of a portion are shuffled together, so the trainer gets either all of them or none.
+        incomplete = {turn.portion for turn in missing if turn.portion}
+        ready = tuple(turn for turn in turns if turn not in missing and turn.portion not in incomplete)
+        self._offer(ShardOffer(turns=ready, at_once=at_once, held_out=held_out.path if held_out else ""))
+        self._note_progress(progress, ready)
+
+        needed = {*progress.now, *(turn.shard for turn in turns)}
+        if held_out is not None:
+            needed.add(held_out.shard)
+        return await self._fetch_next(missing, needed)
+
+    async def _fetch_next(self, missing: Sequence[Turn], needed: set[ShardId]) -> float:
+        """Fetch the first available shard of these turns, keeping the `needed` ones. Return the seconds to wait."""
         for turn in missing:
-            if not self._free_space(turn.shard, {*trained.now, *(other.shard for other in (*coming, *scored))}):
+            if not self._free_space(turn.shard, needed):
                 break
             if await self._fetch(turn):
                 return 0.0
-            self._absent.add(turn.shard)
-        self._report_repeats(_NO_DONOR if self._absent else "")
-        if self._repeated and not missing:  # every shard was asked for, and a server may be back by now
-            self._absent.clear()
-            return _TRY_AGAIN_S
+            self._unavailable.add(turn.shard)
+
+        self._report_repeats(_NO_DONOR if self._unavailable else "")
         if missing:
-            self._warn_if_overdue(f"shards of corpus {self._name(missing[0].shard)}")
+            digest, _ = missing[0].shard
+            self._warn_if_overdue(f"shards of corpus {self._corpus_name(digest)}")
             return _TRY_AGAIN_S
-        self._since_s = monotonic_s()
+        if self._repeating_corpus:  # Every other shard has been tried, but a server may be back by now.
+            self._unavailable.clear()
+            return _TRY_AGAIN_S
+        self._supplied_s = monotonic_s()
         return _POLL_EVERY_S
 
-    # --- this peer's share ----------------------------------------------------------------------------------------
+    # --- choosing shards ----------------------------------------------------------------------------------------------
 
     def _portions(self, corpora: Sequence[Corpus], head: tuple[int, bytes]) -> list[Portion]:
-        """This peer's portions by the records, without those that no donor gave in this round."""
-        ours, of_all = [one for one in corpora if one.digest in self._folders], sum(one.share for one in corpora)
-        share = sum(one.share for one in ours) / of_all if of_all else 1.0
-        if (ours, share) != self._queued:
-            tokens: dict[ShardId, int] = {}
-            for corpus in ours:  # a node reads no manifest, so it takes tokens to follow bytes
-                sizes = [files[0].bytes for files in self._folders[corpus.digest].contents.shards]
-                total = max(1, sum(sizes))
-                tokens |= {(corpus.digest, n): max(1, corpus.tokens * size // total) for n, size in enumerate(sizes)}
-            self._queue, self._queued = ShardQueue(self.run_id, tokens, share), (ours, share)
-        portions = self._queue.portions(self.caller.peer_id) if self._queue.follow(head, self.node.claims) else []
-        if head != self._head:
+        """Return this peer's portions according to the records, except those that were unavailable in this round."""
+        self._update_queue(corpora)
+        has_reached_head = self._queue.follow(head, self.node.claims)
+        portions = self._queue.portions(self.caller.peer_id) if has_reached_head else []
+
+        if head != self._head:  # Try the shards of portions again once in every round.
             self._head = head
-            self._absent -= {shard for portion in portions for shard in portion.shards}
-        return [portion for portion in portions if self._absent.isdisjoint(portion.shards)]
+            for portion in portions:
+                self._unavailable.difference_update(portion.shards)
+        return [portion for portion in portions if self._unavailable.isdisjoint(portion.shards)]
 
-    def _next_turns(self, portions: Sequence[Portion], trained: TrainerProgress, at_once: int) -> list[Turn]:
-        """This peer's next turns, with twice `at_once` shards at most: its portions, and then spare shards."""
-        found, shards = list[Turn](), set[ShardId]()
+    def _update_queue(self, corpora: Sequence[Corpus]) -> None:
+        """Rebuild the queue if the corpora that this supply has opened, or their share, have changed."""
+        opened = [corpus for corpus in corpora if corpus.digest in self._folders]
+        total_share = sum(corpus.share for corpus in corpora)
+        share = sum(corpus.share for corpus in opened) / total_share if total_share else 1.0
+        if (opened, share) == self._queue_inputs:
+            return
+
+        # A node does not parse a corpus's manifest, so it assumes that a shard's tokens are proportional to its bytes.
+        tokens: dict[ShardId, int] = {}
+        for corpus in opened:
+            sizes = [files[0].bytes for files in self._folders[corpus.digest].contents.shards]
+            total_bytes = max(1, sum(sizes))
+            for number, size_bytes in enumerate(sizes):
+                tokens[corpus.digest, number] = max(1, corpus.tokens * size_bytes // total_bytes)
+        self._queue = ShardQueue(self.run_id, tokens, share)
+        self._queue_inputs = (opened, share)
+
+    def _next_turns(self, portions: Sequence[Portion], progress: TrainerProgress, at_once: int) -> list[Turn]:
+        """Return what the trainer should read next: its portions and then spare shards, up to `2 * at_once` shards."""
+        max_shards = 2 * at_once
+        turns: list[Turn] = []
+        shards = set[ShardId]()
         for portion in portions:
-            turns = (self._turn(portion.epoch, shard, portion) for shard in portion.shards)
-            unread = list(islice(filterfalse(trained.has_read, turns), at_once))
-            if len(more := shards | {turn.shard for turn in unread}) > 2 * at_once:
+            portion_turns = (self._turn(portion.epoch, shard, portion) for shard in portion.shards)
+            unread = list(islice(filterfalse(progress.has_read, portion_turns), at_once))
+            with_portion = shards | {turn.shard for turn in unread}
+            if len(with_portion) > max_shards:
                 break
-            found, shards = found + unread, more
+            turns += unread
+            shards = with_portion
+
         spares: dict[ShardId, Turn] = {}
-        for epoch, done in ((trained.epoch, set(trained.done)), (trained.epoch + 1, set[ShardId]())):
-            for shard in filterfalse((done | self._absent).__contains__, self._own_order(epoch, tuple(self._folders))):
-                if len(shards | {shard}) > 2 * at_once:
-                    return [*found, *spares.values()]
-                shards.add(shard)
-                spares.setdefault(shard, self._turn(epoch, shard))
-        if not spares and self._absent:
-            self._absent.clear()
-            return self._next_turns(portions, trained, at_once)
-        return [*found, *spares.values()]
+        for epoch, shard in self._unread_spares(progress):
+            shards.add(shard)
+            if len(shards) > max_shards:
+                return [*turns, *spares.values()]
+            spares.setdefault(shard, self._turn(epoch, shard))
 
-    def _shuffled(self, epoch: int, digests: tuple[str, ...]) -> list[ShardId]:
-        shards = ((digest, n) for digest in digests for n in range(len(self._folders[digest].contents.shards)))
-        return shuffled(shards, f"{self.caller.peer_id} {epoch}")
+        if not spares and self._unavailable:  # Every shard was unavailable, so begin again with all of them.
+            self._unavailable.clear()
+            return self._next_turns(portions, progress, at_once)
+        return [*turns, *spares.values()]
 
-    async def _keep_scored(self, trained: TrainerProgress, largest_bytes: int) -> list[Turn]:
-        """The shard with the run's held-out text, if it can be had and leaves room for two others.
+    def _unread_spares(self, progress: TrainerProgress) -> Iterator[tuple[int, ShardId]]:
+        """Yield the available spare shards with their epochs, for the rest of this epoch and all of the next."""
+        for epoch in (progress.epoch, progress.epoch + 1):
+            skipped = set(self._unavailable)
+            if epoch == progress.epoch:
+                skipped.update(progress.done)
+            for shard in self._spare_order(epoch, tuple(self._folders)):
+                if shard not in skipped:
+                    yield epoch, shard
 
-        It comes before all others, since a trainer reads held-out text when it starts.
+    def _shuffle_spares(self, epoch: int, digests: tuple[str, ...]) -> list[ShardId]:
+        """Return this peer's own order of all shards in an epoch."""
+        return shuffled(self._all_shards(digests), f"{self.caller.peer_id} {epoch}")
+
+    async def _obtain_held_out(self, progress: TrainerProgress, largest_bytes: int) -> Turn | None:
+        """Return the shard with the run's held-out text, if it can be fetched and leaves space for two others.
+
+        It is fetched before all others, because a trainer reads the held-out text when it starts.
         """
         folder = self._folders.get(self.scored)
         if folder is None or 3 * largest_bytes > self.limit_bytes:
-            return []
-        turn = self._turn(0, (self.scored, max(range(len(folder.contents.shards)), key=folder.shard_bytes)))
-        may_fetch = not self._has(turn.shard) and turn.shard not in self._absent
-        if may_fetch and not (self._free_space(turn.shard, set(trained.now)) and await self._fetch(turn)):
-            self._absent.add(turn.shard)
-        return [turn] if self._has(turn.shard) else []
+            return None
+
+        largest_shard = max(range(len(folder.contents.shards)), key=folder.shard_bytes)
+        turn = self._turn(0, (self.scored, largest_shard))
+        if not self._has(turn.shard) and turn.shard not in self._unavailable:
+            was_fetched = self._free_space(turn.shard, set(progress.now)) and await self._fetch(turn)
+            if not was_fetched:
+                self._unavailable.add(turn.shard)
+        return turn if self._has(turn.shard) else None
 
     def _turn(self, epoch: int, shard: ShardId, portion: Portion | None = None) -> Turn:
-        folder = self._folders[shard[0]]
-        path = folder.path / folder.contents.shards[shard[1]][0].name
-        return Turn(epoch=epoch, shard=shard, path=str(path), portion=portion)
+        digest, number = shard
+        folder = self._folders[digest]
+        tokens_file = folder.contents.shards[number][0]
+        return Turn(epoch=epoch, shard=shard, path=str(folder.path / tokens_file.name), portion=portion)
 
-    def _offer(self, now: ShardOffer) -> None:
-        if now != self._offered:
-            mailbox.write_offer(self.scratch, now)
-            self._offered = now
+    def _offer(self, shard_offer: ShardOffer) -> None:
+        if shard_offer != self._last_offer:
+            mailbox.write_offer(self.scratch, shard_offer)
+            self._last_offer = shard_offer
+
+    def _note_progress(self, progress: TrainerProgress, ready: Sequence[Turn]) -> None:
+        """Track which shards the trainer has finished, and whether it has any fresh text left."""
+        self._finished_shards.update(progress.done)
+        self._finished_shards.update(shard for _, shard in progress.portions)
+        has_fresh_text = any(turn.portion or turn.shard not in self._finished_shards for turn in ready)
+        self._is_used_up = bool(progress.now) and not has_fresh_text
+
+    # --- the disk -----------------------------------------------------------------------------------------------------
+
+    def _all_shards(self, digests: Iterable[str]) -> Iterator[ShardId]:
+        for digest in digests:
+            for number in range(len(self._folders[digest].contents.shards)):
+                yield digest, number
 
     def _has(self, shard: ShardId) -> bool:
-        return self._folders[shard[0]].has_shard(shard[1])
+        digest, number = shard
+        return self._folders[digest].has_shard(number)
 
-    def _name(self, shard: ShardId) -> str:
-        return next((corpus.name for corpus in self.node.corpora() if corpus.digest == shard[0]), shard[0][:16])
+    def _shard_bytes(self, shard: ShardId) -> int:
+        digest, number = shard
+        return self._folders[digest].shard_bytes(number)
 
-    def _forget(self, named: Set[str]) -> None:
-        """Deletes corpora that the charter does not name, since the members that withdrew them want all copies gone."""
-        self._folders = {digest: folder for digest, folder in self._folders.items() if digest in named}
+    def _arrival_s(self, shard: ShardId) -> float:
+        digest, number = shard
+        return self._folders[digest].written_s(number)
+
+    def _count_at_once(self, largest_bytes: int, *, has_held_out: bool) -> int:
+        """Return how many shards the trainer may draw from at once. Raises DataError if not even two shards fit."""
+        if 2 * largest_bytes > self.limit_bytes:
+            raise DataError(
+                f"shards of this run take up to {largest_bytes / 1e9:.2f} GB and two must fit, but --data-disk allows "
+                f"{self.limit_bytes / 1e9:g} GB{' for each corpus' if self.only else ''}: allow more"
+            )
+        # They may fill half of the space that the held-out shard leaves. The other half is for their successors.
+        available_bytes = self.limit_bytes - largest_bytes if has_held_out else self.limit_bytes
+        return min(MAX_MIXED_SHARDS, available_bytes // (2 * largest_bytes))
+
+    def _free_space(self, wanted: ShardId, needed: set[ShardId]) -> bool:
+        """Delete shards that are not needed, oldest first, until the wanted one fits. Return whether it does."""
+        on_disk: list[ShardId] = []
+        for digest, folder in self._folders.items():
+            on_disk += [(digest, number) for number in folder.held_shards()]
+        total_bytes = sum(self._shard_bytes(shard) for shard in {*on_disk, wanted})
+
+        for shard in sorted(set(on_disk) - needed - {wanted}, key=self._arrival_s):
+            if total_bytes <= self.limit_bytes:
+                break
+            digest, number = shard
+            self._folders[digest].drop_shard(number)
+            total_bytes -= self._shard_bytes(shard)
+        return total_bytes <= self.limit_bytes
+
+    def _delete_withdrawn(self, current: Set[str]) -> None:
+        """Delete all corpora but the current ones, because the members that withdrew a corpus want every copy gone."""
+        self._folders = {digest: folder for digest, folder in self._folders.items() if digest in current}
         with disk_errors(self.folder):
             self.folder.mkdir(parents=True, exist_ok=True)
             for path in self.folder.iterdir():
-                if path.is_dir() and path.name not in named:
-                    with suppress(FileNotFoundError):  # the supply of another corpus deletes it too
+                if path.is_dir() and path.name not in current:
+                    with suppress(FileNotFoundError):  # The supply of another corpus may be deleting it too.
                         shutil.rmtree(path)
 
-    # --- room on the disk -----------------------------------------------------------------------------------------
+    # --- fetching -----------------------------------------------------------------------------------------------------
 
-    def _free_space(self, wanted: ShardId, kept: set[ShardId]) -> bool:
-        """Deletes shards that are not needed, the oldest first. Returns whether the wanted one fits then."""
-        held = [(digest, number) for digest, folder in self._folders.items() for number in folder.held_shards()]
-        size = {shard: self._folders[shard[0]].shard_bytes(shard[1]) for shard in {*held, wanted}}
-        total = sum(size.values())
-        for shard in sorted(set(held) - kept - {wanted}, key=lambda shard: self._folders[shard[0]].written_s(shard[1])):
-            if total <= self.limit_bytes:
-                break
-            self._folders[shard[0]].drop_shard(shard[1])
-            total -= size[shard]
-        return total <= self.limit_bytes
-
-    # --- fetching -------------------------------------------------------------------------------------------------
-
-    async def _begin(self, corpus: Corpus) -> bool:
-        """Gets a corpus's contents and the files that every peer needs. Returns whether they are here."""
+    async def _open_corpus(self, corpus: Corpus) -> bool:
+        """Fetch a corpus's list of files and its common files if necessary, and return whether they are here."""
         if corpus.digest in self._folders:
             return True
         if monotonic_s() < self._retry_at_s.get(corpus.digest, 0.0):
             return False
         self._retry_at_s[corpus.digest] = monotonic_s() + _TRY_AGAIN_S
+
         path = self.folder / corpus.digest
         folder = await fetch_contents(self.caller, self.node.donors(), corpus.digest, path, self._report)
         if folder is None or not await self._fetch_files(folder, folder.common, self.node.donors()):
             return False
         self._folders[corpus.digest] = folder
-        self.giver.offer(folder)
+        self.server.offer(folder)
         return True
 
     async def _fetch(self, turn: Turn) -> bool:
-        folder = self._folders[turn.shard[0]]
+        """Fetch the shard of a turn, and return whether that worked."""
+        digest, number = turn.shard
+        folder = self._folders[digest]
         began_s = monotonic_s()
-        # Asked are the peers that have read from the shard and are still there, and some others.
-        known = list(self.node.donors())
-        likely = [peer for peer in self._queue.holders.get(turn.shard, ()) if peer in known]
-        first, others = known[: _MAX_DONORS // 2], known[_MAX_DONORS // 2 :]
-        self._random.shuffle(others)
-        donors = [peer for peer in dict.fromkeys((*likely, *first, *others)) if peer != self.caller.peer_id]
-        if not await self._fetch_files(folder, folder.numbers_of(turn.shard[1]), donors[:_MAX_DONORS]):
+        if not await self._fetch_files(folder, folder.numbers_of(number), self._choose_donors(turn.shard)):
             return False
-        self._since_s, self._last_warning = monotonic_s(), ""
-        self._read.discard(turn.shard)
+
+        self._supplied_s = monotonic_s()
+        self._last_warning = ""
+        self._finished_shards.discard(turn.shard)
         self._report_repeats("")
-        name, number = self._name(turn.shard), turn.shard[1]
-        size, seconds = folder.shard_bytes(number), monotonic_s() - began_s
-        self.sink(events.ShardReady(corpus=name, shard=number, epoch=turn.epoch, bytes=size, seconds=seconds))
+        self.sink(
+            events.ShardReady(
+                corpus=self._corpus_name(digest),
+                shard=number,
+                epoch=turn.epoch,
+                bytes=folder.shard_bytes(number),
+                seconds=monotonic_s() - began_s,
+            )
+        )
         return True
 
+    def _choose_donors(self, shard: ShardId) -> list[PeerId]:
+        """Return the peers to ask: those that were dealt the shard, then the most promising, then random others."""
+        known = list(self.node.donors())
+        recent_readers = [peer for peer in self._queue.holders.get(shard, ()) if peer in known]
+        promising = known[: _MAX_DONORS // 2]
+        others = known[_MAX_DONORS // 2 :]
+        self._random.shuffle(others)
+
+        ranked = dict.fromkeys((*recent_readers, *promising, *others))
+        return [peer for peer in ranked if peer != self.caller.peer_id][:_MAX_DONORS]
+
     async def _fetch_files(self, folder: CorpusFolder, numbers: range, donors: Sequence[PeerId]) -> bool:
-        for number in filterfalse(folder.has, numbers):
+        """Fetch those of these files that are missing, and return whether all of them are now here."""
+        for number in numbers:
+            if folder.has(number):
+                continue
             async with self.node.downloading:
                 if not await FileFetch(self.caller, folder, number, self._bad_sources, self._report).run(donors):
                     return False
         return True
 
-    # --- telling --------------------------------------------------------------------------------------------------
+    # --- reporting ----------------------------------------------------------------------------------------------------
+
+    def _corpus_name(self, digest: str) -> str:
+        for corpus in self.node.corpora():
+            if corpus.digest == digest:
+                return corpus.name
+        return digest[:16]
 
     def _report_repeats(self, cause: str) -> None:
-        """Tells once that the trainer repeats text for this cause, if it does. No cause takes that back."""
-        if cause and self._is_used_up and not self._repeated:
-            self._repeated = ", ".join(self._name((digest, 0)) for digest in self._folders)
-            self.sink(events.TextSupply(corpus=self._repeated, cause=cause))
-        elif self._repeated and not cause:
-            self.sink(events.TextSupply(corpus=self._repeated, cause=""))
-            self._repeated = ""
-            self._absent.clear()
+        """Warn once if the trainer is repeating text for this cause. An empty cause retracts the warning."""
+        if cause and self._is_used_up and not self._repeating_corpus:
+            self._repeating_corpus = ", ".join(self._corpus_name(digest) for digest in self._folders)
+            self.sink(events.TextSupply(corpus=self._repeating_corpus, cause=cause))
+        elif self._repeating_corpus and not cause:
+            self.sink(events.TextSupply(corpus=self._repeating_corpus, cause=""))
+            self._repeating_corpus = ""
+            self._unavailable.clear()
 
     def _warn_if_overdue(self, what: str) -> None:
-        if monotonic_s() - self._since_s >= PATIENCE_S:
-            asked = len(self.node.donors())
-            self._log(
-                f"nobody gives {what} so far ({asked} peers known): start `tapestry bootstrap --corpus` with it; this "
+        if monotonic_s() - self._supplied_s >= PATIENCE_S:
+            known = len(self.node.donors())
+            self._warn(
+                f"nobody gives {what} so far ({known} peers known): start `tapestry bootstrap --corpus` with it; this "
                 "peer keeps asking",
                 holds_up="files",
             )
 
-    def _log(self, text: str, holds_up: Literal["", "files"] = "") -> None:
-        """Reports a text, but not twice in a row."""
+    def _warn(self, text: str, holds_up: Literal["", "files"] = "") -> None:
+        """Warn the user, but not with the same text twice in a row."""
         if text != self._last_warning:
             self._last_warning = text
             self.sink(events.Note(text=text, is_warning=True, holds_up=holds_up))
 
     def _report(self, peer: PeerId, reason: str) -> None:
-        """Reports a donor's failure once: a busy donor is asked again and again."""
+        """Report a donor's failure only once, because the same donors are asked again and again."""
         if (peer, reason) not in self._reported and len(self._reported) < _MAX_REPORTS:
             self._reported.add((peer, reason))
             self.sink(events.Note(text=f"...{peer[-8:]} as a source of text: {reason}"))

@@ -1,7 +1,11 @@
-"""Gives every event that can happen to a peer, as one frozen tagged union.
+"""Defines every event that can happen to a peer, as one tagged union of frozen structures.
 
-Dashboards, metrics, reports and tests read this one stream, so nothing is logged as text only. `Sink` receives each
-event once, in order. Seconds are durations on the node's loop clock. Bytes are payload bytes handed to the transport.
+Dashboards, metrics, reports and tests all read this one stream, so nothing is logged as text alone. A `Sink` receives
+each event once, in order. Seconds are durations on the node's event loop clock, and bytes are the payload bytes handed
+to the transport.
+
+The names of events and their fields are stored in logs, so they never change, even where the code now uses another
+word.
 """
 
 from collections.abc import Callable
@@ -18,27 +22,28 @@ from swarm.events.rounds import *
 
 if TYPE_CHECKING:
     AnyEvent = Event
-else:  # msgspec decodes by tag only into a union
+else:  # msgspec can decode by tag only into a union, so at run time this is the union of all event classes.
     AnyEvent = reduce(or_, Event.__subclasses__())
 
 Sink = Callable[[AnyEvent], None]
+"""A function that receives events."""
 
 
 class Stamped(msgspec.Struct, frozen=True, kw_only=True):
-    """One line of an event file."""
+    """An event with the time at which it happened. This is one line of an event file."""
 
     at: float
-    """Unix seconds."""
+    """The time in Unix seconds."""
     event: AnyEvent
 
 
 def encode_line(at: float, event: AnyEvent) -> bytes:
-    """One JSON line, newline included."""
+    """Encode an event and its time as one line of JSON, including the newline."""
     return msgspec.json.encode(Stamped(at=at, event=event)) + b"\n"
 
 
 def decode_line(line: bytes) -> Stamped:
-    """The event in a line made by `encode_line`. Raises msgspec.DecodeError for anything else."""
+    """Decode a line that `encode_line` wrote. Raises msgspec.DecodeError for anything else."""
     return _DECODER.decode(line)
 
 

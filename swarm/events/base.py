@@ -1,7 +1,7 @@
-"""The base class of all events."""
+"""Defines the base class of all events, in its own module so that the modules with events can import it."""
 
 import msgspec
 
 
 class Event(msgspec.Struct, frozen=True, kw_only=True, tag_field="event", tag=True):
-    """Base of all events. In JSON, `event` is the class name."""
+    """The base class of all events. In JSON, the key `event` holds the class name."""

@@ -1,4 +1,4 @@
-"""Events of a run's rules: documents that were taken, refused or contradict each other, and the rules in force."""
+"""Defines the events about a run's rules: amendments, revocations, open proposals, and the end of the run."""
 
 from swarm.events.base import Event
 
@@ -7,17 +7,17 @@ class DocumentTaken(Event, frozen=True, kw_only=True):
     """This peer has received a new, valid amendment or revocation. `RulesInForce` follows when it takes effect."""
 
     kind: str
-    """`amendment` or `revocation`."""
+    """The kind of document: `amendment` or `revocation`."""
     digest: str
     told: str
-    """Its effect, in a sentence."""
+    """A sentence that describes the document's effect."""
 
 
 class DocumentRefused(Event, frozen=True, kw_only=True):
-    """A governance document that is not valid here. Nothing changes."""
+    """This peer has received an amendment or revocation that is not valid here. Nothing changes."""
 
     code: str
-    """`malformed`, `gap`, `refused`, or `too_many`."""
+    """One of `malformed`, `gap`, `refused` and `too_many`."""
     reason: str
 
 
@@ -26,7 +26,7 @@ class MembersEquivocated(Event, frozen=True, kw_only=True):
 
     epoch: int
     signers: tuple[str, ...]
-    """Keys of the members that signed both, if the first amendment is at hand."""
+    """The keys of the members that signed both, if this peer has the first amendment."""
     reason: str
 
 
@@ -45,7 +45,7 @@ class RunFinishing(Event, frozen=True, kw_only=True):
 
     round: int
     last_round: int
-    """0 if members have called the end off."""
+    """The run's last round, or 0 if the members have called the end off."""
 
 
 class RunEnded(Event, frozen=True, kw_only=True):
@@ -61,10 +61,10 @@ class MembersAwaited(Event, frozen=True, kw_only=True):
     """The members and the signatures that a run waits for. Each such event replaces the last one."""
 
     absent: tuple[str, ...]
-    """Members without a running peer."""
+    """The members without a running peer."""
     invited: tuple[str, ...]
-    """A sentence on each open invitation."""
+    """A sentence about each open invitation."""
     proposals: tuple[str, ...]
-    """A sentence on each open proposal."""
+    """A sentence about each open proposal."""
     pauses: bool
-    """Whether too few members are there for a secure sum."""
+    """Whether the run is paused because too few members are present for a secure sum."""

@@ -1,4 +1,4 @@
-"""Events of a peer's life: its start, catching up, clock, disk and chain, and the frames that it sent or refused."""
+"""Defines the events of a peer's life: starting, catching up, checkpoints, partitions, traffic and stopping."""
 
 from typing import Literal
 
@@ -8,7 +8,7 @@ from swarm.events.base import Event
 
 
 class NodeStarted(Event, frozen=True, kw_only=True):
-    """The node has started. `electors` and `witnesses` count the charter's voters of round 1."""
+    """The node has started. `electors` and `witnesses` count the charter's voting peers and witnesses of round 1."""
 
     peer: str
     run_id: str
@@ -30,17 +30,17 @@ class CharterReady(Event, frozen=True, kw_only=True):
     run_id: str
     parameters: int
     trust: str
-    """"pinned" by --run-id, "remembered" from an earlier start, or "first use"."""
+    """Why the charter is trusted: "pinned" by --run-id, "remembered" from an earlier start, or "first use"."""
 
 
 class Reachable(Event, frozen=True, kw_only=True):
-    """How other peers reach this one, as they found by dialling it. Comes again whenever that changes."""
+    """How other peers can reach this one, as they found by dialling it. It is repeated whenever that changes."""
 
     how: str
-    """"direct"; "behind NAT": it can dial but not be dialled; "through a proxy": it dials by CONNECT; "unknown": no
-    other machine has tried yet. Releases with two ports also wrote "direct, without lanes"."""
+    """One of "direct", "behind NAT" (it can dial but not be dialled), "through a proxy" (it dials by CONNECT) and
+    "unknown" (no other machine has tried yet). Releases with two ports also wrote "direct, without lanes"."""
     host: str
-    """This peer's host as others see it; empty while unknown."""
+    """This peer's host as others see it. It is empty while that is unknown."""
     relays: tuple[str, ...]
     """The peers that relay connections to this one, if it cannot be dialled."""
     asked: int
@@ -48,11 +48,11 @@ class Reachable(Event, frozen=True, kw_only=True):
     port: int = 0
     """The TCP port that this peer listens on."""
     proxy: str = ""
-    """HOST:PORT of the proxy, if this peer goes through one."""
+    """The proxy's HOST:PORT, if this peer goes through one."""
 
 
 class Traffic(Event, frozen=True, kw_only=True):
-    """Measured bytes that this node has sent and received since it started, without TCP/IP headers."""
+    """The measured bytes that this node has sent and received since it started, without TCP/IP headers."""
 
     bytes: int
     bytes_per_day: int
@@ -65,13 +65,13 @@ class StateReady(Event, frozen=True, kw_only=True):
     round: int
     digest: str
     source: str
-    """"disk", "replay" or "download"."""
+    """Where the state came from: "disk", "replay" or "download"."""
     bytes_received: int
     seconds: float
 
 
 class ShardReady(Event, frozen=True, kw_only=True):
-    """A shard of the run's own text has arrived, whole and checked. This peer trains on it next."""
+    """A shard of the run's shared corpus has arrived and was verified. This peer trains on it next."""
 
     corpus: str
     shard: int
@@ -93,7 +93,7 @@ class StateProgress(Event, frozen=True, kw_only=True):
 
     round: int
     pieces: int
-    """Verified pieces."""
+    """The number of pieces that have arrived and were verified."""
     pieces_total: int
     bytes_total: int
     bytes_received: int
@@ -117,7 +117,7 @@ class ClockWrong(Event, frozen=True, kw_only=True):
     ahead_s: float
     """Seconds by which this clock is ahead of the median of theirs. It is negative if this clock is behind."""
     peers: int
-    """Peers that were asked and answered."""
+    """The number of peers that answered when asked for the time."""
 
 
 class CheckpointSaved(Event, frozen=True, kw_only=True):
@@ -149,15 +149,15 @@ class CheckpointBudget(Event, frozen=True, kw_only=True):
 
 
 class CheckpointsGivenUp(Event, frozen=True, kw_only=True):
-    """An auxiliary peer has removed older checkpoints, since its disk is nearly full."""
+    """An auxiliary peer has removed the older checkpoints of these `rounds`, because its disk is nearly full."""
 
     rounds: tuple[int, ...]
     left: int
-    """Checkpoints that it still has."""
+    """The number of checkpoints that it still has."""
 
 
 class IslandBegan(Event, frozen=True, kw_only=True):
-    """Too few voters answer to commit a round, because either they or this peer have lost their connection."""
+    """A network partition has begun: too few voters answer to commit a round, because they or this peer are cut off."""
 
     round: int
     present: float
@@ -167,15 +167,15 @@ class IslandBegan(Event, frozen=True, kw_only=True):
     missing: tuple[str, ...]
     """The voting peers that do not answer or cannot be dialled. Enough of them must come back."""
     trains: bool
-    """Whether the charter lets this peer train on locally meanwhile."""
+    """Whether the charter lets this peer continue to train locally in the meantime."""
 
 
 class IslandEnded(Event, frozen=True, kw_only=True):
-    """The quorum is back, or this peer has caught up with it."""
+    """The network partition has ended, because the quorum is back or this peer has caught up with it."""
 
     round: int
     updates: int
-    """Times that the trainer went on locally. Those steps are in the next update, or an `UpdateLate` follows."""
+    """How often the trainer continued locally. Those steps are in the next update, unless an `UpdateLate` follows."""
 
 
 class Restarted(Event, frozen=True, kw_only=True):
@@ -190,7 +190,7 @@ class Restarted(Event, frozen=True, kw_only=True):
 
 
 class RolledBack(Event, frozen=True, kw_only=True):
-    """Founders have taken the run back to an earlier round. This peer follows them."""
+    """The founders have rolled the run back to an earlier round, and this peer follows them."""
 
     term: int
     round: int
@@ -214,7 +214,7 @@ class ChainSwitched(Event, frozen=True, kw_only=True):
     to_round: int
     rounds_lost: int
     weight_lost: int
-    """Contributions that the lost rounds had counted, one per member and round."""
+    """The contributions that the lost rounds had counted, one per member and round."""
     weight_won: int
     """The same for the new chain, since the fork."""
     reason: str
@@ -247,11 +247,11 @@ class FrameRefused(Event, frozen=True, kw_only=True):
 
 
 class SentTo(msgspec.Struct, frozen=True, kw_only=True):
-    """Bytes that went to one peer."""
+    """The bytes that this node has sent to one peer."""
 
     peer: str
     region: str
-    """Empty if unknown, as for a bootstrap node."""
+    """The peer's region. It is empty if unknown, as for a bootstrap node."""
     bytes: int
 
 
@@ -261,17 +261,17 @@ class BytesOut(Event, frozen=True, kw_only=True):
     round: int
     by_kind: dict[str, int]
     peers: int
-    """Peers with an entry in the DHT, this one included."""
+    """The number of peers with an entry in the DHT, including this one."""
     sent_to: tuple[SentTo, ...] = ()
     """The 64 recipients that got the most bytes, in descending order. Bytes to the DHT are left out."""
     inside_bytes: int = 0
-    """To peers of this peer's region."""
+    """The bytes sent to peers in this peer's region."""
     across_bytes: int = 0
-    """To peers of other regions. Bootstrap nodes have no region, so bytes to them are in neither count."""
+    """The bytes sent to peers in other regions. Bootstrap nodes have no region, so they are in neither count."""
 
 
 class DirectoryKept(Event, frozen=True, kw_only=True):
-    """The DHT records that this node keeps or caches. Comes when their number has changed."""
+    """The number of DHT entries that this node stores or caches has changed to `records`."""
 
     records: int
 
@@ -281,21 +281,21 @@ class FirstCounted(Event, frozen=True, kw_only=True):
 
     round: int
     seconds: float
-    """From the start of the command (`tapestry join`, `swarm.join`) to the commit."""
+    """The time from the start of the command (`tapestry join`, `swarm.join`) to the commit."""
     imports_s: float
-    """Until the node had finished its imports."""
+    """The time until the node had finished its imports."""
     daemon_s: float
-    """Until p2pd ran and was connected to one of the addresses to join at."""
+    """The further time until p2pd was running and connected to one of the addresses to join at."""
     charter_s: float
-    """Until the charter was fetched and verified."""
+    """The further time until the charter was fetched and verified."""
     directory_s: float
-    """Until this peer was in the DHT."""
+    """The further time until this peer was in the DHT."""
     state_s: float
-    """Until this peer had a verified Shared Base."""
+    """The further time until this peer had a verified Shared Base."""
     steps_s: float
-    """Until this peer's first update, including the rest of its trainer's start."""
+    """The further time until this peer's first update, including the rest of its trainer's start."""
     round_s: float
-    """Until the commit that counted an update of this peer."""
+    """The further time until the commit that counted an update of this peer."""
     trainer_imports_s: float
     """The built-in trainer's import time, which overlaps the other parts. It is 0 for your own script."""
 

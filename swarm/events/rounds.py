@@ -1,4 +1,4 @@
-"""Events of training, of the gate, and of rounds."""
+"""Defines the events of training, of the data policy, and of rounds and their checks."""
 
 from typing import Literal
 
@@ -14,7 +14,7 @@ class TrainerReady(Event, frozen=True, kw_only=True):
 
 
 UNKNOWN_LOSS = float("nan")
-"""The loss if a trainer reports none, or no finite number. JSON has no NaN, so the field is left out there."""
+"""The loss if a trainer reports none, or one that is not finite. JSON has no NaN, so the field is then left out."""
 
 
 class TrainingProgress(Event, frozen=True, kw_only=True, omit_defaults=True):
@@ -75,17 +75,17 @@ class HeldOutLoss(Event, frozen=True, kw_only=True):
     """The loss of a Shared Base on text that this peer never trains on."""
 
     round: int
-    """The round that made this base; 0 is the state that the run began from."""
+    """The round that produced this base, or 0 for the initial weights."""
     loss: float
-    """In nats per token, like the loss of inner steps."""
+    """The loss in nats per token, like that of inner steps."""
 
 
 class PrivacySpent(Event, frozen=True, kw_only=True):
-    """The privacy budget spent on this peer's data, over all rounds. Comes with each update."""
+    """The privacy budget spent on this peer's data, over all rounds. It accompanies each update."""
 
     round: int
     unit: str
-    """"sequence", "document" or "conversation": the kind of record that is protected."""
+    """The kind of example that is protected: "sequence", "document" or "conversation"."""
     epsilon: float
     delta: float
     budget: float
@@ -97,7 +97,7 @@ class PrivacySpent(Event, frozen=True, kw_only=True):
 
 
 class PrivacyBudgetSpent(Event, frozen=True, kw_only=True):
-    """One more step would exceed the privacy budget: this peer trains no more, and still receives results."""
+    """One more step would exceed the privacy budget, so this peer stops training. It still receives results."""
 
     round: int
     epsilon: float
@@ -112,20 +112,20 @@ class UpdateDenied(Event, frozen=True, kw_only=True):
     """A reason code from the table "Policies and outgoing data". A code never changes its meaning."""
     reason: str
     policy: str = ""
-    """Hex digest of the policy that denied it."""
+    """The hex digest of the policy that denied it."""
 
 
 class PolicyInForce(Event, frozen=True, kw_only=True):
     """The policy that binds this peer's updates from here on. The ledger has an entry with the same digest."""
 
     policy: str
-    """Hex SHA-256 of the policy file's canonical form; empty if there is none."""
+    """The hex SHA-256 of the policy file's canonical form. It is empty if there is no such file."""
     label: str
     """The strictest label of this peer's data."""
     uses: tuple[str, ...]
     """The uses that are allowed for all of this peer's data."""
     privacy: tuple[str, ...]
-    """Protections that the policy demands and that are in force."""
+    """The protections that the policy demands and that are in force."""
     datasets: int
 
 
@@ -135,7 +135,7 @@ class UpdateLate(Event, frozen=True, kw_only=True):
     round: int
     tokens: int
     kept: bool
-    """Whether the steps go into the next round; otherwise they are dropped."""
+    """Whether the steps go into the next round. Otherwise they are dropped."""
     reason: str
 
 
@@ -151,17 +151,17 @@ class TrainerSetUp(Event, frozen=True, kw_only=True):
     """The built-in trainer's device and settings. It is repeated if the micro-batch or the memory mode is lowered."""
 
     device: str
-    """"cpu", or as torch calls the accelerator: "cuda" (ROCm as well), "mps" or "xpu"."""
+    """The type of device as torch names it: "cpu", "cuda" (also for ROCm), "mps" or "xpu"."""
     name: str
     memory_bytes: int
     precision: str
-    """"fp32", "bf16" or "fp16" (with loss scaling), for the forward and backward pass."""
+    """The precision of the forward and backward pass: "fp32", "bf16" or "fp16" (with loss scaling)."""
     micro_batch: int
-    """Sequences in memory at once. Gradients are accumulated over as many micro-batches as make a batch."""
+    """The number of sequences in memory at once. Gradients are accumulated over the micro-batches of a batch."""
     batch: int
     reason: str
     rung: str = "float32"
-    """How the trained weights are held: "float32", "lean" or "streamed"."""
+    """The memory mode, which says how the trained weights are held: "float32", "lean" or "streamed"."""
 
 
 class StepsSkipped(Event, frozen=True, kw_only=True):
@@ -169,9 +169,9 @@ class StepsSkipped(Event, frozen=True, kw_only=True):
 
     round: int
     steps: int
-    """Steps left out since the trainer started."""
+    """The number of steps skipped since the trainer started."""
     in_a_row: int
-    """Steps left out since the last one that was made."""
+    """The number of steps skipped since the last one that succeeded."""
 
 
 class AttemptStarted(Event, frozen=True, kw_only=True):
@@ -205,7 +205,7 @@ class RosterReady(Event, frozen=True, kw_only=True):
     peers: tuple[str, ...]
     form_s: float
     capped: tuple[str, ...] = ()
-    """Members whose weight the charter's cap has cut."""
+    """The members whose weight was reduced by the charter's cap."""
 
 
 class PeerLost(Event, frozen=True, kw_only=True):
@@ -244,7 +244,7 @@ class SecureSumEnded(Event, frozen=True, kw_only=True):
     """A reason code from the table "Failed secure sums". A code never changes its meaning."""
     reason: str
     is_spent: bool
-    """Whether this peer had revealed its self-mask. If so, it discards the update and trains on from the base."""
+    """Whether this peer had revealed its self-mask. If so, it discards the update and resumes from the base."""
 
 
 class RoundCommitted(Event, frozen=True, kw_only=True):
@@ -254,9 +254,9 @@ class RoundCommitted(Event, frozen=True, kw_only=True):
     attempt: int
     peers: tuple[str, ...]
     contributors: tuple[str, ...]
-    """Peers counted in at least one chunk."""
+    """The peers whose update was counted in at least one chunk."""
     voters: int
-    """Peers that vote on the next round, witnesses included."""
+    """The number of peers that vote on the next round, including witnesses."""
     state_digest: str
     seconds: float
     """The time from this peer's first attempt at the round until it had the new base."""
@@ -266,11 +266,11 @@ class RoundCommitted(Event, frozen=True, kw_only=True):
     is_thin: bool = False
     """Whether losing one of these voters can leave no quorum."""
     empty: tuple[str, ...] = ()
-    """Contributors whose update had no tokens, such as those whose trainer waits for memory."""
+    """The contributors whose update had no tokens, such as those whose trainer is waiting for memory."""
 
     @property
     def trained(self) -> tuple[str, ...]:
-        """The contributors that people count."""
+        """The contributors that actually trained, which are the ones that displays count."""
         return tuple(peer for peer in self.contributors if peer not in self.empty)
 
 
@@ -284,7 +284,7 @@ class RoundRejected(Event, frozen=True, kw_only=True):
     """The votes in favour. Each member has one vote, which is split among those of its peers that voted."""
     rejecting: float
     silent: int
-    """Members that gave no vote. The charter says how they are counted."""
+    """The number of members that cast no vote. The charter says how they are counted."""
     state_digest: str
     seconds: float
 
@@ -345,18 +345,18 @@ class OwnerBarred(Event, frozen=True, kw_only=True):
 
 
 class Audited(Event, frozen=True, kw_only=True):
-    """At this peer's request, `auditor` has tested whether some updates came from the text that they claim."""
+    """At this peer's request, `auditor` has made a spot check of whether updates came from the text that they claim."""
 
     round: int
     auditor: str
     t: dict[str, float]
-    """Each audited peer's t statistic. Above 3 suggests real training, but a verdict takes several audits."""
+    """Each checked peer's t statistic. Above 3 suggests real training, but a verdict takes several spot checks."""
     seconds: float
-    """The computing time that the auditor reports for the audit."""
+    """The computing time that the checker reports for the spot check."""
 
 
 class AuditVerdict(Event, frozen=True, kw_only=True):
-    """This round's commit record states that a peer has passed or failed its audits."""
+    """This round's commit record states that a peer has passed or failed its spot checks."""
 
     round: int
     peer: str

@@ -204,7 +204,7 @@ def _make_supplies(config: NodeConfig, engine: Engine, downloads: "Downloads") -
         ShardSupply(
             run_id=engine.run_info.id,
             caller=engine.caller,
-            giver=engine.corpus_server,
+            server=engine.corpus_server,
             node=node,
             folder=state / CORPORA_NAME,
             scratch=folder,

@@ -161,7 +161,7 @@ class ModelDownload:
         self._say(f"asking for the model of round {round_number}")
         partial = await self._partials.open(target)
         partial.held.update(unwanted)  # pieces that count as held are not asked for
-        download = Download(run, self._caller, self._partials, target, set(self._partials.liars), see)
+        download = Download(run, self._caller, self._partials, target, set(self._partials.bad_sources), see)
         vectors = await download.run(list(self.chain.donors))
         partial.held.difference_update(unwanted)
         return None if vectors is None else vectors[:count]

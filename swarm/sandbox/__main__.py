@@ -1,4 +1,8 @@
-"""Starts the launcher. `start.py` runs this folder without site packages: importing all of `swarm` takes too long."""
+"""The entry point of the launcher's process, which `start.py` runs without site packages.
+
+Importing all of `swarm` would take too long, so an empty stand-in for that package gives access to `swarm.sandbox`
+alone.
+"""
 
 import sys
 import types
@@ -8,6 +12,6 @@ package = types.ModuleType("swarm")
 package.__path__ = [str(Path(__file__).resolve().parents[1])]
 sys.modules["swarm"] = package
 
-from swarm.sandbox.launcher import main  # noqa: E402 - found through the folder above
+from swarm.sandbox.launcher import main  # noqa: E402 - needs the stand-in above
 
 main()

@@ -1,4 +1,7 @@
-"""System calls that Python has no function for, on x86-64 and 64-bit Arm. Light: standard library only."""
+"""Makes the Linux system calls that Python has no function for, on x86-64 and 64-bit Arm.
+
+The launcher imports this module without site packages, so it uses only the standard library.
+"""
 
 import ctypes
 import os
@@ -10,8 +13,9 @@ from pathlib import Path
 
 MACHINE = platform.machine()
 LIBC = ctypes.CDLL(None, use_errno=True)
-"""Loaded before any fork: loading is not safe after one."""
+"""The C library. It is loaded at import, because loading is not safe after a fork."""
 _COLUMN = {"x86_64": 0, "aarch64": 1}.get(MACHINE)
+"""The position of this processor's numbers in `_NUMBERS`, or None if they are not known."""
 
 _NUMBERS: dict[str, tuple[int, int]] = {
     "accept": (43, 202),
@@ -75,6 +79,7 @@ _NUMBERS: dict[str, tuple[int, int]] = {
     "unshare": (272, 97),
     "userfaultfd": (323, 282),
 }
+"""The number of each system call on x86-64 and on 64-bit Arm."""
 
 _PR_SET_PDEATHSIG = 1
 _PR_SET_DUMPABLE = 4
@@ -84,72 +89,82 @@ _PR_SET_NO_NEW_PRIVS = 38
 _PR_CAP_AMBIENT = 47
 _PR_CAP_AMBIENT_CLEAR_ALL = 4
 _NO_ROOT_LOCKED = 0x2F
-"""Gives root's user id and set-user-id programs no special rights; this cannot be taken back (SECBIT_*)."""
+"""The SECBIT_* flags that permanently deny special rights to root's user id and to set-user-id programs."""
 _CAPABILITY_VERSION_3 = 0x20080522
+_MAX_CAPABILITIES = 64
 _SIGKILL = 9
-_AF_INET, _SOCK_DGRAM = 2, 2
-_SIOCSIFFLAGS, _IFF_UP = 0x8914, 1
+_AF_INET = 2
+_SOCK_DGRAM = 2
+_SIOCSIFFLAGS = 0x8914
+_IFF_UP = 1
 
 
 def is_supported() -> bool:
-    """Whether this is Linux on a processor whose system call numbers are known here."""
+    """Return whether this is Linux on a processor whose system call numbers are known here."""
     return sys.platform == "linux" and _COLUMN is not None
 
 
 def syscall_number(name: str) -> int:
+    """Return a system call's number on this processor."""
     assert _COLUMN is not None, "asked is_supported first"
     return _NUMBERS[name][_COLUMN]
 
 
 def system_call(name: str, *arguments: int | bytes | None) -> int:
-    """Makes a system call; bytes are passed as a pointer to them. Raises OSError."""
-    converted = [ctypes.c_long(each) if isinstance(each, int) else ctypes.c_char_p(each) for each in arguments]
+    """Make a system call and return its result. Bytes are passed as a pointer to them. Raises OSError."""
+    converted = [ctypes.c_long(value) if isinstance(value, int) else ctypes.c_char_p(value) for value in arguments]
     return check_result(LIBC.syscall(ctypes.c_long(syscall_number(name)), *converted), name)
 
 
 def prctl(option: int, *arguments: int) -> int:
-    """Calls the C function. Raises OSError."""
-    values = [ctypes.c_ulong(each) for each in (*arguments, 0, 0, 0, 0)[:4]]
-    return check_result(LIBC.prctl(option, *values), "prctl")
+    """Call prctl(2), with zeros for the arguments that are left out. Raises OSError."""
+    padded = (*arguments, 0, 0, 0, 0)[:4]
+    return check_result(LIBC.prctl(option, *map(ctypes.c_ulong, padded)), "prctl")
 
 
 def die_with_parent(by: int = _SIGKILL) -> None:
-    """Has this process get a signal when the thread that forked it ends (Linux)."""
+    """Have the kernel send this process the signal `by` when the thread that forked it ends. Linux only."""
     if sys.platform == "linux":
         prctl(_PR_SET_PDEATHSIG, by)
 
 
 def forbid_new_privileges() -> None:
-    """Keeps programs that this process starts from gaining rights by set-user-id bits or file capabilities."""
+    """Keep the programs that this process starts, such as sudo, from gaining rights by set-user-id or capabilities."""
     prctl(_PR_SET_NO_NEW_PRIVS, 1)
 
 
 def hide_memory() -> None:
-    """Keeps processes without capabilities from tracing this one or opening its memory, until it calls `exec`."""
+    """Keep processes without capabilities from tracing this one or opening its memory, until it calls `exec`."""
     prctl(_PR_SET_DUMPABLE, 0)
 
 
 def nice_session(nice: int) -> None:
-    """Linux shares processors among sessions first, whatever the priority of their processes. Raises OSError."""
-    prctl(_PR_SET_DUMPABLE, 1)  # a hidden process's files are root's
+    """Lower the priority of this process's session, and leave its memory hidden. Raises OSError.
+
+    Linux divides processor time among sessions first, so lowering the process's own priority is not enough.
+    """
+    prctl(_PR_SET_DUMPABLE, 1)  # While a process is hidden, its files in /proc belong to root.
     with suppress(OSError):
         Path("/proc/self/autogroup").write_text(str(nice))
     hide_memory()
 
 
 def drop_capabilities() -> None:
-    """Gives up every capability, and the means to get one back. Raises OSError."""
-    with suppress(OSError):  # an ordinary user has none to give up, and numbers end where the kernel's capabilities do
+    """Give up every capability and every way to regain one, so that even root cannot undo a sandbox. Raises OSError."""
+    # This fails for an ordinary user, who has nothing to give up, and after the last capability that the kernel knows.
+    with suppress(OSError):
         prctl(_PR_SET_SECUREBITS, _NO_ROOT_LOCKED)
-        for capability in range(64):
+        for capability in range(_MAX_CAPABILITIES):
             prctl(_PR_CAPBSET_DROP, capability)
     prctl(_PR_CAP_AMBIENT, _PR_CAP_AMBIENT_CLEAR_ALL)
+
     header = struct.pack("=Ii", _CAPABILITY_VERSION_3, 0)
-    system_call("capset", header, bytes(24))
+    empty_sets = bytes(24)  # The effective, permitted and inheritable sets, with 64 bits each.
+    system_call("capset", header, empty_sets)
 
 
 def start_loopback() -> None:
-    """Starts the only interface of a new network namespace: 127.0.0.1 and ::1 answer from now on. Raises OSError."""
+    """Bring up the only interface of a new network namespace, so that 127.0.0.1 and ::1 answer. Raises OSError."""
     descriptor = system_call("socket", _AF_INET, _SOCK_DGRAM, 0)
     try:
         system_call("ioctl", descriptor, _SIOCSIFFLAGS, struct.pack("=16sH22x", b"lo", _IFF_UP))
@@ -158,7 +173,7 @@ def start_loopback() -> None:
 
 
 def check_result(result: int, name: str) -> int:
-    """Returns the result of a C function. Raises OSError if the result is an error."""
+    """Return the result of a C function, or raise OSError with `name` as its file name if the function failed."""
     if result < 0:
         code = ctypes.get_errno()
         raise OSError(code, os.strerror(code), name)

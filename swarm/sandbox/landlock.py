@@ -1,7 +1,10 @@
-"""Restricts a process to a list of folders and files; everything else is denied (Landlock).
+"""Restricts a process to a list of files and folders with Landlock, the Linux security module for unprivileged use.
 
-One process builds a ruleset. A process forked from it can put the rules on just before it starts a program, so that the
-program never runs without them. They stay in force for everything started later.
+Landlock denies every file access that no rule allows. It protects a trainer's host even where namespaces are not
+available, and it keeps a node, which has the network, away from the data.
+
+One process builds a ruleset. A process forked from it can apply the rules just before it executes a program, so that
+the program never runs without them. They cannot be lifted, and all later children inherit them.
 """
 
 import errno
@@ -14,47 +17,60 @@ from typing import NamedTuple
 from swarm.sandbox.kernel import forbid_new_privileges, is_supported, system_call
 
 MIN_ABI = 2
-"""Linux 5.19; before it, files cannot be renamed from folder to folder at all, which a state folder needs."""
+"""The version in Linux 5.19. Earlier ones forbid moving a file to another folder, which a state folder needs."""
 
-_EXECUTE, _WRITE_FILE, _READ_FILE, _READ_DIR = 1, 2, 4, 8
-_REMOVE_FILE, _MAKE_FILE, _MAKE_SOCK = 1 << 5, 1 << 8, 1 << 9
-_TRUNCATE, _IOCTL_DEVICE = 1 << 14, 1 << 15
-_OF_A_FILE = _EXECUTE | _WRITE_FILE | _READ_FILE | _TRUNCATE | _IOCTL_DEVICE
-"""Rights that a file can have; the others are a folder's."""
+# The kernel's access rights, LANDLOCK_ACCESS_FS_*.
+_EXECUTE = 1 << 0
+_WRITE_FILE = 1 << 1
+_READ_FILE = 1 << 2
+_READ_DIR = 1 << 3
+_REMOVE_FILE = 1 << 5
+_MAKE_FILE = 1 << 8
+_MAKE_SOCK = 1 << 9
+_TRUNCATE = 1 << 14
+_IOCTL_DEVICE = 1 << 15
+_FILE_RIGHTS = _EXECUTE | _WRITE_FILE | _READ_FILE | _TRUNCATE | _IOCTL_DEVICE
+"""The rights that apply to a file. The kernel accepts the others only for folders."""
 _ALL_BY_ABI = {2: (1 << 14) - 1, 3: (1 << 15) - 1, 4: (1 << 15) - 1}
 _ALL = (1 << 16) - 1
-_NETWORK_SINCE, _SCOPES_SINCE = 4, 6
+"""Every right that a version of Landlock knows. Later versions than those in the table know `_ALL`."""
+
+_NETWORK_SINCE = 4
+_SCOPES_SINCE = 6
+"""The first versions that can restrict TCP, and contact with other processes."""
 _ALL_TCP = 3
+"""Binding and connecting."""
 _ALL_SCOPES = 3
-"""Abstract unix sockets and signals of processes outside."""
+"""Connecting to the abstract unix sockets of processes outside, and sending signals to them."""
 _VERSION_FLAG = 1
 _PATH_BENEATH = 1
 
 
 class Rules(NamedTuple):
-    """Paths with everything below them; those that do not exist are left out."""
+    """The paths that a process may use, each including everything below it. Paths that do not exist are ignored."""
 
     run: tuple[str, ...] = ()
-    """May be read and executed."""
+    """Programs and libraries, which may be read and executed."""
     read: tuple[str, ...] = ()
+    """Paths that may only be read."""
     write: tuple[str, ...] = ()
-    """May be read, written, made and removed."""
+    """Folders in which files may be read, written, created and removed, but not executed."""
     use: tuple[str, ...] = ()
-    """Devices, and folders of them: may be read and written."""
+    """Devices and folders of devices, which may be read, written and controlled by ioctl."""
     sockets: tuple[str, ...] = ()
-    """Unix sockets may be made here, and files removed; nothing may be read."""
+    """Folders in which unix sockets may be created and files removed, but nothing may be read."""
     write_into: tuple[str, ...] = ()
-    """Files here may be read and written; none may be made or removed."""
+    """Folders whose existing files may be read and written, but where none may be created or removed."""
     share: tuple[str, ...] = ()
-    """Plain files here may be made, read, written and removed, by name: the folder may not be listed."""
+    """Folders shared with other programs. Plain files there may be used by name, but the folder may not be listed."""
     without_tcp: bool = False
-    """Denies TCP, where the kernel can do that."""
+    """Whether to deny TCP, if the kernel can."""
     without_others: bool = False
-    """Denies abstract unix sockets of other processes and signals to them, where the kernel can do that."""
+    """Whether to deny other processes' abstract unix sockets and signals to those processes, if the kernel can."""
 
 
 def abi() -> int:
-    """The kernel's version of Landlock; 0 without it."""
+    """Return the kernel's version of Landlock, or 0 if it is not available."""
     if not is_supported():
         return 0
     try:
@@ -66,23 +82,28 @@ def abi() -> int:
 
 
 def make_ruleset(rules: Rules) -> int:
-    """A descriptor of the rules, for `restrict_self`; it closes when this process starts a program. Raises OSError."""
+    """Return a descriptor of the rules for `restrict_self`. It closes when a program is executed. Raises OSError."""
     version = abi()
     if version < MIN_ABI:
         raise OSError(errno.EOPNOTSUPP, "no Landlock")
-    every = _ALL_BY_ABI.get(version, _ALL)
-    network = _ALL_TCP if rules.without_tcp and version >= _NETWORK_SINCE else 0
-    scopes = _ALL_SCOPES if rules.without_others and version >= _SCOPES_SINCE else 0
-    size = 24 if version >= _SCOPES_SINCE else 16 if version >= _NETWORK_SINCE else 8
-    ruleset = system_call("landlock_create_ruleset", struct.pack("=QQQ", every, network, scopes)[:size], size, 0)
+
+    # Landlock restricts only the rights that a ruleset declares, so declare all that this kernel knows.
+    all_rights = _ALL_BY_ABI.get(version, _ALL)
+    attributes = struct.pack("=Q", all_rights)
+    if version >= _NETWORK_SINCE:
+        attributes += struct.pack("=Q", _ALL_TCP if rules.without_tcp else 0)
+    if version >= _SCOPES_SINCE:
+        attributes += struct.pack("=Q", _ALL_SCOPES if rules.without_others else 0)
+    ruleset = system_call("landlock_create_ruleset", attributes, len(attributes), 0)
+
     try:
-        _allow(ruleset, rules.run, (_READ_FILE | _READ_DIR | _EXECUTE) & every)
-        _allow(ruleset, rules.read, (_READ_FILE | _READ_DIR) & every)
-        _allow(ruleset, rules.write, every & ~_EXECUTE)
-        _allow(ruleset, rules.write_into, (_READ_FILE | _READ_DIR | _WRITE_FILE | _TRUNCATE) & every)
-        _allow(ruleset, rules.share, (_MAKE_FILE | _READ_FILE | _WRITE_FILE | _TRUNCATE | _REMOVE_FILE) & every)
-        _allow(ruleset, rules.use, (_READ_FILE | _READ_DIR | _WRITE_FILE | _IOCTL_DEVICE) & every)
-        _allow(ruleset, rules.sockets, (_MAKE_SOCK | _REMOVE_FILE) & every)
+        _allow(ruleset, rules.run, (_READ_FILE | _READ_DIR | _EXECUTE) & all_rights)
+        _allow(ruleset, rules.read, (_READ_FILE | _READ_DIR) & all_rights)
+        _allow(ruleset, rules.write, all_rights & ~_EXECUTE)
+        _allow(ruleset, rules.write_into, (_READ_FILE | _READ_DIR | _WRITE_FILE | _TRUNCATE) & all_rights)
+        _allow(ruleset, rules.share, (_MAKE_FILE | _READ_FILE | _WRITE_FILE | _TRUNCATE | _REMOVE_FILE) & all_rights)
+        _allow(ruleset, rules.use, (_READ_FILE | _READ_DIR | _WRITE_FILE | _IOCTL_DEVICE) & all_rights)
+        _allow(ruleset, rules.sockets, (_MAKE_SOCK | _REMOVE_FILE) & all_rights)
     except BaseException:
         os.close(ruleset)
         raise
@@ -90,20 +111,22 @@ def make_ruleset(rules: Rules) -> int:
 
 
 def restrict_self(ruleset: int) -> None:
-    """Puts the rules on this thread and on all it starts, for good. Raises OSError."""
-    forbid_new_privileges()
+    """Permanently apply a ruleset to this thread and to everything that it starts. Raises OSError."""
+    forbid_new_privileges()  # The kernel requires this of an unprivileged process.
     system_call("landlock_restrict_self", ruleset, 0)
 
 
 def _allow(ruleset: int, paths: Iterable[str], rights: int) -> None:
+    """Add a rule that grants `rights` for each path and everything below it."""
     for path in paths:
         try:
             descriptor = os.open(path, os.O_PATH | os.O_CLOEXEC)
         except (FileNotFoundError, NotADirectoryError, PermissionError):
-            continue  # a path that does not exist, or cannot be reached anyway, needs no permission
+            continue  # A path that does not exist, or cannot be reached anyway, needs no rule.
+
         try:
-            folder = stat.S_ISDIR(os.fstat(descriptor).st_mode)
-            granted = rights if folder else rights & _OF_A_FILE
+            is_folder = stat.S_ISDIR(os.fstat(descriptor).st_mode)
+            granted = rights if is_folder else rights & _FILE_RIGHTS
             if granted:
                 rule = struct.pack("=Qi", granted, descriptor)
                 system_call("landlock_add_rule", ruleset, _PATH_BENEATH, rule, 0)

@@ -1,11 +1,15 @@
-"""Starts a program that the kernel keeps from everything it was not given. Runs in a small process of its own.
+"""Builds a sandbox and starts a program inside it. This module runs in a small process of its own (`start.py`).
 
-    launcher      the process that was started: new namespaces, then waits and ends as the program did
-      guard       process 1 of the PID namespace: new root, no capabilities, system call filter; waits for the program
-        program   puts on Landlock as well, and only then becomes the command
+The sandbox is built in three nested processes:
 
-Layers that the host refuses are left out, and so are those above the highest level that was asked for. The three
-processes exist at every level, so that nothing outlives the launcher. Imports only modules that load in milliseconds.
+    launcher      enters new namespaces, then waits, and exits as the program did
+      guard       is process 1 of the PID namespace; switches to the new root, drops all capabilities, installs the
+                  system call filter, and waits for the program
+        program   applies Landlock as well, and only then executes the command
+
+Layers that the host refuses are left out, as are those above the highest level that was requested. Each step notes its
+failure in a dictionary `missing`, from which the level is finally derived. All three processes exist at every level, so
+that nothing outlives the launcher. For a quick start, this module imports only what loads in milliseconds.
 """
 
 import json
@@ -24,148 +28,176 @@ from swarm.sandbox.namespaces import Namespaces
 from swarm.sandbox.spec import CAUSE, FAILED, Spec
 
 _MAX_SPEC_BYTES = 1 << 24
-_LONGEST_TEMPORARY = 60
-"""The kernel takes 107 bytes as the path of a socket, and `multiprocessing` adds up to 40 to the temporary folder's."""
+_MAX_STATUS_BYTES = 16
+_MAX_TMPDIR_BYTES = 60
+"""The kernel allows 107 bytes for a socket's path, and `multiprocessing` adds up to 40 to the temporary folder's."""
 
 
 def main() -> NoReturn:
-    """Reads the specification from standard input, and starts the program that it names; never returns."""
+    """Read the `Spec` from standard input, run its program in a sandbox, and exit with the program's status."""
     with open(0, "rb", closefd=False) as file:
         spec = Spec.decode(file.read(_MAX_SPEC_BYTES))
     kernel.die_with_parent()
-    if os.getppid() != spec.parent_pid:
+    if os.getppid() != spec.parent_pid:  # The parent died before the line above took effect.
         os._exit(FAILED)
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):  # all processes get them: our parent ends us
+
+    # These signals reach every process of a terminal or service, but it is up to our parent to end us.
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
-    _keep_only(spec)
-    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # a core file would hold the data
+    _close_other_descriptors(spec)
+    # A core dump would contain the data, and the system may store it outside the sandbox.
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+
     missing: dict[str, str] = {}
-    own = _enter_namespaces(spec, missing)
-    kernel.die_with_parent()  # anew: changing credentials can undo it
-    alive, launcher_holds = os.pipe()
-    told, tell = os.pipe()
-    guard = os.fork()
-    if guard == 0:
-        os.close(launcher_holds)
-        os.close(told)
-        _guard(spec, own, missing, alive, tell)
-    for descriptor in (alive, tell, *spec.descriptors):
+    entered = _enter_namespaces(spec, missing)
+    kernel.die_with_parent()  # A change of credentials can reset this.
+
+    # Nothing is written to the lifeline. It reaches its end when the launcher dies, which tells the guard.
+    lifeline_read, lifeline_write = os.pipe()
+    status_read, status_write = os.pipe()
+    guard_pid = os.fork()
+    if guard_pid == 0:
+        os.close(lifeline_write)
+        os.close(status_read)
+        _run_guard(spec, entered, missing, lifeline_read, status_write)
+
+    for descriptor in (lifeline_read, status_write, *spec.descriptors):
         os.close(descriptor)
-    if own.flags:
+    if entered.flags:
         kernel.drop_capabilities()
-    _stop_with_terminal(guard)
-    status = os.read(told, 16)
+    _forward_suspend(guard_pid)
+
+    program_status = os.read(status_read, _MAX_STATUS_BYTES)  # This is empty if the guard died first.
     with suppress(ProcessLookupError, PermissionError):
-        os.killpg(guard, signal.SIGKILL)  # the program's orphans
-    ended = os.waitpid(guard, 0)[1]
-    _end_like(int(status) if status else ended)
+        os.killpg(guard_pid, signal.SIGKILL)  # End any processes that the program left behind.
+    _, guard_status = os.waitpid(guard_pid, 0)
+    _exit_like(int(program_status) if program_status else guard_status)
 
 
-def _stop_with_terminal(guard: int) -> None:
-    """Passes Ctrl+Z on to the guard and the program, which have left the terminal."""
+def _forward_suspend(guard_pid: int) -> None:
+    """Pass Ctrl+Z on to the guard and the program, which are no longer attached to the terminal."""
 
-    def stop(number: int, frame: object) -> None:
+    def suspend(number: int, frame: object) -> None:
         with suppress(ProcessLookupError):
-            os.killpg(guard, signal.SIGSTOP)
-        os.kill(os.getpid(), signal.SIGSTOP)  # goes on behind this line when the terminal says so
+            os.killpg(guard_pid, signal.SIGSTOP)
+        os.kill(os.getpid(), signal.SIGSTOP)  # This returns when the shell resumes the job.
         with suppress(ProcessLookupError):
-            os.killpg(guard, signal.SIGCONT)
+            os.killpg(guard_pid, signal.SIGCONT)
 
-    signal.signal(signal.SIGTSTP, stop)
+    signal.signal(signal.SIGTSTP, suspend)
 
 
-def _keep_only(spec: Spec) -> None:
-    """Closes every descriptor but standard input (from now on empty), output, error and those of the specification."""
+def _close_other_descriptors(spec: Spec) -> None:
+    """Close all descriptors except the standard streams and those in `spec`, and make standard input empty.
+
+    No layer of the sandbox restricts a descriptor that is already open, so an inherited socket would be a way out.
+    """
     null = os.open(os.devnull, os.O_RDWR)
     os.dup2(null, 0)
     kept = {0, 1, 2, *spec.descriptors}
-    # Only open ones are closed, not all numbers up to the limit: there may be a billion.
+    # List the open ones rather than trying every number, because the limit may be a billion.
     for descriptor in _open_descriptors() - kept:
-        with suppress(OSError):  # the one that the list was read through
+        with suppress(OSError):  # The descriptor that the listing itself used is closed already.
             os.close(descriptor)
     for descriptor in spec.descriptors:
         os.set_inheritable(descriptor, True)
 
 
 def _open_descriptors() -> set[int]:
-    listed = Path("/proc/self/fd")
-    return {int(path.name) for path in (listed if listed.is_dir() else Path("/dev/fd")).iterdir()}
+    folder = Path("/proc/self/fd")
+    if not folder.is_dir():
+        folder = Path("/dev/fd")
+    return {int(path.name) for path in folder.iterdir()}
 
 
 def _enter_namespaces(spec: Spec, missing: dict[str, str]) -> Namespaces:
+    """Enter the best namespaces that the host allows, and return them."""
     if not kernel.is_supported():
         missing[levels.FILTERED] = f"no sandbox is built for {sys.platform} on {kernel.MACHINE}"
         return Namespaces()
     if spec.highest != levels.CONFINED:
         missing[levels.next_level(spec.highest)] = "no higher level was asked for"
-    own = namespaces.find(spec.highest, _view(spec), missing)
+
+    best = namespaces.find(spec.highest, _view(spec), missing)
     try:
-        own.enter()
+        best.enter()
     except OSError as error:
         _fail(f"the host refuses namespaces that it gave a moment ago ({error}): try again")
     if spec.highest != levels.NONE:
-        kernel.hide_memory()  # launcher and guard have no Landlock, and the program may see them in /proc
-    return own
+        # The launcher and the guard run without Landlock, so the program must not take control of them through /proc.
+        kernel.hide_memory()
+    return best
 
 
 def _view(spec: Spec) -> view.View:
     return view.View(spec.root, (*spec.run, *spec.read, *spec.files), spec.write)
 
 
-def _guard(spec: Spec, own: Namespaces, missing: dict[str, str], alive: int, tell: int) -> NoReturn:
-    """Builds the sandbox, starts the program inside it and waits for its end."""
-    # The kernel ends a PID namespace with its first process. Without one the guard must wake up, and end the others.
-    kernel.die_with_parent(signal.SIGKILL if own.has_processes else signal.SIGCONT)
-    if select.select([alive], [], [], 0)[0]:
-        os._exit(FAILED)  # the launcher died before it was being watched
-    os.setsid()  # else the program could slow down all that its terminal runs, through /proc/self/autogroup
+def _run_guard(spec: Spec, entered: Namespaces, missing: dict[str, str], lifeline: int, status_pipe: int) -> NoReturn:
+    """Build the sandbox, start the program inside it, and report the program's exit status to the launcher."""
+    # When the first process of a PID namespace dies, the kernel kills all others. Without such a namespace, the guard
+    # must instead survive the launcher and kill them itself, so it only asks to be woken in case it is suspended.
+    kernel.die_with_parent(signal.SIGKILL if entered.has_processes else signal.SIGCONT)
+    is_launcher_dead, _, _ = select.select([lifeline], [], [], 0)
+    if is_launcher_dead:
+        os._exit(FAILED)
+
+    # In the terminal's session, the program could slow down everything else there through /proc/self/autogroup.
+    os.setsid()
     with suppress(OSError):
         if spec.nice and os.nice(spec.nice) and kernel.is_supported():
             kernel.nice_session(spec.nice)
-    uncovered = _enter_view(spec, own) if own.has_view else ()
+
+    uncovered = _enter_view(spec, entered) if entered.has_view else ()
     if kernel.is_supported() and spec.highest != levels.NONE:
-        _filter_calls(_sockets(spec, own, uncovered), missing)
-    program = os.fork()
-    if program == 0:
-        os.close(alive)
-        os.close(tell)
-        _become_program(spec, own, missing, uncovered)
+        _filter_calls(_choose_sockets(spec, entered, uncovered), missing)
+
+    program_pid = os.fork()
+    if program_pid == 0:
+        os.close(lifeline)
+        os.close(status_pipe)
+        _become_program(spec, entered, missing, uncovered)
+
     for descriptor in (0, 1, 2, *spec.descriptors):
         os.close(descriptor)
-    threading.Thread(target=_end_with_launcher, args=(alive,), daemon=True).start()
-    ended, status = 0, 0
-    while ended != program:
-        ended, status = os.wait()
-    os.write(tell, str(status).encode())
-    os._exit(0)
+    threading.Thread(target=_end_with_launcher, args=(lifeline,), daemon=True).start()
+    while True:
+        pid, status = os.wait()  # As process 1, the guard also inherits and reaps the program's orphans.
+        if pid == program_pid:
+            os.write(status_pipe, str(status).encode())
+            os._exit(0)
 
 
-def _end_with_launcher(alive: int) -> None:
-    os.read(alive, 1)
+def _end_with_launcher(lifeline: int) -> None:
+    """Wait until the launcher dies, and then kill the guard's process group, including the program."""
+    os.read(lifeline, 1)
     os.killpg(0, signal.SIGKILL)
 
 
-def _enter_view(spec: Spec, own: Namespaces) -> tuple[str, ...]:
-    """Returns the folders in which other programs' sockets can be seen."""
+def _enter_view(spec: Spec, entered: Namespaces) -> tuple[str, ...]:
+    """Switch to the program's own file system, and return the folders in which other programs' sockets still work."""
     try:
-        uncovered = view.enter(_view(spec), has_processes=own.has_processes)
+        uncovered = view.enter(_view(spec), has_processes=entered.has_processes)
     except OSError as error:
         _fail(f"the host refuses a file system that it gave a moment ago ({error}): try again")
-    if len(os.environ.get("TMPDIR", "")) > _LONGEST_TEMPORARY:
+    if len(os.environ.get("TMPDIR", "")) > _MAX_TMPDIR_BYTES:
         os.environ["TMPDIR"] = view.SHORT_TMPDIR
     return uncovered
 
 
-def _sockets(spec: Spec, own: Namespaces, uncovered: tuple[str, ...]) -> seccomp.Sockets:
-    if own.has_view and not uncovered:
+def _choose_sockets(spec: Spec, entered: Namespaces, uncovered: tuple[str, ...]) -> seccomp.Sockets:
+    """Return the sockets that the program may use without being able to reach anything outside the sandbox."""
+    if entered.has_view and not uncovered:
         return seccomp.Sockets.ALL_OWN
+    # Other programs' unix sockets may be reachable. The filter cannot tell families apart in `connect`, so the program
+    # gets either unix sockets without connections, or connections without unix sockets.
     if spec.has_driver:
         return seccomp.Sockets.UNCONNECTED
-    return seccomp.Sockets.LOOPBACK if own.has_network else seccomp.Sockets.PAIRS
+    return seccomp.Sockets.LOOPBACK if entered.has_network else seccomp.Sockets.PAIRS
 
 
 def _filter_calls(sockets: seccomp.Sockets, missing: dict[str, str]) -> None:
-    """Drops all capabilities, and allows only the system calls that a trainer needs."""
+    """Give up the capabilities that built the sandbox and could undo it, and install the system call filter."""
     try:
         kernel.drop_capabilities()
         kernel.forbid_new_privileges()
@@ -174,26 +206,30 @@ def _filter_calls(sockets: seccomp.Sockets, missing: dict[str, str]) -> None:
         missing[levels.FILTERED] = f"the kernel has no system call filters ({error.strerror})"
 
 
-def _become_program(spec: Spec, own: Namespaces, missing: dict[str, str], uncovered: tuple[str, ...]) -> NoReturn:
-    """Completes the sandbox, tells the node the level reached, and becomes the program."""
-    done = "namespaces for users, network, mounts, processes and IPC, system calls filtered"
-    # Lower levels keep Landlock wherever the kernel has it: nothing else may guard their files.
-    wants_landlock = spec.highest == levels.CONFINED if own.has_processes else spec.highest != levels.NONE
+def _become_program(spec: Spec, entered: Namespaces, missing: dict[str, str], uncovered: tuple[str, ...]) -> NoReturn:
+    """Complete the sandbox, report its level to the node, and execute the command."""
+    applied = "namespaces for users, network, mounts, processes and IPC, system calls filtered"
+    # Lower levels use Landlock too wherever the kernel has it, because nothing else may be protecting the files there.
+    wants_landlock = spec.highest == levels.CONFINED if entered.has_processes else spec.highest != levels.NONE
     if kernel.is_supported() and wants_landlock:
         try:
-            _restrict_files(spec, own, missing)
-            done += f", Landlock {landlock.abi()}"
+            _restrict_files(spec, entered, missing)
+            applied += f", Landlock {landlock.abi()}"
         except OSError as error:
             missing[levels.CONFINED] = f"the host refuses Landlock ({error.filename}: {error.strerror})"
-    level, detail = levels.level_reached(missing, done)
+
+    level, detail = levels.level_reached(missing, applied)
     if uncovered:
-        lacks = "connections" if spec.has_driver else "unix sockets"
-        detail += f"; no {lacks}, because no overlay can be put over {uncovered[0]}"
+        unavailable = "connections" if spec.has_driver else "unix sockets"
+        detail += f"; no {unavailable}, because no overlay can be put over {uncovered[0]}"
     if not levels.is_enough(level, spec.required):
         _fail(levels.refusal(level, levels.with_remedy(level, detail), spec.required))
+
+    # This is the first message on the socket, and is written before any of the command's own code runs.
     message = json.dumps({"t": "Confined", "isolation": level, "detail": detail}).encode() + b"\n"
-    with suppress(BrokenPipeError):  # the node was stopped early, which the program finds out by itself
+    with suppress(BrokenPipeError):  # The node was stopped early, which the program will find out by itself.
         os.write(spec.control_fd, message)
+
     try:
         os.chdir(spec.folder if os.access(spec.folder, os.X_OK) else "/")
         os.execvp(spec.command[0], spec.command)
@@ -201,18 +237,22 @@ def _become_program(spec: Spec, own: Namespaces, missing: dict[str, str], uncove
         _fail(f"cannot start {spec.command[0]}: {error.strerror}")
 
 
-def _restrict_files(spec: Spec, own: Namespaces, missing: dict[str, str]) -> None:
+def _restrict_files(spec: Spec, entered: Namespaces, missing: dict[str, str]) -> None:
+    """Apply Landlock to this process, if the kernel has it. Raises OSError."""
     if landlock.abi() < landlock.MIN_ABI:
         missing[levels.CONFINED] = "the kernel has no Landlock"
         return
+
+    # Without a view, /tmp and /dev/shm are the host's, where the program could leave data for others to pick up.
+    private_temporary = view.TEMPORARY if entered.has_view else ()
     rules = landlock.Rules(
         run=spec.run,
         read=(*spec.read, *spec.files, "/proc"),
-        write=(*spec.write, *(view.TEMPORARY if own.has_view else ())),
-        write_into=_thread_names(spec, own),
-        share=_shared_memory(spec) if spec.has_driver and not own.has_view else (),
+        write=(*spec.write, *private_temporary),
+        write_into=_writable_proc(spec, entered),
+        share=_host_shared_memory(spec) if spec.has_driver and not entered.has_view else (),
         use=view.devices(),
-        without_tcp=not own.has_network,
+        without_tcp=not entered.has_network,
         without_others=True,
     )
     ruleset = landlock.make_ruleset(rules)
@@ -220,31 +260,37 @@ def _restrict_files(spec: Spec, own: Namespaces, missing: dict[str, str]) -> Non
     os.close(ruleset)
 
 
-def _thread_names(spec: Spec, own: Namespaces) -> tuple[str, ...]:
-    """The part of /proc that may be written. CUDA does not start unless it can name its threads there."""
-    if own.has_processes or (spec.has_driver and own.has_view):
-        return ("/proc",)  # a view has made the kernel's own entries read-only
+def _writable_proc(spec: Spec, entered: Namespaces) -> tuple[str, ...]:
+    """Return the part of /proc that may be written. CUDA does not start unless it can name its threads there."""
+    if entered.has_processes or (spec.has_driver and entered.has_view):
+        return ("/proc",)  # The view has already made the kernel's own entries read-only.
     if not spec.has_driver:
         return ()
-    # Only this process's threads: all of /proc would give root /proc/sys. The rule is for one inode, and the kernel
-    # makes a new one after it has dropped the folder from its cache. So the program keeps the folder open.
+
+    # Allow only this process's threads, because all of /proc would let root change the kernel's settings in /proc/sys.
+    # A rule applies to one inode, and the kernel makes a new one whenever it has dropped the folder from its cache, so
+    # the program has to keep the folder open.
     threads = "/proc/self/task"
     os.set_inheritable(os.open(threads, os.O_PATH), True)
     return (threads,)
 
 
-def _shared_memory(spec: Spec) -> tuple[str, ...]:
-    """The host's /dev/shm, unless the data or the state folder with the peer's key lies in it."""
-    os.umask(0o077)  # other users list that folder too
-    own = map(Path, (*spec.read, *spec.write))
-    return () if places.find_overlap(own, (view.SHARED_MEMORY,)) else (view.SHARED_MEMORY,)
+def _host_shared_memory(spec: Spec) -> tuple[str, ...]:
+    """Return the host's /dev/shm for a driver, unless the data or the state folder with the peer's key is inside it."""
+    os.umask(0o077)  # Other users can list that folder, and must not read what the program puts there.
+    private_paths = map(Path, (*spec.read, *spec.write))
+    if places.find_overlap(private_paths, (view.SHARED_MEMORY,)):
+        return ()
+    return (view.SHARED_MEMORY,)
 
 
-def _end_like(status: int) -> NoReturn:
-    """Ends as the program did, so that the parent process sees the same status."""
+def _exit_like(status: int) -> NoReturn:
+    """Exit as the program did, so that the parent process sees the same exit code or signal."""
     if os.WIFSIGNALED(status):
-        signal.signal(os.WTERMSIG(status), signal.SIG_DFL) if os.WTERMSIG(status) != signal.SIGKILL else None
-        os.kill(os.getpid(), os.WTERMSIG(status))
+        number = os.WTERMSIG(status)
+        if number != signal.SIGKILL:  # Its handler cannot be changed.
+            signal.signal(number, signal.SIG_DFL)
+        os.kill(os.getpid(), number)
     os._exit(os.WEXITSTATUS(status))
 
 

@@ -1,46 +1,53 @@
-"""The settings of a launcher, as JSON on its standard input. Uses the standard library only, as the launcher does."""
+"""Describes the sandbox that the launcher should build. `start.py` sends it as JSON to the launcher's standard input.
+
+The launcher runs without site packages, so this module uses only the standard library.
+"""
 
 import json
 from typing import Any, NamedTuple, cast
 
 FAILED = 1
+"""The launcher's exit code if it cannot start the program."""
 CAUSE = "tapestry-cause: "
-"""Begins the line in which a process tells its parent why it ended."""
+"""The prefix of the line on standard error in which a process tells its parent why it ended."""
 
 
 class Spec(NamedTuple):
+    """The program to start, and everything that it may use."""
+
     parent_pid: int
-    """The process that starts the launcher; the launcher dies with it."""
+    """The process that starts the launcher. The launcher dies with it."""
     command: tuple[str, ...]
     control_fd: int
-    """Socket to the node."""
+    """The program's socket to the node."""
     shared_fd: int
-    """Shared vectors in memory."""
+    """The vectors that the program shares with the node in memory."""
     run: tuple[str, ...]
-    """Folders and files that may be read and executed."""
+    """The folders and files that may be read and executed."""
     read: tuple[str, ...]
-    """Folders that may be read: the data."""
+    """The folders with the data, which may be read."""
     files: tuple[str, ...]
     """Single files that may be read."""
     write: tuple[str, ...]
-    """Folders that may be written: the scratch folder, and others of the trainer's own."""
+    """The folders that may be written, which are the scratch folder and any others of the trainer's own."""
     root: str
     """An empty folder, on which the program's own file system is built."""
     folder: str
-    """The program's working folder; `/` if the program does not see this one."""
+    """The program's working folder. If the program cannot see it, `/` is used instead."""
     required: str
-    """Below this level nothing is started."""
+    """The lowest level of isolation at which the program may start."""
     highest: str
-    """Layers above this level are left out."""
+    """The level above which layers are left out."""
     has_driver: bool
-    """Whether the program starts an accelerator's driver, which needs a little more at the lower levels."""
+    """Whether the program starts an accelerator's driver, which needs a few more permissions at the lower levels."""
     file_fd: int = -1
-    """Shared vectors in a file, if the program has any."""
+    """The vectors that the program shares in a file, or -1 if there are none."""
     nice: int = 0
 
     @property
     def descriptors(self) -> tuple[int, ...]:
-        return tuple(each for each in (self.control_fd, self.shared_fd, self.file_fd) if each >= 0)
+        """The descriptors that the program inherits, besides the standard streams."""
+        return tuple(fd for fd in (self.control_fd, self.shared_fd, self.file_fd) if fd >= 0)
 
     def encode(self) -> bytes:
         return json.dumps(self._asdict()).encode()

@@ -1,4 +1,4 @@
-"""Starts a sandboxed trainer from the program that owns it."""
+"""Starts a trainer in a sandbox. This is the parent's side, which describes the sandbox and runs `launcher.py`."""
 
 import os
 import shutil
@@ -13,14 +13,15 @@ from swarm.sandbox import places
 from swarm.sandbox.levels import CONFINED, NONE
 from swarm.sandbox.spec import Spec
 
-CONTROL_VARIABLE, SHARED_VARIABLE = "TAPESTRY_CONTROL_FD", "TAPESTRY_SHARED_FD"
+CONTROL_VARIABLE = "TAPESTRY_CONTROL_FD"
+SHARED_VARIABLE = "TAPESTRY_SHARED_FD"
 FILE_VARIABLE = "TAPESTRY_FILE_FD"
-"""These variables tell a script in which `swarm.join` is called that it runs as a peer's trainer."""
+"""These environment variables pass descriptors to a script, and tell `swarm.join` that it runs as a peer's trainer."""
 SCRATCH_VARIABLE = "TAPESTRY_SCRATCH"
-"""Names the one folder that a sandboxed script can write."""
+"""The environment variable that names the folder which a sandboxed script can write."""
 
 SCRATCH_NAME = "trainer"
-"""Name of that folder, below the state folder."""
+"""The name of that folder within the state folder."""
 TEMPORARY = f"{SCRATCH_NAME}/tmp"
 
 _CACHES = {
@@ -31,19 +32,20 @@ _CACHES = {
     "MIOPEN_USER_DB_PATH": "miopen",
     "MIOPEN_CUSTOM_CACHE_DIR": "miopen",
 }
-"""Folders for compiled code, below the scratch folder's cache: most libraries would use the home folder."""
+"""Where libraries should cache compiled code, within the scratch folder. Their default, the home folder, is hidden."""
 
 _LAUNCHER = Path(__file__).resolve().parent
 
 
 class Scratch:
-    """The folders of a trainer below the state folder: one it can write, and one that its file system is built on."""
+    """A trainer's folders within the state folder."""
 
     def __init__(self, state: Path) -> None:
-        """Makes the folders, and removes the temporary files of an earlier trainer. Raises OSError."""
+        """Create the folders, and remove an earlier trainer's temporary files. Raises OSError."""
         self.path = state / SCRATCH_NAME
         """The folder that the trainer can write."""
         self.root = state / "trainer.root"
+        """An empty folder, on which the trainer's own file system is mounted."""
         self.temporary = state / TEMPORARY
         shutil.rmtree(self.temporary, ignore_errors=True)
         for folder in (self.path, self.root, self.temporary):
@@ -68,27 +70,27 @@ def start_sandboxed(
     file_fd: int = -1,
     nice: int = 0,
 ) -> subprocess.Popen[bytes]:
-    """Starts a command that sees its data, programs and scratch folder, and nothing else.
+    """Start a command that can see its data, its programs and its scratch folder, and nothing else.
 
-    Its first message on the control socket is the level reached. Below `required` the process ends instead, with the
-    cause.
+    The first message on the control socket reports the level of isolation that was reached. If that is below
+    `required`, the process prints the cause and exits instead.
 
     Args:
-        command: the program and its arguments.
-        control_fd: its end of the socket to the node.
-        shared_fd: the shared vectors in memory.
-        programs: folders and files it may execute, besides Python's.
-        data: folders and files it may read.
-        scratch: where it may write.
-        output: its standard output, as for `subprocess`.
-        errors: its standard error.
-        required: a level of `swarm.sandbox.levels`.
-        highest: the level to stop at, if the host allows more.
-        has_driver: whether it starts an accelerator's driver.
-        own: other folders that it may write.
-        withheld: variables that it does not get of this process's environment.
-        file_fd: the shared vectors in a file.
-        nice: lowers its priority.
+        command: The program and its arguments.
+        control_fd: The command's end of the socket to the node.
+        shared_fd: The descriptor of the vectors that it shares with the node in memory.
+        programs: The folders and files that it may execute, besides Python's.
+        data: The folders and files that it may read.
+        scratch: The folder that it may write.
+        output: Its standard output, as for `subprocess`.
+        errors: Its standard error.
+        required: The lowest acceptable level (`swarm.sandbox.levels`).
+        highest: The level to stop at, even if the host allows more.
+        has_driver: Whether it starts an accelerator's driver.
+        own: Further folders that it may write.
+        withheld: The environment variables that it must not inherit.
+        file_fd: The descriptor of the vectors that it shares in a file, or -1.
+        nice: How much to lower its priority.
     """
     spec = Spec(
         parent_pid=os.getpid(),
@@ -107,29 +109,39 @@ def start_sandboxed(
         file_fd=file_fd,
         nice=nice,
     )
-    # A proxy's address may hold a password.
-    withheld = {*withheld, *(name for name in os.environ if name.lower().endswith("_proxy"))}
-    environment = {
-        "TORCH_DISABLE_NATIVE_JIT": "1",  # else some products need a C compiler, even without `torch.compile`
-        **{name: value for name, value in os.environ.items() if name not in withheld},
-        **NO_HUB_KERNELS,
-        "TMPDIR": str(scratch.temporary.absolute()),
-        **{name: str(scratch.path.absolute() / "cache" / folder) for name, folder in _CACHES.items()},
-        CONTROL_VARIABLE: str(control_fd),
-        SHARED_VARIABLE: str(shared_fd),
-        FILE_VARIABLE: str(file_fd),
-        SCRATCH_VARIABLE: str(scratch.path.absolute()),
-    }
+    # -I and -S keep site packages and PYTHON* variables out of the launcher, which runs before any restriction applies.
     process = subprocess.Popen(
         [sys.executable, "-I", "-S", str(_LAUNCHER)],
         stdin=subprocess.PIPE,
         stdout=output,
         stderr=errors,
-        env=environment,
+        env=_build_environment(spec, scratch, withheld),
         pass_fds=spec.descriptors,
     )
+
     assert process.stdin is not None
     with process.stdin as pipe:
         pipe.write(spec.encode())
-    process.stdin = None  # else `communicate` would flush it
+    process.stdin = None  # Otherwise `communicate` would try to flush the closed pipe.
     return process
+
+
+def _build_environment(spec: Spec, scratch: Scratch, withheld: Collection[str]) -> dict[str, str]:
+    """Return the trainer's environment, which is this process's without its secrets, plus the sandbox's settings."""
+    # Without this default, some of torch's products need a C compiler, even without `torch.compile`.
+    environment = {"TORCH_DISABLE_NATIVE_JIT": "1"}
+    for name, value in os.environ.items():
+        is_proxy = name.lower().endswith("_proxy")  # A proxy's address may contain a password.
+        if name not in withheld and not is_proxy:
+            environment[name] = value
+    environment.update(NO_HUB_KERNELS)
+
+    scratch_path = scratch.path.absolute()
+    environment["TMPDIR"] = str(scratch.temporary.absolute())
+    for name, folder in _CACHES.items():
+        environment[name] = str(scratch_path / "cache" / folder)
+    environment[CONTROL_VARIABLE] = str(spec.control_fd)
+    environment[SHARED_VARIABLE] = str(spec.shared_fd)
+    environment[FILE_VARIABLE] = str(spec.file_fd)
+    environment[SCRATCH_VARIABLE] = str(scratch_path)
+    return environment

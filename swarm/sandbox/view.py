@@ -1,14 +1,13 @@
-"""Builds a file system of a process's own: the folders it was given, at their usual paths, and nothing else.
+"""Builds a process's own file system, its *view*: only the folders that it was given, at their usual paths.
 
-It is an empty root in a new mount namespace, with the folders mounted in it. They are read-only, except those that may
-be written. The new root also hides things that no permission covers, such as unix sockets of other programs. It needs a
-fresh mount namespace.
+The view is an empty root in a fresh mount namespace, into which those folders are mounted. They are read-only unless
+the process may write them. Hiding everything else also protects what no file permission covers, above all the unix
+sockets of other programs, through which data could leave the machine.
 
-Read-only folders are shown through an overlay. Without an overlay, a process could connect to every socket whose file
-it may write, even on a read-only mount. The files in an overlay are not those below it, so connections to a socket seen
-there fail.
+A read-only mount alone does not stop a process from connecting to a socket on it. Read-only folders are therefore shown
+through an overlay file system, whose files are distinct from those below it, so that connections to them fail.
 
-In `/proc` only the entries of processes can be written: drivers and debuggers name threads there.
+In `/proc`, only the entries of processes can be written, because drivers and debuggers name threads there.
 """
 
 import errno
@@ -21,70 +20,90 @@ from typing import NamedTuple
 from swarm.sandbox.kernel import LIBC, check_result, system_call
 from swarm.sandbox.places import SYSTEM
 
-_RDONLY, _NOSUID, _NODEV, _NOEXEC, _REMOUNT = 1, 2, 4, 8, 32
-_BIND, _REC, _PRIVATE = 1 << 12, 1 << 14, 1 << 18
+# The flags of `mount`, `umount2` and `mount_setattr`.
+_RDONLY = 1
+_NOSUID = 2
+_NODEV = 4
+_NOEXEC = 8
+_REMOUNT = 32
+_BIND = 1 << 12
+_REC = 1 << 14
+_PRIVATE = 1 << 18
 _DETACH = 2
-_AT_FDCWD, _AT_RECURSIVE = -100, 0x8000
+_AT_FDCWD = -100
+_AT_RECURSIVE = 0x8000
 _ATTR_RDONLY = 1
 
 DEVICES = ("/dev/null", "/dev/zero", "/dev/full", "/dev/random", "/dev/urandom")
 ACCELERATORS = (
     *("nvidia*", "dri", "kfd"),
-    "dxg",  # WSL2; its libraries in /usr/lib/wsl are mounted below /usr, and shown with it
+    "dxg",  # WSL2. Its libraries in /usr/lib/wsl are mounted below /usr, and are shown with it.
     *("nvhost*", "nvmap", "nvgpu", "nvsciipc", "host1x-fence"),  # Jetson
 )
-"""Devices in /dev that torch computes on."""
+"""Patterns for the devices in /dev that torch computes on. All other devices, such as disks, stay hidden."""
 SHARED_MEMORY = "/dev/shm"
 TEMPORARY = ("/tmp", SHARED_MEMORY)
-"""Private and empty folders, which are gone with the process."""
+"""Folders that are private and empty in a view, so that nothing written there reaches another program."""
 SHORT_TMPDIR = "/t"
-"""A link to the folder for temporary files, whose own path may be too long for sockets in it."""
+"""A link to the temporary folder, whose own path may be too long for the sockets in it."""
 _EMPTY = "/.empty"
-"""An empty folder: an overlay that is never written needs two folders."""
+"""An empty folder to serve as a second layer, because a read-only overlay needs two."""
 
 
 class View(NamedTuple):
+    """The contents of a process's own file system."""
+
     root: str
     """An empty folder, on which the file system is built."""
     read: tuple[str, ...]
-    """Files and folders that can be seen; those that do not exist are left out."""
+    """The files and folders that can be read. Those that do not exist are left out."""
     write: tuple[str, ...]
+    """The folders that can also be written."""
 
 
 def devices(folder: Path = Path("/dev")) -> tuple[str, ...]:
-    """The devices that exist in `folder`, of those a trainer may use."""
-    found = (path for pattern in ACCELERATORS for path in sorted(folder.glob(pattern)))
-    return tuple(path for path in (*DEVICES, *map(str, found)) if Path(path).exists())
+    """Return the devices that a trainer may use and that exist, looking for accelerators in `folder`."""
+    paths: list[str] = list(DEVICES)
+    for pattern in ACCELERATORS:
+        paths += map(str, sorted(folder.glob(pattern)))
+    return tuple(path for path in paths if Path(path).exists())
 
 
 def enter(view: View, *, has_processes: bool) -> tuple[str, ...]:
-    """Gives this process a root with only `view` in it.
+    """Replace this process's root with one that contains only `view`. The process must be in a fresh mount namespace.
 
     Args:
-        has_processes: whether this process is in a fresh PID namespace.
+        has_processes: Whether this process is also in a fresh PID namespace.
 
     Returns:
-        Folders that no overlay could be put over: the process can connect to other programs' sockets in them.
+        The folders that could not be shown through an overlay. Other programs' sockets in them still work, so the
+        caller must block those in another way.
 
     Raises:
-        OSError: the kernel refuses a step.
+        OSError: The kernel refuses a step.
     """
     root = view.root
+    # Keep the following mounts from propagating to the host, and the host's later mounts from appearing here.
     _mount("none", "/", None, _REC | _PRIVATE)
+    # NOSUID and NODEV keep set-user-id programs and device files from having any effect on these file systems.
     _mount("tmpfs", root, "tmpfs", _NOSUID | _NODEV, "mode=0755,size=1m")
     for path in TEMPORARY:
         Path(root + path).mkdir(parents=True)
         _mount("tmpfs", root + path, "tmpfs", _NOSUID | _NODEV, "mode=1777")
     Path(root + _EMPTY).mkdir()
-    _show_processes(f"{root}/proc", has_processes=has_processes)
+
+    _mount_proc(f"{root}/proc", has_processes=has_processes)
     for path in devices():
-        _show(root, path, writable=True)
-    uncovered = _show_all(root, view)
+        _bind(root, path, writable=True)
+    uncovered = _mount_folders(root, view)
+
     if "TMPDIR" in os.environ:
         Path(root + SHORT_TMPDIR).symlink_to(os.environ["TMPDIR"])
     for path in (*view.read, *view.write):
-        if _is_folder(path) is not None:
-            _link(root, Path(path))
+        if _exists(path):
+            _copy_links(root, Path(path))
+
+    # Make the root read-only, switch to it, and detach the old one, so that no path leads back to the host's files.
     _mount("none", root, None, _REMOUNT | _BIND | _RDONLY | _NOSUID | _NODEV)
     os.chdir(root)
     system_call("pivot_root", b".", b".")
@@ -93,53 +112,60 @@ def enter(view: View, *, has_processes: bool) -> tuple[str, ...]:
     return uncovered
 
 
-def _show_processes(place: str, *, has_processes: bool) -> None:
-    """Mounts a `/proc` of this PID namespace, in which the kernel's own entries can only be read."""
-    Path(place).mkdir()
+def _mount_proc(target: str, *, has_processes: bool) -> None:
+    """Mount `/proc`, with the kernel's own entries read-only so that not even root can change settings there."""
+    Path(target).mkdir()
     if not has_processes:
-        _mount("/proc", place, None, _BIND | _REC)
+        _mount("/proc", target, None, _BIND | _REC)
     else:
         try:
-            _mount("proc", place, "proc", _NOSUID | _NODEV | _NOEXEC)
-        except OSError:  # where this machine's own is read-only, so must this one be
-            _mount("proc", place, "proc", _NOSUID | _NODEV | _NOEXEC | _RDONLY)
+            _mount("proc", target, "proc", _NOSUID | _NODEV | _NOEXEC)
+        except OSError:  # If the host's /proc is read-only, this one has to be as well.
+            _mount("proc", target, "proc", _NOSUID | _NODEV | _NOEXEC | _RDONLY)
             return
-    with os.scandir(place) as entries:
-        kernels = [entry.path for entry in entries if not entry.name.isdecimal() and not entry.is_symlink()]
-    for path in kernels:
+
+    with os.scandir(target) as entries:
+        kernel_entries = [entry.path for entry in entries if not entry.name.isdecimal() and not entry.is_symlink()]
+    for path in kernel_entries:
         _mount(path, path, None, _BIND | _REC)
         _make_read_only(path)
 
 
-def _show_all(root: str, view: View) -> tuple[str, ...]:
-    """Shows all folders of a view. Returns those that no overlay could be put over, except folders of the system, which
-    hold no sockets."""
+def _mount_folders(root: str, view: View) -> tuple[str, ...]:
+    """Mount all of a view's paths, and return the folders that need an overlay but could not get one."""
+    readable = {os.path.realpath(path) for path in view.read}
     writable = {os.path.realpath(path) for path in view.write}
     system = {os.path.realpath(path) for path in SYSTEM}
-    shown = ""
+    last_read_only = ""
     uncovered: list[str] = []
-    for path in sorted({os.path.realpath(path) for path in view.read} | writable):  # parents before what lies in them
+    for path in sorted(readable | writable):  # Sorting puts a folder before its contents.
         if path in writable:
-            _show(root, path, writable=True)
-        elif not shown or not f"{path}/".startswith(shown):
-            if path in system or path.startswith("/etc/") or not _is_folder(path):
-                _show(root, path, writable=False)
-            elif not _cover(root, path):
-                _show(root, path, writable=False)
-                uncovered.append(path)
-            shown = f"{path}/"
+            _bind(root, path, writable=True)
+            continue
+        if last_read_only and f"{path}/".startswith(last_read_only):
+            continue  # It is already visible inside its parent.
+
+        # The system's folders contain no sockets, and neither do single files.
+        needs_overlay = path not in system and not path.startswith("/etc/") and _is_folder(path)
+        if not needs_overlay:
+            _bind(root, path, writable=False)
+        elif not _try_overlay(root, path):
+            _bind(root, path, writable=False)
+            uncovered.append(path)
+        last_read_only = f"{path}/"
     return tuple(uncovered)
 
 
-def _cover(root: str, path: str) -> bool:
-    """Shows a folder through an overlay. Returns False where that fails: over mounts, and on some file systems."""
-    place = Path(root + path)
-    place.mkdir(parents=True, exist_ok=True)
-    # Named by descriptors: the kernel's list of folders has no room for a colon or a comma in a name.
-    lower, empty = (os.open(folder, os.O_PATH) for folder in (path, root + _EMPTY))
+def _try_overlay(root: str, path: str) -> bool:
+    """Show a folder through an overlay, and return whether that worked. Submounts and some file systems prevent it."""
+    target = Path(root + path)
+    target.mkdir(parents=True, exist_ok=True)
+    # Name the layers by descriptors, because the mount options cannot express a colon or a comma in a path.
+    lower = os.open(path, os.O_PATH)
+    empty = os.open(root + _EMPTY, os.O_PATH)
     try:
         layers = f"lowerdir=/proc/self/fd/{lower}:/proc/self/fd/{empty}"
-        _mount("overlay", str(place), "overlay", _NOSUID | _NODEV | _RDONLY, layers)
+        _mount("overlay", str(target), "overlay", _NOSUID | _NODEV | _RDONLY, layers)
     except OSError:
         return False
     finally:
@@ -148,64 +174,80 @@ def _cover(root: str, path: str) -> bool:
     return True
 
 
-def _show(root: str, path: str, *, writable: bool) -> None:
-    """Binds a file or folder, with what is mounted below it, at its own path in the new root."""
-    place = Path(root + path)
-    is_folder = _is_folder(path)
-    if is_folder is None:
+def _bind(root: str, path: str, *, writable: bool) -> None:
+    """Bind-mount a file or folder, with everything mounted below it, at its own path in the new root."""
+    if not _exists(path):
         return
-    if is_folder:
-        place.mkdir(parents=True, exist_ok=True)
-    elif not place.exists():
-        place.parent.mkdir(parents=True, exist_ok=True)
-        place.touch()
-    _mount(path, str(place), None, _BIND | _REC)
+
+    target = Path(root + path)
+    if _is_folder(path):
+        target.mkdir(parents=True, exist_ok=True)
+    elif not target.exists():
+        target.parent.mkdir(parents=True, exist_ok=True)
+        target.touch()
+    _mount(path, str(target), None, _BIND | _REC)
     if not writable:
-        _make_read_only(str(place))
+        _make_read_only(str(target))
 
 
-def _is_folder(path: str) -> bool | None:
-    """Whether a path is a folder; None if it does not exist or cannot be looked at."""
+def _exists(path: str) -> bool:
+    """Return whether a path exists and this user can reach it."""
     try:
-        return Path(path).is_dir() or (False if Path(path).exists() else None)
+        return Path(path).exists()
     except PermissionError:
-        return None
+        return False
 
 
-def _make_read_only(place: str) -> None:
-    """Makes a mount read-only, with all that is mounted below it."""
+def _is_folder(path: str) -> bool:
+    try:
+        return Path(path).is_dir()
+    except PermissionError:
+        return False
+
+
+def _make_read_only(target: str) -> None:
+    """Make a mount read-only, including every mount below it, each of which would otherwise stay writable."""
     attributes = struct.pack("=QQQQ", _ATTR_RDONLY, 0, 0, 0)
     try:
-        system_call("mount_setattr", _AT_FDCWD, os.fsencode(place), _AT_RECURSIVE, attributes, len(attributes))
+        system_call("mount_setattr", _AT_FDCWD, os.fsencode(target), _AT_RECURSIVE, attributes, len(attributes))
     except OSError as error:
         if error.errno != errno.ENOSYS:
             raise
-        for mount in _mounts_from(os.path.realpath(place)):  # before Linux 5.12: one by one
-            locked = os.statvfs(mount).f_flag & (_NOSUID | _NODEV | _NOEXEC)
-            _mount("none", mount, None, _REMOUNT | _BIND | _RDONLY | locked)
+        # Before Linux 5.12, each mount has to be remounted, and the kernel refuses to drop its other restrictions.
+        for mount_point in _mount_points_from(os.path.realpath(target)):
+            locked_flags = os.statvfs(mount_point).f_flag & (_NOSUID | _NODEV | _NOEXEC)
+            _mount("none", mount_point, None, _REMOUNT | _BIND | _RDONLY | locked_flags)
 
 
-def _mounts_from(place: str) -> set[str]:
-    """A mount point, and those below it that this user can reach."""
-    escaped = (line.split()[4] for line in Path("/proc/self/mountinfo").read_bytes().splitlines())
-    points = (os.fsdecode(re.sub(rb"\\([0-7]{3})", lambda code: bytes([int(code[1], 8)]), each)) for each in escaped)
-    return {place, *(point for point in points if point.startswith(f"{place}/") and os.access(point, os.F_OK))}
+def _mount_points_from(top: str) -> set[str]:
+    """Return a mount point, together with those below it that this user can reach."""
+    mount_points = {top}
+    for line in Path("/proc/self/mountinfo").read_bytes().splitlines():
+        escaped = line.split()[4]  # Spaces and the like appear as octal escapes.
+        unescaped = re.sub(rb"\\([0-7]{3})", lambda code: bytes([int(code[1], 8)]), escaped)
+        mount_point = os.fsdecode(unescaped)
+        if mount_point.startswith(f"{top}/") and os.access(mount_point, os.F_OK):
+            mount_points.add(mount_point)
+    return mount_points
 
 
-def _link(root: str, path: Path) -> None:
-    """Makes the symbolic links over which `path` is reached, such as /lib for /usr/lib."""
+def _copy_links(root: str, path: Path) -> None:
+    """Recreate the symbolic links through which `path` is reached, such as /lib for /usr/lib, in the new root."""
     if path == path.parent:
         return
-    _link(root, path.parent)
-    place = Path(root + str(path))
-    if path.is_symlink() and not os.path.lexists(place):
-        target = path.readlink()
-        place.parent.mkdir(parents=True, exist_ok=True)
-        place.symlink_to(target)
-        _link(root, Path(os.path.normpath(path.parent / target)))
+    _copy_links(root, path.parent)
+
+    link = Path(root + str(path))
+    if path.is_symlink() and not os.path.lexists(link):
+        destination = path.readlink()
+        link.parent.mkdir(parents=True, exist_ok=True)
+        link.symlink_to(destination)
+        _copy_links(root, Path(os.path.normpath(path.parent / destination)))
 
 
 def _mount(source: str, target: str, kind: str | None, flags: int, data: str | None = None) -> None:
-    encoded = [None if text is None else os.fsencode(text) for text in (kind, data)]
-    result = LIBC.mount(os.fsencode(source), os.fsencode(target), encoded[0], flags, encoded[1])
+    """Call mount(2), where `kind` is the type of file system and `data` holds its options. Raises OSError."""
+    kind_bytes = None if kind is None else os.fsencode(kind)
+    data_bytes = None if data is None else os.fsencode(data)
+    result = LIBC.mount(os.fsencode(source), os.fsencode(target), kind_bytes, flags, data_bytes)
     check_result(result, f"mount {kind}" if kind else f"mount {target}")

@@ -63,9 +63,7 @@ def test_figures_arrive_and_are_on_record(pair: Pair, stand_in: StandIn, tmp_pat
     assert [line["metrics"]["round"] for line in stand_in.logs()] == list(range(1, ROUNDS + 1))
     assert all(line["loss"] > 0 and line["counted"] == 2 for line in stand_in.history())
     entries = [entry for entry in peers["ada"].ledger() if entry["kind"] == "figures"]
-    received = sorted(
-        (blake3.blake3(each.ledger_bytes).hexdigest(), len(each.ledger_bytes)) for each in stand_in.received
-    )
+    received = sorted((blake3.blake3(each.on_record).hexdigest(), len(each.on_record)) for each in stand_in.received)
     assert sorted((entry["digest"], entry["bytes"]) for entry in entries) == received
     assert {entry["peer"] for entry in entries} == {stand_in.address}
     decided = [entry["permit"] for entry in peers["ada"].ledger() if entry["permit"].startswith("permit/figures/")]
@@ -75,7 +73,7 @@ def test_figures_arrive_and_are_on_record(pair: Pair, stand_in: StandIn, tmp_pat
 
     other = Identity.load(tmp_path / "bo.key").peer_id
     for each in stand_in.received:
-        content = each.ledger_bytes.decode()
+        content = each.on_record.decode()
         assert not any(word in content for word in (SECRET, "secret-name", other, str(tmp_path), os.uname().nodename))
     told = set().union(*stand_in.history(), *(line["metrics"] for line in stand_in.logs()))
     assert told <= FIGURES | {"_step", "_timestamp"}

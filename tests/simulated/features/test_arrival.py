@@ -44,7 +44,7 @@ def test_a_download_over_many_rounds_fetches_the_state_about_once(is_clocked: bo
         await until(lambda: 1 in counted(sim, 0), every_s=0.5)
         assert late.of(events.StateReady)[0].round > 3
         assert PIECES <= frames[True] < 1.3 * PIECES
-        assert first.engine is not None and len(first.engine._donor._held) == (0 if is_clocked else 1)
+        assert first.engine is not None and len(first.engine._donor._pinned) == (0 if is_clocked else 1)
         await end(sim)
 
     with memoised():

@@ -47,7 +47,7 @@ class Download:
 
         run = SimpleNamespace(charter=SimpleNamespace(model=self.model))
         engine = SimpleNamespace(
-            run_info=run, giver=SimpleNamespace(offer=id), caller=self.town.caller(), announced=dict
+            run_info=run, corpus_server=SimpleNamespace(offer=id), caller=self.town.caller(), announced=dict
         )
         config, supervisor = (
             NodeConfig(join=(), state=str(self.state), needs_frozen=True),
@@ -105,7 +105,7 @@ def test_a_lying_donor_is_named_with_the_file_and_the_peer_waits_for_another(tmp
 def test_a_donor_that_checks_a_large_file_for_minutes_reads_it_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    download, read, checked = Download(tmp_path, 100), giving.CorpusServer._read, list[int]()
+    download, read, checked = Download(tmp_path, 100), giving.CorpusServer._hash_file, list[int]()
 
     async def slowly(self: giving.CorpusServer, folder: CorpusFolder, number: int) -> bytes | None:
         checked.append(number)
@@ -115,7 +115,7 @@ def test_a_donor_that_checks_a_large_file_for_minutes_reads_it_once(
     async def scenario() -> None:
         await download.run([await download.town.add(1, download.copy("slow"))])
 
-    monkeypatch.setattr(giving.CorpusServer, "_read", slowly)
+    monkeypatch.setattr(giving.CorpusServer, "_hash_file", slowly)
     run_virtual(scenario())
     assert checked == [0, 1, 2, 3] and not download.warnings
 
