@@ -1,8 +1,8 @@
-"""Computes once, for all simulated machines of a process, what they all compute from the same bytes.
+"""Speeds up simulations by computing only once what all simulated machines would compute from the same bytes.
 
-This covers pure functions only, so every machine gets what it would have computed itself: the signatures in a roster or
-a record, the reading of a long frame, the plan of a reduction. Real peers do all of it themselves, so the processor
-time of a simulation says nothing about theirs.
+Only pure functions are cached, such as checking a signature, decoding a long frame or planning a reduction, so every
+machine gets exactly what it would have computed itself. Real peers do all this work separately, so the processor time
+of a simulation says nothing about theirs.
 """
 
 # pyright: reportPrivateUsage=false
@@ -33,35 +33,43 @@ from swarm.versioning import serialization
 _SMALL_BYTES = 4096
 _LONG_BYTES = 16 * 1024
 _LONG_FRAMES = (wire.RosterClosed, wire.Propose, wire.Committed, wire.PushRecord, wire.RecordIs)
+_MAX_SIGNATURES = 2**12
+_MAX_ENCODED_FRAMES = 32
 
 
 @contextmanager
 def memoised() -> Generator[None]:
-    """Caches the checks of signatures, records and small chunks. Otherwise they take two thirds of the time."""
-    check, sign, verify = FewBitCodec.check, Identity.sign, codec.verify
-    made: set[tuple[PeerId, bytes, str, bytes]] = set()
+    """Cache the checks of signatures, records and small chunks, which would otherwise take two thirds of the time."""
+    real_check = FewBitCodec.check
+    real_sign = Identity.sign
+    real_verify = codec.verify
+    own_signatures: set[tuple[PeerId, bytes, str, bytes]] = set()
 
     def sign_and_note(self: Identity, domain: str, message: bytes) -> bytes:
-        if len(made) >= 2**12:
-            made.clear()
-        made.add((self.peer_id, signature := sign(self, domain, message), domain, message))
+        if len(own_signatures) >= _MAX_SIGNATURES:
+            own_signatures.clear()
+        signature = real_sign(self, domain, message)
+        own_signatures.add((self.peer_id, signature, domain, message))
         return signature
 
-    def holds(author: PeerId, signature: bytes, domain: str, message: bytes) -> bool:
-        return (author, signature, domain, message) in made or verify(author, signature, domain, message)
+    def verify(author: PeerId, signature: bytes, domain: str, message: bytes) -> bool:
+        # A signature that this process has just made needs no verification.
+        if (author, signature, domain, message) in own_signatures:
+            return True
+        return real_verify(author, signature, domain, message)
 
     @lru_cache(2**12)
     def check_small(kind: type[FewBitCodec], block_elements: int, data: bytes, elements: int) -> None:
-        check(kind(block_elements), data, elements)
+        real_check(kind(block_elements), data, elements)
 
     def check_chunk(self: FewBitCodec, data: Buffer, elements: int) -> None:
         if len(data) <= _SMALL_BYTES:
             check_small(type(self), self._block, bytes(data), elements)
         else:
-            check(self, data, elements)
+            real_check(self, data, elements)
 
     with (
-        patch("swarm.net.wire.codec.verify", lru_cache(2**16)(holds)),
+        patch("swarm.net.wire.codec.verify", lru_cache(2**16)(verify)),
         patch.object(Identity, "sign", sign_and_note),
         patch("swarm.charter.admission.has_valid_signature", lru_cache(2**10)(admission.has_valid_signature)),
         patch("swarm.charter.passport.decode", lru_cache(2**10)(passport.decode)),
@@ -75,27 +83,33 @@ def memoised() -> Generator[None]:
 
 @contextmanager
 def shared_work(run: Run) -> Generator[None]:
-    """While this lasts, machines share the results of pure functions."""
-    encode, decode = wire.encode, wire.decode
-    encode_value, decode_long = lru_cache(8)(encode), lru_cache(64)(decode)
-    kept: dict[tuple[int, str], tuple[wire.Frame, bytes]] = {}
+    """Within the block, let the machines of one large run share encoded frames, decoded frames and plans."""
+    real_encode = wire.encode
+    real_decode = wire.decode
+    encode_value = lru_cache(8)(real_encode)
+    decode_long = lru_cache(64)(real_decode)
+    # Each entry holds its frame, so that no other frame can get the same `id` while the entry exists.
+    encoded_frames: dict[tuple[int, str], tuple[wire.Frame, bytes]] = {}
 
     def encode_once(frame: wire.Frame, reader: str = serialization.CURRENT_RELEASE) -> bytes:
-        """A leader tells every guest the same frame."""
+        """Encode a long frame only once, although a leader sends it to every follower."""
         if type(frame) is Value or type(frame) is Record:
             return encode_value(frame, reader)
         if not isinstance(frame, _LONG_FRAMES):
-            return encode(frame, reader)
-        if (key := (id(frame), reader)) not in kept:
-            if len(kept) >= 32:
-                del kept[next(iter(kept))]
-            kept[key] = frame, encode(frame, reader)
-        return kept[key][1]
+            return real_encode(frame, reader)
+        key = (id(frame), reader)
+        if key not in encoded_frames:
+            if len(encoded_frames) >= _MAX_ENCODED_FRAMES:
+                oldest_key = next(iter(encoded_frames))
+                del encoded_frames[oldest_key]
+            encoded_frames[key] = (frame, real_encode(frame, reader))
+        _, data = encoded_frames[key]
+        return data
 
     def decode_once(data: Any, expected: Any) -> Any:
-        """Frames are frozen, so machines can share them."""
+        """Decode a long frame only once. Frames are frozen, so machines can share them."""
         is_long = type(data) is bytes and len(data) >= _LONG_BYTES
-        return decode_long(data, expected) if is_long else decode(data, expected)
+        return decode_long(data, expected) if is_long else real_decode(data, expected)
 
     def run_id(charter: Charter) -> str:
         return run.id

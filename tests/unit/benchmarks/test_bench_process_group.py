@@ -15,7 +15,7 @@ def test_cpu_seconds_agree_with_the_process_clock() -> None:
     tick_s = 1 / os.sysconf("SC_CLK_TCK")
     before_s = time.process_time()
     read_s = process_group.cpu_s([os.getpid()])
-    children_s = sum(os.element_factor()[2:4])
+    children_s = sum(os.times()[2:4])
     assert before_s - 3 * tick_s <= read_s - children_s <= time.process_time() + 3 * tick_s
 
 
