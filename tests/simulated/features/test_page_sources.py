@@ -32,7 +32,7 @@ async def published(sim: Simulation, answering: list[PeerId], folder: Path) -> t
     """Updates a mirror from some nodes. Returns the figures and the HTML of its page."""
     run, caller, unused = sim.run_info, visitor(sim)._caller, cast(Any, None)
     mirror = Mirror(Invite(run.id, (f"/ip4/127.0.0.1/tcp/1/p2p/{answering[0]}",)), folder, None, lambda text: None)
-    mirror._look_at_s = math.inf  # the in-memory network has no DHT
+    mirror._next_dht_read_s = math.inf  # the in-memory network has no DHT
     entrance = _InMemory(run, b"", answering, caller, {}, MemoryStore(), unused, unused)
     await mirror._update(entrance, VisitorChain(run, caller, lambda text: None, mirror._store))
     return await page_of(sim, folder, mirror.status)

@@ -33,7 +33,11 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     "peers.machine.fit._compare_memory": ("found", "charter new"),
     "peers.machine.fit.Comparison": ("found", "charter new"),
     "peers.models.lora.adapter.targets_in": ("join", "peer", "service install"),  # the charter has the layers
-    "peers.tools.page.markup._join": ("page", "watch", "dashboard"),  # the page explains its line of `tapestry join`
+    "peers.tools.page.markup._join_section": (
+        "page",
+        "watch",
+        "dashboard",
+    ),  # the page explains its line of `tapestry join`
     "peers.tools.page.publishing.invite_of": ("watch", "dashboard"),  # they give no invite, and drop its warning
     "peers.tools.exit.write.guide": ("exit write",),  # the end of a `tapestry peer` line in the bundle's guide
     # `bench device` reports on that option of a peer, and the others never ask for 8 bits.
@@ -68,7 +72,7 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     "swarm.observer.rollback.Rollback": ("run sign",),  # it only delivers
     # At a run's end they print these errors as those of a `tapestry export` line, and write no GGUF.
     "peers.tools.export.write.Export": _PEERS,
-    "peers.tools.export.gguf_file._generation_settings": _PEERS,
+    "peers.tools.export.gguf_file._read_generation_settings": _PEERS,
     "peers.tools.export.gguf_model.unsupported": _PEERS,
     "swarm.node.chain_switch.ChainSwitch": ("bench home",),  # it prints no notes of its peers
     "peers.running.state_folders.lock": _READERS,  # they lock only a folder that nobody holds
