@@ -1,5 +1,6 @@
-"""The signed rules of a run: charter, passports, amendments, revocations, restarts. Opens no connection.
+"""The signed documents that govern a run: the charter, passports, amendments, revocations and restarts.
 
-The charter names everything that changes the maths, and is the same on every peer. A peer's own settings are in
-`swarm.node.lifecycle.config`. Read `manifest.py` first: it has every field. `rules.py` says which values go together.
+The charter contains every setting that changes the maths, and is the same on all peers. A peer's local settings are in
+`swarm.node.lifecycle.config` instead. Read `manifest.py` first, which has every field, and then `rules.py`, which says
+which values are valid. This package opens no connections.
 """

@@ -1,4 +1,4 @@
-"""Limits what a charter tells visitors of the run's page: its purpose, a contact, and where to get Tapestry."""
+"""Validates the texts that a charter shows on the run's public page: name, description, contact and install URL."""
 
 import re
 
@@ -6,12 +6,14 @@ from swarm.charter.checks import check_name, check_text
 from swarm.charter.manifest import RunTable
 from swarm.errors import CharterError
 
-MAX_DESCRIPTION_CHARACTERS, MAX_LINE_CHARACTERS = 1000, 200
+MAX_DESCRIPTION_CHARACTERS = 1000
+MAX_LINE_CHARACTERS = 200
 _REPOSITORY = re.compile(r"(https://[\w.-]+(:\d+)?|file://)/[\w.~/@%+-]+", re.ASCII)
-"""Visitors paste it into a shell, so it has no character that a shell interprets. Nor can it hold a password."""
+"""Visitors paste this URL into a shell, so it must have no character that a shell interprets, and no password."""
 
 
 def check_about(run: RunTable) -> None:
+    """Raise `CharterError` if one of the public texts is too long, not printable, or not a safe URL."""
     check_name("run.name", run.name)
     check_text("run.description", run.description, MAX_DESCRIPTION_CHARACTERS)
     check_text("run.contact", run.contact, MAX_LINE_CHARACTERS)

@@ -1,12 +1,12 @@
-"""Judges a passport against the charter (`admit`): may this peer take part?
+"""Decides whether a passport admits a peer to a run. Every peer applies this to every stream that it accepts.
 
-Pure. The answer names the first rule that is broken:
+A refusal names the first of these rules that is broken:
 
-1. the passport is for this run and for the peer that the transport authenticated;
-2. its member is one of the charter's and signed it, with a key that is not the peer's own;
-   or the run admits volunteers (open, mixed), the member is "open" and the peer signed for itself;
-3. it is not revoked, neither alone, nor with all passports of its peer or of its signer;
-4. it is valid now, and the charter places its jurisdiction in the region it names.
+1. The passport is for this run, and for the peer that the transport has authenticated.
+2. One of the charter's members has signed it, with a key other than the peer's own. Alternatively, the run admits
+   volunteers, the member is "open", and the peer has signed the passport itself.
+3. It has not been revoked, whether individually or with all passports of its peer or its signer.
+4. It is valid now, and the charter places its jurisdiction in the region that it names.
 """
 
 from dataclasses import dataclass
@@ -20,7 +20,7 @@ from swarm.identity.peer_id import PeerId
 
 
 class Reason(StrEnum):
-    """Why a passport was refused. Stable: these codes go into ledgers and metrics."""
+    """Why a passport was refused. These codes are stable, because they appear in ledgers and metrics."""
 
     WRONG_RUN = "wrong_run"
     """The passport is for another run."""
@@ -44,11 +44,15 @@ class Reason(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Admitted:
+    """The outcome for a valid passport, whose contents can now be trusted."""
+
     passport: Passport
 
 
 @dataclass(frozen=True, slots=True)
 class Refused:
+    """The outcome for an invalid passport."""
+
     reason: Reason
 
 
@@ -60,27 +64,33 @@ def admit(
     now_s: float,
     revoked: Revoked = NOTHING_REVOKED,
 ) -> Admitted | Refused:
-    """Judges the passport that `remote` showed; `now_s` is in Unix seconds.
+    """Check the passport that the peer `remote` has shown.
 
-    The charter is verified already. `run_id` is the id of the run, which an amended charter keeps.
+    Args:
+        charter: The charter in force, which must already have been verified.
+        run_id: The run's id. It cannot be derived from an amended charter, because the run keeps its first id.
+        now_s: The current Unix time.
     """
     passport = signed.payload
     if passport.run_id != run_id:
         return Refused(Reason.WRONG_RUN)
     if passport.peer_id != remote:
         return Refused(Reason.WRONG_PEER)
+
     if charter.admits_volunteers and passport.member == OPEN_MEMBER:
-        expected = passport.peer_id
+        expected_signer = passport.peer_id
     elif signed.signer == passport.peer_id:
         return Refused(Reason.SELF_SIGNED)
     else:
-        expected = next((member.key for member in charter.members if member.name == passport.member), None)
-    if expected is None:
+        expected_signer = _key_of_member(charter, passport.member)
+    if expected_signer is None:
         return Refused(Reason.UNKNOWN_MEMBER)
-    if signed.signer != expected or not has_valid_signature(signed):
+    if signed.signer != expected_signer or not has_valid_signature(signed):
         return Refused(Reason.BAD_SIGNATURE)
+
     if revoked.withdraws(signed):
         return Refused(Reason.REVOKED)
+
     if now_s < passport.not_before:
         return Refused(Reason.NOT_YET_VALID)
     if now_s >= passport.expires:
@@ -88,3 +98,10 @@ def admit(
     if charter.region_of(passport.jurisdiction) != passport.region:
         return Refused(Reason.WRONG_REGION)
     return Admitted(passport)
+
+
+def _key_of_member(charter: Charter, name: str) -> PeerId | None:
+    for member in charter.members:
+        if member.name == name:
+            return member.key
+    return None

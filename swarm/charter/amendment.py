@@ -1,17 +1,17 @@
-"""Makes and reads amendments: a new epoch of a run's rules, signed by the members in force in the epoch before.
+"""Amendments, with which the members change a run's charter, and the limits on what they may change.
 
-An amendment holds the complete new charter, the digest of the epoch that it follows, and the round from which it
-counts. The run keeps its id. This file also says what an amendment may change; `swarm.charter.epochs` says which
-amendments are in force.
+Each amendment begins a new *epoch* of the run's rules, and is signed by the members of the previous one. It contains
+the complete new charter, the digest of the previous epoch, and the round from which it applies. The run keeps its id.
+`swarm.charter.epochs` determines which amendments are in force.
 
-An amendment changes the members and their rules (`MAY_CHANGE`). It may add regions, but not change an existing one,
-since single updates travel inside it. It may set the inner learning rate and its decay, the seconds of a round, and
-the run's last rounds.
+An amendment may change the keys in `MAY_CHANGE`. These include the members and their rules, the inner learning rate and
+its decay, the length of a round, and the end of the run. It may add regions, but not change an existing one, because
+single updates travel within it.
 
-Everything else is fixed, so that earlier training stays valid: the model and its state 0, other training rules, the
-outer rule, the layout of chunks on wire and disk, how updates are summed and kept private, founders and genesis.
+Everything else is fixed, so that earlier training stays valid: the model and its initial weights, the other training
+rules, the outer optimizer, the layout of chunks, how updates are summed and kept private, the founders and the genesis.
 
-The gate judges by a member's own policy file, which no amendment changes. A member needs no amendment to leave.
+No amendment affects a member's own policy file, which the gate enforces, and a member needs no amendment to leave.
 """
 
 import hashlib
@@ -35,7 +35,7 @@ AMENDMENT_DOMAIN = "amendment"
 MAX_EPOCH = 10_000
 MAX_FROM_ROUND = 2**40
 MAX_REASON_CHARACTERS = 500
-_DIGEST_HEX = 64
+_DIGEST_CHARACTERS = 64
 MAY_CHANGE: dict[str, tuple[str, ...]] = {
     "run": ("expires", "final_rounds", "scoring_seconds", "description", "contact", "install_from"),
     "training": ("round_seconds", "inner_lr"),
@@ -51,18 +51,18 @@ MAY_CHANGE: dict[str, tuple[str, ...]] = {
     "governance": (),
     "quality": (),
 }
-"""For each table, the keys that may change; all of them if none is named. Tables that are not listed are fixed."""
+"""The keys that may change in each table, where an empty tuple means all of them. Tables that are missing are fixed."""
 
 
 class Amendment(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The payload that members sign."""
 
     run_id: str
-    """The genesis charter's id, in every epoch."""
+    """The id of the run, which is that of its founding charter in every epoch."""
     epoch: int
-    """1 for the first amendment."""
+    """The number of the new epoch, which is 1 for the first amendment."""
     previous: str
-    """Hex digest of the amendment before; the run id in epoch 1."""
+    """The digest of the previous amendment in hex, or the run id for the first one."""
     from_round: int
     """The first round that the amendment may govern."""
     charter: Charter
@@ -73,78 +73,94 @@ class Amendment(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields
 class SignedAmendment(
     msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag_field="kind", tag="amendment"
 ):
-    """An envelope. Trust nothing in it before `swarm.charter.epochs` has judged it."""
+    """An amendment with its signatures. Nothing in it can be trusted until `swarm.charter.epochs` has verified it."""
 
     amendment: Amendment
     signatures: tuple[Signature, ...] = ()
 
 
 def amendment_bytes(amendment: Amendment) -> bytes:
-    """The signed bytes: canonical JSON (RFC 8785). Raises CharterError for a number that JSON cannot hold exactly."""
+    """Return the canonical JSON (RFC 8785) that is signed, or raise `CharterError` if a number has no exact form."""
     return canonical(content_of_amendment(amendment), "amendment")
 
 
 def content_of_amendment(amendment: Amendment) -> dict[str, Any]:
-    """The payload as dicts and lists, as it is signed and written."""
+    """Return an amendment as the dicts and lists that are signed and written."""
     return serialization.to_builtins(amendment) | {"charter": content_of(amendment.charter)}
 
 
 def amendment_digest(amendment: Amendment) -> str:
-    """Hex SHA-256 of the payload, without signatures. The next epoch and rosters name the epoch by it."""
+    """Return the SHA-256 of an amendment without its signatures, in hex. Rosters and the next epoch refer to it."""
     return hashlib.sha256(amendment_bytes(amendment)).hexdigest()
 
 
 def check_amendment(amendment: Amendment, before: Charter) -> None:
-    """Judges the payload alone, against the charter of the epoch before.
+    """Check an amendment's contents against the previous epoch's charter, without looking at its signatures.
 
     Raises:
-        CharterError: one sentence with the first rule that is broken.
+        CharterError: A rule is broken. The message describes the first one in a sentence.
     """
-    check_readable(amendment.charter.needs)
-    # Genesis may name members that have left since: that does not make a later charter wrong.
-    genesis = msgspec.structs.replace(amendment.charter.genesis, members=())
-    check_charter(msgspec.structs.replace(amendment.charter, genesis=genesis, needs=min_release(amendment.charter)))
+    charter = amendment.charter
+    check_readable(charter.needs)
+    # The genesis table may name members who have left since, which does not make a later charter invalid.
+    genesis = msgspec.structs.replace(charter.genesis, members=())
+    check_charter(msgspec.structs.replace(charter, genesis=genesis, needs=min_release(charter)))
+
     if not 1 <= amendment.epoch <= MAX_EPOCH:
         raise CharterError(f"the amendment's epoch is {amendment.epoch}, expected 1 to {MAX_EPOCH}")
     if not 1 <= amendment.from_round <= MAX_FROM_ROUND:
         raise CharterError(f"the amendment counts from round {amendment.from_round}, expected 1 to {MAX_FROM_ROUND}")
-    if len(amendment.previous) != _DIGEST_HEX:
+    if len(amendment.previous) != _DIGEST_CHARACTERS:
         raise CharterError("the amendment does not name the epoch before by its digest")
     check_reason(amendment.reason)
-    # Regions may be added, but not changed: single updates travel inside one, and members joined under that rule.
-    now = {region.name: set(region.jurisdictions) for region in amendment.charter.regions}
-    for region in before.regions:
-        if now.get(region.name) != set(region.jurisdictions):
+    _check_changes(before, charter)
+
+
+def _check_changes(old: Charter, new: Charter) -> None:
+    """Raise `CharterError` if the new charter changes anything that must stay fixed."""
+    # Single updates travel within a region, and its members joined knowing which countries that includes.
+    new_regions = {region.name: set(region.jurisdictions) for region in new.regions}
+    for region in old.regions:
+        if new_regions.get(region.name) != set(region.jurisdictions):
             raise CharterError(
                 f"the amendment changes what belongs to region {region.name}, inside which single updates travel: "
                 "add another region for it"
             )
-    if bool(before.training.round_seconds) != bool(amendment.charter.training.round_seconds):
+    if bool(old.training.round_seconds) != bool(new.training.round_seconds):
         raise CharterError("an amendment cannot change training.round_seconds from or to 0: found another run for it")
-    if changed := dict.fromkeys(filter(None, (_fixed_part(each.key) for each in changes(before, amendment.charter)))):
+
+    forbidden: list[str] = []
+    for change in changes(old, new):
+        part = _fixed_part(change.key)
+        if part and part not in forbidden:
+            forbidden.append(part)
+    if forbidden:
         raise CharterError(
-            f"the amendment changes {', '.join(changed)}, and that is the same in every epoch of a run: "
+            f"the amendment changes {', '.join(forbidden)}, and that is the same in every epoch of a run: "
             "found another run for it"
         )
 
 
 def check_reason(reason: str) -> None:
-    """Checks the reason given to people. Raises CharterError if it is missing, too long, or not printable."""
+    """Raise `CharterError` if the explanation in a signed document is missing, too long or not printable."""
     if not 1 <= len(reason) <= MAX_REASON_CHARACTERS or not reason.isprintable():
         raise CharterError(f"the reason must be a sentence of 1 to {MAX_REASON_CHARACTERS} printable characters")
 
 
 def _fixed_part(key: str) -> str:
-    """The fixed `table` or `table.key` that a changed key lies in; empty if it may change."""
-    table, *below = key.split(".")
-    if (keys := MAY_CHANGE.get(table)) is None:
+    """Return the fixed `table` or `table.key` to which a dotted key belongs, or an empty string if it may change."""
+    table, *subkeys = key.split(".")
+    if table not in MAY_CHANGE:
         return table
-    return f"{table}.{below[0]}" if keys and below[0] not in keys else ""
+    changeable = MAY_CHANGE[table]
+    if not changeable or subkeys[0] in changeable:
+        return ""
+    return f"{table}.{subkeys[0]}"
 
 
 @dataclass(frozen=True)
 class Change:
-    """One key of a charter, such as `training.inner_lr`, with its two values."""
+    """One key of a charter, such as `training.inner_lr`, with its old and new values."""
 
     key: str
     old: Any
@@ -152,25 +168,30 @@ class Change:
 
     @property
     def text(self) -> str:
-        return f"{self.key}: {_shown(self.key, self.old)} -> {_shown(self.key, self.new)}"
+        """The change as one line for people."""
+        return f"{self.key}: {_format_value(self.key, self.old)} -> {_format_value(self.key, self.new)}"
 
 
 def changes(old: object, new: object, key: str = "") -> list[Change]:
-    """Every key that differs between two charters, so that a signer sees all that an amendment does."""
+    """Return every difference between two charters, or between their values at `key`, for a signer to review."""
     if old == new:
         return []
     if not isinstance(old, msgspec.Struct) or type(old) is not type(new):
         return [Change(key, old, new)]
-    below = ((getattr(old, name), getattr(new, name), f"{key}.{name}".lstrip(".")) for name in old.__struct_fields__)
-    return [change for each in below for change in changes(*each)]
+
+    differences: list[Change] = []
+    for name in old.__struct_fields__:
+        subkey = f"{key}.{name}" if key else name
+        differences += changes(getattr(old, name), getattr(new, name), subkey)
+    return differences
 
 
-def format_reason(found: list[Change]) -> str:
-    """The changes as an amendment's reason, which every peer shows."""
-    return "; ".join(change.text for change in found)[:MAX_REASON_CHARACTERS]
+def format_reason(differences: list[Change]) -> str:
+    """Summarise changes as an amendment's `reason`, which every peer shows to its user."""
+    return "; ".join(change.text for change in differences)[:MAX_REASON_CHARACTERS]
 
 
-def _shown(key: str, value: object) -> str:
+def _format_value(key: str, value: object) -> str:
     if key == "run.expires" and isinstance(value, int):
         return f"{datetime.fromtimestamp(value, UTC):%Y-%m-%d %H:%M} UTC"
     match value:
@@ -178,7 +199,7 @@ def _shown(key: str, value: object) -> str:
             share = f", {value.share:.1%}" if value.share else ""
             return f"{value.name} ({value.tokens:,} tokens, {' AND '.join(value.licences)}{share})"
         case tuple():
-            return ", ".join(_shown(key, each) for each in cast(tuple[object, ...], value)) or "none"
+            return ", ".join(_format_value(key, item) for item in cast(tuple[object, ...], value)) or "none"
         case bool() | str():
             return str(value)
         case int():

@@ -1,7 +1,8 @@
-"""Verifies and adds signatures under a document. The callers decide which signers count.
+"""Adds and verifies the signatures on a document that several keys sign. The callers decide whose signatures count.
 
-A signature is 128 hexadecimal digits. Charters and restarts accept them in any case and with spaces, since records and
-files of the first release may hold them so. Passports, amendments and revocations accept one spelling.
+A signature is written as 128 hexadecimal digits. Charters and restarts accept any letter case and spaces, because
+records and files from the first release may contain them. Passports, amendments and revocations accept only one
+spelling.
 """
 
 import re
@@ -13,17 +14,19 @@ from swarm.errors import CharterError
 from swarm.identity.key import Identity
 from swarm.identity.peer_id import PeerId, verify
 
-_PLAIN = re.compile(r"[0-9a-f]{128}")
+_CANONICAL_HEX = re.compile(r"[0-9a-f]{128}")
 
 
 class Signature(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """One key's Ed25519 signature on a document."""
+
     key: PeerId
     signature: str
     """128 hexadecimal digits."""
 
 
 def verify_signature(key: PeerId, digits: str, domain: str, message: bytes) -> bool:
-    """Whether these digits, in any spelling, are the signature of `key` over `message`. Never raises."""
+    """Return whether hex digits in any spelling are the signature of `key` over `message`. This never raises."""
     try:
         raw = bytes.fromhex(digits)
     except ValueError:
@@ -32,14 +35,14 @@ def verify_signature(key: PeerId, digits: str, domain: str, message: bytes) -> b
 
 
 def is_canonical_hex(digits: str) -> bool:
-    """Whether digits are in the one spelling that signing makes: lowercase, without spaces."""
-    return _PLAIN.fullmatch(digits) is not None
+    """Return whether a signature is spelt exactly as signing writes it, in lower case and without spaces."""
+    return _CANONICAL_HEX.fullmatch(digits) is not None
 
 
 def signers(
     signatures: Iterable[Signature], among: Container[PeerId], domain: str, message: bytes
 ) -> frozenset[PeerId]:
-    """The keys in `among` with a valid signature over `message`. Signatures of other keys are not verified."""
+    """Return the keys in `among` that have validly signed `message`. Other keys' signatures are not even verified."""
     return frozenset(
         entry.key
         for entry in signatures
@@ -54,16 +57,18 @@ def with_signature(
     message: bytes,
     among: Sequence[PeerId] | None = None,
 ) -> tuple[Signature, ...]:
-    """The signatures, with that of `identity` over `message` added or renewed.
+    """Return the signatures with that of `identity` over `message` added or replaced.
 
-    They are in the order of `among`, without those of other keys. Without `among` they are in the order of the keys.
+    Args:
+        among: The keys to keep, in the order of the result. By default, all are kept and sorted.
     """
-    by_key = {known.key: known for known in signatures}
+    by_key = {entry.key: entry for entry in signatures}
     by_key[identity.peer_id] = Signature(key=identity.peer_id, signature=identity.sign(domain, message).hex())
-    return tuple(by_key[key] for key in (sorted(by_key) if among is None else among) if key in by_key)
+    order = sorted(by_key) if among is None else among
+    return tuple(by_key[key] for key in order if key in by_key)
 
 
 def check_quorum(what: str, valid: int, needed: int, among: str) -> None:
-    """Raises CharterError if fewer than `needed` signers have signed `what`; `among` names those that count."""
+    """Raise `CharterError` if a document has too few valid signatures. `what` and `among` name it and its signers."""
     if valid < needed:
         raise CharterError(f"{what} needs valid signatures of {needed} of {among} and has {valid}")

@@ -10,10 +10,11 @@ MAX_LICENCES = 256
 MAX_CORPORA = 64
 MAX_CORPUS_BYTES = 2**50
 MAX_LICENCE_CHARACTERS = 200
-"""Characters of a corpus's licences together; policies have the same limit."""
+"""The limit on the combined length of a corpus's licences, which is the same as for the licence in a policy."""
 
 
 def check_licences(key: str, licences: Sequence[str]) -> None:
+    """Raise `CharterError` unless the list at `key` has a limited number of distinct, printable names."""
     check_count(key, len(licences), 0, MAX_LICENCES)
     for licence in licences:
         check_name(key, licence)
@@ -21,6 +22,7 @@ def check_licences(key: str, licences: Sequence[str]) -> None:
 
 
 def check_corpora(charter: Charter) -> None:
+    """Raise `CharterError` unless the corpora are distinct and licensed, and either all or none have a share."""
     corpora = charter.data.corpora
     check_count("data.corpora", len(corpora), 0, MAX_CORPORA)
     for corpus in corpora:
@@ -31,11 +33,13 @@ def check_corpora(charter: Charter) -> None:
         check_number("data.corpora.share", corpus.share, 0.0, 1.0)
         if bool(corpus.share) != bool(corpora[0].share):
             raise CharterError("data.corpora.share is set for some corpora only: give each corpus a share")
+
         check_licences("data.corpora.licences", corpus.licences)
         if not corpus.licences:
             raise CharterError(f"corpus {corpus.name} has no licence: text without one cannot be passed on")
         if len(" AND ".join(corpus.licences)) > MAX_LICENCE_CHARACTERS:
             raise CharterError(f"corpus {corpus.name} is under too many licences: make several corpora of it")
+
     check_unique("corpus name", (fold_name(corpus.name) for corpus in corpora))
     check_unique("corpus digest", (corpus.digest for corpus in corpora))
     if corpora and not charter.model.tokenizer_digest:

@@ -1,6 +1,7 @@
-"""Reads and writes one small document: size-limited, in any text encoding that `swarm.text.decoding` reads, atomic.
+"""Reads, writes and canonically encodes small documents, such as charters and passports, whatever their meaning.
 
-`decode_as_written` holds signed documents that travel as bytes to one spelling. This file does not know their meaning.
+Reads have a size limit and accept any text encoding that `swarm.text.decoding` knows, and writes are atomic. Signed
+documents travel as bytes, so `decode_as_written` accepts only one spelling of each. Callers choose the type of error.
 """
 
 import os
@@ -20,7 +21,12 @@ DocumentError = type[TapestryError]
 
 
 def read_limited(path: Path, max_bytes: int, error_type: DocumentError) -> bytes:
-    """Raises UsageError if the file is missing, and `error_type` if it is unreadable or too long."""
+    """Return a file's bytes.
+
+    Raises:
+        UsageError: The file does not exist.
+        TapestryError: An `error_type`, if the file is unreadable or longer than `max_bytes`.
+    """
     try:
         with path.open("rb") as file:
             data = file.read(max_bytes + 1)
@@ -34,11 +40,11 @@ def read_limited(path: Path, max_bytes: int, error_type: DocumentError) -> bytes
 
 
 def read_document(path: Path, max_bytes: int, error_type: DocumentError) -> bytes:
-    """The document in a file as UTF-8, with "\\n" at the end of each line, whatever editor or mail program saved it.
+    """Return a text file as UTF-8 with Unix line endings, whichever editor or mail program has saved it.
 
     Raises:
-        UsageError: nothing lies at `path`.
-        TapestryError: as `error_type` says, when it cannot be read, is no text or is longer than `max_bytes`.
+        UsageError: The file does not exist.
+        TapestryError: An `error_type`, if the file is unreadable, not text, or longer than `max_bytes`.
     """
     try:
         return decode_document(read_limited(path, max_bytes, error_type)).encode()
@@ -47,7 +53,7 @@ def read_document(path: Path, max_bytes: int, error_type: DocumentError) -> byte
 
 
 def canonical(content: object, what: str, error_type: DocumentError = CharterError) -> bytes:
-    """Canonical JSON (RFC 8785) of dicts and lists. Raises `error_type` for a value that JSON cannot hold exactly."""
+    """Encode dicts and lists as canonical JSON (RFC 8785), or raise `error_type` if a value has no exact form."""
     try:
         return rfc8785.dumps(cast(Any, content))
     except rfc8785.CanonicalizationError as error:
@@ -57,11 +63,13 @@ def canonical(content: object, what: str, error_type: DocumentError = CharterErr
 def decode_as_written(
     data: bytes, kind: type[D], encode: Callable[[D], bytes], *, max_bytes: int, what: str, error_type: DocumentError
 ) -> D:
-    """The document in these bytes, if `encode` makes the same bytes of it. Nothing in it is verified yet.
+    """Decode a JSON document that `encode` would turn back into the same bytes. No signature is verified.
+
+    Args:
+        what: The name of the document in error messages.
 
     Raises:
-        TapestryError: as `error_type` says: too long, not JSON, a key that is missing, unknown or of the
-            wrong type, or another spelling. `what` names the document.
+        TapestryError: An `error_type`, if the data is too long, is not a valid `kind`, or is spelt differently.
     """
     if len(data) > max_bytes:
         raise error_type(f"the {what} is longer than {max_bytes} bytes")
@@ -75,11 +83,11 @@ def decode_as_written(
 
 
 def write_document(path: Path, data: bytes, error_type: DocumentError) -> None:
-    """Replaces the file in one step: a reader sees the old bytes or the new ones, also after a power cut.
+    """Replace a file atomically, so that a reader sees either the old or the new bytes, even after a power cut.
 
     Raises:
-        UsageError: the folder does not exist.
-        TapestryError: as `error_type` says, when it cannot be written; the old file stays.
+        UsageError: The folder does not exist.
+        TapestryError: An `error_type`, if the file cannot be written. The old file is then unchanged.
     """
     if not path.parent.is_dir():
         raise UsageError(f"folder {path.parent} does not exist")
@@ -87,12 +95,13 @@ def write_document(path: Path, data: bytes, error_type: DocumentError) -> None:
         descriptor, name = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
     except OSError as error:
         raise error_type(f"cannot write {path}: {error.strerror}") from None
+
     temporary = Path(name)
     try:
         with os.fdopen(descriptor, "wb") as file:
             file.write(data)
             file.flush()
-            os.fchmod(file.fileno(), 0o644)  # these documents are public; mkstemp made it private
+            os.fchmod(file.fileno(), 0o644)  # mkstemp creates a private file, but these documents are public.
             os.fsync(file.fileno())
         temporary.replace(path)
     except OSError as error:

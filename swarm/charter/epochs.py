@@ -1,15 +1,16 @@
-"""The rules of a run: the genesis charter, the amendments that follow it, and the list of revocations. Pure.
+"""The rules of a run at some point in time, which result from its founding charter, its amendments and its revocations.
 
-Governance documents are judged one after the other, each under the rules that those before it left:
+Amendments and revocations are the run's *governance documents*. They are applied one at a time, and each is verified
+under the rules that the earlier ones have produced:
 
- 1. a document is of this run (its id is the genesis charter's in every epoch) and in canonical form;
- 2. an amendment follows the newest epoch by number and by digest: no gap, no second one of the same epoch;
- 3. it changes only what an amendment may change (`swarm.charter.amendment`);
- 4. k of the n members in force signed it (`governance.amend_threshold`, more than two thirds if that is 0); revoked
-    members do not count;
- 5. a revocation is signed by k of n, or by the key whose passports it withdraws, if a member in force has that key.
+ 1. A document must be in canonical form and belong to this run, whose id is the same in every epoch.
+ 2. An amendment must follow the newest epoch, by number and by digest, so there are no gaps and no duplicates.
+ 3. It may change only what `swarm.charter.amendment` allows.
+ 4. Enough of the current members must have signed it: `governance.amend_threshold`, or more than two thirds if that is
+    0. Revoked members do not count.
+ 5. A revocation needs as many signatures, or only that of the current member whose passports it withdraws.
 
-`holdings.py` decides which of a peer's documents are in force.
+`holdings.py` decides which of the documents that a peer has are in force.
 """
 
 from collections.abc import Container, Sequence
@@ -50,21 +51,21 @@ from swarm.identity.peer_id import PeerId
 from swarm.versioning import serialization
 
 MAX_DOCUMENT_BYTES = 4 * 1024 * 1024
-"""Room for a whole charter and a signature of every possible member."""
-_REMEMBERED = 256
-_DIGESTS = 8_192
+"""This is enough for a whole charter and a signature from every possible member."""
+_CACHED_DOCUMENTS = 256
+_CACHED_DIGESTS = 8_192
 
 SignedDocument = SignedAmendment | SignedRevocation
 
 
 class RulesId(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Names the rules under which a join, a roster or a commit record was made."""
+    """Identifies the rules under which a join request, a roster or a commit record was made."""
 
     epoch: int = 0
     amendment: bytes = b""
-    """Digest of the epoch's amendment, 32 bytes; empty for epoch 0."""
+    """The 32-byte digest of the epoch's amendment, which is empty for epoch 0."""
     revocations: bytes = b""
-    """Digest of the revocation list, 32 bytes; empty while nothing is revoked."""
+    """The 32-byte digest of the revocation list, which is empty while nothing is revoked."""
 
 
 GENESIS_RULES = RulesId()
@@ -72,101 +73,115 @@ GENESIS_RULES = RulesId()
 
 @dataclass(frozen=True)
 class Rules:
-    """The rules of a run at one point. Two are equal if they say the same and came into force in the same round."""
+    """The rules of a run at one point. Two are equal if they have the same id and took effect in the same round."""
 
     run_id: str
     charter: Charter = field(compare=False)
-    """The charter in force. After an amendment `run_id` is not its digest."""
+    """The charter in force. After an amendment, `run_id` is no longer its digest."""
     in_force: RulesId = GENESIS_RULES
     revoked: Revoked = field(default=NOTHING_REVOKED, compare=False)
     before: "Rules | None" = field(default=None, repr=False, compare=False)
     """The rules that the newest amendment replaced."""
     since: int = 0
-    """The last round whose record brought governance documents; 0 if none has."""
+    """The last round whose record contained governance documents, or 0 if none has."""
     finish_from: int = 0
-    """The round whose record began the run's final rounds; 0 if none has."""
+    """The round whose record began the run's final rounds, or 0 if none has."""
 
     @classmethod
     def genesis(cls, charter: Charter) -> "Rules":
+        """Return the rules at the start of a run with this founding charter."""
         return cls(run_id(charter), charter)
 
     @property
     def epoch(self) -> int:
+        """The number of amendments that have been applied."""
         return self.in_force.epoch
 
     @property
     def digest(self) -> str:
-        """The digest by which the next amendment names this epoch."""
-        return self.in_force.amendment.hex() or self.run_id
+        """The digest by which the next amendment refers to this epoch."""
+        if self.in_force.amendment:
+            return self.in_force.amendment.hex()
+        return self.run_id
 
     @property
     def voters(self) -> frozenset[PeerId]:
-        """Keys of the members in force."""
+        """The keys of the members that have not been revoked, which are those that can sign governance documents."""
         return frozenset(member.key for member in self.charter.members if not self.revoked.has_key(member.key))
 
     @property
     def threshold(self) -> int:
-        """Members that must sign an amendment, or the revocation of a key that is not their own."""
-        return self.charter.governance.amend_threshold or 2 * len(self.voters) // 3 + 1
+        """The number of members that must sign an amendment, or the revocation of someone else's key."""
+        if self.charter.governance.amend_threshold:
+            return self.charter.governance.amend_threshold
+        return 2 * len(self.voters) // 3 + 1
 
     @property
     def last_round(self) -> int:
-        """The round after which the run is over; 0 unless a record has set it."""
+        """The round after which the run is over, or 0 unless a record has set it."""
         final_rounds = self.charter.run.final_rounds
-        return self.finish_from + final_rounds - 1 if self.finish_from and final_rounds else 0
+        if not self.finish_from or not final_rounds:
+            return 0
+        return self.finish_from + final_rounds - 1
 
     @property
     def scoring_round(self) -> int:
-        """The last round if it takes no updates, so that its joins can score the final model; else 0."""
+        """The last round if it takes no updates and only scores the final model, and otherwise 0."""
         return self.last_round if self.charter.run.scoring_seconds else 0
 
     @property
     def lr_decay(self) -> RateDecay:
-        """The charter's decay, which reaches its end in the last round of updates at the latest."""
+        """The charter's decay, brought forward if necessary so that it ends by the last round with updates."""
         decay = self.charter.lr_decay
         if not self.last_round:
             return decay
-        first = min(decay.from_round or self.finish_from, self.finish_from)
-        last = self.last_round - bool(self.scoring_round)
-        last = min(last, decay.from_round + decay.rounds) if decay.from_round else last
+
+        first = self.finish_from
+        last = self.last_round - 1 if self.scoring_round else self.last_round
+        if decay.from_round:
+            first = min(first, decay.from_round)
+            last = min(last, decay.from_round + decay.rounds)
         return msgspec.structs.replace(decay, from_round=first, rounds=max(1, last - first))
 
     def admit(self, signed: SignedPassport, remote: PeerId, now_s: float) -> Admitted | Refused:
-        """Judges the passport that `remote` showed; `now_s` is in Unix seconds."""
+        """Check the passport that the peer `remote` has shown against these rules, at the Unix time `now_s`."""
         return admit(signed, remote, self.charter, self.run_id, now_s, self.revoked)
 
     def of_epoch(self, epoch: int) -> "Rules | None":
-        """The rules of an earlier epoch or of this one; None for a later one."""
-        if epoch >= self.epoch:
-            return self if epoch == self.epoch else None
-        return None if self.before is None else self.before.of_epoch(epoch)
+        """Return the rules of this epoch or an earlier one, or None for a later one."""
+        if epoch == self.epoch:
+            return self
+        if epoch > self.epoch or self.before is None:
+            return None
+        return self.before.of_epoch(epoch)
 
 
-# --- documents --------------------------------------------------------------------------------------------------------
+# --- encoding and signatures ------------------------------------------------------------------------------------------
 
 
 def encode(document: SignedDocument) -> bytes:
-    """One line of canonical JSON (RFC 8785). Raises CharterError for a number that JSON cannot hold exactly."""
+    """Return a document as one line of canonical JSON (RFC 8785), or raise `CharterError` if it has no such form."""
     content: dict[str, Any] = serialization.to_builtins(document)
     if isinstance(document, SignedAmendment):
         content["amendment"] = content_of_amendment(document.amendment)
     return canonical(content, "document") + b"\n"
 
 
-@lru_cache(_REMEMBERED)
+@lru_cache(_CACHED_DOCUMENTS)
 def decode(data: bytes) -> SignedDocument:
-    """The envelope in a file or a message. Nothing is verified yet. It must be exactly the bytes that `encode` writes.
+    """Decode a document from a file or a message, without verifying it.
 
     Raises:
-        CharterError: too long, not JSON, a key that is missing, unknown or of the wrong type, or another spelling.
+        CharterError: The data is too long, is not a valid document, or is not exactly what `encode` would write.
     """
     if len(data) > MAX_DOCUMENT_BYTES:
         raise CharterError(f"the document is longer than {MAX_DOCUMENT_BYTES} bytes")
     try:
         document = msgspec.json.decode(data, type=SignedDocument)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-        check_readable_amendment(data)
+        check_readable_amendment(data)  # If it is from a newer release, that is the more helpful error.
         raise CharterError(f"governance document: {error}") from None
+
     if len(document.signatures) > MAX_MEMBERS:
         raise CharterError(f"the document carries more than {MAX_MEMBERS} signatures")
     if encode(document) != data:
@@ -174,9 +189,9 @@ def decode(data: bytes) -> SignedDocument:
     return document
 
 
-@lru_cache(_DIGESTS)
+@lru_cache(_CACHED_DIGESTS)
 def digest_of(data: bytes) -> str:
-    """Hex digest of a document's payload, without its signatures. Raises CharterError."""
+    """Return the digest of an encoded document without its signatures, in hex. Errors are those of `decode`."""
     match decode(data):
         case SignedAmendment() as signed:
             return amendment_digest(signed.amendment)
@@ -185,42 +200,43 @@ def digest_of(data: bytes) -> str:
 
 
 def amendment_signers(signed: SignedAmendment, among: Container[PeerId]) -> frozenset[PeerId]:
-    """The keys in `among` with a valid signature."""
-    plain = (entry for entry in signed.signatures if is_canonical_hex(entry.signature))
-    return signers(plain, among, AMENDMENT_DOMAIN, amendment_bytes(signed.amendment))
+    """Return the keys in `among` that have validly signed an amendment."""
+    well_formed = (entry for entry in signed.signatures if is_canonical_hex(entry.signature))
+    return signers(well_formed, among, AMENDMENT_DOMAIN, amendment_bytes(signed.amendment))
 
 
 def revocation_signers(signed: SignedRevocation, among: Container[PeerId]) -> frozenset[PeerId]:
-    """The keys in `among` with a valid signature."""
-    plain = (entry for entry in signed.signatures if is_canonical_hex(entry.signature))
-    return signers(plain, among, REVOCATION_DOMAIN, revocation_bytes(signed.revocation))
+    """Return the keys in `among` that have validly signed a revocation."""
+    well_formed = (entry for entry in signed.signatures if is_canonical_hex(entry.signature))
+    return signers(well_formed, among, REVOCATION_DOMAIN, revocation_bytes(signed.revocation))
 
 
-# --- judging ----------------------------------------------------------------------------------------------------------
+# --- applying documents -----------------------------------------------------------------------------------------------
 
 
-@lru_cache(_REMEMBERED)
+@lru_cache(_CACHED_DOCUMENTS)
 def apply_document(rules: Rules, data: bytes) -> Rules:
-    """The rules after a document comes into force; its `from_round` is not checked here.
+    """Verify an encoded document, and return the rules once it is in force. Its `from_round` is not checked here.
 
     Raises:
-        CharterError: one sentence with the rule that is broken.
+        CharterError: A rule is broken. The message describes it in a sentence.
     """
-    match decode(data):
-        case SignedAmendment(amendment=its) | SignedRevocation(revocation=its) if its.run_id != rules.run_id:
-            raise CharterError(f"a document of another run ({its.run_id[:16]!r}...)")
-        case SignedAmendment() as signed:
-            return _amended(rules, signed)
-        case SignedRevocation() as signed:
-            return _revoked(rules, signed)
+    document = decode(data)
+    payload = document.amendment if isinstance(document, SignedAmendment) else document.revocation
+    if payload.run_id != rules.run_id:
+        raise CharterError(f"a document of another run ({payload.run_id[:16]!r}...)")
+
+    if isinstance(document, SignedAmendment):
+        return _apply_amendment(rules, document)
+    return _apply_revocation(rules, document)
 
 
-def _amended(rules: Rules, signed: SignedAmendment) -> Rules:
+def _apply_amendment(rules: Rules, signed: SignedAmendment) -> Rules:
     amendment = signed.amendment
     if amendment.epoch != rules.epoch + 1:
+        problem = "those between are missing" if amendment.epoch > rules.epoch else "that epoch has its amendment"
         raise CharterError(
-            f"an amendment of epoch {amendment.epoch}, and epoch {rules.epoch} is the newest here: "
-            + ("those between are missing" if amendment.epoch > rules.epoch else "that epoch has its amendment")
+            f"an amendment of epoch {amendment.epoch}, and epoch {rules.epoch} is the newest here: {problem}"
         )
     if amendment.previous != rules.digest:
         raise CharterError(
@@ -228,43 +244,57 @@ def _amended(rules: Rules, signed: SignedAmendment) -> Rules:
             f"({amendment.previous[:16]!r}) than the one in force ({rules.digest[:16]!r})"
         )
     check_amendment(amendment, rules.charter)
-    found = amendment_signers(signed, rules.voters)
-    check_quorum("the amendment", len(found), rules.threshold, f"{len(rules.voters)} members in force")
-    known = {member.key for member in rules.charter.members}
+
+    # The signers and the threshold come from the old rules, so an amendment cannot authorise itself.
+    valid_signers = amendment_signers(signed, rules.voters)
+    check_quorum("the amendment", len(valid_signers), rules.threshold, f"{len(rules.voters)} members in force")
+
+    old_keys = {member.key for member in rules.charter.members}
     for member in amendment.charter.members:
-        if member.key not in known and rules.revoked.has_key(member.key):
+        if member.key not in old_keys and rules.revoked.has_key(member.key):
             raise CharterError(f"the amendment takes in member {member.name} under a key that is revoked")
+
     digest = bytes.fromhex(amendment_digest(amendment))
     in_force = RulesId(amendment.epoch, digest, rules.in_force.revocations)
     return replace(rules, charter=amendment.charter, in_force=in_force, before=rules)
 
 
-def _revoked(rules: Rules, signed: SignedRevocation) -> Rules:
+def _apply_revocation(rules: Rules, signed: SignedRevocation) -> Rules:
     revocation = signed.revocation
     check_revocation(revocation)
     if revocation in rules.revoked.entries:
         raise CharterError("that revocation is in force already")
     if len(rules.revoked.entries) >= MAX_REVOCATIONS:
         raise CharterError(f"the list has {MAX_REVOCATIONS} revocations, and that is the most")
-    found = revocation_signers(signed, rules.voters)
-    if revocation.key not in found:
+
+    # A member may withdraw its own passports alone. Anyone else's need the threshold.
+    valid_signers = revocation_signers(signed, rules.voters)
+    if revocation.key not in valid_signers:
         what = "a revocation that its key did not sign as a member in force"
-        check_quorum(what, len(found), rules.threshold, f"{len(rules.voters)} members in force")
+        check_quorum(what, len(valid_signers), rules.threshold, f"{len(rules.voters)} members in force")
+
     revoked = rules.revoked.plus(revocation)
     in_force = RulesId(rules.epoch, rules.in_force.amendment, revoked.digest)
     return replace(rules, revoked=revoked, in_force=in_force)
 
 
 def apply_record_documents(rules: Rules, documents: Sequence[bytes], round_number: int) -> Rules:
-    """The rules of a round whose record brings these documents. Each document must change something.
+    """Return the rules of a round whose commit record contains these documents, each of which must change something.
 
     Raises:
-        CharterError: a document is not valid at its place.
+        CharterError: A document is not valid at its place in the sequence.
     """
     for data in documents:
-        # `from_round` is not checked, since a rollback brings amendments early. The voters' joins name the rules.
+        # `from_round` is not checked, because a rollback brings amendments in early. The voters have agreed on these
+        # rules by naming them in their join requests.
         rules = apply_document(rules, data)
-        # After a rollback, one record may call a finish off and bring a new one.
-        finish_from = (rules.finish_from or round_number) if rules.charter.run.final_rounds else 0
+
+        # This is updated after each document, because after a rollback one record may cancel a finish and start
+        # another.
+        finish_from = rules.finish_from
+        if not rules.charter.run.final_rounds:
+            finish_from = 0
+        elif not finish_from:
+            finish_from = round_number
         rules = replace(rules, since=round_number, finish_from=finish_from)
     return rules

@@ -1,7 +1,7 @@
-"""Reads and writes charters as TOML text. Checks their form; `signing.py` checks their content.
+"""Reads and writes charters as TOML. This checks only their structure, and `signing.py` verifies their content.
 
-The signatures are a `[[signatures]]` table in the same file. They cover the decoded payload, not the text. So a signed
-charter may still get comments.
+The signatures are `[[signatures]]` tables in the same file. They cover the decoded values rather than the text, so
+comments can still be added to a signed charter.
 """
 
 import re
@@ -22,13 +22,13 @@ from swarm.versioning import serialization
 
 MAX_CHARTER_BYTES = 1_048_576
 MAX_DOTS = 4_096
-"""The most dots in a text: the TOML parser's time grows with the square of a dotted key's parts."""
+"""The limit on the number of dots in a charter, because the parser's time is quadratic in the parts of a dotted key."""
 
 _SIGNATURES = re.compile(r"^[ \t]*\[\[[ \t]*signatures[ \t]*\]\]", re.MULTILINE)
 
 
 def encode_toml(signed: SignedCharter) -> str:
-    """The charter's tables, then its signatures."""
+    """Return a charter's tables as TOML, followed by its signatures."""
     tables = cast(dict[str, Any], serialization.to_builtins(signed.charter))
     if signed.signatures:
         tables["signatures"] = serialization.to_builtins(signed.signatures)
@@ -36,18 +36,20 @@ def encode_toml(signed: SignedCharter) -> str:
 
 
 def decode_toml(text: str) -> SignedCharter:
-    """The envelope in the text; nothing is verified yet.
+    """Decode a charter and its signatures from TOML, without verifying them.
 
     Raises:
-        CharterError: too long, not TOML, or a key that is missing, unknown or of the wrong type (and which).
+        CharterError: The text is too long or not TOML, or a key is missing, unknown or of the wrong type.
     """
     if len(text) > MAX_CHARTER_BYTES:
         raise CharterError(f"the charter is longer than {MAX_CHARTER_BYTES} bytes")
     if text.count(".") > MAX_DOTS:
         raise CharterError(f"the charter has more than {MAX_DOTS} dots")
+
     try:
         tables = msgspec.toml.decode(text, type=dict[str, Any])
         signatures = tables.pop("signatures", [])
+        # A newer release's charter may have unknown keys, so report the release that it needs before decoding it.
         check_readable(tables.get("needs"))
         charter = msgspec.convert(tables, Charter)
     except msgspec.ValidationError as error:
@@ -56,8 +58,9 @@ def decode_toml(text: str) -> SignedCharter:
         raise CharterError(f"the charter is not TOML: {error}") from None
     except RecursionError:
         raise CharterError("the charter is nested too deeply") from None
-    except ValueError:  # the parser hands on int()'s refusal of thousands of digits
+    except ValueError:  # `int` refuses a number with thousands of digits, and the parser passes that on.
         raise CharterError("the charter holds a number that is too long") from None
+
     try:
         return SignedCharter(charter=charter, signatures=msgspec.convert(signatures, tuple[Signature, ...]))
     except msgspec.ValidationError as error:
@@ -65,10 +68,10 @@ def decode_toml(text: str) -> SignedCharter:
 
 
 def decode_bytes(data: bytes) -> SignedCharter:
-    """Like `decode_toml`, for bytes from a stranger.
+    """Decode a charter from bytes, which may come from a stranger.
 
     Raises:
-        CharterError: too long, not UTF-8, or as in `decode_toml`.
+        CharterError: The data is too long or not UTF-8, or `decode_toml` rejects it.
     """
     if len(data) > MAX_CHARTER_BYTES:
         raise CharterError(f"the charter is longer than {MAX_CHARTER_BYTES} bytes")
@@ -79,46 +82,47 @@ def decode_bytes(data: bytes) -> SignedCharter:
 
 
 def read(path: Path) -> SignedCharter:
-    """The envelope in a file.
+    """Read a charter and its signatures from a file, without verifying them.
 
     Raises:
-        UsageError: nothing lies at `path`.
-        CharterError: not readable, or as in `decode_bytes`.
+        UsageError: The file does not exist.
+        CharterError: The file is unreadable, or `decode_bytes` rejects it.
     """
-    return load(path)[1]
+    _, signed = load(path)
+    return signed
 
 
 def load(path: Path) -> tuple[bytes, SignedCharter]:
-    """The envelope in a charter file, and the file's text as UTF-8 bytes, which peers pass on with its comments.
-
-    Raises:
-        UsageError, CharterError: as `read`.
-    """
+    """Do the same as `read`, but also return the file's text as UTF-8, which peers pass on with its comments."""
     data = read_document(path, MAX_CHARTER_BYTES, CharterError)
     return data, decode_bytes(data)
 
 
 def write_signatures(path: Path, signed: SignedCharter) -> None:
-    """Replaces the signatures in a charter file. The text above them stays, comments included.
+    """Replace the signatures in a charter file, keeping the text above them with its comments if possible.
 
-    Raises:
-        UsageError, CharterError: as `read` and `write`.
+    Errors are those of `read` and `write`.
     """
     data, _ = load(path)
-    head, *_ = _SIGNATURES.split(data.decode(), maxsplit=1)
-    text = f"{head.rstrip()}\n\n{tomli_w.dumps({'signatures': serialization.to_builtins(signed.signatures)})}"
+    above_signatures = _SIGNATURES.split(data.decode(), maxsplit=1)[0]
+    signature_tables = tomli_w.dumps({"signatures": serialization.to_builtins(signed.signatures)})
+    text = f"{above_signatures.rstrip()}\n\n{signature_tables}"
+
+    # If some of the charter's tables came after the signatures, they are now missing, so write the file from scratch.
     try:
-        is_whole = decode_toml(text) == signed
+        is_complete = decode_toml(text) == signed
     except CharterError:
-        is_whole = False  # tables of the charter stood below the signatures
-    write_document(path, (text if is_whole else encode_toml(signed)).encode(), CharterError)
+        is_complete = False
+    if not is_complete:
+        text = encode_toml(signed)
+    write_document(path, text.encode(), CharterError)
 
 
 def write(path: Path, signed: SignedCharter) -> None:
-    """Replaces the file in one step.
+    """Write a charter file atomically.
 
     Raises:
-        UsageError: the folder does not exist.
-        CharterError: the file cannot be written; an older one stays as it was.
+        UsageError: The folder does not exist.
+        CharterError: The file cannot be written. An existing file is then unchanged.
     """
     write_document(path, encode_toml(signed).encode(), CharterError)

@@ -1,76 +1,95 @@
-"""Finds the rules in force in a round from the documents that a peer holds, and judges new documents. Pure.
+"""Derives the rules in force from the governance documents that a peer holds, and decides whether to accept new ones.
 
-Revocations count at once, an amendment from its `from_round` on. The rules depend on the set of documents only. So two
-peers with the same documents follow the same rules, in whatever order they came.
+A revocation applies immediately, and an amendment from its `from_round` onwards. The result depends only on the set of
+documents, so two peers with the same documents follow the same rules, in whatever order they arrived.
 
-Two amendments may claim one epoch. The one on record stands. Until there is a record, the lower digest wins, so
-that peers that took different ones first agree again.
+Two amendments may claim the same epoch. If a commit record contains one, that one wins. Until then the lower digest
+wins, so that peers which received different ones first still come to agree.
 """
 
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
-from swarm.charter.amendment import MAX_EPOCH, SignedAmendment, amendment_digest
+from swarm.charter.amendment import MAX_EPOCH, Amendment, SignedAmendment, amendment_digest
 from swarm.charter.epochs import Rules, amendment_signers, apply_document, decode, digest_of
-from swarm.charter.revocation import MAX_REVOCATIONS
+from swarm.charter.revocation import MAX_REVOCATIONS, SignedRevocation
 from swarm.errors import CharterError
 from swarm.identity.peer_id import PeerId
 
 MAX_DOCUMENTS = MAX_EPOCH + MAX_REVOCATIONS
-_AT_LAST = 2**62
-"""A round after every `from_round`."""
+_DISTANT_ROUND = 2**62
+"""A round that is later than every possible `from_round`."""
 
 
 def in_force_for(
     rules: Rules, held: Iterable[bytes], round_number: int, min_epoch: int = 0
 ) -> tuple[Rules, tuple[bytes, ...]]:
-    """The rules of a round for a peer that holds these valid documents, and the documents that lead there from `rules`.
+    """Return the rules for a round, and the documents that lead there from `rules`, in the order of their application.
 
-    The order depends on the set only: revocations that are valid, then the next epoch, then again. Amendments up to
-    `least_epoch` were in force before a rollback, and count in any round.
+    Args:
+        held: The valid documents that this peer has.
+        min_epoch: Amendments up to this epoch were in force before a rollback, so their `from_round` is ignored.
     """
+    # Sorting by digest makes the result independent of the order of arrival, and lets the lower digest win an epoch.
     revocations: list[bytes] = []
-    amendments: dict[int, list[bytes]] = {}
+    amendments_by_epoch: dict[int, list[bytes]] = {}
     for data in sorted(held, key=digest_of):
         document = decode(data)
-        if isinstance(document, SignedAmendment):
-            if document.amendment.from_round <= round_number or document.amendment.epoch <= min_epoch:
-                amendments.setdefault(document.amendment.epoch, []).append(data)
-        else:
+        if not isinstance(document, SignedAmendment):
             revocations.append(data)
-    used: list[bytes] = []
+        elif document.amendment.from_round <= round_number or document.amendment.epoch <= min_epoch:
+            amendments_by_epoch.setdefault(document.amendment.epoch, []).append(data)
+
+    # Each epoch may have other members, who can make further revocations valid, so alternate between the two kinds.
+    applied: list[bytes] = []
     while True:
-        for data in revocations:
-            with suppress(CharterError):  # in force already, or not valid after the others
-                rules, used = apply_document(rules, data), [*used, data]
-        before = rules
-        for data in amendments.get(rules.epoch + 1, ()):
-            with suppress(CharterError):
-                rules, used = apply_document(rules, data), [*used, data]
-        if rules is before:
-            return rules, tuple(used)
+        rules = _apply_valid(rules, revocations, applied)
+        amended = _apply_valid(rules, amendments_by_epoch.get(rules.epoch + 1, ()), applied)
+        if amended is rules:
+            return rules, tuple(applied)
+        rules = amended
+
+
+def _apply_valid(rules: Rules, documents: Iterable[bytes], applied: list[bytes]) -> Rules:
+    """Apply each document that is valid at its turn, append it to `applied`, and return the resulting rules."""
+    for data in documents:
+        with suppress(CharterError):  # It is already in force, or is not valid after the others.
+            rules = apply_document(rules, data)
+            applied.append(data)
+    return rules
 
 
 def newest_of(rules: Rules, held: Iterable[bytes]) -> Rules:
-    """The rules once every valid document counts, whatever its `from_round`."""
-    return in_force_for(rules, held, _AT_LAST)[0]
+    """Return the rules once every valid document applies, whatever its `from_round`."""
+    newest, _ = in_force_for(rules, held, _DISTANT_ROUND)
+    return newest
 
 
 def in_force_now(rules: Rules, held: Iterable[bytes], open_round: int | None) -> Rules:
-    """The rules for a program that only follows records. Without any it knows no round, and takes the newest epoch."""
-    return newest_of(rules, held) if open_round is None else in_force_for(rules, held, open_round)[0]
+    """Return the rules for a program that only follows records, or the newest ones if it knows no round yet."""
+    if open_round is None:
+        return newest_of(rules, held)
+    current, _ = in_force_for(rules, held, open_round)
+    return current
 
 
 def find_outvoted(on_record: Rules, held: Iterable[bytes]) -> list[bytes]:
-    """The amendments that can never count, since a record has another one of their epoch, or of one before."""
-    lost: dict[str, bytes] = {}
-    found = ((document.amendment, data) for data in held if isinstance(document := decode(data), SignedAmendment))
-    for amendment, data in sorted(found, key=lambda each: each[0].epoch):
-        there = on_record.of_epoch(amendment.epoch)
-        if amendment.previous in lost or (there is not None and there.digest != digest_of(data)):
-            lost[digest_of(data)] = data
-    return list(lost.values())
+    """Return the amendments that can never apply, because a record has a rival of theirs or of a predecessor."""
+    amendments: list[tuple[Amendment, bytes]] = []
+    for data in held:
+        document = decode(data)
+        if isinstance(document, SignedAmendment):
+            amendments.append((document.amendment, data))
+    amendments.sort(key=lambda pair: pair[0].epoch)
+
+    losers: dict[str, bytes] = {}
+    for amendment, data in amendments:
+        recorded = on_record.of_epoch(amendment.epoch)
+        has_lost_its_epoch = recorded is not None and recorded.digest != digest_of(data)
+        if has_lost_its_epoch or amendment.previous in losers:
+            losers[digest_of(data)] = data
+    return list(losers.values())
 
 
 @dataclass(frozen=True)
@@ -82,12 +101,12 @@ class Taken:
 
 @dataclass(frozen=True)
 class Known:
-    """The document is held or in force already."""
+    """The peer already holds the document, or it is already in force."""
 
 
 @dataclass(frozen=True)
 class Rejected:
-    """The document is not valid. `code` is stable, `reason` is for people."""
+    """The document is not valid. `code` is stable, whereas `reason` is for people."""
 
     code: str
     reason: str
@@ -95,59 +114,81 @@ class Rejected:
 
 @dataclass(frozen=True)
 class Equivocation:
-    """A second valid amendment of an epoch. The members in `both` have signed the first one too."""
+    """The document is a valid amendment, but loses to another one of the same epoch."""
 
     epoch: int
     both: frozenset[PeerId]
+    """The members that have signed both amendments."""
     reason: str
 
 
 def judge(rules: Rules, held: Sequence[bytes], data: bytes) -> Taken | Known | Rejected | Equivocation:
-    """Judges a new document. `rules` are on record, and `held` are the valid documents that this peer has taken."""
+    """Decide what to do with a document that has just arrived.
+
+    Args:
+        rules: The rules according to the commit records.
+        held: The valid documents that this peer has already accepted.
+    """
     try:
-        digest, document = digest_of(data), decode(data)
+        digest = digest_of(data)
+        document = decode(data)
     except CharterError as error:
         return Rejected("malformed", str(error))
     if digest in {digest_of(known) for known in held}:
         return Known()
     if len(held) >= MAX_DOCUMENTS:
         return Rejected("too_many", f"{MAX_DOCUMENTS} documents are held here, and that is the most")
+
     if isinstance(document, SignedAmendment):
         return _judge_amendment(rules, held, data, document)
+    return _judge_revocation(rules, held, data, document)
+
+
+def _judge_revocation(
+    rules: Rules, held: Sequence[bytes], data: bytes, signed: SignedRevocation
+) -> Taken | Known | Rejected:
+    """Accept a revocation if it is valid either under the recorded rules or under the newest ones."""
     newest = newest_of(rules, held)
-    if document.revocation in newest.revoked.entries:
+    if signed.revocation in newest.revoked.entries:
         return Known()
-    cause = ""
-    for point in {newest, rules}:
+
+    errors: list[str] = []
+    for candidate in {newest, rules}:
         try:
-            apply_document(point, data)
-            return Taken(data)
+            apply_document(candidate, data)
         except CharterError as error:
-            cause = cause or str(error)
-    return Rejected("refused", cause)
+            errors.append(str(error))
+        else:
+            return Taken(data)
+    return Rejected("refused", errors[0])
 
 
 def _judge_amendment(
     rules: Rules, held: Sequence[bytes], data: bytes, signed: SignedAmendment
 ) -> Taken | Known | Rejected | Equivocation:
+    """Accept an amendment if it validly follows a known epoch, and no rival for its own epoch beats it."""
+    epoch = signed.amendment.epoch
+    digest = digest_of(data)
     newest = newest_of(rules, held)
-    epoch, digest = signed.amendment.epoch, digest_of(data)
-    here = newest.of_epoch(epoch)
-    before = newest.of_epoch(epoch - 1) if epoch > 0 else None
-    if before is None:
+    previous = newest.of_epoch(epoch - 1) if epoch > 0 else None
+    if previous is None:
         return Rejected("gap", f"an amendment of epoch {epoch}, and epoch {newest.epoch} is the newest here")
-    if here is not None and here.digest == digest:
+    rival = newest.of_epoch(epoch)
+    if rival is not None and rival.digest == digest:
         return Known()
+
     try:
-        apply_document(before, data)
+        apply_document(previous, data)
     except CharterError as error:
         return Rejected("refused", str(error))
-    is_open = epoch > rules.epoch
-    if here is None or (is_open and digest < here.digest):
+
+    is_epoch_recorded = epoch <= rules.epoch
+    if rival is None or (not is_epoch_recorded and digest < rival.digest):
         return Taken(data)
-    both = amendment_signers(signed, before.voters)
+
+    signed_both = amendment_signers(signed, previous.voters)
     for known in map(decode, held):
-        if isinstance(known, SignedAmendment) and amendment_digest(known.amendment) == here.digest:
-            both &= amendment_signers(known, before.voters)
-    reason = f"a second amendment of epoch {epoch} ({digest[:16]}): the first one ({here.digest[:16]}) stands"
-    return Equivocation(epoch, both, reason)
+        if isinstance(known, SignedAmendment) and amendment_digest(known.amendment) == rival.digest:
+            signed_both &= amendment_signers(known, previous.voters)
+    reason = f"a second amendment of epoch {epoch} ({digest[:16]}): the first one ({rival.digest[:16]}) stands"
+    return Equivocation(epoch, signed_both, reason)

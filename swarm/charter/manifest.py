@@ -1,7 +1,8 @@
-"""The fields of a charter: everything that changes the maths or the rules of a run, and nothing else.
+"""The fields of a charter, which are all the settings that change the maths or the rules of a run, and no others.
 
-Pure data. The limits and the consistency rules are in `rules.py`, signing in `signing.py`, files in `files.py`. Every
-peer of a run holds the same charter. Settings that differ between machines are in the peer's own configuration.
+Every peer of a run has the same charter, so settings that differ between machines are in the peer's own configuration.
+Each class here is one TOML table, and its docstrings become the reference manual. `rules.py` validates the values,
+`signing.py` signs them, and `files.py` reads and writes them.
 """
 
 from fractions import Fraction
@@ -54,10 +55,12 @@ class Recipe(_Part, frozen=True, kw_only=True):
     """Muon's momentum coefficient."""
 
 
-WARM_UP_SHARE, DECAY_SHARE = 0.1, 0.2
-"""Shares of a run's planned tokens: the most for the warm-up, and that of the decay."""
+WARM_UP_SHARE = 0.1
+"""The largest share of a run's planned tokens that the warm-up may take."""
+DECAY_SHARE = 0.2
+"""The share of a run's planned tokens, at its end, over which the learning rate decays."""
 MIN_SHARE = 0.01
-"""Of the learning rate after its decay: peers that go on still learn."""
+"""The share of the learning rate that remains after the decay, so that peers which continue still learn."""
 
 
 class RateDecay(_Part, frozen=True, kw_only=True):
@@ -72,9 +75,18 @@ class RateDecay(_Part, frozen=True, kw_only=True):
     and the rate falls to a hundredth over their last fifth."""
 
     def share(self, now: float, tokens: int) -> float:
-        """The share of the rate that is left. `now` is in rounds: 7.5 is half way through the seventh."""
-        by_rounds = 1 - (now - self.from_round) / self.rounds if self.from_round else 1.0
-        by_tokens = (1 - tokens / self.tokens) / DECAY_SHARE if self.tokens else 1.0
+        """Return the share of the peak learning rate that applies at a point in the run.
+
+        Args:
+            now: The position in rounds. For example, 7.5 is halfway through round 7.
+            tokens: The number of tokens that all peers have trained on so far.
+        """
+        by_rounds = 1.0
+        if self.from_round:
+            by_rounds = 1 - (now - self.from_round) / self.rounds
+        by_tokens = 1.0
+        if self.tokens:
+            by_tokens = (1 - tokens / self.tokens) / DECAY_SHARE
         return max(MIN_SHARE, min(1.0, by_rounds, by_tokens))
 
 
@@ -114,13 +126,17 @@ class Training(_Part, frozen=True, kw_only=True):
 
     @property
     def due(self) -> Literal["seconds", "tokens", "steps"]:
-        """When a round is due: after `round_seconds`, after `target_tokens`, or after everybody's `round_steps`."""
-        return "seconds" if self.round_seconds else "tokens" if self.target_tokens else "steps"
+        """The rule for when a round is due: after `round_seconds`, `target_tokens`, or everyone's `round_steps`."""
+        if self.round_seconds:
+            return "seconds"
+        if self.target_tokens:
+            return "tokens"
+        return "steps"
 
     @property
     def round_steps(self) -> int:
-        """Inner steps between two rounds."""
-        return -(-self.inner_steps // self.fragments)
+        """The number of inner steps between two rounds, which is `inner_steps / fragments` rounded up."""
+        return (self.inner_steps + self.fragments - 1) // self.fragments
 
 
 class Nesterov(_Part, frozen=True, kw_only=True, tag="nesterov", tag_field="kind"):
@@ -155,13 +171,17 @@ Codec = Literal["float32", "bfloat16", "int8", "int4", "int3", "int2"]
 BLOCK_ELEMENTS = {"int8": 128, "int4": 64, "int3": 256, "int2": 128}
 """The block size of each codec that has blocks, chosen by measurement (`tapestry bench blocks`)."""
 RESULT_CODECS: dict[str, Codec] = {"int2": "int3"}
-"""The codec of results that goes with a codec of updates, where it is another one. The errors of updates nearly cancel
-in the mean; nothing lessens those of results."""
+"""The codec for results, for those update codecs that need a finer one.
+
+The rounding errors of the updates nearly cancel in the mean, but nothing reduces the error of the result.
+"""
 
 
 CROSSING_MEMBERS = 3
-"""The fewest members in a sum that crosses a border, unless it is masked or the charter lets single updates cross. In a
-sum of two, each member sees the other's update."""
+"""The minimum number of members in a sum that crosses a border, unless it is masked or single updates may cross.
+
+In a sum of two, each member can compute the other's update.
+"""
 
 
 class Reduce(_Part, frozen=True, kw_only=True):
@@ -185,7 +205,7 @@ class Reduce(_Part, frozen=True, kw_only=True):
 
     @property
     def min_members(self) -> int:
-        """The fewest members of a sum that may cross a border, whatever the region."""
+        """The number of members that a sum must include before it may cross a border."""
         return 1 if self.single_update_may_cross else max(CROSSING_MEMBERS, self.min_contributors)
 
 
@@ -208,7 +228,7 @@ class SecureSum(_Part, frozen=True, kw_only=True, tag="secure_sum", tag_field="k
     initial_rms: float = 0.01
     """The root mean square that round 1 expects of every block. Later rounds expect that of the last mean."""
     floor_rms: float = 1e-5
-    """The least root mean square that is expected of a block."""
+    """The smallest root mean square that is expected of a block."""
     kappa: float = 8.0
     """Elements are clipped at this multiple of the expected root mean square. The excess joins the next update."""
     across_regions: bool = False
@@ -225,11 +245,12 @@ class Weights(_Part, frozen=True, kw_only=True):
     cap_percent: int = 100
     """The largest share of a round's total weight, in per cent, that the peers of one member may have."""
     audited: bool = False
-    """Whether updates are audited against the run's text. A peer that fails gets no credit for its tokens. In rounds
-    with four or more trainers, a volunteer that has not yet passed counts for at most the median."""
+    """Whether updates are spot-checked against the run's text. A peer that fails gets no credit for its tokens. In
+    rounds with four or more trainers, a volunteer that has not yet passed counts for at most the median."""
 
     @property
     def cap(self) -> Fraction:
+        """`cap_percent` as an exact fraction."""
         return Fraction(self.cap_percent, 100)
 
 
@@ -303,7 +324,7 @@ class Governance(_Part, frozen=True, kw_only=True):
 
 class Privacy(_Part, frozen=True, kw_only=True):
     delta: float = 1e-6
-    """The delta of (epsilon, delta)-differential privacy. Keep it well below 1 / a member's number of records."""
+    """The delta of (epsilon, delta)-differential privacy. Keep it well below 1 / a member's number of examples."""
     epsilon: float = 0.0
     """If above 0, every peer must train with differential privacy within this budget. With 0, each member decides."""
     noise_multiplier: float = 0.0
@@ -396,14 +417,19 @@ class Charter(_Part, frozen=True, kw_only=True):
 
     @property
     def shared(self) -> frozenset[str]:
-        """Digests of the corpora, of the model's files and of its frozen weights, which peers may pass on."""
-        of_model = (self.model.files_digest, self.model.adapter.frozen_digest)
-        return frozenset(filter(None, (*of_model, *(corpus.digest for corpus in self.data.corpora))))
+        """The digests of everything that peers may serve to each other: corpora, model files and frozen weights."""
+        digests = [self.model.files_digest, self.model.adapter.frozen_digest]
+        digests += [corpus.digest for corpus in self.data.corpora]
+        return frozenset(digest for digest in digests if digest)
 
     @property
     def jurisdictions(self) -> tuple[str, ...]:
+        """The country codes of all regions."""
         return tuple(code for region in self.regions for code in region.jurisdictions)
 
     def region_of(self, jurisdiction: str) -> str | None:
-        """None if the charter has no region for the jurisdiction."""
-        return next((region.name for region in self.regions if jurisdiction in region.jurisdictions), None)
+        """Return the name of the region that contains a jurisdiction, or None if there is none."""
+        for region in self.regions:
+            if jurisdiction in region.jurisdictions:
+                return region.name
+        return None

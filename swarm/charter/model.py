@@ -1,6 +1,7 @@
-"""The charter's fields that name the model: its shape, its first weights, its tokenizer and its adapters.
+"""The charter's `model` table, which identifies the model's shape, initial weights, tokenizer and adapter.
 
-It also checks an adapter, and reads and changes the fields of a `transformers` config without importing that library.
+This module also validates that table's adapter, and has helpers for `transformers` configs that work without importing
+that library.
 """
 
 import re
@@ -14,7 +15,7 @@ from swarm.errors import CharterError
 Dtype = Literal["float32", "bfloat16", "float16"]
 Config = dict[str, Any]
 
-_CONTEXT = ("max_position_embeddings", "n_positions", "max_seq_len")
+_CONTEXT_LENGTH_KEYS = ("max_position_embeddings", "n_positions", "max_seq_len")
 SHARES_BIAS = "share_router_bias"
 """A key of `config_json`. If it is true, the vector also holds the buffers by which routers balance their experts."""
 IMAGE_TEXT_TYPES = ("mistral3",)
@@ -50,7 +51,7 @@ class Model(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     schema_digest: str
     """Hex SHA-256 over the sorted (name, shape) pairs of the parameters."""
     state_digest: str
-    """Hex digest of state 0, which holds the initial weights (new or adopted) and a zeroed outer optimizer state."""
+    """Hex digest of the initial state: the initial weights (new or adopted) and a zeroed outer optimizer state."""
     checkpoint_digest: str = ""
     """Hex BLAKE3 over the files of the adopted checkpoint. It is empty for a model that is trained from scratch."""
     tokenizer_digest: str = ""
@@ -78,53 +79,73 @@ class Model(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
     @property
     def shares_bias(self) -> bool:
+        """Whether the vector also holds the buffers with which routers balance their experts."""
         return re.search(rf'"{SHARES_BIAS}"\s*:\s*true', self.config_json) is not None
 
     @property
     def all_parameters(self) -> int:
-        """The parameters that a forward pass computes with, frozen ones included."""
+        """The number of parameters in a forward pass, including frozen ones."""
         return self.parameters + self.adapter.frozen_parameters
 
     @property
     def is_from_folder(self) -> bool:
-        """Whether no seed and no hub gives state 0 again. Peers then keep it, for `tapestry eval`."""
+        """Whether the initial weights came from a local folder.
+
+        Neither a seed nor the Hub can then reproduce them, so peers keep them for `tapestry eval`.
+        """
         return bool(self.origin) and "/" not in self.origin
 
 
 def text_config(config: Config) -> Config:
-    """The fields of the language model, which a model for text and images holds one level down."""
-    inner = config.get("text_config")
-    return config | inner if isinstance(inner, dict) else config
+    """Return a config with the language model's fields at the top level. Models for text and images nest them."""
+    nested = config.get("text_config")
+    return config | nested if isinstance(nested, dict) else config
 
 
 def context_of(config: Config) -> int | None:
-    """The longest sequence that a model is made for, in tokens; None if its config names none."""
-    lengths = map(text_config(config).get, _CONTEXT)
-    return next((length for length in lengths if isinstance(length, int) and length > 0), None)
+    """Return the longest sequence that a model is made for, in tokens, or None if its config does not say."""
+    fields = text_config(config)
+    for key in _CONTEXT_LENGTH_KEYS:
+        length = fields.get(key)
+        if isinstance(length, int) and length > 0:
+            return length
+    return None
 
 
 def with_tokens(config: Config, tokens: Config) -> Config:
-    """A new model's config for another tokenizer, without a pad token that lies beyond its vocabulary."""
-    pad = text_config(config).get("pad_token_id")
-    tokens = tokens | {"pad_token_id": pad if isinstance(pad, int) and pad < tokens["vocab_size"] else None}
-    inner = config.get("text_config")
-    return config | ({"text_config": inner | tokens} if isinstance(inner, dict) else {}) | tokens
+    """Return a new model's config with another tokenizer's fields, and without a pad token beyond its vocabulary."""
+    pad_id = text_config(config).get("pad_token_id")
+    is_pad_valid = isinstance(pad_id, int) and pad_id < tokens["vocab_size"]
+    tokens = tokens | {"pad_token_id": pad_id if is_pad_valid else None}
+
+    nested = config.get("text_config")
+    if isinstance(nested, dict):
+        config = config | {"text_config": nested | tokens}
+    return config | tokens
 
 
 def check_vector(model: Model) -> None:
-    """Checks the fields that make the vector something else than all parameters. Raises CharterError with the key."""
-    check_number("model.statistics", model.statistics, 0, model.parameters if model.named_tensors else 0)
+    """Raise `CharterError` if the fields for statistics, named tensors or an adapter are invalid.
+
+    These are the fields that make the averaged vector something other than all of the model's parameters.
+    """
+    max_statistics = model.parameters if model.named_tensors else 0
+    check_number("model.statistics", model.statistics, 0, max_statistics)
     if model.named_tensors and (model.config_json or not model.files_digest):
         raise CharterError("model.named_tensors needs model.files_digest, and no model.config_json")
+    if model.adapter != Adapter():
+        _check_adapter(model)
+
+
+def _check_adapter(model: Model) -> None:
     adapter = model.adapter
-    if adapter == Adapter():
-        return
     check_number("model.adapter.rank", adapter.rank, 1, MAX_RANK)
     check_number("model.adapter.alpha", adapter.alpha, 1, MAX_ALPHA)
     check_count("model.adapter.targets", len(adapter.targets), 1, MAX_TARGETS)
     if not all(map(_TARGET.fullmatch, adapter.targets)):
         raise CharterError("model.adapter.targets must be names of layers: at most 64 letters, digits and underscores")
     check_unique("model.adapter.targets: the name", adapter.targets)
+
     check_digest("model.adapter.frozen_digest", adapter.frozen_digest)
     check_number("model.adapter.frozen_parameters", adapter.frozen_parameters, 1, MAX_FROZEN_PARAMETERS)
     check_number("model.adapter.frozen_bytes", adapter.frozen_bytes, 1, 8 * MAX_FROZEN_PARAMETERS)

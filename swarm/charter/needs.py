@@ -1,7 +1,8 @@
-"""Fills in and checks the release that a charter needs, so that an older peer names that release, not an unknown key.
+"""Computes and checks a charter's `needs`, which is the oldest release that can read it.
 
-A charter without newer fields than the first release's needs none. `with_needs` fills in `needs` when a charter is made.
-`check_readable` reads it before the strict decoding.
+With this field, an older peer can tell its user to upgrade, instead of failing on an unknown key. `with_needs` fills it
+in when a charter is made, and `check_readable` looks at it before the strict decoding. It is empty for a charter that
+the first release can read.
 """
 
 import re
@@ -14,41 +15,54 @@ from swarm.text.escaping import SPELLING
 from swarm.versioning import serialization
 
 _RELEASE = re.compile(r"[0-9]{1,4}\.[0-9]{1,4}")
-_READS_ALL_SCRIPTS = "0.9"
-"""Earlier releases take joiners and wide spaces in a name for control characters."""
-_TAKES_CLUSTERS, EARLIER_MAX_PARAMETERS = "0.10", 10**12
-"""Earlier releases refuse more parameters, and secure sums in fragments."""
+_ALL_SCRIPTS_RELEASE = "0.9"
+"""Earlier releases mistake joiners and wide spaces in a name for control characters."""
+_CLUSTERS_RELEASE = "0.10"
+"""Earlier releases refuse secure sums with fragments, and models above `EARLIER_MAX_PARAMETERS`."""
+EARLIER_MAX_PARAMETERS = 10**12
 
 
 def with_needs(charter: Charter) -> Charter:
-    """The charter, with the oldest release that reads all of it in `needs`; empty for the first release."""
+    """Return the charter with `needs` set to the oldest release that can read all of it."""
+    # The fields that it uses determine a first bound. Some values of old fields need a newer release too.
     release = serialization.required_release(msgspec.structs.replace(charter, needs=""))
-    names = [charter.run.name, charter.model.origin, charter.model.licence, *charter.data.licences]
-    names += (each.name for each in (*charter.members, *charter.regions, *charter.data.corpora))
-    names += (licence for corpus in charter.data.corpora for licence in corpus.licences)
-    if serialization.is_newer(_READS_ALL_SCRIPTS, release) and any(map(SPELLING.search, names)):
-        release = _READS_ALL_SCRIPTS
+
+    if serialization.is_newer(_ALL_SCRIPTS_RELEASE, release) and any(map(SPELLING.search, _names_in(charter))):
+        release = _ALL_SCRIPTS_RELEASE
+
     has_masked_fragments = charter.training.fragments > 1 and isinstance(charter.aggregation, SecureSum)
-    is_refused = has_masked_fragments or charter.model.parameters > EARLIER_MAX_PARAMETERS
-    if is_refused and serialization.is_newer(_TAKES_CLUSTERS, release):
-        release = _TAKES_CLUSTERS
-    return msgspec.structs.replace(charter, needs="" if release == serialization.FIRST_RELEASE else release)
+    is_very_large = charter.model.parameters > EARLIER_MAX_PARAMETERS
+    if (has_masked_fragments or is_very_large) and serialization.is_newer(_CLUSTERS_RELEASE, release):
+        release = _CLUSTERS_RELEASE
+
+    needs = "" if release == serialization.FIRST_RELEASE else release
+    return msgspec.structs.replace(charter, needs=needs)
+
+
+def _names_in(charter: Charter) -> list[str]:
+    """Return all the names and licences in a charter."""
+    names = [charter.run.name, charter.model.origin, charter.model.licence, *charter.data.licences]
+    names += [table.name for table in (*charter.members, *charter.regions, *charter.data.corpora)]
+    for corpus in charter.data.corpora:
+        names += corpus.licences
+    return names
 
 
 def check_needs(charter: Charter) -> None:
-    """Refuses a charter that needs a newer release than it says: older peers could not tell why they cannot read it.
+    """Refuse a charter that needs a newer release than it states, because older peers could not explain their failure.
 
     Raises:
-        CharterError: the message says what to write.
+        CharterError: The message says which value to write.
     """
     check_readable(charter.needs)
-    release = with_needs(charter).needs
-    if release and serialization.is_newer(release, charter.needs or serialization.FIRST_RELEASE):
-        raise CharterError(f'the charter sets what releases before {release} cannot read: add needs = "{release}"')
+    required = with_needs(charter).needs
+    declared = charter.needs or serialization.FIRST_RELEASE
+    if required and serialization.is_newer(required, declared):
+        raise CharterError(f'the charter sets what releases before {required} cannot read: add needs = "{required}"')
 
 
 def check_readable(needs: object) -> None:
-    """Raises CharterError if a charter needs a newer release than this one."""
+    """Raise `CharterError` if the raw value of `needs` is malformed, or names a newer release than this one."""
     if needs in (None, ""):
         return
     if not isinstance(needs, str) or _RELEASE.fullmatch(needs) is None:
@@ -59,6 +73,7 @@ def check_readable(needs: object) -> None:
         )
 
 
+# These types extract only `needs` from a signed amendment, and ignore all other keys.
 class _Charter(msgspec.Struct):
     needs: str = ""
 
@@ -72,8 +87,8 @@ class _Signed(msgspec.Struct):
 
 
 def check_readable_amendment(data: bytes) -> None:
-    """Like `check_readable`, for the charter in an amendment that could not be decoded. Raises CharterError."""
+    """Apply `check_readable` to the charter in an amendment that could not be decoded."""
     try:
         check_readable(msgspec.json.decode(data, type=_Signed).amendment.charter.needs)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
-        return  # no amendment at all: the caller says what is wrong
+        return  # This is not an amendment at all, which the caller reports.

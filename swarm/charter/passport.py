@@ -1,7 +1,7 @@
-"""Makes and reads passports: a member's signed word that a peer is its own, where the peer stands, and until when.
+"""Issues and decodes passports, with which a member certifies that a peer is its own, in which country, and until when.
 
-`admission.py` decides whether a passport lets a peer in. In a run with open or mixed admission a volunteer signs its
-own passport, as member "open".
+In a run with open or mixed admission, a volunteer signs its own passport as the member "open". `admission.py` decides
+whether a passport admits a peer.
 """
 
 import hashlib
@@ -24,34 +24,36 @@ from swarm.versioning import serialization
 
 PASSPORT_DOMAIN = "passport"
 MAX_PASSPORT_BYTES = 4_096
-_REMEMBERED = 4096
-"""Passports whose decoding and signature are cached: a peer shows the same one on every stream that it opens."""
+_CACHED_PASSPORTS = 4096
+"""Decoding and signature checks are cached, because a peer shows the same passport on every stream that it opens."""
 CLOCK_SKEW_S = 300
-"""A new passport is valid from this long before it was made, since not every machine's clock is right."""
+"""A new passport is backdated by this much, because not every machine's clock is right."""
 RUN_END = MAX_UNIX_S
-"""The expiry of a passport that lasts as long as the run, also if an amendment extends it. A server cannot renew its
-passport, since it has no member's key. The member can still revoke it."""
+"""The expiry of a passport that lasts as long as the run, even if an amendment extends it.
+
+Servers need this, because they have no member's key with which to renew their passport. The member can still revoke it.
+"""
 
 
 class Passport(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The payload a member signs."""
+    """The statement about a peer that a member signs."""
 
     run_id: str
     peer_id: PeerId
     member: str
     jurisdiction: str
-    """ISO 3166 alpha-2 code."""
+    """The peer's country, as an ISO 3166 alpha-2 code."""
     region: str
     not_before: int
-    """Unix seconds."""
+    """The Unix time in seconds from which the passport is valid."""
     expires: int
-    """Unix seconds; from then on the passport is refused."""
+    """The Unix time in seconds from which the passport is refused."""
     role: Literal["peer", "observer"] = "peer"
-    """An observer may ask for records and published figures, but for nothing that training made."""
+    """An observer may ask for commit records and published figures, but not for the model or any update."""
 
 
 class SignedPassport(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """An envelope. Trust nothing in it before `swarm.charter.admission.admit`."""
+    """A passport with its signature. Nothing in it can be trusted until `swarm.charter.admission.admit` accepts it."""
 
     payload: Passport
     signer: PeerId
@@ -70,68 +72,64 @@ def issue(
     *,
     run: str | None = None,
 ) -> SignedPassport:
-    """A passport for `peer_id`, signed by the member that owns the peer. Both times are Unix seconds.
+    """Return a passport for one of a member's peers, signed with the member's key. Both times are Unix seconds.
 
-    `run` is the run's id, if `charter` is an amended one: the id is not that charter's digest.
+    Args:
+        run: The run's id. It is required if `charter` has been amended, because it is then no longer its digest.
 
     Raises:
-        PassportError: the key is no member's, or the jurisdiction, the peer id or the expiry makes no valid
-            passport.
+        PassportError: The key is not a member's, or the jurisdiction, the peer id or the expiry is invalid.
     """
-    member = next((each for each in charter.members if each.key == member_identity.peer_id), None)
-    if member is None:
-        raise PassportError(f"{member_identity.peer_id} is not the key of a member of run {charter.run.name}")
-    if peer_id == member_identity.peer_id:
+    key = member_identity.peer_id
+    names = [member.name for member in charter.members if member.key == key]
+    if not names:
+        raise PassportError(f"{key} is not the key of a member of run {charter.run.name}")
+    if peer_id == key:
         raise PassportError("a member's key signs passports and runs no peer: make a second key for the peer")
-    return _signed(member_identity, charter, member.name, peer_id, jurisdiction, expires_s, now_s, role, run)
+    return _sign(member_identity, charter, names[0], peer_id, jurisdiction, expires_s, now_s, role, run)
 
 
 def volunteer(
     identity: Identity, charter: Charter, jurisdiction: str, expires_s: float, now_s: float, *, run: str | None = None
 ) -> SignedPassport:
-    """A volunteer's own passport for a run that admits volunteers; times are Unix seconds, `run` is as in `issue`.
+    """Return a volunteer's self-signed passport. The arguments are the same as for `issue`.
 
     Raises:
-        PassportError: the run admits members' peers only, or as in `issue`.
+        PassportError: The run admits only members' peers, or the jurisdiction or the expiry is invalid.
     """
     if not charter.admits_volunteers:
         raise PassportError(f"run {charter.run.name} admits only peers with a member's passport")
-    return _signed(identity, charter, OPEN_MEMBER, identity.peer_id, jurisdiction, expires_s, now_s, "peer", run)
+    return _sign(identity, charter, OPEN_MEMBER, identity.peer_id, jurisdiction, expires_s, now_s, "peer", run)
 
 
-@lru_cache(_REMEMBERED)
+@lru_cache(_CACHED_PASSPORTS)
 def has_valid_signature(signed: SignedPassport) -> bool:
-    """Whether `signer` signed exactly this payload. Does not say whether the signer had the right to."""
+    """Return whether `signer` has signed exactly this payload, regardless of whether it had the right to."""
     try:
         message = encode_payload(signed.payload)
-    except PassportError:  # a payload without a canonical form cannot have been signed
-        return False
+    except PassportError:
+        return False  # A payload without a canonical form cannot have been signed.
     return is_canonical_hex(signed.signature) and verify_signature(
         signed.signer, signed.signature, PASSPORT_DOMAIN, message
     )
 
 
 def encode_payload(payload: Passport) -> bytes:
-    """The bytes that are signed: canonical JSON (RFC 8785).
-
-    Raises:
-        PassportError: a number that JSON cannot hold exactly.
-    """
+    """Return the canonical JSON (RFC 8785) that is signed, or raise `PassportError` if a number has no exact form."""
     return canonical(serialization.to_builtins(payload), "passport", PassportError)
 
 
 def encode(signed: SignedPassport) -> bytes:
-    """One line of canonical JSON (RFC 8785)."""
+    """Return a signed passport as one line of canonical JSON (RFC 8785)."""
     return canonical(serialization.to_builtins(signed), "passport", PassportError) + b"\n"
 
 
-@lru_cache(_REMEMBERED)
+@lru_cache(_CACHED_PASSPORTS)
 def decode(data: bytes) -> SignedPassport:
-    """The envelope in a file or a message. Nothing is verified yet. It must be exactly the bytes that `encode` writes.
+    """Decode a passport from a file or a message, without verifying it.
 
     Raises:
-        PassportError: too long, not JSON, a key that is missing, unknown or of the wrong type, or another
-            spelling.
+        PassportError: The data is too long, is not a valid passport, or is not exactly what `encode` would write.
     """
     return decode_as_written(
         data, SignedPassport, encode, max_bytes=MAX_PASSPORT_BYTES, what="passport", error_type=PassportError
@@ -139,16 +137,16 @@ def decode(data: bytes) -> SignedPassport:
 
 
 def read(path: Path) -> SignedPassport:
-    """The envelope in a file. Raises UsageError if there is none, and else as `decode`."""
+    """Read a passport file without verifying it. Raise `UsageError` if it is missing, and otherwise as `decode`."""
     return decode(read_document(path, MAX_PASSPORT_BYTES, PassportError))
 
 
 def digest(signed: SignedPassport) -> str:
-    """Hex SHA-256 of the encoded passport, payload and signature."""
+    """Return the SHA-256 of an encoded passport including its signature, in hex."""
     return hashlib.sha256(encode(signed)).hexdigest()
 
 
-def _signed(
+def _sign(
     identity: Identity,
     charter: Charter,
     member: str,
@@ -170,6 +168,7 @@ def _signed(
         parse_peer_id(peer_id)
     except ValueError as error:
         raise PassportError(str(error)) from None
+
     payload = Passport(
         run_id=run or run_id(charter),
         peer_id=peer_id,

@@ -1,6 +1,7 @@
-"""Collects signatures under amendments, revocations and restarts. Pure.
+"""Collects signatures on a *proposal*: amendments, revocations or a restart that still need more of them.
 
-A proposal has one document a line, and each signer signs all of them. It travels through the run, or as a file.
+A proposal has one document per line, and each signer signs them all. It travels from signer to signer through the run's
+peers, or as a file. Members sign amendments and revocations, whereas founders sign restarts.
 """
 
 from collections.abc import Container, Iterable, Sequence
@@ -24,11 +25,11 @@ Document = SignedAmendment | SignedRevocation | SignedRestart
 D = TypeVar("D", bound=Document)
 MAX_PROPOSAL_BYTES = epochs.MAX_DOCUMENT_BYTES
 MAX_DOCUMENTS = 256
-_RESTART_BEGINS = b'{"restart":'
+_RESTART_PREFIX = b'{"restart":'
 
 
 def next_epoch(rules: Rules, charter: Charter, reason: str, from_round: int = 1) -> SignedAmendment:
-    """The unsigned amendment that puts a charter in force after these rules. Raises CharterError."""
+    """Return an unsigned amendment that replaces these rules' charter, or raise `CharterError` if it is invalid."""
     amendment = Amendment(
         run_id=rules.run_id,
         epoch=rules.epoch + 1,
@@ -42,59 +43,83 @@ def next_epoch(rules: Rules, charter: Charter, reason: str, from_round: int = 1)
 
 
 def encode(document: Document) -> bytes:
-    """One line of a proposal."""
-    return restarts.encode(document) if isinstance(document, SignedRestart) else epochs.encode(document)
+    """Return a document as one line of a proposal."""
+    if isinstance(document, SignedRestart):
+        return restarts.encode(document)
+    return epochs.encode(document)
 
 
 def decode(data: bytes) -> list[Document]:
-    """The documents of a proposal; nothing is verified yet. Raises CharterError."""
+    """Decode a proposal's documents without verifying them, or raise `CharterError` if it is malformed."""
     lines = [line.strip() + b"\n" for line in data.split(b"\n") if line.strip()]
     if not 1 <= len(lines) <= MAX_DOCUMENTS:
         raise CharterError(f"the file has {len(lines)} lines, expected 1 to {MAX_DOCUMENTS} signed documents")
-    return [restarts.decode(line) if line.startswith(_RESTART_BEGINS) else epochs.decode(line) for line in lines]
+    return [restarts.decode(line) if line.startswith(_RESTART_PREFIX) else epochs.decode(line) for line in lines]
 
 
 def add_signature(document: D, rules: Rules, key: Identity) -> D:
-    """The document with one more signature. Raises CharterError if it breaks a rule, or the key may not sign it."""
+    """Return the document with the signature of `key` added.
+
+    Raises:
+        CharterError: The document breaks a rule, or this key may not sign it.
+    """
     if isinstance(document, SignedRestart):
-        return replace(document, signatures=restarts.sign_restart(document, _founding(rules), key).signatures)
+        cosigned = restarts.sign_restart(document, _founding_charter(rules), key)
+        return replace(document, signatures=cosigned.signatures)
+
     if key.peer_id not in rules.voters:
         raise CharterError(f"{key.peer_id} is not the key of a member in force")
     check(document, rules)
-    return replace(document, signatures=with_signature(document.signatures, key, *_message(document)))
+    domain, message = _signed_message(document)
+    return replace(document, signatures=with_signature(document.signatures, key, domain, message))
 
 
 def eligible_signers(document: Document, rules: Rules) -> frozenset[PeerId]:
-    return frozenset(rules.charter.founders.keys) if isinstance(document, SignedRestart) else rules.voters
+    """Return the keys whose signatures count for a document."""
+    if isinstance(document, SignedRestart):
+        return frozenset(rules.charter.founders.keys)
+    return rules.voters
 
 
 def with_valid_signatures(document: D, signatures: Iterable[Signature], among: Container[PeerId]) -> D:
-    """The document with those of the signatures that hold, one for each key in `among`."""
-    message = _message(document)
-    tried = (each for each in signatures if each.key in among and is_canonical_hex(each.signature))
-    valid = {each.key: each for each in tried if verify_signature(each.key, each.signature, *message)}
+    """Return the document with only the valid ones of these signatures, at most one for each key in `among`."""
+    domain, message = _signed_message(document)
+    valid: dict[PeerId, Signature] = {}
+    for entry in signatures:
+        if (
+            entry.key in among
+            and is_canonical_hex(entry.signature)
+            and verify_signature(entry.key, entry.signature, domain, message)
+        ):
+            valid[entry.key] = entry
     return replace(document, signatures=tuple(valid[key] for key in sorted(valid)))
 
 
 def is_open(documents: Sequence[Document], rules: Rules, next_term: int) -> bool:
-    """Whether enough signatures would still put a proposal in force. Raises CharterError if it breaks a rule."""
+    """Return whether a proposal could still take effect with enough signatures, or has been overtaken.
+
+    Raises:
+        CharterError: One of its documents breaks a rule.
+    """
     for document in documents:
         check(document, rules)
+
     match documents:
         case [SignedRestart(restart=restart)]:
             return restart.term >= next_term
         case [SignedAmendment(amendment=amendment)]:
-            return (amendment.previous, amendment.epoch) == (rules.digest, rules.epoch + 1)
+            return amendment.previous == rules.digest and amendment.epoch == rules.epoch + 1
         case _:
-            revocations = [each.revocation for each in documents if isinstance(each, SignedRevocation)]
+            # Only revocations can be combined in one proposal, and at least one of them must be new.
+            revocations = [document.revocation for document in documents if isinstance(document, SignedRevocation)]
             return len(revocations) == len(documents) and not rules.revoked.entries.issuperset(revocations)
 
 
 def check(document: Document, rules: Rules) -> None:
-    """Judges the payload alone. Raises CharterError."""
+    """Raise `CharterError` if a document's contents break a rule, without looking at its signatures."""
     match document:
         case SignedRestart(restart=payload):
-            restarts.check_restart(payload, _founding(rules))
+            restarts.check_restart(payload, _founding_charter(rules))
         case SignedAmendment(amendment=payload):
             check_amendment(payload, rules.charter)
         case SignedRevocation(revocation=payload):
@@ -103,8 +128,8 @@ def check(document: Document, rules: Rules) -> None:
         raise CharterError(f"the document is of another run ({payload.run_id[:16]!r}...)")
 
 
-def _message(document: Document) -> tuple[str, bytes]:
-    """The domain and the bytes that are signed."""
+def _signed_message(document: Document) -> tuple[str, bytes]:
+    """Return the signature domain of a document, and the bytes that are signed."""
     match document:
         case SignedRestart():
             return restarts.RESTART_DOMAIN, restarts.canonical_bytes(document.restart)
@@ -115,7 +140,7 @@ def _message(document: Document) -> tuple[str, bytes]:
 
 
 def count_signatures(document: Document, rules: Rules) -> tuple[int, int]:
-    """The valid signatures that a document has, and those that it needs."""
+    """Return the number of valid signatures that a document has, and the number that it needs."""
     match document:
         case SignedRestart():
             founders = rules.charter.founders
@@ -123,14 +148,19 @@ def count_signatures(document: Document, rules: Rules) -> tuple[int, int]:
         case SignedAmendment():
             return len(amendment_signers(document, rules.voters)), rules.threshold
         case SignedRevocation():
-            found = revocation_signers(document, rules.voters)
-            return len(found), 1 if document.revocation.key in found else rules.threshold
+            signers = revocation_signers(document, rules.voters)
+            is_self_revocation = document.revocation.key in signers
+            needed = 1 if is_self_revocation else rules.threshold
+            return len(signers), needed
 
 
 def count_missing_signatures(documents: Sequence[Document], rules: Rules) -> int:
-    """Signatures that a proposal still needs."""
-    return max(0, *(needed - valid for valid, needed in (count_signatures(document, rules) for document in documents)))
+    """Return the number of further signers that a proposal needs."""
+    counts = [count_signatures(document, rules) for document in documents]
+    shortfall = max(needed - valid for valid, needed in counts)
+    return max(0, shortfall)
 
 
-def _founding(rules: Rules) -> Charter:
-    return (rules.of_epoch(0) or rules).charter
+def _founding_charter(rules: Rules) -> Charter:
+    genesis = rules.of_epoch(0)
+    return rules.charter if genesis is None else genesis.charter

@@ -1,7 +1,8 @@
-"""Makes and checks founders' restarts: a new electorate for a run that has lost its majority for good.
+"""Creates and verifies restarts, with which the founders appoint new voters for a run that has lost its quorum.
 
-A restart names the last record that counts, the voters of the next round, and a term; the higher term wins. As many
-founders as a charter needs sign it, and it verifies from the charter alone. `swarm.chain.restarts` applies it.
+A restart names the last record that counts, the voters of the next round, and a *term*, of which the highest wins. One
+that names an earlier record is a rollback. It needs as many founders' signatures as the charter did, and can be
+verified from the founding charter alone. `swarm.chain.restarts` applies it.
 """
 
 import hashlib
@@ -26,34 +27,36 @@ RESTART_DOMAIN = "restart"
 MAX_RESTART_BYTES = 1_048_576
 MAX_TERM = 1_000_000
 MAX_RESTART_ROUND = 2**40
-_REMEMBERED = 64
+_CACHED_RESTARTS = 64
 
 
 class Restart(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The payload that founders sign."""
+    """The statement that the founders sign."""
 
     run_id: str
     term: int
-    """At least 1; a run without a restart is in term 0."""
+    """This is at least 1, because a run without a restart is in term 0."""
     round: int
-    """The last round that counts; 0 for the charter's state 0."""
+    """The last round that counts, or 0 to start again from the initial weights."""
     record: str
-    """Hex digest of that round's record; empty for round 0."""
+    """The digest of that round's record in hex, which is empty for round 0."""
     peers: tuple[PeerId, ...]
-    """The electorate of the round after `round`."""
+    """The voting peers of the round after `round`."""
     witnesses: tuple[PeerId, ...] = ()
-    """The witnesses from then on, instead of the charter's."""
+    """The witnesses from then on, which replace the charter's."""
     members: tuple[str, ...] = ()
-    """The member of each of `peers`, as in a charter's genesis; members that an amendment has added count too. From the
-    next record on passports name each peer's member."""
+    """The member of each of `peers`, as in the charter's `genesis`, but including those that amendments have added.
+
+    From the next record onwards, each peer's passport names its member.
+    """
     undoes: int = 0
-    """In a rollback, the rounds after `round` that its founders knew of."""
+    """In a rollback, the number of rounds after `round` that the founders knew of."""
     epoch: int = 0
-    """In a rollback, the epoch that was in force. Amendments up to it count at once, whatever their `from_round`."""
+    """In a rollback, the epoch that was in force. Amendments up to it apply at once, whatever their `from_round`."""
 
 
 class SignedRestart(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """An envelope. Trust nothing in it before `verify_restart`."""
+    """A restart with its signatures. Nothing in it can be trusted until `verify_restart` accepts it."""
 
     restart: Restart
     signatures: tuple[Signature, ...] = ()
@@ -68,7 +71,11 @@ def new_restart(
     voting_peers: Sequence[tuple[str, PeerId]],
     witnesses: Sequence[PeerId],
 ) -> Restart:
-    """An unsigned restart. Each elector comes after its member's name, which may be empty. Raises CharterError."""
+    """Return an unsigned restart, or raise `CharterError` if it would be invalid.
+
+    Args:
+        voting_peers: Pairs of a member's name, which may be empty, and a peer id.
+    """
     members = tuple(name for name, _ in voting_peers)
     restart = Restart(
         run_id=run_id(charter),
@@ -84,15 +91,15 @@ def new_restart(
 
 
 def encode(signed: SignedRestart) -> bytes:
-    """One line of canonical JSON (RFC 8785). Raises CharterError for a number that JSON cannot hold exactly."""
+    """Return a restart as one line of canonical JSON (RFC 8785), or raise `CharterError` if it has no such form."""
     return canonical_bytes(signed) + b"\n"
 
 
 def decode(data: bytes) -> SignedRestart:
-    """The envelope in a file or a message. Nothing is verified yet. It must be exactly the bytes that `encode` writes.
+    """Decode a restart from a file or a message, without verifying it.
 
     Raises:
-        CharterError: too long, not JSON, a key that is missing, unknown or of the wrong type, or another spelling.
+        CharterError: The data is too long, is not a valid restart, or is not exactly what `encode` would write.
     """
     return decode_as_written(
         data, SignedRestart, encode, max_bytes=MAX_RESTART_BYTES, what="restart", error_type=CharterError
@@ -100,44 +107,48 @@ def decode(data: bytes) -> SignedRestart:
 
 
 def sign_restart(signed: SignedRestart, charter: Charter, identity: Identity) -> SignedRestart:
-    """Adds (or renews) the signature of one founder; signatures stay in the founders' order.
+    """Return the restart with one founder's signature added or replaced, in the order of the charter's founders.
 
     Raises:
-        CharterError: the document breaks a rule, or the key is not a founder's.
+        CharterError: The restart breaks a rule, or the key is not a founder's.
     """
     check_restart(signed.restart, charter)
     if identity.peer_id not in charter.founders.keys:
         raise CharterError(f"{identity.peer_id} is not one of the charter's founders")
+
     message = canonical_bytes(signed.restart)
     signatures = with_signature(signed.signatures, identity, RESTART_DOMAIN, message, charter.founders.keys)
     return SignedRestart(restart=signed.restart, signatures=signatures)
 
 
 def verify_restart(signed: SignedRestart, charter: Charter) -> Restart:
-    """The payload, once it is consistent, of this run, and signed by enough founders.
+    """Return a restart's contents if they are valid, belong to this run, and are signed by enough founders.
 
     Raises:
-        CharterError: one sentence that says what is wrong.
+        CharterError: The message says in a sentence what is wrong.
     """
     check_restart(signed.restart, charter)
     if len(signed.signatures) > MAX_FOUNDERS:
         raise CharterError(f"the restart carries more than {MAX_FOUNDERS} signatures")
-    if strangers := sorted({entry.key for entry in signed.signatures} - set(charter.founders.keys)):
-        raise CharterError(f"the restart is signed by {strangers[0]}, which is not one of the charter's founders")
+
+    # `valid_signers` counts any key, so all other signers have to be ruled out first.
     founders = charter.founders
+    strangers = {entry.key for entry in signed.signatures} - set(founders.keys)
+    if strangers:
+        raise CharterError(f"the restart is signed by {min(strangers)}, which is not one of the charter's founders")
     check_quorum("the restart", len(valid_signers(signed)), founders.threshold, f"{len(founders.keys)} founders")
     return signed.restart
 
 
-@lru_cache(_REMEMBERED)
+@lru_cache(_CACHED_RESTARTS)
 def valid_signers(signed: SignedRestart) -> frozenset[PeerId]:
-    """The keys with a valid signature. Whether they are founders' is not checked here."""
+    """Return the keys that have validly signed a restart, whether or not they are founders'."""
     keys = {entry.key for entry in signed.signatures}
     return signers(signed.signatures, keys, RESTART_DOMAIN, canonical_bytes(signed.restart))
 
 
 def check_restart(restart: Restart, charter: Charter) -> None:
-    """Judges the payload alone. Raises CharterError with the first rule that is broken."""
+    """Raise `CharterError` for the first rule that a restart's contents break, without looking at its signatures."""
     if restart.run_id != run_id(charter):
         raise CharterError(f"the restart is of another run ({restart.run_id[:16]!r}...)")
     if not 1 <= restart.term <= MAX_TERM:
@@ -146,15 +157,23 @@ def check_restart(restart: Restart, charter: Charter) -> None:
         raise CharterError(f"the restart follows round {restart.round}, expected 0 to {MAX_RESTART_ROUND}")
     if not (0 <= restart.undoes <= MAX_RESTART_ROUND and 0 <= restart.epoch <= MAX_EPOCH):
         raise CharterError(f"the restart undoes {restart.undoes} rounds in epoch {restart.epoch}, which cannot be")
-    if not (HEX_DIGEST.fullmatch(restart.record) if restart.round else restart.record == ""):
+
+    is_digest = HEX_DIGEST.fullmatch(restart.record) is not None
+    is_record_valid = is_digest if restart.round > 0 else restart.record == ""
+    if not is_record_valid:
         raise CharterError("the restart's record must be 64 lowercase hexadecimal digits, and empty for round 0")
+    _check_voters(restart, charter)
+
+
+def _check_voters(restart: Restart, charter: Charter) -> None:
     if not 1 <= len(restart.peers) <= MAX_GENESIS_PEERS or len(restart.witnesses) > MAX_GENESIS_PEERS:
-        raise CharterError(f"the restart's electorate must have 1 to {MAX_GENESIS_PEERS} peers")
+        raise CharterError(f"the restart's voter set must have 1 to {MAX_GENESIS_PEERS} peers")
     voters = (*restart.peers, *restart.witnesses)
     if len(set(voters)) < len(voters):
-        raise CharterError("the restart names an elector twice")
+        raise CharterError("the restart names a voter twice")
     for peer in voters:
-        check_peer_id("the restart's electorate", peer)
+        check_peer_id("the restart's voter set", peer)
+
     check_voter_member_names("the restart", restart.peers, restart.members)
     if restart.witnesses and charter.quorum.kind != "majority":
         raise CharterError(
@@ -163,9 +182,10 @@ def check_restart(restart: Restart, charter: Charter) -> None:
 
 
 def restart_digest(restart: Restart) -> bytes:
-    """SHA-256 of the payload, without signatures."""
+    """Return the SHA-256 of a restart without its signatures."""
     return hashlib.sha256(canonical_bytes(restart)).digest()
 
 
 def canonical_bytes(document: Restart | SignedRestart) -> bytes:
+    """Return a restart, with or without its signatures, as canonical JSON (RFC 8785)."""
     return canonical(serialization.to_builtins(document), "restart")

@@ -1,11 +1,12 @@
-"""Makes and reads revocations, which withdraw passports that a key has signed: one, those of one peer, or all.
+"""Revocations, which withdraw passports that one key has signed: a single one, all for one peer, or all of them.
 
-A member withdraws passports that it signed itself. k of n members withdraw those of any key: a volunteer's, or a
-member's, which revokes the member. The entries in force make a list with one digest, whatever their order. This file
-tells whether a list withdraws a passport; `swarm.charter.epochs` checks who may sign.
+A member can withdraw the passports that it has signed itself. A threshold of members can withdraw those of any key,
+which bans a volunteer or expels a member. The revocations in force form a list whose digest does not depend on their
+order. This module tells whether that list covers a passport, and `swarm.charter.epochs` checks who may sign a
+revocation.
 
-Another member may issue a withdrawn peer a passport, its own member a new one, and an amendment may give a revoked
-member a new key. No entry is ever taken off the list.
+No entry is ever removed from the list. However, a peer can get a new passport, from another member or its own, and an
+amendment can give an expelled member a new key.
 """
 
 import hashlib
@@ -26,14 +27,14 @@ from swarm.versioning import serialization
 
 REVOCATION_DOMAIN = "revocation"
 MAX_REVOCATIONS = 4_096
-"""Entries in a list, at most. A member that issues passports and revokes them must not fill every peer's memory."""
+"""The limit on the list's length, so that a member cannot fill peers' memory by issuing and revoking passports."""
 LEAVES = "the member leaves the run"
-"""The reason with which a member withdraws its own key."""
-_SHOWN_HEX = 16
+"""The reason that a member gives when it revokes its own key."""
+_SHOWN_DIGEST_CHARACTERS = 16
 
 
 class Revocation(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The payload. With neither `peer` nor `passport`, all passports that `key` signed are withdrawn."""
+    """The statement that members sign. Without `peer` and `passport`, it withdraws every passport that `key` signed."""
 
     run_id: str
     key: PeerId
@@ -48,26 +49,27 @@ class Revocation(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
 class SignedRevocation(
     msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, tag_field="kind", tag="revocation"
 ):
-    """An envelope. Trust nothing in it before `swarm.charter.epochs` has judged it."""
+    """A revocation with its signatures. Nothing in it can be trusted until `swarm.charter.epochs` has verified it."""
 
     revocation: Revocation
     signatures: tuple[Signature, ...] = ()
 
 
 def revocation_bytes(revocation: Revocation) -> bytes:
-    """The bytes that are signed: canonical JSON (RFC 8785). Raises CharterError for text that has none."""
+    """Return the canonical JSON (RFC 8785) that is signed, or raise `CharterError` if the text has no such form."""
     return canonical(serialization.to_builtins(revocation), "revocation")
 
 
 def revocation_digest(revocation: Revocation) -> str:
-    """Hex SHA-256 of the payload, without signatures."""
+    """Return the SHA-256 of a revocation without its signatures, in hex."""
     return hashlib.sha256(revocation_bytes(revocation)).hexdigest()
 
 
 def check_revocation(revocation: Revocation) -> None:
-    """Judges the payload alone. Raises CharterError with the first rule that is broken."""
+    """Raise `CharterError` for the first rule that a revocation's contents break, without looking at its signatures."""
     check_peer_id("the revocation's key", revocation.key)
-    check_peer_id("the revocation's peer", revocation.peer or revocation.key)
+    if revocation.peer:
+        check_peer_id("the revocation's peer", revocation.peer)
     if revocation.peer and revocation.passport:
         raise CharterError("the revocation names a peer and a passport: it withdraws one or the other")
     if revocation.passport:
@@ -76,9 +78,9 @@ def check_revocation(revocation: Revocation) -> None:
 
 
 def describe_scope(revocation: Revocation) -> str:
-    """Describes the passports that a revocation withdraws, as the beginning of a sentence."""
+    """Describe the passports that a revocation withdraws, as the start of a sentence that ends in "is" or "are"."""
     if revocation.passport:
-        return f"passport {revocation.passport[:_SHOWN_HEX]} by {revocation.key} is"
+        return f"passport {revocation.passport[:_SHOWN_DIGEST_CHARACTERS]} by {revocation.key} is"
     if revocation.peer:
         return f"passports of {revocation.peer} by {revocation.key} are"
     return f"all passports by {revocation.key} are"
@@ -86,41 +88,46 @@ def describe_scope(revocation: Revocation) -> str:
 
 @dataclass(frozen=True)
 class Revoked:
-    """A list of revocations in force."""
+    """The list of revocations in force."""
 
     entries: frozenset[Revocation] = frozenset()
 
     @cached_property
     def digest(self) -> bytes:
-        """SHA-256 over the sorted digests of the entries, 32 bytes; empty while nothing is revoked."""
+        """The SHA-256 over the sorted digests of the entries, or empty while nothing is revoked."""
         if not self.entries:
             return b""
-        return hashlib.sha256("".join(sorted(map(revocation_digest, self.entries))).encode()).digest()
+        entry_digests = sorted(map(revocation_digest, self.entries))
+        return hashlib.sha256("".join(entry_digests).encode()).digest()
 
     def withdraws(self, signed: SignedPassport) -> bool:
-        return bool(self.entries) and bool(
-            {(signed.signer, "", ""), (signed.signer, signed.payload.peer_id, "")} & self._scopes
-            or (signed.signer in self._keys_of_single and (signed.signer, "", passport_digest(signed)) in self._scopes)
-        )
+        """Return whether any entry covers this passport."""
+        key = signed.signer
+        if self.has_key(key) or (key, signed.payload.peer_id, "") in self._scopes:
+            return True
+        # The passport is hashed only if its signer has any entry for a single passport.
+        return key in self._keys_with_single_passports and (key, "", passport_digest(signed)) in self._scopes
 
     def reason_for(self, signed: SignedPassport) -> str:
-        """The reason of an entry that withdraws this passport; empty if none does."""
-        reasons = (entry.reason for entry in self.entries if Revoked(frozenset({entry})).withdraws(signed))
+        """Return the reason of an entry that covers this passport, or an empty string if there is none."""
+        reasons = [entry.reason for entry in self.entries if Revoked(frozenset({entry})).withdraws(signed)]
         return min(reasons, default="")
 
     def has_key(self, key: PeerId) -> bool:
-        """Whether all passports of a key are withdrawn. Then the key's member does not count either."""
+        """Return whether all passports of a key are withdrawn. If it is a member's, that member no longer counts."""
         return (key, "", "") in self._scopes
 
     def plus(self, revocation: Revocation) -> "Revoked":
+        """Return the list with one more entry."""
         return Revoked(self.entries | {revocation})
 
     @cached_property
     def _scopes(self) -> frozenset[tuple[str, str, str]]:
+        """The key, peer and passport of each entry, where an empty string means any."""
         return frozenset((entry.key, entry.peer, entry.passport) for entry in self.entries)
 
     @cached_property
-    def _keys_of_single(self) -> frozenset[str]:
+    def _keys_with_single_passports(self) -> frozenset[str]:
         return frozenset(entry.key for entry in self.entries if entry.passport)
 
 

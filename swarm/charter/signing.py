@@ -1,8 +1,8 @@
-"""Signs and verifies charters: canonical bytes, run id, founders' signatures.
+"""Signs and verifies charters, and derives the run id from one.
 
-The payload (`Charter`) and the envelope (`SignedCharter`) are separate types: only `verify_charter` turns the envelope
-into a payload. Founders sign the canonical JSON (RFC 8785) of the payload with its defaults spelled out. So comments
-and order in a file change nothing. No clock and no files here.
+The contents (`Charter`) and the signed document (`SignedCharter`) are separate types, and `verify_charter` is the way
+from one to the other. The founders sign the canonical JSON (RFC 8785) of the contents with their defaults spelt out, so
+comments and the order of keys in a file make no difference.
 """
 
 import hashlib
@@ -23,69 +23,71 @@ CHARTER_DOMAIN = "charter"
 
 
 class SignedCharter(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """An envelope. Trust nothing in it before `verify_charter`."""
+    """A charter with its signatures. Nothing in it can be trusted until `verify_charter` accepts it."""
 
     charter: Charter
     signatures: tuple[Signature, ...] = ()
 
 
 def canonical_bytes(charter: Charter) -> bytes:
-    """RFC 8785 JSON of the payload. Raises CharterError for a number that JSON cannot hold exactly."""
+    """Return the canonical JSON (RFC 8785) that is signed, or raise `CharterError` if a number has no exact form."""
     return canonical(content_of(charter), "charter")
 
 
 def content_of(charter: Charter) -> dict[str, Any]:
-    """The payload as dicts and lists, as it is signed and hashed. An empty table `data` is left out, so that charters
-    from before it was added keep their run id."""
+    """Return a charter as the dicts and lists that are signed and hashed."""
     content: dict[str, Any] = serialization.to_builtins(charter)
+    # An empty `data` table is left out, so that charters from before it was introduced keep their run id.
     if charter.data == Data():
         del content["data"]
     return content
 
 
 def run_id(charter: Charter) -> str:
-    """The id of the run: hex SHA-256 of the canonical bytes."""
+    """Return the id of the run that a founding charter starts, which is the SHA-256 of its canonical bytes in hex."""
     return hashlib.sha256(canonical_bytes(charter)).hexdigest()
 
 
 def sign_charter(signed: SignedCharter, identity: Identity) -> SignedCharter:
-    """Adds (or renews) the signature of one founder; signatures stay in the founders' order.
+    """Return the charter with one founder's signature added or replaced, in the order of its founders.
 
     Raises:
-        CharterError: the charter breaks a rule, or the key is not a founder's.
+        CharterError: The charter breaks a rule, or the key is not a founder's.
     """
     charter = signed.charter
     check_charter(charter)
     if identity.peer_id not in charter.founders.keys:
         raise CharterError(f"{identity.peer_id} is not one of the charter's founders")
+
     message = canonical_bytes(charter)
     signatures = with_signature(signed.signatures, identity, CHARTER_DOMAIN, message, charter.founders.keys)
     return SignedCharter(charter=charter, signatures=signatures)
 
 
 def verify_charter(signed: SignedCharter) -> Charter:
-    """The founding payload, once it is consistent and signed by enough founders.
+    """Return a founding charter's contents if they are valid and signed by enough founders.
 
-    Does not check whether the run has expired, since an amendment may have moved that (`check_not_expired`).
+    The expiry is left to `check_not_expired`, because an amendment may have extended it.
 
     Raises:
-        CharterError: one sentence that says what is wrong.
+        CharterError: The message says in a sentence what is wrong.
     """
     charter = signed.charter
     check_charter(charter)
-    if len(signed.signatures) > MAX_FOUNDERS:  # more than there can be founders only waste time
+    if len(signed.signatures) > MAX_FOUNDERS:  # Verifying more than there can be founders would only waste time.
         raise CharterError(f"the charter carries more than {MAX_FOUNDERS} signatures")
+
     founders = charter.founders
     check_quorum("the charter", len(valid_signers(signed)), founders.threshold, f"its {len(founders.keys)} founders")
     return charter
 
 
 def check_not_expired(charter: Charter, now_s: float) -> None:
-    """Raises CharterError once the run has expired, by the charter in force."""
+    """Raise `CharterError` if the run has expired according to this charter, which should be the one in force."""
     if now_s >= charter.run.expires:
         raise CharterError(f"the charter of run {charter.run.name} has expired")
 
 
 def valid_signers(signed: SignedCharter) -> frozenset[PeerId]:
-    """The founders with a valid signature."""
+    """Return the keys of the founders who have validly signed a charter."""
     return signers(signed.signatures, signed.charter.founders.keys, CHARTER_DOMAIN, canonical_bytes(signed.charter))

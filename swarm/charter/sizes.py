@@ -1,4 +1,4 @@
-"""A charter's fragments, and the bytes that its codecs and outer optimiser take for a parameter. Pure."""
+"""Derives sizes from a charter: its fragments, and the bytes per parameter of its codecs and its outer optimizer."""
 
 from typing import TYPE_CHECKING
 
@@ -11,25 +11,27 @@ FLOAT_BYTES = 4
 
 
 def fragments_of(charter: Charter) -> "Fragments":
-    from swarm.vector.grid import Fragments, Grid  # numpy, which the rest of this file does without
+    """Return the division of the charter's model into chunks and fragments."""
+    from swarm.vector.grid import Fragments, Grid  # This imports numpy, which the rest of this module does not need.
 
-    whole = Grid(charter.model.parameters, charter.reduce.chunk_elements)
-    return Fragments(whole, charter.training.fragments, charter.training.fragment_layout)
+    grid = Grid(charter.model.parameters, charter.reduce.chunk_elements)
+    return Fragments(grid, charter.training.fragments, charter.training.fragment_layout)
 
 
 def part_bytes(reduce: Reduce) -> float:
-    """Bytes a parameter of an update on its way between peers."""
+    """Return the bytes per parameter of an update on the wire."""
     return _encoded_bytes(reduce.codec, reduce.block_elements)
 
 
 def result_bytes(reduce: Reduce) -> float:
-    """Bytes a parameter of results."""
+    """Return the bytes per parameter of an averaged result on the wire."""
     if not reduce.result_codec:
         return part_bytes(reduce)
     return _encoded_bytes(reduce.result_codec, BLOCK_ELEMENTS.get(reduce.result_codec, 1))
 
 
 def _encoded_bytes(codec: Codec, block_elements: int) -> float:
+    """Return the bytes per element, including its share of the scale and other data that each block carries."""
     match codec:
         case "float32":
             return 4.0
@@ -46,7 +48,9 @@ def _encoded_bytes(codec: Codec, block_elements: int) -> float:
 
 
 def state_bytes(outer: Outer) -> int:
-    """Bytes a parameter of the Shared Base with the outer optimiser's vectors."""
+    """Return the bytes per parameter of the Shared Base together with the outer optimizer's state."""
     if isinstance(outer, AdamW):
-        return 3 * FLOAT_BYTES
-    return FLOAT_BYTES + bool(outer.momentum) * round(_encoded_bytes(outer.state_dtype, 1))
+        return 3 * FLOAT_BYTES  # The weights and two moments.
+    if not outer.momentum:
+        return FLOAT_BYTES
+    return FLOAT_BYTES + round(_encoded_bytes(outer.state_dtype, 1))

@@ -253,7 +253,7 @@ class ChainSwitch:
         is_new_term = their_voters is not None and their_voters.term > ctx.voter_set.term
         if len(fork.ours) > ctx.run.kept_rounds and not is_new_term:
             reason = (
-                f"this chain parted from a heavier one {len(fork.ours)} rounds ago. This peer goes over to that one. "
+                f"this chain parted from a heavier one {len(fork.ours)} rounds ago. This peer switches to that one. "
                 "Its own records and last checkpoint stay in its --state folder, with names that end in .damaged"
             )
             self.sink(events.ChainsApart(peer=peer, rounds=len(fork.ours), reason=reason))
@@ -287,7 +287,7 @@ class ChainSwitch:
         now_s = monotonic_s()
         self._ignored_until_s = {other: until_s for other, until_s in self._ignored_until_s.items() if until_s > now_s}
         self._ignored_until_s[peer] = now_s + _IGNORE_FOR_S
-        self._note(f"{peer} does not give the state of its heavier chain: this peer goes on, and asks again later")
+        self._note(f"{peer} does not give the state of its heavier chain: this peer continues, and asks again later")
 
     async def _switch(self, at: ChainPosition, start: ChainPosition, donors: Sequence[PeerId] | ChooseDonors) -> bool:
         """Continue from the other chain's latest verified state, or return False if none is available.

@@ -13,7 +13,7 @@ from typing import Self
 from unittest.mock import patch
 
 from benchmarks.python_reference import reference_pages
-from peers.running.state_folders import bootstrap_folder, place_of
+from peers.running.state_folders import bootstrap_folder, state_folder_for
 from swarm.charter import files
 from swarm.net.invite import decode
 from tests.pages import runnable
@@ -88,7 +88,9 @@ class Reader(ExitStack):
         return server
 
     def join(self) -> Peer:
-        return self._peer(place_of(decode(self.values["INVITE"]).run_id), shlex.split(self._reach("tapestry join")))
+        return self._peer(
+            state_folder_for(decode(self.values["INVITE"]).run_id), shlex.split(self._reach("tapestry join"))
+        )
 
     def start_peer(self, beginning: str, *more: object) -> Peer:
         """Starts a `tapestry` command whose line or `more` names its `--state`."""

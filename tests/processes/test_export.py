@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from peers.running.state_folders import place_of
+from peers.running.state_folders import state_folder_for
 from swarm import events
 from swarm.identity.key import Identity
 from swarm.net.invite import decode
@@ -75,7 +75,7 @@ def test_anybody_takes_the_model_of_an_open_run_home(stack: ExitStack, tmp_path:
 def test_a_members_run_needs_a_members_key_or_a_kept_passport(stack: ExitStack) -> None:
     invite = begin(stack)
     assert "give --identity" in tapestry("export", invite, "--out", "m", code=1)
-    state = place_of(decode(invite).run_id)
+    state = state_folder_for(decode(invite).run_id)
     state.mkdir(parents=True)
     me = Identity.load_or_make(state / "identity.key").peer_id
     assert f"{me} is none" in tapestry("export", invite, "--out", "m", "--identity", state / "identity.key", code=1)

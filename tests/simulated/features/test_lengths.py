@@ -60,7 +60,7 @@ def test_the_same_run_with_an_idle_contiguous_fragment(monkeypatch: pytest.Monke
         phases = await Story(fleet, crowd=6).play()
         assert not [phase for phase in phases if phase.failed_attempts or phase.refused or phase.scaled]
 
-    monkeypatch.setattr("tests.simulated.lengths.stated", contiguous)
+    monkeypatch.setattr("tests.simulated.lengths.with_needs", contiguous)
     with memoised():
         run_virtual(main())
 
