@@ -2,5 +2,5 @@
 
 `contents.py` describes a corpus's files, and `folder.py` stores them. `giving.py`, `fetching.py` and `uploading.py`
 move them between peers. `shares.py` decides which peer trains on which shard, and `supply.py` keeps a trainer supplied.
-A *donor* is any peer that supplies files.
+A *source* is any peer that supplies files.
 """

@@ -1,7 +1,7 @@
-"""Downloads a corpus from other peers (donors): first its list of files, and then single files from many at once.
+"""Downloads a corpus from other peers (sources): first its list of files, and then single files from many at once.
 
-The charter names the digest of the list (`contents.py`), and the list names the digest of each file, so no donor has to
-be trusted. `swarm.sync.sources` schedules the requests for a file's pieces.
+The charter names the digest of the list (`contents.py`), and the list names the digest of each file, so no source has
+to be trusted. `swarm.sync.sources` schedules the requests for a file's pieces.
 """
 
 import asyncio
@@ -24,13 +24,13 @@ _CONTENTS_LIMIT_S = 120.0
 """This is enough for the largest list of files, 32 MiB, at 3 Mbit/s."""
 
 Report = Callable[[PeerId, str], None]
-"""Receives a donor that failed, and the reason."""
+"""Receives a source that failed, and the reason."""
 
 
 async def fetch_contents(
-    caller: Caller, donors: Sequence[PeerId], digest: str, path: Path, report: Report
+    caller: Caller, sources: Sequence[PeerId], digest: str, path: Path, report: Report
 ) -> CorpusFolder | None:
-    """Return a corpus's folder at `path`, fetching its list of files if necessary, or None if no donor supplies that.
+    """Return a corpus's folder at `path`, fetching its list of files if necessary, or None if no source supplies that.
 
     Raises:
         StateError: The disk fails.
@@ -41,16 +41,16 @@ async def fetch_contents(
 
     request = wire.GetCorpus(digest)
     max_bytes = MAX_CONTENTS_BYTES + wire.MAX_CHUNK_OVERHEAD_BYTES
-    for donor in donors:
+    for source in sources:
         try:
-            answer = await caller.ask(donor, request, wire.CorpusIs | wire.Missing, max_bytes, _CONTENTS_LIMIT_S)
+            answer = await caller.ask(source, request, wire.CorpusIs | wire.Missing, max_bytes, _CONTENTS_LIMIT_S)
             if isinstance(answer, wire.Missing):
                 continue
             if digest_of(answer.contents) != digest:
                 raise ProtocolError("it sent the contents of another corpus")
             return await asyncio.to_thread(CorpusFolder.begin, path, answer.contents)
         except (StreamLostError, ProtocolError, DataError) as error:
-            report(donor, f"gave no contents of a corpus: {error}")
+            report(source, f"gave no contents of a corpus: {error}")
     return None
 
 
@@ -66,7 +66,7 @@ class FileFetch(PieceDownload):
         report: Report,
         subject: str = "a shard",
     ) -> None:
-        """Prepare to fetch the file with index `number`. Donors that send wrong data are added to `bad_sources`."""
+        """Prepare to fetch the file with index `number`. Sources that send wrong data are added to `bad_sources`."""
         super().__init__(caller, bad_sources, report, subject)
         self.progress: Callable[[int], None] = lambda _: None
         """Called after each piece with the number of the file's bytes that are here."""
@@ -74,16 +74,16 @@ class FileFetch(PieceDownload):
         self._number = number
         self._file = folder.files[number]
         self._digests = b""
-        """The concatenated digests of the file's pieces, once a donor has shown them."""
+        """The concatenated digests of the file's pieces, once a source has shown them."""
         self._beginning = asyncio.Lock()
 
-    async def run(self, donors: Sequence[PeerId]) -> bool:
+    async def run(self, sources: Sequence[PeerId]) -> bool:
         """Fetch the file, and return whether it is now complete.
 
         Raises:
             StateError: The disk fails.
         """
-        if not await self.gather(donors):
+        if not await self.gather(sources):
             return False
         await asyncio.to_thread(self._folder.finish, self._number)
         return True

@@ -91,7 +91,7 @@ def check_free_space(folder: CorpusFolder) -> None:
 
 async def fetch(
     caller: Caller,
-    donors: Sequence[PeerId],
+    sources: Sequence[PeerId],
     folder: CorpusFolder,
     bad_sources: set[PeerId],
     report: Report,
@@ -100,7 +100,7 @@ async def fetch(
     """Fetch the files that a folder lacks, and return whether all are now here. Existing files are not checked again.
 
     Args:
-        bad_sources: The donors that must not be asked. Those that send wrong data are added to it.
+        bad_sources: The sources that must not be asked. Those that send wrong data are added to it.
         on_progress: Receives the number of the weights' bytes that are here.
 
     Raises:
@@ -111,7 +111,7 @@ async def fetch(
         before_bytes = folder.whole_bytes()
         download = FileFetch(caller, folder, number, bad_sources, report, folder.files[number].name)
         download.progress = lambda count: on_progress(before_bytes + count)  # noqa: B023 - used within the iteration
-        await download.run(donors)  # Even if the donors lack this file, they may have the next.
+        await download.run(sources)  # Even if the sources lack this file, they may have the next.
     return not folder.lacking()
 
 

@@ -110,15 +110,15 @@ def open_verified(state: Path, digest: str) -> CorpusFolder | None:
 
 
 async def fetch(
-    caller: Caller, donors: Sequence[PeerId], charter: Charter, state: Path, report: Report
+    caller: Caller, sources: Sequence[PeerId], charter: Charter, state: Path, report: Report
 ) -> CorpusFolder | None:
-    """Fetch the model's files that are missing or damaged. Return their folder, or None if the donors lack some.
+    """Fetch the model's files that are missing or damaged. Return their folder, or None if the sources lack some.
 
     Raises:
         ModelError: The files exceed their size limits.
         StateError: The disk fails.
     """
-    folder = await fetch_contents(caller, donors, digest_of(charter), state / FOLDER_NAME, report)
+    folder = await fetch_contents(caller, sources, digest_of(charter), state / FOLDER_NAME, report)
     if folder is None:
         return None
 
@@ -134,7 +134,7 @@ async def fetch(
     for number in wanted:
         if await asyncio.to_thread(folder.is_intact, number):
             continue
-        if not await FileFetch(caller, folder, number, bad_sources, report).run(donors):
+        if not await FileFetch(caller, folder, number, bad_sources, report).run(sources):
             return None
     return folder
 

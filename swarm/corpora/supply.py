@@ -4,7 +4,7 @@ The node works out this peer's next portions (`shares.py`), fetches their shards
 (`mailbox.py`), and deletes old ones. Each corpus is stored in `STATE/corpora/DIGEST/`. A peer that has no portion, for
 example because it has just joined, reads *spare* shards in a random order of its own.
 
-One shard is fetched at a time, from several peers (donors). A failure is reported once, and the fetch is retried.
+One shard is fetched at a time, from several peers (sources). A failure is reported once, and the fetch is retried.
 Meanwhile the trainer continues with the shards that it has, and a `TextSupply` event warns when it begins to repeat
 them.
 """
@@ -35,14 +35,14 @@ from swarm.net.calls import Caller
 from swarm.storage.disk import disk_errors
 from swarm.storage.tokens import Claims
 
-_MAX_DONORS = 8
+_MAX_SOURCES = 8
 _MAX_REPORTS = 1000
 _POLL_EVERY_S = 2.0
 _TRY_AGAIN_S = 10.0
 _FULL_PAUSE_S = 60.0
 PATIENCE_S = 60.0
 """How long the supply may go without receiving anything before it warns the user."""
-_NO_DONOR = "no peer gives other shards: check the connection, or ask the founder to start a server with the corpus"
+_NO_SOURCE = "no peer gives other shards: check the connection, or ask the founder to start a server with the corpus"
 
 
 @dataclass(frozen=True)
@@ -55,10 +55,10 @@ class NodeView:
     """Returns the last committed round, and the digest of its record."""
     claims: Callable[[int], Claims | None]
     """Returns the tokens that each peer claimed in a round. It is called in a worker thread."""
-    donors: Callable[[], Sequence[PeerId]]
+    sources: Callable[[], Sequence[PeerId]]
     """Returns the peers to ask, most promising first. Those that this peer joined through may have whole corpora."""
     downloading: asyncio.Lock = field(default_factory=asyncio.Lock)
-    """Limits the node to one download of a file, because a donor ends a peer's earlier stream when it asks again."""
+    """Limits the node to one download of a file, because a source ends a peer's earlier stream when it asks again."""
 
 
 @dataclass(kw_only=True, eq=False)
@@ -89,9 +89,9 @@ class ShardSupply:
         self._random = Random(self.caller.peer_id)
         self._last_offer: ShardOffer | None = None
         self._unavailable = set[ShardId]()
-        """The shards that no donor had when asked. Other shards are preferred for now."""
+        """The shards that no source had when asked. Other shards are preferred for now."""
         self._retry_at_s: dict[str, float] = {}
-        """When to ask again for each corpus that no donor supplied."""
+        """When to ask again for each corpus that no source supplied."""
 
         self._queue = ShardQueue(self.run_id, {})
         self._queue_inputs: tuple[list[Corpus], float] = ([], 0.0)
@@ -170,7 +170,7 @@ class ShardSupply:
                 return 0.0
             self._unavailable.add(turn.shard)
 
-        self._report_repeats(_NO_DONOR if self._unavailable else "")
+        self._report_repeats(_NO_SOURCE if self._unavailable else "")
         if missing:
             digest, _ = missing[0].shard
             self._warn_if_overdue(f"shards of corpus {self._corpus_name(digest)}")
@@ -354,8 +354,8 @@ class ShardSupply:
         self._retry_at_s[corpus.digest] = monotonic_s() + _TRY_AGAIN_S
 
         path = self.folder / corpus.digest
-        folder = await fetch_contents(self.caller, self.node.donors(), corpus.digest, path, self._report)
-        if folder is None or not await self._fetch_files(folder, folder.common, self.node.donors()):
+        folder = await fetch_contents(self.caller, self.node.sources(), corpus.digest, path, self._report)
+        if folder is None or not await self._fetch_files(folder, folder.common, self.node.sources()):
             return False
         self._folders[corpus.digest] = folder
         self.server.offer(folder)
@@ -366,7 +366,7 @@ class ShardSupply:
         digest, number = turn.shard
         folder = self._folders[digest]
         began_s = monotonic_s()
-        if not await self._fetch_files(folder, folder.numbers_of(number), self._choose_donors(turn.shard)):
+        if not await self._fetch_files(folder, folder.numbers_of(number), self._choose_sources(turn.shard)):
             return False
 
         self._supplied_s = monotonic_s()
@@ -384,24 +384,24 @@ class ShardSupply:
         )
         return True
 
-    def _choose_donors(self, shard: ShardId) -> list[PeerId]:
+    def _choose_sources(self, shard: ShardId) -> list[PeerId]:
         """Return the peers to ask: those that were dealt the shard, then the most promising, then random others."""
-        known = list(self.node.donors())
+        known = list(self.node.sources())
         recent_readers = [peer for peer in self._queue.holders.get(shard, ()) if peer in known]
-        promising = known[: _MAX_DONORS // 2]
-        others = known[_MAX_DONORS // 2 :]
+        promising = known[: _MAX_SOURCES // 2]
+        others = known[_MAX_SOURCES // 2 :]
         self._random.shuffle(others)
 
         ranked = dict.fromkeys((*recent_readers, *promising, *others))
-        return [peer for peer in ranked if peer != self.caller.peer_id][:_MAX_DONORS]
+        return [peer for peer in ranked if peer != self.caller.peer_id][:_MAX_SOURCES]
 
-    async def _fetch_files(self, folder: CorpusFolder, numbers: range, donors: Sequence[PeerId]) -> bool:
+    async def _fetch_files(self, folder: CorpusFolder, numbers: range, sources: Sequence[PeerId]) -> bool:
         """Fetch those of these files that are missing, and return whether all of them are now here."""
         for number in numbers:
             if folder.has(number):
                 continue
             async with self.node.downloading:
-                if not await FileFetch(self.caller, folder, number, self._bad_sources, self._report).run(donors):
+                if not await FileFetch(self.caller, folder, number, self._bad_sources, self._report).run(sources):
                     return False
         return True
 
@@ -425,7 +425,7 @@ class ShardSupply:
 
     def _warn_if_overdue(self, what: str) -> None:
         if monotonic_s() - self._supplied_s >= PATIENCE_S:
-            known = len(self.node.donors())
+            known = len(self.node.sources())
             self._warn(
                 f"nobody gives {what} so far ({known} peers known): start `tapestry bootstrap --corpus` with it; this "
                 "peer keeps asking",
@@ -439,7 +439,7 @@ class ShardSupply:
             self.sink(events.Note(text=text, is_warning=True, holds_up=holds_up))
 
     def _report(self, peer: PeerId, reason: str) -> None:
-        """Report a donor's failure only once, because the same donors are asked again and again."""
+        """Report a source's failure only once, because the same sources are asked again and again."""
         if (peer, reason) not in self._reported and len(self._reported) < _MAX_REPORTS:
             self._reported.add((peer, reason))
             self.sink(events.Note(text=f"...{peer[-8:]} as a source of text: {reason}"))

@@ -96,8 +96,8 @@ async def _receive_answer(stream: AuditedStream) -> wire.Missing | wire.FilesWan
     return answer
 
 
-def _ignore_failure(donor: PeerId, reason: str) -> None:
-    """Discard a report about a single donor."""
+def _ignore_failure(source: PeerId, reason: str) -> None:
+    """Discard a report about a single source."""
 
 
 class HostedCorpora:
@@ -162,14 +162,14 @@ class HostedCorpora:
         finally:
             self._busy.discard(corpus.digest)
 
-    async def copy(self, corpus: Corpus, caller: Caller, donors: Sequence[PeerId]) -> bool:
+    async def copy(self, corpus: Corpus, caller: Caller, sources: Sequence[PeerId]) -> bool:
         """Fetch a corpus's missing files from other servers.
 
         Returns:
             True once the corpus is complete, or False if it is being uploaded or has been withdrawn.
 
         Raises:
-            DataError: No donor supplies some part of it.
+            DataError: No source supplies some part of it.
             StateError: The disk fails, or is too small.
         """
         digest = corpus.digest
@@ -178,7 +178,7 @@ class HostedCorpora:
 
         self._busy.add(digest)
         try:
-            listed = await fetch_contents(caller, donors, digest, self._folder / digest, _ignore_failure)
+            listed = await fetch_contents(caller, sources, digest, self._folder / digest, _ignore_failure)
             if listed is None:
                 raise DataError("nobody gives it: use `tapestry bootstrap --corpus DIR`")
             folder, wanted = await asyncio.to_thread(self._prepare_folder, corpus, listed.encoded)
@@ -189,7 +189,7 @@ class HostedCorpora:
             for number in sorted(wanted, key=lambda number: self._failures[digest, number]):
                 if digest not in self._rules().charter.shared:
                     return False
-                if not await FileFetch(caller, folder, number, set(), _ignore_failure).run(donors):
+                if not await FileFetch(caller, folder, number, set(), _ignore_failure).run(sources):
                     self._failures[digest, number] += 1
                     raise DataError(f"nobody gives {folder.files[number].name}: use `tapestry bootstrap --corpus DIR`")
             return True

@@ -192,7 +192,7 @@ def _make_supplies(config: NodeConfig, engine: Engine, downloads: "Downloads") -
         corpora=corpora,
         head=lambda: (engine.head.round, engine.head.record_digest),
         claims=partial(read_claims, engine.run_info.charter, engine.load_record),
-        donors=downloads.donors,
+        sources=downloads.donors,
         downloading=downloads.lock,
     )
     scratch = state / SCRATCH_NAME

@@ -1,15 +1,15 @@
 """Brings a peer to the swarm's newest state (its head), starting from nothing or from an older head.
 
-The peer makes passes with the following steps, using other peers (donors), until it has caught up:
+The peer makes passes with the following steps, using other peers (sources), until it has caught up:
 
 1. It fetches, verifies and saves the records after its own head (`client.py`).
 2. It fetches the results of the missed rounds and replays their outer steps (`results.py`), if that is cheap.
-3. Otherwise it downloads the newest state in pieces, from all donors at once (`download.py`).
+3. Otherwise it downloads the newest state in pieces, from all sources at once (`download.py`).
 
 Rounds continue during a download. Because the outer step works chunk by chunk, the pieces that have arrived can take
 the same steps (`partial.py`), and the download then continues with the newer state.
 
-No donor is trusted. Each result and each piece is checked against a digest that a quorum has signed.
+No source is trusted. Each result and each piece is checked against a digest that a quorum has signed.
 """
 
 import asyncio
@@ -41,7 +41,7 @@ _BYTES_AT_ONCE = 2**22
 """Small results of several rounds are fetched concurrently. If trainers do not wait, rounds follow each other without a
 pause, and a peer that paid a round trip for each would never catch up."""
 _LONG_ROUND_S = 30.0
-"""With rounds this long, a download moves to the new state at every commit. With shorter ones, donors pin a state."""
+"""With rounds this long, a download moves to the new state at every commit. With shorter ones, sources pin a state."""
 _HELD_FOR_S = 300.0
 _COLLECTED_BYTES = 2**28
 """The download of a pinned state moves to a newer one after this time, or once the results since take this memory."""
@@ -50,7 +50,7 @@ _MIN_POLL_S = 0.5
 _REPORT_EVERY_S = 15.0
 
 ChooseDonors = Callable[[ChainPosition], Awaitable[Sequence[PeerId]]]
-"""Returns the donors to ask in one pass, given the end of the verified chain."""
+"""Returns the sources to ask in one pass, given the end of the verified chain."""
 
 
 @dataclass(frozen=True)
@@ -70,24 +70,24 @@ class CatchUp:
         run: Run,
         store: Store,
         caller: Caller,
-        donors: Sequence[PeerId] | ChooseDonors,
+        sources: Sequence[PeerId] | ChooseDonors,
         partials: DownloadStore,
         sink: events.Sink,
     ) -> None:
         self._run = run
         self._store = store
         self._caller = caller
-        self._donors = donors
+        self._sources = sources
         self._partials = partials
         self._sink = sink
         self.records = StoredChain(run, store, ChainPosition.genesis(run))
         """The verified records, which may reach beyond the head."""
         self._client = ChainClient(self.records, self._report_progress, self._log)
         self.answers = Survey()
-        """The donors' answers to the latest survey."""
+        """The sources' answers to the latest survey."""
         self._state_bytes = 0
         self.is_queued = False
-        """Whether a donor of the last download was too busy to serve this peer."""
+        """Whether a source of the last download was too busy to serve this peer."""
         self._head: Head | None = None
         self._has_begun = False
         self._has_downloaded = False
@@ -100,7 +100,7 @@ class CatchUp:
         return self._client.received_bytes + self._state_bytes
 
     async def run(self, head: Head | None, *, start: ChainPosition | None = None) -> CaughtUp:
-        """Reach the newest state that a quorum has signed and the donors can supply. `records` may reach further.
+        """Reach the newest state that a quorum has signed and the sources can supply. `records` may reach further.
 
         Args:
             head: This peer's current head, if any. It is released once there is a later one, so that two states never
@@ -108,7 +108,7 @@ class CatchUp:
             start: Without a head, the position from which records are verified. The default is the charter.
 
         Raises:
-            NetworkError: A state is needed, but the donors supply none. The given head is unchanged.
+            NetworkError: A state is needed, but the sources supply none. The given head is unchanged.
             StateError: The disk fails.
         """
         self._head = head
@@ -131,7 +131,7 @@ class CatchUp:
         is_stuck = self._head is initial_head and self._head_round < self.records.mark.round
         if self._head is None or is_stuck:
             raise NetworkError(
-                f"none of {len(self.answers.donors)} peers gave a state that its quorum signed{self.answers.reasons}"
+                f"none of {len(self.answers.sources)} peers gave a state that its quorum signed{self.answers.reasons}"
             )
         return CaughtUp(self._head.pin(), not self._has_downloaded, self.received_bytes)
 
@@ -143,9 +143,9 @@ class CatchUp:
             progress_before = (self._head_round, self.records.mark)
             if not has_replayed_all:
                 await self._sync_records()
-            elif self.answers.donors:
-                # This peer is nearly there, so ask only the best donor. Waiting for silent ones would cost time.
-                await self._client.fetch(self._caller, self.answers.donors[0])
+            elif self.answers.sources:
+                # This peer is nearly there, so ask only the best source. Waiting for silent ones would cost time.
+                await self._client.fetch(self._caller, self.answers.sources[0])
             # After a rollback, nobody keeps the old chain's states, so the caller has to switch chains first.
             if self._head_round == self.records.mark.round or self._client.is_rolled_back:
                 return
@@ -162,7 +162,7 @@ class CatchUp:
             passes += 1
 
     def _is_replay_cheap(self) -> bool:
-        """Return whether to replay: donors usually keep that many results, or they are smaller than the state."""
+        """Return whether to replay: sources usually keep that many results, or they are smaller than the state."""
         unfetched_rounds = self.records.mark.round - self._head_round - len(self._collected)
         rounds_per_state = self._run.state_bytes // self._run.of_round(1).encoded_bytes_total
         return self._head is not None and unfetched_rounds <= max(self._run.kept_rounds, rounds_per_state)
@@ -179,23 +179,23 @@ class CatchUp:
     # --- records ------------------------------------------------------------------------------------------------------
 
     async def _sync_records(self) -> None:
-        """Ask all donors for their heads, and fetch their new records."""
+        """Ask all sources for their heads, and fetch their new records."""
         await self._survey()
         answers = self.answers
         # Records up to the head must stay. Replacing those is a switch of chains, which the caller makes.
         floor = max(self._head_round, self.records.start.round)
         await self._client.sync(self._caller, answers.statuses, floor=floor)
 
-        # If that was not enough, try the silent donors too, because they may only have a slow link.
-        silent_donors = answers.donors[len(answers.statuses) :]
-        for donor in silent_donors:
+        # If that was not enough, try the silent sources too, because they may only have a slow link.
+        silent_sources = answers.sources[len(answers.statuses) :]
+        for source in silent_sources:
             has_all_claimed = 0 <= answers.furthest <= self.records.mark.round
             if not has_all_claimed:
-                await self._client.fetch(self._caller, donor)
+                await self._client.fetch(self._caller, source)
 
     async def _survey(self) -> None:
-        donors = self._donors if isinstance(self._donors, Sequence) else await self._donors(self.records.mark)
-        self.answers = await survey(self._caller, donors)
+        sources = self._sources if isinstance(self._sources, Sequence) else await self._sources(self.records.mark)
+        self.answers = await survey(self._caller, sources)
 
     # --- results ------------------------------------------------------------------------------------------------------
 
@@ -221,15 +221,15 @@ class CatchUp:
             missing = [chunk for chunk in wanted if chunk not in results]
             if not missing:
                 return True
-            donors = self.answers.donors
-            fetched = await fetch_results(self._run, self._caller, donors, value, digest, missing, hold=archive.hold)
+            sources = self.answers.sources
+            fetched = await fetch_results(self._run, self._caller, sources, value, digest, missing, hold=archive.hold)
             if not fetched:
                 return False
             self._state_bytes += sum(map(len, fetched.values()))
             results |= fetched
 
     async def _collect_with_retry(self, number: int, chunks: Sequence[int] | None = None) -> bool:
-        """Like `_collect`, but retry with fresh donors, because missing results cost a far larger download."""
+        """Like `_collect`, but retry with fresh sources, because missing results cost a far larger download."""
         if await self._collect(number, chunks):
             return True
         await self._survey()
@@ -276,7 +276,7 @@ class CatchUp:
     # --- the state ----------------------------------------------------------------------------------------------------
 
     async def _download(self) -> bool:
-        """Download until the state is complete or outdated, or the donors fail. Return whether new pieces arrived."""
+        """Download until the state is complete or outdated, or the sources fail. Return whether new pieces arrived."""
         await self._roll_forward()
         newest = self.records.mark
         download = await self._download_at(newest)
@@ -293,7 +293,7 @@ class CatchUp:
         return download.has_gained
 
     def _older_states(self) -> list[ChainPosition]:
-        """Return the states to try if no donor has the newest: the previous one and the donors' heads, newest first."""
+        """Return the states to try if no source has the newest: the previous one and their heads, newest first."""
         newest = self.records.mark
         partial_target = self._partials.target()
         candidates: list[ChainPosition | None] = []
@@ -315,7 +315,7 @@ class CatchUp:
         return [by_round[number] for number in sorted(by_round, reverse=True)]
 
     async def _roll_forward(self) -> None:
-        """Apply the rounds since an unfinished download's state to its pieces, as far as donors supply the results."""
+        """Apply the rounds since an unfinished download's state to its pieces, as far as sources supply the results."""
         target = self._partials.target()
         last_round = self.records.mark.round
         if target is None or not self.records.start.round <= target.round < last_round:
@@ -328,7 +328,7 @@ class CatchUp:
             before = self.records.at(number - 1)
             decided = None if before is None else self.records.after(before)
             if decided is None or not await self._collect_with_retry(number, self._partials.steppable(partial)):
-                break  # The pieces stay until a donor shows a newer state, so an outage costs none of them.
+                break  # The pieces stay until a source shows a newer state, so an outage costs none of them.
             await self._partials.step(partial, decided, self._collected.pop(decided.digest))
         self._collected.clear()
 
@@ -340,7 +340,7 @@ class CatchUp:
         bad_sources = set(self._partials.bad_sources)
         download = Download(self._run, self._caller, self._partials, target, bad_sources, self._sink, follows=follows)
 
-        await first_of(download.run(self.answers.donors), self._until_outdated(download))
+        await first_of(download.run(self.answers.sources), self._until_outdated(download))
         self._state_bytes += download.received_bytes
         self.is_queued = download.is_queued
         if download.vectors is not None:
@@ -354,17 +354,17 @@ class CatchUp:
         began_s = monotonic_s()
         first_round = self.records.mark.round
         round_s = self.records.mark.rules.charter.training.round_seconds or self._run.of_round(1).vector_s
-        current_donors = [donor for donor, status in self.answers.statuses.items() if status.head >= first_round - 1]
+        current_sources = [source for source, status in self.answers.statuses.items() if status.head >= first_round - 1]
 
         collected_round = first_round
-        for donor in cycle(current_donors or self.answers.donors):
+        for source in cycle(current_sources or self.answers.sources):
             await asyncio.sleep(max(_MIN_POLL_S, round_s / _POLLS_PER_ROUND))
-            await self._client.fetch(self._caller, donor)
+            await self._client.fetch(self._caller, source)
             while collected_round < self.records.mark.round:
                 size_bytes = (collected_round - first_round) * self._run.of_round(1).encoded_bytes_total
                 if download.follows or size_bytes > _COLLECTED_BYTES or monotonic_s() - began_s > _HELD_FOR_S:
                     return
-                # Collect the results right away, because donors keep them for only a few rounds.
+                # Collect the results right away, because sources keep them for only a few rounds.
                 collected_round += 1
                 await self._collect(collected_round)
 

@@ -1,13 +1,13 @@
 """Keeps a stored chain of commit records up to date, verifying every record that it adds.
 
 Peers, the bootstrap node, observers and the readers of state folders all use this client. `take` and `follow` read from
-one source of records. `sync` uses many donors (the peers that supply records), in three steps:
+one source of records. `sync` uses many peers at once, in three steps:
 
-1. Old records come in batches from all donors at once, and are checked by their certificates (`records.py`).
-2. The newest records come from one donor at a time, and are verified in full (`records.py`).
-3. If a donor is on a different chain, and that chain is better, it replaces the stored one (`forks.py`).
+1. Old records come in batches from all of them, and are checked by their certificates (`records.py`).
+2. The newest records come from one peer at a time, and are verified in full (`records.py`).
+3. If a peer is on a different chain, and that chain is better, it replaces the stored one (`forks.py`).
 
-A donor's status is only a hint about whom to ask. No record is kept until it verifies against the one before it.
+A peer's status is only a hint about whom to ask. No record is kept until it verifies against the one before it.
 """
 
 import asyncio
@@ -30,21 +30,21 @@ from swarm.sync.records import OldRecords, RecordSource, donor_source, verify_re
 from swarm.vector.digest import merkle_root_async
 
 _SURVEY_LIMIT_S = 2.0
-"""Donors that take longer than this to report their status are tried last for everything else."""
+"""Peers that take longer than this to report their status are tried last for everything else."""
 
 
 @dataclass
 class Survey:
-    """The heads that some donors claim to have. None of the claims has been verified."""
+    """The heads that some peers claim to have. None of the claims has been verified."""
 
-    donors: list[PeerId] = field(default_factory=list[PeerId])
-    """All donors, ordered by the furthest head and then by the quickest answer. Those that gave none come last."""
+    sources: list[PeerId] = field(default_factory=list[PeerId])
+    """All peers, ordered by the furthest head and then by the quickest answer. Those that gave none come last."""
     statuses: dict[PeerId, wire.Status] = field(default_factory=dict[PeerId, wire.Status])
     refusals: dict[PeerId, str] = field(default_factory=dict[PeerId, str])
 
     @property
     def furthest(self) -> int:
-        """The furthest round that any donor claims, or -1 if none answered."""
+        """The furthest round that any peer claims, or -1 if none answered."""
         return max((status.head for status in self.statuses.values()), default=-1)
 
     @property
@@ -55,25 +55,25 @@ class Survey:
         return f" ({'; '.join(sorted(self.refusals.values()))})"
 
 
-async def survey(caller: Caller, donors: Sequence[PeerId]) -> Survey:
-    """Ask all donors for their heads at once, and rank them by their answers."""
+async def survey(caller: Caller, peers: Sequence[PeerId]) -> Survey:
+    """Ask all peers for their heads at once, and rank them by their answers."""
     result = Survey()
 
-    async def ask(donor: PeerId) -> None:
+    async def ask(peer: PeerId) -> None:
         try:
             async with asyncio.timeout(_SURVEY_LIMIT_S):
-                status = await caller.ask(donor, wire.GetStatus(), wire.Status, wire.MAX_REQUEST_BYTES, _SURVEY_LIMIT_S)
-            result.statuses[donor] = status
+                status = await caller.ask(peer, wire.GetStatus(), wire.Status, wire.MAX_REQUEST_BYTES, _SURVEY_LIMIT_S)
+            result.statuses[peer] = status
         except ProtocolError as error:
-            result.refusals[donor] = str(error)
+            result.refusals[peer] = str(error)
         except (StreamLostError, TimeoutError):
             return
 
-    others = [donor for donor in dict.fromkeys(donors) if donor != caller.peer_id]
+    others = [peer for peer in dict.fromkeys(peers) if peer != caller.peer_id]
     await asyncio.gather(*map(ask, others))
-    # The sort is stable, so donors with the same head stay in the order in which they answered.
-    result.donors = sorted(result.statuses, key=lambda donor: -result.statuses[donor].head)
-    result.donors += [donor for donor in others if donor not in result.statuses]
+    # The sort is stable, so peers with the same head stay in the order in which they answered.
+    result.sources = sorted(result.statuses, key=lambda peer: -result.statuses[peer].head)
+    result.sources += [peer for peer in others if peer not in result.statuses]
     return result
 
 
@@ -98,18 +98,18 @@ class ChainClient:
         progress: Callable[[str], None] = lambda text: None,
         say: Callable[[str], None] = lambda text: None,
     ) -> None:
-        """Create a client. `progress` receives a line whenever the chain grows, and `say` receives donors' faults."""
+        """Create a client. `progress` receives a line whenever the chain grows, and `say` receives peers' faults."""
         self.stored = chain
         self.received_bytes = 0
         self.proven_round = 0
         """The highest round that the run is known to have reached, on any chain."""
         self.is_rolled_back = False
-        """Whether the last `sync` stopped because a donor proved a rollback to a round before `floor`."""
+        """Whether the last `sync` stopped because a peer proved a rollback to a round before `floor`."""
         self._progress = progress
         self._log = say
         self._claimed_round = 0
         self._end: ChainPosition | None = None
-        """The chain's end while later stored records do not count, such as cached ones that no donor confirms."""
+        """The chain's end while later stored records do not count, such as cached ones that no peer confirms."""
 
     @property
     def end(self) -> ChainPosition:
@@ -121,7 +121,7 @@ class ChainClient:
         return status.head <= self.end.round and self._is_stored(status)
 
     async def sync(self, caller: Caller, statuses: Mapping[PeerId, wire.Status], floor: int = 0) -> None:
-        """Advance to the end of the best chain that these donors can prove, never replacing records up to `floor`.
+        """Advance to the end of the best chain that these peers can prove, never replacing records up to `floor`.
 
         A founders' restart raises the term and overrides all earlier terms, so the highest term is tried first.
         """
@@ -129,25 +129,25 @@ class ChainClient:
         self._claimed_round = max((status.head for status in statuses.values()), default=0)
         self.is_rolled_back = False
         for term in sorted({status.term for status in statuses.values()}, reverse=True):
-            donors = {donor: status for donor, status in furthest_first if status.term == term}
-            await self._sync_term(caller, term, donors, floor)
+            peers = {peer: status for peer, status in furthest_first if status.term == term}
+            await self._sync_term(caller, term, peers, floor)
         self.proven_round = max(self.proven_round, self.end.round)
 
-    async def _sync_term(self, caller: Caller, term: int, donors: Mapping[PeerId, wire.Status], floor: int) -> None:
-        """Extend the chain from the donors of one term, and then consider those that are on a different chain."""
-        await self._extend(caller, donors)
-        for donor, status in donors.items():
+    async def _sync_term(self, caller: Caller, term: int, peers: Mapping[PeerId, wire.Status], floor: int) -> None:
+        """Extend the chain from the peers of one term, and then consider those that are on a different chain."""
+        await self._extend(caller, peers)
+        for peer, status in peers.items():
             if self.has(status) or self.is_rolled_back:
                 continue
             if term < self.stored.mark.voter_set.term:
-                # This donor's chain has lost. The fork may be months old, so it is not worth finding.
+                # This peer's chain has lost. The fork may be months old, so it is not worth finding.
                 self._end = None
                 self.proven_round = max(self.proven_round, status.head)
                 continue
 
             may_fork_above_floor = min(status.head, self.stored.mark.round) > floor
-            if may_fork_above_floor and await self.switch(donor_source(caller, donor), status.head, floor):
-                await self._extend(caller, donors)
+            if may_fork_above_floor and await self.switch(donor_source(caller, peer), status.head, floor):
+                await self._extend(caller, peers)
 
     async def take(self, source: RecordSource) -> str:
         """Append the records that a source has after the stored ones. Return the fault that ended them, or ""."""
@@ -160,11 +160,11 @@ class ChainClient:
             return str(error)
         return ""
 
-    async def fetch(self, caller: Caller, donor: PeerId) -> None:
-        """Append one donor's new records, and report it if they are faulty."""
-        fault = await self.take(donor_source(caller, donor))
+    async def fetch(self, caller: Caller, peer: PeerId) -> None:
+        """Append one peer's new records, and report it if they are faulty."""
+        fault = await self.take(donor_source(caller, peer))
         if fault:
-            self._blame(donor, fault)
+            self._blame(peer, fault)
 
     async def follow(self, source: RecordSource) -> str:
         """Like `take`, but if the source turns out to be on a different chain, keep the better of the two.
@@ -229,14 +229,14 @@ class ChainClient:
             self._raise_damaged(round_number)
         return decided
 
-    async def _extend(self, caller: Caller, donors: Mapping[PeerId, wire.Status]) -> None:
-        """Advance `end` through the stored records and beyond them, as far as these donors share the chain."""
+    async def _extend(self, caller: Caller, peers: Mapping[PeerId, wire.Status]) -> None:
+        """Advance `end` through the stored records and beyond them, as far as these peers share the chain."""
         our_term = self.stored.mark.voter_set.term
-        current_donors = {donor: status for donor, status in donors.items() if status.term >= our_term}
-        await OldRecords(self.stored, caller, self._note_growth, self._blame).take(current_donors)
-        for donor, status in donors.items():
-            if status.head > self.stored.mark.round and donor in current_donors:
-                await self.fetch(caller, donor)
+        current_peers = {peer: status for peer, status in peers.items() if status.term >= our_term}
+        await OldRecords(self.stored, caller, self._note_growth, self._blame).take(current_peers)
+        for peer, status in peers.items():
+            if status.head > self.stored.mark.round and peer in current_peers:
+                await self.fetch(caller, peer)
             elif status.head > self.end.round and self._is_stored(status):
                 self._end = self.position(status.head)
 
@@ -250,8 +250,8 @@ class ChainClient:
         if self.end.round < self._claimed_round:
             self._progress(f"verifying the run's records: round {self.end.round} of {self._claimed_round}")
 
-    def _blame(self, donor: PeerId, fault: str) -> None:
-        self._log(f"{donor} gave records up to round {self.stored.mark.round}: {fault}")
+    def _blame(self, peer: PeerId, fault: str) -> None:
+        self._log(f"{peer} gave records up to round {self.stored.mark.round}: {fault}")
 
     def _raise_damaged(self, round_number: int) -> NoReturn:
         """Cut the chain before a damaged record, so that the next attempt fetches it again, and raise StateError."""

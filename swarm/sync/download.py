@@ -1,7 +1,7 @@
-"""Downloads one state from many peers (donors) at once, and checks each piece against its Merkle leaf.
+"""Downloads one state from many peers (sources) at once, and checks each piece against its Merkle leaf.
 
-A piece is one chunk of one of the state's vectors. A donor first sends all leaves, whose Merkle root must be the digest
-that a quorum signed. `catchup.py` decides which state is wanted, and `sources.py` schedules the requests.
+A piece is one chunk of one of the state's vectors. A source first sends all leaves, whose Merkle root must be the
+digest that a quorum signed. `catchup.py` decides which state is wanted, and `sources.py` schedules the requests.
 """
 
 import asyncio
@@ -42,12 +42,12 @@ class Download(PieceDownload):
         """Prepare a download.
 
         Args:
-            bad_sources: The donors that must not be asked. Those that send wrong leaves or pieces are added to it.
-            follows: Whether the caller moves to the next state after a commit, so that donors need not pin this one.
+            bad_sources: The sources that must not be asked. Those that send wrong leaves or pieces are added to it.
+            follows: Whether the caller moves to the next state after a commit, so that sources need not pin this one.
         """
 
-        def report(donor: PeerId, reason: str) -> None:
-            sink(events.PeerLost(round=target.round, peer=donor, role="donor", reason=reason))
+        def report(source: PeerId, reason: str) -> None:
+            sink(events.PeerLost(round=target.round, peer=source, role="donor", reason=reason))
 
         super().__init__(caller, bad_sources, report, "the state")
         self._run = run
@@ -59,16 +59,16 @@ class Download(PieceDownload):
         self.has_gained = False
         """Whether any missing piece has arrived."""
         self._partial: PartialState
-        """The pieces so far. It is opened only once a donor has shown the leaves, so earlier pieces are not lost."""
+        """The pieces so far. It is opened only once a source has shown the leaves, so earlier pieces are not lost."""
         self.leaves: tuple[bytes, ...] = ()
-        """The state's Merkle leaves, which are empty until a donor has shown them."""
+        """The state's Merkle leaves, which are empty until a source has shown them."""
         self._opening = asyncio.Lock()
         self._reported_s = monotonic_s()
         self._reported_bytes = 0
 
-    async def run(self, donors: Sequence[PeerId]) -> tuple[StoredVector, ...] | None:
-        """Download the state and return its vectors, or None if these donors cannot complete it."""
-        await self.gather(donors)
+    async def run(self, sources: Sequence[PeerId]) -> tuple[StoredVector, ...] | None:
+        """Download the state and return its vectors, or None if these sources cannot complete it."""
+        await self.gather(sources)
         return self.vectors
 
     @property
@@ -80,10 +80,10 @@ class Download(PieceDownload):
         return wire.GetState(self._target.round, wanted, self.follows)
 
     async def _receive_digests(self, stream: AuditedStream) -> wire.Missing | wire.Refusal | None:
-        """Receive a donor's leaves, and check them against the target's digest."""
+        """Receive a source's leaves, and check them against the target's digest."""
         piece_count = (1 + self._run.rule.vectors) * self._run.grid.chunks
         limit_bytes = piece_count * (LEAF_BYTES + _LEAF_OVERHEAD_BYTES) + wire.MAX_CHUNK_OVERHEAD_BYTES
-        # The donor may first have to read the state from its disk and hash it.
+        # The source may first have to read the state from its disk and hash it.
         async with asyncio.timeout(STALL_LIMIT_S + 2 * self._run.pass_s):
             answer = await stream.receive(wire.StateIs | wire.Missing | wire.Refusal, limit_bytes)
         if not isinstance(answer, wire.StateIs):
@@ -129,8 +129,8 @@ class Download(PieceDownload):
         self.has_gained = True
         await self._partials.keep(self._partial, index, data)
 
-    def _distrust(self, donor: PeerId) -> None:
-        self._partials.distrust(donor)
+    def _distrust(self, source: PeerId) -> None:
+        self._partials.distrust(source)
 
     def _report_progress(self, *, is_due: bool) -> None:
         """Emit a progress event if one is due, and otherwise at most every `_PROGRESS_EVERY_S`."""

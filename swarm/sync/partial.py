@@ -36,7 +36,7 @@ from swarm.vector.stored import StoredVector, is_zeros, pin_all, release_all
 
 _OWNER_ONLY = 0o600
 MAX_LIARS = 1000
-"""The most bad donors that are remembered. An attacker with more identities is asked once for each."""
+"""The most bad sources that are remembered. An attacker with more identities is asked once for each."""
 
 
 @dataclass(frozen=True)
@@ -137,8 +137,8 @@ class PartialState:
 class DownloadStore:
     """Keeps a download between the attempts of one process, and in a file between processes.
 
-    It also remembers the donors that sent wrong pieces, until the process ends. Its methods raise StateError if a chunk
-    store cannot be written.
+    It also remembers the sources that sent wrong pieces, until the process ends. Its methods raise StateError if a
+    chunk store cannot be written.
     """
 
     def __init__(
@@ -154,12 +154,12 @@ class DownloadStore:
 
     @property
     def bad_sources(self) -> Set[PeerId]:
-        """The donors that are never asked again, because they showed the right leaves but sent wrong pieces."""
+        """The sources that are never asked again, because they showed the right leaves but sent wrong pieces."""
         return self._bad_sources.keys()
 
-    def distrust(self, donor: PeerId) -> None:
-        """Add a donor to `bad_sources`."""
-        self._bad_sources[donor] = None
+    def distrust(self, source: PeerId) -> None:
+        """Add a source to `bad_sources`."""
+        self._bad_sources[source] = None
         if len(self._bad_sources) > MAX_LIARS:
             del self._bad_sources[next(iter(self._bad_sources))]
 

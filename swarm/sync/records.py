@@ -1,7 +1,7 @@
 """Fetches commit records from other peers, for `client.py`.
 
 Recent records come from one source at a time, and each is verified in full. A long stretch of old records comes in
-batches from many donors at once. If a source fails, everything verified so far is kept, and the caller continues with
+batches from many peers at once. If a source fails, everything verified so far is kept, and the caller continues with
 another.
 """
 
@@ -31,12 +31,12 @@ _ASK_LIMIT_S = 5.0
 _STALL_LIMIT_S = 10.0
 DONOR_LIMIT_S = 60.0
 _RECORD_S = 2.0
-"""A donor gets `DONOR_LIMIT_S`, plus this much for each record, so only one that trickles them is abandoned."""
+"""A peer gets `DONOR_LIMIT_S`, plus this much for each record, so only one that trickles them is abandoned."""
 RECENT = 32
-"""A record counts as old if its donor has at least this many later ones."""
+"""A record counts as old if its peer has at least this many later ones."""
 _BATCH_BYTES = 2 * 1024 * 1024
 _BATCH_S = 5.0
-"""After this long, a slow donor's batch ends with the records that have arrived."""
+"""After this long, a slow peer's batch ends with the records that have arrived."""
 _FIRST_BATCH = 16
 """The number of records in a batch while their size is still unknown."""
 _BATCHES_AHEAD = 16
@@ -44,22 +44,22 @@ _AHEAD_BYTES = _BATCHES_AHEAD * _BATCH_BYTES
 
 
 RecordSource = Callable[[int], AsyncGenerator[bytes]]
-"""Yields unverified records from a given round on, from a donor, an observed peer or a state folder.
+"""Yields unverified records from a given round on, from a peer of the run, an observed peer or a state folder.
 
 If a fault ends it early, it raises ProtocolError or StreamLostError.
 """
 
 
-def donor_source(caller: Caller, donor: PeerId) -> RecordSource:
-    """Return a source that requests records from one donor, for as long as it has more."""
+def donor_source(caller: Caller, peer: PeerId) -> RecordSource:
+    """Return a source that requests records from one other peer, for as long as it has more."""
 
     async def records(next_round: int) -> AsyncGenerator[bytes]:
         until_s = monotonic_s() + DONOR_LIMIT_S
         while True:
             try:
-                stream = await caller.open(donor, wire.GetRecords(next_round), _ASK_LIMIT_S)
+                stream = await caller.open(peer, wire.GetRecords(next_round), _ASK_LIMIT_S)
             except StreamLostError:
-                return  # An unreachable donor has not sent anything faulty.
+                return  # An unreachable peer has not sent anything faulty.
 
             count = 0
             with closing(stream):
@@ -75,7 +75,7 @@ def donor_source(caller: Caller, donor: PeerId) -> RecordSource:
 
 
 async def _receive_record(stream: AuditedStream, until_s: float) -> wire.RecordIs | None:
-    """Receive the next record, or return None after the last. Raises ProtocolError if the donor stalls or refuses."""
+    """Receive the next record, or return None after the last. Raises ProtocolError if the peer stalls or refuses."""
     limit_s = min(_STALL_LIMIT_S, until_s - monotonic_s())
     try:
         async with asyncio.timeout(max(0.0, limit_s)):
@@ -118,16 +118,16 @@ async def fetch_records(
 class _Arrival(NamedTuple):
     """A record that has arrived but has not been checked yet."""
 
-    donor: PeerId
+    peer: PeerId
     record: bytes
 
 
 @dataclass(eq=False)
 class OldRecords:
-    """One download of a long stretch of old records, from several donors at once and in a bounded amount of memory.
+    """One download of a long stretch of old records, from several peers at once and in a bounded amount of memory.
 
-    Each donor is asked for the earliest batch that nobody else has been asked for. Batches are checked and saved in
-    order. A donor that stalls or sends a wrong record is abandoned, and the others take over its rounds. The newest
+    Each peer is asked for the earliest batch that nobody else has been asked for. Batches are checked and saved in
+    order. A peer that stalls or sends a wrong record is abandoned, and the others take over its rounds. The newest
     `RECENT` records are left to the caller.
     """
 
@@ -136,24 +136,24 @@ class OldRecords:
     progress: Callable[[int], None]
     """Called with the size in bytes of each saved batch."""
     blame: Callable[[PeerId, str], None]
-    """Called with a donor that sent wrong records, and the fault."""
+    """Called with a peer that sent wrong records, and the fault."""
 
     def __post_init__(self) -> None:
         self._last_old_round: dict[PeerId, int] = {}
-        """The donors that have not been abandoned, each with the last round that it should supply."""
+        """The peers that have not been abandoned, each with the last round that it should supply."""
         self._arrived: dict[int, _Arrival] = {}
         self._asked: Counter[int] = Counter()
-        """For each round, the number of donors that are being asked for it."""
+        """For each round, the number of peers that are being asked for it."""
         self._batch_rounds = _FIRST_BATCH
         self._changed = Signal()
 
     async def take(self, statuses: Mapping[PeerId, wire.Status]) -> None:
-        """Extend the chain as far as these donors supply old records. Raises StateError if the disk fails."""
+        """Extend the chain as far as these peers supply old records. Raises StateError if the disk fails."""
         min_head = self._next_round + 2 * RECENT
         self._last_old_round = {
-            donor: status.head - RECENT for donor, status in statuses.items() if status.head >= min_head
+            peer: status.head - RECENT for peer, status in statuses.items() if status.head >= min_head
         }
-        tasks = [asyncio.create_task(self._keep_asking(donor)) for donor in self._last_old_round]
+        tasks = [asyncio.create_task(self._keep_asking(peer)) for peer in self._last_old_round]
         for task in tasks:
             task.add_done_callback(lambda _: self._changed.fire())
 
@@ -175,26 +175,26 @@ class OldRecords:
         return self.chain.mark.round + 1
 
     def _has_more(self) -> bool:
-        """Return whether the next record has arrived, or some donor may still supply it."""
+        """Return whether the next record has arrived, or some peer may still supply it."""
         return self._next_round in self._arrived or self._next_round <= max(self._last_old_round.values(), default=0)
 
     async def _save_next_batch(self) -> None:
-        """Check and save the next records. They all come from one donor, so that a fault can be attributed."""
+        """Check and save the next records. They all come from one peer, so that a fault can be attributed."""
         first = self._next_round
-        donor = self._arrived[first].donor
+        peer = self._arrived[first].peer
         batch: list[bytes] = []
         for number in range(first, first + self._batch_rounds):
             arrival = self._arrived.get(number)
-            if arrival is None or arrival.donor != donor:
+            if arrival is None or arrival.peer != peer:
                 break
             batch.append(arrival.record)
 
         try:
             await self.chain.add_batch(batch)
         except ProtocolError as error:
-            self._arrived = {number: arrival for number, arrival in self._arrived.items() if arrival.donor != donor}
-            self._last_old_round.pop(donor, None)
-            self.blame(donor, str(error))
+            self._arrived = {number: arrival for number, arrival in self._arrived.items() if arrival.peer != peer}
+            self._last_old_round.pop(peer, None)
+            self.blame(peer, str(error))
             return
 
         for number in range(first, self._next_round):
@@ -204,33 +204,33 @@ class OldRecords:
         self._batch_rounds = max(1, min(RECORDS_AT_ONCE, fitting_rounds))
         self.progress(size_bytes)
 
-    async def _keep_asking(self, donor: PeerId) -> None:
-        """Request batches from one donor, until it has no more old records or is abandoned."""
-        while self._next_round <= self._last_old_round.get(donor, 0):
-            rounds = self._choose_rounds(donor)
+    async def _keep_asking(self, peer: PeerId) -> None:
+        """Request batches from one peer, until it has no more old records or is abandoned."""
+        while self._next_round <= self._last_old_round.get(peer, 0):
+            rounds = self._choose_rounds(peer)
             if not rounds:
                 await self._changed.wait()
                 continue
 
             self._asked.update(rounds)
             began_s = monotonic_s()
-            records = await self._request_batch(donor, rounds)
+            records = await self._request_batch(peer, rounds)
             self._asked -= Counter(rounds)
 
             for number, record in zip(rounds, records, strict=False):
-                if number >= self._next_round and donor in self._last_old_round:
-                    self._arrived.setdefault(number, _Arrival(donor, record))
+                if number >= self._next_round and peer in self._last_old_round:
+                    self._arrived.setdefault(number, _Arrival(peer, record))
             if not records or monotonic_s() - began_s > _BATCH_S + _RECORD_S * len(records):
-                self._last_old_round.pop(donor, None)
+                self._last_old_round.pop(peer, None)
             self._changed.fire()
 
-    def _choose_rounds(self, donor: PeerId) -> list[int]:
-        """Return the consecutive rounds to request from a donor now, which may be none."""
-        stop = min(self._last_old_round[donor] + 1, self._next_round + _BATCHES_AHEAD * self._batch_rounds)
+    def _choose_rounds(self, peer: PeerId) -> list[int]:
+        """Return the consecutive rounds to request from a peer now, which may be none."""
+        stop = min(self._last_old_round[peer] + 1, self._next_round + _BATCHES_AHEAD * self._batch_rounds)
         first = self._first_unasked(stop)
         max_askers = 0
         if first is None or sum(len(arrival.record) for arrival in self._arrived.values()) > _AHEAD_BYTES:
-            # Everything now waits for the next record. Its donor may be slow, so ask a second one for it.
+            # Everything now waits for the next record. Its peer may be slow, so ask a second one for it.
             first = self._next_round
             max_askers = 1
 
@@ -247,13 +247,13 @@ class OldRecords:
                 return number
         return None
 
-    async def _request_batch(self, donor: PeerId, rounds: list[int]) -> list[bytes]:
+    async def _request_batch(self, peer: PeerId, rounds: list[int]) -> list[bytes]:
         """Return the unchecked records of these rounds, or as many as arrive within the limits of size and time."""
         records: list[bytes] = []
         left_bytes = 2 * _BATCH_BYTES
         until_s = monotonic_s() + _BATCH_S
         with suppress(StreamLostError, ProtocolError, TimeoutError):
-            stream = await self.caller.open_bulk(donor, wire.GetRecords(rounds[0], len(rounds)), _STALL_LIMIT_S)
+            stream = await self.caller.open_bulk(peer, wire.GetRecords(rounds[0], len(rounds)), _STALL_LIMIT_S)
             with closing(stream):
                 for _ in rounds:
                     async with asyncio.timeout(_STALL_LIMIT_S):

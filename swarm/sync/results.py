@@ -148,15 +148,15 @@ class _ResultFetch:
 async def request_results(
     run: Run,
     caller: Caller,
-    donor: PeerId,
+    source: PeerId,
     value: Value,
     digest: bytes,
     chunks: Sequence[int],
     check: Callable[[Buffer, int], None] | None,
 ) -> AsyncGenerator[tuple[int, bytes | None]]:
-    """Yield each chunk with its encoded result from one donor, or with None if the donor lacks it.
+    """Yield each chunk with its encoded result from one source, or with None if the source lacks it.
 
-    Every result has the digest that the value names, can be decoded, and has passed `check`. If the donor fails or
+    Every result has the digest that the value names, can be decoded, and has passed `check`. If the source fails or
     sends anything else, the generator simply ends early.
     """
     run = run.of_round(value.round)
@@ -164,7 +164,7 @@ async def request_results(
     with suppress(StreamLostError, ProtocolError, TimeoutError):
         for start in range(0, len(chunks), MAX_ASKED):
             batch = tuple(chunks[start : start + MAX_ASKED])
-            stream = await caller.open_bulk(donor, wire.GetResults(value.round, digest, batch), _STALL_LIMIT_S)
+            stream = await caller.open_bulk(source, wire.GetResults(value.round, digest, batch), _STALL_LIMIT_S)
             with closing(stream):
                 for chunk in batch:
                     async with asyncio.timeout(_STALL_LIMIT_S + run.chunk_s):
