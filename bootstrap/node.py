@@ -64,7 +64,7 @@ from swarm.storage.store import DiskStore
 from swarm.storage.stored_chain import StoredChain
 from swarm.sync.client import ChainClient
 from swarm.sync.donor import StateServer
-from swarm.sync.records import donor_source
+from swarm.sync.records import peer_record_source
 from swarm.sync.upload import unlimited_upload
 
 _PASSPORT_S = 600.0
@@ -101,7 +101,7 @@ async def follow(chain: StoredChain, caller: Caller, peer: PeerId) -> None:
     """
     status = await caller.try_ask(peer, wire.GetStatus(), wire.Status, wire.MAX_REQUEST_BYTES, _ASK_LIMIT_S)
     if status is not None and status.head_digest != chain.mark.digest:
-        await ChainClient(chain).switch(donor_source(caller, peer), status.head)
+        await ChainClient(chain).switch(peer_record_source(caller, peer), status.head)
 
 
 class BootstrapNode:

@@ -36,11 +36,11 @@ from swarm.storage.memory_store import MemoryStore
 from swarm.storage.resume import Restorer
 from swarm.storage.store import Store
 from swarm.storage.stored_chain import StoredChain, encode_restarts, load_restarts
-from swarm.sync.catchup import CatchUp, ChooseDonors
+from swarm.sync.catchup import CatchUp, ChooseSources
 from swarm.sync.client import survey
 from swarm.sync.forks import Fork, find_fork
 from swarm.sync.partial import DownloadStore
-from swarm.sync.records import donor_source
+from swarm.sync.records import peer_record_source
 from swarm.vector.grid import Readable
 
 COMPARE_EVERY_S = 2.0
@@ -155,7 +155,7 @@ class ChainSwitch:
     async def _find_fork(self, peer: PeerId, their_round: int) -> Fork | None:
         ctx = self.ctx
         chain = StoredChain(ctx.run, ctx.replica.store, ctx.head.mark)
-        source = donor_source(self.caller, peer)
+        source = peer_record_source(self.caller, peer)
         first_look = ctx.run.kept_rounds
         return await find_fork(chain, source, our_round=ctx.head.round, their_round=their_round, first_look=first_look)
 
@@ -289,7 +289,7 @@ class ChainSwitch:
         self._ignored_until_s[peer] = now_s + _IGNORE_FOR_S
         self._note(f"{peer} does not give the state of its heavier chain: this peer continues, and asks again later")
 
-    async def _switch(self, at: ChainPosition, start: ChainPosition, donors: Sequence[PeerId] | ChooseDonors) -> bool:
+    async def _switch(self, at: ChainPosition, start: ChainPosition, donors: Sequence[PeerId] | ChooseSources) -> bool:
         """Continue from the other chain's latest verified state, or return False if none is available.
 
         Args:
@@ -305,7 +305,7 @@ class ChainSwitch:
         return True
 
     async def _fetch_head(
-        self, at: ChainPosition, start: ChainPosition, donors: Sequence[PeerId] | ChooseDonors, staged: Store
+        self, at: ChainPosition, start: ChainPosition, donors: Sequence[PeerId] | ChooseSources, staged: Store
     ) -> Head | None:
         """Catch up with the other chain in `staged`, starting from this peer's own state at the fork if it has that."""
         catch_up = CatchUp(self.ctx.run.whole, staged, self.caller, donors, self.partials, self.sink)

@@ -36,7 +36,7 @@ from swarm.storage.memory_store import MemoryStore
 from swarm.storage.stored_chain import Archive
 from swarm.storage.tokens import TokensOnRecord
 from swarm.sync.client import offers_initial_state
-from swarm.sync.records import donor_source, fetch_records
+from swarm.sync.records import fetch_records, peer_record_source
 
 _MAX_OFFERS = 100_000
 _PASSES = 4
@@ -251,7 +251,9 @@ class Rollback:
             await asyncio.sleep(_PAUSE_S)
             status, records = await entrance.ask(voter, wire.GetStatus(), wire.Status), list[Decided]()
             if status is not None and status.term == start.voter_set.term:
-                records = await fetch_records(run.genesis, donor_source(entrance.caller, voter), start, start.round + 1)
+                records = await fetch_records(
+                    run.genesis, peer_record_source(entrance.caller, voter), start, start.round + 1
+                )
             others = sample_peers(sorted(self._chain.donors), _MAX_HOLDERS, f"{monotonic_s()}")
             asking = (entrance.ask(peer, wire.GetRestarts(), wire.RestartsAre) for peer in {voter, *others})
             for answer in await asyncio.gather(*asking):

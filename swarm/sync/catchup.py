@@ -49,7 +49,7 @@ _POLLS_PER_ROUND = 20
 _MIN_POLL_S = 0.5
 _REPORT_EVERY_S = 15.0
 
-ChooseDonors = Callable[[ChainPosition], Awaitable[Sequence[PeerId]]]
+ChooseSources = Callable[[ChainPosition], Awaitable[Sequence[PeerId]]]
 """Returns the sources to ask in one pass, given the end of the verified chain."""
 
 
@@ -70,7 +70,7 @@ class CatchUp:
         run: Run,
         store: Store,
         caller: Caller,
-        sources: Sequence[PeerId] | ChooseDonors,
+        sources: Sequence[PeerId] | ChooseSources,
         partials: DownloadStore,
         sink: events.Sink,
     ) -> None:

@@ -26,7 +26,7 @@ from swarm.net.calls import Caller
 from swarm.net.transport import StreamLostError
 from swarm.storage.stored_chain import StoredChain
 from swarm.sync.forks import Fork, find_fork
-from swarm.sync.records import OldRecords, RecordSource, donor_source, verify_records
+from swarm.sync.records import OldRecords, RecordSource, peer_record_source, verify_records
 from swarm.vector.digest import merkle_root_async
 
 _SURVEY_LIMIT_S = 2.0
@@ -146,7 +146,7 @@ class ChainClient:
                 continue
 
             may_fork_above_floor = min(status.head, self.stored.mark.round) > floor
-            if may_fork_above_floor and await self.switch(donor_source(caller, peer), status.head, floor):
+            if may_fork_above_floor and await self.switch(peer_record_source(caller, peer), status.head, floor):
                 await self._extend(caller, peers)
 
     async def take(self, source: RecordSource) -> str:
@@ -162,7 +162,7 @@ class ChainClient:
 
     async def fetch(self, caller: Caller, peer: PeerId) -> None:
         """Append one peer's new records, and report it if they are faulty."""
-        fault = await self.take(donor_source(caller, peer))
+        fault = await self.take(peer_record_source(caller, peer))
         if fault:
             self._blame(peer, fault)
 

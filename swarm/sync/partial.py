@@ -35,7 +35,7 @@ from swarm.vector.grid import DType, Grid, StateVector
 from swarm.vector.stored import StoredVector, is_zeros, pin_all, release_all
 
 _OWNER_ONLY = 0o600
-MAX_LIARS = 1000
+MAX_BAD_SOURCES = 1000
 """The most bad sources that are remembered. An attacker with more identities is asked once for each."""
 
 
@@ -160,7 +160,7 @@ class DownloadStore:
     def distrust(self, source: PeerId) -> None:
         """Add a source to `bad_sources`."""
         self._bad_sources[source] = None
-        if len(self._bad_sources) > MAX_LIARS:
+        if len(self._bad_sources) > MAX_BAD_SOURCES:
             del self._bad_sources[next(iter(self._bad_sources))]
 
     def target(self) -> Target | None:

@@ -29,9 +29,9 @@ from swarm.sync.donor import MAX_RECORDS_PER_REQUEST
 
 _ASK_LIMIT_S = 5.0
 _STALL_LIMIT_S = 10.0
-DONOR_LIMIT_S = 60.0
+SOURCE_LIMIT_S = 60.0
 _RECORD_S = 2.0
-"""A peer gets `DONOR_LIMIT_S`, plus this much for each record, so only one that trickles them is abandoned."""
+"""A peer gets `SOURCE_LIMIT_S`, plus this much for each record, so only one that trickles them is abandoned."""
 RECENT = 32
 """A record counts as old if its peer has at least this many later ones."""
 _BATCH_BYTES = 2 * 1024 * 1024
@@ -50,11 +50,11 @@ If a fault ends it early, it raises ProtocolError or StreamLostError.
 """
 
 
-def donor_source(caller: Caller, peer: PeerId) -> RecordSource:
+def peer_record_source(caller: Caller, peer: PeerId) -> RecordSource:
     """Return a source that requests records from one other peer, for as long as it has more."""
 
     async def records(next_round: int) -> AsyncGenerator[bytes]:
-        until_s = monotonic_s() + DONOR_LIMIT_S
+        until_s = monotonic_s() + SOURCE_LIMIT_S
         while True:
             try:
                 stream = await caller.open(peer, wire.GetRecords(next_round), _ASK_LIMIT_S)

@@ -19,7 +19,7 @@ from swarm.storage.memory_store import MemoryStore
 from swarm.storage.stored_chain import StoredChain
 from swarm.sync.client import ChainClient
 from swarm.sync.partial import DownloadStore, Target
-from swarm.sync.records import DONOR_LIMIT_S
+from swarm.sync.records import SOURCE_LIMIT_S
 from swarm.vector.digest import chunk_bytes, state_leaves
 from tests.simulation import peer_identity
 from tests.unit.state.crowd import ME, Answer, Crowd, assert_is
@@ -300,7 +300,7 @@ def test_a_donor_that_trickles_holds_nobody_up_for_long() -> None:
         caught = await crowd.catch_up(donors)
         assert_is(caught.head, chain[-1].after)
         # Once for the records, and once to see that nothing newer has come.
-        assert asyncio.get_running_loop().time() - began_s < 2 * DONOR_LIMIT_S
+        assert asyncio.get_running_loop().time() - began_s < 2 * SOURCE_LIMIT_S
 
     run_virtual(main())
 
@@ -531,7 +531,7 @@ def test_a_donor_that_keeps_giving_records_has_as_long_as_it_needs() -> None:
 
     async def slowly(stream: AuditedStream, request: wire.Request) -> bool:
         for made in chain:
-            await asyncio.sleep(1.25 * DONOR_LIMIT_S / len(chain))
+            await asyncio.sleep(1.25 * SOURCE_LIMIT_S / len(chain))
             await stream.send(wire.RecordIs(made.record))
         return await have_nothing(stream, request)
 

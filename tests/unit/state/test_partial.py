@@ -14,7 +14,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.placement import IN_FILES, IN_MEMORY, Placement
 from swarm.storage.store import DiskStore
-from swarm.sync.partial import MAX_LIARS, DownloadStore, PartialState, Target
+from swarm.sync.partial import MAX_BAD_SOURCES, DownloadStore, PartialState, Target
 from swarm.vector.digest import chunk_bytes, state_digest
 from swarm.vector.grid import Readable
 from swarm.vector.stored import release_all
@@ -205,12 +205,12 @@ def test_only_so_many_liars_are_remembered_and_the_newest_stay() -> None:
     partials = DownloadStore(RUN, None, print)
     peers = [peer_identity(number).peer_id for number in range(2)]
     partials.distrust(peers[0])
-    for number in range(MAX_LIARS - 1):
+    for number in range(MAX_BAD_SOURCES - 1):
         partials.distrust(PeerId(f"peer {number}"))
-    assert peers[0] in partials.bad_sources and len(partials.bad_sources) == MAX_LIARS
+    assert peers[0] in partials.bad_sources and len(partials.bad_sources) == MAX_BAD_SOURCES
     partials.distrust(peers[1])
     assert (
         peers[1] in partials.bad_sources
         and peers[0] not in partials.bad_sources
-        and len(partials.bad_sources) == MAX_LIARS
+        and len(partials.bad_sources) == MAX_BAD_SOURCES
     )
