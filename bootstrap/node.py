@@ -63,8 +63,8 @@ from swarm.storage.resume import initial_outer_state, initial_state_leaves, read
 from swarm.storage.store import DiskStore
 from swarm.storage.stored_chain import StoredChain
 from swarm.sync.client import ChainClient
-from swarm.sync.donor import StateServer
 from swarm.sync.records import peer_record_source
+from swarm.sync.state_server import StateServer
 from swarm.sync.upload import unlimited_upload
 
 _PASSPORT_S = 600.0

@@ -27,7 +27,7 @@ from swarm.round import broadcast
 from swarm.storage import head, write_budget
 from swarm.storage.head import Head, Successor
 from swarm.sync import catchup, download, upload
-from swarm.sync.donor import StateServer
+from swarm.sync.state_server import StateServer
 from swarm.vector.grid import Buffer
 from swarm.vector.outer import OuterStep
 from swarm.vector.stored import pin_all

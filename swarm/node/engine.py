@@ -55,8 +55,8 @@ from swarm.storage.history import History
 from swarm.storage.resume import Restorer
 from swarm.storage.store import Store
 from swarm.storage.stored_chain import load_restarts
-from swarm.sync.donor import StateServer
 from swarm.sync.partial import DownloadStore
+from swarm.sync.state_server import StateServer
 from swarm.sync.upload import Upload
 
 

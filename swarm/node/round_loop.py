@@ -39,7 +39,7 @@ from swarm.storage.head import Head
 from swarm.storage.history import History
 from swarm.storage.residual import Residual, SavedResidual
 from swarm.storage.stored_chain import Archive
-from swarm.sync.donor import StateServer
+from swarm.sync.state_server import StateServer
 
 MAX_REPORTED_RECIPIENTS = 64
 """The number of recipients that one event lists. In a larger swarm, only the ledger has the rest."""

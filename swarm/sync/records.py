@@ -25,7 +25,7 @@ from swarm.net.tasks import Signal, cancel_all
 from swarm.net.transport import StreamLostError
 from swarm.storage.store import RECORDS_AT_ONCE
 from swarm.storage.stored_chain import StoredChain
-from swarm.sync.donor import MAX_RECORDS_PER_REQUEST
+from swarm.sync.state_server import MAX_RECORDS_PER_REQUEST
 
 _ASK_LIMIT_S = 5.0
 _STALL_LIMIT_S = 10.0

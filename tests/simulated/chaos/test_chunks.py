@@ -41,7 +41,7 @@ def stores(sim: Simulation, number: int) -> StrictStores:
 
 @pytest.mark.parametrize("placement", [IN_MEMORY, IN_FILES])
 def test_room_for_one_more_fragment_is_all_that_stays(placement: Placement, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("swarm.sync.donor.HELD_S", ROUND_S)
+    monkeypatch.setattr("swarm.sync.state_server.HELD_S", ROUND_S)
 
     async def main() -> None:
         sim = await swarm(placement)

@@ -325,7 +325,7 @@ def test_a_heavier_chain_whose_state_is_withheld_pauses_nobody_for_good(monkeypa
         sim.trainers[0]._seconds = lambda: 5.0
         split(sim, (0,), (1, 2))
         await sim.until_round(sim.committed(0) + 3)
-        monkeypatch.setattr("swarm.sync.donor.StateServer.give_state", give_nothing)
+        monkeypatch.setattr("swarm.sync.state_server.StateServer.give_state", give_nothing)
         monkeypatch.setattr("swarm.round.service._send_results", give_nothing)
         for number in (1, 2):
             sim.trainers[number]._seconds = lambda: 1000.0

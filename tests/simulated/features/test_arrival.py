@@ -58,7 +58,7 @@ def withhold(sim: Simulation, patch: pytest.MonkeyPatch) -> None:
         return
 
     patch.setattr(sim.peers[0].store, "load_result", lambda *_: None)
-    patch.setattr("swarm.sync.donor.StateServer.give_state", give_nothing)
+    patch.setattr("swarm.sync.state_server.StateServer.give_state", give_nothing)
 
 
 @pytest.mark.parametrize("case", ["new", "started again", "cut off"])

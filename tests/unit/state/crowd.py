@@ -20,8 +20,8 @@ from swarm.storage.head import Head
 from swarm.storage.memory_store import MemoryStore
 from swarm.storage.stored_chain import Archive
 from swarm.sync.catchup import CatchUp, CaughtUp
-from swarm.sync.donor import StateServer
 from swarm.sync.partial import DownloadStore
+from swarm.sync.state_server import StateServer
 from swarm.sync.upload import Upload, unlimited_upload
 from tests.simulation import CREATED_S, MEMBER_KEYS, peer_identity
 from tests.unit.state.samples import MadeRound, keep

@@ -19,7 +19,7 @@ from swarm.sovereignty.labels import Label
 from swarm.sovereignty.ledger import Ledger
 from swarm.storage.head import Head
 from swarm.storage.memory_store import MemoryStore
-from swarm.sync.donor import HELD_S, HELD_STATES, MAX_NEWCOMERS, StateServer
+from swarm.sync.state_server import HELD_S, HELD_STATES, MAX_NEWCOMERS, StateServer
 from swarm.sync.upload import BUSY, IDLE_LIMIT_S, SHARE, Upload, unlimited_upload
 from swarm.vector.digest import merkle_root, state_leaf
 from swarm.vector.stored import StoredVector
@@ -280,7 +280,7 @@ def test_newcomers_that_come_together_cost_one_hashing(monkeypatch: pytest.Monke
         hashed += 1
         return state_leaf(vector, chunk, data)
 
-    monkeypatch.setattr("swarm.sync.donor.state_leaf", counted)
+    monkeypatch.setattr("swarm.sync.state_server.state_leaf", counted)
 
     async def main() -> None:
         booth = await Booth(head=replace(HEADS[1], leaves=())).open()

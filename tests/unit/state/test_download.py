@@ -16,9 +16,9 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 from swarm.net.audited import AuditedStream
 from swarm.net.tasks import Signal
-from swarm.sync.donor import MAX_NEWCOMERS
 from swarm.sync.download import Download
 from swarm.sync.partial import DownloadStore, Target
+from swarm.sync.state_server import MAX_NEWCOMERS
 from swarm.sync.upload import BUSY, KEEP_ALIVE_EVERY_S, SHARE, Upload
 from swarm.vector.digest import chunk_bytes, state_leaves
 from tests.long import long_after
