@@ -1,5 +1,5 @@
 """Lets a new or returning peer catch up: it fetches and verifies the chain of records, and then the state they lead to.
 
 A *source* is a peer that supplies records, results or pieces of a state, and this package implements that side too
-(`donor.py`). Read `client.py` first, which follows the records, and then `catchup.py`, which obtains the state.
+(`state_server.py`). Read `client.py` first, which follows the records, and then `catchup.py`, which obtains the state.
 """
