@@ -63,8 +63,9 @@ def owner_barred(peer: str) -> str:
 
 def failed_spot_checks(peer: str) -> str:
     return (
-        f"{ALARM} …{peer[-8:]} has failed its audits: its updates do not come from the text that it claims. It has no "
-        f"weight, vote or credit until it passes again. Its owner should run `tapestry doctor`. {_ban([peer])}"
+        f"{ALARM} …{peer[-8:]} has failed its spot checks: its updates do not come from the text that it claims. "
+        "It has no weight, vote or credit until it passes again. Its owner should run `tapestry doctor`. "
+        f"{_ban([peer])}"
     )
 
 

@@ -51,7 +51,7 @@ def test_checked_credit_and_failed_audits_are_shown() -> None:
         "94 % checked",
         "95 % checked",
     )
-    (alarm,) = (each for each in scene_of(shown).view.remarks if "audits" in each)
+    (alarm,) = (each for each in scene_of(shown).view.remarks if "spot checks" in each)
     assert alarm.startswith("alarm:") and shown.credit[6].peer[-8:] in alarm
 
 
