@@ -227,7 +227,7 @@ class BootstrapNode:
             gate=self._gate,
             head=lambda: self._witness.chain.mark.round,
             load_record=self._witness.chain.record,
-            portrait=None,
+            status=None,
             wall_clock=unix_s,
         )
         return Server(

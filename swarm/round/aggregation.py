@@ -188,7 +188,7 @@ class Aggregator:
         # Use the known RMS only once. Later attempts measure again, because an owner may have refused the update.
         known_rms = offer.rms
         offer.rms = None
-        await self._peer.gate.weigh(offer.x_N, self._replica.run.grid, known_rms)
+        await self._peer.gate.measure_update(offer.x_N, self._replica.run.grid, known_rms)
         permit = self._peer.gate.check_update(
             round_number=roster.round,
             update_N=offer.x_N,
@@ -216,7 +216,7 @@ class Aggregator:
     async def weigh(self, offer: Offer | None) -> None:
         """Have the gate measure an update for a secure sum. Call `entry` right afterwards, which needs the result."""
         if offer is not None and self._replica.run.secure is not None and not offer.is_withheld:
-            await self._peer.gate.weigh(offer.x_N, self._replica.run.grid)
+            await self._peer.gate.measure_update(offer.x_N, self._replica.run.grid)
 
     def entry(self, ballot: wire.Ballot, offer: Offer | None) -> tuple[bool, bytes]:
         """Return whether this peer's join announces an update, and the public key for its masks if it needs one."""

@@ -108,7 +108,7 @@ class Gate:
         self._protections = frozenset[Privacy]()
         self._isolation = NONE
         self._measurement: tuple[Readable, float] | None = None
-        """The update that `weigh` has just measured, and the largest root mean square of its chunks."""
+        """The update that `measure_update` has just measured, and the largest root mean square of its chunks."""
         self._last_denied_aggregate: Decision | None = None
         """Remembered so that a denied aggregate is recorded once a round, and not once for every chunk."""
         self.protocol_permit = self._make_permit("protocol", PROTOCOL_KINDS, None)
@@ -141,7 +141,7 @@ class Gate:
         """Set the trainer's isolation level, as its launcher reported it. Until then it counts as not isolated."""
         self._isolation = level
 
-    async def weigh(self, update_N: Readable, grid: Grid, rms: float | None = None) -> None:
+    async def measure_update(self, update_N: Readable, grid: Grid, rms: float | None = None) -> None:
         """Measure an update's norm for the check that follows immediately, without blocking the event loop.
 
         This is optional, because the check measures the update itself if necessary.

@@ -106,7 +106,7 @@ class ReachabilityCheck:
     """Returns the port that the router has agreed to forward, or 0."""
     is_entry: bool = False
     """Whether peers enter the run through this one. If so, it stays dialable, or one wrong answer would stop all."""
-    rest_s: float = 0.0
+    idle_period_s: float = 0.0
     """The time for which other peers may leave the DHT unread."""
 
     def __post_init__(self) -> None:
@@ -123,7 +123,7 @@ class ReachabilityCheck:
         """Whether peers behind NAT were part of the last verdict from other machines."""
         self._nat_arrivals: dict[PeerId, bool] = {}
         """Whether each peer behind NAT on another machine has connected (True) or is overdue (False)."""
-        self._arrival_limit_s = ARRIVAL_LIMIT_S + 2 * self.rest_s
+        self._arrival_limit_s = ARRIVAL_LIMIT_S + 2 * self.idle_period_s
         self._arrival_deadlines: dict[PeerId, float] = {}
         """When each peer behind NAT should have connected. This is on its own clock, so a dead peer is never late."""
         self._doubted = asyncio.Event()

@@ -247,7 +247,7 @@ class Node:
             self._announced_hosts,
             router_port=network.router_port,
             is_entry=self._hosting is not None,
-            rest_s=idle_period_s(run),
+            idle_period_s=idle_period_s(run),
         )
         reach = await reachability.ask(seeds)
         dht = await network.join_dht(self._current_run, seeds, is_dialable=reach.is_dialable)
@@ -343,7 +343,7 @@ class Node:
             gate=gate,
             head=lambda: 0 if engine.ctx is None else engine.head.round,
             load_record=store.load_record,
-            portrait=self._status,
+            status=self._status,
             wall_clock=unix_s,
         )
 

@@ -137,7 +137,7 @@ class ObserverService:
     head: Callable[[], int]
     """Returns the newest round whose record is stored here."""
     load_record: LoadRecord
-    portrait: PeerStatus | None
+    status: PeerStatus | None
     """This node's own figures, if it has any."""
     wall_clock: WallClock
 
@@ -167,8 +167,8 @@ class ObserverService:
 
         head = self.head()
         summary = None
-        if self.portrait is not None:
-            summary = self.portrait.sealed(
+        if self.status is not None:
+            summary = self.status.sealed(
                 self.wall_clock(), may_publish_loss=self.gate.may_publish_loss, with_links=is_admitted
             )
         await stream.send(wire.Observed(summary, head, serialization.CURRENT_RELEASE), permit)

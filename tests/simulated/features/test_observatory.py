@@ -72,7 +72,7 @@ class Watched:
             gate=gate,
             head=lambda: head,
             load_record=simulation.peers[0].store.load_record,
-            portrait=portrait,
+            status=portrait,
             wall_clock=lambda: NOW_S,
         )
         self.door = AuditedTransport(self.network.transport(HOST.peer_id), self.ledger, gate.protocol_permit)

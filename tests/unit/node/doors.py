@@ -52,7 +52,7 @@ class Door:
             gate=gate,
             head=lambda: len(self.records),
             load_record=lambda number: self.records[number - 1],
-            portrait=None,
+            status=None,
             wall_clock=wall_clock,
         )
 

@@ -259,10 +259,10 @@ def test_a_peer_that_cannot_be_reached_gets_its_receipts_later(tmp_path: Path) -
 
 
 def test_witness_files_are_bounded_and_outlive_the_process(tmp_path: Path) -> None:
-    witnesses = Notary(tmp_path)
+    notary = Notary(tmp_path)
     for size in range(1, 3 * KEPT_HEADS):
         head = TreeHead(RUN.id, size, bytes(32), size, 0.0)
-        witnesses.keep(head.sign(ADA), head)
+        notary.keep(head.sign(ADA), head)
     lines = list(statements.read(tmp_path / "witness" / f"{ADA.peer_id}.jsonl"))
     assert KEPT_HEADS <= len(lines) <= 2 * KEPT_HEADS
     known = Notary(tmp_path).known(ADA.peer_id)
@@ -270,10 +270,10 @@ def test_witness_files_are_bounded_and_outlive_the_process(tmp_path: Path) -> No
 
 
 def test_a_damaged_head_is_passed_over(tmp_path: Path) -> None:
-    witnesses = Notary(tmp_path)
+    notary = Notary(tmp_path)
     for size in (3, 5):
         head = TreeHead(RUN.id, size, bytes(32), size, 0.0)
-        witnesses.keep(head.sign(ADA), head)
+        notary.keep(head.sign(ADA), head)
     path = tmp_path / "witness" / f"{ADA.peer_id}.jsonl"
     first, last = statements.read(path)
     statements.replace(path, [first, msgspec.structs.replace(last, signature=bytes(len(last.signature)))])

@@ -25,7 +25,7 @@ class Machine:
         folder.mkdir(parents=True, exist_ok=True)
         self.identity = identity
         self.path = folder / "ledger.jsonl"
-        self.witnesses = Notary(folder)
+        self.notary = Notary(folder)
         self.receipts = Receipts(folder, identity, RUN_ID)
         self._sent = 0
 
@@ -48,7 +48,7 @@ class Machine:
         return head
 
     def witness(self, head: Signed) -> None:
-        self.witnesses.keep(head, TreeHead.read(head))
+        self.notary.keep(head, TreeHead.read(head))
 
     def countersign(self, sender: PeerId, payloads: list[bytes]) -> tuple[Signed, ...]:
         """A receipt for frames that arrived, kept here and to be handed over."""

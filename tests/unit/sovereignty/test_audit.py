@@ -1,4 +1,4 @@
-"""An auditor's findings: from a ledger alone, with the help of witnesses, and the limits of both."""
+"""An auditor's findings: from a ledger alone, with the help of notaries, and the limits of both."""
 
 import hashlib
 import json
@@ -33,8 +33,8 @@ def ada(tmp_path: Path) -> Machine:
     return machine
 
 
-def alone(machine: Machine, *witnesses: Path) -> tuple[str, str]:
-    found = audit(machine.path, witnesses, None)
+def alone(machine: Machine, *notaries: Path) -> tuple[str, str]:
+    found = audit(machine.path, notaries, None)
     return found.verdict, "; ".join(found.faults)
 
 

@@ -31,12 +31,12 @@ def receipt(number: int) -> Signed:
 
 def test_only_the_last_whole_head_is_verified(tmp_path: Path, verified: list[object]) -> None:
     async def sign(ledger: Ledger) -> None:
-        heads, witnesses = OwnHeads(tmp_path, ME, "run", ledger), Notary(tmp_path)
+        heads, notary = OwnHeads(tmp_path, ME, "run", ledger), Notary(tmp_path)
         for number in range(20):
             ledger.record("peer", Kind.CONTROL, b"frame", "permit")
             head = await heads.sign(number, 0.0)
             assert head is not None
-            witnesses.keep(head, TreeHead.read(head))
+            notary.keep(head, TreeHead.read(head))
 
     with Ledger(tmp_path / "ledger.jsonl", lambda: 0.0) as ledger:
         asyncio.run(sign(ledger))
