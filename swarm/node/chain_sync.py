@@ -287,7 +287,7 @@ class ChainSync:
 
     async def _find_donors(self, contacts: Sequence[PeerId], last: ChainPosition) -> list[PeerId]:
         """Read the DHT, and choose source peers among the announced peers, the voters at `last` and the contacts."""
-        await self.presence.look()
+        await self.presence.refresh()
         self._tries += 1
         announced = self.presence.known
         voters = last.voter_set.peers

@@ -197,7 +197,7 @@ class Engine:
         """
         await self._document_store.save(self._document_store.look(self.run_info.rules))
         await self._transport.serve(self.server.handle)
-        await self._presence.look()
+        await self._presence.refresh()
 
         acceptor = Acceptor(self._store)
         restarts_before = load_restarts(self._store) if self._store.snapshots() else None
@@ -279,7 +279,7 @@ class Engine:
                 rounds = self._loop.train(trainer, self._report_round)
                 await first_of(rounds, keep_polling(ctx), handover.until_alone(ctx))
             if handover.is_over(ctx) or handover.ends_as_planned(ctx):
-                self._presence.enter("finished")
+                self._presence.set_phase("finished")
         finally:
             self._is_running = False
 
@@ -287,7 +287,7 @@ class Engine:
         """Stay in a finished run until the founders restart it."""
         await self.run(None, None)
         # This phase tells the founders that the peer is able to vote again.
-        self._presence.enter("auxiliary")
+        self._presence.set_phase("auxiliary")
         await handover.until_taken_back(self._context)
 
     async def hand_over(self) -> None:
@@ -318,7 +318,7 @@ class Engine:
 
     async def leave(self) -> None:
         """Announce that this peer is leaving, wait for its last checkpoint, and stop all tasks."""
-        self._presence.enter("leaving")
+        self._presence.set_phase("leaving")
         if self.ctx is not None:
             self._request_last_checkpoint(self.ctx)
 
@@ -361,7 +361,7 @@ class Engine:
         mine.is_proxied = reach.is_proxied
         if self.ctx is not None:
             self.ctx.peer.is_dialable = reach.is_dialable
-        self._presence.tell()
+        self._presence.announce_soon()
 
     def announced(self) -> Mapping[PeerId, wire.Announcement]:
         """Return the announcements that this peer has read from the DHT."""

@@ -174,7 +174,7 @@ class TrainerRounds:
         ctx.inbox.changed.fire()
 
     def _announce_training(self) -> None:
-        self._presence.enter("training" if self._ctx.peer.makes_steps else "auxiliary")
+        self._presence.set_phase("training" if self._ctx.peer.makes_steps else "auxiliary")
 
     def _request_offer(self, make_offer: Callable[[Head], Coroutine[None, None, Offer]]) -> None:
         """Start making an offer from the current head in the background, as `pending`."""
@@ -198,9 +198,9 @@ class TrainerRounds:
         self._presence.mine.privacy = None if offer.receipt is None else offer.receipt.spent
         has_score = self.held_out is not None and self.held_out.round == head.round
         if handover.is_scoring(self._ctx) and not has_score:
-            self._presence.enter("auxiliary")
+            self._presence.set_phase("auxiliary")
         else:
-            self._presence.enter("ready")
+            self._presence.set_phase("ready")
         return offer
 
 
@@ -253,7 +253,7 @@ class RoundLoop:
         ctx.peer.is_auxiliary = True
         while self._has_rounds_left:
             read_documents(ctx)
-            self.presence.enter("auxiliary")
+            self.presence.set_phase("auxiliary")
             await self.checkpoints.keep_head(ctx.head)
             if self.history is not None and self.history.is_due(ctx.head.round):
                 self.checkpoints.keep_state(ctx.head)

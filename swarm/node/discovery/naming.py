@@ -54,7 +54,7 @@ class Naming:
         """Load this peer's name and the names that it keeps from the state folder, or raise `StateError`."""
         self._run = run
         self._me = identity.peer_id
-        self._say = say
+        self._note = say
 
         name = display_names.read_stored_name(state)
         # None means that the user never chose a name, and an empty one that it is being withdrawn.
@@ -138,4 +138,4 @@ class Naming:
             self._answers[keeper] = answer
             if isinstance(answer, wire.NameTaken) and answer.is_saved and self._is_withdrawing:
                 self._is_withdrawing = False
-                self._say("the run keeps no name for this machine")
+                self._note("the run keeps no name for this machine")

@@ -87,7 +87,7 @@ class Presence:
         self._has_changed = asyncio.Event()
         self._has_changed_urgently = asyncio.Event()
 
-    def enter(self, phase: str) -> None:
+    def set_phase(self, phase: str) -> None:
         """Set this peer's phase, which will be announced soon."""
         if self.mine.phase == "training" and phase == "ready":
             self._are_steps_long = monotonic_s() - self._phase_began_s > _LONG_STEPS_S
@@ -100,7 +100,7 @@ class Presence:
         self.mine.phase = phase
         self._has_changed.set()
 
-    def tell(self) -> None:
+    def announce_soon(self) -> None:
         """Have the changes to `mine` announced as soon as possible."""
         self._has_changed_urgently.set()
         self._has_changed.set()
@@ -164,7 +164,7 @@ class Presence:
         while True:
             await set_within(self._read_requested, self._read_interval_s(is_leader=leads()))
             self._read_requested.clear()
-            await self.look()
+            await self.refresh()
             on_read()
 
     def _read_interval_s(self, *, is_leader: bool) -> float:
@@ -177,7 +177,7 @@ class Presence:
         by_swarm_size_s = min(max(MIN_READ_INTERVAL_S, len(self.known) / ENTRIES_READ_PER_S), MAX_READ_INTERVAL_S)
         return max(by_swarm_size_s, idle_s)
 
-    async def look(self, named: Collection[PeerId] = ()) -> None:
+    async def refresh(self, named: Collection[PeerId] = ()) -> None:
         """Refresh `known` from the DHT, ignoring entries that are invalid or old.
 
         Args:
@@ -284,4 +284,4 @@ class LookupTransport:
 
     async def _query(self, batch: set[PeerId]) -> None:
         self._next_lookup = None  # Peers that are asked for from now on need a new query.
-        await self._presence.look(sorted(batch))
+        await self._presence.refresh(sorted(batch))

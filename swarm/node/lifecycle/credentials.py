@@ -50,7 +50,7 @@ class Credentials:
         self.config = config
         self._stored_path = state / "charter.toml"
         self._identity = identity
-        self._say = say
+        self._note = say
 
         self.trust = "first use"
         """Why the charter is trusted, as `CharterReady` reports it."""
@@ -74,7 +74,7 @@ class Credentials:
             data, _ = files.load(Path(self.config.charter))
             charter = decode_and_verify(data, pinned_id)
         elif joins:
-            data, charter = await ask_charter(Caller(transport), joins, pinned_id, self._say)
+            data, charter = await ask_charter(Caller(transport), joins, pinned_id, self._note)
         else:
             self._read_stored_charter()  # This gives a damaged copy the better error message.
             data = self._stored_path.read_bytes()

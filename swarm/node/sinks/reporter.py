@@ -80,7 +80,7 @@ class Reporter:
         self._name = name
         self._client = client
         self._web = web
-        self._say = say
+        self._note = say
         self._waiting: deque[Figures] = deque(maxlen=MAX_WAITING)
         self._has_new_figures = asyncio.Event()
         self._is_refused = False
@@ -141,7 +141,7 @@ class Reporter:
             await self._client.tell(self._web, batch)
         except WebLostError as error:
             if not self._is_unreachable and not self._is_refused:
-                self._say(f"figures for {self._name} wait: {error}")
+                self._note(f"figures for {self._name} wait: {error}")
             self._is_unreachable = True
             return False
         except WebRefusedError as error:
@@ -149,7 +149,7 @@ class Reporter:
             return False
 
         if self._is_unreachable:
-            self._say(f"{self._name} answers again")
+            self._note(f"{self._name} answers again")
         self._is_unreachable = False
 
         # Remove the batch by identity, because a full queue may have dropped part of it during the request.
@@ -162,4 +162,4 @@ class Reporter:
         """Stop sending to a service that has refused."""
         self._is_refused = True
         self._waiting.clear()
-        self._say(f"no more figures for {self._name}: {error}")
+        self._note(f"no more figures for {self._name}: {error}")

@@ -50,7 +50,7 @@ class MetricsProcess:
             say: Shows the user a note.
         """
         self._record = record
-        self._say = say
+        self._note = say
         ours, theirs = socket.socketpair()
         with theirs:
             try:
@@ -93,7 +93,7 @@ class MetricsProcess:
                     case Ask():
                         self._send(Answer(self._record(message)))
                     case Say(text):
-                        self._say(printable(text))
+                        self._note(printable(text))
         except (ModelError, msgspec.DecodeError):
             pass  # The process has broken the protocol, and is killed below.
         finally:
@@ -101,7 +101,7 @@ class MetricsProcess:
             self._process.kill()
             self._process.wait()
         if not self._is_ending:
-            self._say("no more figures for metrics services: their process has ended")
+            self._note("no more figures for metrics services: their process has ended")
 
     def _send(self, message: FromNode) -> None:
         self._control.write(msgspec.json.encode(message) + b"\n")
@@ -114,7 +114,7 @@ class Services:
         """Remove the services' keys from the node's environment, so that its other children do not inherit them."""
         self._config = config
         self._ledger = ledger
-        self._say = say
+        self._note = say
         self._keys = take_keys(os.environ)
         self._gate: Gate | None = None
         self._permits: list[Permit] = []
@@ -129,7 +129,7 @@ class Services:
         for service in self._config.services:
             permit = gate.check_figures(address=parse_address(service.address).origin)
             if isinstance(permit, Denied):
-                self._say(permit.reason)
+                self._note(permit.reason)
             else:
                 self._permits.append(permit)
                 permitted.append(service)
@@ -142,9 +142,9 @@ class Services:
                 readable=sandbox.readable_to_sinks(self._config),
             )
             try:
-                self.process = MetricsProcess(settings, self._keys, self._record, self._say)
+                self.process = MetricsProcess(settings, self._keys, self._record, self._note)
             except OSError as error:
-                self._say(f"no figures for metrics services: their process cannot be started ({error.strerror})")
+                self._note(f"no figures for metrics services: their process cannot be started ({error.strerror})")
         self._keys.clear()
 
     def see(self, event: events.AnyEvent) -> None:
