@@ -25,53 +25,67 @@ from peers.models.scoring import MAX_PIECES, MAX_SCORED_BYTES, evaluating
 
 
 class Answers(NamedTuple):
-    """Some packed conversations."""
+    """A piece of held-out conversations, packed into sequences."""
 
     tokens_bL: NDArray[np.int64]
     size_bytes: int
-    """Of their answers."""
+    """The size of the answers' text."""
 
 
-def answer_bytes(tokens_T: NDArray[Any], words: TextTokenizer | None) -> int:
-    """The UTF-8 bytes of the targets. Without `words`, tokens are bytes."""
+def answer_bytes(tokens_T: NDArray[Any], tokenizer: TextTokenizer | None) -> int:
+    """Return the size of the target tokens' text in UTF-8. Without a tokenizer, tokens are bytes."""
     targets: list[int] = ids_of(tokens_T[is_target(tokens_T)]).tolist()
-    return len(targets) if words is None else len(words.tokenizer.decode(targets).encode())
+    if tokenizer is None:
+        return len(targets)
+    return len(tokenizer.tokenizer.decode(targets).encode())
 
 
 def first_answers(
     files: Sequence[DataFile], reading: Reading, length: int, remarks: Remarks | None = None
 ) -> list[Answers]:
-    """The files' first conversations, in up to 16 pieces; none if no answer fits. Raises DataError or ModelError."""
+    """Return the files' first conversations in up to 16 pieces, or none if no answer fits into `length` tokens.
+
+    Raises:
+        DataError: A file cannot be read.
+        ModelError: The model has no usable chat template.
+    """
     if not files:
         return []
     remarks = remarks or Remarks()
-    check = remarks.check = ModelCheck(reading.folder)
-    template, files = check.template, select_scored_files(files)
-    found = [
-        mask_prompts(tokens.ids, tokens.is_target)
-        for file in files
-        for conversation in _beginning(file, MAX_SCORED_BYTES // len(files), remarks)
-        if (tokens := template.encode(conversation, length + 1)) is not None
-    ]
-    if not found:
+    remarks.check = ModelCheck(reading.folder)
+    template = remarks.check.template
+    files = select_scored_files(files)
+
+    encoded: list[NDArray[Any]] = []
+    for file in files:
+        for conversation in _first_conversations(file, MAX_SCORED_BYTES // len(files), remarks):
+            tokens = template.encode(conversation, length + 1)
+            if tokens is not None:
+                encoded.append(mask_prompts(tokens.ids, tokens.is_target))
+    if not encoded:
         return []
-    order_C, ends_R = fill_sequences(np.array([len(each) for each in found]), length + 1)
-    rows = [sequence_of((found[number] for number in row), length) for row in np.split(order_C, ends_R[:-1])]
-    pieces = [np.stack(rows[first::MAX_PIECES]) for first in range(min(MAX_PIECES, len(rows)))]
+
+    # Pack the conversations into sequences, and deal those out to the pieces.
+    order, ends = fill_sequences(np.array([len(tokens_T) for tokens_T in encoded]), length + 1)
+    sequences = [sequence_of((encoded[index] for index in indices), length) for indices in np.split(order, ends[:-1])]
+    pieces = [np.stack(sequences[first::MAX_PIECES]) for first in range(min(MAX_PIECES, len(sequences)))]
     return [Answers(piece_bL, max(1, answer_bytes(piece_bL.ravel(), reading.words))) for piece_bL in pieces]
 
 
 def bits_per_answer_byte(model: Any, answers: Answers) -> float:
-    """One sequence at a time, in evaluation mode. The model's mode is restored."""
-    loss, rows = within_documents(model, causal_loss, boundary=0), torch.from_numpy(answers.tokens_bL).split(1)
+    """Return the bits that a model needs per byte of the answers. It scores one sequence at a time, in eval mode."""
+    loss = within_documents(model, causal_loss, boundary=0)
+    rows = torch.from_numpy(answers.tokens_bL).split(1)
     with evaluating(model) as device:
         nats = sum(float(loss(model, row_1L.to(device))) * int(count_targets(row_1L)) for row_1L in rows)
     return nats / math.log(2) / answers.size_bytes
 
 
-def _beginning(file: DataFile, size_bytes: int, remarks: Remarks) -> Iterator[Conversation]:
+def _first_conversations(file: DataFile, size_bytes: int, remarks: Remarks) -> Iterator[Conversation]:
+    """Yield a file's conversations until their text has reached `size_bytes`."""
     for row in rows_of(file, remarks=remarks):
         if isinstance(row, Conversation):
             yield row
-            if (size_bytes := size_bytes - row.text_bytes) <= 0:
+            size_bytes -= row.text_bytes
+            if size_bytes <= 0:
                 return

@@ -1,4 +1,4 @@
-"""Checks and digests a folder of open weights, as `transformers` writes it, and makes a run's state 0 from it.
+"""Checks and digests a folder of open weights, as `transformers` writes it, and makes a run's initial state from it.
 
     config.json            any causal LM that `transformers` builds without remote code
     *.safetensors          whole or in shards with their index; pickle files are never read
@@ -61,29 +61,29 @@ from swarm.errors import ModelError, UsageError
 from swarm.vector.flatten import named_parameters
 
 _DTYPES: dict[str, Dtype] = {"BF16": "bfloat16", "F16": "float16"}
-_OF_ITS_PLACE = ("_name_or_path", "transformers_version", "auto_map", SHARES_BIAS)
-"""Keys of a config that say nothing about the model, or name code to run."""
+_IGNORED_KEYS = ("_name_or_path", "transformers_version", "auto_map", SHARES_BIAS)
+"""The keys of a config that say nothing about the model, or that name code to run."""
 
 
 @dataclass(frozen=True)
 class Checkpoint:
-    """The charter's data about an adopted checkpoint, with its state 0."""
+    """What a charter records about an adopted checkpoint, together with the run's initial state."""
 
     config_json: str
     digest: str
-    """Hex BLAKE3 over names and contents of config, weights and tokenizer."""
+    """The BLAKE3 digest, in hex, of the names and contents of config, weights and tokenizer."""
     tokenizer_digest: str
-    """The same over the tokenizer alone; empty where tokens are bytes."""
+    """The same digest of the tokenizer alone. It is empty where tokens are bytes."""
     state: InitialState
     files: dict[str, bytes]
     """The files that every peer gets, by name."""
     licence: str
     dtype: Dtype
     logits_LV: torch.Tensor | None
-    """The checkpoint's own answer to the tokens of `peers.models.dry_run`, unless it stays frozen."""
+    """The checkpoint's own logits for the tokens of `peers.models.dry_run`, unless it stays frozen."""
     adapter: Adapter
     adapted: Any
-    """The frozen model with its new adapter, as a peer loads it; None without an adapter."""
+    """The frozen model with its new adapter, as a peer loads it, or None without an adapter."""
     warnings: list[str]
 
 
@@ -97,43 +97,48 @@ def adopt(
     *,
     shares_bias: bool = False,
 ) -> Checkpoint:
-    """Reads a checkpoint folder. With `lora` its weights stay frozen, and state 0 is a new adapter.
+    """Read a checkpoint folder for a new run.
 
-    With `shares_bias`, state 0 also holds the routers' biases, if the model has any.
+    Args:
+        lora: If it is given, the checkpoint's weights stay frozen, and the initial state is a new adapter.
+        allocate: Provides the memory for the initial weights.
+        shares_bias: Whether the initial state also holds the routers' biases, if the model has any.
 
     Raises:
-        UsageError: the folder does not exist.
-        ModelError: the folder has no safetensors, `transformers` cannot load its config or weights, or its tokenizer
+        UsageError: The folder does not exist.
+        ModelError: The folder has no safetensors, `transformers` cannot load its config or weights, or its tokenizer
             does not fit the weights.
-        StateError: as `room`.
+        StateError: `allocate` failed.
     """
     if not folder.is_dir():
         raise UsageError(f"checkpoint {folder} does not exist")
-    fields = _read_config(folder)
-    weights = sorted(path.name for path in folder.glob("*.safetensors"))
-    if not weights:
-        refuse_only_pickles(str(folder), (path.name for path in folder.iterdir()))
-        raise ModelError(f"{folder} holds no safetensors file: give the folder with the weights, or a Hugging Face id")
-    fields |= head_settings(folder, fields["model_type"])
-    tokenizer_digest = _check_tokenizer(folder, fields)
+    config = _read_config(folder)
+    weight_files = _list_weight_files(folder)
+    config |= head_settings(folder, config["model_type"])
+    tokenizer_digest = _check_tokenizer(folder, config)
     files = read_files(folder)
-    generation_settings(folder)  # transformers passes over a damaged file, and the charter would pin it
-    dtype = _dtype_of(folder / name for name in weights)
+    generation_settings(folder)  # only a check: transformers passes over a damaged file, and the charter would pin it
+    dtype = _majority_dtype(folder / name for name in weight_files)
+
     if lora is None:
         shares_bias = shares_bias and bool(router_biases(outline_of(folder, shares_bias=False).model))
         outline = outline_of(folder, shares_bias=shares_bias)
-        fields |= {SHARES_BIAS: True} if shares_bias else {}
+        if shares_bias:
+            config[SHARES_BIAS] = True
         base_N, take = new_base(outline.parameters, allocate, say)
-        model, adapter = load_each(folder, outline, take), Adapter()
+        model = load_each(folder, outline, take)
+        adapter = Adapter()
         state = state_from(base_N, outline.parameters, outer, reduce, say)
-        files |= _beside_parameters(model, dtype)
+        files |= _buffer_and_precision_files(model, dtype)
     else:
-        model, adapter, about_frozen = _with_new_adapter(folder, lora)
+        model, adapter, frozen_files = _load_with_new_adapter(folder, lora)
         state = state_of(vector_parameters(model), outer, reduce, allocate)
-        files |= about_frozen
+        files |= frozen_files
     require_size(sum(map(len, files.values())), folder)
+
     warnings: list[str] = []
-    if lora is None and "text_config" in fields and model.config.model_type != fields["model_type"]:
+    may_have_tower = lora is None and "text_config" in config
+    if may_have_tower and model.config.model_type != config["model_type"]:
         untrained = _untrained_file(folder, model, state.parameters)
         if untrained is None:
             warnings.append(
@@ -142,60 +147,83 @@ def adopt(
             )
         else:
             files[UNTRAINED_NAME] = untrained
-    embedded = int(model.get_input_embeddings().weight.shape[0])
-    if tokenizer_digest and (count := read_tokenizer(folder).size) > embedded:
-        raise ModelError(f"{folder}: its tokenizer has {count} tokens, its model {embedded}")
-    names = [CONFIG_NAME, *weights, *tokenizer_files(folder)]
-    if (folder / INDEX_NAME).is_file():
-        names.append(INDEX_NAME)
+    if tokenizer_digest:
+        _check_vocabulary(folder, model)
+
     return Checkpoint(
-        json.dumps(fields, separators=(",", ":")),
-        files_digest(folder / name for name in sorted(names)),
-        tokenizer_digest,
-        state,
-        files,
-        licence_in(files.get(ORIGINAL_CARD_NAME, b"")),
-        dtype,
-        logits_of(model) if lora is None else None,
-        adapter,
-        None if lora is None else model,
-        warnings,
+        config_json=json.dumps(config, separators=(",", ":")),
+        digest=_checkpoint_digest(folder, weight_files),
+        tokenizer_digest=tokenizer_digest,
+        state=state,
+        files=files,
+        licence=licence_in(files.get(ORIGINAL_CARD_NAME, b"")),
+        dtype=dtype,
+        logits_LV=logits_of(model) if lora is None else None,
+        adapter=adapter,
+        adapted=None if lora is None else model,
+        warnings=warnings,
     )
 
 
+def _list_weight_files(folder: Path) -> list[str]:
+    names = sorted(path.name for path in folder.glob("*.safetensors"))
+    if not names:
+        refuse_only_pickles(str(folder), (path.name for path in folder.iterdir()))
+        raise ModelError(f"{folder} holds no safetensors file: give the folder with the weights, or a Hugging Face id")
+    return names
+
+
+def _check_vocabulary(folder: Path, model: Any) -> None:
+    embedded_tokens = int(model.get_input_embeddings().weight.shape[0])
+    tokens = read_tokenizer(folder).size
+    if tokens > embedded_tokens:
+        raise ModelError(f"{folder}: its tokenizer has {tokens} tokens, its model {embedded_tokens}")
+
+
+def _checkpoint_digest(folder: Path, weight_files: list[str]) -> str:
+    names = [CONFIG_NAME, *weight_files, *tokenizer_files(folder)]
+    if (folder / INDEX_NAME).is_file():
+        names.append(INDEX_NAME)
+    return files_digest(folder / name for name in sorted(names))
+
+
 def _untrained_file(folder: Path, language_model: Any, parameters: int) -> bytes | None:
-    """The file that restores a checkpoint's layout around its language model, or None if that is impossible."""
+    """Return the file that restores a checkpoint's layout around its language model, or None if that is impossible."""
     layout = layout_of(language_model, stored_tensors(folder))
-    hollow = {name: tensor.to("meta") for name, tensor in saved_tensors(language_model).items()}
-    exported_names = layout.converter(language_model)(hollow).keys()
+    meta_tensors = {name: tensor.to("meta") for name, tensor in saved_tensors(language_model).items()}
+    exported_names = layout.converter(language_model)(meta_tensors).keys()
     has_plain_dtypes = all(tensor.dtype in DTYPE_NAMES for tensor in layout.untrained.values())
     if not (exported_names <= layout.trained_names and has_plain_dtypes):
         return None
+
     encoded = layout.encode()
     return encoded if len(encoded) <= max_untrained_bytes(parameters) else None
 
 
-def _with_new_adapter(folder: Path, lora: Lora) -> tuple[Any, Adapter, dict[str, bytes]]:
-    """The model, its adapter, and the files with the contents and the sketch of its frozen weights."""
+def _load_with_new_adapter(folder: Path, lora: Lora) -> tuple[Any, Adapter, dict[str, bytes]]:
+    """Return the adapted model, its adapter's description, and the files that list and sketch its frozen weights."""
     model = load_frozen(folder)
     forget_after_use(model)
     targets = targets_in(model, lora.targets)
-    encoded = contents_in(folder)
+    encoded_contents = contents_in(folder)
     adapter = Adapter(
         rank=lora.rank,
         alpha=lora.alpha,
         targets=targets,
-        frozen_digest=contents.digest_of(encoded),
-        frozen_parameters=sum(each.numel() for each in named_parameters(model).values()),
-        frozen_bytes=contents.decode(encoded).bytes,
+        frozen_digest=contents.digest_of(encoded_contents),
+        frozen_parameters=sum(parameter.numel() for parameter in named_parameters(model).values()),
+        frozen_bytes=contents.decode(encoded_contents).bytes,
     )
-    frozen.decode(encoded, adapter)
-    sketch = make_sketch(model, {f"{name}.weight" for name, each in model.named_modules() if isinstance(each, Conv1D)})
+    frozen.decode(encoded_contents, adapter)  # only a check that peers will accept the contents
+
+    transposed = {f"{name}.weight" for name, module in model.named_modules() if isinstance(module, Conv1D)}
+    sketch = make_sketch(model, transposed)
     add_adapter(model, adapter, lora.seed)
-    return model, adapter, {frozen.CONTENTS_NAME: encoded, SKETCH_NAME: sketch}
+    return model, adapter, {frozen.CONTENTS_NAME: encoded_contents, SKETCH_NAME: sketch}
 
 
 def _read_config(folder: Path) -> dict[str, Any]:
+    """Return the config of a causal LM that a run can adopt, without `_IGNORED_KEYS`. Raises ModelError."""
     path = folder / CONFIG_NAME
     if (folder / "adapter_config.json").exists():
         raise ModelError(f"{folder} holds an adapter: merge it with peft's merge_and_unload, and adopt the result")
@@ -209,24 +237,27 @@ def _read_config(folder: Path) -> dict[str, Any]:
         raise ModelError(f"{path} is not JSON, or longer than {MAX_CONFIG_BYTES} bytes") from None
     if not isinstance(fields, dict) or not isinstance(fields.get("model_type"), str):  # pyright: ignore[reportUnknownMemberType]
         raise ModelError(f"{path} names no model_type")
-    known = cast("dict[str, Any]", fields)
-    if lacks_causal_lm(known["model_type"]):
+
+    config = cast("dict[str, Any]", fields)
+    model_type = config["model_type"]
+    if lacks_causal_lm(model_type):
         raise ModelError(
-            f"{folder} holds a {known['model_type']} model, which is no causal language model. To train it in your own "
+            f"{folder} holds a {model_type} model, which is no causal language model. To train it in your own "
             "loop, write its weights with safetensors.torch.save_model(model, FILE), and give --adopt FILE"
         )
-    require_unquantised(folder, known)
-    return {name: value for name, value in known.items() if name not in _OF_ITS_PLACE}
+    require_unquantised(folder, config)
+    return {name: value for name, value in config.items() if name not in _IGNORED_KEYS}
 
 
-def _check_tokenizer(folder: Path, fields: dict[str, Any]) -> str:
+def _check_tokenizer(folder: Path, config: dict[str, Any]) -> str:
+    """Return the digest of a folder's tokenizer, or "" for a model of bytes. Raises ModelError if it is neither."""
     digest = tokenizer_digest_of(folder)
     if digest and not (folder / TOKENIZER_NAME).is_file():
         raise ModelError(
             f"{folder} has a tokenizer but no {TOKENIZER_NAME}: load it once with transformers' AutoTokenizer and "
             "save it here with save_pretrained"
         )
-    vocabulary = text_config(fields).get("vocab_size")
+    vocabulary = text_config(config).get("vocab_size")
     if not digest and vocabulary != BYTE_VALUES:
         raise ModelError(
             f"{folder} has no {TOKENIZER_NAME}, and its vocabulary of {vocabulary} is not that of bytes "
@@ -235,32 +266,39 @@ def _check_tokenizer(folder: Path, fields: dict[str, Any]) -> str:
     return digest
 
 
-def _dtype_of(paths: Iterable[Path]) -> Dtype:
-    """The dtype of most weights. A config's own word for it is often wrong."""
+def _majority_dtype(paths: Iterable[Path]) -> Dtype:
+    """Return the dtype of most weights in these files. What a config claims about it is often wrong."""
     elements = Counter[Dtype]()
     for path in paths:
         try:
-            with safe_open(path, "pt", backend="pread") as opened:
-                for tensor in map(opened.get_slice, opened.keys()):
-                    if "F" in tensor.get_dtype():  # old checkpoints also hold large masks
+            with safe_open(path, "pt", backend="pread") as file:
+                for tensor in map(file.get_slice, file.keys()):
+                    is_float = "F" in tensor.get_dtype()  # old checkpoints also hold large masks
+                    if is_float:
                         elements[_DTYPES.get(tensor.get_dtype(), "float32")] += math.prod(tensor.get_shape())
         except (SafetensorError, OSError) as error:
             raise ModelError(f"{path} is damaged ({error}): delete it, and get it again") from None
-    return elements.most_common(1)[0][0]
+    dtype, _ = elements.most_common(1)[0]
+    return dtype
 
 
-def _beside_parameters(model: Any, dtype: Dtype) -> dict[str, bytes]:
-    """Files with the model's buffers, and with the names of the tensors that its dtype cannot hold."""
-    buffers, narrow = buffers_of(model), getattr(torch, dtype)
-    wide = [
+def _buffer_and_precision_files(model: Any, dtype: Dtype) -> dict[str, bytes]:
+    """Return the files with the model's buffers, and with the names of the tensors that `dtype` cannot hold exactly."""
+    buffers = buffers_of(model)
+    float32_names = [
         name
         for name, tensor in (named_parameters(model) | buffers).items()
-        if tensor.is_floating_point()
-        and not all(
-            each.to(narrow).to(each.dtype).equal(each) for each in tensor.detach().flatten().split(PIECE_ELEMENTS)
-        )
+        if tensor.is_floating_point() and not _is_exact_in(tensor, getattr(torch, dtype))
     ]
-    files = {FLOAT32_NAME: json.dumps(wide).encode()} if wide else {}
+
+    files: dict[str, bytes] = {}
+    if float32_names:
+        files[FLOAT32_NAME] = json.dumps(float32_names).encode()
     if buffers:
         files[BUFFERS_NAME] = save({name: tensor.detach().clone().contiguous() for name, tensor in buffers.items()})
     return files
+
+
+def _is_exact_in(tensor: torch.Tensor, dtype: torch.dtype) -> bool:
+    pieces = tensor.detach().flatten().split(PIECE_ELEMENTS)
+    return all(piece.to(dtype).to(piece.dtype).equal(piece) for piece in pieces)

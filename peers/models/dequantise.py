@@ -42,11 +42,11 @@ Decoder = Callable[[Unread, Settings], Iterator[tuple[str, Tensor]]]
 
 
 def require_unquantised(folder: Path, config: dict[str, Any]) -> None:
-    """Checks that a checkpoint can be trained. Raises ModelError, with the command that dequantises it."""
+    """Check that a checkpoint is not quantised. Otherwise raise a ModelError with the command that converts it."""
     settings = _settings_in(config)
     if not settings:
         return
-    _decoder_for(folder, settings)
+    _decoder_for(folder, settings)  # an unsupported format gets its own message
     command = f"{shell_word(sys.executable)} -m peers.models.dequantise {shell_word(folder)} dequantised"
     raise ModelError(
         f"{folder} holds quantised weights, which cannot be trained. Adopt the model that they were made from, or "
@@ -55,12 +55,12 @@ def require_unquantised(folder: Path, config: dict[str, Any]) -> None:
 
 
 def dequantise(folder: Path, out: Path, say: Callable[[str], None]) -> None:
-    """Writes the new folder `out`, whole or not at all.
+    """Write a bfloat16 copy of `folder` as the new folder `out`, whole or not at all.
 
     Raises:
         UsageError: `out` exists, or the checkpoint is not quantised.
-        ModelError: the checkpoint is damaged, or has an unsupported format.
-        StateError: the disk refuses.
+        ModelError: The checkpoint is damaged, or has an unsupported format.
+        StateError: The disk refuses.
     """
     try:
         config = dict(json.loads((folder / CONFIG_NAME).read_bytes()))
@@ -88,7 +88,7 @@ def dequantise(folder: Path, out: Path, say: Callable[[str], None]) -> None:
 
 
 def _settings_in(config: dict[str, Any]) -> Settings:
-    """Returns a config's quantisation settings, which are empty if it has none."""
+    """Return a config's quantisation settings, which are empty if it has none."""
     for part in (config, config.get("text_config")):
         if isinstance(part, dict) and isinstance(part.get(_SETTINGS_KEY), dict):
             return part[_SETTINGS_KEY]
@@ -96,7 +96,7 @@ def _settings_in(config: dict[str, Any]) -> Settings:
 
 
 def _decoder_for(folder: Path, settings: Settings) -> Decoder:
-    """Returns the decoder of a format. Raises ModelError if there is none."""
+    """Return the decoder of a format. Raises ModelError if there is none."""
     match settings:
         case {"quant_method": "mxfp4"}:
             return _decode_mxfp4
@@ -117,6 +117,7 @@ def _decoder_for(folder: Path, settings: Settings) -> Decoder:
 
 
 def _dequantised_tensors(folder: Path, settings: Settings) -> Iterator[tuple[str, Tensor]]:
+    """Yield the decoded weights in bfloat16, and then all other tensors as they are. Raises ModelError."""
     decode = _decoder_for(folder, settings)
     unread = tensor_readers(folder)
     total = len(unread)
@@ -136,12 +137,12 @@ def _dequantised_tensors(folder: Path, settings: Settings) -> Iterator[tuple[str
 
 
 def _stems(unread: Unread, suffix: str) -> list[str]:
-    """Returns the names that end in a suffix, without it."""
+    """Return the names that end in `suffix`, without it."""
     return [name.removesuffix(suffix) for name in unread if name.endswith(suffix)]
 
 
 def _decode_mxfp4(unread: Unread, _settings: Settings) -> Iterator[tuple[str, Tensor]]:
-    """Decodes the stacked experts of gpt-oss."""
+    """Decode the stacked experts of gpt-oss."""
     for name in _stems(unread, "_blocks"):
         blocks = unread.pop(f"{name}_blocks")()
         scales = unread.pop(f"{name}_scales")()
@@ -149,7 +150,7 @@ def _decode_mxfp4(unread: Unread, _settings: Settings) -> Iterator[tuple[str, Te
 
 
 def _decode_fp8(unread: Unread, settings: Settings) -> Iterator[tuple[str, Tensor]]:
-    """Decodes float8 weights with a scale for each tensor, row or block."""
+    """Decode float8 weights with a scale for each tensor, row or block."""
     for suffix in (".activation_scale", ".input_scale", ".k_scale", ".v_scale"):  # only for float8 activations
         for layer in _stems(unread, suffix):
             del unread[layer + suffix]
@@ -160,15 +161,16 @@ def _decode_fp8(unread: Unread, settings: Settings) -> Iterator[tuple[str, Tenso
             scales = unread.pop(stem + suffix)()
             if weight.dtype not in _FP8_DTYPES or not scales.is_floating_point():
                 raise ValueError(f"{name} is not float8 with floating-point scales")
-            yield name, weight.float() * _spread(scales.float(), weight.shape, settings.get("weight_block_size"))
+            yield name, weight.float() * _expand_scales(scales.float(), weight.shape, settings.get("weight_block_size"))
 
 
-def _spread(scales: Tensor, shape: torch.Size, block_size: list[int] | None) -> Tensor:
-    """Repeats each block's scale over the last two dimensions of a weight, whose last blocks may be incomplete."""
+def _expand_scales(scales: Tensor, shape: torch.Size, block_size: list[int] | None) -> Tensor:
+    """Repeat each block's scale over the last two dimensions of a weight, whose last blocks may be incomplete."""
     if scales.numel() == 1:
         return scales.reshape(())
     for dimension in (-2, -1):
-        size, blocks = shape[dimension], scales.shape[dimension]
+        size = shape[dimension]
+        blocks = scales.shape[dimension]
         if blocks == 1:
             continue
         length = block_size[dimension] if block_size else size // blocks
@@ -179,7 +181,7 @@ def _spread(scales: Tensor, shape: torch.Size, block_size: list[int] | None) -> 
 
 
 def _decode_bitsandbytes(unread: Unread, _settings: Settings) -> Iterator[tuple[str, Tensor]]:
-    """Decodes NF4, FP4 and LLM.int8."""
+    """Decode NF4, FP4 and LLM.int8."""
     import_bitsandbytes()
     from bitsandbytes import functional
 
@@ -199,7 +201,7 @@ def _gptq_format(settings: Settings) -> str:
 
 
 def _decode_gptq(unread: Unread, settings: Settings) -> Iterator[tuple[str, Tensor]]:
-    """Decodes integers that are packed along a layer's inputs."""
+    """Decode integers that are packed along a layer's inputs."""
     bits = settings["bits"]
     for layer in _stems(unread, ".qweight"):
         codes_OI = _unpack(unread.pop(f"{layer}.qweight")().T, bits)
@@ -212,10 +214,11 @@ def _decode_gptq(unread: Unread, settings: Settings) -> Iterator[tuple[str, Tens
 
 
 def _decode_awq(unread: Unread, _settings: Settings) -> Iterator[tuple[str, Tensor]]:
-    """Decodes 4-bit integers that are packed along a layer's outputs."""
+    """Decode 4-bit integers that are packed along a layer's outputs."""
 
-    def unpack(words: Tensor) -> Tensor:
-        return _unpack(words, bits=4).unflatten(1, (-1, len(_AWQ_ORDER)))[..., _AWQ_ORDER].flatten(1)
+    def unpack(packed: Tensor) -> Tensor:
+        by_word = _unpack(packed, bits=4).unflatten(1, (-1, len(_AWQ_ORDER)))
+        return by_word[..., _AWQ_ORDER].flatten(1)
 
     for layer in _stems(unread, ".qweight"):
         codes_IO = unpack(unread.pop(f"{layer}.qweight")())
@@ -225,13 +228,14 @@ def _decode_awq(unread: Unread, _settings: Settings) -> Iterator[tuple[str, Tens
         yield f"{layer}.weight", ((codes_IO - zeros_GO[groups_I]) * scales_GO[groups_I]).T
 
 
-def _unpack(words: Tensor, bits: int) -> Tensor:
-    """Splits the 32-bit words in each row of a matrix into unsigned integers, lowest bits first."""
+def _unpack(packed: Tensor, bits: int) -> Tensor:
+    """Split the 32-bit words in each row of a matrix into unsigned integers, lowest bits first."""
     shifts = torch.arange(0, 32, bits, dtype=torch.int32)
-    return ((words[..., None] >> shifts) & (2**bits - 1)).flatten(1)
+    return ((packed[..., None] >> shifts) & (2**bits - 1)).flatten(1)
 
 
 def main(arguments: list[str]) -> None:
+    """Run the command with the arguments FOLDER and OUT."""
     forbid_hub_kernels()
     if len(arguments) != 2:
         sys.exit("usage: python -m peers.models.dequantise FOLDER OUT")

@@ -1,4 +1,4 @@
-"""Reads Hugging Face ids, and finds their models in this machine's cache. `hub_download.py` talks to the hub."""
+"""Parses Hugging Face ids, and finds their models in this machine's cache. Only `hub_download.py` talks to the hub."""
 
 import json
 import re
@@ -14,8 +14,8 @@ WEIGHTS_NAME = "model.safetensors"
 INDEX_NAME = "model.safetensors.index.json"
 MAIN = "main"
 
-_WORD = r"\w(?:[\w.-]{0,94}\w)?"
-_REPO = rf"(?P<repo>{_WORD}/{_WORD})"
+_NAME = r"\w(?:[\w.-]{0,94}\w)?"
+_REPO = rf"(?P<repo>{_NAME}/{_NAME})"
 _COMMIT = re.compile(r"[0-9a-f]{40}")
 _ID = re.compile(rf"{_REPO}(?:@(?P<revision>\w[\w./+-]{{0,199}}))?", re.ASCII)
 # One slash after the scheme will do: a URL that went through `Path` has lost the other.
@@ -24,7 +24,8 @@ _URL = re.compile(
     r"(?:/(?:tree|blob|resolve|commit)/(?P<revision>refs/pr/\d+|[^/?#]+))?(?:[/?#].*)?",
     re.ASCII,
 )
-SNAPSHOT = re.compile(rf".*/models--({_WORD})--({_WORD})/snapshots/({_COMMIT.pattern})", re.ASCII)
+SNAPSHOT = re.compile(rf".*/models--({_NAME})--({_NAME})/snapshots/({_COMMIT.pattern})", re.ASCII)
+"""Matches the path of a snapshot in the cache. Its groups are the owner, the name and the commit."""
 _PICKLED = re.compile(r"(pytorch_model|model|consolidated).*\.(bin|pt|pth|ckpt)")
 
 
@@ -44,23 +45,25 @@ class HubId:
 
 
 def find_cached_snapshot(origin: str) -> Path | None:
-    """The snapshot of `owner/name@commit`, if this machine has it with all weights. Never uses the network.
+    """Return the snapshot of `owner/name@commit` if this machine has it with all weights. The network is never used.
 
-    The origin may be a stranger's text: no text leads out of the cache.
+    The origin may be untrusted text, since no id that parses leads out of the cache.
     """
-    named = parse_hub_id(origin)
-    folder = snapshot_in(named.cache, named.revision) if named else None
+    hub_id = parse_hub_id(origin)
+    if hub_id is None:
+        return None
+    folder = snapshot_in(hub_id.cache, hub_id.revision)
     return folder if folder and has_weights(folder) else None
 
 
 def pinned_id(origin: str) -> HubId | None:
-    """The model and commit of a charter's origin; None if the model came from a folder."""
-    named = parse_hub_id(origin)
-    return named if named and is_commit(named.revision) else None
+    """Return the model and commit of a charter's origin, or None if the model came from a folder."""
+    hub_id = parse_hub_id(origin)
+    return hub_id if hub_id and is_commit(hub_id.revision) else None
 
 
 def snapshot_in(cache: Path, revision: str) -> Path | None:
-    """The folder of a revision below a `models--owner--name` folder; None if it is not there."""
+    """Return the folder of a revision inside a `models--owner--name` folder, or None if it is not there."""
     try:
         commit = revision if is_commit(revision) else (cache / "refs" / revision).read_text().strip()
         folder = cache / "snapshots" / commit
@@ -70,11 +73,12 @@ def snapshot_in(cache: Path, revision: str) -> Path | None:
 
 
 def is_commit(revision: str) -> bool:
+    """Return whether a revision is a full commit hash, and not a branch or a tag."""
     return _COMMIT.fullmatch(revision) is not None
 
 
 def has_weights(folder: Path) -> bool:
-    """Whether a folder has a config and all files of its weights."""
+    """Return whether a folder has a config and all files of its weights."""
     try:
         return all((folder / name).is_file() for name in (CONFIG_NAME, *weight_names(folder)))
     except (OSError, ModelError):
@@ -82,11 +86,11 @@ def has_weights(folder: Path) -> bool:
 
 
 def weight_names(folder: Path) -> list[str]:
-    """Names of the safetensors files that transformers would load from a folder, present or not.
+    """Return the names of the safetensors files that transformers would load from a folder, present or not.
 
     Raises:
-        ModelError: the index is malformed.
-        OSError: the index cannot be read.
+        ModelError: The index is malformed.
+        OSError: The index cannot be read.
     """
     index = folder / INDEX_NAME
     if (folder / WEIGHTS_NAME).is_file() or not index.is_file():
@@ -101,7 +105,7 @@ def weight_names(folder: Path) -> list[str]:
 
 
 def refuse_only_pickles(model: str, names: Iterable[str]) -> None:
-    """Raises ModelError if the files of a model have its weights only as pickles."""
+    """Refuse, with a ModelError, a model whose files of these names hold its weights only as pickles."""
     names = sorted(names)
     pickled = [name for name in names if _PICKLED.fullmatch(name)]
     if pickled and not any(name.endswith(".safetensors") for name in names):
@@ -112,9 +116,16 @@ def refuse_only_pickles(model: str, names: Iterable[str]) -> None:
 
 
 def parse_hub_id(text: str) -> HubId | None:
-    if url := _URL.fullmatch(text):
+    """Parse `owner/name`, `owner/name@revision` or the URL of a model's page. Return None for any other text."""
+    url = _URL.fullmatch(text)
+    if url:
         text = f"{url['repo']}@{unquote(url['revision'] or MAIN)}"
-    found = _ID.fullmatch(text)
-    if found is None or ".." in text or "--" in found["repo"] or found["repo"].endswith(".git"):
+
+    match = _ID.fullmatch(text)
+    if match is None:
         return None
-    return HubId(found["repo"], found["revision"] or MAIN)
+    repo = match["repo"]
+    # ".." could lead out of the cache, and "--" separates owner and name in the cache's folder names.
+    if ".." in text or "--" in repo or repo.endswith(".git"):
+        return None
+    return HubId(repo, match["revision"] or MAIN)

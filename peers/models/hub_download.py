@@ -1,6 +1,6 @@
 """Downloads the files that a run needs of a Hugging Face model into the shared cache, all from one commit.
 
-`huggingface_hub` moves the bytes, resumes, and shows progress in a terminal. It names a file only once it is whole.
+`huggingface_hub` transfers and resumes files, and shows progress in a terminal. It names a file only once it is whole.
 """
 
 import errno
@@ -26,7 +26,7 @@ from swarm.errors import ModelError, StateError, TapestryError, UsageError
 from swarm.storage.disk import replace_file
 
 ANSWER_S = 10.0
-"""Time for the hub to list a model's files."""
+"""The time that the hub has to list a model's files."""
 _TOKENIZER_NAME = "tokenizer.json"
 _BESIDE_WEIGHTS = re.compile(
     r"((generation|tokenizer|processor|preprocessor|video_preprocessor)_)?config\.json"
@@ -37,102 +37,134 @@ _BESIDE_WEIGHTS = re.compile(
     r"|(?i:([\w-]+[_-])?(licen[cs]e|notice|copying|us(ag)?e[_-]policy)([\w-]|\.\d)*(\.(txt|md|rst|pdf))?)"
 )
 HTTP_ERROR: type[Exception] = errors.HTTPError  # pyright: ignore[reportPrivateImportUsage]
-"""Root of the errors of the hub's HTTP client, whose package differs between its versions."""
+"""The base class of the errors of the hub's HTTP client, whose package differs between versions of the library."""
 
 
-def download(named: HubId, *, weights: bool) -> Path:
-    """The snapshot of a model. If the hub does not give it, a whole snapshot in the cache will do.
+def download(hub_id: HubId, *, weights: bool) -> Path:
+    """Download a model, and return its snapshot. If the hub cannot list it, a complete snapshot in the cache will do.
 
     Raises:
-        UsageError: the hub has no such model or revision.
-        ModelError: the model is gated or has no safetensors, the hub is out of reach, or the download failed.
+        UsageError: The hub has no such model or revision.
+        ModelError: The model is gated or has no safetensors, the hub is out of reach, or the download failed.
     """
-    kept = hub.snapshot_in(named.cache, named.revision)
-    is_whole = kept is not None and (hub.has_weights(kept) if weights else (kept / _TOKENIZER_NAME).is_file())
+    cached = _find_complete_snapshot(hub_id, weights=weights)
     try:
-        commit, files = _listing(named, retries=0 if is_whole else 2)
+        commit, files = _list_files(hub_id, retries=2 if cached is None else 0)
     except TapestryError:
-        if kept and is_whole:
-            return kept
+        if cached is not None:
+            return cached
         raise
+    _check_listing(hub_id, files, weights=weights)
+
+    # Tokenizer and weights come last, because without a network they are the sign of a complete snapshot.
+    folder = hub_id.cache / "snapshots" / commit
+    small_files = sorted(filter(_BESIDE_WEIGHTS.fullmatch, files), key=lambda name: name == _TOKENIZER_NAME)
+    _fetch(hub_id, folder, [files[name] for name in small_files])
     if weights:
-        hub.refuse_only_pickles(named.repo, files)
-        if CONFIG_NAME not in files or not {WEIGHTS_NAME, INDEX_NAME} & files.keys():
-            raise ModelError(
-                f"{named.repo} has no {CONFIG_NAME} with {WEIGHTS_NAME}: if it is an adapter or a converted copy, name "
-                "the model that it was made from"
-            )
-    elif not {CONFIG_NAME, _TOKENIZER_NAME} & files.keys():
-        raise ModelError(f"{named.repo} has no {_TOKENIZER_NAME}: name the model that it was made from")
-    folder = named.cache / "snapshots" / commit
-    # Tokenizer and weights come last: without a network, they are the sign of a whole snapshot.
-    beside = sorted(filter(_BESIDE_WEIGHTS.fullmatch, files), key=lambda name: name == _TOKENIZER_NAME)
-    _fetch(named, folder, [files[name] for name in beside])
-    if weights:
-        _fetch(named, folder, [files.get(WEIGHTS_NAME) or files[INDEX_NAME]])
-        shards = hub.weight_names(folder)
-        if missing := [name for name in shards if name not in files]:
-            raise ModelError(f"{named.repo} lacks {missing[0]}, which its index names: take another revision or model")
-        _fetch(named, folder, [files[name] for name in shards])
-    if named.revision != commit:  # noted for times without a network, where the library looks for it too
-        ref = named.cache / "refs" / named.revision
+        _fetch_weights(hub_id, folder, files)
+
+    if hub_id.revision != commit:
+        # Note the revision's commit for times without a network, in the place where the library looks for it too.
+        ref = hub_id.cache / "refs" / hub_id.revision
         with suppress(OSError, StateError):  # a cache may be read-only
             ref.parent.mkdir(parents=True, exist_ok=True)
             replace_file(ref, [commit.encode()])
     return folder
 
 
-def _listing(named: HubId, retries: int) -> tuple[str, dict[str, RepoSibling]]:
-    """The commit of the revision, and its files by name. `HfApi.model_info` would not wait out a rate limit."""
-    url = f"{constants.ENDPOINT}/api/models/{named.repo}/revision/{quote(named.revision, safe='')}?blobs=true"
-    ask = partial(http_backoff, max_retries=retries, retry_on_exceptions=(), retry_on_status_codes=429)
+def _find_complete_snapshot(hub_id: HubId, *, weights: bool) -> Path | None:
+    snapshot = hub.snapshot_in(hub_id.cache, hub_id.revision)
+    if snapshot is None:
+        return None
+    is_complete = hub.has_weights(snapshot) if weights else (snapshot / _TOKENIZER_NAME).is_file()
+    return snapshot if is_complete else None
+
+
+def _check_listing(hub_id: HubId, files: dict[str, RepoSibling], *, weights: bool) -> None:
+    """Check that a repository has the files that are needed. Raises ModelError."""
+    if weights:
+        hub.refuse_only_pickles(hub_id.repo, files)
+        has_safetensors = WEIGHTS_NAME in files or INDEX_NAME in files
+        if CONFIG_NAME not in files or not has_safetensors:
+            raise ModelError(
+                f"{hub_id.repo} has no {CONFIG_NAME} with {WEIGHTS_NAME}: if it is an adapter or a converted copy, "
+                "name the model that it was made from"
+            )
+    elif CONFIG_NAME not in files and _TOKENIZER_NAME not in files:
+        raise ModelError(f"{hub_id.repo} has no {_TOKENIZER_NAME}: name the model that it was made from")
+
+
+def _fetch_weights(hub_id: HubId, folder: Path, files: dict[str, RepoSibling]) -> None:
+    """Download the single file of weights, or else the index and then the shards that it names."""
+    _fetch(hub_id, folder, [files.get(WEIGHTS_NAME) or files[INDEX_NAME]])
+    shards = hub.weight_names(folder)
+    missing = [name for name in shards if name not in files]
+    if missing:
+        raise ModelError(f"{hub_id.repo} lacks {missing[0]}, which its index names: take another revision or model")
+    _fetch(hub_id, folder, [files[name] for name in shards])
+
+
+def _list_files(hub_id: HubId, retries: int) -> tuple[str, dict[str, RepoSibling]]:
+    """Return the revision's commit, and its files by name. `HfApi.model_info` would not wait out a rate limit."""
+    url = f"{constants.ENDPOINT}/api/models/{hub_id.repo}/revision/{quote(hub_id.revision, safe='')}?blobs=true"
+    request = partial(http_backoff, max_retries=retries, retry_on_exceptions=(), retry_on_status_codes=429)
     try:
-        answer = ask("GET", url, headers=build_hf_headers(), timeout=ANSWER_S)  # it says how long it waits
+        # This is not silenced, so that the library says how long it waits.
+        response = request("GET", url, headers=build_hf_headers(), timeout=ANSWER_S)
         with silence_hub_warnings():
-            hf_raise_for_status(answer)
-            info = ModelInfo(**answer.json())
+            hf_raise_for_status(response)
+            info = ModelInfo(**response.json())
     except (HTTP_ERROR, OSError) as error:
-        raise _refusal(named, error) or _out_of_reach(named) from None
+        raise _explain_refusal(hub_id, error) or _unreachable_error(hub_id) from None
     except (ValueError, KeyError, TypeError):  # another server has answered, such as a hotel's login page
-        raise _out_of_reach(named) from None
+        raise _unreachable_error(hub_id) from None
+
     if not info.sha or not hub.is_commit(info.sha):
-        raise _out_of_reach(named)
+        raise _unreachable_error(hub_id)
     return info.sha, {file.rfilename: file for file in info.siblings or ()}
 
 
-def _fetch(named: HubId, folder: Path, files: Sequence[RepoSibling]) -> None:
-    """Downloads those of the files that the snapshot lacks."""
+def _fetch(hub_id: HubId, folder: Path, files: Sequence[RepoSibling]) -> None:
+    """Download and verify those of the files that the snapshot lacks."""
     try:
-        lacking = [file for file in files if not (folder / file.rfilename).is_file()]
-        # Another revision may have brought the same content.
-        new = [file for file in lacking if not (file.lfs and (named.cache / "blobs" / file.lfs.sha256).exists())]
-        needed_bytes = sum(file.size or 0 for file in new)
-        free_bytes = shutil.disk_usage(next(path for path in named.cache.parents if path.exists())).free
-        if needed_bytes > free_bytes:
-            raise _no_room(named, f"{format_size(needed_bytes)} are needed, and {format_size(free_bytes)} free")
-        for file in lacking:
+        missing = [file for file in files if not (folder / file.rfilename).is_file()]
+        _require_free_space(hub_id, missing)
+        for file in missing:
             with silence_hub_warnings():
-                hf_hub_download(named.repo, file.rfilename, revision=folder.name)
-            _verify(named, folder / file.rfilename, file)
+                hf_hub_download(hub_id.repo, file.rfilename, revision=folder.name)
+            _verify(hub_id, folder / file.rfilename, file)
     except (HTTP_ERROR, OSError, RuntimeError, errors.XetDownloadError) as error:  # hf_xet raises RuntimeError
-        raise _refusal(named, error) or _failure(named, error) from None
+        raise _explain_refusal(hub_id, error) or _explain_failure(hub_id, error) from None
 
 
-def _verify(named: HubId, path: Path, file: RepoSibling) -> None:
-    """Compares a large file with the hub's digest, since the library compares only sizes. Removes a damaged one."""
+def _require_free_space(hub_id: HubId, files: Sequence[RepoSibling]) -> None:
+    # Another revision may have brought the same content, which then takes no more space.
+    blobs = hub_id.cache / "blobs"
+    new_files = [file for file in files if not (file.lfs and (blobs / file.lfs.sha256).exists())]
+    needed_bytes = sum(file.size or 0 for file in new_files)
+
+    existing_parent = next(path for path in hub_id.cache.parents if path.exists())
+    free_bytes = shutil.disk_usage(existing_parent).free
+    if needed_bytes > free_bytes:
+        raise _no_space_error(hub_id, f"{format_size(needed_bytes)} are needed, and {format_size(free_bytes)} free")
+
+
+def _verify(hub_id: HubId, path: Path, file: RepoSibling) -> None:
+    """Compare a large file with the hub's digest, since the library compares only sizes. A damaged one is removed."""
     if file.lfs is None:
         return
     with path.open("rb") as opened:
         if hashlib.file_digest(opened, "sha256").hexdigest() == file.lfs.sha256:
             return
-    path.resolve().unlink()
-    path.unlink(missing_ok=True)
-    raise ModelError(f"{file.rfilename} of {named.repo} arrived damaged, and was removed: run the command again")
+
+    path.resolve().unlink()  # the blob
+    path.unlink(missing_ok=True)  # the snapshot's link to it
+    raise ModelError(f"{file.rfilename} of {hub_id.repo} arrived damaged, and was removed: run the command again")
 
 
 @contextmanager
 def silence_hub_warnings() -> Generator[None]:
-    """Silences the library's warnings, which would stand above our own sentence on the same failure."""
+    """Silence the library's warnings, which would appear above our own message on the same failure."""
     level = hub_logging.get_verbosity()
     hub_logging.set_verbosity_error()
     try:
@@ -142,46 +174,47 @@ def silence_hub_warnings() -> Generator[None]:
         hub_logging.set_verbosity(level)
 
 
-def _refusal(named: HubId, error: Exception) -> TapestryError | None:
-    """The sentence for a request that the hub has turned down; None for other failures."""
+def _explain_refusal(hub_id: HubId, error: Exception) -> TapestryError | None:
+    """Return the error for a request that the hub has turned down, or None for any other failure."""
     cause = error.__cause__ if isinstance(error, errors.LocalEntryNotFoundError) else error
     if not isinstance(cause, errors.HfHubHTTPError):
         return None
     if isinstance(cause, errors.GatedRepoError):
         return ModelError(
-            f"{named.repo} is gated: accept its terms at {constants.ENDPOINT}/{named.repo}, then log in with "
+            f"{hub_id.repo} is gated: accept its terms at {constants.ENDPOINT}/{hub_id.repo}, then log in with "
             "`hf auth login` or set HF_TOKEN"
         )
     if isinstance(cause, errors.RevisionNotFoundError):
-        return UsageError(f"{named.repo} has no revision {named.revision}: give a branch, tag or commit, or none")
+        return UsageError(f"{hub_id.repo} has no revision {hub_id.revision}: give a branch, tag or commit, or none")
     if cause.response.status_code in (401, 403, 404):  # the hub does not tell missing models from private ones
-        typed = named.repo if named.revision == hub.MAIN else f"{named.repo}@{named.revision}"
+        name = hub_id.repo if hub_id.revision == hub.MAIN else f"{hub_id.repo}@{hub_id.revision}"
         return UsageError(
-            f"{typed} does not exist as a folder, and Hugging Face gives no such model: check the spelling, or log in "
+            f"{name} does not exist as a folder, and Hugging Face gives no such model: check the spelling, or log in "
             "with `hf auth login` if it is private"
         )
-    return ModelError(f"Hugging Face answers {cause.response.status_code} for {named.repo}: try again later")
+    return ModelError(f"Hugging Face answers {cause.response.status_code} for {hub_id.repo}: try again later")
 
 
-def _out_of_reach(named: HubId) -> ModelError:
+def _unreachable_error(hub_id: HubId) -> ModelError:
     remedy = "unset HF_HUB_OFFLINE" if constants.HF_HUB_OFFLINE else "check the network"
     return ModelError(
-        f"{named.repo} is not on this machine, and Hugging Face cannot be reached: {remedy}, or give a folder with "
+        f"{hub_id.repo} is not on this machine, and Hugging Face cannot be reached: {remedy}, or give a folder with "
         "the model"
     )
 
 
-def _failure(named: HubId, error: Exception) -> ModelError:
+def _explain_failure(hub_id: HubId, error: Exception) -> ModelError:
+    """Return the error for a download that failed on this machine or on the way."""
     code = error.errno if isinstance(error, OSError) else None
     if code in (errno.ENOSPC, errno.EDQUOT) or "No space left" in str(error):
-        return _no_room(named, "the disk is full")
+        return _no_space_error(hub_id, "the disk is full")
     if code in (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTDIR):
-        return ModelError(f"the cache {named.cache.parent} cannot be written: set HF_HUB_CACHE to another folder")
-    return ModelError(f"the download of {named.repo} broke off: run the command again, which keeps the finished files")
+        return ModelError(f"the cache {hub_id.cache.parent} cannot be written: set HF_HUB_CACHE to another folder")
+    return ModelError(f"the download of {hub_id.repo} broke off: run the command again, which keeps the finished files")
 
 
-def _no_room(named: HubId, why: str) -> ModelError:
+def _no_space_error(hub_id: HubId, reason: str) -> ModelError:
     return ModelError(
-        f"{named.repo} does not fit into {named.cache.parent} ({why}): make room, or set HF_HUB_CACHE to a folder on "
-        "another disk"
+        f"{hub_id.repo} does not fit into {hub_id.cache.parent} ({reason}): make room, or set HF_HUB_CACHE to a folder "
+        "on another disk"
     )

@@ -1,7 +1,7 @@
-"""Writes state 0 as safetensors: a tensor named "base", and the model's files. Readable for all, like the charter.
+"""Writes a run's initial state as a safetensors file, with a tensor named "base" and the model's files.
 
-The base is made in the file's own pages, so it takes no memory but the kernel's cache, and lies on the disk only once.
-The header comes last, into room that was left for it.
+The base is built in the file's own pages, so it takes no memory except the kernel's cache, and is on the disk only
+once. The header is written last, into space that was left for it. Like the charter, the file is readable by all.
 """
 
 import json
@@ -30,46 +30,52 @@ from swarm.vector.chunk_store import write_all
 from swarm.vector.grid import Vector
 
 _LENGTH_BYTES = 8
-_BASE_AT = 2**15
-"""The first byte of the base. The header before it has room for some 250 files."""
+_FLOAT_BYTES = 4
+_BASE_OFFSET = 2**15
+"""The first byte of the base. The header before it has space for about 250 files."""
 
 
 class InitialStateWriter:
-    """A state 0 file that is being written. Its methods raise StateError."""
+    """An initial state's file while it is being written under a hidden name. Its methods raise StateError."""
 
     def __init__(self, path: Path, hidden: Path, fd: int) -> None:
-        self._path, self._hidden, self._fd = path, hidden, fd
+        self._path = path
+        self._hidden = hidden
+        self._fd = fd
         self._elements = 0
 
     def room(self, elements: int) -> Vector:
-        """The base, float32 [N], to be filled before `finish`."""
-        size_bytes = _BASE_AT + 4 * elements
+        """Allocate the base in the file, and return it as float32 [N]. The caller fills it before `finish`."""
+        size_bytes = _BASE_OFFSET + _FLOAT_BYTES * elements
         with disk_errors(self._path, "write"):
-            if (room_bytes := free_bytes(self._hidden)) < size_bytes:
+            available_bytes = free_bytes(self._hidden)
+            if available_bytes < size_bytes:
                 raise StateError(
-                    f"state 0 needs {format_size(size_bytes)} of disk space, and {format_size(room_bytes)} are free: "
-                    "make room, or write it to another disk"
+                    f"the initial state needs {format_size(size_bytes)} of disk space, and "
+                    f"{format_size(available_bytes)} are free: make room, or write it to another disk"
                 )
             os.ftruncate(self._fd, size_bytes)
-            if hasattr(os, "posix_fallocate"):  # a page without room on the disk would end the process with SIGBUS
+            if hasattr(os, "posix_fallocate"):  # a page without space on the disk would end the process with SIGBUS
                 os.posix_fallocate(self._fd, 0, size_bytes)
             pages = mmap.mmap(self._fd, size_bytes)
         self._elements = elements
-        return np.frombuffer(pages, np.float32, offset=_BASE_AT)
+        return np.frombuffer(pages, np.float32, offset=_BASE_OFFSET)
 
     def finish(self, files: Files) -> None:
-        """Adds the files, and gives the whole its name."""
-        end = 4 * self._elements
+        """Append the model's files, write the header, and give the file its name."""
+        end = _FLOAT_BYTES * self._elements
         header = {"base": {"dtype": "F32", "shape": [self._elements], "data_offsets": [0, end]}}
         with disk_errors(self._path, "write"):
             for name, data in sorted(as_tensors(files).items()):
                 header[name] = {"dtype": "U8", "shape": [data.size], "data_offsets": [end, end + data.size]}
-                write_all(self._fd, data.data, _BASE_AT + end)
+                write_all(self._fd, data.data, _BASE_OFFSET + end)
                 end += data.size
-            text = json.dumps(header).encode().ljust(_BASE_AT - _LENGTH_BYTES)
-            if _LENGTH_BYTES + len(text) > _BASE_AT:
+
+            text = json.dumps(header).encode().ljust(_BASE_OFFSET - _LENGTH_BYTES)
+            if _LENGTH_BYTES + len(text) > _BASE_OFFSET:
                 raise StateError(f"{len(files)} files beside the weights are too many: remove some chat templates")
             write_all(self._fd, memoryview(len(text).to_bytes(_LENGTH_BYTES, "little") + text), 0)
+
             os.fchmod(self._fd, 0o644)
             os.fsync(self._fd)
             self._hidden.rename(self._path)
@@ -77,7 +83,7 @@ class InitialStateWriter:
 
 @contextmanager
 def create_initial_state_file(path: Path) -> Generator[InitialStateWriter]:
-    """Leaves nothing unless `finish` is called. Raises StateError."""
+    """Yield a writer for a new file at `path`. Nothing remains unless its `finish` is called. Raises StateError."""
     with ExitStack() as stack:
         with disk_errors(path, "write"):
             hidden = stack.enter_context(hidden_beside(path, "tapestry")) / path.name
@@ -88,24 +94,29 @@ def create_initial_state_file(path: Path) -> Generator[InitialStateWriter]:
 def write_initial_state_from_weights(
     weights: Path | None, model: Model, state: Path, say: Callable[[str], None]
 ) -> None:
-    """Leaves state 0 in a state folder that has no state yet, if `weights` is a whole model folder.
+    """Convert a local model folder into the initial state, so that a new peer need not download that.
 
-    So a new peer need not download it. A process of its own does the work, since the supervisor would keep torch's
-    memory for the whole run. The node checks the result against the charter (`swarm.node.lifecycle.credentials`), and
-    asks the swarm if anything is amiss. An adapter's frozen weights are not state 0.
+    Nothing happens unless `weights` is a complete model folder and the state folder has no state yet. An adapter's
+    frozen weights are not its initial state. The node checks the result against the charter
+    (`swarm.node.lifecycle.credentials`), and asks the swarm if anything is amiss.
     """
     if weights is None or model.is_adapter or not has_weights(weights) or snapshot_rounds(state):
         return
     say(f"taking the first weights from {weights}")
+
+    # A separate process does the work, since the supervisor would keep torch's memory for the whole run.
     command = [sys.executable, "-P", "-m", __name__, str(weights), str(state / LOCAL_WEIGHTS_NAME)]
-    command += [SHARES_BIAS] if model.shares_bias else []
-    done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
-    if done.returncode:
-        cause = next(reversed(done.stderr.splitlines()), "their reader was killed")
+    if model.shares_bias:
+        command.append(SHARES_BIAS)
+    process = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+    if process.returncode:
+        lines = process.stderr.splitlines()
+        cause = lines[-1] if lines else "their reader was killed"
         say(f"these weights cannot be used ({cause}): the peer asks the swarm instead")
 
 
 def main(weights: Path, out: Path, *, shares_bias: bool) -> None:
+    """Write the initial state of a model folder to `out`. `write_initial_state_from_weights` runs this as a process."""
     with importing():
         from peers.models.checkpoint import adopt
 

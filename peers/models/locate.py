@@ -1,4 +1,4 @@
-"""Finds the folder of a MODEL, which is a folder or a Hugging Face id, and names the model's origin."""
+"""Turns a MODEL argument, which is a folder or a Hugging Face id, into a local folder and the model's origin."""
 
 import os
 from dataclasses import dataclass
@@ -14,52 +14,67 @@ class LocatedModel:
 
     folder: Path
     origin: str
-    """`owner/name@commit` for a model of the hub, else empty. Never a path, so it may be published."""
+    """`owner/name@commit` for a model from the hub, and otherwise empty. It is never a path, so it may be published."""
 
 
 def resolve(model: str | Path, *, weights: bool = True) -> LocatedModel:
-    """The model's folder, downloaded if need be. A folder goes before an id of the same name.
+    """Find a model's folder, and download it if necessary. A folder takes precedence over an id of the same name.
 
     Args:
-        model: a folder, `owner/name`, `owner/name@revision`, or the URL of a model's page.
-        weights: False if tokenizer and settings are enough.
+        model: A folder, `owner/name`, `owner/name@revision`, or the URL of a model's page.
+        weights: False if the tokenizer and the settings are enough.
 
     Raises:
-        UsageError: there is no such folder, id or revision.
-        ModelError: the model is gated or has no safetensors, the hub is out of reach, or the download failed.
+        UsageError: There is no such folder, id or revision.
+        ModelError: The model is gated or has no safetensors, the hub is out of reach, or the download failed.
     """
-    text = str(model).strip()
-    # Unlike the methods of `Path`, these two take a name that is too long or forbidden as missing.
+    # Unlike the methods of `Path`, these two functions treat a name that is too long or forbidden as missing.
     if os.path.isdir(model):  # noqa: PTH112
-        folder = _model_in(Path(model), CONFIG_NAME if weights else "tokenizer.json")
-        if weights:
-            refuse_only_pickles(str(folder), (path.name for path in folder.glob("*")))
-    elif os.path.exists(model):  # noqa: PTH110
+        return _resolve_folder(Path(model), weights=weights)
+    if os.path.exists(model):  # noqa: PTH110
         raise UsageError(f"{model} is a file: give the model's whole folder, or its Hugging Face id")
-    elif named := parse_hub_id(text):
-        from peers.models.hub_download import download
 
-        folder = download(named, weights=weights)
-        return LocatedModel(folder, f"{named.repo}@{folder.name}")
-    else:
+    text = str(model).strip()
+    hub_id = parse_hub_id(text)
+    if hub_id is None:
         raise UsageError(f"{text or repr(text)} does not exist: give a folder, or a Hugging Face id as owner/name")
-    found = SNAPSHOT.fullmatch(folder.resolve().as_posix())
-    return LocatedModel(folder, "{}/{}@{}".format(*found.groups()) if found else "")
+
+    from peers.models.hub_download import download
+
+    snapshot = download(hub_id, weights=weights)
+    return LocatedModel(snapshot, f"{hub_id.repo}@{snapshot.name}")
 
 
-def _model_in(folder: Path, needed: str) -> Path:
-    """The folder itself, or else the snapshot or the newest `Trainer` checkpoint in it."""
+def _resolve_folder(path: Path, *, weights: bool) -> LocatedModel:
+    """Return the model in a local folder. It has an origin only if it is a snapshot in the hub's cache."""
+    folder = _find_model_in(path, CONFIG_NAME if weights else "tokenizer.json")
+    if weights:
+        refuse_only_pickles(str(folder), (file.name for file in folder.glob("*")))
+
+    match = SNAPSHOT.fullmatch(folder.resolve().as_posix())
+    if match is None:
+        return LocatedModel(folder, "")
+    owner, name, commit = match.groups()
+    return LocatedModel(folder, f"{owner}/{name}@{commit}")
+
+
+def _find_model_in(folder: Path, needed_file: str) -> Path:
+    """Return the folder itself, or else the cache snapshot or the newest `Trainer` checkpoint inside it."""
     if has_weights(folder):
         return folder
+
     if (folder / "snapshots").is_dir():
         snapshots = list((folder / "snapshots").iterdir())
-        found = snapshot_in(folder, MAIN) or (snapshots[0] if len(snapshots) == 1 else None)
-        if found is None:
-            raise UsageError(f"{folder} has no snapshot of the branch {MAIN}: give a folder in {folder / 'snapshots'}")
-        return found
-    by_step = {
-        int(step): path.parent
-        for path in folder.glob(f"checkpoint-*/{needed}")
-        if (step := path.parent.name.removeprefix("checkpoint-")).isdecimal()
-    }
+        main_snapshot = snapshot_in(folder, MAIN)
+        if main_snapshot is not None:
+            return main_snapshot
+        if len(snapshots) == 1:
+            return snapshots[0]
+        raise UsageError(f"{folder} has no snapshot of the branch {MAIN}: give a folder in {folder / 'snapshots'}")
+
+    by_step: dict[int, Path] = {}
+    for path in folder.glob(f"checkpoint-*/{needed_file}"):
+        step = path.parent.name.removeprefix("checkpoint-")
+        if step.isdecimal():
+            by_step[int(step)] = path.parent
     return by_step[max(by_step)] if by_step else folder

@@ -1,7 +1,7 @@
-"""Maps safetensors files into memory. Their tensors take no memory but the kernel's cache of the files.
+"""Maps safetensors files into memory, so that their tensors take no memory except the kernel's cache of the files.
 
 The library's own mapping counts as memory that may be written, so Linux refuses it for a file larger than the memory.
-Its writer needs all tensors at once, so our writers take only `header_of`.
+The library's writer needs all tensors at once, so our writers use `header_of` and write the data themselves.
 """
 
 import json
@@ -34,28 +34,30 @@ _FLOATS = {name: dtype for dtype, name in DTYPE_NAMES.items() if dtype.is_floati
 _HEADER_SIZE_BYTES = 8
 _NO_RESERVE = 0x4000 if sys.platform == "linux" else 0
 """MAP_NORESERVE, which Python names from 3.13 on."""
-_FILES = WeakValueDictionary[int, mmap.mmap]()
-"""By address. A file stays mapped for as long as one of its tensors lives."""
+_MAPPINGS = WeakValueDictionary[int, mmap.mmap]()
+"""The mapped files by address. A file stays mapped for as long as one of its tensors lives."""
 
 
 def mapped_tensors(path: Path) -> dict[str, Tensor]:
-    """A file's tensors by name. Writing to them leaves the file as it is. Raises ModelError."""
+    """Return a file's tensors by name. Writing to them leaves the file as it is. Raises ModelError."""
     try:
-        with safe_open(path, "pt", backend="pread") as checked, path.open("rb") as file:
+        with safe_open(path, "pt", backend="pread") as validated, path.open("rb") as file:
             data = mmap.mmap(file.fileno(), 0, flags=mmap.MAP_PRIVATE | _NO_RESERVE)
             bytes_N = torch.frombuffer(data, dtype=torch.uint8)
-            _FILES[bytes_N.data_ptr()] = data
-            first = _HEADER_SIZE_BYTES + int.from_bytes(data[:_HEADER_SIZE_BYTES], "little")
-            header = json.loads(data[_HEADER_SIZE_BYTES:first])
+            _MAPPINGS[bytes_N.data_ptr()] = data
+            data_offset = _HEADER_SIZE_BYTES + int.from_bytes(data[:_HEADER_SIZE_BYTES], "little")
+            header = json.loads(data[_HEADER_SIZE_BYTES:data_offset])
+
             tensors: dict[str, Tensor] = {}
-            for name in checked.keys():  # noqa: SIM118
-                dtype, (begin, end) = _FLOATS.get(header[name]["dtype"]), header[name]["data_offsets"]
-                if dtype is None or begin == end or (first + begin) % dtype.itemsize:
-                    tensors[name] = checked.get_tensor(name)
+            for name in validated.keys():  # noqa: SIM118
+                dtype = _FLOATS.get(header[name]["dtype"])
+                begin, end = header[name]["data_offsets"]
+                offset = data_offset + begin
+                # Only floating-point tensors that are aligned and not empty are mapped. The others are read.
+                if dtype is None or begin == end or offset % dtype.itemsize:
+                    tensors[name] = validated.get_tensor(name)
                 else:
-                    flat = torch.frombuffer(
-                        data, dtype=dtype, count=(end - begin) // dtype.itemsize, offset=first + begin
-                    )
+                    flat = torch.frombuffer(data, dtype=dtype, count=(end - begin) // dtype.itemsize, offset=offset)
                     tensors[name] = flat.view(header[name]["shape"])
     except (SafetensorError, OSError) as error:
         raise ModelError(f"{path} is damaged ({error}): delete it, and get it again") from None
@@ -63,26 +65,34 @@ def mapped_tensors(path: Path) -> dict[str, Tensor]:
 
 
 def forget_pages(tensor: Tensor) -> None:
-    """Takes an unchanged tensor's pages out of this process, if it is mapped. The next use reads them again."""
-    if not _FILES or tensor.device.type != "cpu" or not tensor.is_contiguous():
+    """Drop an unchanged tensor's pages from this process, if it is mapped. The next use reads them again."""
+    if not _MAPPINGS or tensor.device.type != "cpu" or not tensor.is_contiguous():
         return
-    for address, data in list(_FILES.items()):
-        if 0 <= (begin := tensor.data_ptr() - address) < len(data):
-            before = begin % mmap.PAGESIZE
-            data.madvise(mmap.MADV_DONTNEED, begin - before, before + tensor.nbytes)
+    for address, data in list(_MAPPINGS.items()):
+        offset = tensor.data_ptr() - address
+        if 0 <= offset < len(data):
+            offset_in_page = offset % mmap.PAGESIZE
+            data.madvise(mmap.MADV_DONTNEED, offset - offset_in_page, offset_in_page + tensor.nbytes)
 
 
 def header_of(tensors: Mapping[str, Tensor], metadata: dict[str, str]) -> tuple[bytes, dict[str, int]]:
-    """The beginning of a file, and each tensor's first byte after it, in the file's order."""
+    """Return the header of a safetensors file, and each tensor's offset after that header, in the file's order."""
+    dtype_order = list(DTYPE_NAMES)
+    keys = sorted(tensors, key=lambda key: (dtype_order.index(tensors[key].dtype), key))
+
     fields: dict[str, object] = {"__metadata__": metadata}
-    starts, end = dict[str, int](), 0
-    for key in sorted(tensors, key=lambda key: (list(DTYPE_NAMES).index(tensors[key].dtype), key)):
-        starts[key], end = end, end + tensors[key].nbytes
+    offsets: dict[str, int] = {}
+    offset = 0
+    for key in keys:
+        tensor = tensors[key]
+        offsets[key] = offset
         fields[key] = {
-            "dtype": DTYPE_NAMES[tensors[key].dtype],
-            "shape": list(tensors[key].shape),
-            "data_offsets": [starts[key], end],
+            "dtype": DTYPE_NAMES[tensor.dtype],
+            "shape": list(tensor.shape),
+            "data_offsets": [offset, offset + tensor.nbytes],
         }
+        offset += tensor.nbytes
+
     text = json.dumps(fields, separators=(",", ":"), ensure_ascii=False).encode()
     text += b" " * (-len(text) % _HEADER_SIZE_BYTES)
-    return len(text).to_bytes(_HEADER_SIZE_BYTES, "little") + text, starts
+    return len(text).to_bytes(_HEADER_SIZE_BYTES, "little") + text, offsets

@@ -1,7 +1,7 @@
-"""Makes models from a charter: any causal LM that `transformers` can build, and its flat vector.
+"""Builds a charter's model, which is any causal LM that `transformers` knows, and a new run's initial weights.
 
-Weights are read and written as safetensors only. The flat vector holds the floating-point parameters in the order of
-their names (swarm.vector.flatten).
+A *base* is the model's flat float32 vector. It holds the floating-point parameters in the order of their names
+(`swarm.vector.flatten`). Weights are read and written as safetensors only.
 """
 
 import json
@@ -43,76 +43,78 @@ from swarm.vector.grid import Grid, Readable, Vector
 from swarm.vector.stored import StoredVector
 
 PIECE_ELEMENTS = 2**22
-"""So much of a tensor is checked at once."""
+"""The number of elements of a tensor that are checked at once."""
 _QUICK_ELEMENTS = 2**26
-"""Work on fewer elements is over before anybody asks for progress."""
+"""Work on fewer elements is so quick that it reports no progress."""
 
 Say = Callable[[str], None]
-"""Gets the current work."""
+"""A function that reports the current work to the user."""
 AllocateBase = Callable[[int], Vector]
-"""Gives room for a base of so many elements, such as `InitialStateWriter.room`."""
+"""A function that returns the memory for a base of the given length, in a file or in the process."""
 IN_MEMORY: AllocateBase = partial(np.empty, dtype=np.float32)
 _EXPERTS_NAME = "tapestry"
-_MATRICES = ("gate_up_proj", "up_proj", "down_proj")
-_ROW_BYTES = 16
-"""`grouped_mm` takes only rows of a multiple of these."""
+_EXPERT_MATRICES = ("gate_up_proj", "up_proj", "down_proj")
+_ROW_ALIGNMENT_BYTES = 16
+"""`grouped_mm` takes only rows whose size is a multiple of this."""
 
 
 def quiet(text: str) -> None:
-    """The default for `Say`."""
+    """Report nothing. This is the default `Say`."""
 
 
 @dataclass(frozen=True)
 class InitialState:
-    """A charter's data about its model, with the base itself."""
+    """A run's initial weights, with the figures about them that its charter records."""
 
     base: np.ndarray
-    """Float32 [N]."""
+    """The weights, as float32 [N]."""
     parameters: int
     schema_digest: str
     state_digest: str
 
 
 def build(config_json: str, seed: int = 0) -> PreTrainedModel:
-    """A causal LM with fresh weights, whose parameters are the run's vector. Raises ModelError."""
+    """Build a causal LM with fresh weights, whose parameters are exactly the run's vector. Raises ModelError."""
     return with_shared_bias(build_to_train(config_json, seed))
 
 
 def with_shared_bias(model: Any) -> Any:
-    """Makes frozen parameters of the routers' biases, if the config says that they are in the vector.
+    """Turn the routers' biases into frozen parameters if the config puts them in the vector, and return the model.
 
-    A model that trains keeps them as buffers, because FSDP would round a parameter to 16 bits.
+    A model that trains keeps them as buffers instead, because FSDP would round a parameter to 16 bits.
     """
-    for slot in router_biases(model).values() if getattr(model.config, SHARES_BIAS, None) is True else ():
-        setattr(slot.module, slot.attribute, nn.Parameter(slot.tensor, requires_grad=False))
+    if getattr(model.config, SHARES_BIAS, None) is True:
+        for slot in router_biases(model).values():
+            setattr(slot.module, slot.attribute, nn.Parameter(slot.tensor, requires_grad=False))
     return model
 
 
 def build_to_train(config_json: str, seed: int = 0) -> PreTrainedModel:
-    """A causal LM with fresh weights from a `transformers` config.
+    """Build a causal LM with fresh weights from a `transformers` config, with the routers' biases as buffers.
 
     Raises:
         ModelError: transformers refuses the config.
     """
     transformers_logging.set_verbosity_error()
     try:
-        fields = json.loads(config_json, object_hook=_special_float)
+        fields = json.loads(config_json, object_hook=_decode_special_float)
         model_type = fields.pop("model_type")
     except (ValueError, KeyError, AttributeError, TypeError):
         raise ModelError("the model config must be a JSON object with a model_type, such as llama") from None
     if not isinstance(model_type, str) or model_type not in CONFIG_MAPPING:  # its own message lists 600 types
         raise ModelError(f"transformers refuses the model config: it knows no model_type {model_type!r}")
+
     torch.manual_seed(seed)
     try:
         config = AutoConfig.for_model(model_type, **fields)
         model = new_causal_lm(config, torch.float32)
-    except Exception as error:  # noqa: BLE001
+    except Exception as error:  # noqa: BLE001 - transformers has no base class for its refusals
         if sys.flags.optimize > 1:
             raise ModelError("transformers needs docstrings, which python -OO removes: use -O instead") from None
-        # transformers has no base class for its refusals: KeyError, TypeError, ValueError, its own and torch's
         raise ModelError(f"transformers refuses the model config: {first_line(error)}") from None
     if model.get_input_embeddings().weight.shape[0] < BYTE_VALUES:
         raise ModelError(f"the built-in trainer's tokens are bytes: give the config vocab_size {BYTE_VALUES} or more")
+
     attend_without_mask(model)
     cast_experts(model)
     return model
@@ -121,8 +123,9 @@ def build_to_train(config_json: str, seed: int = 0) -> PreTrainedModel:
 def initial_state(
     config_json: str, seed: int, outer: Outer, reduce: Reduce, allocate: AllocateBase = IN_MEMORY, say: Say = quiet
 ) -> InitialState:
-    """State 0 of a new run: the weights of `build`. Raises ModelError, or as `room`."""
-    outline = Outline(weightless()(partial(build, config_json)))
+    """Return the initial state with the random weights of `build`. Raises ModelError, or what `allocate` raises."""
+    with weightless():
+        outline = Outline(partial(build, config_json))
     base_N, take = new_base(outline.parameters, allocate, say)
     outline.fill(partial(build, config_json, seed), take)
     return state_from(base_N, outline.parameters, outer, reduce, say)
@@ -135,22 +138,28 @@ def state_of(
     allocate: AllocateBase = IN_MEMORY,
     say: Say = quiet,
 ) -> InitialState:
-    """State 0 from a copy of some tensors. Raises ModelError, or as `room`."""
+    """Return the initial state with a copy of these tensors. Raises ModelError, or what `allocate` raises."""
     base_N, take = new_base(named, allocate, say)
     for name, tensor in named.items():
         take(name, tensor.detach())
     return state_from(base_N, named, outer, reduce, say)
 
 
-def new_base(named: Mapping[str, torch.Tensor], room: AllocateBase, say: Say) -> tuple[Vector, Take]:
-    """A base for tensors of these names and shapes, and a function that moves each to its place in there."""
-    base_N = room(elements(schema(named.items())))
-    at = {place.name: slice(place.start, place.stop) for place in tensor_spans(named)}
-    done = progress_reporter(say, "making the first weights", base_N.size)
+def new_base(named: Mapping[str, torch.Tensor], allocate: AllocateBase, say: Say) -> tuple[Vector, Take]:
+    """Allocate a base for tensors of these names and shapes.
+
+    Returns:
+        The base, and a function that copies a named tensor into it and returns the view of that copy.
+    """
+    base_N = allocate(elements(schema(named.items())))
+    slices = {span.name: slice(span.start, span.stop) for span in tensor_spans(named)}
+    count_done = progress_reporter(say, "making the first weights", base_N.size)
 
     def take(name: str, tensor: torch.Tensor) -> torch.Tensor:
-        done(tensor.numel())
-        return torch.from_numpy(base_N[at[name]]).view(tensor.shape).copy_(tensor) if name in at else tensor
+        count_done(tensor.numel())
+        if name not in slices:
+            return tensor
+        return torch.from_numpy(base_N[slices[name]]).view(tensor.shape).copy_(tensor)
 
     return base_N, take
 
@@ -158,52 +167,56 @@ def new_base(named: Mapping[str, torch.Tensor], room: AllocateBase, say: Say) ->
 def state_from(
     base_N: Vector, named: Mapping[str, torch.Tensor], outer: Outer, reduce: Reduce, say: Say
 ) -> InitialState:
-    """State 0 from a base that holds these tensors. Raises ModelError."""
+    """Return the initial state for a base that already holds these tensors. Raises ModelError."""
     return InitialState(
-        base_N, base_N.size, schema_digest(schema(named.items())), initial_state_digest(base_N, outer, reduce, say)
+        base=base_N,
+        parameters=base_N.size,
+        schema_digest=schema_digest(schema(named.items())),
+        state_digest=initial_state_digest(base_N, outer, reduce, say),
     )
 
 
 def vector_parameters(model: torch.nn.Module) -> dict[str, torch.Tensor]:
-    """The parameters in the flat vector: the adapter's if the model has one, and else all."""
+    """Return the parameters in the flat vector: the adapter's if the model has one, and otherwise all."""
     return trained_parameters(model) if hasattr(model, "peft_config") else named_parameters(model)
 
 
 def load_vector(model: PreTrainedModel, vector_N: Readable) -> None:
-    """Puts a flat base into a model. Raises ValueError if the base is another model's."""
+    """Copy a flat base into a model. Raises ValueError if the base is another model's."""
     scatter(vector_N, vector_parameters(model))
 
 
 def progress_reporter(say: Say, work: str, total_elements: int) -> Callable[[int], None]:
-    """A function that counts the elements that are done, and says their share."""
-    count = 0
+    """Return a function that counts finished elements, and reports their share unless the work is quick."""
+    done_elements = 0
 
-    def done(more: int) -> None:
-        nonlocal count
-        count += more
+    def count_done(new_elements: int) -> None:
+        nonlocal done_elements
+        done_elements += new_elements
         if total_elements > _QUICK_ELEMENTS:
-            say(f"{work}: {min(count / total_elements, 1):.0%}")
+            say(f"{work}: {min(done_elements / total_elements, 1):.0%}")
 
-    return done
+    return count_done
 
 
 def initial_state_digest(base_N: Readable, outer: Outer, reduce: Reduce, say: Say = quiet) -> str:
-    """The digest, in hex, of a base with an outer optimizer that has made no step.
+    """Return the digest, in hex, of a base together with an outer optimizer that has made no step.
 
     Raises:
-        ModelError: the base holds a NaN or an infinity.
+        ModelError: The base holds a NaN or an infinity.
     """
     grid = Grid(base_N.size, reduce.chunk_elements)
-    zeros = [StoredVector.zeros(grid, dtype=dtype) for dtype in outer_rule(outer).dtypes[1:]]
-    return state_digest(grid, _Checked(base_N, progress_reporter(say, "hashing state 0", base_N.size)), zeros).hex()
+    optimizer_state = [StoredVector.zeros(grid, dtype=dtype) for dtype in outer_rule(outer).dtypes[1:]]
+    checked_N = _CheckedBase(base_N, progress_reporter(say, "hashing the initial weights", base_N.size))
+    return state_digest(grid, checked_N, optimizer_state).hex()
 
 
 @dataclass(frozen=True)
-class _Checked:
-    """A base whose slices are checked and counted on their way to the digest: a large one is read from the disk."""
+class _CheckedBase:
+    """A base whose slices are checked and counted on their way to the digest, so a large one is read only once."""
 
     base_N: Readable
-    done: Callable[[int], None]
+    count_done: Callable[[int], None]
 
     @property
     def size(self) -> int:
@@ -213,42 +226,44 @@ class _Checked:
         values_n = self.base_N[part]
         if not np.isfinite(values_n).all():
             raise ModelError("the initial weights hold a NaN or an infinity")
-        self.done(values_n.size)
+        self.count_done(values_n.size)
         return values_n
 
 
-def _special_float(fields: dict[str, Any]) -> Any:
-    """JSON has no infinity, so `transformers` writes {"__float__": "Infinity"}."""
+def _decode_special_float(fields: dict[str, Any]) -> Any:
+    """Decode {"__float__": "Infinity"}, which `transformers` writes because JSON has no infinity."""
     return float(fields["__float__"]) if fields.keys() == {"__float__"} else fields
 
 
 def cast_experts(model: Any) -> None:
-    """Makes a model's experts, if it has any, compute in autocast's precision. Saved configs do not show it.
+    """Make a model's experts, if it has any, compute in autocast's precision. Saved configs do not show the change.
 
     `transformers` multiplies all experts at once with `grouped_mm`, which autocast does not know.
     """
     config = model.config.get_text_config()
     # Whenever gradients are needed, "auto" also chooses `grouped_mm`.
     if config._experts_implementation in ("auto", "grouped_mm"):
-        model.set_experts_implementation({"" if config is model.config else "text_config": _EXPERTS_NAME})
+        config_key = "" if config is model.config else "text_config"
+        model.set_experts_implementation({config_key: _EXPERTS_NAME})
 
 
-class _Cast:
-    """Experts whose matrices have another type."""
+class _CastExperts:
+    """A proxy for a module of experts that casts its matrices to another type as they are read."""
 
     def __init__(self, experts: nn.Module, dtype: torch.dtype) -> None:
         self._experts = experts
         self._dtype = dtype
 
     def __getattr__(self, name: str) -> Any:
-        found = getattr(self._experts, name)
-        return found.to(self._dtype) if name in _MATRICES else found
+        value = getattr(self._experts, name)
+        return value.to(self._dtype) if name in _EXPERT_MATRICES else value
 
 
 def _experts_forward(experts: Any, *arguments: Any, **named: Any) -> Tensor:
     dtype = product_dtype(experts.down_proj)
-    fits = all(size * dtype.itemsize % _ROW_BYTES == 0 for size in experts.down_proj.shape[1:])
-    return grouped_mm_experts_forward(_Cast(experts, dtype) if fits else experts, *arguments, **named)  # pyright: ignore[reportArgumentType]
+    is_aligned = all(size * dtype.itemsize % _ROW_ALIGNMENT_BYTES == 0 for size in experts.down_proj.shape[1:])
+    module: Any = _CastExperts(experts, dtype) if is_aligned else experts
+    return grouped_mm_experts_forward(module, *arguments, **named)
 
 
 ExpertsInterface.register(_EXPERTS_NAME, _experts_forward)

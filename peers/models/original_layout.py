@@ -27,7 +27,7 @@ _NAMES_KEY = "language_model_tensors"
 StoredNames = dict[str, list[tuple[str, str | None]]]
 """For each name in a model, its names in files, each with the pattern of the rule that converts it, if any."""
 ToStored = Callable[[dict[str, Tensor]], dict[str, Tensor]]
-"""Converts some of a model's tensors into the tensors of its files."""
+"""A function that converts some of a model's tensors into the tensors of its files."""
 
 
 @dataclass(frozen=True)
@@ -40,7 +40,7 @@ class OriginalLayout:
     """Its other tensors, such as the vision tower's."""
 
     def converter(self, model: Any) -> ToStored:
-        """Returns the function that gives a language model's tensors the checkpoint's names and shapes."""
+        """Return the function that gives a language model's tensors the checkpoint's names and shapes."""
         match_stored_names(model, self.trained_names)
 
         def stored_name(name: str) -> str:
@@ -55,22 +55,23 @@ class OriginalLayout:
         return to_stored
 
     def encode(self) -> bytes:
-        """Returns the content of the file that `read_layout` reads."""
+        """Return the content of the file that `read_layout` reads."""
         header, starts = header_of(self.untrained, {_NAMES_KEY: json.dumps(sorted(self.trained_names))})
         data = (self.untrained[name].flatten().view(torch.uint8).numpy().data for name in starts)
         return b"".join([header, *data])
 
 
 def layout_of(model: Any, stored: Mapping[str, Tensor]) -> OriginalLayout:
-    """Splits a checkpoint's tensors into those that a language model loads, and the rest."""
+    """Split a checkpoint's tensors into those that a language model loads, and the rest."""
     known = model.state_dict()
     groups = match_stored_names(model, stored)
-    trained = frozenset(name for target in groups.keys() & known.keys() for name, _ in groups[target])
+    loaded_targets = groups.keys() & known.keys()
+    trained = frozenset(name for target in loaded_targets for name, _ in groups[target])
     return OriginalLayout(trained, {name: tensor for name, tensor in stored.items() if name not in trained})
 
 
 def read_layout(files: Path | None) -> OriginalLayout | None:
-    """Returns the layout among a run's verified model files, or None if there is none.
+    """Return the layout among a run's verified model files, or None if there is none.
 
     Runs of release 0.10 have none, because they kept only the language model.
 
@@ -90,7 +91,7 @@ def read_layout(files: Path | None) -> OriginalLayout | None:
 
 
 def match_stored_names(model: Any, names: Iterable[str]) -> StoredNames:
-    """Matches a checkpoint's tensor names with a model's. A name without a match stands for itself.
+    """Match a checkpoint's tensor names with a model's. A name without a match stands for itself.
 
     As after `from_pretrained`, the model then remembers the rules that were needed, and reverts those when it is saved.
     """
@@ -98,11 +99,13 @@ def match_stored_names(model: Any, names: Iterable[str]) -> StoredNames:
     rules = get_model_conversion_mapping(model)
     renamings = [rule for rule in rules if isinstance(rule, loading.WeightRenaming)]
     converters = [rule for rule in rules if isinstance(rule, loading.WeightConverter)]
+
     groups: StoredNames = defaultdict(list)
     for name in sorted(names, key=loading.dot_natural_key):
         target, pattern = loading.rename_source_key(name, renamings, converters, model.base_model_prefix, known)
         if target not in known:
-            target, pattern = name, None
+            target = name
+            pattern = None
         groups[target].append((name, pattern))
     model._weight_conversions = [rule for rule in rules if rule.was_used()]
     return groups

@@ -1,9 +1,9 @@
-"""Lets `transformers` make or load a model that is larger than the memory, one parameter at a time.
+"""Lets `transformers` build or load a model that is larger than the memory, one parameter at a time.
 
-    outline = Outline(make_without_weights)     # names and shapes
-    model = outline.fill(make, take)            # `take` gets each parameter at once, and says where it lies from now on
+    outline = Outline(make_without_weights)     # learns names and shapes
+    model = outline.fill(make, take)            # `take` gets each parameter as it appears, and moves it elsewhere
 
-The library still draws every random number and converts every tensor by itself. So the bits are those of its own model.
+The library still draws every random number and converts every tensor itself, so the result matches its own bit for bit.
 """
 
 from collections import Counter
@@ -18,12 +18,12 @@ from swarm.node.lifecycle.heap import return_freed
 from swarm.vector.flatten import named_parameters, schema
 
 Take = Callable[[str, Tensor], Tensor]
-"""Gets a parameter's name and data, and returns its new data. It may get a name again."""
+"""A function that gets a parameter's name and data, and returns its new data. It may get the same name again."""
 
 
 @contextmanager
 def weightless() -> Generator[None]:
-    """Modules made in this context have floating-point parameters without memory. Buffers are made as usual."""
+    """Give modules built in this context floating-point parameters on the meta device. Buffers are made as usual."""
     register = nn.Module.register_parameter
 
     def without_memory(self: nn.Module, name: str, param: nn.Parameter | None) -> None:
@@ -39,55 +39,70 @@ def weightless() -> Generator[None]:
 
 
 class Outline:
-    """A model without weights. A module has no name while it is made, so modules are known by their order."""
+    """A model without weights, which can name the parameters of a second, real model while that is being built.
+
+    A module has no name during its construction, so modules are identified by the order in which they register their
+    first parameter.
+
+    Attributes:
+        model: The model without weights.
+        parameters: Its parameters by name.
+        tied: The names of those that several modules share.
+    """
 
     def __init__(self, make: Callable[[], Any]) -> None:
         order: dict[nn.Module, int] = {}
 
-        def note(module: nn.Module, *_: object) -> None:
+        def note_module(module: nn.Module, *_: object) -> None:
             order.setdefault(module, len(order))
 
-        with register_module_parameter_registration_hook(note):
+        with register_module_parameter_registration_hook(note_module):
             self.model = make()
         self.parameters = named_parameters(self.model)
-        uses = Counter(id(each) for _, each in self.model.named_parameters(remove_duplicate=False))
-        self.tied = {name for name, each in self.parameters.items() if uses[id(each)] > 1}
+        uses = Counter(id(parameter) for _, parameter in self.model.named_parameters(remove_duplicate=False))
+        self.tied = {name for name, parameter in self.parameters.items() if uses[id(parameter)] > 1}
+
         self._names: dict[tuple[int, str], str] = {}
+        """Each parameter's full name, by its module's number and its attribute."""
         for name in self.parameters:
             path, _, attribute = name.rpartition(".")
-            self._names[order.get(self.model.get_submodule(path), -1), attribute] = name
+            module_number = order.get(self.model.get_submodule(path), -1)
+            self._names[module_number, attribute] = name
 
     def fill(self, make: Callable[[], Any], take: Take) -> Any:
-        """The model that `make` gives, after `take` has had each of its parameters.
+        """Build a model with `make`, pass each of its parameters through `take`, and return it.
 
         Raises:
-            ValueError: that model has other parameters than the outline.
+            ValueError: That model has other parameters than the outline.
         """
         order: dict[nn.Module, int] = {}
-        taken: dict[str, int] = {}
-        """For each name, the address of its data."""
+        addresses: dict[str, int] = {}  # of the data that `take` has returned, by name
 
-        def give(name: str, parameter: Tensor) -> None:
-            if taken.get(name) != parameter.data_ptr():
+        def hand_over(name: str, parameter: Tensor) -> None:
+            if addresses.get(name) != parameter.data_ptr():
                 parameter.data = take(name, parameter.data)
-                taken[name] = parameter.data_ptr()
+                addresses[name] = parameter.data_ptr()
                 return_freed(parameter.nbytes)
 
-        def at_once(module: nn.Module, attribute: str, parameter: Tensor) -> None:
-            name = self._names.get((order.setdefault(module, len(order)), attribute))
+        def on_registration(module: nn.Module, attribute: str, parameter: Tensor) -> None:
+            module_number = order.setdefault(module, len(order))
+            name = self._names.get((module_number, attribute))
             if name is not None and not parameter.is_meta and parameter.shape == self.parameters[name].shape:
-                give(name, parameter)
+                hand_over(name, parameter)
 
-        with register_module_parameter_registration_hook(at_once):
+        with register_module_parameter_registration_hook(on_registration):
             model = make()
         named = named_parameters(model)
-        if odd := set(schema(named.items())) ^ set(schema(self.parameters.items())):
-            raise ValueError(f"they differ in {min(odd)[0]}")
-        # Some models copy their modules, or replace a parameter's data. Such data may still lie in another's place.
-        late = {name: each for name, each in named.items() if taken.get(name) != each.data_ptr()}
-        for each in late.values():
-            if each.data_ptr() in taken.values():
-                each.data = each.data.clone()
-        for name, each in late.items():
-            give(name, each)
+        differences = set(schema(named.items())) ^ set(schema(self.parameters.items()))
+        if differences:
+            raise ValueError(f"they differ in {min(differences)[0]}")
+
+        # Some models copy their modules, or replace a parameter's data, so those parameters are handed over now. Their
+        # data may still be in another parameter's place, and is copied before anything overwrites it.
+        late = {name: parameter for name, parameter in named.items() if addresses.get(name) != parameter.data_ptr()}
+        for parameter in late.values():
+            if parameter.data_ptr() in addresses.values():
+                parameter.data = parameter.data.clone()
+        for name, parameter in late.items():
+            hand_over(name, parameter)
         return model

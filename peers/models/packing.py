@@ -1,4 +1,4 @@
-"""Packed text for the built-in trainer, and attention that stays inside documents."""
+"""Opens packed text for the built-in trainer, and wraps losses so that attention stays inside documents."""
 
 import inspect
 from collections.abc import Sequence
@@ -20,30 +20,39 @@ _NO_TOKEN = -1
 
 
 class PackedText:
-    """Some shards of one corpus."""
+    """Some shards of one tokenized corpus."""
 
     def __init__(self, folder: Path, shards: Sequence[Path] | None = None) -> None:
-        """Takes all shards of the folder, or those with these paths. Raises UsageError or DataError for no corpus."""
+        """Open all shards of a corpus folder, or only those given. Raises UsageError or DataError if it is none."""
         corpus = read_manifest(folder)
         self.shards = [folder / shard.name for shard in corpus.shards] if shards is None else list(shards)
         self.tokenizer = folder / TOKENIZER_FOLDER
         self.tokenizer_digest = corpus.tokenizer
-        self.boundary = corpus.boundary if corpus.tokenizer else _NO_TOKEN if corpus.conversations else None
-        """For `within_documents`; None if attention is not limited. Where tokens are bytes, line ends limit nothing."""
         self.digest = corpus.digest
 
+        self.boundary: int | None = None
+        """The argument for `within_documents`, or None if attention is not limited."""
+        if corpus.tokenizer:
+            self.boundary = corpus.boundary
+        elif corpus.conversations:
+            # Where tokens are bytes, line ends limit nothing. Only the marked beginnings of conversations do.
+            self.boundary = _NO_TOKEN
+
     def begins_with(self, token: int | None) -> bool | None:
-        """Whether this is the first token of the plain text; None if there are only conversations. Raises DataError."""
-        first = next((shard for shard in map(Shard, sorted(self.shards)) if not shard.has_conversations), None)
-        return None if first is None else first.tokens_T[:1].tolist() == [token]
+        """Return whether the plain text begins with this token, or None if there is none. Raises DataError."""
+        for path in sorted(self.shards):
+            shard = Shard(path)
+            if not shard.has_conversations:
+                return shard.tokens_T[:1].tolist() == [token]
+        return None
 
 
 def packed_among(files: Sequence[DataFile]) -> PackedText | None:
-    """The packed text, if the files are all shards of one corpus; None otherwise.
+    """Return the files as packed text if they are all shards of one corpus, and otherwise None.
 
     Raises:
-        UsageError: the shards lie in no corpus.
-        DataError: the manifest cannot be read.
+        UsageError: The shards belong to no corpus.
+        DataError: The manifest cannot be read.
     """
     folders = {Path(file.name).parent for file in files}
     if len(folders) != 1 or any(format_of(file.name) != Format(FileKind.TOKENS) for file in files):
@@ -52,37 +61,43 @@ def packed_among(files: Sequence[DataFile]) -> PackedText | None:
 
 
 def within_documents(model: Any, loss: Loss, boundary: int, bos: int | None = None) -> Loss:
-    """Limits the loss's attention to documents, if the model takes `position_ids`."""
+    """Return a loss whose attention stays inside documents, or `loss` itself if the model takes no `position_ids`."""
     if "position_ids" not in inspect.signature(model.forward).parameters:
         return loss
 
-    def within(model: Any, tokens_BL: Tensor) -> Any:
+    def loss_within_documents(model: Any, tokens_BL: Tensor) -> Any:
         return loss(model, tokens_BL, positions(tokens_BL[:, :-1], boundary, bos))
 
-    return within
+    return loss_within_documents
 
 
 def after_bos(loss: Loss, bos: int) -> Loss:
-    """Begins every sequence with BOS, also inside a document: models that were trained with it fail without it.
+    """Return a loss that replaces each sequence's first token by BOS, since models trained with it fail without it.
 
-    Conversations stay as their chat template wrote them.
+    That includes sequences which begin inside a document. Conversations stay as their chat template wrote them.
     """
 
-    def begun(model: Any, tokens_BL: Tensor) -> Any:
-        tokens_BL, first_B = tokens_BL.clone(), tokens_BL[:, 0]
-        # No target is lost: the sequence before this one predicts that token.
+    def loss_after_bos(model: Any, tokens_BL: Tensor) -> Any:
+        first_B = tokens_BL[:, 0]
+        tokens_BL = tokens_BL.clone()
+        # No target is lost, because the sequence before this one predicts the replaced token.
         tokens_BL[:, 0] = first_B.masked_fill(~begins_document(first_B), bos)
         return loss(model, tokens_BL)
 
-    return begun
+    return loss_after_bos
 
 
 def positions(tokens_BL: Tensor, boundary: int, bos: int | None = None) -> Tensor:
-    """The place of each token in its document. With these places, `transformers` keeps attention inside documents."""
-    places_BL = torch.arange(tokens_BL.shape[1], device=tokens_BL.device).expand_as(tokens_BL)
-    begins_BL = torch.zeros_like(places_BL)
-    # Where one token is both BOS and boundary, a document begins at it instead of after it.
-    in_text_BL = (tokens_BL[:, 1:] if bos == boundary else tokens_BL[:, :-1]) == boundary
-    marked_BL = begins_document(tokens_BL)
-    begins_BL[:, 1:] = places_BL[:, 1:] * torch.where(marked_BL[:, :1], marked_BL[:, 1:], in_text_BL)
-    return places_BL - begins_BL.cummax(1).values
+    """Return each token's position in its document. Given these, `transformers` keeps attention inside documents."""
+    indices_BL = torch.arange(tokens_BL.shape[1], device=tokens_BL.device).expand_as(tokens_BL)
+    starts_BL = torch.zeros_like(indices_BL)
+
+    # In plain text, a document begins after a boundary, or at it where one token is both BOS and boundary.
+    deciding_tokens_BL = tokens_BL[:, 1:] if bos == boundary else tokens_BL[:, :-1]
+    begins_in_text_BL = deciding_tokens_BL == boundary
+    # A sequence of conversations begins with a marked token, and only such marks begin its documents.
+    is_marked_BL = begins_document(tokens_BL)
+    begins_BL = torch.where(is_marked_BL[:, :1], is_marked_BL[:, 1:], begins_in_text_BL)
+
+    starts_BL[:, 1:] = indices_BL[:, 1:] * begins_BL
+    return indices_BL - starts_BL.cummax(1).values

@@ -1,6 +1,7 @@
 """Loads configs, models and tokenizers with `transformers`, from local files and with its built-in code only.
 
-A model's files may come from a stranger. `swarm.runtime.hub_code` explains how they could make `transformers` run other code.
+A model's files may come from a stranger, and `swarm.runtime.hub_code` explains how they could make `transformers` run
+other code.
 """
 
 from contextlib import suppress
@@ -22,7 +23,7 @@ _BUILT_IN_EXPERTS = ("eager", "auto", "grouped_mm", "batched_mm")
 
 
 def load_config(folder: Path | str) -> Any:
-    """Returns the config of a model folder."""
+    """Return the config of a model folder."""
     config = AutoConfig.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
     config.update(head_settings(Path(folder), config.model_type))
     drop_hub_kernels(config)
@@ -30,14 +31,14 @@ def load_config(folder: Path | str) -> Any:
 
 
 def lacks_causal_lm(model_type: str) -> bool:
-    """Returns whether `transformers` knows a type of model, but cannot build a causal LM of it."""
+    """Return whether `transformers` knows a type of model, but cannot build a causal LM of it."""
     if model_type not in CONFIG_MAPPING or model_type in IMAGE_TEXT_TYPES:
         return False
     return CONFIG_MAPPING[model_type] not in MODEL_FOR_CAUSAL_LM_MAPPING
 
 
 def head_settings(folder: Path, model_type: str) -> dict[str, Any]:
-    """Returns the config fields that give a model a separate head, if its checkpoint has one despite its config.
+    """Return the config fields that give a model a separate head, if its checkpoint has one despite its config.
 
     A `mistral3` config ties the head to the embeddings unless it says otherwise. `from_pretrained` unties them when it
     finds both tensors, but peers build their model from the config alone.
@@ -57,7 +58,7 @@ def _auto_class(config: Any) -> Any:
 
 
 def drop_hub_kernels(config: Any) -> None:
-    """Resets any choice of attention or experts that needs a Hub kernel. The defaults compute the same function."""
+    """Reset any choice of attention or experts that needs a Hub kernel. The defaults compute the same function."""
     if config._attn_implementation not in _BUILT_IN_ATTENTION:
         config._attn_implementation_internal = None
     if config._experts_implementation not in _BUILT_IN_EXPERTS:
@@ -69,14 +70,14 @@ def drop_hub_kernels(config: Any) -> None:
 
 
 def new_causal_lm(config: Any, dtype: torch.dtype | None = None) -> Any:
-    """Returns a causal LM with fresh weights, by default in the config's dtype."""
+    """Return a causal LM with fresh weights, by default in the config's dtype."""
     drop_hub_kernels(config)
     precision = {} if dtype is None else {"dtype": dtype}
     return _auto_class(config).from_config(config, trust_remote_code=False, **precision)
 
 
 def load_causal_lm(folder: Path | str) -> tuple[Any, dict[str, Any]]:
-    """Returns a folder's causal LM in float32, and the report of `transformers` on missing and unexpected weights."""
+    """Return a folder's causal LM in float32, and the report of `transformers` on missing and unexpected weights."""
     # An adapter's folder has no config. transformers then loads the base model that the adapter names.
     config = load_config(folder) if Path(folder, CONFIG_NAME).is_file() else None
     return _auto_class(config).from_pretrained(
@@ -92,5 +93,5 @@ def load_causal_lm(folder: Path | str) -> tuple[Any, dict[str, Any]]:
 
 
 def load_tokenizer(folder: Path | str) -> Any:
-    """Returns the tokenizer of a model folder."""
+    """Return the tokenizer of a model folder."""
     return AutoTokenizer.from_pretrained(folder, local_files_only=True, trust_remote_code=False)

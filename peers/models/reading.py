@@ -26,69 +26,76 @@ Encode = Callable[[bytes], Sequence[int]]
 
 @dataclass(frozen=True)
 class Reading:
-    """The tokens of a run."""
+    """How a run turns text into tokens."""
 
     folder: Path | None
-    """The tokenizer's folder; None where tokens are bytes."""
+    """The tokenizer's folder, or None where tokens are bytes."""
     words: TextTokenizer | None
+    """The tokenizer, or None where tokens are bytes."""
     boundary: int
+    """The token that ends a document."""
     bos: int | None = None
     """The token before every document, if the charter asks for it."""
 
     @property
     def encoding(self) -> Encoding:
+        """The encoding with which text is packed for this run."""
         return ByteEncoding() if self.words is None else TokenizerEncoding(self.words, self.boundary, self.bos)
 
     def scorer(self, paths: Sequence[Path], window: int) -> Callable[[Any], float] | None:
-        """A scorer in bits per byte on the beginnings of these text files together; None without files."""
+        """Return a function that scores a model in bits per byte on the beginnings of these files, if there are any."""
+        if not paths:
+            return None
         beginnings: list[bytes] = []
         for path in paths:
             with path.open("rb") as file:
                 beginnings.append(file.read(MAX_SCORED_BYTES // len(paths)))
-        return self.scorer_of(b"\n".join(beginnings), window) if paths else None
+        return self.scorer_of(b"\n".join(beginnings), window)
 
     def piecewise(self, text: bytes, window: int, at_once: int = WINDOWS_AT_ONCE) -> Callable[[Any], Sequence[float]]:
-        """A scorer in bits per byte on each piece of a text's beginning."""
+        """Return a function that scores a model in bits per byte on each piece of a text's beginning."""
         scorers = [self.scorer_of(piece, window, at_once) for piece in pieces_of(text, window)]
         return lambda model: [score(model) for score in scorers]
 
     def scorer_of(self, text: bytes, window: int, at_once: int = WINDOWS_AT_ONCE) -> Callable[[Any], float]:
-        """A scorer in bits per byte on a text, with at most `at_once` windows in a pass."""
-        words, boundary = self.words, self.boundary if self.bos is None else self.bos
-        if words is None:
+        """Return a function that scores a model in bits per byte on a text, with `at_once` windows a pass at most."""
+        tokenizer = self.words
+        if tokenizer is None:
             return lambda model: bits_per_byte(model, text, window, MAX_SCORED_BYTES, at_once)
-        return lambda model: bits_per_byte_of_tokens(model, words, boundary, text, window, at_once)
+        first_token = self.boundary if self.bos is None else self.bos
+        return lambda model: bits_per_byte_of_tokens(model, tokenizer, first_token, text, window, at_once)
 
 
 def read_as(charter_model: Model, config: Any, adopted: str, *, bos: bool = False) -> Reading:
-    """The tokens that a charter names.
+    """Return the way of reading text that a charter names, after checking the peer's tokenizer against it.
 
     Args:
-        config: the model's config in `transformers`.
-        adopted: this peer's tokenizer folder; empty for none.
-        bos: the charter's `training.bos`.
+        config: The model's config in `transformers`.
+        adopted: This peer's tokenizer folder, or "" for none.
+        bos: The charter's `training.bos`.
 
     Raises:
-        ModelError: the folder is missing, not needed, or holds another tokenizer.
+        ModelError: The folder is missing, is not needed, or holds another tokenizer.
     """
-    wanted = charter_model.tokenizer_digest
-    if not wanted:
+    digest = charter_model.tokenizer_digest
+    if not digest:
         if adopted and not charter_model.checkpoint_digest:
             raise ModelError("this run began from no checkpoint: it needs no adopted model")
         return Reading(None, None, 0)
+
     if not adopted:
         raise ModelError(
             "this run's tokens are those of the checkpoint it began from: give `join --adopt` the tokenizer's folder"
         )
     folder = Path(adopted)
-    if tokenizer_digest_of(folder) != wanted:
-        raise ModelError(f"the tokenizer in {folder} is not the one this run began with ({wanted[:16]}...)")
-    words = read_tokenizer(folder)
-    return Reading(folder, words, boundary_of(config), words.bos if bos else None)
+    if tokenizer_digest_of(folder) != digest:
+        raise ModelError(f"the tokenizer in {folder} is not the one this run began with ({digest[:16]}...)")
+    tokenizer = read_tokenizer(folder)
+    return Reading(folder, tokenizer, boundary_of(config), tokenizer.bos if bos else None)
 
 
 def write_tokenizer(folder: Path, longest: int) -> None:
-    """Writes tokenizer.json and the files beside it. `longest` is the model's context length in tokens."""
+    """Write the tokenizer files for a model of bytes. `longest` is the model's context length in tokens."""
     from transformers import PreTrainedTokenizerFast
 
     wrapped = PreTrainedTokenizerFast(
@@ -103,16 +110,17 @@ def write_tokenizer(folder: Path, longest: int) -> None:
 
 
 def reading_of(folder: Path, config: Any) -> Reading:
-    """The tokenizer and rules by which the model in a folder reads text. Raises ModelError."""
+    """Return the way in which the model in a folder reads text. Raises ModelError."""
     with suppress(OSError, ValueError, KeyError, TypeError):
-        if json.loads((folder / "tokenizer.json").read_bytes())["model"]["vocab"] == byte_vocabulary():
-            return Reading(None, None, 0)  # the tokenizer that `write_tokenizer` writes
+        vocabulary = json.loads((folder / "tokenizer.json").read_bytes())["model"]["vocab"]
+        if vocabulary == byte_vocabulary():  # the tokenizer that `write_tokenizer` writes
+            return Reading(None, None, 0)
     return Reading(folder, read_tokenizer(folder), boundary_of(config))
 
 
 def encoder(reading: Reading) -> Encode:
-    """A function from text to tokens. Where tokens are not bytes, it skips bytes that are not UTF-8."""
-    words = reading.words
-    if words is None:
+    """Return a function from text to tokens. Where tokens are not bytes, it skips bytes that are not UTF-8."""
+    tokenizer = reading.words
+    if tokenizer is None:
         return list
-    return lambda text: words.encode(text.decode("utf-8", "ignore"))
+    return lambda text: tokenizer.encode(text.decode("utf-8", "ignore"))

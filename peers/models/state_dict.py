@@ -1,4 +1,4 @@
-"""Reads the safetensors file of a founder's own model, and makes the same tensors from a base."""
+"""Reads the safetensors file of a founder's own model, and turns a base back into tensors of the same names."""
 
 import math
 from collections import Counter
@@ -25,26 +25,30 @@ _FLOATS: dict[torch.dtype, Float] = {getattr(torch, name): name for name in get_
 
 @dataclass(frozen=True)
 class StateDict:
+    """A founder's own model, as the run sees it."""
+
     layout: Layout
     vector: dict[str, Tensor]
-    """The shared tensors, by their keys and in their forms in the vector."""
+    """The shared tensors, under their keys and in their forms in the run's vector."""
 
     def named_in(self, model: Model) -> Model:
-        """A charter's model whose loops and exports follow this layout."""
+        """Return a charter's model, changed so that its training loops and exports follow this layout."""
         elements = Counter[Dtype]()
         for entry in self.layout.shared.values():
-            elements["float32" if entry.dtype == "float64" else entry.dtype] += math.prod(entry.shape)
+            dtype = "float32" if entry.dtype == "float64" else entry.dtype
+            elements[dtype] += math.prod(entry.shape)
+        majority_dtype, _ = elements.most_common(1)[0]
         return replace(
             model,
             named_tensors=True,
             statistics=self.layout.statistics,
             files_digest=digest_over(self.layout.files()),
-            dtype=elements.most_common(1)[0][0],
+            dtype=majority_dtype,
         )
 
 
 def read_state_dict(path: Path) -> StateDict:
-    """Maps a file. Raises ModelError if no run can begin from it."""
+    """Map a file, and divide its tensors into shared ones and constants. Raises ModelError if no run can use it."""
     try:
         tensors = mapped_tensors(path)
     except ModelError as error:
@@ -52,38 +56,48 @@ def read_state_dict(path: Path) -> StateDict:
             f"{path} is not a safetensors file ({first_line(error.__context__ or error)}): write one with "
             "safetensors.torch.save_model(model, FILE)"
         ) from None
-    shared = {name: each for name, each in tensors.items() if each.is_floating_point() and not _is_mask(each)}
-    if not any(each.numel() for each in shared.values()):
+
+    shared = {name: tensor for name, tensor in tensors.items() if tensor.is_floating_point() and not _is_mask(tensor)}
+    if not any(tensor.numel() for tensor in shared.values()):
         raise ModelError(f"{path} holds no floating-point tensor")
-    vector = {schema_key(name): to_vector_form(name, each) for name, each in shared.items()}
+    vector = {schema_key(name): to_vector_form(name, tensor) for name, tensor in shared.items()}
     for name in shared:
-        if schema_key(name) != name and not vector[schema_key(name)].isfinite().all():
+        key = schema_key(name)
+        if key != name and not vector[key].isfinite().all():
             raise ModelError(f"{printable(name)} in {path} has a NaN, an infinity or a negative variance: reset it")
-    entries = {name: Entry(_FLOATS.get(each.dtype, "float32"), tuple(each.shape)) for name, each in shared.items()}
-    layout = Layout(entries, {name: each for name, each in tensors.items() if name not in shared})
+
+    entries = {
+        name: Entry(_FLOATS.get(tensor.dtype, "float32"), tuple(tensor.shape)) for name, tensor in shared.items()
+    }
+    constants = {name: tensor for name, tensor in tensors.items() if name not in shared}
+    layout = Layout(entries, constants)
     if sum(map(len, layout.files().values())) > MAX_BYTES:
         raise ModelError(f"the integers and masks in {path} take more than {MAX_BYTES / 1e6:.0f} MB: leave them out")
     return StateDict(layout, vector)
 
 
 def _is_mask(tensor: Tensor) -> bool:
-    """Whether it is an additive attention mask. An infinity in any other tensor is damage."""
+    """Return whether a tensor is an additive attention mask. An infinity in any other tensor is damage."""
     if not (tensor.dtype in _FLOATS and tensor.numel() and tensor.min() == -math.inf):
         return False
     return bool((tensor.isneginf() | (tensor == 0)).all())
 
 
 def tensors_of(model: Model, base_N: Readable, state: Path, dtype: Dtype) -> Iterator[tuple[str, Tensor]]:
-    """A base under the names of the founder's file. Unless `dtype` is float32, each tensor has its dtype there.
+    """Yield a base as the tensors of the founder's file. Unless `dtype` is float32, each has its type in that file.
 
     Raises:
-        ModelError: the state folder lacks the model's files.
+        ModelError: The state folder lacks the model's files.
     """
-    layout, start = Layout.read(cast("Path", files_of(state, model)), model), 0
+    layout = Layout.read(cast("Path", files_of(state, model)), model)
     yield from layout.constants.items()
+
+    start = 0
     for name in sorted(layout.shared, key=schema_key):
         entry = layout.shared[name]
         stop = start + math.prod(entry.shape)
         values = from_vector_form(name, torch.tensor(base_N[start:stop]).view(entry.shape))
-        yield name, values if dtype == "float32" else values.to(getattr(torch, entry.dtype))
+        if dtype != "float32":
+            values = values.to(getattr(torch, entry.dtype))
+        yield name, values
         start = stop

@@ -13,37 +13,40 @@ from peers.models.weights import save_tensors
 from swarm.errors import ModelError
 
 _SHARD_BYTES = 2**29
-"""A shard is in memory until it is written."""
+"""The size of a shard, which is in memory until it is written."""
 
 Read = Callable[[], Tensor]
 
 
 def tensor_readers(folder: Path) -> dict[str, Read]:
-    """Returns a function for each tensor of a folder that reads it. Raises ModelError."""
-    found: dict[str, Read] = {}
+    """Return, for each tensor of a model folder, a function that reads it. Raises ModelError."""
+    readers: dict[str, Read] = {}
     try:
-        for path in (folder / name for name in weight_names(folder)):
+        for name in weight_names(folder):
+            path = folder / name
             with safe_open(path, "pt", backend="pread") as file:
-                found |= {key: partial(_read, path, key) for key in file.offset_keys()}
+                readers |= {key: partial(_read, path, key) for key in file.offset_keys()}
     except (OSError, SafetensorError) as error:
         raise ModelError(f"the weights in {folder} cannot be read ({error}): delete them, and get them again") from None
-    return found
+    return readers
 
 
 def write_shards(tensors: Iterable[tuple[str, Tensor]], folder: Path, report: Callable[[int], None]) -> None:
-    """Writes tensors as the safetensors files of a model folder, with their index. Raises OSError.
+    """Write tensors as the safetensors files of a model folder, with their index. Raises OSError.
 
     Args:
-        report: gets the number of elements that are written so far.
+        report: Called after each shard with the number of elements written so far.
     """
     shards: list[list[str]] = []
-    size_bytes = elements = 0
-    for shard in _in_shards(tensors):
+    size_bytes = 0
+    elements = 0
+    for shard in _group_into_shards(tensors):
         save_tensors(shard, folder / f"{len(shards)}.part")
         shards.append(list(shard))
-        size_bytes += sum(each.nbytes for each in shard.values())
-        elements += sum(each.numel() for each in shard.values())
+        size_bytes += sum(tensor.nbytes for tensor in shard.values())
+        elements += sum(tensor.numel() for tensor in shard.values())
         report(elements)
+
     # A shard's name includes the number of shards, which is known only now.
     for number, name in enumerate(shard_names(len(shards))):
         (folder / f"{number}.part").rename(folder / name)
@@ -55,8 +58,8 @@ def _read(path: Path, key: str) -> Tensor:
         return file.get_tensor(key)
 
 
-def _in_shards(tensors: Iterable[tuple[str, Tensor]]) -> Iterator[Mapping[str, Tensor]]:
-    """Each shard is emptied when the next one is asked for."""
+def _group_into_shards(tensors: Iterable[tuple[str, Tensor]]) -> Iterator[Mapping[str, Tensor]]:
+    """Yield tensors in shards of about `_SHARD_BYTES`. Each shard is emptied when the next one is requested."""
     shard: dict[str, Tensor] = {}
     size_bytes = 0
     for name, tensor in tensors:

@@ -1,4 +1,4 @@
-"""Tells when a run's model has a vision tower that an export or a private build leaves out."""
+"""Detects when a run's model has a vision tower that an export or a private build leaves out."""
 
 import json
 from pathlib import Path
@@ -10,18 +10,18 @@ _TOWER_KEY = "vision_config"
 
 
 def has_tower(config_json: str) -> bool:
-    """Returns whether a config describes a vision tower. The config of a members' own model is empty."""
+    """Return whether a config describes a vision tower. The config of the members' own model is empty."""
     return bool(config_json and json.loads(config_json).get(_TOWER_KEY))
 
 
 def is_tower_missing(config_json: str, folder: Path) -> bool:
-    """Returns whether a model folder lacks the tower of the run's config. An adapter's folder has no config."""
+    """Return whether a model folder lacks the tower of the run's config. An adapter's folder has no config."""
     config = folder / CONFIG_NAME
     return has_tower(config_json) and config.is_file() and not has_tower(config.read_text(encoding="utf-8"))
 
 
 def loads_without_tower(config_json: str) -> bool:
-    """Returns whether `AutoModelForCausalLM` keeps only the language model of a model with a tower, as for Qwen3.5."""
+    """Return whether `AutoModelForCausalLM` keeps only the language model of a model with a tower, as for Qwen3.5."""
     if not has_tower(config_json):
         return False
     from transformers.models.auto.configuration_auto import CONFIG_MAPPING

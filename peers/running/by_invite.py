@@ -159,7 +159,7 @@ def summarise_run(
     verb = "adapts" if model.is_adapter else "trains"
     activity = f" {verb} a model of {format_large_number(model.all_parameters)} parameters"
     if download_bytes:
-        activity += f" from {'Hugging Face' if Hub(model.origin).named else 'other peers'}"
+        activity += f" from {'Hugging Face' if Hub(model.origin).hub_id else 'other peers'}"
     elif findings.peers:
         activity += f", on {format_count(findings.peers, 'machine')}"
     run_line = f'"{clip_to_width(charter.run.name, 76 - len(activity))}"{activity}.'
@@ -273,7 +273,7 @@ def _describe_frozen_download(model: Model, findings: Found, planned: PlannedPee
         return []
 
     source = "other peers"
-    if Hub(model.origin).named:
+    if Hub(model.origin).hub_id:
         source = "Hugging Face, or else from other peers (HF_HUB_OFFLINE=1 asks only peers)"
     minutes = 8 * size_bytes / max(findings.down_bps, _MIN_BPS) / 60 if findings.down_bps else 0.0
     duration = f"; this link needs at least {minutes:,.0f} minutes" if minutes >= 2 else ""

@@ -1,6 +1,6 @@
 """Converts between an adapter run's base, a model of `transformers`, and a folder that peft loads.
 
-The folder needs no frozen weights: names and shapes follow from the charter.
+The folder needs no frozen weights, because the adapter's names and shapes follow from the charter.
 """
 
 import json
@@ -27,101 +27,118 @@ from swarm.vector.grid import Readable
 
 _PREFIX = "base_model.model."
 """A `PeftModel` holds the model under this name."""
-_STATED = ("peft_type", "r", "lora_alpha", "lora_dropout", "bias")
-"""Stated even if they have peft's defaults, for readers that have no defaults."""
-_WHEREABOUTS = ("base_model_name_or_path", "revision")
+_ALWAYS_WRITTEN = ("peft_type", "r", "lora_alpha", "lora_dropout", "bias")
+"""The settings that are written even if they have peft's defaults, for readers that have no defaults."""
+_BASE_MODEL_KEY = "base_model_name_or_path"
+_IRRELEVANT_TO_OUTPUT = (_BASE_MODEL_KEY, "revision", "peft_version", "lora_dropout", "inference_mode")
 
 
 def build_hollow_model(model: Model) -> Any:
-    """A run's model without an adapter, whose weights are zeros that take no memory."""
+    """Build a run's model without an adapter, with weights that are zeros and take no memory."""
     with weightless():
-        made: Any = build(model.config_json)
-    for each in named_parameters(made).values():
-        torch.utils.swap_tensors(each, nn.Parameter(without_memory(each)))
-    return made
+        hollow_model: Any = build(model.config_json)
+    for parameter in named_parameters(hollow_model).values():
+        torch.utils.swap_tensors(parameter, nn.Parameter(without_memory(parameter)))
+    return hollow_model
 
 
-def put_adapter(made: Any, model: Model, base_N: Readable) -> Any:
-    """Adds the run's adapter with the factors of a base to a hollow model, and returns that. Raises ModelError."""
-    add_adapter(made, model.adapter)
-    if schema_digest(schema(vector_parameters(made).items())) != model.schema_digest:
+def put_adapter(hollow_model: Any, model: Model, base_N: Readable) -> Any:
+    """Add the run's adapter, with the factors of a base, to a hollow model, and return that. Raises ModelError."""
+    add_adapter(hollow_model, model.adapter)
+    if schema_digest(schema(vector_parameters(hollow_model).items())) != model.schema_digest:
         raise ModelError(
             "peft and transformers give the adapter other layers than the charter has: install the founder's versions"
         )
-    load_vector(made, base_N)
-    return made
+    load_vector(hollow_model, base_N)
+    return hollow_model
 
 
 def load_adapted_base(model: Model, base_N: Readable, frozen: Path, files: Path | None) -> Any:
-    """A run's model as a trainer holds it, in evaluation mode, with the generation settings among its files."""
-    made = load_adapted(frozen, model.adapter)
-    load_vector(made, base_N)
-    return with_settings(made, files).eval()
+    """Load a base on its frozen weights as a trainer holds it, in evaluation mode and with its generation settings."""
+    adapted_model = load_adapted(frozen, model.adapter)
+    load_vector(adapted_model, base_N)
+    return with_settings(adapted_model, files).eval()
 
 
 def save_adapter(model: Model, base_N: Readable, files: Path | None, folder: Path) -> None:
-    """Writes the factors in float32, with all of the model's files. Raises OSError or ModelError."""
-    config, factors = _in_peft_terms(model, base_N)
+    """Write a base as a peft folder in float32, with all of the model's files. Raises OSError or ModelError."""
+    config, factors = _to_peft_format(model, base_N)
     folder.mkdir(parents=True, exist_ok=True)
     save_tensors(factors, folder / ADAPTER_NAME)
+
     repository = hub_repository(model.origin)
-    whereabouts = (repository, model.origin.partition("@")[2]) if repository else (model.origin, None)
-    config |= zip(_WHEREABOUTS, whereabouts, strict=True)
+    if repository:
+        config |= {_BASE_MODEL_KEY: repository, "revision": model.origin.partition("@")[2]}
+    else:
+        config |= {_BASE_MODEL_KEY: model.origin, "revision": None}
     (folder / ADAPTER_CONFIG_NAME).write_text(json.dumps(config, indent=2, sort_keys=True) + "\n")
+
     if files is not None:
         put_files(files, folder)
         put_stop_tokens(folder, model.config_json)
 
 
 def read_adapter(folder: Path, model: Model) -> np.ndarray | None:
-    """A folder's factors as a base, float32 [N]; None unless it has the run's rank, scale and layers."""
+    """Return a peft folder's factors as a base, float32 [N], or None unless it has the run's rank, scale and layers."""
     base_N = np.zeros(model.parameters, np.float32)
-    config, factors = _in_peft_terms(model, base_N)
+    run_config, run_factors = _to_peft_format(model, base_N)
     try:
         stored = load_file(folder / ADAPTER_NAME)
     except (OSError, SafetensorError):
         return None
-    if _computing(_config_in(folder)) != _computing(config) or schema(stored.items()) != schema(factors.items()):
+
+    if _effective_settings(_read_config(folder)) != _effective_settings(run_config):
+        return None
+    if schema(stored.items()) != schema(run_factors.items()):
         return None
     gather(stored, base_N)
     return base_N
 
 
 def is_adapter_of(folder: Path, model: Model, base_N: Readable) -> bool:
-    """Whether a folder has exactly the factors of a base, with the run's rank, scale and layers."""
-    found_N = read_adapter(folder, model)
-    return found_N is not None and np.array_equal(found_N, base_N[: base_N.size])
+    """Return whether a folder has exactly the factors of a base, with the run's rank, scale and layers."""
+    stored_N = read_adapter(folder, model)
+    return stored_N is not None and np.array_equal(stored_N, base_N[: base_N.size])
 
 
 def frozen_named_in(folder: Path) -> str:
-    """The frozen model as a folder's config names it. peft's users put a folder of their own there."""
-    return str(_config_in(folder).get(_WHEREABOUTS[0]) or "")
+    """Return the frozen model that a folder's config names. peft's users put a folder of their own there."""
+    return str(_read_config(folder).get(_BASE_MODEL_KEY) or "")
 
 
-def _computing(config: dict[str, Any]) -> dict[str, Any]:
-    """The settings that bear on the model's output. peft's own `save_pretrained` also writes all unused ones."""
+def _effective_settings(config: dict[str, Any]) -> dict[str, Any]:
+    """Return the settings that affect the model's output. peft's own `save_pretrained` also writes all unused ones."""
     from peft import LoraConfig
 
-    usual, ignored = LoraConfig().to_dict(), (*_WHEREABOUTS, "peft_version", "lora_dropout", "inference_mode")
-    used = {key: value for key, value in config.items() if key not in ignored and value and value != usual.get(key)}
-    targets = used.get("target_modules")
-    return used | {"target_modules": sorted(map(str, targets)) if isinstance(targets, list) else targets}
+    defaults = LoraConfig().to_dict()
+    settings = {
+        key: value
+        for key, value in config.items()
+        if key not in _IRRELEVANT_TO_OUTPUT and value and value != defaults.get(key)
+    }
+    targets = settings.get("target_modules")
+    settings["target_modules"] = sorted(map(str, targets)) if isinstance(targets, list) else targets
+    return settings
 
 
-def _config_in(folder: Path) -> dict[str, Any]:
+def _read_config(folder: Path) -> dict[str, Any]:
     try:
         return dict(json.loads((folder / ADAPTER_CONFIG_NAME).read_bytes()))
     except (OSError, ValueError, TypeError, RecursionError):
         return {}
 
 
-def _in_peft_terms(model: Model, base_N: Readable) -> tuple[dict[str, Any], dict[str, Tensor]]:
-    """Config and tensors as peft saves them. Unused settings are left out, since older readers refuse them."""
-    made = put_adapter(build_hollow_model(model), model, base_N)
+def _to_peft_format(model: Model, base_N: Readable) -> tuple[dict[str, Any], dict[str, Tensor]]:
+    """Return the config and tensors as peft saves them, but without unused settings, which older readers refuse."""
+    adapted_model = put_adapter(build_hollow_model(model), model, base_N)
 
     from peft import LoraConfig, get_peft_model_state_dict  # after `add_adapter`, which imports peft quietly
 
-    usual, settings = LoraConfig().to_dict(), made.peft_config["default"].to_dict() | {"inference_mode": True}
-    config = {key: value for key, value in settings.items() if key in _STATED or (value and value != usual[key])}
-    factors = get_peft_model_state_dict(made, save_embedding_layers=False)
-    return json.loads(json.dumps(config, default=sorted)), {_PREFIX + name: each for name, each in factors.items()}
+    defaults = LoraConfig().to_dict()
+    settings = adapted_model.peft_config["default"].to_dict() | {"inference_mode": True}
+    config = {
+        key: value for key, value in settings.items() if key in _ALWAYS_WRITTEN or (value and value != defaults[key])
+    }
+    factors = get_peft_model_state_dict(adapted_model, save_embedding_layers=False)
+    plain_config = json.loads(json.dumps(config, default=sorted))  # turns sets into sorted lists
+    return plain_config, {_PREFIX + name: factor for name, factor in factors.items()}

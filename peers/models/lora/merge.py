@@ -5,11 +5,11 @@ splits and fuses tensors between files and modules, so its own rules say which t
 """
 
 import json
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from copy import deepcopy
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import torch
 import transformers.core_model_loading as loading
@@ -25,7 +25,7 @@ from swarm.errors import ModelError
 from swarm.vector.grid import Readable
 
 _SUM_ERROR = 1e-5
-"""Of a tensor's largest element. Machines add the terms of a product in different orders."""
+"""The tolerance as a share of a tensor's largest element. Machines add the terms of a product in different orders."""
 
 
 def save_merged(
@@ -37,87 +37,113 @@ def save_merged(
     dtype: Dtype,
     say: Callable[[str], None] = lambda text: None,
 ) -> None:
-    """Writes the merged model as a folder that `transformers` loads, with all of the model's files.
+    """Write the merged model as a folder that `transformers` loads, with all of the model's files.
 
     Args:
-        frozen: the verified frozen weights.
-        dtype: with that of the adopted model, every tensor keeps the dtype that it has in the files.
+        frozen: The folder with the verified frozen weights.
+        dtype: If it is that of the adopted model, every tensor keeps the dtype that it has in the files.
 
     Raises:
-        ModelError: the adapter cannot be merged, or the frozen weights cannot be read.
-        OSError: the disk refuses.
+        ModelError: The adapter cannot be merged, or the frozen weights cannot be read.
+        OSError: The disk refuses.
     """
     folder.mkdir(parents=True, exist_ok=True)
-    least = None if dtype == model.dtype else getattr(torch, dtype)
+    cast_to = None if dtype == model.dtype else getattr(torch, dtype)
 
     def report(elements: int) -> None:
         say(f"merging the adapter into the frozen weights: {min(elements / model.adapter.frozen_parameters, 1):.0%}")
 
-    write_shards(_merged(model, base_N, frozen, least), folder, report)
-    write_config(
-        {"architectures": [type(build_hollow_model(model)).__name__]} | json.loads(model.config_json), folder, dtype
-    )
+    write_shards(_merged_tensors(model, base_N, frozen, cast_to), folder, report)
+    architecture = type(build_hollow_model(model)).__name__
+    write_config({"architectures": [architecture]} | json.loads(model.config_json), folder, dtype)
     if files is not None:
         put_files(files, folder)
         put_stop_tokens(folder, model.config_json)
 
 
 def is_merge_of(folder: Path, model: Model, base_N: Readable, frozen: Path) -> bool:
-    """Whether a folder's weights are the merge of a base, up to one rounding. Raises ModelError."""
+    """Return whether a folder's weights are the merge of a base, up to one rounding. Raises ModelError."""
     try:
-        stored = tensor_readers(folder)
+        unchecked = tensor_readers(folder)
     except ModelError:
         return False
-    for name, exact in _merged(model, base_N, frozen, torch.float32):
-        if name not in stored or not _is_rounded(stored.pop(name)(), exact):
+
+    for name, exact in _merged_tensors(model, base_N, frozen, torch.float32):
+        if name not in unchecked:
             return False
-    return not stored
+        read = unchecked.pop(name)
+        if not _is_rounding_of(read(), exact):
+            return False
+    return not unchecked
 
 
-def _is_rounded(found: Tensor, exact: Tensor) -> bool:
-    if found.shape != exact.shape or found.equal(exact.to(found.dtype)):
-        return found.shape == exact.shape
-    if not (found.is_floating_point() and exact.is_floating_point()):
+def _is_rounding_of(stored: Tensor, exact: Tensor) -> bool:
+    """Return whether `stored` is `exact` in another type, allowing for the error of a float32 sum."""
+    if stored.shape != exact.shape:
         return False
+    if stored.equal(exact.to(stored.dtype)):
+        return True
+    if not (stored.is_floating_point() and exact.is_floating_point()):
+        return False
+
     error = _SUM_ERROR * exact.abs().max()
-    return bool((((exact - error).to(found.dtype) <= found) & (found <= (exact + error).to(found.dtype))).all())
+    is_above_min = (exact - error).to(stored.dtype) <= stored
+    is_below_max = stored <= (exact + error).to(stored.dtype)
+    return bool((is_above_min & is_below_max).all())
 
 
-def _merged(model: Model, base_N: Readable, frozen: Path, dtype: torch.dtype | None) -> Iterator[tuple[str, Tensor]]:
-    """The merged tensors under their names in files, in `dtype` or else each in its own."""
-    made, stored = build_hollow_model(model), tensor_readers(frozen)
-    groups = match_stored_names(made, stored)
-    rules = made._weight_conversions
-    changes = _changes(put_adapter(made, model, base_N))
+def _merged_tensors(
+    model: Model, base_N: Readable, frozen: Path, dtype: torch.dtype | None
+) -> Iterator[tuple[str, Tensor]]:
+    """Yield the merged tensors under their names in files, in `dtype`, or each in its own type if that is None."""
+    hollow_model = build_hollow_model(model)
+    readers = tensor_readers(frozen)
+    groups = match_stored_names(hollow_model, readers)
+    rules = hollow_model._weight_conversions
+    unmerged_deltas = _adapter_deltas(put_adapter(hollow_model, model, base_N))
 
-    def changed(name: str, tensor: Tensor) -> Tensor:
-        wanted = dtype if dtype is not None and tensor.is_floating_point() else tensor.dtype
-        return (changes.pop(name)().add_(tensor) if name in changes else tensor).to(wanted)
+    def merge(name: str, tensor: Tensor) -> Tensor:
+        result_dtype = dtype if dtype is not None and tensor.is_floating_point() else tensor.dtype
+        if name not in unmerged_deltas:
+            return tensor.to(result_dtype)
+        compute_delta = unmerged_deltas.pop(name)
+        return compute_delta().add_(tensor).to(result_dtype)
 
     for target, sources in groups.items():
         key, pattern = sources[0]
-        if pattern is None:
-            yield key, changed(target, stored[key]())
+        if pattern is None:  # the stored tensor is the module's tensor, at most under another name
+            yield key, merge(target, readers[key]())
             continue
+
+        # Convert the stored tensors to the module's form, merge there, and convert them back.
         converter: Any = deepcopy(next(rule for rule in rules if pattern in rule.source_patterns))
         for key, pattern in sources:
-            converter.add_tensor(target, key, pattern, stored[key])
-        converted = converter.convert(target, model=made, config=made.config)
-        layers = {name: changed(name, each[0] if isinstance(each, list) else each) for name, each in converted.items()}
-        for name, each in loading.revert_weight_conversion(made, layers).items():
-            yield name, each.clone(memory_format=torch.contiguous_format)  # safetensors refuses views of one tensor
-    if changes:
-        cause = f"{min(changes)} is tied to another layer"
+            converter.add_tensor(target, key, pattern, readers[key])
+        converted = converter.convert(target, model=hollow_model, config=hollow_model.config)
+        merged = {
+            name: merge(name, value[0] if isinstance(value, list) else value) for name, value in converted.items()
+        }
+        for name, tensor in loading.revert_weight_conversion(hollow_model, merged).items():
+            yield name, tensor.clone(memory_format=torch.contiguous_format)  # safetensors refuses views of one tensor
+
+    if unmerged_deltas:
+        cause = f"{min(unmerged_deltas)} is tied to another layer"
         raise ModelError(
             f"the adapter cannot be merged, since {cause}: `tapestry export --format peft` writes it alone"
         )
 
 
-def _changes(adapted: Any) -> dict[str, Read]:
-    """For each adapted tensor, by its name in a model without adapter: what the adapter adds to it, in float32."""
+def _adapter_deltas(adapted_model: Any) -> dict[str, Read]:
+    """Return a function for each adapted tensor that computes what the adapter adds to it, in float32.
+
+    The keys are the tensors' names in a model without an adapter.
+    """
     from peft.tuners.lora import LoraLayer
 
-    adapted.requires_grad_(requires_grad=False)
-    layers: Iterable[tuple[str, Any]] = (each for each in adapted.named_modules() if isinstance(each[1], LoraLayer))
-    named = {f"{name}.{getattr(layer, 'parameter_name', 'weight')}": layer for name, layer in layers}
-    return {name.replace(".base_layer", ""): partial(each.get_delta_weight, "default") for name, each in named.items()}
+    adapted_model.requires_grad_(requires_grad=False)
+    deltas: dict[str, Read] = {}
+    for path, module in adapted_model.named_modules():
+        if isinstance(module, LoraLayer):
+            name = f"{path}.{getattr(module, 'parameter_name', 'weight')}".replace(".base_layer", "")
+            deltas[name] = partial(cast("Any", module).get_delta_weight, "default")
+    return deltas

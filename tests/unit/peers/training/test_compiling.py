@@ -296,4 +296,4 @@ def test_a_card_begins_with_even_micro_batches_that_keep_it_busy(
 ) -> None:
     step = InnerStep(model_with(hidden_size=width, head_dim=8), Training(batch_size=rows, sequence_length=length), CPU)
     step.device = Device("cuda", "a large card", 2**40, ("bf16",))
-    assert step._resident(causal_loss).micro_batch == micro_batch
+    assert step._make_resident_accumulator(causal_loss).micro_batch == micro_batch
