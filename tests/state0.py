@@ -10,5 +10,5 @@ from swarm.vector.grid import Vector
 def write_state0(path: Path, base_N: Vector, files: Files | None = None) -> None:
     """Writes a base that is in memory as a state 0 file. Raises StateError; nothing half-written is left."""
     with create_initial_state_file(path) as file:
-        file.room(base_N.size)[:] = base_N
+        file.allocate_base(base_N.size)[:] = base_N
         file.finish(files or {})

@@ -114,7 +114,7 @@ def write_charter(out: Path, options: RunOptions, preset: Preset, report: "Say")
     from swarm.chain.run import outer_rule
 
     with create_initial_state_file(initial_weights_path(out)) as file:
-        charter, weights = create_initial_weights(drafted, options, lora, file.room, report)
+        charter, weights = create_initial_weights(drafted, options, lora, file.allocate_base, report)
         charter = preset.complete(charter, options)
         charter = with_spare_days(charter, options)
         charter = without_older_peers(charter)

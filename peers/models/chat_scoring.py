@@ -69,7 +69,7 @@ def first_answers(
     order, ends = fill_sequences(np.array([len(tokens_T) for tokens_T in encoded]), length + 1)
     sequences = [sequence_of((encoded[index] for index in indices), length) for indices in np.split(order, ends[:-1])]
     pieces = [np.stack(sequences[first::MAX_PIECES]) for first in range(min(MAX_PIECES, len(sequences)))]
-    return [Answers(piece_bL, max(1, answer_bytes(piece_bL.ravel(), reading.words))) for piece_bL in pieces]
+    return [Answers(piece_bL, max(1, answer_bytes(piece_bL.ravel(), reading.tokenizer))) for piece_bL in pieces]
 
 
 def bits_per_answer_byte(model: Any, answers: Answers) -> float:

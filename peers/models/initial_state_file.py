@@ -44,7 +44,7 @@ class InitialStateWriter:
         self._fd = fd
         self._elements = 0
 
-    def room(self, elements: int) -> Vector:
+    def allocate_base(self, elements: int) -> Vector:
         """Allocate the base in the file, and return it as float32 [N]. The caller fills it before `finish`."""
         size_bytes = _BASE_OFFSET + _FLOAT_BYTES * elements
         with disk_errors(self._path, "write"):
@@ -123,7 +123,9 @@ def main(weights: Path, out: Path, *, shares_bias: bool) -> None:
     try:
         with create_initial_state_file(out) as file:
             # The outer rule and the chunks only change digests, which are not used.
-            checkpoint = adopt(weights, Nesterov(momentum=0.0), Reduce(), allocate=file.room, shares_bias=shares_bias)
+            checkpoint = adopt(
+                weights, Nesterov(momentum=0.0), Reduce(), allocate=file.allocate_base, shares_bias=shares_bias
+            )
             file.finish(checkpoint.files)
     except TapestryError as error:
         sys.exit(str(error))

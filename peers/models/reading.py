@@ -30,7 +30,7 @@ class Reading:
 
     folder: Path | None
     """The tokenizer's folder, or None where tokens are bytes."""
-    words: TextTokenizer | None
+    tokenizer: TextTokenizer | None
     """The tokenizer, or None where tokens are bytes."""
     boundary: int
     """The token that ends a document."""
@@ -40,7 +40,7 @@ class Reading:
     @property
     def encoding(self) -> Encoding:
         """The encoding with which text is packed for this run."""
-        return ByteEncoding() if self.words is None else TokenizerEncoding(self.words, self.boundary, self.bos)
+        return ByteEncoding() if self.tokenizer is None else TokenizerEncoding(self.tokenizer, self.boundary, self.bos)
 
     def scorer(self, paths: Sequence[Path], window: int) -> Callable[[Any], float] | None:
         """Return a function that scores a model in bits per byte on the beginnings of these files, if there are any."""
@@ -59,7 +59,7 @@ class Reading:
 
     def scorer_of(self, text: bytes, window: int, at_once: int = WINDOWS_AT_ONCE) -> Callable[[Any], float]:
         """Return a function that scores a model in bits per byte on a text, with `at_once` windows a pass at most."""
-        tokenizer = self.words
+        tokenizer = self.tokenizer
         if tokenizer is None:
             return lambda model: bits_per_byte(model, text, window, MAX_SCORED_BYTES, at_once)
         first_token = self.boundary if self.bos is None else self.bos
@@ -120,7 +120,7 @@ def reading_of(folder: Path, config: Any) -> Reading:
 
 def encoder(reading: Reading) -> Encode:
     """Return a function from text to tokens. Where tokens are not bytes, it skips bytes that are not UTF-8."""
-    tokenizer = reading.words
+    tokenizer = reading.tokenizer
     if tokenizer is None:
         return list
     return lambda text: tokenizer.encode(text.decode("utf-8", "ignore"))

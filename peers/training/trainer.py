@@ -269,9 +269,9 @@ def _adapt_to_device(
 
 def _differs_in_bos(packed: "PackedText", reading: "Reading", charter: "Charter") -> bool:
     """Return whether text was packed with BOS tokens for a run without them, or the other way round."""
-    if not reading.words:
+    if not reading.tokenizer:
         return False
-    has_bos = packed.begins_with(reading.words.bos)
+    has_bos = packed.begins_with(reading.tokenizer.bos)
     return has_bos not in (None, charter.training.bos)
 
 

@@ -239,7 +239,7 @@ def _make_text_trainer(job: TrainStage, model: Any, reading: Reading, ranks: Ran
     data = Windows(
         texts=gather(job.files, scratch, read=Duplicates(remarks, job.scoring.files).parts),
         encode=encode,
-        bytes_per_token=1 if reading.words is None else _BYTES_PER_TOKEN,
+        bytes_per_token=1 if reading.tokenizer is None else _BYTES_PER_TOKEN,
         count=count,
         length=settings.sequence_length,
         seed=settings.seed,

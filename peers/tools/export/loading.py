@@ -298,7 +298,9 @@ def _draw_initial_weights(run: Run, fetcher: BaseFetcher) -> Readable:
     """Initialise a new model from seed 0. The weights go into a temporary file, since the scored model needs memory."""
     charter = run.charter
     with create_initial_state_file(fetcher.scratch / _INITIAL_WEIGHTS_NAME) as file:
-        state = initial_state(charter.model.config_json, 0, charter.outer, charter.reduce, file.room, fetcher.report)
+        state = initial_state(
+            charter.model.config_json, 0, charter.outer, charter.reduce, file.allocate_base, fetcher.report
+        )
         return state.base
 
 
@@ -306,7 +308,7 @@ def _read_adopted_weights(run: Run, folder: Path, fetcher: BaseFetcher) -> Reada
     """Flatten a pretrained model into one vector, which also goes into a temporary file."""
     outline = outline_of(folder, shares_bias=run.charter.model.shares_bias)
     with create_initial_state_file(fetcher.scratch / _INITIAL_WEIGHTS_NAME) as file:
-        base_N, store_tensor = new_base(outline.parameters, file.room, fetcher.report)
+        base_N, store_tensor = new_base(outline.parameters, file.allocate_base, fetcher.report)
         load_each(folder, outline, store_tensor)
     return base_N
 

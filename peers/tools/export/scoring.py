@@ -92,9 +92,9 @@ def read_held_out(files: Sequence[TextFile], reading: Reading, context: int, max
         share = (max_tokens - tokens_before) // (len(files) - index)
         token_limit = min(max_tokens, tokens_before + max(context - 1, share))  # at least one full window
         if has_conversations(file.source):
-            _add_conversations(held_out, file, check.template, reading.words, context, token_limit)
+            _add_conversations(held_out, file, check.template, reading.tokenizer, context, token_limit)
         else:
-            _add_text(held_out, file, reading.words, context, token_limit)
+            _add_text(held_out, file, reading.tokenizer, context, token_limit)
         if held_out.tokens > tokens_before:
             held_out.files += 1
         if held_out.is_cut and held_out.tokens == max_tokens:

@@ -53,7 +53,7 @@ def test_a_saved_tokenizer_still_reads_bytes(folder: Path, tmp_path: Path) -> No
     AutoTokenizer.from_pretrained(folder).save_pretrained(tmp_path / "saved")
     for each in (folder, tmp_path / "saved"):
         reading = reading_of(each, LlamaConfig())
-        assert reading.words is None and list(encoder(reading)(b"\xff\x00a")) == [255, 0, 97]
+        assert reading.tokenizer is None and list(encoder(reading)(b"\xff\x00a")) == [255, 0, 97]
 
 
 def test_a_build_reads_text_in_the_tokens_beside_its_base(tmp_path: Path) -> None:
@@ -61,5 +61,5 @@ def test_a_build_reads_text_in_the_tokens_beside_its_base(tmp_path: Path) -> Non
     base.mkdir()
     copy_tokenizer(checkpoint, base)
     reading = reading_of(base, LlamaConfig(eos_token_id=0))
-    assert reading.words is not None and reading.boundary == 0
+    assert reading.tokenizer is not None and reading.boundary == 0
     assert encoder(reading)(b"the river\xff") == AutoTokenizer.from_pretrained(base)("the river")["input_ids"]

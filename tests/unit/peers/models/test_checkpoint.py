@@ -173,7 +173,7 @@ def test_a_peer_needs_the_tokenizer_that_the_charter_names(checkpoint: Path, cop
     )
     config = build(adopted.config_json).config
     reading = read_as(model, config, str(copy))
-    assert reading.words is not None and reading.words.size == 320 and reading.boundary == 0
+    assert reading.tokenizer is not None and reading.tokenizer.size == 320 and reading.boundary == 0
     with pytest.raises(ModelError, match="give `join --adopt`"):
         read_as(model, config, "")
     larger_tokenizer(copy)

@@ -126,7 +126,7 @@ def test_a_disk_without_room_is_refused_before_any_weight_is_made(
         pytest.raises(StateError, match=r"needs 169 MB of disk space.*make room"),
         create_initial_state_file(tmp_path / "s") as file,
     ):
-        initial_state(LARGE, 0, OUTER, REDUCE, file.room)
+        initial_state(LARGE, 0, OUTER, REDUCE, file.allocate_base)
     assert not any(tmp_path.iterdir())
 
 
@@ -164,13 +164,13 @@ def test_founding_export_adoption_and_verification_take_a_fraction_of_the_model_
     save_model(model_of(small := config_of("llama")), initial_state(small, 0, OUTER, REDUCE).base, None, tmp_path / "m")
     watch = Watch()  # after the imports of those calls
     with create_initial_state_file(tmp_path / "state0") as file:
-        made = initial_state(LARGE, 0, OUTER, REDUCE, file.room, watch)
+        made = initial_state(LARGE, 0, OUTER, REDUCE, file.allocate_base, watch)
         file.finish({})
     base_N = Watched(made.base, watch)
     save_model(model_of(LARGE), base_N, None, tmp_path / "m", "bfloat16")
     assert is_base(tmp_path / "m", base_N)
     with create_initial_state_file(tmp_path / "adopted") as file:
-        adopted = adopt(tmp_path / "m", OUTER, REDUCE, None, file.room, watch)
+        adopted = adopt(tmp_path / "m", OUTER, REDUCE, None, file.allocate_base, watch)
     assert watch.looks > 400 and watch.peak_bytes < 4 * made.parameters / 3
     assert is_base(tmp_path / "m", adopted.state.base)
     written_N = read_initial_weights(tmp_path / "state0")
