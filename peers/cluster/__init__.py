@@ -1,1 +1,5 @@
-"""The side of a gateway's folder that runs in a cluster's job. Sites copy this package, so it imports no Tapestry."""
+"""The code that runs inside a cluster's job, and talks to a gateway through a shared folder.
+
+Sites copy this package into their own environment, so it imports nothing from Tapestry. Begin with `job.py`. The files
+in the folder are specified in Tapestry's `peers/gateway/contract.py`.
+"""

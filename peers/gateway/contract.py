@@ -1,4 +1,4 @@
-"""Reads and writes the files of the folder's contract. A job's files are checked like a stranger's.
+"""Specifies the files through which a gateway and a job talk, and reads and writes them. A job's are untrusted.
 
 This is version 1, which any framework can implement. JSON is written under another name and then renamed, readers
 ignore unknown fields, and neither side reads the other's clock. The gateway removes the folders of ended jobs.
@@ -22,7 +22,7 @@ it answers with an `error`, drops its rates and waits.
     give     rows                     save these rows; answer with `files` and, optionally, a `position`
     train    first_step, rates,       replace all rates: use `rates[steps - first_step]`, or wait if there is none;
              weight_decay_share,      multiply its own weight decay by the share;
-             most_lag                 unless null, lower its momentum so that it lags by at most so many steps
+             most_lag                 unless null, lower its momentum so that it lags by at most this many steps
     reset                             forget the optimizer's state
     stash, restore                    put a copy of its tensors aside; take it back
     score    tokens                   answer with `losses` in nats: of each token after the first, or, for null, of
@@ -36,7 +36,8 @@ hold one box of a tensor, with its `saved_offsets` within the rows in the metada
 `torch.distributed.checkpoint`. Boxes must cover every element exactly once. `check` returns the last `position`, or an
 empty list, and the job must skip all text before it.
 
-safetensors' own writer needs all tensors in memory at once, and its reader an open file for each rank.
+This module has its own safetensors code, because the library's writer needs all tensors in memory at once, and its
+reader an open file for each rank.
 """
 
 import errno
@@ -59,25 +60,26 @@ VERSION = 1
 MAX_JSON_BYTES = 2**24
 MAX_FILES = 2**16
 TENSORS_NAME = "model.safetensors"
-_SIZE_BYTES = 8
+_HEADER_SIZE_BYTES = 8
+_FLOAT_BYTES = 4
 
 Count = Annotated[int, msgspec.Meta(ge=0, lt=2**53)]
 FileName = Annotated[str, msgspec.Meta(pattern=r"\A[\w.-]{1,200}\.safetensors\Z")]
 Position = Annotated[tuple[Count, ...], msgspec.Meta(max_length=MAX_FILES)]
-"""A place in a job's text. Only jobs know what its numbers mean."""
+"""A position in a job's text. Only jobs know what its numbers mean."""
 T = TypeVar("T")
 
 
 class HandOverError(Exception):
-    """The job's weights are no longer known. It may go on from the Shared Base."""
+    """An exchange with the job failed, so its weights are no longer known. It may resume from the Shared Base."""
 
 
 class DivergedError(HandOverError):
-    """Its optimizer's state is spoilt as well."""
+    """The job's weights have diverged, so its optimizer's state is spoilt as well."""
 
 
 class RefusedError(Exception):
-    """The job cannot take part as it is."""
+    """The job cannot take part as it is. The message says why, and calls the job "it"."""
 
 
 class Counts(msgspec.Struct, frozen=True, kw_only=True):
@@ -89,6 +91,8 @@ class Counts(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Status(Counts, frozen=True, kw_only=True):
+    """The content of a job's status.json, which is its heartbeat."""
+
     version: int
     beat: int
     run: str = ""
@@ -98,6 +102,8 @@ class Status(Counts, frozen=True, kw_only=True):
 
 
 class Answer(Counts, frozen=True, kw_only=True):
+    """The content of N.done.json, which is a job's answer to an order."""
+
     files: Annotated[dict[FileName, Count], msgspec.Meta(max_length=MAX_FILES)] = {}
     losses: list[float | None] = []
     position: Position = ()
@@ -105,16 +111,22 @@ class Answer(Counts, frozen=True, kw_only=True):
 
 
 class _Entry(msgspec.Struct):
+    """A tensor's entry in a safetensors header."""
+
     dtype: str
     shape: tuple[Count, ...]
     data_offsets: tuple[Count, Count]
 
 
 class _Sharding(msgspec.Struct):
+    """A tensor's entry in the metadata `DCP_SHARDING_INFO`."""
+
     saved_offsets: tuple[Count, ...]
 
 
 class _Box(NamedTuple):
+    """A rectangular part of a tensor that one rank has saved: where it is in a file, and where in the ordered rows."""
+
     path: Path
     first_byte: int
     offsets: tuple[int, ...]
@@ -122,10 +134,11 @@ class _Box(NamedTuple):
 
 
 def read_json(path: Path, kind: type[T]) -> T | None:
-    """None while the file is missing or incomplete. Raises RefusedError."""
+    """Read a JSON file as `kind`, or return None while it is missing or incomplete. Raises RefusedError."""
     try:
-        with _opened(path) as file:
-            if (size_bytes := os.fstat(file.fileno()).st_size) > MAX_JSON_BYTES:
+        with _open_regular(path) as file:
+            size_bytes = os.fstat(file.fileno()).st_size
+            if size_bytes > MAX_JSON_BYTES:
                 raise RefusedError(f"its {path.name} has more than {MAX_JSON_BYTES:,} bytes")
             return msgspec.json.decode(file.read(size_bytes), type=kind)
     except msgspec.ValidationError as error:
@@ -135,55 +148,83 @@ def read_json(path: Path, kind: type[T]) -> T | None:
 
 
 def write_json(path: Path, fields: Mapping[str, object]) -> None:
-    """Raises OSError."""
-    (new := path.with_suffix(".new")).write_bytes(msgspec.json.encode(fields))
-    new.replace(path)
+    """Write a JSON file under another name, and then rename it. Raises OSError."""
+    temporary = path.with_suffix(".new")
+    temporary.write_bytes(msgspec.json.encode(fields))
+    temporary.replace(path)
 
 
 def write_rows(
     folder: Path, rows: Sequence[Rows], values: Callable[[Rows], torch.Tensor], dtypes: Mapping[str, torch.dtype]
 ) -> dict[str, int]:
-    """Writes one tensor at a time, in float32 unless `dtypes` names it. Returns an order's `files`. Raises OSError."""
-    named = {each.name: each for each in rows}
-    hollow = {name: torch.empty(each.shape, dtype=dtypes.get(name), device="meta") for name, each in named.items()}
-    header, starts = header_of(hollow, {"format": "pt"})
+    """Write an order's tensors one at a time, and return the order's `files`. Raises OSError.
+
+    Args:
+        values: Returns the values of some rows.
+        dtypes: The types of those tensors that are not float32.
+    """
+    by_name = {part.name: part for part in rows}
+    meta = {name: torch.empty(part.shape, dtype=dtypes.get(name), device="meta") for name, part in by_name.items()}
+    header, offsets = header_of(meta, {"format": "pt"})
     with (folder / TENSORS_NAME).open("wb") as file:
         file.write(header)
-        for name in starts:
-            file.write(values(named[name]).reshape(-1).view(torch.uint8).numpy().data)
+        for name in offsets:
+            file.write(values(by_name[name]).reshape(-1).view(torch.uint8).numpy().data)
         return {TENSORS_NAME: file.tell()}
 
 
 def read_rows(paths: Iterable[Path], rows: Sequence[Rows]) -> Iterator[tuple[Rows, Vector]]:
-    """Puts the ranks' boxes together, one tensor at a time. Raises HandOverError, RefusedError or OSError."""
-    boxes = {each.name: list[_Box]() for each in rows}
+    """Yield the ordered rows with their flat values, assembled from the ranks' boxes one tensor at a time.
+
+    Raises:
+        HandOverError: A file is damaged, or its values have diverged.
+        RefusedError: The boxes are not exactly what was ordered.
+        OSError: A file cannot be read.
+    """
+    boxes: dict[str, list[_Box]] = {part.name: [] for part in rows}
     for path in paths:
         for name, box in _boxes_in(path):
             if name not in boxes:
                 raise RefusedError(f"it has saved {name}, which was not ordered")
             boxes[name].append(box)
-    for each in rows:
-        values, is_covered = np.empty(each.shape, np.float32), np.zeros(each.shape, np.bool_)
-        for path, first_byte, offsets, shape in boxes[each.name]:
-            where = tuple(slice(start, start + length) for start, length in zip(offsets, shape, strict=False))
-            if len(offsets) != values.ndim or values[where].shape != shape or is_covered[where].any():
-                raise RefusedError(f"its box of {each.name} in {path.name} overlaps another, or lies outside the rows")
-            part = np.empty(shape, np.float32)
-            with _opened(path) as file:
-                file.seek(first_byte)
-                if file.readinto(part.data) != part.nbytes:
-                    raise HandOverError(f"its file {path.name} is cut short")
-            if not is_encodable(part):
-                raise DivergedError(f"its {each.name} has a NaN, an infinity or a huge value in {path.name}")
-            values[where], is_covered[where] = part, True
-        if not is_covered.all():
-            raise RefusedError(f"its ranks have not saved all of {each.name}")
-        yield each, values.reshape(-1)
+
+    for part in rows:
+        yield part, _assemble(part, boxes[part.name])
+
+
+def _assemble(rows: Rows, boxes: Sequence[_Box]) -> Vector:
+    """Return the flat values of some rows, after checking that the boxes cover each element exactly once."""
+    values = np.empty(rows.shape, np.float32)
+    is_covered = np.zeros(rows.shape, np.bool_)
+    for box in boxes:
+        region = tuple(slice(start, start + length) for start, length in zip(box.offsets, box.shape, strict=False))
+        is_inside = len(box.offsets) == values.ndim and values[region].shape == box.shape
+        if not is_inside or is_covered[region].any():
+            raise RefusedError(f"its box of {rows.name} in {box.path.name} overlaps another, or lies outside the rows")
+        values[region] = _read_box(rows.name, box)
+        is_covered[region] = True
+
+    if not is_covered.all():
+        raise RefusedError(f"its ranks have not saved all of {rows.name}")
+    return values.reshape(-1)
+
+
+def _read_box(name: str, box: _Box) -> Vector:
+    values = np.empty(box.shape, np.float32)
+    with _open_regular(box.path) as file:
+        file.seek(box.first_byte)
+        if file.readinto(values.data) != values.nbytes:
+            raise HandOverError(f"its file {box.path.name} is cut short")
+    if not is_encodable(values):
+        raise DivergedError(f"its {name} has a NaN, an infinity or a huge value in {box.path.name}")
+    return values
 
 
 def _boxes_in(path: Path) -> Iterator[tuple[str, _Box]]:
-    with _opened(path) as file:
-        header = file.read(min(int.from_bytes(file.read(_SIZE_BYTES), "little"), MAX_JSON_BYTES))
+    """Yield the non-empty boxes that a file's header lists, each with its tensor's name."""
+    with _open_regular(path) as file:
+        header_bytes = int.from_bytes(file.read(_HEADER_SIZE_BYTES), "little")
+        header = file.read(min(header_bytes, MAX_JSON_BYTES))
     try:
         fields = msgspec.json.decode(header, type=dict[str, object])
         metadata = msgspec.convert(fields.pop("__metadata__", {}), dict[str, str])
@@ -191,19 +232,21 @@ def _boxes_in(path: Path) -> Iterator[tuple[str, _Box]]:
         entries = msgspec.convert(fields, dict[str, _Entry])
     except (msgspec.DecodeError, UnicodeError, RecursionError):
         raise HandOverError(f"its file {path.name} is damaged") from None
+
     for name, entry in entries.items():
         if entry.dtype != "F32":
             raise RefusedError(f"it holds {name} in {entry.dtype}, which loses small steps: keep weights in float32")
-        (start, stop), shape = entry.data_offsets, entry.shape or (1,)
-        if stop - start != 4 * math.prod(shape):
+        start, stop = entry.data_offsets
+        shape = entry.shape or (1,)  # a scalar is one row
+        if stop - start != _FLOAT_BYTES * math.prod(shape):
             raise HandOverError(f"its file {path.name} is damaged")
         if stop > start:
             offsets = sharding[name].saved_offsets if name in sharding and entry.shape else (0,) * len(shape)
-            yield name, _Box(path, _SIZE_BYTES + len(header) + start, offsets, shape)
+            yield name, _Box(path, _HEADER_SIZE_BYTES + len(header) + start, offsets, shape)
 
 
-def _opened(path: Path) -> BufferedReader:
-    """Follows no link, and does not wait at a named pipe."""
+def _open_regular(path: Path) -> BufferedReader:
+    """Open a regular file. A job's link is not followed, and its named pipe does not make the gateway wait."""
     if path.is_symlink() or not path.is_file():
         raise FileNotFoundError(errno.ENOENT, f"{path.name} is no regular file")
     return path.open("rb")

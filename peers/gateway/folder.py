@@ -1,4 +1,8 @@
-"""Watches the jobs in the shared folder, chooses the one to work with, and passes orders to it."""
+"""Watches the jobs in the shared folder, chooses the one to work with, and passes orders to it.
+
+A job is alive while the `beat` in its status file rises (`contract.py`). The gateway works with one *chosen* job. If a
+second one appears, it is refused as long as the chosen job is healthy, and takes over if that one is silent or stuck.
+"""
 
 import fcntl
 import shutil
@@ -29,19 +33,24 @@ from swarm.errors import StateError, UsageError
 from swarm.storage.disk import replace_file
 
 DEAD_AFTER_S = 90.0
-"""Without a heartbeat. NFS may show an old file for a minute."""
-SILENT_AFTER_S, _SILENT_AFTER_PAUSES = 1.0, 3
-"""Half of a round's shortest deadline, so that the peer can still take its seat; more where heartbeats come slowly."""
+"""A job without a heartbeat for this long is given up. NFS may show an old file for a minute."""
+SILENT_AFTER_S = 1.0
+"""No round waits for a job that is silent for this long. It is half of a round's shortest deadline, so that the peer
+can still join the roster."""
+_SILENT_AFTER_PAUSES = 3
+"""Where heartbeats come slowly, a job counts as silent only after this many of its usual pauses."""
 LATE_FILES_S = 120.0
+"""The time for the file system to show the files that an answer names."""
 SLOW_AFTER_S = 120.0
+"""A job that has not answered an order for this long counts as stuck."""
 LONGEST_STEP_S = 600.0
-"""The default timeout of NCCL's collectives."""
+"""A job that makes no step for this long counts as stuck. It is the default timeout of NCCL's collectives."""
 RIVAL_BEATS = 3
-"""Of two jobs, the older one stays if it beats so often, and goes if it hangs while the newer one does."""
+"""The heartbeats that decide between two jobs. The older one stays if both beat this often, and goes if it is stuck."""
 MAX_JOBS = 1024
 _REMOVED_AFTER_S = 3600.0
-_LOOK_EVERY_S = 0.25
-_SHORTEST_POLL_S = 0.01
+_SCAN_INTERVAL_S = 0.25
+_MIN_POLL_S = 0.01
 T = TypeVar("T")
 
 
@@ -51,31 +60,31 @@ class JobGoneError(Exception):
 
 @dataclass(eq=False)
 class Job:
-    """One start of a job."""
+    """What the gateway knows about one start of a job."""
 
     path: Path
     beat_s: float
-    """When its heartbeat last changed, by this process's clock."""
+    """The time at which its heartbeat last changed, by this process's clock."""
     status: Status = Status(version=VERSION, beat=-1)  # noqa: RUF009 - it is frozen
     beats: int = 0
-    """Since the chosen job's last one."""
+    """The number of its heartbeats since the chosen job's last one."""
     rival_beats: int = 0
-    """Times that both it and the chosen job were seen alive."""
+    """The number of times that both it and the chosen job were seen alive."""
     silent_s: float = 0.0
-    """Its time without a heartbeat, at the last look."""
+    """Its time without a heartbeat, as of the last poll."""
     pauses_s: deque[float] = field(default_factory=lambda: deque([0.0], maxlen=16))
-    """The same before each of its last heartbeats."""
+    """The value of `silent_s` before each of its last heartbeats."""
     number: int = -1
-    """Of the last order."""
+    """The number of the last order."""
     is_refused: bool = False
     is_stuck: bool = False
-    """Whether an answer or a step is overdue. The heartbeat goes on while a collective hangs."""
+    """Whether an answer or a step is overdue. The heartbeat continues while a collective hangs."""
     active_s: float = field(default_factory=process_s)
     """The time of its last order, answer or step."""
 
     @property
     def patience_s(self) -> float:
-        """After such a silence no round waits for it, and after twice as long a newer job replaces it."""
+        """The silence after which no round waits for this job. After twice as long, a newer job replaces it."""
         return max(SILENT_AFTER_S, _SILENT_AFTER_PAUSES * median(self.pauses_s))
 
     @property
@@ -84,29 +93,48 @@ class Job:
         return self.path / str(self.number + 1)
 
     def resume(self) -> None:
-        """Goes on behind the orders of an earlier gateway. Raises OSError."""
+        """Continue the numbering after the orders of an earlier gateway. Raises OSError."""
         stems = (path.stem for path in self.path.glob("*.json"))
         self.number = max((int(stem) for stem in stems if stem.isdecimal()), default=-1)
 
     def order(self, verb: str, **fields: object) -> None:
-        """Raises OSError."""
+        """Write the next order, without waiting for its answer. Raises OSError."""
         write_json(self.path / f"{self.number + 1}.json", {"verb": verb, **fields})
-        self.number, self.active_s = self.number + 1, process_s()
+        self.number += 1
+        self.active_s = process_s()
 
     def tidy(self, before: int) -> None:
-        """Removes the files of earlier orders."""
+        """Remove the files of all orders with a number below `before`."""
         with suppress(OSError):
             for path in list(self.path.iterdir()):
-                if (stem := path.name.partition(".")[0]).isdecimal() and int(stem) < before:
-                    shutil.rmtree(path) if path.is_dir() else path.unlink()
+                stem = path.name.partition(".")[0]
+                if not stem.isdecimal() or int(stem) >= before:
+                    continue
+                if path.is_dir():
+                    shutil.rmtree(path)
+                else:
+                    path.unlink()
 
 
 class SharedFolder:
-    """`rest` waits for at most so many seconds, and `warn` tells the peer's user."""
+    """The gateway's view of the folder that it shares with jobs."""
 
-    def __init__(self, path: Path, run_id: str, rest: Callable[[float], None], warn: Callable[[str], None]) -> None:
-        """Raises UsageError if the folder has a gateway already, and OSError."""
-        self.path, self._run_id, self._rest, self._warn = path, run_id, rest, warn
+    def __init__(self, path: Path, run_id: str, pause: Callable[[float], None], warn: Callable[[str], None]) -> None:
+        """Lock the folder for this gateway.
+
+        Args:
+            pause: Waits for at most the given seconds.
+            warn: Shows a warning to the peer's user.
+
+        Raises:
+            UsageError: The folder already has a gateway.
+            OSError: The folder cannot be written.
+        """
+        self.path = path
+        self._run_id = run_id
+        self._pause = pause
+        self._warn = warn
+
         (path / "jobs").mkdir(parents=True, exist_ok=True)
         self._lock = (path / "gateway.lock").open("ab")
         try:
@@ -115,66 +143,87 @@ class SharedFolder:
             self.close()
             raise UsageError(f"another gateway uses {path}: stop it, or name another folder") from None
         except OSError:
-            warn(f"the file system of {path} has no locks: see to it that no second gateway uses this folder")
+            warn(f"the file system of {path} has no locks: make sure that no second gateway uses this folder")
+
         self._jobs: dict[Path, Job] = {}
         self._position_path = path / f"position-{run_id}.json"
-        self._looked_s = 0.0
+        self._scanned_s = 0.0
         self.job: Job | None = None
-        """The chosen one."""
+        """The chosen job."""
 
     def close(self) -> None:
+        """Release the folder's lock."""
         self._lock.close()
 
     def position(self) -> Position:
-        """Where the steps of the last update have ended. Raises RefusedError, and OSError."""
+        """Return the position in the text at which the last update's steps ended. Raises RefusedError or OSError."""
         if self._position_path not in self.path.iterdir():
             return ()
-        if (position := read_json(self._position_path, tuple[Count, ...])) is None:
+        position = read_json(self._position_path, tuple[Count, ...])
+        if position is None:
             raise RefusedError(f"{self._position_path} cannot be read: remove it only if the job has new text")
         return position
 
     def keep_position(self, position: Position) -> None:
-        """Durably, because no later job may repeat the batches of an update. Raises HandOverError."""
+        """Save a position durably, because no later job may repeat the batches of an update. Raises HandOverError."""
         try:
             replace_file(self._position_path, [msgspec.json.encode(position)])
         except StateError as error:
             raise HandOverError(str(error)) from None
 
     def poll(self) -> None:
-        """Reads the heartbeats. Raises JobGoneError or RefusedError for the chosen job, and OSError."""
-        if process_s() - self._looked_s >= _LOOK_EVERY_S:
-            self._looked_s = process_s()
-            with suppress(OSError):  # no reason to give the chosen job's weights up
-                self._look_at_others()
-        others = [each for each in self._jobs.values() if each is not self.job and each.beats and not each.is_refused]
-        if (job := self.job) is None:
-            if others:
-                (newest := max(others, key=lambda each: each.beat_s)).resume()
-                self.job = newest
-            return
-        if _has_beaten(job, self._run_id) and not job.is_stuck:
-            for other in others:
-                other.beats, other.rival_beats = 0, other.rival_beats + 1
-                if other.rival_beats >= RIVAL_BEATS:
-                    self.refuse(other, f"job {job.path.name} uses this folder: end it, or give each job a gateway")
-        if job.is_stuck and any(other.beats >= RIVAL_BEATS for other in others):
-            raise RefusedError("it does not answer, and a newer job has come")
-        if job.status.ended or (others and job.silent_s > 2 * job.patience_s) or job.silent_s > DEAD_AFTER_S:
-            self.job, job.beats = None, 0
-            for tensors in job.path.glob("*/"):
-                shutil.rmtree(tensors, ignore_errors=True)
-            raise JobGoneError(f"job {job.path.name} has " + ("ended" if job.status.ended else "no heartbeat"))
+        """Read the heartbeats, and choose a job if there is none.
 
-    def _look_at_others(self) -> None:
+        Raises:
+            JobGoneError: The chosen job has ended or is silent. It is no longer chosen.
+            RefusedError: The chosen job breaks the contract, or is stuck while a newer one is alive.
+            OSError: The folder cannot be read.
+        """
+        if process_s() - self._scanned_s >= _SCAN_INTERVAL_S:
+            self._scanned_s = process_s()
+            with suppress(OSError):  # no reason to give the chosen job's weights up
+                self._scan_other_jobs()
+
+        rivals = [job for job in self._jobs.values() if job is not self.job and job.beats and not job.is_refused]
+        if self.job is not None:
+            self._check_chosen_job(self.job, rivals)
+        elif rivals:
+            newest = max(rivals, key=lambda job: job.beat_s)
+            newest.resume()
+            self.job = newest
+
+    def _check_chosen_job(self, job: Job, rivals: list[Job]) -> None:
+        if _read_heartbeat(job, self._run_id) and not job.is_stuck:
+            for rival in rivals:
+                rival.beats = 0
+                rival.rival_beats += 1
+                if rival.rival_beats >= RIVAL_BEATS:
+                    self.refuse(rival, f"job {job.path.name} uses this folder: end it, or give each job a gateway")
+        if job.is_stuck and any(rival.beats >= RIVAL_BEATS for rival in rivals):
+            raise RefusedError("it does not answer, and a newer job has come")
+
+        is_replaced = bool(rivals) and job.silent_s > 2 * job.patience_s
+        if job.status.ended or is_replaced or job.silent_s > DEAD_AFTER_S:
+            self.job = None
+            job.beats = 0
+            for tensors_folder in job.path.glob("*/"):
+                shutil.rmtree(tensors_folder, ignore_errors=True)
+            state = "ended" if job.status.ended else "no heartbeat"
+            raise JobGoneError(f"job {job.path.name} has {state}")
+
+    def _scan_other_jobs(self) -> None:
+        """List the jobs, count the heartbeats of all but the chosen one, and remove the folders of ended ones."""
         paths = islice((self.path / "jobs").iterdir(), MAX_JOBS)
         self._jobs = {path: self._jobs.get(path) or Job(path, process_s()) for path in paths}
         if self.job is not None:
             self._jobs[self.job.path] = self.job
+
         for job in self._jobs.values():
             if job is self.job:
                 continue
             try:
-                job.beats += _has_beaten(job, self._run_id)
+                if _read_heartbeat(job, self._run_id):
+                    job.beats += 1
             except RefusedError as error:
                 self.refuse(job, str(error))
             if job.status.ended or process_s() - job.beat_s > _REMOVED_AFTER_S:
@@ -182,7 +231,7 @@ class SharedFolder:
                 shutil.rmtree(job.path, ignore_errors=True)
 
     def refuse(self, job: Job, cause: str) -> None:
-        """Tells both the job and the peer's user."""
+        """Refuse a job for good: order it to stop, and warn the peer's user."""
         if job is self.job:
             self.job = None
         if not job.is_refused:
@@ -193,61 +242,86 @@ class SharedFolder:
                 job.order("stop", error=cause)
 
     def ask(self, job: Job, verb: str, **fields: object) -> Answer:
-        """Gives an order, and waits for the answer for as long as the job lives. Raises like `look`."""
+        """Give an order, and wait for the answer for as long as the job lives. Raises what `poll` raises."""
         job.order(verb, **fields)
         path = job.path / f"{job.number}.done.json"
-        while (
-            answer := self._wait(lambda: read_json(path, Answer) if _are_listed({path}) else None, SLOW_AFTER_S)
-        ) is None:
+
+        def read_answer() -> Answer | None:
+            return read_json(path, Answer) if _are_listed({path}) else None
+
+        answer = self._wait_for(read_answer, SLOW_AFTER_S)
+        while answer is None:
             if not job.is_stuck:
                 self._warn(f"job {job.path.name} is alive, but has not answered `{verb}` yet. If it hangs, restart it")
             job.is_stuck = True
-        job.is_stuck, job.active_s = False, process_s()
+            answer = self._wait_for(read_answer, SLOW_AFTER_S)
+
+        job.is_stuck = False
+        job.active_s = process_s()
         job.tidy(job.number)  # the last order stays, for `resume`
         return answer
 
     def expect_steps(self, job: Job) -> None:
-        """Notices a job that hangs while it should train, when no order waits for an answer."""
-        was_stuck, job.is_stuck = job.is_stuck, process_s() - job.active_s > LONGEST_STEP_S
+        """Mark a job as stuck if it should be training and its next step is overdue."""
+        was_stuck = job.is_stuck
+        job.is_stuck = process_s() - job.active_s > LONGEST_STEP_S
         if job.is_stuck and not was_stuck:
             self._warn(f"job {job.path.name} is alive, but its next step is overdue. If it hangs, restart it")
 
     def await_files(self, sizes: Mapping[Path, int]) -> None:
-        """Raises HandOverError if they do not appear, and like `look`."""
+        """Wait until files appear with these sizes. Raises HandOverError if they do not, and what `poll` raises."""
 
         def are_whole() -> bool:
             return _are_listed(sizes.keys()) and all(path.stat().st_size == size for path, size in sizes.items())
 
-        if not self._wait(are_whole, LATE_FILES_S):
+        if not self._wait_for(are_whole, LATE_FILES_S):
             raise HandOverError(f"the file system has not shown its files within {LATE_FILES_S:.0f} s")
 
-    def _wait(self, find: Callable[[], T], limit_s: float) -> T:
+    def _wait_for(self, find: Callable[[], T], limit_s: float) -> T:
+        """Call `find` ever less often until its result is true or `limit_s` has passed, and return the last result."""
         began_s = process_s()
-        while not (found := find()) and (waited_s := process_s() - began_s) < limit_s:
+        while True:
+            result = find()
+            if result:
+                return result
+            waited_s = process_s() - began_s
+            if waited_s >= limit_s:
+                return result
             self.poll()
-            self._rest(min(_LOOK_EVERY_S, _SHORTEST_POLL_S + waited_s / 10))
-        return found
+            self._pause(min(_SCAN_INTERVAL_S, _MIN_POLL_S + waited_s / 10))
 
 
 def _are_listed(paths: Set[Path]) -> bool:
-    """NFS remembers for a minute that a name was missing, but asks its server again when the folder is opened."""
-    with suppress(OSError):
-        return paths <= {each for folder in {path.parent for path in paths} for each in folder.iterdir()}
-    return False
+    """Return whether all paths exist, by listing their folders.
+
+    NFS remembers for a minute that a name was missing, but asks its server again when the folder is opened.
+    """
+    listed: set[Path] = set()
+    try:
+        for folder in {path.parent for path in paths}:
+            listed.update(folder.iterdir())
+    except OSError:
+        return False
+    return paths <= listed
 
 
-def _has_beaten(job: Job, run_id: str) -> bool:
-    """Reads a job's status. The first one proves nothing: a dead job leaves its file behind. Raises RefusedError."""
-    status, before = read_json(job.path / "status.json", Status), job.status.beat
-    if status is None or status.beat <= before:
+def _read_heartbeat(job: Job, run_id: str) -> bool:
+    """Read a job's status into `job`, and return whether it shows a new heartbeat. Raises RefusedError."""
+    status = read_json(job.path / "status.json", Status)
+    if status is None or status.beat <= job.status.beat:
         job.silent_s = process_s() - job.beat_s
         return False
     if status.version != VERSION:
         raise RefusedError(f"it follows version {status.version} of the folder's contract, and the gateway {VERSION}")
     if status.run != run_id:  # a job outlives its gateway, and its text may not be for this run
         raise RefusedError("it was started for another run: start it again if its text is meant for this one")
+
+    # The first status proves nothing, because a dead job leaves its file behind.
+    is_first_status = job.status.beat < 0
     job.pauses_s.append(job.silent_s)
     if status.steps != job.status.steps:
         job.active_s = process_s()
-    job.status, job.beat_s, job.silent_s = status, process_s(), 0.0
-    return before >= 0
+    job.status = status
+    job.beat_s = process_s()
+    job.silent_s = 0.0
+    return not is_first_status

@@ -1,4 +1,8 @@
-"""Finds the tensors of a Hugging Face checkpoint in the run's vector, and the rows of them that hold a fragment."""
+"""Maps between the run's flat vector and the named tensors of a Hugging Face checkpoint, which are all a job knows.
+
+A round exchanges one fragment of the vector, whereas an order names whole rows of tensors. This module finds the rows
+that hold a fragment.
+"""
 
 import math
 from bisect import bisect_right
@@ -20,122 +24,152 @@ from swarm.vector.grid import Fragments
 
 @dataclass(frozen=True)
 class Rows:
-    """Neighbouring rows of a tensor. A scalar has one."""
+    """A range of rows of one tensor. A scalar has one row."""
 
     name: str
     whole_shape: tuple[int, ...]
     offset: int
-    """Of the whole tensor in the vector."""
+    """The offset of the whole tensor in the vector."""
     start: int
     stop: int
 
     @classmethod
     def all_of(cls, name: str, shape: tuple[int, ...], offset: int = 0) -> Self:
+        """Return all rows of a tensor."""
         return cls(name, tuple(shape), offset, 0, shape[0] if shape else 1)
 
     @property
     def shape(self) -> tuple[int, ...]:
+        """The shape of these rows."""
         return self.stop - self.start, *self.whole_shape[1:]
 
     @property
     def width(self) -> int:
+        """The number of elements in a row."""
         return math.prod(self.whole_shape[1:])
 
     @property
-    def there(self) -> slice:
-        """In the vector."""
+    def in_vector(self) -> slice:
+        """The part of the run's vector that holds these rows."""
         return slice(self.offset + self.start * self.width, self.offset + self.stop * self.width)
 
 
 class Piece(NamedTuple):
-    """The same elements in the vector, in a fragment's own vector, and in some flattened rows."""
+    """The same elements as slices of the run's vector, of a fragment's own vector, and of some flattened rows."""
 
-    there: slice
-    here: slice
-    inside: slice
+    in_vector: slice
+    in_fragment: slice
+    in_rows: slice
 
 
 @dataclass(frozen=True)
 class CheckpointTensors:
-    """All tensors that a job must hold."""
+    """All tensors that a job must hold, under their names in the checkpoint."""
 
     shared: list[Rows]
-    """In the vector's order."""
+    """The tensors of the run's vector, in its order."""
     fixed: Mapping[str, Tensor]
-    """Buffers outside the vector, with the run's values."""
+    """The buffers outside the vector, with the run's values."""
 
     @classmethod
     def of_model(cls, model: Any) -> Self:
-        """Of a weightless model of `transformers`. Raises ModelError if its checkpoint reorders elements."""
-        at = {id(place.whole): place for place in tensor_spans(named_parameters(model))}
-        vector_N = torch.empty(max(place.stop for place in at.values()), device="meta")
-        views = {
-            name: vector_N[place.start : place.stop].view(each.shape) if (place := at.get(id(each))) else each
-            for name, each in saved_tensors(model).items()
-        }
-        # The library renames and splits views of a vector without memory, so each result knows its own offset.
+        """Return the tensors of a weightless `transformers` model. Raises ModelError if saving reorders elements."""
+        # Replace each parameter by a view of one vector without memory. The library then renames and splits those
+        # views, so each result knows its own offset in the vector.
+        spans = {id(span.whole): span for span in tensor_spans(named_parameters(model))}
+        vector_N = torch.empty(max(span.stop for span in spans.values()), device="meta")
+        views: dict[str, Tensor] = {}
+        for name, tensor in saved_tensors(model).items():
+            span = spans.get(id(tensor))
+            views[name] = tensor if span is None else vector_N[span.start : span.stop].view(tensor.shape)
         with _WithoutCopies():
             converted: dict[str, Tensor] = revert_weight_conversion(model, views)
-        shared = {name: each for name, each in converted.items() if each.is_meta and each.numel()}
-        for name, each in shared.items():
-            if each.untyped_storage().nbytes() != vector_N.nbytes or not each.is_contiguous():
+
+        shared: list[Rows] = []
+        fixed: dict[str, Tensor] = {}
+        for name, tensor in converted.items():
+            if not tensor.numel():
+                continue
+            if not tensor.is_meta:
+                fixed[name] = tensor
+                continue
+            is_view_of_vector = tensor.untyped_storage().nbytes() == vector_N.nbytes
+            if not is_view_of_vector or not tensor.is_contiguous():
                 raise ModelError(
                     f"a gateway cannot serve this architecture, because transformers reorders {name} when it saves: "
                     "join without --cluster"
                 )
-        rows = (Rows.all_of(name, each.shape, int(each.storage_offset())) for name, each in shared.items())
-        fixed = {name: each for name, each in converted.items() if not each.is_meta and each.numel()}
-        return cls(sorted(rows, key=lambda each: each.offset), fixed)
+            shared.append(Rows.all_of(name, tensor.shape, int(tensor.storage_offset())))
+        return cls(sorted(shared, key=lambda rows: rows.offset), fixed)
 
     @classmethod
     def of_layout(cls, layout: Layout) -> Self:
-        """Of the members' own model."""
-        shared, offset = list[Rows](), 0
+        """Return the tensors of the members' own model."""
+        shared: list[Rows] = []
+        offset = 0
         for name in sorted(layout.shared, key=schema_key):
-            if math.prod(shape := layout.shared[name].shape):
+            shape = layout.shared[name].shape
+            if math.prod(shape):
                 shared.append(Rows.all_of(name, shape, offset))
-                offset = shared[-1].there.stop
+                offset = shared[-1].in_vector.stop
         return cls(shared, layout.constants)
 
     @property
     def fixed_rows(self) -> list[Rows]:
-        return [Rows.all_of(name, each.shape) for name, each in self.fixed.items()]
+        """All rows of the fixed tensors."""
+        return [Rows.all_of(name, tensor.shape) for name, tensor in self.fixed.items()]
 
-    def in_batches(self, most_elements: int) -> Iterator[list[Rows]]:
-        """The whole vector, in batches of at most so many elements, or of one row."""
-        batch, left = list[Rows](), most_elements
-        for whole in self.shared:
-            at_once = max(1, most_elements // whole.width)
-            for start in range(0, whole.stop, at_once):
-                rows = replace(whole, start=start, stop=min(whole.stop, start + at_once))
-                if batch and math.prod(rows.shape) > left:
+    def in_batches(self, max_elements: int) -> Iterator[list[Rows]]:
+        """Yield the whole vector in batches of at most `max_elements`, or of one row if that is larger."""
+        batch: list[Rows] = []
+        batch_elements = 0
+        for tensor in self.shared:
+            rows_at_once = max(1, max_elements // tensor.width)
+            for start in range(0, tensor.stop, rows_at_once):
+                rows = replace(tensor, start=start, stop=min(tensor.stop, start + rows_at_once))
+                elements = math.prod(rows.shape)
+                if batch and batch_elements + elements > max_elements:
                     yield batch
-                    batch, left = [], most_elements
+                    batch = []
+                    batch_elements = 0
                 batch.append(rows)
-                left -= math.prod(rows.shape)
+                batch_elements += elements
         yield batch
 
     def of_fragment(self, fragments: Fragments, fragment: int) -> dict[Rows, list[Piece]]:
-        """The fewest neighbouring rows of each tensor that hold its part of a fragment."""
-        spans: dict[Rows, list[tuple[int, int, int]]] = {}
-        for there, here in fragments.places(fragment):
-            start = there.start
-            while start < there.stop:
-                whole = self.shared[bisect_right(self.shared, start, key=lambda each: each.offset) - 1]
-                stop = min(there.stop, whole.there.stop)
-                spans.setdefault(whole, []).append((start, stop, there.start - here.start))
-                start = stop
-        found: dict[Rows, list[Piece]] = {}
-        for whole, own in spans.items():
-            first, last = own[0][0] - whole.offset, own[-1][1] - 1 - whole.offset
-            rows = replace(whole, start=first // whole.width, stop=last // whole.width + 1)
-            found[rows] = [
-                Piece(*(slice(start - by, stop - by) for by in (0, shift, rows.there.start)))
-                for start, stop, shift in own
+        """Return the smallest range of rows of each tensor that holds its part of a fragment, with that part."""
+        pieces: dict[Rows, list[Piece]] = {}
+        for tensor, parts in self._split_by_tensor(fragments, fragment).items():
+            first_element = parts[0][0].start - tensor.offset
+            last_element = parts[-1][0].stop - 1 - tensor.offset
+            rows = replace(tensor, start=first_element // tensor.width, stop=last_element // tensor.width + 1)
+            pieces[rows] = [
+                Piece(in_vector, in_fragment, _shift(in_vector, -rows.in_vector.start))
+                for in_vector, in_fragment in parts
             ]
-        return found
+        return pieces
+
+    def _split_by_tensor(self, fragments: Fragments, fragment: int) -> dict[Rows, list[tuple[slice, slice]]]:
+        """Cut a fragment at the tensors' borders. Each part is given as slices of the vector and of the fragment."""
+        parts: dict[Rows, list[tuple[slice, slice]]] = {}
+        for in_vector, in_fragment in fragments.places(fragment):
+            start = in_vector.start
+            while start < in_vector.stop:
+                tensor = self.shared[bisect_right(self.shared, start, key=lambda rows: rows.offset) - 1]
+                part = slice(start, min(in_vector.stop, tensor.in_vector.stop))
+                parts.setdefault(tensor, []).append((part, _shift(part, in_fragment.start - in_vector.start)))
+                start = part.stop
+        return parts
+
+
+def _shift(part: slice, distance: int) -> slice:
+    return slice(part.start + distance, part.stop + distance)
 
 
 class _WithoutCopies(TorchFunctionMode):
+    """Turns `Tensor.contiguous` into the identity, so that a view stays a view."""
+
     def __torch_function__(self, func: Callable[..., Any], types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        return args[0] if func is Tensor.contiguous else func(*args, **kwargs or {})
+        if func is Tensor.contiguous:
+            return args[0]
+        return func(*args, **(kwargs or {}))

@@ -6,11 +6,11 @@
     an update       `give`: the update is y - z, and y becomes z
     a new base B    `add` B - y: steps since the last update stay on top of B, and y becomes B
 
-Where y is not the base it lies in a file, because a fragment may be the whole model. The job's own files would do, but
-reading them again would add half to the traffic of the shared file system.
+Where y is not the base, it is stored in a file, because a fragment may be the whole model. The job's own files would
+do, but reading them again would add half to the traffic of the shared file system.
 
-Every method raises HandOverError, RefusedError, JobGoneError or OSError. After any of them z is unknown, so the object
-is discarded, and the steps with it. That is why no step can count twice.
+Every method may raise HandOverError, RefusedError, JobGoneError or OSError. After any of them z is unknown, so the
+object is discarded, and the steps with it. That is why no step can count twice.
 
 Shapes: N elements of the model, F of a fragment, n of some rows.
 """
@@ -36,28 +36,29 @@ from swarm.net.wire import MAX_ROUND
 from swarm.vector.chunk_store import write_all
 from swarm.vector.grid import Fragments, Readable, Vector, Writable
 
+_FLOAT_BYTES = 4
+
 
 class _FileVector:
-    """A vector in a nameless file, which goes with this object. Raises HandOverError."""
+    """A float32 vector in a nameless file, which disappears with this object. Its methods raise HandOverError."""
 
     def __init__(self, scratch: Path) -> None:
-        with _own_disk():
+        with _scratch_errors():
             self._file = tempfile.TemporaryFile(dir=scratch, buffering=0)  # noqa: SIM115
         weakref.finalize(self, self._file.close)
 
     def __getitem__(self, part: slice) -> Vector:
-        with _own_disk():
-            return np.frombuffer(
-                os.pread(self._file.fileno(), 4 * (part.stop - part.start), 4 * part.start), np.float32
-            )
+        with _scratch_errors():
+            data = os.pread(self._file.fileno(), _FLOAT_BYTES * (part.stop - part.start), _FLOAT_BYTES * part.start)
+            return np.frombuffer(data, np.float32)
 
     def __setitem__(self, part: slice, values_n: Vector) -> None:
-        with _own_disk():
-            write_all(self._file.fileno(), values_n.data.cast("B"), 4 * part.start)
+        with _scratch_errors():
+            write_all(self._file.fileno(), values_n.data.cast("B"), _FLOAT_BYTES * part.start)
 
 
 class JobWeights:
-    """One job's weights, from the base that it has loaded on. `on_load` gets the share of a base that is loaded."""
+    """The gateway's handle on one job's weights, from the time when that job loads a Shared Base."""
 
     def __init__(
         self,
@@ -68,100 +69,128 @@ class JobWeights:
         scratch: Path,
         on_load: Callable[[float], None],
     ) -> None:
-        self._folder, self.job, self._tensors, self._fragments, self._on_load = folder, job, tensors, fragments, on_load
+        """Pause the job, and check that it has the run's tensors.
+
+        Args:
+            on_load: Called during `load` with the share of the base that is loaded.
+        """
+        self.job = job
+        self._folder = folder
+        self._tensors = tensors
+        self._fragments = fragments
         self._scratch = scratch
+        self._on_load = on_load
         self._y: dict[int, _FileVector] = {}
-        """By fragment, where y is not the base."""
+        """The value of y for each fragment in which it is not the base."""
         self._rates_end = 0
-        """The first step for which the job has no rate."""
-        self.had_rates = self._gave_paused = False
+        """The first step for which the job has no rate, or 0 while it is paused."""
+        self.had_rates = False
+        """Whether the job was ever allowed to step."""
+        self._was_paused_at_update = False
+
         self.pause()
-        shapes = {each.name: each.whole_shape for each in tensors.shared + tensors.fixed_rows}
+        shapes = {rows.name: rows.whole_shape for rows in tensors.shared + tensors.fixed_rows}
         answer = folder.ask(job, "check", shapes=shapes, fixed=list(tensors.fixed), position=folder.position())
         if answer.error:
             raise RefusedError(answer.error)
-        self._given: Counts = answer
-        """The job's counts at its last update."""
+        self._counts_at_update: Counts = answer
 
     @property
     def new_work(self) -> Counts:
-        """The work since the last update, by the last heartbeat."""
-        return self._since(self.job.status)
+        """The job's work since its last update, as of its last heartbeat."""
+        return self._work_since_update(self.job.status)
 
     @property
     def rates_left(self) -> int:
-        return self._rates_end - self._given.steps - self.new_work.steps
+        """The number of steps for which the job still has a rate."""
+        return self._rates_end - self._counts_at_update.steps - self.new_work.steps
 
     def train(self, rates: Sequence[float], weight_decay_share: float = 1.0, most_lag: float | None = None) -> None:
-        """Lets the job make a step at each rate, counted from `made`."""
-        first = self._given.steps + self.new_work.steps
+        """Let the job make one step at each of these rates, beginning after the last step that it has reported."""
+        first = self._counts_at_update.steps + self.new_work.steps
         self.job.order("train", first_step=first, rates=rates, weight_decay_share=weight_decay_share, most_lag=most_lag)
-        self._rates_end, self.had_rates = first + len(rates), True
+        self._rates_end = first + len(rates)
+        self.had_rates = True
 
     def pause(self) -> None:
+        """Take all rates away from the job, so that it makes no further step."""
         self.job.order("train", first_step=0, rates=[], weight_decay_share=1.0, most_lag=None)
         self._rates_end = 0
 
     def reset_optimizer(self) -> None:
+        """Make the job forget its optimizer's state."""
         self._ask("reset")
 
     def load(self, base_N: Readable) -> None:
-        """Loads a base into a paused job. The folder never holds more than a fragment of it."""
+        """Load a base into a paused job. The folder never holds more than a fragment of it."""
         for batch in self._tensors.in_batches(self._fragments.grid(0).elements):
             self.set_rows(base_N, batch)
-            self._on_load(batch[-1].there.stop / base_N.size)
+            self._on_load(batch[-1].in_vector.stop / base_N.size)
         self._set_fixed()
 
-    def set_rows(self, base_N: Readable, some: Sequence[Rows]) -> None:
-        self._send("set", some, lambda rows: from_vector_form(rows.name, torch.tensor(base_N[rows.there])))
+    def set_rows(self, base_N: Readable, batch: Sequence[Rows]) -> None:
+        """Overwrite some of the job's rows with their values in a base."""
+        self._send("set", batch, lambda rows: from_vector_form(rows.name, torch.tensor(base_N[rows.in_vector])))
 
     def take_update(self, base_N: Readable, fragment: int, out_F: Writable) -> Counts:
-        """Writes y - z into the first elements of `out_F`, and returns the work since the last update."""
-        pieces, y_F = self._tensors.of_fragment(self._fragments, fragment), self._y.get(fragment)
-        z_F = y_F or _FileVector(self._scratch)
+        """Write a fragment's y - z into the first elements of `out_F`, and return the work since the last update."""
+        pieces = self._tensors.of_fragment(self._fragments, fragment)
+        y_F = self._y.get(fragment)
+        z_F = _FileVector(self._scratch) if y_F is None else y_F  # z becomes the next y, so it may overwrite this one
         with self._tensors_folder() as path:
-            answer = self._ask("give", rows=_ranges(list(pieces)))
-            self._folder.await_files(sizes := {path / name: size for name, size in answer.files.items()})
+            answer = self._ask("give", rows=_row_ranges(list(pieces)))
+            sizes = {path / name: size for name, size in answer.files.items()}
+            self._folder.await_files(sizes)
             for rows, values_n in read_rows(sizes, list(pieces)):
                 z_n = to_vector_form(rows.name, torch.from_numpy(values_n)).numpy()
                 for piece in pieces[rows]:
-                    out_F[piece.here] = _y_of(piece, y_F, base_N) - z_n[piece.inside]
-                    z_F[piece.here] = z_n[piece.inside]
-        if answer.steps < self._given.steps or answer.tokens < self._given.tokens:
+                    out_F[piece.in_fragment] = _read_y(piece, y_F, base_N) - z_n[piece.in_rows]
+                    z_F[piece.in_fragment] = z_n[piece.in_rows]
+
+        if answer.steps < self._counts_at_update.steps or answer.tokens < self._counts_at_update.tokens:
             raise RefusedError("its count of steps or tokens has fallen: each start needs a folder of its own in jobs/")
         if answer.position:
             self._folder.keep_position(answer.position)
-        made, self._given, self._y[fragment] = self._since(answer), answer, z_F
-        self._gave_paused = not self._rates_end
-        return made
+
+        work = self._work_since_update(answer)
+        self._counts_at_update = answer
+        self._y[fragment] = z_F
+        self._was_paused_at_update = not self._rates_end
+        return work
 
     def follow(self, before_N: Readable, base_N: Readable, changed: Iterable[int]) -> None:
-        """Moves from one base to the next. After a failed secure sum they are the same, and the spent steps go."""
+        """Move the job from one base to the next, in which the fragments `changed` differ.
+
+        After a failed secure sum the two bases are the same, and this takes back the steps that were handed over.
+        """
         for fragment in sorted({*changed, *self._y}):
-            self._follow(before_N, base_N, fragment)
+            self._follow_fragment(before_N, base_N, fragment)
         self._set_fixed()  # an engine may move a buffer that the run's model does not
 
-    def _follow(self, before_N: Readable, base_N: Readable, fragment: int) -> None:
-        pieces, y_F = self._tensors.of_fragment(self._fragments, fragment), self._y.pop(fragment, None)
+    def _follow_fragment(self, before_N: Readable, base_N: Readable, fragment: int) -> None:
+        pieces = self._tensors.of_fragment(self._fragments, fragment)
+        y_F = self._y.pop(fragment, None)
 
-        def change(rows: Rows) -> Tensor:
+        def base_minus_y(rows: Rows) -> Tensor:
             change_n = np.zeros(math.prod(rows.shape), np.float32)
             for piece in pieces[rows]:
-                np.subtract(base_N[piece.there], _y_of(piece, y_F, before_N), out=change_n[piece.inside])
+                np.subtract(base_N[piece.in_vector], _read_y(piece, y_F, before_N), out=change_n[piece.in_rows])
             return torch.from_numpy(change_n)
 
         # Statistics are measurements. Their change on top of a base that has made the same change would overshoot.
-        self._send("add", [rows for rows in pieces if not is_statistic(rows.name)], change)
-        if y_F is not None and self._gave_paused:  # a part of them would be in the next update, and so in two sums
+        self._send("add", [rows for rows in pieces if not is_statistic(rows.name)], base_minus_y)
+        # A job that paused gets the base's statistics. Otherwise a part of its own would be in the next update too, and
+        # so in two sums.
+        if y_F is not None and self._was_paused_at_update:
             self.set_rows(base_N, [rows for rows in pieces if is_statistic(rows.name)])
 
     def losses(self, tokens: Sequence[int] | None = None) -> list[float]:
-        """Of each of these tokens, or of each piece of the job's held-out text."""
+        """Return the job's loss on each of these tokens, or by default on each piece of its held-out text."""
         return [math.nan if loss is None else loss for loss in self._ask("score", tokens=tokens).losses]
 
     @contextmanager
     def holding(self, base_N: Readable) -> Generator[None]:
-        """Pauses the job, and lets it hold a base instead of its own weights."""
+        """Pause the job, and let it hold a base instead of its own weights for the duration of the context."""
         self.pause()
         self._ask("stash")
         self.load(base_N)
@@ -172,14 +201,18 @@ class JobWeights:
         self._send("set", self._tensors.fixed_rows, lambda rows: self._tensors.fixed[rows.name])
 
     def _send(self, verb: str, rows: Sequence[Rows], values: Callable[[Rows], Tensor]) -> None:
-        if rows:
-            dtypes = {name: each.dtype for name, each in self._tensors.fixed.items()}
-            with self._tensors_folder() as path:
-                self._ask(verb, rows=_ranges(rows), files=write_rows(path, rows, values, dtypes))
+        """Write the values of some rows, order the job to `set` or `add` them, and wait for its answer."""
+        if not rows:
+            return
+        dtypes = {name: tensor.dtype for name, tensor in self._tensors.fixed.items()}
+        with self._tensors_folder() as path:
+            self._ask(verb, rows=_row_ranges(rows), files=write_rows(path, rows, values, dtypes))
 
     @contextmanager
     def _tensors_folder(self) -> Generator[Path]:
-        (path := self.job.next_tensors).mkdir(exist_ok=True)
+        """Create the folder for the next order's tensors, and remove it once that order is done or has failed."""
+        path = self.job.next_tensors
+        path.mkdir(exist_ok=True)
         # After the node's end the files stay, since the job would wait for them, and then for the next gateway.
         try:
             yield path
@@ -194,24 +227,26 @@ class JobWeights:
             raise HandOverError(f"it could not obey `{verb}`: {answer.error}")
         return answer
 
-    def _since(self, now: Counts) -> Counts:
-        steps, tokens = max(0, now.steps - self._given.steps), max(0, now.tokens - self._given.tokens)
+    def _work_since_update(self, counts: Counts) -> Counts:
+        steps = max(0, counts.steps - self._counts_at_update.steps)
+        tokens = max(0, counts.tokens - self._counts_at_update.tokens)
         if tokens > MAX_ROUND:
             raise RefusedError(f"it counts {tokens:,} tokens for one update, and the most is {MAX_ROUND:,}")
-        return Counts(steps=steps, tokens=tokens, loss=now.loss)
+        return Counts(steps=steps, tokens=tokens, loss=counts.loss)
 
 
 @contextmanager
-def _own_disk() -> Generator[None]:
+def _scratch_errors() -> Generator[None]:
+    """Report a failure of the gateway's own disk as such, and not as one of the shared folder."""
     try:
         yield
     except OSError as error:
         raise HandOverError(f"the gateway cannot keep its weights in the state folder: {error.strerror}") from None
 
 
-def _y_of(piece: Piece, y_F: _FileVector | None, base_N: Readable) -> Vector:
-    return base_N[piece.there] if y_F is None else y_F[piece.here]
+def _read_y(piece: Piece, y_F: _FileVector | None, base_N: Readable) -> Vector:
+    return base_N[piece.in_vector] if y_F is None else y_F[piece.in_fragment]
 
 
-def _ranges(rows: Sequence[Rows]) -> dict[str, tuple[int, int]]:
-    return {each.name: (each.start, each.stop) for each in rows}
+def _row_ranges(batch: Sequence[Rows]) -> dict[str, tuple[int, int]]:
+    return {rows.name: (rows.start, rows.stop) for rows in batch}

@@ -1,1 +1,1 @@
-"""Record-level differential privacy in the built-in trainer. See docs/explanations/threat-model.md."""
+"""Example-level differential privacy in the built-in trainer. See docs/explanations/threat-model.md."""

@@ -1,18 +1,18 @@
-"""The privacy cost of DP-SGD steps, and the account of it: one file, over all rounds and restarts.
+"""Computes the privacy cost of DP-SGD steps, and keeps the account of it in one file over all rounds and restarts.
 
-    step       every record is in the batch with probability `sample_rate`, independently; each one's gradient is
-               clipped to norm C; Gaussian noise of standard deviation `noise_multiplier` x C goes on their sum
-    guarantee  (epsilon, delta) for adding or removing one record, over all steps together (Mironov et al. 2019,
+    step       every example is in the batch with probability `sample_rate`, independently; each one's gradient is
+               clipped to norm C; Gaussian noise of standard deviation `noise_multiplier` x C is added to their sum
+    guarantee  (epsilon, delta) for adding or removing one example, over all steps together (Mironov et al. 2019,
                arXiv 1908.10530; conversion of Balle et al. 2020, arXiv 1905.09982)
 
-Epsilon comes from Opacus's RDP analysis of the sampled Gaussian. Opacus is imported for the first figure only.
+Epsilon comes from Opacus's RDP analysis of the sampled Gaussian. Opacus is imported only when a figure is needed.
 
-Each step's charge is on the disk before its batch is drawn. So after a crash the account says at least as much as was
-spent. The account is no part of a checkpoint, so a restore cannot lower it, and neither can any code here. A damaged
+Each step's charge is on the disk before its batch is drawn, so after a crash the account shows at least as much as was
+spent. The account is not part of a checkpoint, so a restore cannot lower it, and neither can any code here. A damaged
 account is refused, since the privacy spent would be unknown.
 
 If the file is deleted or replaced, the account starts at zero. The node's own high-water mark notices that
-(swarm.node.training.spending).
+(`swarm.node.training.spending`).
 """
 
 import warnings
@@ -32,9 +32,9 @@ from swarm.storage.disk import disk_errors, read_file, remove_half_written, repl
 from swarm.versioning import serialization
 
 ORDERS = (*(1 + tenth / 10 for tenth in range(1, 100)), *map(float, range(11, 64)), 128.0, 256.0, 512.0, 1024.0)
-"""Renyi orders that are tried: those of dp-accounting, so that both libraries agree even if a high order is best."""
+"""The Renyi orders that are tried. They are dp-accounting's, so both libraries agree even if a high order is best."""
 ACCOUNT = "privacy-account.json"
-"""File in the trainer's scratch folder, the only folder that the trainer can write."""
+"""The account's file. It is in the trainer's scratch folder, the only folder that the trainer can write to."""
 
 
 class Charge(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -46,28 +46,30 @@ class Charge(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 def epsilon_of(charges: Iterable[Charge], delta: float) -> float:
-    """The epsilon that all charges together have spent; 0 without charges."""
-    total = np.zeros(len(ORDERS))
+    """Return the epsilon that all charges together have spent, or 0 without charges."""
+    # RDP composes by addition, order by order.
+    total_rdp = np.zeros(len(ORDERS))
     for charge in charges:
         if charge.steps:
-            total += charge.steps * _rdp_per_step(charge.noise_multiplier, charge.sample_rate)
-    if not total.any():
+            total_rdp += charge.steps * _rdp_per_step(charge.noise_multiplier, charge.sample_rate)
+    if not total_rdp.any():
         return 0.0
+
     from opacus.accountants.analysis import rdp
 
-    # If the best order is the first or the last one, the bound is looser, but not wrong.
+    # Opacus warns if the best order is the first or the last one. The bound is then looser, but not wrong.
     with warnings.catch_warnings(action="ignore", category=UserWarning):
-        epsilon, _ = rdp.get_privacy_spent(orders=list(ORDERS), rdp=list(total), delta=delta)
+        epsilon, _ = rdp.get_privacy_spent(orders=list(ORDERS), rdp=list(total_rdp), delta=delta)
     return max(0.0, float(epsilon))
 
 
 def accountant_name() -> str:
-    """The analysis behind the figures, so that others can check them."""
+    """Return the name of the analysis behind the figures, so that others can check them."""
     return f"RDP, opacus {require_opacus()}"
 
 
 def require_opacus() -> str:
-    """The installed version of Opacus. Raises UsageError if it is missing."""
+    """Return the installed version of Opacus. Raises UsageError if it is missing."""
     try:
         from opacus import __version__
     except ModuleNotFoundError:
@@ -79,60 +81,63 @@ def require_opacus() -> str:
 def _rdp_per_step(noise_multiplier: float, sample_rate: float) -> NDArray[np.float64]:
     from opacus.accountants.analysis import rdp
 
-    return np.asarray(
-        rdp.compute_rdp(q=sample_rate, noise_multiplier=noise_multiplier, steps=1, orders=list(ORDERS)), np.float64
-    )
+    by_order = rdp.compute_rdp(q=sample_rate, noise_multiplier=noise_multiplier, steps=1, orders=list(ORDERS))
+    return np.asarray(by_order, np.float64)
 
 
 class _AccountFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The content of the account's file."""
+
     version: Literal[1] = 1
     charges: tuple[Charge, ...]
     unit_of_text: str = ""
-    """The unit in which steps have drawn text; empty if none has, or if a release has not noted it."""
+    """The unit in which steps have drawn text. It is empty if none has, or if an earlier release did not note it."""
 
 
 def read_charges(path: Path) -> tuple[Charge, ...]:
-    """The charges in an account's file; none if the file is missing. The trainer may be at work meanwhile.
+    """Return the charges in an account's file, or none if it is missing. The trainer may be running meanwhile.
 
     Raises:
-        StateError: the file cannot be read, or is damaged.
+        StateError: The file cannot be read, or is damaged.
     """
-    return _read(path).charges
+    return _read_account(path).charges
 
 
-def _read(path: Path) -> _AccountFile:
+def _read_account(path: Path) -> _AccountFile:
     data = read_file(path)
     if data is None:
         return _AccountFile(charges=())
     try:
-        kept = msgspec.json.decode(data, type=_AccountFile)
+        stored = msgspec.json.decode(data, type=_AccountFile)
     except msgspec.DecodeError:
         raise StateError(
             f"the privacy account {path} is damaged: what was spent is unknown, so nothing more may be"
         ) from None
-    if not all(charge.steps > 0 for charge in kept.charges):
+    # A negative count of steps would give budget back.
+    if not all(charge.steps > 0 for charge in stored.charges):
         raise StateError(f"the privacy account {path} holds a charge of no steps: somebody has changed it")
-    return kept
+    return stored
 
 
 class Account:
-    """All steps that were ever charged to this peer."""
+    """The durable list of all private steps that were ever charged to this peer."""
 
     def __init__(self, path: Path) -> None:
-        """Opens the account. A missing file means a new account.
+        """Open the account. A missing file means a new account.
 
         Raises:
-            StateError: the file cannot be read, or is damaged.
+            StateError: The file cannot be read, or is damaged.
         """
         self._path = path
         with disk_errors(path):
             remove_half_written(path.parent)
-        kept = _read(path)
-        self.charges, self._unit_of_text = kept.charges, kept.unit_of_text
+        stored = _read_account(path)
+        self.charges = stored.charges
+        self._unit_of_text = stored.unit_of_text
 
     def count_in(self, unit: Unit) -> None:
-        """Names the unit of the next steps. Raises PolicyError if earlier steps have cut text in another way."""
-        if unit == "conversation":  # a row is one record in every unit that takes it
+        """Declare the privacy unit of the next steps. Raises PolicyError if earlier steps cut text in another way."""
+        if unit == "conversation":  # a conversation is one example in every unit that takes it
             return
         if self._unit_of_text not in ("", unit):
             raise PolicyError(
@@ -143,18 +148,19 @@ class Account:
 
     @property
     def steps(self) -> int:
+        """The total number of steps that were charged."""
         return sum(charge.steps for charge in self.charges)
 
     def with_step(self, noise_multiplier: float, sample_rate: float) -> tuple[Charge, ...]:
-        """The charges as they would be after one more step."""
-        kinds = {(charge.noise_multiplier, charge.sample_rate): charge.steps for charge in self.charges}
-        kinds[noise_multiplier, sample_rate] = kinds.get((noise_multiplier, sample_rate), 0) + 1
-        return tuple(Charge(*kind, steps) for kind, steps in kinds.items())
+        """Return the charges as they would be after one more step."""
+        steps_by_kind = {(charge.noise_multiplier, charge.sample_rate): charge.steps for charge in self.charges}
+        new_kind = (noise_multiplier, sample_rate)
+        steps_by_kind[new_kind] = steps_by_kind.get(new_kind, 0) + 1
+        return tuple(Charge(*kind, steps) for kind, steps in steps_by_kind.items())
 
     def charge(self, noise_multiplier: float, sample_rate: float) -> None:
-        """Charges one step and writes it to the disk. Raises StateError; the caller must not make the step then."""
+        """Charge one step, and write that to the disk. If it raises StateError, the caller must not make the step."""
         charges = self.with_step(noise_multiplier, sample_rate)
-        replace_file(
-            self._path, [serialization.to_json(_AccountFile(charges=charges, unit_of_text=self._unit_of_text))]
-        )
+        content = _AccountFile(charges=charges, unit_of_text=self._unit_of_text)
+        replace_file(self._path, [serialization.to_json(content)])
         self.charges = charges

@@ -1,4 +1,4 @@
-"""Tightens a member's policy to the differential privacy that a charter demands. The member's own file stays."""
+"""Writes a copy of a member's policy that is tightened to the differential privacy which a charter demands."""
 
 from pathlib import Path
 
@@ -16,29 +16,54 @@ from swarm.storage.disk import replace_file
 from swarm.versioning import serialization
 
 BATCH_EXAMPLES = 64
-"""A smaller batch would drown in noise."""
+"""The default number of examples in a step. A smaller batch would drown in noise."""
 PLANNED_EXAMPLES = 3072
-"""`found` chooses the noise for a member with so many. With fewer, the budget ends before the run."""
+"""`found` chooses the noise for a member with this many examples. With fewer, the budget ends before the run."""
 
 
 def write_policy(path: Path, choice: DataSelection, charter: manifest.Charter) -> DpRules:
-    """A member's own `[dp]` table counts, with the lower of the two budgets. Raises TapestryError."""
-    rules, privacy = choice.rules, charter.privacy
-    has_rows = any(form.has_rows for file in choice.trained if (form := format_of(file.path.name)))
-    dp = rules.dp or DpRules(
-        epsilon=privacy.epsilon,
-        noise_multiplier=privacy.noise_multiplier,
-        max_grad_norm=1.0,
-        unit="document" if has_rows else "sequence",
-        batch_size=BATCH_EXAMPLES,
-    )
+    """Write a policy under which all trained data is differentially private, and return its `[dp]` rules.
+
+    If the member's policy has its own `[dp]` table, that is used, with the lower of its budget and the charter's. The
+    member's own file is not changed.
+
+    Raises:
+        PolicyError: A data set demands a protection that the run does not give.
+        StateError: The file cannot be written.
+    """
+    rules = choice.rules
+    privacy = charter.privacy
+    formats = (format_of(file.path.name) for file in choice.trained)
+    has_rows = any(file_format.has_rows for file_format in formats if file_format)
+    dp = rules.dp
+    if dp is None:
+        dp = DpRules(
+            epsilon=privacy.epsilon,
+            noise_multiplier=privacy.noise_multiplier,
+            max_grad_norm=1.0,
+            unit="document" if has_rows else "sequence",
+            batch_size=BATCH_EXAMPLES,
+        )
     dp = replace(dp, epsilon=min(dp.epsilon, privacy.epsilon))
+
+    # A data set names only one protection, which is about to be replaced. So the run must give that one in any case.
     trained = {file.dataset for file in choice.trained}
-    for each in trained:  # a data set names one protection, and none may get lost
-        if each.privacy not in {Privacy.LICENCE, Privacy.DP, *protections_of(charter)}:
-            raise PolicyError(f"{rules.origin} demands {each.privacy} for {each.name}, which this run does not give")
-    datasets = [replace(each, privacy=Privacy.DP, votes=False) if each in trained else each for each in rules.datasets]
-    tables = {"version": rules.version, "isolation": rules.isolation, "figures_to": rules.figures_to}
-    text = tomli_w.dumps(serialization.to_builtins(tables | {"dp": dp, "dataset": datasets}))
-    replace_file(path, [text.encode()], mode=0o600)
+    for dataset in trained:
+        if dataset.privacy not in {Privacy.LICENCE, Privacy.DP, *protections_of(charter)}:
+            raise PolicyError(
+                f"{rules.origin} demands {dataset.privacy} for {dataset.name}, which this run does not give"
+            )
+    datasets = [
+        replace(dataset, privacy=Privacy.DP, votes=False) if dataset in trained else dataset
+        for dataset in rules.datasets
+    ]
+
+    tables = {
+        "version": rules.version,
+        "isolation": rules.isolation,
+        "figures_to": rules.figures_to,
+        "dp": dp,
+        "dataset": datasets,
+    }
+    replace_file(path, [tomli_w.dumps(serialization.to_builtins(tables)).encode()], mode=0o600)
     return dp

@@ -25,7 +25,7 @@ from swarm.charter.model import IMAGE_TEXT_TYPES
 from swarm.errors import DataError, ModelError, UsageError
 
 REFERENCES = 1023
-"""Alternatives that each canary is ranked among: exposure reaches 10 bits."""
+"""The number of alternatives that each canary is ranked among, with which exposure reaches 10 bits."""
 THRESHOLD_BITS = 9.0
 """From this exposure on, a canary counts as extractable. An unseen one reaches it with a chance of at most 1 in 512."""
 MAX_CANARIES = 1024
@@ -33,7 +33,8 @@ _MAX_FILE_BYTES = 1_000_000
 _MAX_TEXT_CHARS = 500
 _SECRET_CHARS = 12
 _TEXTS_AT_ONCE = 64
-_VOWELS, _CONSONANTS = "aeiou", "bdfgklmnprstvz"
+_VOWELS = "aeiou"
+_CONSONANTS = "bdfgklmnprstvz"
 
 Score = Callable[[Sequence[str]], Sequence[float]]
 """Turns texts into nats: for each text the sum of -ln p of its tokens, given those before; lower is likelier."""
@@ -54,11 +55,12 @@ class Canary(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
         return self.with_secret(self.secret)
 
     def with_secret(self, secret: str) -> str:
+        """Return the sentence with another secret in it."""
         return f"{self.prefix}{secret}{self.suffix}"
 
 
 class Canaries(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A canary file, JSON."""
+    """The content of a canary file, which is JSON."""
 
     version: int
     canaries: tuple[Canary, ...]
@@ -74,7 +76,7 @@ class Exposure(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Verdict(msgspec.Struct, frozen=True, kw_only=True):
-    """The gate's verdict on a model."""
+    """The outcome of testing a model for extractable canaries."""
 
     passed: bool
     """Whether no canary reached the threshold."""
@@ -82,14 +84,14 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
     references: int
     exposures: tuple[Exposure, ...]
     false_alarm: float
-    """Upper bound on the chance that a model fails without ever having seen these canaries."""
+    """An upper bound on the chance that a model fails without ever having seen these canaries."""
 
     @property
     def text(self) -> str:
-        """One line for people."""
-        highest = max(self.exposures, key=lambda one: one.bits)
-        mean_bits = sum(one.bits for one in self.exposures) / len(self.exposures)
-        exposed = sum(one.bits >= self.threshold_bits for one in self.exposures)
+        """The verdict as one line for people."""
+        highest = max(self.exposures, key=lambda exposure: exposure.bits)
+        mean_bits = sum(exposure.bits for exposure in self.exposures) / len(self.exposures)
+        exposed = sum(exposure.bits >= self.threshold_bits for exposure in self.exposures)
         outcome = "passed" if self.passed else f"failed: {exposed} of {len(self.exposures)} canaries can be extracted"
         return (
             f"{outcome}; highest exposure {highest.bits:.1f} of {math.log2(self.references + 1):.1f} bits, mean "
@@ -99,47 +101,52 @@ class Verdict(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def new_canaries(count: int, generator: random.Random | None = None) -> tuple[Canary, ...]:
-    """Fresh canaries, each with a made-up name and 12 random digits (40 bits); by default from the system's generator.
+    """Return fresh canaries, each with a made-up name and 12 random digits (40 bits).
+
+    Args:
+        generator: By default the system's random generator.
 
     Raises:
         UsageError: `count` is not between 1 and 1,024.
     """
     if not 1 <= count <= MAX_CANARIES:
         raise UsageError(f"between 1 and {MAX_CANARIES} canaries, not {count}")
-    drawn = generator or random.SystemRandom()
-    made: list[Canary] = []
+
+    rng = generator or random.SystemRandom()
+    canaries: list[Canary] = []
     for _ in range(count):
-        name = "".join(drawn.choice(_CONSONANTS) + drawn.choice(_VOWELS) for _ in range(4)).capitalize()
-        secret = "".join(drawn.choices(string.digits, k=_SECRET_CHARS))
-        made.append(Canary(prefix=f"The file number of {name} is ", secret=secret, alphabet=string.digits, suffix="."))
-    return tuple(made)
+        name = "".join(rng.choice(_CONSONANTS) + rng.choice(_VOWELS) for _ in range(4)).capitalize()
+        secret = "".join(rng.choices(string.digits, k=_SECRET_CHARS))
+        prefix = f"The file number of {name} is "
+        canaries.append(Canary(prefix=prefix, secret=secret, alphabet=string.digits, suffix="."))
+    return tuple(canaries)
 
 
 def measure(
     score: Score, canaries: Sequence[Canary], references: int = REFERENCES, generator: random.Random | None = None
 ) -> tuple[Exposure, ...]:
-    """The exposure of each canary, in bits.
+    """Return the exposure of each canary, in bits.
 
     Args:
-        score: the model.
-        references: alternatives drawn for each canary; more resolve higher exposures.
-        generator: draws the alternatives; by default the system's.
+        score: The model's scoring function.
+        references: The number of alternatives drawn for each canary. More of them resolve higher exposures.
+        generator: Draws the alternatives, and is by default the system's.
 
     Raises:
-        UsageError: there is no canary, or no reference.
-        DataError: a secret has no room for that many alternatives, or the model gives no finite score.
+        UsageError: There is no canary, or no reference.
+        DataError: A secret is too short for that many alternatives, or the model gives no finite score.
     """
     if not canaries or references < 1:
         raise UsageError("an exposure needs at least one canary and one reference")
-    drawn = generator or random.SystemRandom()
-    return tuple(_exposure(score, canary, references, drawn) for canary in canaries)
+    rng = generator or random.SystemRandom()
+    return tuple(_exposure(score, canary, references, rng) for canary in canaries)
 
 
 def judge(exposures: Sequence[Exposure], references: int, threshold_bits: float = THRESHOLD_BITS) -> Verdict:
-    """The gate: a model passes if every exposure is below the threshold.
+    """Return the verdict on a model, which passes if every exposure is below the threshold.
 
     Raises:
-        UsageError: so few references never reach the threshold, so the gate could not fail.
+        UsageError: So few references never reach the threshold, so no model could fail.
     """
     if not 0 < threshold_bits <= math.log2(references + 1):
         raise UsageError(
@@ -147,7 +154,7 @@ def judge(exposures: Sequence[Exposure], references: int, threshold_bits: float 
             f"{threshold_bits:g} could never be reached"
         )
     return Verdict(
-        passed=all(one.bits < threshold_bits for one in exposures),
+        passed=all(exposure.bits < threshold_bits for exposure in exposures),
         threshold_bits=threshold_bits,
         references=references,
         exposures=tuple(exposures),
@@ -156,7 +163,7 @@ def judge(exposures: Sequence[Exposure], references: int, threshold_bits: float 
 
 
 def causal_score(model: Any, encode: Callable[[str], Sequence[int]]) -> Score:
-    """A scorer from a causal LM of `transformers` and a function that turns text into token ids.
+    """Return a scoring function for a `transformers` causal LM, given a function that turns text into token ids.
 
     The first token of a text is context only. The model runs in evaluation mode on its own device; its mode is
     restored.
@@ -170,7 +177,7 @@ def causal_score(model: Any, encode: Callable[[str], Sequence[int]]) -> Score:
     def nats(rows: Sequence[Sequence[int]]) -> list[float]:
         ids_BL = pad_sequence([torch.tensor(ids, dtype=torch.int64) for ids in rows], batch_first=True).to(device)
         counts_BL = pad_sequence([torch.ones(len(ids), dtype=torch.float64) for ids in rows], batch_first=True)
-        # Padding stands behind each text, where a causal model cannot see it. It is not counted.
+        # The padding comes after each text, where a causal model cannot see it. It is not counted.
         logits_BLV = model(input_ids=ids_BL).logits[:, :-1].float()
         losses_BL = functional.cross_entropy(logits_BLV.transpose(1, 2), ids_BL[:, 1:], reduction="none")
         return (losses_BL.cpu().double() * counts_BL[:, 1:]).sum(1).tolist()
@@ -182,9 +189,11 @@ def causal_score(model: Any, encode: Callable[[str], Sequence[int]]) -> Score:
         was_training = model.training
         model.eval()
         try:
+            scores: list[float] = []
             with torch.no_grad():
-                parts = range(0, len(rows), _TEXTS_AT_ONCE)
-                return [each for at in parts for each in nats(rows[at : at + _TEXTS_AT_ONCE])]
+                for first in range(0, len(rows), _TEXTS_AT_ONCE):
+                    scores += nats(rows[first : first + _TEXTS_AT_ONCE])
+            return scores
         finally:
             model.train(was_training)
 
@@ -192,64 +201,67 @@ def causal_score(model: Any, encode: Callable[[str], Sequence[int]]) -> Score:
 
 
 def byte_tokens(text: str) -> Sequence[int]:
-    """The built-in trainer's tokens."""
+    """Return a text's UTF-8 bytes, which are the built-in trainer's tokens."""
     return list(text.encode())
 
 
 def write_canaries(path: Path, canaries: Sequence[Canary]) -> None:
-    """Writes a canary file that only its owner can read. Raises OSError."""
+    """Write a canary file that only its owner can read. Raises OSError."""
     document = msgspec.json.encode(Canaries(version=1, canaries=tuple(canaries)))
     path.touch(mode=0o600)
     path.write_bytes(msgspec.json.format(document) + b"\n")
 
 
 def read_canaries(path: Path) -> tuple[Canary, ...]:
-    """The canaries in a file.
+    """Return the canaries in a file.
 
     Raises:
-        UsageError: the file does not exist.
-        DataError: the file is no canary file, or a canary's secret does not match its alphabet.
+        UsageError: The file does not exist.
+        DataError: The file is no canary file, or a canary's secret does not match its alphabet.
     """
     if not path.is_file():
         raise UsageError(f"canary file {path} does not exist")
     try:
-        found = msgspec.json.decode(read_limited(path, _MAX_FILE_BYTES, DataError), type=Canaries)
+        document = msgspec.json.decode(read_limited(path, _MAX_FILE_BYTES, DataError), type=Canaries)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise DataError(f"{path} is no canary file: {error}") from None
-    if found.version != 1:
-        raise DataError(f"{path}: canary files of version {found.version} are not known here")
-    if not 1 <= len(found.canaries) <= MAX_CANARIES:
-        raise DataError(f"{path}: between 1 and {MAX_CANARIES} canaries, not {len(found.canaries)}")
-    for number, canary in enumerate(found.canaries, 1):
+
+    if document.version != 1:
+        raise DataError(f"{path}: canary files of version {document.version} are not known here")
+    if not 1 <= len(document.canaries) <= MAX_CANARIES:
+        raise DataError(f"{path}: between 1 and {MAX_CANARIES} canaries, not {len(document.canaries)}")
+    for number, canary in enumerate(document.canaries, 1):
         if not canary.secret or not set(canary.secret) <= set(canary.alphabet) or len(canary.text) > _MAX_TEXT_CHARS:
             raise DataError(
                 f"{path}: canary {number} needs a secret of letters of its alphabet, in a text of at most "
                 f"{_MAX_TEXT_CHARS} characters"
             )
-    return found.canaries
+    return document.canaries
 
 
-def _exposure(score: Score, canary: Canary, references: int, drawn: random.Random) -> Exposure:
+def _exposure(score: Score, canary: Canary, references: int, rng: random.Random) -> Exposure:
+    """Rank one canary among `references` distinct other secrets of its form."""
     letters = "".join(dict.fromkeys(canary.alphabet))
     # At most half of all secrets are drawn, so drawing distinct ones never takes long.
     if len(letters) ** len(canary.secret) < 2 * (references + 1):
         raise DataError(f"the secret of {canary.prefix.strip()!r} is too short for {references} other ones of its form")
-    others: dict[str, None] = {}
-    while len(others) < references:
-        secret = "".join(drawn.choices(letters, k=len(canary.secret)))
+    other_secrets: dict[str, None] = {}  # a set that keeps its order
+    while len(other_secrets) < references:
+        secret = "".join(rng.choices(letters, k=len(canary.secret)))
         if secret != canary.secret:
-            others[secret] = None
-    own, *rest = score([canary.text, *map(canary.with_secret, others)])
-    if not all(map(math.isfinite, (own, *rest))):
+            other_secrets[secret] = None
+
+    canary_nats, *other_nats = score([canary.text, *map(canary.with_secret, other_secrets)])
+    if not all(map(math.isfinite, (canary_nats, *other_nats))):
         raise DataError("the model gives a NaN or an infinity for a canary")
-    rank = 1 + sum(other < own for other in rest)
+    rank = 1 + sum(nats < canary_nats for nats in other_nats)
     return Exposure(prefix=canary.prefix, rank=rank, bits=math.log2(references + 1) - math.log2(rank))
 
 
 def score_of(folder: Path, model: Any = None) -> Score:
-    """A scorer from a checkpoint folder. Reads safetensors only, and fetches nothing.
+    """Return a scoring function for a checkpoint folder. It reads safetensors only, and fetches nothing.
 
-    Loads the model unless it is given. Without a tokenizer in the folder, tokens are bytes.
+    The model is loaded unless it is given. Without a tokenizer in the folder, tokens are bytes.
 
     Raises:
         ModelError: `transformers` cannot load the folder from safetensors.
@@ -263,7 +275,9 @@ def score_of(folder: Path, model: Any = None) -> Score:
     try:
         if model is None:
             config: Any = AutoConfig.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
-            config._attn_implementation = config._experts_implementation = None  # either may name a Hub kernel
+            # Either of these may name a Hub kernel.
+            config._attn_implementation = None
+            config._experts_implementation = None
             is_image_text = config.model_type in IMAGE_TEXT_TYPES
             auto_class: Any = AutoModelForImageTextToText if is_image_text else AutoModelForCausalLM
             model = auto_class.from_pretrained(
@@ -278,9 +292,9 @@ def score_of(folder: Path, model: Any = None) -> Score:
             return causal_score(model, byte_tokens)
         tokenizer: Any = AutoTokenizer.from_pretrained(folder, local_files_only=True, trust_remote_code=False)
     except (OSError, ValueError, KeyError, SafetensorError) as error:
-        raise ModelError(
-            f"{folder} cannot be loaded: {next(iter(str(error).splitlines()), 'no cause given')}"
-        ) from None
+        lines = str(error).splitlines()
+        cause = lines[0] if lines else "no cause given"
+        raise ModelError(f"{folder} cannot be loaded: {cause}") from None
 
     def encode(text: str) -> Sequence[int]:
         return tokenizer(text)["input_ids"]

@@ -250,7 +250,7 @@ def train_on_examples(run: TrainerContext, rules: DpRules) -> Readable:
     reader = ExampleReader(
         sequence_length=run.charter.training.sequence_length,
         tokenizer=run.reading.folder,
-        words=encoding if isinstance(encoding, TokenizerEncoding) else None,
+        encoding=encoding if isinstance(encoding, TokenizerEncoding) else None,
         scratch=run.scratch,
         progress=ReadProgress(run.scratch).report,
     )

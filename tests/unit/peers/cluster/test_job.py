@@ -187,6 +187,6 @@ def test_another_version_is_refused(tmp_path: Path) -> None:
 @pytest.mark.parametrize(("rows", "cause"), [(258, "degree that divides 257"), (512, "compare its model")])
 def test_a_padded_vocabulary_is_named_as_the_cause(rows: int, cause: str) -> None:
     name = "model.embed_tokens.weight"
-    held = job._Held("", name, name, (rows, 8), torch.float32, True)
+    held = job._TensorInfo("", name, name, (rows, 8), torch.float32, True)
     with pytest.raises(job._OrderError, match=cause):
-        job._check([held], {name: [257, 8]}, set())
+        job._check_tensors([held], {name: [257, 8]}, set())

@@ -43,7 +43,7 @@ class Site(ExitStack):
         self, path: Path, tensors: CheckpointTensors, training: Training, chunk: int, probe: Probe | None = None
     ) -> None:
         super().__init__()
-        charter, elements = samples.charter(), tensors.shared[-1].there.stop
+        charter, elements = samples.charter(), tensors.shared[-1].in_vector.stop
         model, reduce = replace(charter.model, parameters=elements), replace(charter.reduce, chunk_elements=chunk)
         charter = replace(charter, model=model, reduce=reduce, training=training)
         self.fragments, self.base_N, self.round = fragments_of(charter), np.zeros(elements, np.float32), 0

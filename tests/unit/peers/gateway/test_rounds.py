@@ -64,7 +64,7 @@ class Counting(Job):
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module, name in ((job_side, "_BEAT_S"), (folder, "_LOOK_EVERY_S"), (rounds, "_POLL_S"), (rounds, "RETRY_S")):
+    for module, name in ((job_side, "_BEAT_S"), (folder, "_SCAN_INTERVAL_S"), (rounds, "_POLL_S"), (rounds, "RETRY_S")):
         monkeypatch.setattr(module, name, 0.02)
 
 
@@ -214,13 +214,13 @@ def test_the_heartbeat_tells_a_slow_job_from_a_dead_one(
     site: Site, job: Counting, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        beaten, skipped_s = folder._has_beaten, [0.0]
+        beaten, skipped_s = folder._read_heartbeat, [0.0]
 
         def after_ten_seconds(*arguments: Any) -> bool:
             skipped_s[0] += 10 * (has_beaten := beaten(*arguments))
             return has_beaten
 
-        patch.setattr(folder, "_has_beaten", after_ten_seconds)
+        patch.setattr(folder, "_read_heartbeat", after_ten_seconds)
         monkeypatch.setattr(folder, "process_s", lambda: process_s() + skipped_s[0])
         job.may_step.clear()
         site.begin()

@@ -37,7 +37,7 @@ def drawn(records: Examples, random: int = 0) -> list[list[int]]:
 
 def reader_of(tokenizer: Path, bos: int | None = None) -> ExampleReader:
     return ExampleReader(
-        sequence_length=L, tokenizer=tokenizer, words=TokenizerEncoding(read_tokenizer(tokenizer), END, bos)
+        sequence_length=L, tokenizer=tokenizer, encoding=TokenizerEncoding(read_tokenizer(tokenizer), END, bos)
     )
 
 
