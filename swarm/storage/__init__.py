@@ -1,4 +1,5 @@
-"""A peer's Shared Base, records and residual, and the files that keep them.
+"""A peer's committed state, its records and its residual, together with the files that keep them.
 
-Read `head.py` first. `store.py` lists the files of a state folder.
+Start with `head.py`, which applies a round to the state. `store.py` lists the files of a state folder, `checkpoints.py`
+decides when to write the large ones, and `resume.py` restores the state from them after a restart.
 """

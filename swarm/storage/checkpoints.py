@@ -1,13 +1,12 @@
-"""Writes checkpoints and residuals in the background, while the next rounds train.
+"""Writes snapshots of the state, and the residual, in the background while the next rounds train.
 
-A committed round is safe without a checkpoint. Before a peer acts on the round, its record and results are on disk
-(`swarm.round.shared_steps.commit`), and a restart replays them on the newest checkpoint. So a checkpoint is written
-only when the rounds to replay are nearly as many as other peers keep results of. A peer that trains also keeps to the
-budget of `swarm.storage.write_budget`. Another checkpoint is written when the peer leaves. If the disk is slow, `keep`
-waits.
+A committed round is safe without a checkpoint. Its record and results are on disk before the peer acts on it
+(`swarm.round.shared_steps.commit`), and a restart replays them on the newest checkpoint. A checkpoint is therefore
+written only when the rounds to replay are nearly as many as other peers keep results for, and when the peer leaves. A
+peer that trains also stays within the budget of `write_budget.py`. If the disk cannot keep up, the rounds wait for it.
 
-The residual is in no record. It is saved after each round if the budget allows that, and else when the peer leaves. A
-crash before that write loses the residual, as it loses the current inner steps.
+The residual is in no record. It is saved after each round if the budget allows that, and otherwise only when the peer
+leaves. A crash before that write loses the residual, just as it loses the current inner steps.
 """
 
 import asyncio
@@ -29,97 +28,114 @@ from swarm.vector.digest import state_leaves_async
 from swarm.vector.grid import Buffer
 
 _MARGIN_ROUNDS = 2
-"""Rounds that writing a checkpoint may take before `keep` waits for it."""
-_MIN_EXIT_S, _SLOWEST_DISK_BYTES_PER_S = 30.0, 30e6
+"""The number of rounds that writing a checkpoint may take before `keep` waits for it."""
+# A leaving peer waits this long for its last writes, plus their time on a slow disk.
+_MIN_EXIT_S = 30.0
+_SLOWEST_DISK_BYTES_PER_S = 30e6
 
 T = TypeVar("T")
 
 
 def usual_rounds(run: Run) -> int:
-    """Rounds from one checkpoint to the next, unless the budget of writes asks for more."""
+    """Return the number of rounds between two checkpoints, unless the write budget requires more."""
     return run.kept_rounds - _MARGIN_ROUNDS
 
 
-class _Newest(Generic[T]):
-    """Writes one item at a time. A newer item replaces the one that waits. `release` gets each item in the end."""
+class _LatestOnlyQueue(Generic[T]):
+    """A queue of items to write, in which a newer item replaces the one that is waiting.
+
+    The queue owns its items, and calls `release` with each one after it has been written or replaced.
+    """
 
     def __init__(self, release: Callable[[T], None] = lambda item: None) -> None:
         self._release = release
-        self._next: T | None = None
+        self._waiting: T | None = None
         self.writing: T | None = None
-        self._work = asyncio.Event()
-        self.at_rest = asyncio.Event()
-        """Set while nothing waits and nothing is being written."""
-        self.at_rest.set()
+        self._has_work = asyncio.Event()
+        self.idle = asyncio.Event()
+        """Set while no item is waiting or being written."""
+        self.idle.set()
 
     def put(self, item: T) -> None:
-        if self._next is not None:
-            self._release(self._next)
-        self._next = item
-        self.at_rest.clear()
-        self._work.set()
+        if self._waiting is not None:
+            self._release(self._waiting)
+        self._waiting = item
+        self.idle.clear()
+        self._has_work.set()
 
-    async def write_by(self, write: Callable[[T], Awaitable[None]]) -> None:
-        """Writes each item with `write`, until cancelled."""
+    async def run(self, write: Callable[[T], Awaitable[None]]) -> None:
+        """Write each item with `write`, until cancelled."""
         while True:
-            await self._work.wait()
-            self._work.clear()
-            if self._next is not None:
-                self.writing, self._next = self._next, None
+            await self._has_work.wait()
+            self._has_work.clear()
+            if self._waiting is not None:
+                self.writing = self._waiting
+                self._waiting = None
                 await write(self.writing)
-                self._release(self.writing)  # not after a cancellation: the thread of that write reads on
+                # This is not in a `finally`, since after a cancellation, the write's thread still reads the item.
+                self._release(self.writing)
                 self.writing = None
-            if self._next is None:
-                self.at_rest.set()
+            if self._waiting is None:
+                self.idle.set()
 
 
 class Checkpoints:
-    """One peer's checkpoints. `run` is a task of its own; `keep` hands it what to write."""
+    """Decides when one peer saves its state and residual. The `keep` methods queue writes, and `run` performs them."""
 
     def __init__(self, run: Run, me: PeerId, store: Store, sink: events.Sink) -> None:
         self._run = run
-        self._me = me
+        self._own_peer = me
         self._store = store
         store.keeps_initial_state = run.charter.model.is_from_folder
         self._sink = sink
-        self._states = _Newest[Head](Head.release)
-        self._residuals = _Newest[Iterator[Buffer]]()
-        self._is_refused = False
-        """Whether the disk refused the last residual. Only the first refusal is reported."""
+        self._states = _LatestOnlyQueue[Head](Head.release)
+        self._residuals = _LatestOnlyQueue[Iterator[Buffer]]()
+        self._last_residual_failed = False
+        """Whether the disk refused the last residual. Only the first failure in a row is reported."""
         self._unsaved: tuple[Residual, int] | None = None
-        """A residual that is saved at the end only, and the round after which it was last complete."""
+        """A residual that is saved only when the peer leaves, and the round after which it was last complete."""
 
     async def run(self) -> None:
-        """Writes everything that `keep` hands over, until cancelled. No residual waits for a snapshot."""
-        await all_of(self._residuals.write_by(self._write_residual), self._states.write_by(self._write_snapshot))
+        """Perform the queued writes until cancelled. Residuals have their own queue, so they never wait for a state."""
+        await all_of(self._residuals.run(self._write_residual), self._states.run(self._write_snapshot))
 
     async def keep(self, head: Head, residual: Residual, carried_tokens: int) -> None:
-        """Hands over the residual after a round, and the head if a checkpoint is due; `run` writes them."""
-        run, charter = self._run, head.rules.charter
-        if not write_budget.fits_every_round(charter, run.grid.elements):
+        """Queue what a training peer should save after a round: its residual, and the head if a checkpoint is due."""
+        charter = head.rules.charter
+        if not write_budget.fits_every_round(charter, self._run.grid.elements):
             if self._unsaved is None:
-                self._store.drop_residual()  # the coming rounds count it, and no newer one replaces it
+                # The coming rounds use up the saved residual, and no newer one will replace its file.
+                self._store.drop_residual()
             self._unsaved = residual, head.round
         elif self._store.keeps_residual:
             self._unsaved = None
             self._residuals.put(residual.parts(head.round, carried_tokens))
-        results_bytes = run.of_round(1).encoded_bytes_total
+
+        results_bytes = self._run.of_round(1).encoded_bytes_total
         await self.keep_head(head, write_budget.checkpoint_rounds(charter, self._run.state_bytes, results_bytes))
 
-    async def keep_head(self, head: Head, least_rounds: int = 0) -> None:
-        """Hands over the head if a checkpoint is due."""
-        every_rounds = max(least_rounds, usual_rounds(self._run))
-        # A head that is being written keeps its chunks, so each later round takes room for one more fragment.
-        is_old = self._states.writing is not None and head.round - self._states.writing.round >= _MARGIN_ROUNDS
-        if is_old or head.round - self._newest >= every_rounds + _MARGIN_ROUNDS:
-            await self._states.at_rest.wait()
-        if head.round - self._newest >= every_rounds and self._states.at_rest.is_set():
+    async def keep_head(self, head: Head, min_rounds: int = 0) -> None:
+        """Queue the head if a checkpoint is due, but at most every `min_rounds`. Wait if the disk has fallen behind."""
+        interval_rounds = max(min_rounds, usual_rounds(self._run))
+
+        # A head that is being written keeps its chunks, so every later round takes space for one more fragment.
+        writing = self._states.writing
+        is_write_slow = writing is not None and head.round - writing.round >= _MARGIN_ROUNDS
+        if is_write_slow or head.round - self._newest_snapshot >= interval_rounds + _MARGIN_ROUNDS:
+            await self._states.idle.wait()
+
+        if head.round - self._newest_snapshot >= interval_rounds and self._states.idle.is_set():
             self.keep_state(head)
 
+    def keep_state(self, head: Head) -> None:
+        """Queue a head, however recent the last checkpoint is. The queue takes its own pin."""
+        self._states.put(head.pin())
+
     def keep_last(self, head: Head | None, carried_tokens: int) -> None:
-        """Hands over everything that is not saved yet. Rounds have ended, perhaps in the middle of one."""
+        """Queue everything that is not saved yet, because the peer is leaving, perhaps in the middle of a round."""
         if self._unsaved is not None and self._store.keeps_residual:
-            # Not the head's round: that may be unsettled. `restore_residual` then finds this peer in its roster.
+            # The residual is labelled with its own round, because it may not reflect the head's round yet. If it does
+            # not, `restore_residual` finds this peer in that round's roster, and drops it.
             residual, round_number = self._unsaved
             self._residuals.put(residual.parts(round_number, carried_tokens))
         if head is not None:
@@ -127,76 +143,86 @@ class Checkpoints:
 
     @property
     def last_limit_s(self) -> float:
-        """Seconds for which a peer that leaves waits for `keep_last`'s writes; 0 if each round has saved enough."""
+        """How long a leaving peer waits for the writes of `keep_last`. It is 0 if every round has saved enough."""
+        if self._unsaved is None:
+            return 0.0
         size_bytes = self._run.state_bytes + self._run.grid.elements
-        return 0.0 if self._unsaved is None else _MIN_EXIT_S + size_bytes / _SLOWEST_DISK_BYTES_PER_S
-
-    def keep_state(self, head: Head) -> None:
-        """Hands over a head, however new the last checkpoint is."""
-        self._states.put(head.pin())
+        return _MIN_EXIT_S + size_bytes / _SLOWEST_DISK_BYTES_PER_S
 
     async def finish(self) -> None:
-        """Waits until everything handed over is on disk, or was refused by the disk."""
-        await self._residuals.at_rest.wait()
-        await self._states.at_rest.wait()
+        """Wait until everything that was queued is on disk, or has been refused by the disk."""
+        await self._residuals.idle.wait()
+        await self._states.idle.wait()
 
     async def restore_residual(self, head: Head) -> SavedResidual:
-        """The residual from when this peer last stopped; an empty one if the file does not fit `head`."""
-        store, fragments = self._store, self._run.fragments
-        nothing = SavedResidual(Residual(fragments, store.chunks))
+        """Return the residual from when this peer last stopped, or an empty one if that is unusable at `head`."""
+        store = self._store
+        empty = SavedResidual(Residual(self._run.fragments, store.chunks))
         if store.load_residual(0, 0) is None:
-            return nothing
+            return empty
+
         try:
-            found = await read_saved_residual(store.load_residual, fragments, store.chunks)
-            cause = "its file is damaged" if found is None else ""
+            saved = await read_saved_residual(store.load_residual, self._run.fragments, store.chunks)
         except StateError as error:
-            found, cause = None, str(error)
-        if found is not None and (found.round > head.round or self._may_have_been_counted(found.round, head.round)):
-            cause = f"it is that of round {found.round}, and this peer is in round {head.round}"
-        if found is None or cause:
-            self._say(f"what was left over of this peer's last updates is dropped: {cause}")
-            return nothing
-        return found
+            self._report_dropped(str(error))
+            return empty
+        if saved is None:
+            self._report_dropped("its file is damaged")
+            return empty
+
+        if saved.round > head.round or self._may_have_been_counted(saved.round, head.round):
+            self._report_dropped(f"it is that of round {saved.round}, and this peer is in round {head.round}")
+            return empty
+        return saved
+
+    def _may_have_been_counted(self, saved_round: int, head_round: int) -> bool:
+        """Return whether a round since the residual was saved may have included it, so that it would count twice."""
+        if head_round - saved_round > self._run.kept_rounds:
+            return True
+
+        archive = Archive(self._run, self._store)
+        try:
+            for number in range(saved_round + 1, head_round + 1):
+                decided = archive.committed(number)
+                if decided is None or self._own_peer in decided.roster.index:
+                    return True
+        except ProtocolError:  # a record's file is damaged
+            return True
+        return False
 
     @property
-    def _newest(self) -> int:
-        return next(iter(self._store.snapshots()), 0)
+    def _newest_snapshot(self) -> int:
+        snapshots = self._store.snapshots()
+        return snapshots[0] if snapshots else 0
 
     async def _write_snapshot(self, state: Head) -> None:
         began_s = monotonic_s()
         try:
             if state.round not in self._store.snapshots():
-                await self._check(state)
+                await self._check_intact(state)
                 await self._store.save_snapshot(state.round, state.vectors)
         except StateError as error:
-            self._sink(events.CheckpointFailed(round=state.round, reason=str(error), newest=self._newest))
+            self._sink(events.CheckpointFailed(round=state.round, reason=str(error), newest=self._newest_snapshot))
             return
         self._sink(events.CheckpointSaved(round=state.round, seconds=monotonic_s() - began_s))
 
-    async def _check(self, state: Head) -> None:
-        """Raises StateError for a flipped bit: a damaged checkpoint must not replace those that a repair needs."""
-        if state.leaves and tuple(await state_leaves_async(self._run.fragments.whole, state.vectors)) != state.leaves:
+    async def _check_intact(self, state: Head) -> None:
+        """Raise StateError if a bit has flipped, since a damaged checkpoint must not replace those needed to repair."""
+        if not state.leaves:
+            return
+        leaves = await state_leaves_async(self._run.fragments.whole, state.vectors)
+        if leaves != state.leaves:
             raise StateError("a bit of the state has flipped in memory; the next round of its fragment repairs it")
 
     async def _write_residual(self, parts: Iterator[Buffer]) -> None:
         try:
             await self._store.save_residual(parts)
         except StateError as error:
-            if not self._is_refused:
-                self._say(f"what is left over of this peer's updates was not saved: {error}")
-            self._is_refused = True
+            if not self._last_residual_failed:
+                self._sink(events.Note(text=f"what is left over of this peer's updates was not saved: {error}"))
+            self._last_residual_failed = True
         else:
-            self._is_refused = False
+            self._last_residual_failed = False
 
-    def _may_have_been_counted(self, after: int, last: int) -> bool:
-        """Whether a round after `after`, up to `last`, may hold this peer's update, and the residual with it."""
-        if last - after > self._run.kept_rounds:
-            return True
-        since = map(Archive(self._run, self._store).committed, range(after + 1, last + 1))
-        try:
-            return any(decided is None or self._me in decided.roster.index for decided in since)
-        except ProtocolError:  # a record's file is damaged
-            return True
-
-    def _say(self, text: str) -> None:
-        self._sink(events.Note(text=text))
+    def _report_dropped(self, cause: str) -> None:
+        self._sink(events.Note(text=f"what was left over of this peer's last updates is dropped: {cause}"))

@@ -1,4 +1,8 @@
-"""The chunk stores of one peer, each in memory or in a nameless file of its state folder."""
+"""Creates the chunk stores of one peer, each in memory or in a nameless file in its state folder.
+
+A chunk store (`swarm.vector.chunk_store`) has slots of a single size, so a peer needs one for each kind of vector. The
+peer's `Placement` decides which of them are files.
+"""
 
 from collections.abc import Sequence
 from contextlib import ExitStack
@@ -12,57 +16,69 @@ from swarm.vector.stored import StoredVector, pin_all, slot_bytes
 from swarm.vector.threads import in_thread
 
 Kind = Literal["base", "outer", "results", "residual"]
-_TRIMMED_AT_ONCE = 4
+_SLOTS_PER_TRIM = 4
 
 
 class ChunkStores:
-    """One store for each kind of vector. By default all lie in this process's own memory."""
+    """A peer's chunk stores, which are created on first use. That raises StateError if the folder cannot hold a file.
+
+    Args:
+        placement: Which kinds of vector are kept in files. By default, none.
+        folder: The folder for those files.
+        bases: An existing store for the Shared Base, if a trainer has to read it too.
+    """
 
     def __init__(
         self, placement: Placement = IN_MEMORY, folder: Path | None = None, bases: ChunkStore | None = None
     ) -> None:
-        """`bases` is the store that a trainer reads too, if there is a trainer."""
         assert folder is not None or "files" not in (placement.state, placement.residual), placement
-        self.placement, self._folder = placement, folder
+        self.placement = placement
+        self._folder = folder
         self._stores: dict[tuple[Kind, int], ChunkStore] = {}
         if bases is not None:
             self._stores["base", bases.slots.slot_bytes] = bases
 
     def of(self, kind: Kind, size_bytes: int) -> ChunkStore:
-        """The store for such chunks; the same one in every call. Raises StateError."""
+        """Return the store for chunks of this kind and size, which is the same one in every call."""
         if (kind, size_bytes) not in self._stores:
             self._stores.setdefault((kind, size_bytes), ChunkStore(size_bytes, self.backing(kind)))
         return self._stores[kind, size_bytes]
 
     def of_vector(self, grid: Grid, number: int, dtype: DType) -> ChunkStore:
-        """The store for a vector of a state; vector 0 is the base. Raises StateError."""
-        return self.of("outer" if number else "base", slot_bytes(grid, dtype))
+        """Return the store for one vector of a state, where number 0 is the base."""
+        kind = "base" if number == 0 else "outer"
+        return self.of(kind, slot_bytes(grid, dtype))
 
     async def copy_state(self, grid: Grid, vectors: Sequence[Readable]) -> tuple[StoredVector, ...]:
-        """Copies the vectors of a state into their stores, or pins those that lie there. Raises StateError."""
-        with ExitStack() as taken:
-            stored: list[StoredVector] = []
+        """Copy the vectors of a state into their stores, or pin those already there. The caller releases them."""
+        # The stack releases the copies if a later one fails. On success, the new pins keep their slots.
+        with ExitStack() as stack:
+            copies: list[StoredVector] = []
             for number, vector_N in enumerate(vectors):
                 store = self.of_vector(grid, number, dtype_of(vector_N))
-                stored.append(taken.enter_context(await StoredVector.copy_async(grid, vector_N, store)))
-            return pin_all(stored)
+                copy_N = await StoredVector.copy_async(grid, vector_N, store)
+                copies.append(stack.enter_context(copy_N))
+            return pin_all(copies)
 
     async def trim(self, fragments: Fragments, outer_vectors: int) -> None:
-        """Returns spare slots of the state and of results to the system, but for those that the next round takes.
+        """Return the spare slots of the state and the results to the system, except for what the next round needs.
 
-        A catch-up, a repair, a download or a slow checkpoint leaves more than that.
+        A catch-up, a repair, a download or a slow checkpoint leaves more spare slots than that.
         """
-        taken = {"base": 1, "outer": outer_vectors, "results": 1}
-        for store, vectors in [(store, taken[kind]) for (kind, _), store in self._stores.items() if kind in taken]:
-            kept = vectors * len(fragments.chunks(0))
-            while store.spare_slots > kept:
-                await in_thread(store.trim, kept, _TRIMMED_AT_ONCE)
+        vectors_per_round = {"base": 1, "outer": outer_vectors, "results": 1}
+        for (kind, _), store in list(self._stores.items()):
+            if kind not in vectors_per_round:
+                continue
+            needed_slots = vectors_per_round[kind] * len(fragments.chunks(0))
+            while store.spare_slots > needed_slots:
+                await in_thread(store.trim, needed_slots, _SLOTS_PER_TRIM)
 
     def backing(self, kind: Kind) -> Backing:
-        """The place of a kind's slots. Results lie where the state does."""
+        """Return where the slots of a kind are kept. Results are kept in the same medium as the state."""
         medium = self.placement.residual if kind == "residual" else self.placement.state
         return Backing(folder=self._folder if medium == "files" else None)
 
     @property
     def all(self) -> tuple[ChunkStore, ...]:
+        """The stores that have been created so far."""
         return tuple(self._stores.values())

@@ -1,9 +1,9 @@
-"""Keeps a peer's governance documents (amendments and revocations) on disk, and the rules that they put in force.
+"""Keeps a peer's governance documents, which are amendments and revocations, and derives the rules in force from them.
 
-    STATE/governance/*      one document per file; the peer takes a file that is put there at its next round
-
-The rules in force follow from a verified record and these documents (`swarm.charter.holdings`). Documents stay after
-records have carried them. So a peer that asks gets all of them, and every one verifies from the charter.
+Each document is a file in STATE/governance, and a file that somebody puts there is picked up in the next round. The
+rules in force follow from a verified record together with these documents (`swarm.charter.holdings`). Documents are
+kept even after a record has carried them, so that a peer that asks gets all of them, and can verify every one starting
+from the charter.
 """
 
 from collections.abc import Sequence
@@ -17,94 +17,99 @@ from swarm.charter.revocation import describe_scope
 from swarm.storage.store import Store
 
 MAX_AT_ONCE = 4_096
-"""Documents of one message that are read; the rest comes with the next."""
-MAX_TOLD = 256
-"""Different causes of refusal that are reported, so that endless nonsense fills no log."""
-_NAME_HEX = 16
+"""The maximum number of documents that are read from one message. The remainder arrives with the next."""
+MAX_REPORTED = 256
+"""The maximum number of different refusals that are reported, so that endless nonsense cannot fill a log."""
+_DIGEST_DIGITS_IN_NAME = 16
 
 
 class DocumentStore:
-    """One peer's documents, each valid when it came."""
+    """One peer's governance documents, each of which was valid when it arrived.
+
+    Methods that touch the state folder raise StateError if the disk fails.
+    """
 
     def __init__(self, store: Store, sink: events.Sink = lambda event: None) -> None:
         self.held: tuple[bytes, ...] = ()
+        """The encoded documents, in the order in which they were accepted."""
         self.carried_since = 0
-        """The last round whose record has documents, all of which are held here."""
+        """The last round whose record carries documents, all of which are in `held`."""
         self._store = store
         self._sink = sink
-        self._told: set[str] = set()
-        """Refusals that were reported. Each is reported once, however often its document comes."""
+        self._reported: set[str] = set()
+        """The reasons of the refusals so far. Each is reported once, however often its document arrives."""
 
     def take(self, rules: Rules, documents: Sequence[bytes]) -> list[bytes]:
-        """Keeps and returns the new documents that are valid under the rules on record and the held documents."""
-        waiting: dict[bytes, tuple[str, str]] = dict.fromkeys(documents[:MAX_AT_ONCE], ("", ""))
-        taken: list[bytes] = []
-        is_moving = True
-        while is_moving and waiting:
-            is_moving = False
-            for data in list(waiting):
+        """Accept and return the new documents that are valid under the rules on record and the documents held."""
+        # One document may become valid only through another, so rejected ones are tried again while any is accepted.
+        pending: dict[bytes, tuple[str, str]] = dict.fromkeys(documents[:MAX_AT_ONCE], ("", ""))
+        accepted: list[bytes] = []
+        made_progress = True
+        while made_progress and pending:
+            made_progress = False
+            for data in list(pending):
                 match judge(rules, self.held, data):
                     case Taken():
-                        self.held = (*self.held, data)
-                        taken.append(data)
-                        del waiting[data]
-                        is_moving = True
-                        document = decode(data)
-                        told = describe_document(document)
-                        self._sink(events.DocumentTaken(kind=_kind_of(document), digest=digest_of(data), told=told))
+                        del pending[data]
+                        self._accept(data)
+                        accepted.append(data)
+                        made_progress = True
                     case Rejected(code, reason):
-                        waiting[data] = code, reason
-                    case Equivocation(epoch, both, reason):
-                        del waiting[data]
-                        self._say_once(
-                            reason, events.MembersEquivocated(epoch=epoch, signers=tuple(sorted(both)), reason=reason)
-                        )
+                        pending[data] = code, reason
+                    case Equivocation(epoch, signers, reason):
+                        del pending[data]
+                        event = events.MembersEquivocated(epoch=epoch, signers=tuple(sorted(signers)), reason=reason)
+                        self._report_once(reason, event)
                     case _:
-                        del waiting[data]
-        for code, reason in waiting.values():
-            self._say_once(reason, events.DocumentRefused(code=code, reason=reason))
-        return taken
+                        del pending[data]
+
+        for code, reason in pending.values():
+            self._report_once(reason, events.DocumentRefused(code=code, reason=reason))
+        return accepted
 
     def hold(self, documents: Sequence[bytes]) -> list[bytes]:
-        """Keeps documents that a verified record has carried; returns the new ones."""
-        known = {digest_of(data) for data in self.held}
-        new = [data for data in documents if digest_of(data) not in known]
-        self.held = (*self.held, *new)
-        return new
+        """Accept the documents that a verified record has carried without judging them, and return the new ones."""
+        known_digests = {digest_of(data) for data in self.held}
+        new_documents = [data for data in documents if digest_of(data) not in known_digests]
+        self.held = (*self.held, *new_documents)
+        return new_documents
 
     def drop_outvoted(self, on_record: Rules) -> None:
-        """Forgets amendments that have lost to one on record: a start, which knows no record yet, might follow them.
-
-        Raises:
-            StateError: the disk refuses.
-        """
-        for data in find_outvoted(on_record, self.held):
-            self.held = tuple(each for each in self.held if each != data)
-            self._store.drop_document(data)
-            reason = f"{describe_document(decode(data))}: another amendment is on record instead"
-            self._say_once(reason, events.DocumentRefused(code="refused", reason=reason))
+        """Delete the amendments that have lost to one on record. A restarting peer might otherwise follow them."""
+        for outvoted in find_outvoted(on_record, self.held):
+            self.held = tuple(data for data in self.held if data != outvoted)
+            self._store.drop_document(outvoted)
+            reason = f"{describe_document(decode(outvoted))}: another amendment is on record instead"
+            self._report_once(reason, events.DocumentRefused(code="refused", reason=reason))
 
     def look(self, rules: Rules) -> list[bytes]:
-        """Takes new documents from the state folder. Raises StateError if it cannot be read."""
+        """Scan the state folder, and accept and return the new valid documents in it."""
         return self.take(rules, self._store.load_documents())
 
     async def save(self, documents: Sequence[bytes]) -> None:
-        """Writes documents into the state folder. Raises StateError."""
+        """Write documents into the state folder."""
         for data in documents:
-            await self._store.save_document(f"{_kind_of(decode(data))}-{digest_of(data)[:_NAME_HEX]}.json", data)
+            name = f"{_kind_of(decode(data))}-{digest_of(data)[:_DIGEST_DIGITS_IN_NAME]}.json"
+            await self._store.save_document(name, data)
 
-    def _say_once(self, reason: str, event: events.AnyEvent) -> None:
-        if reason not in self._told and len(self._told) < MAX_TOLD:
-            self._told.add(reason)
+    def _accept(self, data: bytes) -> None:
+        self.held = (*self.held, data)
+        document = decode(data)
+        description = describe_document(document)
+        self._sink(events.DocumentTaken(kind=_kind_of(document), digest=digest_of(data), told=description))
+
+    def _report_once(self, reason: str, event: events.AnyEvent) -> None:
+        if reason not in self._reported and len(self._reported) < MAX_REPORTED:
+            self._reported.add(reason)
             self._sink(event)
 
 
 def describe_document(document: SignedDocument) -> str:
-    """The effect of a document, in a sentence."""
+    """Describe the effect of a document in one line."""
     if isinstance(document, SignedAmendment):
         amendment = document.amendment
-        later = f" from round {amendment.from_round} on" if amendment.from_round > 1 else ""
-        return f"epoch {amendment.epoch}{later}: {amendment.reason}"
+        from_round = f" from round {amendment.from_round} on" if amendment.from_round > 1 else ""
+        return f"epoch {amendment.epoch}{from_round}: {amendment.reason}"
     return f"{describe_scope(document.revocation)} withdrawn: {document.revocation.reason}"
 
 
@@ -117,23 +122,21 @@ class Rulebook:
 
     def __init__(self, genesis: Run, document_store: DocumentStore) -> None:
         self.document_store = document_store
-        """Amendments and revocations."""
         self.unrecorded: tuple[bytes, ...] = ()
-        """Documents that are in force here and on no record yet. The next value carries them."""
+        """The documents that are in force here, but on no record yet. The next proposed value carries them."""
         self._genesis = genesis
         self._adopted: Run | None = None
 
     @property
     def run(self) -> Run:
-        """The run under the rules in force. Before this peer has a head, these are the newest that it holds."""
-        return self._adopted or self._genesis.under(newest_of(self._genesis.rules, self.document_store.held))
+        """The run under the rules in force. Before this peer has a head, these are the newest rules that it holds."""
+        if self._adopted is not None:
+            return self._adopted
+        return self._genesis.under(newest_of(self._genesis.rules, self.document_store.held))
 
-    def adopt(self, on_record: Rules, round_number: int, least_epoch: int = 0) -> bool:
-        """Puts held documents in force that govern the open round, on top of the rules on record.
-
-        Returns whether the rules have changed.
-        """
-        before = (self._adopted or self._genesis).rules.in_force
-        rules, self.unrecorded = in_force_for(on_record, self.document_store.held, round_number, least_epoch)
+    def adopt(self, on_record: Rules, round_number: int, min_epoch: int = 0) -> bool:
+        """Apply the documents that govern a round on top of the rules on record. Return whether the rules changed."""
+        previous_run = self._genesis if self._adopted is None else self._adopted
+        rules, self.unrecorded = in_force_for(on_record, self.document_store.held, round_number, min_epoch)
         self._adopted = self._genesis.under(rules)
-        return rules.in_force != before
+        return rules.in_force != previous_run.rules.in_force

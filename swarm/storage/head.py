@@ -1,9 +1,12 @@
-"""The head of a peer: the last committed round, its Shared Base and outer state, and the next electorate.
+"""Defines a peer's *head*, the state after its last committed round, and computes the state that follows it.
 
-A round goes through the state once. Before the vote, `compute_successor` writes the next state into pins of the head's vectors,
-so only the round's fragment takes new room. The commit adopts them (`head_after`), and a failed round releases them.
+A peer must know the next state's hash before it votes, but may change its head only after the commit. So before the
+vote, `compute_successor` takes the outer step on a copy-on-write snapshot of the head, in which only the round's
+fragment takes new space. A commit adopts that successor (`head_after`) without a second pass over the state, and a
+failed round just releases it.
 
-Every head and every successor holds pins of its own. The caller of a function that returns one releases it.
+Every `Head` and `Successor` holds pins of its own on its vectors (`swarm.vector.chunk_store`). The caller of a function
+that returns one must release it.
 """
 
 from collections.abc import Callable, Sequence
@@ -39,73 +42,84 @@ from swarm.vector.threads import map_chunks, scratch
 
 @dataclass(frozen=True)
 class Head(Pinned):
-    """State after `round` committed rounds; round 0 is the charter's state 0."""
+    """The state after a number of committed rounds. Round 0 is the initial state that the charter names."""
 
     round: int
     record_digest: bytes
     voter_set: VoterSet
+    """The voters of the next round."""
     vectors: tuple[StoredVector, ...] = field(repr=False)
-    """The base, then the outer optimiser's vectors."""
+    """The Shared Base, followed by the outer optimizer's vectors."""
     state_digest: bytes
     rules: Rules
-    """The rules in force after that round's record."""
+    """The rules in force after this round's record."""
     leaves: tuple[bytes, ...] = ()
-    """Merkle leaves of the state; empty if they are not known, and then donors hash the state."""
+    """The Merkle leaves of the state. If they are unknown, this is empty, and they are computed when needed."""
     checksums: tuple[int | None, ...] = ()
-    """One for each leaf whose chunk this process has computed (`has_checksums`)."""
+    """For each leaf, a cheap checksum if this process has computed its chunk (see `has_checksums`)."""
     step: OuterStep | None = None
-    """That round's `Value.step`."""
+    """This round's constants, if the schedule is adaptive (`Value.step`)."""
 
     @classmethod
-    def at(cls, mark: ChainPosition, vectors: tuple[StoredVector, ...], leaves: tuple[bytes, ...] = ()) -> Self:
-        """The head at a point of the chain. It takes the vectors over; the caller has checked their digest."""
+    def at(cls, position: ChainPosition, vectors: tuple[StoredVector, ...], leaves: tuple[bytes, ...] = ()) -> Self:
+        """Create the head at a chain position. It takes ownership of the vectors, whose digest the caller checks."""
         return cls(
-            mark.round, mark.digest, mark.voter_set, vectors, mark.state_digest, mark.rules, leaves, (), mark.step
+            round=position.round,
+            record_digest=position.digest,
+            voter_set=position.voter_set,
+            vectors=vectors,
+            state_digest=position.state_digest,
+            rules=position.rules,
+            leaves=leaves,
+            step=position.step,
         )
 
     @property
     def base_N(self) -> StoredVector:
+        """The Shared Base."""
         return self.vectors[0]
 
     @property
     def outer_VN(self) -> tuple[StoredVector, ...]:
+        """The outer optimizer's vectors."""
         return self.vectors[1:]
 
     @property
     def mark(self) -> ChainPosition:
-        """This head as a point of the chain, which verifies the next record."""
+        """This head's position in the chain, from which the next record can be verified."""
         return ChainPosition(self.round, self.record_digest, self.voter_set, self.state_digest, self.rules, self.step)
 
     def pin(self) -> Self:
-        """The same head for code that reads it while other tasks run: the next commit releases this one."""
+        """Return a snapshot for code that reads the head across an `await`, where a commit may release the original."""
         return replace(self, vectors=pin_all(self.vectors))
 
     def release(self) -> None:
-        """Ends the vectors. The other fields stay good."""
+        """Release the vectors. The other fields remain valid."""
         release_all(self.vectors)
 
 
 @dataclass(frozen=True)
 class Successor(Pinned):
-    """The state that follows the head if a round commits with given results."""
+    """The state that will follow the head if a round commits with certain results."""
 
     state_digest: bytes
     results: Sequence[Buffer] | None
-    """The round's encoded results, by chunk; None if the state stays as it is."""
+    """The round's encoded result for each chunk, or None if the round leaves the state unchanged."""
     leaves: tuple[bytes, ...] = ()
     step_cpu_s: float = 0.0
-    """Processor seconds that this took."""
+    """The processor time that the outer step took."""
     ranges: bytes = b""
-    """Ranges for the fragment's next secure sums (`Value.ranges`)."""
+    """The clipping ranges for the fragment's next secure sum (`Value.ranges`)."""
     peers: Sequence[float] = ()
     """The effective number of peers in each result."""
     vectors: tuple[StoredVector, ...] = field(default=(), repr=False)
-    """Empty if the state stays as it is."""
+    """The new vectors, of which there are none if the round leaves the state unchanged."""
     checksums: tuple[int | None, ...] = ()
     step: OuterStep | None = None
 
     @property
     def is_released(self) -> bool:
+        """Whether the vectors have been released, so that this successor can no longer become the head."""
         return any(vector_N.version.is_released for vector_N in self.vectors)
 
     def release(self) -> None:
@@ -113,104 +127,164 @@ class Successor(Pinned):
 
 
 def unchanged_successor(head: Head) -> Successor:
-    """The successor after a rejected or empty round, which has the same state."""
+    """Return the successor for a rejected or empty round, which has the same state as the head."""
     return Successor(head.state_digest, None, head.leaves, checksums=head.checksums)
 
 
 async def compute_successor(
     run: Run, head: Head, results: Sequence[Buffer], peers: Sequence[float], step: OuterStep | None = None
 ) -> Successor:
-    """The successor that the results of round `head.round + 1` lead to. The head stays as it is.
+    """Return the state to which the results of the next round lead, leaving the head unchanged.
 
-    A pure function of the bits of the head, of the results, of their `Roster.effective_peers`, and of the round's
-    `Value.step`. Other tasks run meanwhile.
+    The outcome depends only on the bits of the arguments, so all peers compute the same. Other tasks run meanwhile.
+
+    Args:
+        run: The run's settings for the next round.
+        head: The current head.
+        results: The encoded mean of each chunk of the round's fragment.
+        peers: The effective number of peers in each of these means (`Roster.effective_peers`).
+        step: The round's constants, if the schedule is adaptive.
 
     Raises:
-        StateError: the disk refuses the next state.
+        StateError: The disk refuses the new state.
     """
-    with head.pin() as beside:
-        return await _step_in_place(run, beside, results, peers, step)
+    with head.pin() as snapshot:
+        return await _step_in_place(run, snapshot, results, peers, step)
 
 
 def head_after(run: Run, head: Head, successor: Successor, decided: Decided) -> Head:
-    """The head that a committed round leads to, with pins of its own."""
+    """Return the head after a committed round. It has pins of its own, so `head` and `successor` can be released."""
+    vectors = successor.vectors if successor.vectors else head.vectors
     return Head(
-        decided.value.round,
-        decided.digest,
-        VoterSet.after(run, decided.roster, decided.voters, decided.value.service),
-        pin_all(successor.vectors or head.vectors),
-        successor.state_digest,
-        decided.rules or run.genesis.rules,
-        successor.leaves,
-        successor.checksums,
-        decided.value.step,
+        round=decided.value.round,
+        record_digest=decided.digest,
+        voter_set=VoterSet.after(run, decided.roster, decided.voters, decided.value.service),
+        vectors=pin_all(vectors),
+        state_digest=successor.state_digest,
+        rules=decided.rules or run.genesis.rules,
+        leaves=successor.leaves,
+        checksums=successor.checksums,
+        step=decided.value.step,
     )
 
 
 async def replay_round(run: Run, head: Head, decided: Decided, results: Sequence[Buffer]) -> Head | None:
-    """The head after a committed round; None if the results lead to another state than its quorum signed.
+    """Apply a committed round, and return the new head, or None if it is not the state that the voters signed.
 
-    This releases `head`, and writes over the chunks that nobody else has pinned. Raises StateError.
+    This consumes `head` in either case. It is released, and its chunks are overwritten unless others have pinned them.
+
+    Raises:
+        StateError: The disk refuses the new state.
     """
     with head:
         if decided.value.keeps_base:
             return head_after(run, head, unchanged_successor(head), decided)
         with await _step_in_place(run, head, results, decided.effective_peers, decided.value.step) as successor:
-            is_signed = successor.state_digest == decided.value.state_digest
-            return head_after(run, head, successor, decided) if is_signed else None
+            if successor.state_digest != decided.value.state_digest:
+                return None
+            return head_after(run, head, successor, decided)
+
+
+# --- detecting corrupted memory ---------------------------------------------------------------------------------------
 
 
 async def is_intact(run: Run, head: Head, chunks: range) -> bool:
-    """Whether these chunks of the state still have the hashes of `head.leaves`."""
-    return not head.leaves or await _all_have(run, head, chunks, compute_leaf, head.leaves)
+    """Return whether these chunks of the state still match `head.leaves`. True if the leaves are unknown."""
+    if not head.leaves:
+        return True
+    return await _all_chunks_match(run, head, chunks, compute_leaf, head.leaves)
 
 
 async def has_checksums(run: Run, head: Head, chunks: range) -> bool:
-    """As `is_intact`, eight times as fast. It finds flipped bits, but not a change that was made to pass."""
-    return bool(head.checksums) and await _all_have(run, head, chunks, _checksum_in, head.checksums)
+    """Return whether these chunks of the state still match `head.checksums`. False if any of those is unknown.
+
+    This is eight times as fast as `is_intact`. It finds flipped bits, but not a change that was crafted to pass.
+    """
+    if not head.checksums:
+        return False
+    return await _all_chunks_match(run, head, chunks, _compute_checksum, head.checksums)
 
 
-def _checksum_in(_whole: Grid, _vector: int, vector_N: StoredVector, chunk: int) -> int:
+def _compute_checksum(_grid: Grid, _vector: int, vector_N: StoredVector, chunk: int) -> int:
     return checksum(vector_N.chunk(chunk))
 
 
-async def _all_have(run: Run, head: Head, chunks: range, find: Callable[..., object], wanted: Sequence[object]) -> bool:
-    whole = run.fragments.whole
+async def _all_chunks_match(
+    run: Run,
+    head: Head,
+    chunks: range,
+    fingerprint: Callable[[Grid, int, StoredVector, int], object],
+    expected: Sequence[object],
+) -> bool:
+    """Return whether the chunks of all vectors have the expected fingerprints, which are ordered like the leaves."""
+    grid = run.fragments.whole
+    with head.pin() as snapshot:
 
-    def has(chunk: int) -> bool:
-        found = [find(whole, number, vector_N, chunk) for number, vector_N in enumerate(held.vectors)]
-        return found == [*wanted[chunk :: whole.chunks]]
+        def matches(chunk: int) -> bool:
+            actual = [fingerprint(grid, number, vector_N, chunk) for number, vector_N in enumerate(snapshot.vectors)]
+            return actual == list(expected[chunk :: grid.chunks])
 
-    with head.pin() as held:
-        return all(await map_chunks(whole, has, chunks, *held.vectors))
+        return all(await map_chunks(grid, matches, chunks, *snapshot.vectors))
+
+
+# --- the outer step ---------------------------------------------------------------------------------------------------
 
 
 async def _step_in_place(
     run: Run, head: Head, results: Sequence[Buffer], peers: Sequence[float], step: OuterStep | None
 ) -> Successor:
-    """Takes the outer step in the head's own vectors, on each chunk that the next round averages."""
-    fragments, whole, vectors = run.fragments, run.fragments.whole, head.vectors
-    fragment, steps = fragments.of_round(head.round + 1), head.round // fragments.count + 1
-    leaves = [b""] * (whole.chunks * len(vectors))
-    checksums: list[int | None] = list(head.checksums or [None] * len(leaves))
-    if fragments.count > 1:
-        leaves = list(head.leaves or await state_leaves_async(whole, vectors))
-    chunks, ranges = fragments.chunks(fragment), dict[int, Vector]()
-    given = dict(zip(chunks, zip(results, peers, strict=True), strict=True))
+    """Take the next round's outer step in the head's own vectors, and return a successor with new pins on them."""
+    fragments = run.fragments
+    grid = fragments.whole
+    vectors = head.vectors
+    chunks = fragments.chunks(fragments.of_round(head.round + 1))
+    step_count = head.round // fragments.count + 1
 
-    def take(chunk: int) -> float:
-        began_cpu_s, mean_n, (result, in_mean) = thread_cpu_s(), scratch(whole.length(chunk)), given[chunk]
-        stepped = _step_chunk(run, vectors, chunk, result, mean_n, steps, in_mean, step)
-        leaves[chunk :: whole.chunks], checksums[chunk :: whole.chunks] = stepped
-        if (rule := run.secure) is not None:
-            statistics = max(0, run.charter.model.statistics - whole.bounds(chunk).start)
+    # The chunks of other fragments keep their leaves and checksums.
+    leaf_count = grid.chunks * len(vectors)
+    checksums: list[int | None] = list(head.checksums) if head.checksums else [None] * leaf_count
+    if fragments.count == 1:
+        leaves = [b""] * leaf_count
+    elif head.leaves:
+        leaves = list(head.leaves)
+    else:
+        leaves = list(await state_leaves_async(grid, vectors))
+
+    result_by_chunk = dict(zip(chunks, results, strict=True))
+    peers_by_chunk = dict(zip(chunks, peers, strict=True))
+    ranges: dict[int, Vector] = {}
+
+    def process_chunk(chunk: int) -> float:
+        """Step one chunk, perhaps in a thread, and return the processor time that this took."""
+        began_cpu_s = thread_cpu_s()
+        mean_n = scratch(grid.length(chunk))
+        chunk_leaves, chunk_checksums = _step_chunk(
+            run, vectors, chunk, result_by_chunk[chunk], mean_n, step_count, peers_by_chunk[chunk], step
+        )
+        # Leaves are ordered by vector and then by chunk, so this slice is the same chunk in every vector.
+        leaves[chunk :: grid.chunks] = chunk_leaves
+        checksums[chunk :: grid.chunks] = chunk_checksums
+
+        rule = run.secure
+        if rule is not None:
+            statistics = max(0, run.charter.model.statistics - grid.bounds(chunk).start)
             ranges[chunk] = run.secure_codes.next_ranges(mean_n, statistics, kappa=rule.kappa, floor_rms=rule.floor_rms)
         return thread_cpu_s() - began_cpu_s
 
-    cpu_s = sum(await map_chunks(whole, take, chunks, *vectors))
-    packed = pack_ranges(np.concatenate([ranges[chunk] for chunk in chunks])) if ranges else b""
-    root = await merkle_root_async(leaves)
-    return Successor(root, results, tuple(leaves), cpu_s, packed, peers, pin_all(vectors), tuple(checksums), step)
+    cpu_s = sum(await map_chunks(grid, process_chunk, chunks, *vectors))
+    packed_ranges = pack_ranges(np.concatenate([ranges[chunk] for chunk in chunks])) if ranges else b""
+    state_digest = await merkle_root_async(leaves)
+    return Successor(
+        state_digest=state_digest,
+        results=results,
+        leaves=tuple(leaves),
+        step_cpu_s=cpu_s,
+        ranges=packed_ranges,
+        peers=peers,
+        vectors=pin_all(vectors),
+        checksums=tuple(checksums),
+        step=step,
+    )
 
 
 def _step_chunk(
@@ -219,22 +293,25 @@ def _step_chunk(
     chunk: int,
     result: Buffer,
     mean_n: Vector,
-    steps: int,
+    step_count: int,
     peers: float,
     step: OuterStep | None,
 ) -> tuple[list[bytes], list[int]]:
-    """The outer step of one chunk. Returns its new leaf and checksum in each vector.
+    """Apply the outer step to one chunk, and return its new leaf and checksum in each vector.
 
-    In a run with secure sums it leaves the decoded result in `mean_n`, since the next ranges follow from that.
+    `mean_n` is scratch memory. Under secure aggregation it afterwards holds the decoded result, for the next ranges.
     """
-    codec, mean = run.result_codec, mean_n
+    codec = run.result_codec
     if isinstance(codec, BlockCodec) and run.secure is None:
-        mean = codec.parse(result, mean_n.size)
+        mean = codec.parse(result, mean_n.size)  # the step decodes it on the way, which saves a pass
     else:
         codec.decode_into(result, mean_n)
-    base_n, *state_n = (vector_N.chunk(chunk) for vector_N in vectors)
-    with ExitStack() as writing:
-        after = tuple(writing.enter_context(vector_N.writing(chunk)) for vector_N in vectors)
-        checksums = run.rule.step(base_n, tuple(state_n), mean, steps, after, peers, step)
-        leaves = [state_leaf(number, chunk, chunk_bytes(after_n)) for number, after_n in enumerate(after)]
+        mean = mean_n
+
+    # The old values must be looked up first, because `writing` may point the chunk at a new slot.
+    base_n, *state_Vn = (vector_N.chunk(chunk) for vector_N in vectors)
+    with ExitStack() as stack:
+        outputs = tuple(stack.enter_context(vector_N.writing(chunk)) for vector_N in vectors)
+        checksums = run.rule.step(base_n, tuple(state_Vn), mean, step_count, outputs, peers, step)
+        leaves = [state_leaf(number, chunk, chunk_bytes(output_n)) for number, output_n in enumerate(outputs)]
         return leaves, checksums

@@ -1,14 +1,14 @@
-"""Keeps an auxiliary peer's older checkpoints for rollbacks, the most useful ones that fit a disk budget.
+"""Keeps an auxiliary peer's older checkpoints for rollbacks, choosing the most useful ones that fit a disk budget.
 
-They lie in STATE/snapshots with the newest ones, so a restart, a donor and an export find them there. The newest
-`--checkpoints` and state 0 are outside the budget. On a disk that fills up, the others go before anything else fails.
+They are stored in STATE/snapshots together with the newest ones, so that restarts, downloads and exports find them. The
+newest `--checkpoints` and the initial state do not count against the budget. If the disk fills up, the older ones are
+deleted before anything else fails. Ages are counted in rounds, so a run that pauses for a week loses no checkpoint.
 """
 
 import asyncio
 import math
 import sys
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import suppress
 from itertools import chain, pairwise, zip_longest
 
 from swarm import events
@@ -20,173 +20,249 @@ from swarm.errors import ProtocolError, StateError
 from swarm.storage.store import Store
 from swarm.storage.stored_chain import Archive
 
-HOUR_S, HOURS_A_DAY = 3600.0, 24
-_BY_LOSS = 2
-_MIN_RISE = 0.02
-"""A smaller share is the noise of held-out losses."""
-_NARROWEST_ROUNDS, _OF_EACH_WIDTH = 4, 6
+HOUR_S = 3600.0
+HOURS_A_DAY = 24
+_DAY_S = 86_400
 DISK_SHARE = 1 / 3
-"""The default budget, of the disk's free space. Records and the ledger grow beside it."""
-_RECENT_S, _RECENT_SHARE = 600.0, 0.1
-"""Results of quick rounds stay this long, within this share of the budget: a founder needs time to choose a round."""
+"""The default budget, as a share of the disk's free space. The records and the ledger grow beside it."""
+_CHOSEN_BY_LOSS = 2
+"""The maximum number of checkpoints that are kept because of their held-out loss."""
+_MIN_RISE = 0.02
+"""A smaller relative rise of the held-out loss is only noise."""
+# Within the last hour, there are checkpoints at spacings of 4, 8, 16 and more rounds, and this many of each.
+_SMALLEST_SPACING_ROUNDS = 4
+_KEPT_PER_SPACING = 6
+# A founder needs time to choose a round, so the results of short rounds are kept for this long, but within this share
+# of the budget.
+_RECENT_S = 600.0
+_RECENT_SHARE = 0.1
 _SMALL_FILES_BYTES = 4 * 2**20
-_LOOK_EVERY_S = 5.0
+_CHECK_EVERY_S = 5.0
 _ASSUMED_ROUND_S = 60.0
-"""Spaces the checkpoints of a run whose charter does not say how long rounds take."""
+"""The duration of a round that is assumed for spacing checkpoints, if the charter does not set one."""
 
 
 def hour_rounds(round_s: float) -> int:
-    """Hours and days are counted in rounds, so that a run that rests for a week loses no checkpoint."""
+    """Return the number of rounds that count as one hour."""
     return max(1, round(HOUR_S / round_s))
 
 
 def rank_checkpoints(rounds: Sequence[int], round_s: float, losses: Mapping[int, float]) -> list[int]:
-    """The rounds whose checkpoints are worth keeping, the most valuable first. Some rounds have no loss.
+    """Return the rounds whose checkpoints are worth keeping, the most valuable first.
 
-    1. the one with the lowest held-out loss, and the one before the largest rise of that loss
-    2. in turns, newest first: the first of each day, and the first of each of the last 24 hours
-    3. a few within the last hour, the denser the newer
+    1. The one with the lowest held-out loss, and the one before the largest rise of that loss.
+    2. Alternately and newest first, the first of each day and the first of each of the last 24 hours.
+    3. A few within the last hour, which are denser the newer they are.
 
-    So a small disk keeps both recent hours and older days, and the state before a damage goes last.
+    Even a small disk thus keeps both recent hours and older days, and the state before any damage is deleted last.
+    `losses` holds the held-out loss of those rounds for which it is known.
     """
-    hour = hour_rounds(round_s)
-    day = hour * max(1, round(HOURS_A_DAY * HOUR_S / (hour * round_s)))
-    in_turns = zip_longest(_firsts(rounds, day), _firsts(rounds, hour)[: HOURS_A_DAY + 1])
-    widths = [_NARROWEST_ROUNDS << power for power in range((hour // _NARROWEST_ROUNDS).bit_length())]
-    dense = zip_longest(*(_firsts(rounds, width)[:_OF_EACH_WIDTH] for width in widths))
-    by_loss: list[int] = []
-    if known := sorted(number for number in rounds if number in losses):
-        rises = [(losses[after] - (1 + _MIN_RISE) * losses[number], number) for number, after in pairwise(known)]
-        rise, before = max(rises, default=(0.0, 0))
-        by_loss = [min(reversed(known), key=losses.__getitem__), *([before] if rise > 0 else [])]
-    ranked = chain[int | None](by_loss, *in_turns, *dense)
-    return list(dict.fromkeys(number for number in ranked if number is not None))
+    rounds_per_hour = hour_rounds(round_s)
+    hours_per_day = max(1, round(HOURS_A_DAY * HOUR_S / (rounds_per_hour * round_s)))
+    daily = _first_of_each_span(rounds, rounds_per_hour * hours_per_day)
+    hourly = _first_of_each_span(rounds, rounds_per_hour)[: HOURS_A_DAY + 1]
+
+    recent: list[list[int]] = []
+    spacing = _SMALLEST_SPACING_ROUNDS
+    while spacing <= rounds_per_hour:
+        recent.append(_first_of_each_span(rounds, spacing)[:_KEPT_PER_SPACING])
+        spacing *= 2
+
+    ranked = _choose_by_loss(rounds, losses) + _alternate([daily, hourly]) + _alternate(recent)
+    return list(dict.fromkeys(ranked))
+
+
+def _choose_by_loss(rounds: Sequence[int], losses: Mapping[int, float]) -> list[int]:
+    """Return the latest round with the lowest loss, and the round before the largest real rise, if there are such."""
+    scored = sorted(number for number in rounds if number in losses)
+    if not scored:
+        return []
+    chosen = [min(reversed(scored), key=lambda number: losses[number])]
+
+    rises = [(losses[later] - (1 + _MIN_RISE) * losses[earlier], earlier) for earlier, later in pairwise(scored)]
+    largest_rise, before_rise = max(rises, default=(0.0, 0))
+    if largest_rise > 0:
+        chosen.append(before_rise)
+    return chosen
+
+
+def _first_of_each_span(rounds: Sequence[int], span_rounds: int) -> list[int]:
+    """Return the first round in each span, newest first. Later checkpoints never displace it, so this is stable."""
+    first_by_span = {number // span_rounds: number for number in sorted(rounds, reverse=True)}
+    return list(first_by_span.values())
+
+
+def _alternate(lists: Sequence[list[int]]) -> list[int]:
+    """Return the first item of every list, then the second of every list, and so on."""
+    return [number for number in chain.from_iterable(zip_longest(*lists)) if number is not None]
 
 
 def coverage(count: int) -> tuple[int, int]:
-    """The hours of hourly checkpoints, and the days of daily ones, that so many checkpoints cover at least."""
-    free = max(0, count - _BY_LOSS)
-    hours = min(HOURS_A_DAY, free // 2)
-    return hours, max(0, free - hours - 1)
-
-
-def _firsts(rounds: Sequence[int], width: int) -> list[int]:
-    """The first round of each span, newest first. No later checkpoint takes its place, so the choice is stable."""
-    return list({number // width: number for number in sorted(rounds, reverse=True)}.values())
+    """Return the hours of hourly checkpoints, and the days of daily ones, that this many checkpoints cover at least."""
+    chosen_by_age = max(0, count - _CHOSEN_BY_LOSS)
+    hours = min(HOURS_A_DAY, chosen_by_age // 2)
+    days = max(0, chosen_by_age - hours - 1)
+    return hours, days
 
 
 def bytes_needed_to_vote(run: Run) -> int:
-    """Free bytes with which a peer can vote, if it writes no checkpoint."""
+    """Return the free space with which a peer can still vote, provided that it writes no checkpoint."""
     return 2 * run.of_round(1).encoded_bytes_total + _SMALL_FILES_BYTES
 
 
 class History:
-    """Takes the removal of old checkpoints over from a store. `keep` is a task of its own."""
+    """Takes over the removal of old checkpoints from a store. Run `keep` as a task of its own.
+
+    The constructor and all methods raise StateError if the disk fails.
+
+    Args:
+        run: The run's settings.
+        store: The store, which from now on removes no snapshots by itself.
+        budget_bytes: The space for older checkpoints and extra results, or None for a share of the free space.
+        free_bytes: Returns the disk's free space.
+        sink: Receives the events.
+    """
 
     def __init__(
         self, run: Run, store: Store, budget_bytes: int | None, free_bytes: Callable[[], int], sink: events.Sink
     ) -> None:
-        """Without a budget, a share of the free space is taken. Raises StateError."""
         self._run = run
         self._store = store
         self._free_bytes = free_bytes
         self._sink = sink
-        self._newest, store.kept_snapshots = store.kept_snapshots, sys.maxsize
+        self._always_kept = store.kept_snapshots
+        """The number of newest checkpoints, which are outside the budget."""
+        store.kept_snapshots = sys.maxsize
+
         if budget_bytes is None:
-            budget_bytes = int(DISK_SHARE * (free_bytes() + len(self._older()) * run.state_bytes))
+            available_bytes = free_bytes() + len(self._older_snapshots()) * run.state_bytes
+            budget_bytes = int(DISK_SHARE * available_bytes)
         self._budget_bytes = budget_bytes
-        round_bytes = run.of_round(1).encoded_bytes_total
-        recent = min(_RECENT_S / self._round_s, _RECENT_SHARE * budget_bytes / round_bytes)
-        self._more_rounds = max(0, int(recent) - run.kept_rounds)
-        self._count = (budget_bytes - self._more_rounds * round_bytes) // run.state_bytes
+
+        results_bytes = run.of_round(1).encoded_bytes_total
+        recent_rounds = min(_RECENT_S / self._round_s, _RECENT_SHARE * budget_bytes / results_bytes)
+        self._extra_result_rounds = max(0, int(recent_rounds) - run.kept_rounds)
+        self._max_older = (budget_bytes - self._extra_result_rounds * results_bytes) // run.state_bytes
+        """The number of older checkpoints that fit into the budget."""
         self._losses: dict[bytes | None, float] = {}
-        """By the digest of a checkpoint's record."""
+        """A cache of the checkpoints' held-out losses, by the digest of their records."""
 
     @property
     def budget(self) -> events.CheckpointBudget:
-        """Says how far back a rollback can go."""
-        hours, days = coverage(self._count)
-        run_days = (self._run.charter.run.expires - self._run.charter.run.created) / 86_400
+        """The event that tells the user how far back a rollback can go."""
+        hours, days = coverage(self._max_older)
+        run_days = (self._run.charter.run.expires - self._run.charter.run.created) / _DAY_S
         return events.CheckpointBudget(
             bytes=self._budget_bytes,
             checkpoint_bytes=self._run.state_bytes,
-            checkpoints=self._count,
+            checkpoints=self._max_older,
             hours=hours,
             days=min(days, math.ceil(run_days)),
         )
 
     def is_due(self, head_round: int) -> bool:
-        """Whether the current hour has no checkpoint yet."""
-        hour = hour_rounds(self._round_s)
-        return self._count > 0 and head_round // hour > next(iter(self._store.snapshots()), 0) // hour
+        """Return whether a checkpoint should be written, because the current hour has none yet."""
+        if self._max_older <= 0:
+            return False
+        rounds_per_hour = hour_rounds(self._round_s)
+        snapshots = self._store.snapshots()
+        newest_snapshot = snapshots[0] if snapshots else 0
+        return head_round // rounds_per_hour > newest_snapshot // rounds_per_hour
 
     async def keep(self, run_now: Callable[[], Run]) -> None:
-        """Thins the checkpoints and watches the disk, until cancelled. Raises StateError."""
-        seen = None
+        """Thin out the checkpoints and watch the disk until cancelled. `run_now` returns the run's current settings."""
+        known_snapshots = None
         while True:
             self._run = run_now()
-            if (rounds := self._store.snapshots()) != seen:
-                seen, worthy = rounds, await self._ranked()
-                for number in set(self._older()).intersection(rounds).difference(worthy[: self._count]):
-                    await self._store.remove_snapshot(number)
-            has_room = await self.free_space()
-            self._store.kept_rounds = self._run.kept_rounds + has_room * self._more_rounds
-            await asyncio.sleep(min(_LOOK_EVERY_S, self._round_s))
+            snapshots = self._store.snapshots()
+            if snapshots != known_snapshots:
+                known_snapshots = snapshots
+                await self._thin_out(snapshots)
+
+            has_space = await self.free_space()
+            extra_rounds = self._extra_result_rounds if has_space else 0
+            self._store.kept_rounds = self._run.kept_rounds + extra_rounds
+            await asyncio.sleep(min(_CHECK_EVERY_S, self._round_s))
+
+    async def _thin_out(self, snapshots: Sequence[int]) -> None:
+        """Delete the older checkpoints that do not fit the budget, sparing any that are newer than `snapshots`."""
+        ranked = await self._rank_older()
+        removable = set(self._older_snapshots()).intersection(snapshots)
+        for number in removable.difference(ranked[: self._max_older]):
+            await self._store.remove_snapshot(number)
 
     async def free_space(self) -> bool:
-        """Gives up older checkpoints until the next one fits. Returns whether it does. Raises StateError."""
+        """Delete older checkpoints, the least valuable first, until the next one fits. Return whether it does."""
         needed_bytes = self._run.state_bytes + bytes_needed_to_vote(self._run)
         if self._free_bytes() >= needed_bytes:
             return True
+
         self._store.remove_aside()
-        worthy, gone = await self._ranked(), list[int]()
-        for number in (*sorted(set(self._older()).difference(worthy)), *reversed(worthy)):
+        ranked = await self._rank_older()
+        unranked = sorted(set(self._older_snapshots()).difference(ranked))
+        removed: list[int] = []
+        for number in (*unranked, *reversed(ranked)):
             if self._free_bytes() >= needed_bytes:
                 break
             await self._store.remove_snapshot(number)
-            gone.append(number)
-        if gone:
-            self._sink(events.CheckpointsGivenUp(rounds=tuple(sorted(gone)), left=len(self._store.snapshots())))
+            removed.append(number)
+
+        if removed:
+            self._sink(events.CheckpointsGivenUp(rounds=tuple(sorted(removed)), left=len(self._store.snapshots())))
         return self._free_bytes() >= needed_bytes
 
     async def most_wanted(self, offered: Collection[int]) -> int | None:
-        """The best of another peer's checkpoints that this one lacks and would keep. Raises StateError without room."""
-        lacking = set(offered).difference(self._store.snapshots())
-        worthy = (await self._ranked(lacking - {0}))[: self._count]
-        wanted = next((number for number in (*worthy, 0) if number in lacking), None)
-        # The download, its checkpoint, and this peer's own next one.
-        if wanted is not None and self._free_bytes() < 3 * self._run.state_bytes + bytes_needed_to_vote(self._run):
+        """Return the most valuable of another peer's checkpoints that this peer lacks and would keep, if there is one.
+
+        Raises:
+            StateError: There is such a checkpoint, but no space to download it.
+        """
+        missing = set(offered).difference(self._store.snapshots())
+        ranked = await self._rank_older(missing - {0})
+        wanted = [number for number in (*ranked[: self._max_older], 0) if number in missing]
+        if not wanted:
+            return None
+
+        # Three states must fit: the download, its checkpoint, and this peer's own next checkpoint.
+        if self._free_bytes() < 3 * self._run.state_bytes + bytes_needed_to_vote(self._run):
             raise StateError("its disk is nearly full: make room there")
-        return wanted
+        return wanted[0]
 
     @property
     def _round_s(self) -> float:
         return self._run.charter.training.round_seconds or _ASSUMED_ROUND_S
 
-    def _older(self) -> list[int]:
-        """The checkpoints that count against the budget."""
-        return [
-            number
-            for number in self._store.snapshots()[self._newest :]
-            if number or not self._store.keeps_initial_state
-        ]
+    def _older_snapshots(self) -> list[int]:
+        """Return the checkpoints that count against the budget."""
+        older = self._store.snapshots()[self._always_kept :]
+        return [number for number in older if number != 0 or not self._store.keeps_initial_state]
 
-    async def _ranked(self, more: Collection[int] = ()) -> list[int]:
-        """The older checkpoints that are worth keeping if `more` were here too, the most valuable first."""
-        rounds = sorted({*self._store.snapshots(), *more}, reverse=True)
-        older, losses = {*self._older(), *more}, dict[int, float]()
+    async def _rank_older(self, candidates: Collection[int] = ()) -> list[int]:
+        """Return the older checkpoints worth keeping, the most valuable first, as if `candidates` were here too."""
+        rounds = sorted({*self._store.snapshots(), *candidates}, reverse=True)
+        older = {*self._older_snapshots(), *candidates}
+        losses = await self._read_losses(rounds)
+        return [number for number in rank_checkpoints(rounds, self._round_s, losses) if number in older]
+
+    async def _read_losses(self, rounds: Sequence[int]) -> dict[int, float]:
+        """Return the held-out loss near each of these rounds, which are given newest first, as far as it is known."""
         digests = {number: stored_digest(self._store.load_record, number) for number in rounds}
+        losses: dict[int, float] = {}
         for number, digest in digests.items():
             if digest in self._losses:
                 losses[number] = self._losses[digest]
-            elif found := loss_near(self._roster, number, self._run.fragments.count):
-                losses[number] = found[1]
+            else:
+                nearest = loss_near(self._roster, number, self._run.fragments.count)
+                if nearest is not None:
+                    _, losses[number] = nearest
             await asyncio.sleep(0)
-        # The newest checkpoint's own loss may not be on record yet.
+
+        # The newest checkpoint is not cached, because its own loss may not be on record yet.
         self._losses = {digests[number]: losses[number] for number in rounds[1:] if number in losses}
-        return [number for number in rank_checkpoints(rounds, self._round_s, losses) if number in older]
+        return losses
 
     def _roster(self, round_number: int) -> Roster | None:
-        with suppress(ProtocolError):  # a damaged record
+        try:
             return Archive(self._run, self._store).roster(round_number)
-        return None
+        except ProtocolError:  # a damaged record
+            return None

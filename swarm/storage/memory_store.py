@@ -1,4 +1,4 @@
-"""A `Store` in memory, for simulations and for programs that keep no state."""
+"""Implements `Store` in memory, for simulations and for programs that keep no state. `store.py` documents it."""
 
 from collections.abc import Iterable, Sequence
 
@@ -11,14 +11,15 @@ from swarm.vector.grid import Buffer, Readable
 
 
 class MemoryStore:
-    """A store that survives the death of a simulated peer, because the test keeps it."""
+    """A `Store` without files. It survives the crash of a simulated peer, because the test holds on to it."""
 
     keeps_residual = True
     keeps_initial_state = False
 
     def __init__(self) -> None:
         self.chunks = ChunkStores()
-        self.kept_rounds, self.kept_snapshots = KEPT_ROUNDS, KEPT_SNAPSHOTS
+        self.kept_rounds = KEPT_ROUNDS
+        self.kept_snapshots = KEPT_SNAPSHOTS
         self._residual: bytes | None = None
         self._spent = 0
         self._acceptor: bytes | None = None
@@ -47,7 +48,7 @@ class MemoryStore:
         self._documents[name] = data
 
     def drop_document(self, data: bytes) -> None:
-        self._documents = {name: kept for name, kept in self._documents.items() if kept != data}
+        self._documents = {name: document for name, document in self._documents.items() if document != data}
 
     def load_record(self, round_number: int) -> bytes | None:
         return self._records.get(round_number)
@@ -62,8 +63,9 @@ class MemoryStore:
     async def save_results(self, round_number: int, digest: bytes, results: Sequence[Buffer]) -> None:
         self._results[round_number, digest] = b"".join(results)
         oldest = oldest_kept(round_number, self.kept_rounds, self.snapshots())
-        for key in [key for key in self._results if key[0] < oldest]:
-            del self._results[key]
+        for saved_round, saved_digest in list(self._results):
+            if saved_round < oldest:
+                del self._results[saved_round, saved_digest]
 
     def load_result(self, round_number: int, digest: bytes, offset: int, length: int) -> bytes | None:
         data = self._results.get((round_number, digest))
@@ -74,9 +76,10 @@ class MemoryStore:
 
     async def save_snapshot(self, round_number: int, vectors: Sequence[Readable]) -> None:
         self._snapshots[round_number] = tuple(np.array(vector_N[:]) for vector_N in vectors)
-        for old in self.snapshots()[self.kept_snapshots :]:
-            if old != round_number and (old or not self.keeps_initial_state):
-                del self._snapshots[old]
+        for old_round in self.snapshots()[self.kept_snapshots :]:
+            is_kept_initial_state = old_round == 0 and self.keeps_initial_state
+            if old_round != round_number and not is_kept_initial_state:
+                del self._snapshots[old_round]
 
     def snapshots(self) -> Sequence[int]:
         return sorted(self._snapshots, reverse=True)
@@ -94,7 +97,7 @@ class MemoryStore:
         self._snapshots.pop(round_number, None)
 
     def remove_aside(self) -> None:
-        """It keeps none."""
+        """Do nothing, because this store drops snapshots instead of setting them aside."""
 
     def written_at(self, round_number: int) -> Sequence[float]:
         return ()

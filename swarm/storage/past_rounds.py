@@ -1,7 +1,8 @@
-"""Reads the past of a run from state folders: what they can restore, and each peer's own records of its training.
+"""Reads a run's past from state folders, for the audit that follows the withdrawal of a data set.
 
-Nothing is written, so a folder's peer may run meanwhile. Sessions are checked against their digests in the ledger, and
-every one that does not fit is reported.
+That audit (`swarm.sovereignty.auditing.withdrawal`) needs to know what each peer trained on, which round is the last
+that the folders can restore, and which files derive from later rounds. Nothing is written, so a folder's peer may be
+running meanwhile.
 """
 
 from collections.abc import Sequence
@@ -21,78 +22,109 @@ from swarm.storage.store import result_rounds, snapshot_rounds
 
 
 def read_trail(state: Path) -> Trail:
-    """One peer's records of its training data and its updates. Raises StateError when they cannot be read."""
+    """Read one peer's training sessions and permitted updates, and check the sessions against its ledger.
+
+    Every session that is missing, or that does not match its digest in the ledger, is reported in the trail's faults.
+
+    Raises:
+        StateError: The files cannot be read.
+    """
     ledger = state / LEDGER_NAME
-    lines = read_sessions_with_digests(state)
-    on_ledger: dict[str, int] = {}
+    sessions_with_digests = read_sessions_with_digests(state)
+    unmatched_entries, updates = _read_decisions(ledger)
+
+    faults: list[str] = []
+    stray_sessions: list[Session] = []
+    for session, digest in sessions_with_digests:
+        if unmatched_entries.pop(digest, None) != session.entry:
+            stray_sessions.append(session)
+            faults.append(f"{state / TRAINED_NAME}: the session at entry {session.entry} is not the one in the ledger")
+    for entry_number in unmatched_entries.values():
+        faults.append(f"{state / TRAINED_NAME}: the session at entry {entry_number} of the ledger is gone")
+
+    return Trail(
+        place=str(state),
+        peer=owner_of(ledger),
+        sessions=tuple(session for session, _ in sessions_with_digests),
+        updates=tuple(updates),
+        faults=tuple(faults),
+        stray_sessions=tuple(stray_sessions),
+        lost_sessions=tuple(unmatched_entries.values()),
+    )
+
+
+def _read_decisions(ledger: Path) -> tuple[dict[str, int], list[tuple[int, Decision]]]:
+    """Return the ledger's entry number for each session's digest, and its numbered permits for updates."""
+    session_entries: dict[str, int] = {}
     updates: list[tuple[int, Decision]] = []
-    for entry in read_entries(ledger) if ledger.exists() else ():
+    entries = read_entries(ledger) if ledger.exists() else ()
+    for entry in entries:
         if entry.kind is not Kind.DECISION:
             continue
         decision = read_decision(entry.permit)
         if decision is None and entry.permit.startswith(POLICY_ENTRY):
-            on_ledger[entry.digest] = entry.n
-        elif decision is not None and (decision.verdict, decision.subject) == ("permit", "update"):
+            session_entries[entry.digest] = entry.n
+        elif decision is not None and decision.verdict == "permit" and decision.subject == "update":
             updates.append((entry.n, decision))
-    faults: list[str] = []
-    stray: list[Session] = []
-    for session, digest in lines:
-        if on_ledger.pop(digest, None) != session.entry:
-            stray.append(session)
-            faults.append(f"{state / TRAINED_NAME}: the session at entry {session.entry} is not the one in the ledger")
-    faults += [f"{state / TRAINED_NAME}: the session at entry {n} of the ledger is gone" for n in on_ledger.values()]
-    sessions = tuple(session for session, _ in lines)
-    return Trail(
-        place=str(state),
-        peer=owner_of(ledger),
-        sessions=sessions,
-        updates=tuple(updates),
-        faults=tuple(faults),
-        stray_sessions=tuple(stray),
-        lost_sessions=tuple(on_ledger.values()),
-    )
+    return session_entries, updates
 
 
 def to_audit_round(decided: Decided) -> Round:
-    """A verified record, as the audit of a withdrawal needs it."""
-    value, roster = decided.value, decided.roster
+    """Convert a verified record to the form that the audit of a withdrawal needs."""
+    value = decided.value
+    roster = decided.roster
     return Round(
         number=value.round,
         record=decided.digest.hex(),
         basis=basis_of(value.base_digest, roster.ballot.term, roster.ballot.attempt),
         state=value.state_digest.hex(),
         peers=roster.peers,
-        counted=frozenset(roster.peers[participant] for participant in decided.counted),
+        counted=frozenset(roster.peers[index] for index in decided.counted),
     )
 
 
 def record_reader(state: Path) -> LoadRecord:
-    """A function that reads the record of a round from a state folder, and raises StateError."""
-
+    """Return a function that reads a round's record from a state folder, and raises StateError on a disk error."""
     return lambda number: read_file(state / "records" / f"{number:09d}")
 
 
 def find_restorable(states: Sequence[Path], until: int) -> tuple[int, Path] | None:
-    """The latest round up to `until` that one of these folders can restore, and that folder; None if none can."""
-    found: list[tuple[int, Path]] = []
+    """Return the latest round up to `until` that any of these folders can restore, with that folder, or else None."""
+    best: tuple[int, Path] | None = None
     for state in states:
-        reached = max((number for number in snapshot_rounds(state) if number <= until), default=None)
-        if reached is not None:
-            results, load = result_rounds(state), record_reader(state)
-            with suppress(ProtocolError):  # a missing or damaged record
-                while reached < until and (reached + 1 in results or value_in(load(reached + 1) or b"").keeps_base):
-                    reached += 1
-            found.append((reached, state))
-    return max(found, key=lambda each: each[0], default=None)
+        last_round = _last_restorable_round(state, until)
+        if last_round is not None and (best is None or last_round > best[0]):
+            best = last_round, state
+    return best
+
+
+def _last_restorable_round(state: Path, until: int) -> int | None:
+    """Return how far a folder gets by replaying rounds on its newest snapshot up to `until`, if it has one."""
+    last_round = max((number for number in snapshot_rounds(state) if number <= until), default=None)
+    if last_round is None:
+        return None
+
+    rounds_with_results = result_rounds(state)
+    load_record = record_reader(state)
+    with suppress(ProtocolError):  # a missing or damaged record
+        for number in range(last_round + 1, until + 1):
+            # A round that left the base unchanged has no results, and needs none.
+            if number not in rounds_with_results and not value_in(load_record(number) or b"").keeps_base:
+                break
+            last_round = number
+    return last_round
 
 
 def derived_files(state: Path, since: int) -> tuple[Path, ...]:
-    """Files in a state folder that are made from the base of round `since` or a later one, as far as names tell."""
-    found = [
-        path
-        for folder in ("snapshots", "results")
-        for path in sorted((state / folder).glob("*"))
-        if path.name[:9].isdecimal() and int(path.name[:9]) >= since
-    ]
-    found += [path for name in ("residual", "trainer", "download", "final-model") if (path := state / name).exists()]
-    return (*found, *exports(state))
+    """Return the files in a state folder that, by their names, derive from the base of round `since` or later."""
+    paths: list[Path] = []
+    for folder in ("snapshots", "results"):
+        for path in sorted((state / folder).glob("*")):
+            round_digits = path.name[:9]
+            if round_digits.isdecimal() and int(round_digits) >= since:
+                paths.append(path)
+
+    for name in ("residual", "trainer", "download", "final-model"):
+        if (state / name).exists():
+            paths.append(state / name)
+    return (*paths, *exports(state))

@@ -1,7 +1,8 @@
-"""Chooses which of a node's large vectors lie in memory, and which in files. Pure, and without numpy.
+"""Chooses which of a node's large vectors are kept in memory and which in files, and estimates their sizes.
 
-Files wear a disk, so vectors stay in memory where they fit. The state goes first: it is the largest, and a round
-rewrites only one fragment of it. The update goes last, since a file holds it in bfloat16.
+Files wear out a disk, so vectors stay in memory as long as they fit. The state moves to files first, because it is the
+largest, and a round rewrites only one fragment of it. The update moves last, because a file holds it only in bfloat16.
+The functions are pure, and this module does not import numpy.
 """
 
 from dataclasses import dataclass
@@ -13,83 +14,98 @@ from swarm.charter.manifest import Charter, SecureSum
 from swarm.charter.sizes import FLOAT_BYTES, result_bytes, state_bytes
 
 Medium = Literal["memory", "files"]
-_CODE_BYTES = 1
-"""Of an element that a round leaves for the next, in int8."""
-_HALVED_BYTES = 2
-"""Of an element of an update in a file."""
+_INT8_BYTES = 1
+_BFLOAT16_BYTES = 2
 _UPDATE_WRITES = 2
-"""The trainer writes the update, and the node adds the residual to it."""
+"""An update is written twice: by the trainer, and by the node when it adds the residual."""
 
 
 class Placement(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A peer's own choice; other peers never see it."""
+    """Where a node keeps each kind of vector. This is the peer's own choice, which other peers never see."""
 
     state: Medium = "memory"
-    """The Shared Base and the outer optimiser's vectors, and an attempt's results."""
+    """The Shared Base, the outer optimizer's vectors, and an attempt's results."""
     residual: Medium = "memory"
-    """In int8. An auxiliary peer's losses from quantising lie there too."""
+    """The residual in int8, or an auxiliary peer's quantisation errors."""
     update: Medium = "memory"
-    """The update of a round's fragment: float32 in memory, bfloat16 in a file."""
+    """The update of a round's fragment, which is float32 in memory and bfloat16 in a file."""
 
 
 IN_MEMORY = Placement()
 IN_FILES = Placement(state="files", residual="files", update="files")
 PLACEMENTS = (IN_MEMORY, Placement(state="files"), Placement(state="files", residual="files"), IN_FILES)
-"""Each takes less memory than the one before it."""
+"""The placements to choose from, each of which takes less memory than the one before."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Footprint:
-    """The bytes of a node's vectors, at their peak."""
+    """The peak size of a node's vectors."""
 
     own_bytes: int
-    """Memory that only the node holds."""
+    """Memory that only the node uses."""
     shared_bytes: int
-    """Memory that a trainer maps too."""
+    """Memory that the trainer maps too."""
     file_bytes: int
+    """Space in temporary files."""
     written_bytes: int
-    """To the files, in each round."""
+    """The bytes that each round writes to those files."""
 
     @property
     def memory_bytes(self) -> int:
+        """The memory of both kinds together."""
         return self.own_bytes + self.shared_bytes
 
 
 def footprint(charter: Charter, placement: Placement, *, has_trainer: bool) -> Footprint:
-    whole = charter.model.parameters
-    fragment = whole / charter.training.fragments
-    state = state_bytes(charter.outer)
-    results = result_bytes(charter.reduce) * fragment
-    own = shared = files = written = 0.0
+    """Estimate the memory, disk space and writes that a node's vectors need under a placement."""
+    model_elements = charter.model.parameters
+    fragment_elements = model_elements / charter.training.fragments
+    own_bytes = 0.0
+    shared_bytes = 0.0
+    file_bytes = 0.0
+    written_bytes = 0.0
+
     # An outer step writes its fragment beside the old one, which readers may have pinned.
+    state_elements = model_elements + fragment_elements
+    bytes_per_state_element = state_bytes(charter.outer)
+    results_bytes = result_bytes(charter.reduce) * fragment_elements
     if placement.state == "memory":
-        own += (state - FLOAT_BYTES) * (whole + fragment) + results
-        shared += FLOAT_BYTES * (whole + fragment)
+        own_bytes += (bytes_per_state_element - FLOAT_BYTES) * state_elements + results_bytes
+        shared_bytes += FLOAT_BYTES * state_elements  # the base
     else:
-        files += state * (whole + fragment) + results
-        written += state * fragment + results
-    # The losses from a round's parts or sums lie beside those of earlier rounds, in which any chunk may have one.
-    # In a secure sum an owner rounds its own part too, so a chunk may have both.
-    residual = _CODE_BYTES * (whole + fragment * (1 + (has_trainer and isinstance(charter.aggregation, SecureSum))))
+        file_bytes += bytes_per_state_element * state_elements + results_bytes
+        written_bytes += bytes_per_state_element * fragment_elements + results_bytes
+
+    # A round's quantisation errors are held beside those of earlier rounds, which may cover the whole model. In a
+    # secure sum an owner rounds its own part too, so a chunk may have an error both from its part and from its mean.
+    is_masking = has_trainer and isinstance(charter.aggregation, SecureSum)
+    errors_per_chunk = 2 if is_masking else 1
+    residual_bytes = _INT8_BYTES * (model_elements + fragment_elements * errors_per_chunk)
     if placement.residual == "memory":
-        own += residual
+        own_bytes += residual_bytes
     else:
-        files += residual
-        written += _CODE_BYTES * fragment
+        file_bytes += residual_bytes
+        written_bytes += _INT8_BYTES * fragment_elements
+
     if has_trainer and placement.update == "memory":
-        shared += FLOAT_BYTES * fragment
+        shared_bytes += FLOAT_BYTES * fragment_elements
     elif has_trainer:
-        files += _HALVED_BYTES * fragment
-        written += _UPDATE_WRITES * _HALVED_BYTES * fragment
+        file_bytes += _BFLOAT16_BYTES * fragment_elements
+        written_bytes += _UPDATE_WRITES * _BFLOAT16_BYTES * fragment_elements
+
     return Footprint(
-        own_bytes=round(own), shared_bytes=round(shared), file_bytes=round(files), written_bytes=round(written)
+        own_bytes=round(own_bytes),
+        shared_bytes=round(shared_bytes),
+        file_bytes=round(file_bytes),
+        written_bytes=round(written_bytes),
     )
 
 
 def choose_placement(charter: Charter, memory_bytes: int | None, *, has_trainer: bool) -> Placement:
-    """The placement with the fewest files whose vectors take at most so much memory; None is no limit."""
-
+    """Return the placement with the fewest files that fits a memory limit, or `IN_FILES` if none does."""
+    if memory_bytes is None:
+        return IN_MEMORY
     for placement in PLACEMENTS:
-        if memory_bytes is None or footprint(charter, placement, has_trainer=has_trainer).memory_bytes <= memory_bytes:
+        if footprint(charter, placement, has_trainer=has_trainer).memory_bytes <= memory_bytes:
             return placement
     return IN_FILES

@@ -1,9 +1,10 @@
-"""Keeps data policies as they were written, each under its digest.
+"""Keeps a verbatim copy of each data policy that was used, under its digest.
 
-    STATE/policies/DIGEST.toml    policies that a peer has trained under; sessions (swarm.sovereignty.sessions) name them
-    BUILD/policies/DIGEST.toml    policies that have decided in a build; its record and its decisions name them
+    STATE/policies/DIGEST.toml    the policies that a peer has trained under, which its sessions name
+    BUILD/policies/DIGEST.toml    the policies that have governed a build, which its manifest and decisions name
 
-With these files the owner can show which policy a digest stands for, also after leaving the run. No peer is sent one.
+With these files, the owner can show which policy a digest stands for, even after leaving the run. They are never sent
+to another peer.
 """
 
 from collections.abc import Iterable
@@ -19,40 +20,45 @@ _OWNER_ONLY = 0o600
 
 
 def policy_path(folder: Path, digest: str) -> Path:
-    """Where a state folder or a build keeps the policy of this digest."""
+    """Return the path at which a state folder or a build keeps the policy with this digest."""
     return folder / POLICIES_NAME / f"{digest}.toml"
 
 
-def keep_policy(folder: Path, rules: Policy) -> None:
-    """Keeps the file that `rules` were read from; the built-in policy has none. Raises StateError."""
-    path = policy_path(folder, rules.digest)
-    if rules.digest == OPEN_ONLY.digest:
-        return
+def keep_policy(folder: Path, policy: Policy) -> None:
+    """Copy the file that a policy was read from into a state folder or a build, unless it is there already.
+
+    Raises:
+        StateError: The file cannot be read or written.
+    """
+    if policy.digest == OPEN_ONLY.digest:
+        return  # the built-in policy has no file
+
+    path = policy_path(folder, policy.digest)
     with disk_errors(folder, "use the folder"):
         path.parent.mkdir(parents=True, exist_ok=True)
         if path.exists():
             return
-    with disk_errors(Path(rules.origin)):
-        data = Path(rules.origin).read_bytes()
+    with disk_errors(Path(policy.origin)):
+        data = Path(policy.origin).read_bytes()
     replace_file(path, [data], mode=_OWNER_ONLY)
 
 
 def kept_policies(folder: Path) -> dict[str, Policy]:
-    """The policies in a state folder or a build, by digest.
+    """Return the policies in a state folder or a build, by digest.
 
     Raises:
-        StateError: one is not the policy that its name says.
-        PolicyError: one cannot be read.
+        StateError: A policy does not have the digest in its file name.
+        PolicyError: A policy cannot be read.
     """
-    found: dict[str, Policy] = {}
+    policies: dict[str, Policy] = {}
     for path in sorted((folder / POLICIES_NAME).glob("*.toml")):
-        rules = read_policy(path)
-        if path != policy_path(folder, rules.digest):
+        policy = read_policy(path)
+        if path != policy_path(folder, policy.digest):
             raise StateError(f"{path} is not the policy that its name says")
-        found[rules.digest] = rules
-    return found
+        policies[policy.digest] = policy
+    return policies
 
 
 def policies_of(sessions: Iterable[Session]) -> frozenset[str]:
-    """Digests of the policies that sessions name, but for the built-in one."""
+    """Return the digests of the policies that these sessions name, except for the built-in one."""
     return frozenset(session.policy for session in sessions) - {OPEN_ONLY.digest, ""}

@@ -1,12 +1,13 @@
-"""A peer's residual: the rest of its updates that earlier rounds did not take, which is added to the next ones.
+"""Holds a peer's *residual*: what earlier rounds did not take of its updates, which is added to its next ones.
 
-The residual is kept in int8 (`swarm.vector.stored`), in memory or in a file. If a round averages one fragment of the
-model, only that fragment of the residual is added and replaced.
+The residual is kept in int8 (`swarm.vector.stored`), in memory or in a file. Eight bits suffice, because it is itself a
+small error. It does not decay, since that gained nothing with int2. If a round averages one fragment of the model, only
+that fragment of the residual is added and replaced.
 
-The saved file has the round after which the residual was saved, the tokens of whole updates in it, and each chunk's
-codes. The BLAKE3 of all that ends it. With several fragments, release 0.5 wrote other chunks and no `_BY_CHUNK`.
+The saved file begins with the round after which it was saved, and the tokens of any whole updates in it. The int8
+encoding of each chunk follows, and a BLAKE3 digest of all this ends the file.
 
-Eight bits suffice because the residual is itself a small error. It does not decay, which gained nothing with int2.
+Shapes: F elements of a fragment, n of a chunk. A vector that is longer than its fragment holds it at the front.
 """
 
 import struct
@@ -27,177 +28,206 @@ from swarm.vector.threads import Yielder, map_chunks, root_of_largest
 _DIGEST_BYTES = 32
 _HEADER = struct.Struct("<QQ")
 _BY_CHUNK = 1 << 63
-"""Flag in the number of the round: there are fragments, and the codes follow the chunks of the whole grid."""
+"""A flag in the header's round number, for files with several fragments: their codes follow the whole grid's chunks.
+Release 0.5 cut such files differently, and did not set it."""
 
 ReadAt = Callable[[int, int], bytes | None]
-"""Gives at most so many bytes of a file, from an offset on: (offset, length). None if there is no file."""
+"""Given an offset and a length, returns at most that many bytes of a file, or None if the file does not exist."""
 
 
 def residual_store(chunks: ChunkStores, fragments: Fragments) -> ChunkStore:
-    """The store of a peer's residual, and of the losses that become a part of it. Raises StateError."""
+    """Return the chunk store for a peer's residual, and for the quantisation errors that will become part of it."""
     return chunks.of("residual", int8_slot_bytes(fragments.whole))
 
 
 class Residual:
-    """One peer's residual. Shapes: F elements of a fragment; a longer vector has them in front."""
+    """One peer's residual, which is held in `chunks`, or by default in memory."""
 
     def __init__(self, fragments: Fragments, chunks: ChunkStores | None = None) -> None:
-        """By default in a store of its own, in memory."""
         self._fragments = fragments
-        self._store = residual_store(chunks or ChunkStores(), fragments)
+        self._store = residual_store(ChunkStores() if chunks is None else chunks, fragments)
         self._kept: list[Int8Chunks | None] = [None] * fragments.count
-        """By fragment; None for zeros."""
+        """The residual of each fragment, or None for zeros."""
         self.statistics = 0
-        """The charter's `model.statistics`. Each update has their whole distance from the base, so nothing is added."""
+        """The number of leading elements that are running statistics (`model.statistics`). Each update already holds
+        their whole distance from the base, so they are neither scaled nor given a residual."""
 
     @property
     def is_empty(self) -> bool:
-        return not any(self._kept)
+        """Whether no fragment has a residual."""
+        return all(chunks is None for chunks in self._kept)
 
     async def add_to(self, fragment: int, x_F: Writable, scale: float = 1.0) -> float | None:
-        """x = scale * x + residual. Returns the `largest_rms` of x, if the pass has measured all of it."""
+        """Set `x = scale * x + residual`. Return the `largest_rms` of the result if this pass has measured it."""
         return await self._apply(fragment, x_F, scale, 1.0)
 
     async def subtract_from(self, fragment: int, x_F: Writable) -> None:
-        """x -= residual"""
+        """Set `x = x - residual`."""
         await self._apply(fragment, x_F, 1.0, -1.0)
 
     async def keep(self, fragment: int, x_F: Readable) -> None:
-        """residual = x, whose values are finite. Raises StateError as `anew` does."""
-        with self.replacing(fragment) as kept:
-            grid = kept.grid
-            await map_chunks(grid, lambda chunk: kept.put(chunk, x_F[grid.bounds(chunk)]), range(grid.chunks), x_F)
+        """Replace a fragment's residual with the finite values of `x_F`. A disk error is handled as in `replacing`."""
+        with self.replacing(fragment) as new_chunks:
+            grid = new_chunks.grid
+
+            def put_chunk(chunk: int) -> None:
+                new_chunks.put(chunk, x_F[grid.bounds(chunk)])
+
+            await map_chunks(grid, put_chunk, range(grid.chunks), x_F)
 
     @contextmanager
     def replacing(self, fragment: int) -> Generator[Int8Chunks]:
-        """Replaces the residual of a fragment with the chunks that are put meanwhile.
+        """Provide an empty vector for the `with` block to fill, which then becomes a fragment's residual.
 
         Raises:
-            StateError: the disk refuses a chunk. The fragment's residual is zero then, as after any other error.
+            StateError: The disk refuses a chunk. After this or any other error, the fragment's residual is zero.
         """
-        self.forget(fragment)  # its slots take the new chunks
-        kept = Int8Chunks.zeros(self._fragments.grid(fragment), self._store)
+        self.forget(fragment)  # first, so that the new chunks can reuse its slots
+        new_chunks = self._zeros(fragment)
         try:
-            yield kept
-            self._kept[fragment] = kept.pin()
+            yield new_chunks
+            self._kept[fragment] = new_chunks.pin()
         finally:
-            kept.release()
+            new_chunks.release()
 
     def forget(self, fragment: int) -> None:
-        """residual = 0"""
-        kept, self._kept[fragment] = self._kept[fragment], None
-        if kept is not None:
-            kept.release()
+        """Set a fragment's residual to zero."""
+        old_chunks = self._kept[fragment]
+        self._kept[fragment] = None
+        if old_chunks is not None:
+            old_chunks.release()
 
     async def values(self, fragment: int) -> Vector:
-        """The residual of a fragment, float32 [F], whole in memory."""
+        """Return a fragment's whole residual as a new float32 array."""
         x_F = np.zeros(self._fragments.grid(fragment).elements, np.float32)
         await self.add_to(fragment, x_F)
         return x_F
 
     async def _apply(self, fragment: int, x_F: Writable, scale: float, factor: float) -> float | None:
-        """One pass, which writes only the chunks that change: x may lie in a file."""
-        kept = self._pin(fragment)
+        """Set `x = scale * x + factor * residual`, writing only the chunks that change, since x may be in a file."""
+        snapshot = self._pin(fragment)
+        grid = snapshot.grid
 
-        def apply(chunk: int) -> float | None:
-            bounds = kept.grid.bounds(chunk)
+        def apply_to_chunk(chunk: int) -> float | None:
+            """Return the chunk's new mean square, or None if it was not measured."""
+            bounds = grid.bounds(chunk)
             x_n = x_F[bounds]
-            measured = x_n[: self._fragments.count_leading(self.statistics, fragment, chunk)].copy()
+            statistics_elements = self._fragments.count_leading(self.statistics, fragment, chunk)
+            statistics = x_n[:statistics_elements].copy()
+
             if scale != 1:
                 x_n *= scale
-            squares = kept.add_to(chunk, x_n, factor)
-            x_n[: measured.size] = measured
-            x_F[bounds] = x_n  # costs nothing for an array, whose slice is a view
-            return None if squares is None or measured.size else squares / x_n.size
+            squared_norm = snapshot.add_to(chunk, x_n, factor)
+            x_n[:statistics_elements] = statistics
+            x_F[bounds] = x_n  # this costs nothing for an array, whose slice is a view
+
+            if squared_norm is None or statistics_elements:
+                return None
+            return squared_norm / x_n.size
 
         try:
-            changed = [chunk for chunk in range(kept.grid.chunks) if scale != 1 or chunk in kept]
-            found = [each for each in await map_chunks(kept.grid, apply, changed, x_F) if each is not None]
-            return root_of_largest(found) if len(found) == kept.grid.chunks else None
+            changed_chunks = [chunk for chunk in range(grid.chunks) if scale != 1 or chunk in snapshot]
+            measurements = await map_chunks(grid, apply_to_chunk, changed_chunks, x_F)
+            mean_squares = [mean_square for mean_square in measurements if mean_square is not None]
+            return root_of_largest(mean_squares) if len(mean_squares) == grid.chunks else None
         finally:
-            kept.release()
+            snapshot.release()
 
     def _pin(self, fragment: int) -> Int8Chunks:
-        kept = self._kept[fragment]
-        return Int8Chunks.zeros(self._fragments.grid(fragment), self._store) if kept is None else kept.pin()
+        """Return a snapshot of a fragment's residual, which the caller must release."""
+        chunks = self._kept[fragment]
+        return self._zeros(fragment) if chunks is None else chunks.pin()
+
+    def _zeros(self, fragment: int) -> Int8Chunks:
+        return Int8Chunks.zeros(self._fragments.grid(fragment), self._store)
 
     # --- the saved file -----------------------------------------------------------------------------------------------
 
     def parts(self, round_number: int, tokens: int) -> Iterator[Buffer]:
-        """The file's bytes, for the residual as it is now. They may be taken later, and in another thread."""
-        pins = [self._pin(fragment) for fragment in range(self._fragments.count)]
-        return _parts(self._fragments, pins, round_number, tokens)
+        """Return the bytes of the file for the residual as it is now. They may be consumed later, in any thread."""
+        # The pins are taken here, because the body of a generator would run only once it is consumed.
+        snapshots = [self._pin(fragment) for fragment in range(self._fragments.count)]
+        return _encode_file(self._fragments, snapshots, round_number, tokens)
 
     async def load(self, read: Callable[[int], bytes], *, is_by_chunk: bool) -> None:
-        """Takes the codes of a file, of which `read` gives the next so many bytes.
+        """Load the codes of a saved file. `read` returns the given number of bytes from the file's current position.
 
         Raises:
-            ProtocolError, ValueError: the codes are not valid.
-            StateError: the disk refuses.
+            ProtocolError, ValueError: The codes are invalid.
+            StateError: The disk refuses.
         """
-        fragments, others = self._fragments, Yielder()
-        kept = [self._pin(fragment) for fragment in range(fragments.count)]
-        for elements in (_put_by_chunk if is_by_chunk else _put_by_fragment)(fragments, kept, read):
-            await others.after(elements)
-        self._kept = [*kept]
+        yielder = Yielder()
+        loaded = [self._pin(fragment) for fragment in range(self._fragments.count)]
+        read_chunks = _read_chunks if is_by_chunk else _read_legacy_chunks
+        for elements in read_chunks(self._fragments, loaded, read):
+            await yielder.after(elements)
+        self._kept = list(loaded)
 
 
-def _parts(fragments: Fragments, pins: Sequence[Int8Chunks], round_number: int, tokens: int) -> Iterator[Buffer]:
-    header = _HEADER.pack(round_number | (_BY_CHUNK if fragments.count > 1 else 0), tokens)
+def _encode_file(
+    fragments: Fragments, snapshots: Sequence[Int8Chunks], round_number: int, tokens: int
+) -> Iterator[Buffer]:
+    """Yield the parts of a saved residual, and then release the snapshots."""
+    flags = _BY_CHUNK if fragments.count > 1 else 0
+    header = _HEADER.pack(round_number | flags, tokens)
     digest = blake3.blake3(header)
     try:
         yield header
         for chunk in range(fragments.whole.chunks):
-            fragment, place = fragments.locate(chunk)
-            part = bytes(pins[fragment].codes(place))  # a copy outlasts the pin
+            fragment, chunk_in_fragment = fragments.locate(chunk)
+            part = bytes(snapshots[fragment].codes(chunk_in_fragment))  # a copy, which may outlive the pin
             digest.update(part)
             yield part
         yield digest.digest()
     finally:
-        for pin in pins:
-            pin.release()
+        for snapshot in snapshots:
+            snapshot.release()
 
 
-def _put_by_chunk(fragments: Fragments, kept: Sequence[Int8Chunks], read: Callable[[int], bytes]) -> Iterator[int]:
-    """Puts the chunks of a file, and yields the elements of each."""
+def _read_chunks(fragments: Fragments, targets: Sequence[Int8Chunks], read: Callable[[int], bytes]) -> Iterator[int]:
+    """Read a file's chunks into the vector of their fragment, yielding the length of each so the caller can pause."""
     for chunk in range(fragments.whole.chunks):
-        fragment, place = fragments.locate(chunk)
-        length = fragments.whole.length(chunk)
-        kept[fragment].put_codes(place, read(INT8_CODEC.encoded_bytes(length)))
-        yield length
+        fragment, chunk_in_fragment = fragments.locate(chunk)
+        elements = fragments.whole.length(chunk)
+        targets[fragment].put_codes(chunk_in_fragment, read(INT8_CODEC.encoded_bytes(elements)))
+        yield elements
 
 
-def _put_by_fragment(fragments: Fragments, kept: Sequence[Int8Chunks], read: Callable[[int], bytes]) -> Iterator[int]:
-    """The same for release 0.5, which cut the whole grid out of one fragment after the other."""
-    lengths = map(fragments.whole.length, range(fragments.whole.chunks))
-    ahead_n = np.empty(0, np.float32)
-    for of_fragment in kept:
-        for place in range(of_fragment.grid.chunks):
-            wanted = of_fragment.grid.length(place)
-            while ahead_n.size < wanted:
-                length = next(lengths)
-                ahead_n = np.concatenate([ahead_n, INT8_CODEC.decode(read(INT8_CODEC.encoded_bytes(length)), length)])
-            of_fragment.put(place, ahead_n[:wanted])
-            ahead_n = ahead_n[wanted:]
-            yield wanted
+def _read_legacy_chunks(
+    fragments: Fragments, targets: Sequence[Int8Chunks], read: Callable[[int], bytes]
+) -> Iterator[int]:
+    """Like `_read_chunks`, for release 0.5, which concatenated the fragments and cut that by the whole grid."""
+    stored_lengths = map(fragments.whole.length, range(fragments.whole.chunks))
+    buffered_n = np.empty(0, np.float32)
+    for target in targets:
+        for chunk in range(target.grid.chunks):
+            elements = target.grid.length(chunk)
+            while buffered_n.size < elements:
+                stored_length = next(stored_lengths)
+                data = read(INT8_CODEC.encoded_bytes(stored_length))
+                buffered_n = np.concatenate([buffered_n, INT8_CODEC.decode(data, stored_length)])
+            target.put(chunk, buffered_n[:elements])
+            buffered_n = buffered_n[elements:]
+            yield elements
 
 
 @dataclass(frozen=True)
 class SavedResidual:
-    """A residual as it was saved."""
+    """A residual that was read from its file."""
 
     residual: Residual
     round: int = 0
     """The round after which it was saved."""
     carried_tokens: int = 0
-    """Tokens of the whole updates in it."""
+    """The tokens of the whole updates in it, which missed their rounds."""
 
 
 async def read_saved_residual(
     read_at: ReadAt, fragments: Fragments, chunks: ChunkStores | None = None
 ) -> SavedResidual | None:
-    """The residual in a file, which is read chunk by chunk; None if the file is damaged. Raises StateError."""
-    digest, offset = blake3.blake3(), 0
+    """Read a saved residual chunk by chunk, or return None if its file is damaged. A disk error raises StateError."""
+    digest = blake3.blake3()
+    offset = 0
 
     def read(length: int) -> bytes:
         nonlocal offset
@@ -209,9 +239,12 @@ async def read_saved_residual(
         return data
 
     try:
-        number, tokens = _HEADER.unpack(read(_HEADER.size))
-        left = SavedResidual(Residual(fragments, chunks), number & ~_BY_CHUNK, tokens)
-        await left.residual.load(read, is_by_chunk=fragments.count == 1 or bool(number & _BY_CHUNK))
+        flagged_round, tokens = _HEADER.unpack(read(_HEADER.size))
+        saved = SavedResidual(Residual(fragments, chunks), flagged_round & ~_BY_CHUNK, tokens)
+        await saved.residual.load(read, is_by_chunk=fragments.count == 1 or bool(flagged_round & _BY_CHUNK))
     except (ProtocolError, ValueError):
         return None
-    return left if read_at(offset, _DIGEST_BYTES + 1) == digest.digest() else None
+
+    # Asking for one more byte also detects a file that is too long.
+    trailer = read_at(offset, _DIGEST_BYTES + 1)
+    return saved if trailer == digest.digest() else None

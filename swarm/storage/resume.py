@@ -1,6 +1,8 @@
-"""Restores the newest or a past head from a state folder: a snapshot that fits its record, then the later rounds.
+"""Restores a head from a state folder, by loading a snapshot and replaying the rounds after it.
 
-Damaged files are reported and set aside under another name. The swarm has their content.
+A node calls `resume` when it starts, and uses a `Restorer` to go back to an earlier state in a rollback. Every snapshot
+and every replayed round is checked against the state digest in its record. Damaged files are reported and set aside
+under another name, because the swarm still has their content.
 """
 
 import asyncio
@@ -24,215 +26,272 @@ from swarm.vector.digest import merkle_root, merkle_root_async, state_leaves, st
 from swarm.vector.grid import FLOAT32, Readable, dtype_of
 from swarm.vector.stored import StoredVector
 
-_SAY_EVERY_S = 15.0
+_PROGRESS_EVERY_S = 15.0
 
 
-async def resume(run: Run, store: Store, say: Callable[[str], None], *, until: int = wire.MAX_ROUND) -> Head | None:
-    """The latest head this store can prove, up to round `until`, or None if it holds none.
+async def resume(run: Run, store: Store, report: Callable[[str], None], *, until: int = wire.MAX_ROUND) -> Head | None:
+    """Return the latest head up to round `until` that a store can prove, or None if it has no usable snapshot.
+
+    `report` is called with a sentence for the user about each damaged file, and about the progress of a long replay.
 
     Raises:
-        StateError: the disk refuses the chunk store.
+        StateError: The disk refuses the chunk store.
     """
-    for round_number in (number for number in store.snapshots() if number <= until):
-        if until == wire.MAX_ROUND and (damaged := _damaged_ranges(run, store, round_number)):
-            _set_aside_record(store, damaged, say)
-            continue
-        head = await _head_at(run, store, round_number)
+    candidates = [number for number in store.snapshots() if number <= until]
+    for round_number in candidates:
+        if until == wire.MAX_ROUND:
+            damaged_round = _find_damaged_ranges(run, store, round_number)
+            if damaged_round is not None:
+                _set_aside_record(store, damaged_round, report)
+                continue
+
+        head = await _load_snapshot(run, store, round_number)
         if head is not None:
-            return await _replay(run, store, head, say, until)
-        say(f"the snapshot of round {round_number} is damaged: it is kept aside, and an older one is used")
+            return await _replay(run, store, head, report, until)
+        report(f"the snapshot of round {round_number} is damaged: it is kept aside, and an older one is used")
         store.set_aside_snapshot(round_number)
     return None
 
 
 def read_initial_weights(path: Path) -> FileVector | None:
-    """Opens the base of state 0 in its safetensors file; None if there is no such file.
+    """Open the initial weights in their safetensors file, or return None if there is no such file.
 
     Raises:
-        StateError: the file is no state 0 file.
+        StateError: The file does not hold initial weights.
     """
     try:
         return open_vectors(path, only="base")["base"]
     except FileNotFoundError:
         return None
     except (ValueError, KeyError, OSError) as error:
-        raise StateError(f"{path} is not a state 0 file: {error}") from None
+        raise StateError(f"{path} is not a file of initial weights: {error}") from None
 
 
 def initial_state_leaves(run: Run, base_N: Readable) -> tuple[bytes, ...] | None:
-    """The Merkle leaves of state 0, or None if this is not the base in the charter. Nothing is copied."""
-    if not _fits(run, base_N) or dtype_of(base_N) != FLOAT32:
+    """Return the Merkle leaves of the initial state with these weights, or None if they are not the charter's."""
+    if not _has_model_shape(run, base_N) or dtype_of(base_N) != FLOAT32:
         return None
     leaves = state_leaves(run.fragments.whole, base_N, initial_outer_state(run))
     return leaves if merkle_root(leaves).hex() == run.charter.model.state_digest else None
 
 
 def initial_outer_state(run: Run, chunks: ChunkStores | None = None) -> tuple[StoredVector, ...]:
-    """The outer optimiser's vectors of state 0. They take no room."""
+    """Return the outer optimizer's vectors before the first round. They are zeros, which take no space."""
+    if chunks is None:
+        chunks = ChunkStores()
     grid = run.fragments.whole
-    store = (chunks or ChunkStores()).of_vector(grid, 1, run.rule.state_dtype)
+    store = chunks.of_vector(grid, 1, run.rule.state_dtype)
     return tuple(StoredVector.zeros(grid, store, dtype) for dtype in run.rule.dtypes[1:])
 
 
 async def digest_of_snapshot(run: Run, vectors: Sequence[Readable]) -> bytes | None:
-    """The state digest of a snapshot's vectors; None if they are not those of this run, or cannot be read."""
+    """Return the state digest of a snapshot's vectors, or None if they do not fit this run or cannot be read."""
     with suppress(StateError):
-        if _is_whole(run, vectors):
-            return await merkle_root_async(await state_leaves_async(run.fragments.whole, vectors))
+        if _has_state_shape(run, vectors):
+            leaves = await state_leaves_async(run.fragments.whole, vectors)
+            return await merkle_root_async(leaves)
     return None
 
 
-def _is_whole(run: Run, vectors: Sequence[Readable]) -> bool:
-    return tuple(map(dtype_of, vectors)) == run.rule.dtypes and all(_fits(run, vector_N) for vector_N in vectors)
+def _has_state_shape(run: Run, vectors: Sequence[Readable]) -> bool:
+    dtypes = tuple(map(dtype_of, vectors))
+    return dtypes == run.rule.dtypes and all(_has_model_shape(run, vector_N) for vector_N in vectors)
 
 
-def _fits(run: Run, vector_N: Readable) -> bool:
+def _has_model_shape(run: Run, vector_N: Readable) -> bool:
     return vector_N.size == run.fragments.whole.elements and vector_N[:0].ndim == 1
 
 
-def _damaged_ranges(run: Run, store: Store, last: int) -> int | None:
-    """A round before `last` whose record is damaged or missing, although secure sums still need its ranges."""
-    first = last if run.secure is None else max(1, last - run.fragments.count + 1)
-    with suppress(ProtocolError):  # `_head_at` refuses a damaged last record
-        for number in reversed(range(first, last)):
-            if stored_digest(store.load_record, number) != value_in(store.load_record(number + 1) or b"").previous:
+def _find_damaged_ranges(run: Run, store: Store, snapshot_round: int) -> int | None:
+    """Return a round before a snapshot whose record is damaged or missing, although a secure sum needs its ranges."""
+    if run.secure is None:
+        return None
+
+    # Each fragment's next secure sum takes its ranges from the last record of that fragment.
+    first_needed = max(1, snapshot_round - run.fragments.count + 1)
+    with suppress(ProtocolError):  # if the snapshot's own record is damaged, `_load_snapshot` refuses it
+        for number in reversed(range(first_needed, snapshot_round)):
+            digest = stored_digest(store.load_record, number)
+            next_value = value_in(store.load_record(number + 1) or b"")
+            if digest != next_value.previous:
                 return number
     return None
 
 
-def _set_aside_record(store: Store, round_number: int, say: Callable[[str], None]) -> None:
-    say(f"the record of round {round_number} is damaged: it is kept aside, and the swarm is asked for it")
+def _set_aside_record(store: Store, round_number: int, report: Callable[[str], None]) -> None:
+    report(f"the record of round {round_number} is damaged: it is kept aside, and the swarm is asked for it")
     store.set_aside_record(round_number)
 
 
-async def _head_at(run: Run, store: Store, round_number: int) -> Head | None:
-    found, grid = await store.fetch_snapshot(round_number), run.fragments.whole
-    if found is None or not _is_whole(run, found):
+async def _load_snapshot(run: Run, store: Store, round_number: int) -> Head | None:
+    """Copy a snapshot into the chunk stores, and return it as a head, or None if it does not match its record."""
+    file_vectors = await store.fetch_snapshot(round_number)
+    grid = run.fragments.whole
+    if file_vectors is None or not _has_state_shape(run, file_vectors):
         return None
-    mark = stored_position(run, store.load_record, round_number)
-    if mark is None:
+    position = stored_position(run, store.load_record, round_number)
+    if position is None:
         return None
+
+    is_initial = round_number == 0  # then the outer optimizer's vectors are zeros, which need not be read
     try:
-        vectors = await store.chunks.copy_state(grid, found if round_number else found[:1])
+        vectors = await store.chunks.copy_state(grid, file_vectors[:1] if is_initial else file_vectors)
     except StateError:
-        if await digest_of_snapshot(run, found) is None:
+        if await digest_of_snapshot(run, file_vectors) is None:
             return None
-        raise  # the chunk store has refused, and the snapshot is not to blame
-    with Head.at(mark, vectors if round_number else (*vectors, *initial_outer_state(run, store.chunks))) as head:
-        leaves = await state_leaves_async(grid, head.vectors)
-        return (
-            Head.at(mark, head.pin().vectors, leaves) if await merkle_root_async(leaves) == mark.state_digest else None
-        )
+        raise  # the snapshot is readable, so it was the chunk store that failed
+    if is_initial:
+        vectors = (*vectors, *initial_outer_state(run, store.chunks))
+
+    # The block releases the copy on every path. A verified head gets new pins.
+    with Head.at(position, vectors) as unverified:
+        leaves = await state_leaves_async(grid, unverified.vectors)
+        if await merkle_root_async(leaves) != position.state_digest:
+            return None
+        return Head.at(position, unverified.pin().vectors, leaves)
 
 
-async def _replay(run: Run, store: Store, head: Head, say: Callable[[str], None], until: int) -> Head | None:
-    """Applies the rounds after the snapshot, as far as their records and results are kept. Takes `head` over."""
-    archive, said_s = Archive(run, store), monotonic_s()
-    while head.round < until and (data := store.load_record(head.round + 1)) is not None:
-        if monotonic_s() - said_s >= _SAY_EVERY_S:
-            said_s = monotonic_s()
-            say(f"replaying the rounds since the last checkpoint: round {head.round + 1}")
+async def _replay(run: Run, store: Store, head: Head, report: Callable[[str], None], until: int) -> Head | None:
+    """Apply the rounds after a snapshot, as far as their records and results are saved. This consumes `head`."""
+    archive = Archive(run, store)
+    last_report_s = monotonic_s()
+    while head.round < until:
+        record = store.load_record(head.round + 1)
+        if record is None:
+            break
+        if monotonic_s() - last_report_s >= _PROGRESS_EVERY_S:
+            last_report_s = monotonic_s()
+            report(f"replaying the rounds since the last checkpoint: round {head.round + 1}")
+
         try:
-            decided = head.mark.verify(run, data)
+            decided = head.mark.verify(run, record)
         except ProtocolError:
-            _set_aside_record(store, head.round + 1, say)
-            return head
+            _set_aside_record(store, head.round + 1, report)
+            break
         results = () if decided.value.keeps_base else await archive.results(decided.value, decided.digest)
         if results is None:
-            return head
-        after = await replay_round(run, head, decided, results)
-        if after is None:  # the wrong step has written over the head
-            return await resume(run, store, say, until=head.round)
-        head = after
+            break
+
+        next_head = await replay_round(run, head, decided, results)
+        if next_head is None:
+            # The wrong step has overwritten the head, so start again from the snapshot, and stop before this round.
+            return await resume(run, store, report, until=head.round)
+        head = next_head
     return head
 
 
 class Restorer:
-    """One peer's past states."""
+    """Lists the past states that a peer can still restore, and restores one of them for a rollback."""
 
-    def __init__(self, run: Run, store: Store, wall_clock: WallClock, say: Callable[[str], None]) -> None:
+    def __init__(self, run: Run, store: Store, wall_clock: WallClock, report: Callable[[str], None]) -> None:
         self._run = run
         self._store = store
         self._wall_clock = wall_clock
-        self._say = say
+        self._report = report
         self.lock = asyncio.Lock()
-        """Held while the store goes to another chain. Its files then do not fit each other, and would seem damaged."""
-        self._checked: dict[int, tuple[object, ...]] = {}
-        """Each round's record and file times when its checkpoint was hashed. So no guest makes this peer read much."""
-        self._replayable: dict[int, bytes] = {}
-        self._restored: Head | None = None
+        """Hold this while the store switches to another chain, because its files would seem damaged meanwhile."""
+        self._verified_snapshots: dict[int, tuple[object, ...]] = {}
+        """Each snapshot's digest and file times when it was last hashed, so that clients cannot cause many reads."""
+        self._verified_results: dict[int, bytes] = {}
+        """The record digest of each round whose results have all been checked."""
+        self._prepared: Head | None = None
 
     async def offers(self, until: int) -> AsyncGenerator[wire.Restorable]:
-        """The states up to a round that checkpoints and the results after them give, newest first."""
-        rounds = [number for number in self._store.snapshots() if number <= until]
-        for after, first in pairwise((until + 1, *rounds)):
+        """Yield the states up to round `until` that snapshots and the results after them can restore, newest first."""
+        snapshot_rounds = [number for number in self._store.snapshots() if number <= until]
+        for next_snapshot, snapshot in pairwise((until + 1, *snapshot_rounds)):
             async with self.lock:
-                found = [self._offer(first)] if await self._is_sound(first) else []
-                while found and (number := first + len(found)) < after and await self._can_replay(number):
-                    found.append(self._offer(number))
-            for offer in reversed(found):
+                restorable = await self._offers_from(snapshot, next_snapshot)
+            for offer in reversed(restorable):
                 yield offer
 
+    async def _offers_from(self, snapshot: int, stop: int) -> list[wire.Restorable]:
+        """Return the offers for a snapshot and for the rounds before `stop` that can be replayed on it."""
+        if not await self._check_snapshot(snapshot):
+            return []
+        restorable = [self._offer(snapshot)]
+        for number in range(snapshot + 1, stop):
+            if not await self._can_replay(number):
+                break
+            restorable.append(self._offer(number))
+        return restorable
+
     async def prepare(self, round_number: int, record: bytes) -> bool:
-        """Restores a state and holds it for `take`, since its files may go at any commit. False if that fails."""
+        """Restore the state after the record with this digest, and return whether that succeeded.
+
+        The state is held for `take`, because any commit may remove the files that it came from.
+        """
         async with self.lock:
-            head = await resume(self._run, self._store, self._say, until=round_number)
+            head = await resume(self._run, self._store, self._report, until=round_number)
         if head is None:
             return False
-        if (head.round, head.record_digest) != (round_number, record):
+        if head.round != round_number or head.record_digest != record:
             head.release()
             return False
+
         self.release()
-        self._restored = head
+        self._prepared = head
         return True
 
     async def take(self, at: ChainPosition) -> Head | None:
-        """The state at a point of this peer's chain, for the caller to release; None if it cannot be restored."""
-        if self._restored is None or self._restored.mark != at:
+        """Return the state at a position of this peer's chain for the caller to release, or None if it is lost."""
+        if self._prepared is None or self._prepared.mark != at:
             self.release()
             await self.prepare(at.round, at.digest)
-        head, self._restored = self._restored, None
+        head = self._prepared
+        self._prepared = None
         return head
 
     def release(self) -> None:
-        if self._restored is not None:
-            self._restored.release()
-        self._restored = None
+        """Release the state that `prepare` has restored, if nobody has taken it."""
+        if self._prepared is not None:
+            self._prepared.release()
+        self._prepared = None
 
     def _offer(self, number: int) -> wire.Restorable:
         times = self._store.written_at(number)
         age_s = max(0.0, self._wall_clock() - min(times)) if times else None
         return wire.Restorable(number, stored_digest(self._store.load_record, number) or b"", age_s)
 
-    async def _is_sound(self, number: int) -> bool:
-        run, store = self._run, self._store
-        wanted = stored_state_digest(run, store.load_record, number)
-        files = (wanted, *store.written_at(number))
-        if wanted is None or number not in store.snapshots():
+    async def _check_snapshot(self, number: int) -> bool:
+        """Return whether a snapshot matches its record, and set it aside if it is damaged."""
+        store = self._store
+        expected_digest = stored_state_digest(self._run, store.load_record, number)
+        fingerprint = (expected_digest, *store.written_at(number))
+        if expected_digest is None or number not in store.snapshots():
             return False
-        if self._checked.get(number) == files:
+        if self._verified_snapshots.get(number) == fingerprint:
             return True
-        if await digest_of_snapshot(run, await store.fetch_snapshot(number) or ()) == wanted:
-            kept = set(store.snapshots())
-            self._checked = {each: seen for each, seen in self._checked.items() if each in kept} | {number: files}
+
+        vectors = await store.fetch_snapshot(number)
+        if await digest_of_snapshot(self._run, vectors or ()) == expected_digest:
+            for removed in self._verified_snapshots.keys() - set(store.snapshots()):
+                del self._verified_snapshots[removed]
+            self._verified_snapshots[number] = fingerprint
             return True
-        if number in store.snapshots():  # or it was thinned away meanwhile
-            self._say(f"the checkpoint of round {number} is damaged: it is kept aside, and not offered")
+
+        if number in store.snapshots():  # otherwise it was not damaged, but removed in the meantime
+            self._report(f"the checkpoint of round {number} is damaged: it is kept aside, and not offered")
             store.set_aside_snapshot(number)
         return False
 
     async def _can_replay(self, number: int) -> bool:
+        """Return whether a round's record is here, together with all the results that it names."""
         archive = Archive(self._run, self._store)
         with suppress(ProtocolError):  # a damaged record
             decided = archive.committed(number)
-            if decided is None or decided.value.keeps_base:
-                return decided is not None
+            if decided is None:
+                return False
+            if decided.value.keeps_base:
+                return True
+
             chunks = range(len(decided.value.chunk_digests))
-            # Once all chunks were right, the first one tells whether their file is still there.
-            for chunk in chunks[:1] if self._replayable.pop(number, None) == decided.digest else chunks:
+            if self._verified_results.pop(number, None) == decided.digest:
+                chunks = chunks[:1]  # all were right before, so the first one shows whether their file is still there
+            for chunk in chunks:
                 await asyncio.sleep(0)
                 if archive.result(decided.value, decided.digest, chunk) is None:
                     return False
-            self._replayable[number] = decided.digest
+            self._verified_results[number] = decided.digest
             return True
         return False

@@ -1,23 +1,27 @@
-"""Names the folders in a state folder that hold the Shared Base as a model, and older ones.
+"""Names the folders inside a state folder to which the Shared Base is exported as a model.
 
-A run does not depend on these folders: records and checkpoints prove a base, and the folder is written from them again.
+The current export is `shared-base`, and older ones become `shared-base.before-1` and so on. A run does not depend on
+them, because records and checkpoints prove a base, and the export can be written from those again.
 """
 
+from itertools import count
 from pathlib import Path
 
 EXPORT = "shared-base"
 
 
 def set_aside(folder: Path) -> None:
-    """Renames an older model folder, with its files and its statement if it has one. Raises OSError."""
-    if folder.exists():
-        number = 1
-        while (aside := folder.with_name(f"{folder.name}.before-{number}")).exists():
-            number += 1
-        folder.rename(aside)
+    """Rename an older export, with everything in it, to the first free numbered name. May raise OSError."""
+    if not folder.exists():
+        return
+    for number in count(1):
+        new_path = folder.with_name(f"{folder.name}.before-{number}")
+        if not new_path.exists():
+            folder.rename(new_path)
+            return
 
 
 def exports(state: Path) -> list[Path]:
-    """All these folders in a state folder, the one in use first."""
-    found = [state / EXPORT, *sorted(state.glob(f"{EXPORT}.before-*"))]
-    return [folder for folder in found if folder.exists()]
+    """Return all exports in a state folder, the current one first."""
+    candidates = [state / EXPORT, *sorted(state.glob(f"{EXPORT}.before-*"))]
+    return [folder for folder in candidates if folder.exists()]

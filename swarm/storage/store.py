@@ -1,21 +1,22 @@
-"""Stores a peer's state on disk. `memory_store.py` stands in for it in simulations.
+"""Defines `Store`, a peer's durable storage, and implements it as a state folder on disk.
 
-    STATE/acceptor              promises and votes of the open round; rewritten atomically, synced before a vote is sent
-    STATE/restarts              the founders' restarts this peer has taken last (swarm.chain.restarts)
+    STATE/acceptor              the promises and votes of the open round, which are synced before a vote is sent
+    STATE/restarts              the founders' restarts that this peer has accepted last (swarm.chain.restarts)
     STATE/governance/*          amendments and revocations, one per file (swarm.storage.documents)
-    STATE/records/000007        commit record of round 7
-    STATE/tokens                the tokens on record at some of these rounds; only a cache (swarm.storage.tokens)
-    STATE/results/000007-ab12   encoded results of a value of round 7, in grid order. The last `kept_rounds` stay,
-                                and all since the newest snapshot; with `tapestry join --archive` all stay
-    STATE/snapshots/000007      base and outer-optimiser state after round 7 (safetensors); the last two, or as many as
-                                `tapestry join --checkpoints` says. State 0 stays too if `Model.is_from_folder`. An
-                                auxiliary peer keeps older ones as well (swarm.storage.history)
-    STATE/residual              the rest of this peer's updates that no round has taken (swarm.storage.checkpoints)
+    STATE/records/000007        the commit record of round 7
+    STATE/tokens                a cache of the run's token count at some rounds (swarm.storage.tokens)
+    STATE/results/000007-ab12   the encoded means of a value that was proposed in round 7, in the order of chunks
+    STATE/snapshots/000007      the base and the outer optimizer's state after round 7, as safetensors
+    STATE/residual              what no round has taken of this peer's updates yet (swarm.storage.checkpoints)
     STATE/spent                 the last round in which this peer revealed a self-mask (swarm.reduce.secure)
 
-No file is overwritten in place: its new content is written beside it, synced and renamed. Records and snapshots that
-are damaged, or belong to an abandoned chain, are renamed to NAME.damaged and never read. All such records stay, and the
-newest KEPT_ASIDE snapshots.
+Results are kept for the last `kept_rounds` rounds and for all rounds since the newest snapshot, or for ever with
+`tapestry join --archive`. The last two snapshots are kept, or as many as `--checkpoints` says, plus the initial state
+if the model came from a folder. An auxiliary peer keeps older ones as well (swarm.storage.history).
+
+No file is overwritten in place. Its new content is written beside it, synced and renamed. Records and snapshots that
+are damaged, or that belong to an abandoned chain, are *set aside*: renamed to NAME.damaged and never read again. All
+such records are kept, but only the newest `KEPT_ASIDE` such snapshots. `memory_store.py` is the `Store` of simulations.
 """
 
 import asyncio
@@ -38,109 +39,162 @@ from swarm.storage.disk import (
     read_file,
     remove_half_written,
     replace_files,
-    require_room,
+    require_free_space,
     write_file,
 )
 from swarm.storage.tensors import open_vectors, safetensors_header, safetensors_parts
 from swarm.vector.grid import Buffer, DType, Readable, bytes_of
 
 KEPT_SNAPSHOTS = 2
-"""The newest, and the one before it in case the newest is damaged."""
+"""The newest snapshot, and the one before it in case the newest is damaged."""
 KEPT_ASIDE = 2
-"""Snapshots set aside that stay. Without a limit, a run that parts again and again would fill the disk."""
+"""How many set-aside snapshots are kept. Without a limit, a run that forks again and again would fill the disk."""
 RECORDS_AT_ONCE = 256
-"""The most records in one call of `save_records`."""
-_ASIDE = ".damaged"
+"""The maximum number of records in one call of `save_records`."""
+_ASIDE_SUFFIX = ".damaged"
 _OWNER_ONLY = 0o600
 
 
 class Store(Protocol):
-    """Durable storage of one peer in one run. `save_*` return once a crash can no longer lose the data."""
+    """The durable storage of one peer in one run.
+
+    A `save_` method returns only when a crash can no longer lose the data. A `load_` method returns None if nothing
+    has been saved. Errors of the disk raise StateError.
+    """
 
     chunks: ChunkStores
-    """Where the peer's large vectors lie while it runs. Unlike all else here, they end with the process."""
+    """Holds the peer's large vectors while it runs. Unlike everything else here, they end with the process."""
     keeps_residual: bool
-    """Whether `save_residual` is worth the work of encoding one."""
+    """Whether `save_residual` keeps anything, and so is worth the work of encoding a residual."""
     kept_rounds: int
-    """Rounds back for which results are kept."""
+    """The number of recent rounds whose results are kept."""
     kept_snapshots: int
-    """The newest snapshots that stay when one is saved."""
+    """The number of recent snapshots that remain when a new one is saved."""
     keeps_initial_state: bool
-    """Whether the snapshot of state 0 stays beside the newest ones."""
+    """Whether the snapshot of round 0 remains in addition to those."""
 
-    def load_acceptor(self) -> bytes | None: ...
-    async def save_acceptor(self, data: bytes) -> None: ...
-    def load_restarts(self) -> bytes | None: ...
-    async def save_restarts(self, data: bytes) -> None: ...
+    def load_acceptor(self) -> bytes | None:
+        """Return the encoded promises and votes of the open round."""
+        ...
+
+    async def save_acceptor(self, data: bytes) -> None:
+        """Replace the encoded promises and votes of the open round."""
+        ...
+
+    def load_restarts(self) -> bytes | None:
+        """Return the encoded restarts that this peer has accepted last."""
+        ...
+
+    async def save_restarts(self, data: bytes) -> None:
+        """Replace the encoded restarts."""
+        ...
+
     def load_documents(self) -> Sequence[bytes]:
-        """Governance documents, those that were put into the folder by hand included."""
+        """Return all governance documents, including those that were put into the folder by hand."""
         ...
 
-    async def save_document(self, name: str, data: bytes) -> None: ...
-    def drop_document(self, data: bytes) -> None: ...
-    def load_record(self, round_number: int) -> bytes | None: ...
-    async def save_record(self, round_number: int, data: bytes) -> None: ...
+    async def save_document(self, name: str, data: bytes) -> None:
+        """Save a governance document under a file name."""
+        ...
+
+    def drop_document(self, data: bytes) -> None:
+        """Delete every governance document with exactly this content."""
+        ...
+
+    def load_record(self, round_number: int) -> bytes | None:
+        """Return the commit record of a round."""
+        ...
+
+    async def save_record(self, round_number: int, data: bytes) -> None:
+        """Save the commit record of a round."""
+        ...
+
     async def save_records(self, first: int, records: Sequence[bytes]) -> None:
-        """Saves the records of the rounds from `first` on."""
-        ...
-
-    async def save_results(self, round_number: int, digest: bytes, results: Sequence[Buffer]) -> None: ...
-    def load_result(self, round_number: int, digest: bytes, offset: int, length: int) -> bytes | None:
-        """Bytes of one chunk of a saved value, or None if it is not here."""
-        ...
-
-    def map_results(self, round_number: int, digest: bytes) -> Buffer | None:
-        """All chunks of a saved value, or None. Those of a file take no memory, and outlast its removal."""
-        ...
-
-    async def save_snapshot(self, round_number: int, vectors: Sequence[Readable]) -> None:
-        """The vectors must not change until this returns. Old snapshots go, but never this one: rollbacks need it."""
-        ...
-
-    def snapshots(self) -> Sequence[int]:
-        """Rounds with a snapshot, newest first."""
-        ...
-
-    def load_snapshot(self, round_number: int) -> tuple[Readable, ...] | None:
-        """Opens a snapshot, which stays readable if it is removed. Reading it may raise StateError."""
-        ...
-
-    async def fetch_snapshot(self, round_number: int) -> tuple[Readable, ...] | None:
-        """As `load_snapshot`, without holding up the event loop."""
-        ...
-
-    def set_aside_snapshot(self, round_number: int) -> None:
-        """Sets a damaged snapshot aside, so that a good one can replace it. The newest `KEPT_ASIDE` stay."""
-        ...
-
-    async def remove_snapshot(self, round_number: int) -> None: ...
-    def remove_aside(self) -> None:
-        """Removes the snapshots that were set aside."""
-        ...
-
-    def written_at(self, round_number: int) -> Sequence[float]:
-        """When a round's record and snapshot were written, in Unix seconds, as far as that is known."""
+        """Save the records of consecutive rounds, beginning with round `first`."""
         ...
 
     def set_aside_record(self, round_number: int) -> None:
-        """Sets a damaged record aside. All of them stay."""
+        """Set a damaged or abandoned record aside, so that it is no longer loaded."""
         ...
 
-    async def save_residual(self, parts: Iterable[Buffer]) -> None: ...
+    async def save_results(self, round_number: int, digest: bytes, results: Sequence[Buffer]) -> None:
+        """Save the encoded results of the value with this digest, and remove results that are too old."""
+        ...
+
+    def load_result(self, round_number: int, digest: bytes, offset: int, length: int) -> bytes | None:
+        """Return a range of the saved results of a value, or None if it cannot be read."""
+        ...
+
+    def map_results(self, round_number: int, digest: bytes) -> Buffer | None:
+        """Return all saved results of a value, or None. A file is only mapped, and stays readable after its removal."""
+        ...
+
+    async def save_snapshot(self, round_number: int, vectors: Sequence[Readable]) -> None:
+        """Save the state after a round. The vectors must not change until this returns.
+
+        Old snapshots are removed, but never this one, which after a rollback may be older than the others.
+        """
+        ...
+
+    def snapshots(self) -> Sequence[int]:
+        """Return the rounds that have a snapshot, newest first."""
+        ...
+
+    def load_snapshot(self, round_number: int) -> tuple[Readable, ...] | None:
+        """Open a snapshot's vectors, which stay readable if it is removed. Reading them may raise StateError."""
+        ...
+
+    async def fetch_snapshot(self, round_number: int) -> tuple[Readable, ...] | None:
+        """Like `load_snapshot`, but without blocking the event loop."""
+        ...
+
+    def set_aside_snapshot(self, round_number: int) -> None:
+        """Set a damaged snapshot aside, so that a good one can replace it."""
+        ...
+
+    async def remove_snapshot(self, round_number: int) -> None:
+        """Delete a snapshot, if it exists."""
+        ...
+
+    def remove_aside(self) -> None:
+        """Delete all snapshots that were set aside."""
+        ...
+
+    def written_at(self, round_number: int) -> Sequence[float]:
+        """Return the Unix times at which a round's record and snapshot were written, as far as they are known."""
+        ...
+
+    async def save_residual(self, parts: Iterable[Buffer]) -> None:
+        """Replace the saved residual with the concatenation of these parts."""
+        ...
+
     def load_residual(self, offset: int, length: int) -> bytes | None:
-        """At most so many bytes of the saved residual; None if there is none."""
+        """Return up to `length` bytes of the saved residual."""
         ...
 
-    def drop_residual(self) -> None: ...
+    def drop_residual(self) -> None:
+        """Delete the saved residual, because it is stale or was made from withdrawn data."""
+        ...
 
-    async def save_spent(self, round_number: int) -> None: ...
+    async def save_spent(self, round_number: int) -> None:
+        """Save the round in which this peer is about to reveal a self-mask (swarm.reduce.secure)."""
+        ...
+
     def load_spent(self) -> int:
-        """The last round in which this peer revealed a self-mask (swarm.reduce.secure); 0 if there was none."""
+        """Return the last round in which this peer revealed a self-mask, or 0 if there was none."""
         ...
 
 
 class DiskStore:
-    """A store in a folder. Every error of the disk is a StateError that names the file."""
+    """A `Store` in a state folder, which is created if necessary. Each disk error is a StateError that names the file.
+
+    Args:
+        folder: The state folder.
+        kept_snapshots: The number of recent snapshots to keep.
+        archive: Keep the initial state and the results of all rounds, so that the whole run can be replayed.
+        read_only: Neither create nor clean up the folder, because its peer may be running.
+        chunks: Where the large vectors are held. By default, in memory.
+    """
 
     keeps_residual = True
     keeps_initial_state = False
@@ -154,34 +208,30 @@ class DiskStore:
         read_only: bool = False,
         chunks: ChunkStores | None = None,
     ) -> None:
-        """Opens or makes the folder. With `read_only` nothing in it changes, since its peer may be at work.
-
-        With `archive` the results of all rounds and state 0 are kept, so that the run can be replayed from its
-        beginning.
-
-        Raises:
-            StateError: the folder cannot be written.
-        """
         assert kept_snapshots >= 1, kept_snapshots
         self.folder = folder
-        self.chunks = chunks or ChunkStores()
+        self.chunks = ChunkStores() if chunks is None else chunks
         self.kept_rounds = KEPT_ROUNDS
         self.kept_snapshots = kept_snapshots
         self._archive = archive
-        self._writing_records = threading.Lock()
-        """The thread of a cancelled write goes on."""
-        if read_only:
-            return
-        with disk_errors(folder, "use the state folder"):
-            (folder / "records").mkdir(parents=True, exist_ok=True)
-            for name in ("governance", "results", "snapshots"):
-                (folder / name).mkdir(exist_ok=True)
-                remove_half_written(folder / name)
-            remove_half_written(folder)
-            # Records are too many to list, and only those after the last can be half written.
-            last = last_round(lambda number: self._record_path(number).exists())
-            for number in range(last + 1, last + 1 + RECORDS_AT_ONCE):
-                half_written(self._record_path(number)).unlink(missing_ok=True)
+        self._records_lock = threading.Lock()
+        """Keeps writes of records from overlapping, since the thread of a cancelled write keeps running."""
+        if not read_only:
+            with disk_errors(folder, "use the state folder"):
+                self._prepare_folder()
+
+    def _prepare_folder(self) -> None:
+        """Create the subfolders, and remove the files that a crash has left half written."""
+        (self.folder / "records").mkdir(parents=True, exist_ok=True)
+        for name in ("governance", "results", "snapshots"):
+            (self.folder / name).mkdir(exist_ok=True)
+            remove_half_written(self.folder / name)
+        remove_half_written(self.folder)
+
+        # There are too many records to list, and only the batch after the last one can be half written.
+        last = last_round(lambda number: self._record_path(number).exists())
+        for number in range(last + 1, last + 1 + RECORDS_AT_ONCE):
+            half_written(self._record_path(number)).unlink(missing_ok=True)
 
     def load_acceptor(self) -> bytes | None:
         return read_file(self.folder / "acceptor")
@@ -200,7 +250,8 @@ class DiskStore:
         with disk_errors(folder):
             paths = sorted(path for path in folder.iterdir() if path.is_file() and not path.name.endswith(".new"))
             paths = [path for path in paths if path.stat().st_size <= MAX_DOCUMENT_BYTES]
-        return [data for path in paths if (data := read_file(path)) is not None]
+        contents = [read_file(path) for path in paths]
+        return [data for data in contents if data is not None]
 
     async def save_document(self, name: str, data: bytes) -> None:
         await write_file(self.folder / "governance" / name, [data])
@@ -220,25 +271,27 @@ class DiskStore:
 
     async def save_records(self, first: int, records: Sequence[bytes]) -> None:
         def write() -> None:
-            with self._writing_records:
+            with self._records_lock:
                 replace_files({self._record_path(number): data for number, data in enumerate(records, first)})
 
         await asyncio.to_thread(write)
 
-    def _record_path(self, round_number: int) -> Path:
-        return self.folder / "records" / _name(round_number)
+    def set_aside_record(self, round_number: int) -> None:
+        _set_aside(self._record_path(round_number))
 
     async def save_results(self, round_number: int, digest: bytes, results: Sequence[Buffer]) -> None:
         await write_file(self._results_path(round_number, digest), results)
         if not self._archive:
-            await asyncio.to_thread(self._remove_old_results, round_number)  # removing gigabytes takes a while, too
+            await asyncio.to_thread(self._remove_old_results, round_number)  # removing gigabytes takes a while too
 
     def _remove_old_results(self, round_number: int) -> None:
-        oldest = _name(oldest_kept(round_number, self.kept_rounds, self.snapshots()))
-        abandoned = _name(round_number + self.kept_rounds + 1)  # far later rounds are those of a chain that was left
+        # Names begin with the zero-padded round, so they compare like rounds.
+        oldest_name = _round_name(oldest_kept(round_number, self.kept_rounds, self.snapshots()))
+        # Results far in the future belong to a chain that this peer has abandoned.
+        abandoned_name = _round_name(round_number + self.kept_rounds + 1)
         with disk_errors(self.folder / "results"):
             for path in (self.folder / "results").iterdir():
-                if path.name < oldest or path.name > abandoned:
+                if path.name < oldest_name or path.name > abandoned_name:
                     path.unlink(missing_ok=True)
 
     def load_result(self, round_number: int, digest: bytes, offset: int, length: int) -> bytes | None:
@@ -251,43 +304,45 @@ class DiskStore:
         return data if len(data) == length else None
 
     def map_results(self, round_number: int, digest: bytes) -> Buffer | None:
-        with suppress(StateError):
+        try:
             return map_file(self._results_path(round_number, digest))
-        return None
+        except StateError:
+            return None
 
     async def save_snapshot(self, round_number: int, vectors: Sequence[Readable]) -> None:
         tensors = {_vector_name(number): vector for number, vector in enumerate(vectors)}
-        path = self.folder / "snapshots" / _name(round_number)
-        require_room(path, bytes_of(vectors))
+        path = self._snapshot_path(round_number)
+        require_free_space(path, bytes_of(vectors))
         await write_file(path, safetensors_parts(tensors))
         await asyncio.to_thread(self._remove_old_snapshots, round_number)
 
     async def move_in_snapshot(self, round_number: int, path: Path) -> None:
-        """As `save_snapshot`, for a file of the same disk that `open_snapshot` reads."""
-        await asyncio.to_thread(move_file, path, self.folder / "snapshots" / _name(round_number))
+        """Like `save_snapshot`, but move a finished file in the format of `open_snapshot` from the same disk."""
+        await asyncio.to_thread(move_file, path, self._snapshot_path(round_number))
         await asyncio.to_thread(self._remove_old_snapshots, round_number)
 
-    def _remove_old_snapshots(self, saved: int) -> None:
+    def _remove_old_snapshots(self, saved_round: int) -> None:
         with disk_errors(self.folder / "snapshots"):
-            for old in self.snapshots()[self.kept_snapshots :]:
-                if old != saved and (old or not (self._archive or self.keeps_initial_state)):
-                    (self.folder / "snapshots" / _name(old)).unlink(missing_ok=True)
+            for old_round in self.snapshots()[self.kept_snapshots :]:
+                is_kept_initial_state = old_round == 0 and (self._archive or self.keeps_initial_state)
+                if old_round != saved_round and not is_kept_initial_state:
+                    self._snapshot_path(old_round).unlink(missing_ok=True)
 
     def snapshots(self) -> Sequence[int]:
         return snapshot_rounds(self.folder)
 
     def load_snapshot(self, round_number: int) -> tuple[Readable, ...] | None:
-        return open_snapshot(self.folder / "snapshots" / _name(round_number))
+        return open_snapshot(self._snapshot_path(round_number))
 
     async def fetch_snapshot(self, round_number: int) -> tuple[Readable, ...] | None:
         return await asyncio.to_thread(self.load_snapshot, round_number)
 
     def set_aside_snapshot(self, round_number: int) -> None:
-        _set_aside(self.folder / "snapshots" / _name(round_number))
+        _set_aside(self._snapshot_path(round_number))
         _remove_old_aside(self.folder / "snapshots", KEPT_ASIDE)
 
     async def remove_snapshot(self, round_number: int) -> None:
-        path = self.folder / "snapshots" / _name(round_number)
+        path = self._snapshot_path(round_number)
         with disk_errors(path):
             await asyncio.to_thread(path.unlink, missing_ok=True)
 
@@ -295,17 +350,14 @@ class DiskStore:
         _remove_old_aside(self.folder / "snapshots", 0)
 
     def written_at(self, round_number: int) -> Sequence[float]:
-        found: list[float] = []
-        for kind in ("records", "snapshots"):
+        times: list[float] = []
+        for path in (self._record_path(round_number), self._snapshot_path(round_number)):
             with suppress(OSError):
-                found.append((self.folder / kind / _name(round_number)).stat().st_mtime)
-        return found
-
-    def set_aside_record(self, round_number: int) -> None:
-        _set_aside(self._record_path(round_number))
+                times.append(path.stat().st_mtime)
+        return times
 
     async def save_residual(self, parts: Iterable[Buffer]) -> None:
-        # For the owner only: unlike a base, the residual comes from this peer's data alone.
+        # Only the file's owner may read it, because unlike a base, the residual comes from this peer's data alone.
         await write_file(self.folder / "residual", parts, mode=_OWNER_ONLY)
 
     def load_residual(self, offset: int, length: int) -> bytes | None:
@@ -315,26 +367,33 @@ class DiskStore:
             return file.read(length)
         return None
 
+    def drop_residual(self) -> None:
+        with disk_errors(self.folder / "residual"):
+            (self.folder / "residual").unlink(missing_ok=True)
+
     async def save_spent(self, round_number: int) -> None:
         await write_file(self.folder / "spent", [str(round_number).encode()])
 
     def load_spent(self) -> int:
-        data = read_file(self.folder / "spent") or b"0"
+        data = read_file(self.folder / "spent")
+        if not data:
+            return 0
         if not data.isdigit():
             raise StateError(f"{self.folder / 'spent'} is corrupted: it says which update may not be sent again")
         return int(data)
 
-    def drop_residual(self) -> None:
-        """Deletes a residual that is stale, or was made from withdrawn data. Raises StateError."""
-        with disk_errors(self.folder / "residual"):
-            (self.folder / "residual").unlink(missing_ok=True)
+    def _record_path(self, round_number: int) -> Path:
+        return self.folder / "records" / _round_name(round_number)
 
     def _results_path(self, round_number: int, digest: bytes) -> Path:
-        return self.folder / "results" / f"{_name(round_number)}-{digest.hex()[:32]}"
+        return self.folder / "results" / f"{_round_name(round_number)}-{digest.hex()[:32]}"
+
+    def _snapshot_path(self, round_number: int) -> Path:
+        return self.folder / "snapshots" / _round_name(round_number)
 
 
 def open_snapshot(path: Path) -> tuple[Readable, ...] | None:
-    """The base and the outer vectors of a snapshot's file; None if it is missing or no such file."""
+    """Open the base and the outer optimizer's vectors in a snapshot file. Return None if it is missing or malformed."""
     try:
         tensors = open_vectors(path)
         return tuple(tensors[_vector_name(number)] for number in range(len(tensors)))
@@ -343,37 +402,39 @@ def open_snapshot(path: Path) -> tuple[Readable, ...] | None:
 
 
 def snapshot_header(elements: int, dtypes: Sequence[DType]) -> bytes:
-    """The bytes before the vectors in a snapshot's file."""
+    """Return the bytes that precede the vectors in a snapshot file."""
     return safetensors_header({_vector_name(number): (elements, dtype) for number, dtype in enumerate(dtypes)})
 
 
 def snapshot_rounds(folder: Path) -> Sequence[int]:
-    """Rounds with a snapshot in a state folder, newest first. Raises StateError."""
-    return _rounds(folder / "snapshots")
+    """Return the rounds that have a snapshot in a state folder, newest first. A disk error raises StateError."""
+    return _list_rounds(folder / "snapshots")
 
 
 def result_rounds(folder: Path) -> Sequence[int]:
-    """Rounds with results in a state folder, newest first. Raises StateError."""
-    return _rounds(folder / "results")
+    """Return the rounds that have results in a state folder, newest first. A disk error raises StateError."""
+    return _list_rounds(folder / "results")
 
 
-def _rounds(folder: Path) -> Sequence[int]:
+def _list_rounds(folder: Path) -> Sequence[int]:
     with disk_errors(folder):
-        names = [path.name.partition("-")[0] for path in folder.iterdir()] if folder.exists() else []
-    return sorted({int(name) for name in names if name.isdecimal()}, reverse=True)
+        if not folder.exists():
+            return []
+        prefixes = [path.name.partition("-")[0] for path in folder.iterdir()]
+    return sorted({int(prefix) for prefix in prefixes if prefix.isdecimal()}, reverse=True)
 
 
 def oldest_kept(round_number: int, kept_rounds: int, snapshots: Sequence[int]) -> int:
-    """The first round whose results stay once those of `round_number` are saved.
+    """Return the first round whose results must remain once those of `round_number` are saved.
 
-    Other peers may ask for the last few. A restart needs all results since the newest checkpoint, which is old if the
-    disk was full. If all disks were full and these results were gone, no peer could restore the committed state.
+    Other peers may ask for the last `kept_rounds`. A restart also needs all results since the newest of `snapshots`,
+    which is old if the disk was full. If every disk were full and those were gone, no peer could restore the state.
     """
-    newest = next(iter(snapshots), round_number)
-    return min(round_number - kept_rounds, newest + 1)
+    newest_snapshot = snapshots[0] if snapshots else round_number
+    return min(round_number - kept_rounds, newest_snapshot + 1)
 
 
-def _name(round_number: int) -> str:
+def _round_name(round_number: int) -> str:
     return f"{max(round_number, 0):09d}"
 
 
@@ -384,12 +445,13 @@ def _vector_name(number: int) -> str:
 def _set_aside(path: Path) -> None:
     with disk_errors(path):
         if path.exists():
-            path.rename(path.with_name(f"{path.name}{_ASIDE}"))
+            path.rename(path.with_name(f"{path.name}{_ASIDE_SUFFIX}"))
 
 
-def _remove_old_aside(folder: Path, kept: int) -> None:
-    """Keeps the snapshots that were written last."""
+def _remove_old_aside(folder: Path, kept_count: int) -> None:
+    """Delete the set-aside snapshots in a folder, except for the `kept_count` that were written last."""
     with disk_errors(folder):
-        aside = [path for path in folder.glob(f"*{_ASIDE}") if path.stem.isdecimal()]
-        for path in sorted(aside, key=lambda path: (path.stat().st_mtime, path.name), reverse=True)[kept:]:
+        paths = [path for path in folder.glob(f"*{_ASIDE_SUFFIX}") if path.stem.isdecimal()]
+        paths.sort(key=lambda path: (path.stat().st_mtime, path.name), reverse=True)
+        for path in paths[kept_count:]:
             path.unlink(missing_ok=True)

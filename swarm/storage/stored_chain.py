@@ -1,7 +1,8 @@
-"""Keeps a verified chain of records in a store, with the founders' restarts, and reads the results that they name.
+"""Keeps a verified chain of commit records in a store, and reads the saved results that those records name.
 
-Records are saved as soon as they are verified. So a long chain takes no memory, and the next process goes on after the
-last record. `swarm.sync.client` fetches them.
+`swarm.sync.client` fetches the records, and `StoredChain` saves each one as soon as it is verified, together with any
+restarts that the founders have signed. A long chain therefore takes no memory, and the next process resumes after the
+last saved record. `Archive` reads past rounds back, for replays and for other peers.
 """
 
 import asyncio
@@ -32,57 +33,78 @@ from swarm.vector.threads import Yielder
 
 
 async def save_decided(store: Store, decided: Decided) -> None:
-    """Saves a verified record, and the restarts it carries."""
-    restarts = () if decided.voters is None else decided.voters.restarts
-    if restarts:
-        await store.save_restarts(encode_restarts(restarts))
+    """Save a verified record, after any restarts that it carries."""
+    if decided.voters is not None and decided.voters.restarts:
+        await store.save_restarts(encode_restarts(decided.voters.restarts))
     await store.save_record(decided.value.round, decided.record)
 
 
 def encode_restarts(documents: Sequence[bytes]) -> bytes:
-    """The content of the file `STATE/restarts`."""
+    """Return the content of the file `STATE/restarts` for these signed restarts."""
     return msgspec.msgpack.encode(tuple(documents))
 
 
 def load_restarts(store: Store) -> tuple[bytes, ...]:
-    """The restarts that this peer took last, by term; empty if there are none. Raises StateError."""
+    """Return the restarts that this peer has accepted last, in the order of their terms.
+
+    Raises:
+        StateError: Their file is damaged.
+    """
     data = store.load_restarts()
+    if data is None:
+        return ()
     try:
-        return () if data is None else msgspec.msgpack.decode(data, type=tuple[bytes, ...])
+        return msgspec.msgpack.decode(data, type=tuple[bytes, ...])
     except msgspec.DecodeError as error:
         raise StateError(f"the founders' restart in the state folder is corrupted ({error})") from None
 
 
 class StoredChain:
-    """A verified chain from `start`, which its owner trusts, to `mark`. Methods raise StateError if the disk fails."""
+    """A verified chain of records from the trusted position `start` up to `position`.
+
+    Without a `start`, the chain begins at the charter and resumes after the last saved record, under any saved restarts
+    that name that record. All methods raise StateError if the disk fails.
+    """
 
     def __init__(self, run: Run, store: Store, start: ChainPosition | None = None) -> None:
-        """Without `start`, goes on after the last record on disk, and under the restarts that name it."""
         self.run = run
         self.store = store
         self._lock = asyncio.Lock()
-        self.start = start or ChainPosition.genesis(run)
-        self.mark = start or stored_end(run, store.load_record)
-        documents = () if start else load_restarts(store)
-        if documents and is_named_by_restart(run, documents, self.mark):
-            self.mark = self.mark.restarted(run, documents)
+        if start is not None:
+            self.start = start
+            self.mark = start
+            return
+
+        self.start = ChainPosition.genesis(run)
+        self.mark = stored_end(run, store.load_record)
+        restarts = load_restarts(store)
+        if restarts and is_named_by_restart(run, restarts, self.mark):
+            self.mark = self.mark.restarted(run, restarts)
 
     async def load(self, start: ChainPosition) -> None:
-        """Begins at a trusted point, and takes up the saved records after it, as far as each names the one before."""
-        self.start = self.mark = start
-        number, digest = self.start.round, self.start.digest
-        while (found := self._read(number + 1)) is not None and found[0].previous == digest:
-            number, digest = number + 1, found[1]
+        """Begin at a trusted position, and follow the saved records after it for as long as each names the previous."""
+        self.start = start
+        self.mark = start
+        last_round = start.round
+        last_digest = start.digest
+        while saved := self._read_value(last_round + 1):
+            value, digest = saved
+            if value.previous != last_digest:
+                break
+            last_round += 1
+            last_digest = digest
             await asyncio.sleep(0)
-        # The first record is verified again, since founders may have restarted the run at `start`.
-        if number > self.start.round and self.after(self.start) is not None:
-            self.mark = self.at(number) or self.start
+
+        # The first record is verified again, because the founders may have restarted the run at `start`.
+        if last_round > self.start.round and self.after(self.start) is not None:
+            end = self.at(last_round)
+            self.mark = self.start if end is None else end
 
     async def advance(self, record: bytes) -> None:
-        """Verifies and saves the next record. A record of another round is ignored.
+        """Verify and save the next record. A record of any other round is ignored.
 
         Raises:
-            ProtocolError: the record is of the next round, and no quorum signed it.
+            ProtocolError: The record is for the next round, but no quorum has signed it.
         """
         async with self._lock:
             if round_of(record) != self.mark.round + 1:
@@ -90,28 +112,34 @@ class StoredChain:
             await self.add(self.mark.verify(self.run, record))
 
     async def add(self, decided: Decided) -> None:
-        """Saves a record that was verified from `mark`."""
+        """Append a record that the caller has verified from `position`."""
         await save_decided(self.store, decided)
         self.mark = ChainPosition.after(self.run, decided)
 
     async def add_batch(self, records: Sequence[bytes]) -> None:
-        """Checks old records by their certificates, and saves them. Raises ProtocolError, and then saves none."""
-        last, restarts = check_batch(self.run, self.mark, records)
+        """Append old records, checking only their links and votes.
+
+        Raises:
+            ProtocolError: One of them is invalid. None has been saved.
+        """
+        end, restarts = check_batch(self.run, self.mark, records)
         if restarts:
             await self.store.save_restarts(encode_restarts(restarts))
         await self.store.save_records(self.mark.round + 1, records)
-        self.mark = last
+        self.mark = end
 
-    def cut(self, mark: ChainPosition) -> None:
-        """Sets the records after a point aside."""
-        for round_number in range(self.mark.round, mark.round, -1):
+    def cut(self, position: ChainPosition) -> None:
+        """Shorten the chain to a position, setting the later records aside."""
+        # Going backwards leaves a chain without gaps if the process dies on the way.
+        for round_number in range(self.mark.round, position.round, -1):
             self.store.set_aside_record(round_number)
-        self.mark = mark
+        self.mark = position
 
     async def exchange(self, since: ChainPosition, until: ChainPosition, records: Sequence[Decided]) -> bool:
-        """Replaces the stretch between two points with records that were verified from the first.
+        """Switch to a fork, by replacing the records from `since` to `until` with ones verified from `since`.
 
-        Returns False if the chain no longer ends at `until`: a witness's chain may move while a fork is read.
+        Returns:
+            False if the chain no longer ends at `until`, because a witness's chain may grow while a fork is fetched.
         """
         async with self._lock:
             if self.mark is not until:
@@ -124,57 +152,64 @@ class StoredChain:
     async def restart(
         self, documents: tuple[bytes, ...], going_back: Callable[[ChainPosition], Awaitable[None]]
     ) -> None:
-        """Saves founders' restarts and sets aside the records after the named one; `going_back` is awaited before that.
+        """Accept the founders' restarts, and cut the chain back to the record that the newest one names.
+
+        `going_back` is awaited with the new position after the restarts are saved, and before any record is set aside.
 
         Raises:
-            ProtocolError: a restart is not valid, names an unknown record, or has no term above the one in force.
+            ProtocolError: A restart is invalid, names an unknown record, or has no term above the one in force.
         """
         async with self._lock:
             newest = newer_restart(self.run, documents, self.mark.voter_set.term, load_restarts(self.store))
             if newest is None or newest.round > self.mark.round:
-                return  # nothing new, or records are missing: after them, the restart is told again
-            if (named := self.at(newest.round)) is None:
+                return  # either nothing is new, or records are missing, after which the restart is sent again
+
+            named_position = self.at(newest.round)
+            if named_position is None:
                 raise ProtocolError(f"the record of round {newest.round}, which a restart names, is not here")
-            mark = named.restarted(self.run, documents)
-            await self.store.save_restarts(encode_restarts(mark.voter_set.restarts))
-            await going_back(mark)
-            self.cut(mark)
+            restarted_position = named_position.restarted(self.run, documents)
+            await self.store.save_restarts(encode_restarts(restarted_position.voter_set.restarts))
+            await going_back(restarted_position)
+            self.cut(restarted_position)
 
     @property
     def restarts(self) -> tuple[bytes, ...]:
-        """The restarts that were taken last, by term; empty if there are none."""
+        """The restarts that were accepted last, in the order of their terms."""
         return load_restarts(self.store)
 
     def at(self, round_number: int) -> ChainPosition | None:
-        """The point after a round; None if its record is not here."""
+        """Return the position after a round, or None if its record is not here."""
         for known in (self.mark, self.start):
             if known.round == round_number:
                 return known
         return self.saved_at(round_number)
 
     def saved_at(self, round_number: int) -> ChainPosition | None:
-        """As `at`, by the records alone: a restart that no record carries yet does not count."""
+        """Like `at`, but from the saved records alone, which ignores a restart that no record carries yet."""
         return stored_position(self.run, self.store.load_record, round_number)
 
-    def after(self, mark: ChainPosition) -> Decided | None:
-        """The record that follows a point, verified again; None if it is damaged."""
+    def after(self, position: ChainPosition) -> Decided | None:
+        """Verify the saved record that follows a position again, and return it, or None if it is missing or damaged."""
         try:
-            return mark.verify(self.run, self.store.load_record(mark.round + 1) or b"")
+            return position.verify(self.run, self.store.load_record(position.round + 1) or b"")
         except ProtocolError:
             return None
 
     def record(self, round_number: int) -> bytes | None:
-        """The record of a round; None if this chain has none."""
-        return self.store.load_record(round_number) if 1 <= round_number <= self.mark.round else None
+        """Return the record of a round, or None if this chain has none."""
+        if not 1 <= round_number <= self.mark.round:
+            return None
+        return self.store.load_record(round_number)
 
     def value(self, number: int) -> tuple[Value, bytes]:
-        """The value of a round after `start`, and its digest. Raises StateError."""
-        found = self._read(number)
-        if found is None:
+        """Return the value that a round after `start` has decided, and its digest."""
+        saved = self._read_value(number)
+        if saved is None:
             raise StateError(f"the record of round {number} was damaged just now: check the disk, and start again")
-        return found
+        return saved
 
-    def _read(self, number: int) -> tuple[Value, bytes] | None:
+    def _read_value(self, number: int) -> tuple[Value, bytes] | None:
+        """Return a saved record's value and its digest without verifying it, or None if it is missing or malformed."""
         try:
             encoded = wire.decode(self.store.load_record(number) or b"", Record).value
             return wire.decode(encoded, Value), value_digest(encoded)
@@ -183,15 +218,18 @@ class StoredChain:
 
 
 class Archive:
-    """Results of the last rounds, and of the value that this peer voted for, in the layout of `Store.save_results`."""
+    """Reads a store's records, and the saved results of recent rounds and of the value that this peer voted for.
+
+    The results of a value are stored one after the other, and only the last one may be shorter than the first.
+    """
 
     def __init__(self, run: Run, store: Store) -> None:
         self._run = run
         self._store = store
-        self._decode = lru_cache(1)(self._decided)  # a round asks for its predecessor a dozen times
+        self._decode_cached = lru_cache(1)(self._decode_record)  # a round asks for its predecessor a dozen times
 
     def result(self, value: Value, digest: bytes, chunk: int) -> bytes | None:
-        """The encoded result of one chunk; None if it is missing or has another digest than the value names."""
+        """Return one chunk's encoded result for a value with this digest, or None if it is missing or damaged."""
         run = self._run.of_round(value.round)
         data = self._store.load_result(value.round, digest, chunk * run.encoded_bytes(0), run.encoded_bytes(chunk))
         if data is None or result_digest(value.contributors[chunk], data) != value.chunk_digests[chunk]:
@@ -199,42 +237,52 @@ class Archive:
         return data
 
     async def results(self, value: Value, digest: bytes) -> list[Buffer] | None:
-        """All encoded results in grid order, as views of their file; None if one is missing or damaged."""
-        run, data = self._run.of_round(value.round), self._store.map_results(value.round, digest)
+        """Return all encoded results of a value as views of their file, or None if any is missing or damaged."""
+        run = self._run.of_round(value.round)
+        data = self._store.map_results(value.round, digest)
         if data is None:
             return None
-        whole, stride = memoryview(data), run.encoded_bytes(0)
-        chunks = range(len(value.chunk_digests))
-        found: list[Buffer] = [whole[chunk * stride :][: run.encoded_bytes(chunk)] for chunk in chunks]
-        others = Yielder()
-        for bitmap, result, wanted in zip(value.contributors, found, value.chunk_digests, strict=True):
-            if result_digest(bitmap, result) != wanted:
+
+        view = memoryview(data)
+        stride_bytes = run.encoded_bytes(0)
+        results: list[Buffer] = []
+        for chunk in range(len(value.chunk_digests)):
+            start = chunk * stride_bytes
+            results.append(view[start : start + run.encoded_bytes(chunk)])
+
+        yielder = Yielder()
+        for bitmap, result, expected_digest in zip(value.contributors, results, value.chunk_digests, strict=True):
+            if result_digest(bitmap, result) != expected_digest:
                 return None
-            await others.after(run.grid.chunk_elements)
-        return found
+            await yielder.after(run.grid.chunk_elements)
+        return results
 
     @property
     def slots(self) -> ChunkStore:
-        """For the results of rounds that are not saved yet. Raises StateError."""
+        """The chunk store for results that are not saved yet. Creating it may raise StateError."""
         return self._store.chunks.of("results", self._run.whole.encoded_bytes(0))
 
     def hold(self, result: bytes) -> Buffer:
-        """A result that waits for the others of its round: in a file, if the state lies there and the disk has room."""
+        """Return a result in the form in which it should wait for the others of its round.
+
+        If the state is kept in files and the disk has space, that is a copy in a file, which saves memory.
+        """
         with suppress(StateError):
             if self._store.chunks.placement.state == "files":
                 return self.slots.copy(result)
         return result
 
     def roster(self, round_number: int) -> Roster | None:
+        """Return the roster of a committed round, or None if its record is not here."""
         decided = self.committed(round_number)
-        return decided and decided.roster
+        return None if decided is None else decided.roster
 
     def committed(self, round_number: int) -> Decided | None:
-        """The decision of a round, from a record that was verified before it was saved; None if there is no record."""
+        """Return the decision of a round, or None if its record is not here. It was verified before it was saved."""
         data = self._store.load_record(round_number)
-        return None if data is None else self._decode(data)
+        return None if data is None else self._decode_cached(data)
 
-    def _decided(self, data: bytes) -> Decided:
+    def _decode_record(self, data: bytes) -> Decided:
         encoded = wire.decode(data, Record).value
         value = wire.decode(encoded, Value)
         run = self._run.under(stored_rules(self._run, self._store.load_record, value))

@@ -1,7 +1,8 @@
-"""Writes and reads safetensors files of vectors in small pieces, none of which holds up other threads.
+"""Writes and reads safetensors files of flat vectors in small pieces, so that other threads are never held up.
 
-`safetensors.numpy` copies every vector while it holds the interpreter's lock. With a gigabyte of state, that stops the
-event loop for seconds. The format is a length, a JSON header and the vectors' bytes one after the other.
+Snapshots and initial weights use this format, which consists of the header's length, a JSON header, and the bytes of
+the vectors one after the other. `safetensors.numpy` is not used, because it copies every vector while it holds the GIL.
+With a gigabyte of state, that would stop the event loop for seconds.
 """
 
 import json
@@ -9,6 +10,7 @@ import os
 import struct
 import weakref
 from collections.abc import Iterator, Mapping
+from io import FileIO
 from pathlib import Path
 
 import msgspec
@@ -21,43 +23,47 @@ from swarm.vector.grid import BFLOAT16, FLOAT32, Buffer, DType, Readable, Vector
 
 _PIECE_ELEMENTS = 2**20
 _ALIGNMENT = 8
-_LENGTH = struct.Struct("<Q")
+_HEADER_LENGTH = struct.Struct("<Q")
 _MAX_HEADER_BYTES = 2**20
-_NAMES = {FLOAT32: "F32", BFLOAT16: "BF16"}
+_DTYPE_NAMES = {FLOAT32: "F32", BFLOAT16: "BF16"}
 _NO_VECTOR = "a tensor that is no vector of float32"
 
 
 class _Entry(msgspec.Struct, forbid_unknown_fields=True):
+    """The header's entry for a one-dimensional tensor."""
+
     dtype: str
     shape: tuple[int]
     data_offsets: tuple[int, int]
 
 
 class _Extent(msgspec.Struct):
-    """Of a tensor of any type and shape."""
+    """The byte range in the header's entry for a tensor of any type and shape."""
 
     data_offsets: tuple[int, int]
 
 
 def safetensors_header(vectors: Mapping[str, tuple[int, DType]]) -> bytes:
-    """The bytes before vectors of these sizes and types, in the order of the mapping."""
+    """Return the bytes that precede vectors of these sizes and types, which follow in the order of the mapping."""
     header: dict[str, object] = {}
-    end = 0
+    start = 0
     for name, (size, dtype) in vectors.items():
-        first, end = end, end + dtype.itemsize * size
-        header[name] = {"dtype": _NAMES[dtype], "shape": [size], "data_offsets": [first, end]}
+        stop = start + dtype.itemsize * size
+        header[name] = {"dtype": _DTYPE_NAMES[dtype], "shape": [size], "data_offsets": [start, stop]}
+        start = stop
+
     text = json.dumps(header).encode()
     text += b" " * (-len(text) % _ALIGNMENT)
-    return _LENGTH.pack(len(text)) + text
+    return _HEADER_LENGTH.pack(len(text)) + text
 
 
 def safetensors_parts(vectors: Mapping[str, Readable]) -> Iterator[Buffer]:
-    """The file's bytes, with the vectors in the order of the mapping; each is float32 or bfloat16 [N].
+    """Yield the bytes of a file with these float32 or bfloat16 vectors, in the order of the mapping.
 
-    The vectors must not change until the last part was taken, since their memory is read on the way.
+    The parts are views of the vectors, which must therefore not change until the last part has been consumed.
     """
     for name, vector_N in vectors.items():
-        assert dtype_of(vector_N) in _NAMES and vector_N[:0].ndim == 1, name
+        assert dtype_of(vector_N) in _DTYPE_NAMES and vector_N[:0].ndim == 1, name
     yield safetensors_header({name: (vector_N.size, dtype_of(vector_N)) for name, vector_N in vectors.items()})
     for vector_N in vectors.values():
         for start in range(0, vector_N.size, _PIECE_ELEMENTS):
@@ -65,61 +71,88 @@ def safetensors_parts(vectors: Mapping[str, Readable]) -> Iterator[Buffer]:
 
 
 class FileVector:
-    """A `Readable` in a safetensors file. Slices are copies. It can be read after the file is removed or replaced."""
+    """A `Readable` vector that begins at byte `offset` of a file. Slices are copies, and disk errors raise StateError.
+
+    It holds a descriptor of its own, so it stays readable after the file has been removed or replaced.
+    """
 
     is_on_disk = True
 
-    def __init__(self, path: Path, fd: int, begin: int, size: int, dtype: DType) -> None:
-        self._path, self._fd, self._begin, self.size, self._dtype = path, os.dup(fd), begin, size, dtype
+    def __init__(self, path: Path, fd: int, offset: int, size: int, dtype: DType) -> None:
+        self._path = path
+        self._fd = os.dup(fd)
+        self._offset = offset
+        self.size = size
+        self._dtype = dtype
         weakref.finalize(self, os.close, self._fd)
 
     def __getitem__(self, part: slice, /) -> Vector:
-        """Raises StateError if the file cannot be read."""
         start, stop, step = part.indices(self.size)
         assert step == 1, part
         values_n = np.empty(max(0, stop - start), self._dtype)
-        left, offset = values_n.data.cast("B"), self._begin + values_n.itemsize * start
+        unfilled = values_n.data.cast("B")
+        offset = self._offset + values_n.itemsize * start
         with disk_errors(self._path):
-            while left:
-                if not (count := os.preadv(self._fd, [left], offset)):
+            while unfilled:
+                read_bytes = os.preadv(self._fd, [unfilled], offset)
+                if not read_bytes:
                     raise StateError(f"{self._path} ends too early")
-                left, offset = left[count:], offset + count
+                unfilled = unfilled[read_bytes:]
+                offset += read_bytes
         return values_n
 
 
 def open_vectors(path: Path, only: str | None = None) -> dict[str, FileVector]:
-    """The vectors of such a file by name, float32 or bfloat16 [N]. Only the header is read.
+    """Open the float32 or bfloat16 vectors in a safetensors file, by name. Only the header is read.
 
-    With `only`, that vector must be float32. Tensors of other names are left out, and may have any type.
+    With `only`, just the vector of that name is opened, and it must be float32. Other tensors may then have any type.
 
     Raises:
-        OSError: the file cannot be read.
-        ValueError: the file has another format, or is not complete.
+        OSError: The file cannot be read.
+        ValueError: The file has another format, or is incomplete.
     """
+    allowed_dtypes = (FLOAT32, BFLOAT16) if only is None else (FLOAT32,)
     with path.open("rb", buffering=0) as file:
-        start = file.read(_LENGTH.size)
-        length = _LENGTH.unpack(start)[0] if len(start) == _LENGTH.size else 0
-        if not 0 < length <= _MAX_HEADER_BYTES:
-            raise ValueError(f"{path} has no header of a safetensors file")
-        try:
-            raw = msgspec.json.decode(file.read(length), type=dict[str, msgspec.Raw])
-            raw.pop("__metadata__", None)
-            ends = [msgspec.json.decode(each, type=_Extent).data_offsets[1] for each in raw.values()]
-        except msgspec.DecodeError as error:
-            raise ValueError(f"{path} has a header that is none: {error}") from None
-        begin, size = _LENGTH.size + length, os.fstat(file.fileno()).st_size
-        if begin + max(ends, default=0) != size:
-            raise ValueError(f"{path} has not the length that its header says")
-        dtypes = {name: dtype for dtype, name in _NAMES.items() if only is None or dtype == FLOAT32}
+        entries, data_start = _read_header(file, path)
         vectors: dict[str, FileVector] = {}
-        for name in (name for name in raw if only in (None, name)):
-            try:
-                entry = msgspec.json.decode(raw[name], type=_Entry)
-            except msgspec.DecodeError:
-                raise ValueError(_NO_VECTOR) from None
-            first, end = entry.data_offsets
-            dtype = dtypes.get(entry.dtype)
-            if dtype is None or not 0 <= first <= end or end - first != dtype.itemsize * entry.shape[0]:
-                raise ValueError(_NO_VECTOR)
-            vectors[name] = FileVector(path, file.fileno(), begin + first, entry.shape[0], dtype)
+        for name, raw_entry in entries.items():
+            if only is None or name == only:
+                start, size, dtype = _parse_entry(raw_entry, allowed_dtypes)
+                vectors[name] = FileVector(path, file.fileno(), data_start + start, size, dtype)
         return vectors
+
+
+def _read_header(file: FileIO, path: Path) -> tuple[dict[str, msgspec.Raw], int]:
+    """Return a file's undecoded entries and the offset of its data, after checking that the file is complete."""
+    prefix = file.read(_HEADER_LENGTH.size)
+    header_bytes = _HEADER_LENGTH.unpack(prefix)[0] if len(prefix) == _HEADER_LENGTH.size else 0
+    if not 0 < header_bytes <= _MAX_HEADER_BYTES:
+        raise ValueError(f"{path} has no header of a safetensors file")
+
+    try:
+        entries = msgspec.json.decode(file.read(header_bytes), type=dict[str, msgspec.Raw])
+        entries.pop("__metadata__", None)
+        stops = [msgspec.json.decode(entry, type=_Extent).data_offsets[1] for entry in entries.values()]
+    except msgspec.DecodeError as error:
+        raise ValueError(f"{path} has a header that is none: {error}") from None
+
+    data_start = _HEADER_LENGTH.size + header_bytes
+    if data_start + max(stops, default=0) != os.fstat(file.fileno()).st_size:
+        raise ValueError(f"{path} has not the length that its header says")
+    return entries, data_start
+
+
+def _parse_entry(raw_entry: msgspec.Raw, allowed_dtypes: tuple[DType, ...]) -> tuple[int, int, DType]:
+    """Return a vector's offset in the data, its size and its type, or raise ValueError if it is no such vector."""
+    try:
+        entry = msgspec.json.decode(raw_entry, type=_Entry)
+    except msgspec.DecodeError:
+        raise ValueError(_NO_VECTOR) from None
+
+    start, stop = entry.data_offsets
+    (size,) = entry.shape
+    dtypes_by_name = {_DTYPE_NAMES[dtype]: dtype for dtype in allowed_dtypes}
+    dtype = dtypes_by_name.get(entry.dtype)
+    if dtype is None or not 0 <= start <= stop or stop - start != dtype.itemsize * size:
+        raise ValueError(_NO_VECTOR)
+    return start, size, dtype

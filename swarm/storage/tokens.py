@@ -1,4 +1,8 @@
-"""Counts the tokens that a run has trained on, by its commit records. The learning rate's schedule follows them."""
+"""Counts the tokens that a run has trained on from its commit records, for the schedule of the learning rate.
+
+Each peer reports its own tokens when it joins a round. Nobody can verify such a *claim*, so each one is limited to a
+plausible size, which keeps a single peer from fast-forwarding the schedule.
+"""
 
 from collections.abc import Sequence
 from contextlib import suppress
@@ -18,18 +22,21 @@ from swarm.net import wire
 from swarm.storage.disk import read_file, replace_file
 from swarm.versioning import serialization
 
-_MAX_ROUNDS, _MAX_MEDIANS = 16, 4
-"""Nobody can check a claim. So an update counts for at most so many usual updates, and so many medians of its round."""
-_MAX_FLOPS, _MAX_MEDIANS_BY_SPEED = 2e15, 32
-"""Where rounds are due after seconds, claims follow speeds. The limits are a round's work of 200 gaming GPUs, and three
-rounds' work of a peer with ten times the median speed."""
+# A claim counts for at most this many usual updates, and this many times the median claim of its round.
+_MAX_USUAL_UPDATES = 16
+_MAX_MEDIANS = 4
+# In timed rounds, claims follow the peers' speeds. The limits are then a round's work of 200 gaming GPUs, and three
+# rounds' work of a peer with ten times the median speed.
+_MAX_FLOPS = 2e15
+_MAX_MEDIANS_IF_TIMED = 32
+_FLOPS_PER_PARAMETER_AND_TOKEN = 6
 TOKENS_NAME = "tokens"
 SUM_EVERY = 128
-"""Rounds between two saved sums. A start or a rollback reads fewer records than this."""
+"""The number of rounds between two cached totals, so that a start or a rollback reads fewer records than this."""
 
 
 class Claims(NamedTuple):
-    """The tokens that one record counts for each peer, with its digest and that of the record before it."""
+    """The tokens that one record counts for each peer, with the digests of that record and of the one before it."""
 
     tokens: dict[PeerId, int]
     digest: bytes
@@ -37,73 +44,116 @@ class Claims(NamedTuple):
 
 
 def read_claims(charter: Charter, load_record: LoadRecord, number: int) -> Claims | None:
-    """None for a missing or damaged record. Records were verified before they were saved."""
+    """Return the limited claims in a round's record, or None if it is missing or damaged.
+
+    Signatures are not checked, because records are verified before they are saved.
+    """
     try:
         encoded = wire.decode(load_record(number) or b"", Record).value
         value = wire.decode(encoded, Value)
         roster = wire.decode(value.roster.payload, wire.Roster)
         joins = {sealed.author: wire.decode(sealed.payload, wire.Join) for sealed in roster.joins}
-        claims = {peer: join.tokens for peer, join in joins.items() if join.contributes} | claims_in(roster.short_seats)
+        claims = {peer: join.tokens for peer, join in joins.items() if join.contributes}
+        claims |= claims_in(roster.short_seats)
         standing = standings(claims, (join.verdicts for join in joins.values()))
     except (ProtocolError, StateError):
         return None
-    claims = {peer: tokens for peer, tokens in claims.items() if standing[peer] is not Standing.FAILED}
-    claims = {} if value.keeps_base else {peer: tokens for peer, tokens in claims.items() if tokens > 0}
-    by_peer = dict(zip(claims, limit_claims(charter, list(claims.values())), strict=True))
-    return Claims(by_peer, value_digest(encoded), value.previous)
+
+    # Nothing counts for a peer that has failed its spot checks, or in a round that left the base unchanged.
+    valid = {peer: tokens for peer, tokens in claims.items() if standing[peer] is not Standing.FAILED and tokens > 0}
+    if value.keeps_base:
+        valid = {}
+    limited_tokens = limit_claims(charter, list(valid.values()))
+    return Claims(dict(zip(valid, limited_tokens, strict=True)), value_digest(encoded), value.previous)
 
 
 def count_tokens(charter: Charter, claims: Sequence[int]) -> int:
-    """The tokens that the claims of one round count for."""
+    """Return the total number of tokens that the claims of one round count for."""
     return sum(limit_claims(charter, claims))
 
 
 def limit_claims(charter: Charter, claims: Sequence[int]) -> list[int]:
-    """The tokens that each of them counts for."""
-    training, median = charter.training, median_low(claims or [0])
-    usual = training.target_tokens or training.round_steps * training.batch_size * training.sequence_length
-    most, medians = _MAX_ROUNDS * usual, _MAX_MEDIANS
+    """Return the number of tokens that each claim of one round counts for."""
+    training = charter.training
+    usual_tokens = training.target_tokens
+    if not usual_tokens:
+        usual_tokens = training.round_steps * training.batch_size * training.sequence_length
+
+    max_tokens = _MAX_USUAL_UPDATES * usual_tokens
+    max_medians = _MAX_MEDIANS
     if training.due == "seconds":
-        most = max(most, int(_MAX_FLOPS * training.round_seconds / (6 * charter.model.all_parameters)))
-        medians = _MAX_MEDIANS_BY_SPEED
-    return [min(tokens, most, medians * median) for tokens in claims]
+        flops_per_token = _FLOPS_PER_PARAMETER_AND_TOKEN * charter.model.all_parameters
+        max_tokens = max(max_tokens, int(_MAX_FLOPS * training.round_seconds / flops_per_token))
+        max_medians = _MAX_MEDIANS_IF_TIMED
+
+    median = median_low(claims) if claims else 0
+    return [min(tokens, max_tokens, max_medians * median) for tokens in claims]
+
+
+class _Total(NamedTuple):
+    """The run's tokens up to one record."""
+
+    digest: bytes
+    tokens: int
+    is_complete: bool
+    """Whether all records up to that one could be read."""
 
 
 class TokensOnRecord:
-    """Reads each record once. Sums are saved under their record's digest, so those of another chain are never used."""
+    """Adds up the tokens of all rounds, with a cache that lets it read each record only once.
+
+    Totals are cached under the digest of their record, so that those of another chain are never used.
+
+    Args:
+        charter: The founding charter, so that a newcomer counts in the same way as all other peers.
+        load_record: Reads the record of a round.
+        path: The file for the cache, or None to keep it only in memory.
+    """
 
     def __init__(self, charter: Charter, load_record: LoadRecord, path: Path | None = None) -> None:
-        """`charter` is the founding one, so that a newcomer counts like all other peers. `path` takes the sums."""
         self._charter = charter
         self._load_record = load_record
         self._path = path
-        self._sums: dict[bytes, int] = {}
+        self._cached_totals: dict[bytes, int] = {}
         if path is not None:
             with suppress(StateError, msgspec.DecodeError):
-                self._sums = msgspec.msgpack.decode(read_file(path) or b"", type=dict[bytes, int])
-        self._last = (b"", 0, True)
-        """The digest of a record, the tokens up to it, and whether all records up to it could be read."""
+                self._cached_totals = msgspec.msgpack.decode(read_file(path) or b"", type=dict[bytes, int])
+        self._last_total = _Total(b"", 0, is_complete=True)
 
     def at(self, round_number: int, digest: bytes) -> int:
-        """The tokens of all rounds up to the record with this digest. Missing and damaged records count nothing."""
-        total, is_whole, after = 0, True, dict[bytes, int]()
-        current: bytes | None = digest
+        """Return the tokens of all rounds up to the record with this digest. Unreadable records count as 0."""
+        total = 0
+        is_complete = True
+        tokens_after: dict[bytes, int] = {}  # for the records that will be cached, the tokens of the later rounds
+
+        # Walk back until a record's total is known. After an unreadable record, the next digest is unknown.
+        current_digest: bytes | None = digest
         for number in range(round_number, 0, -1):
-            if current == self._last[0]:
-                total, is_whole = total + self._last[1], is_whole and self._last[2]
+            if current_digest == self._last_total.digest:
+                total += self._last_total.tokens
+                is_complete = is_complete and self._last_total.is_complete
                 break
-            if current is not None and current in self._sums:
-                total += self._sums[current]
+            if current_digest is not None and current_digest in self._cached_totals:
+                total += self._cached_totals[current_digest]
                 break
-            if current is not None and number % SUM_EVERY == 0:
-                after[current] = total
+            if current_digest is not None and number % SUM_EVERY == 0:
+                tokens_after[current_digest] = total
+
             claims = read_claims(self._charter, self._load_record, number)
-            tokens, current = (0, None) if claims is None else (sum(claims.tokens.values()), claims.previous)
-            total, is_whole = total + tokens, is_whole and current is not None
-        self._last = digest, total, is_whole
-        if after and is_whole:  # a damaged record may be fetched again
-            self._sums |= {record: total - later for record, later in after.items()}
-            if self._path is not None:
-                with suppress(StateError):
-                    replace_file(self._path, [serialization.to_msgpack(self._sums)])
+            if claims is None:
+                current_digest = None
+                is_complete = False
+            else:
+                current_digest = claims.previous
+                total += sum(claims.tokens.values())
+
+        self._last_total = _Total(digest, total, is_complete)
+        if tokens_after and is_complete:  # an incomplete total is not cached, as a damaged record may be fetched again
+            self._cache({record: total - later_tokens for record, later_tokens in tokens_after.items()})
         return total
+
+    def _cache(self, totals: dict[bytes, int]) -> None:
+        self._cached_totals |= totals
+        if self._path is not None:
+            with suppress(StateError):
+                replace_file(self._path, [serialization.to_msgpack(self._cached_totals)])

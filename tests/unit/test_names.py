@@ -93,7 +93,7 @@ def test_the_newest_statement_of_any_keeper_wins() -> None:
 
 def test_a_full_book_drops_the_peer_with_the_fewest_rounds(tmp_path: Path) -> None:
     (tmp_path / NAMES_FILE).write_bytes(b"damaged")
-    book, ids = NameRegistry(tmp_path, most=3), [peer_identity(number).peer_id for number in range(9)]
+    book, ids = NameRegistry(tmp_path, max_names=3), [peer_identity(number).peer_id for number in range(9)]
     for number in range(9):
         book.take(stated(number))
     book.count(ids[:2])
