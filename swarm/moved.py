@@ -131,11 +131,12 @@ MOVED = {
     "swarm.state.electorate": "swarm.chain.voter_set",
     "swarm.state.forks": "swarm.sync.forks",
     "swarm.state.head": "swarm.storage.head",
-    "swarm.state.name_book": "swarm.storage.name_book",
+    "swarm.state.name_book": "swarm.storage.name_registry",
     "swarm.state.placement": "swarm.storage.placement",
     "swarm.state.seat": "swarm.chain.participant",
     "swarm.state.stated": "swarm.node.training.spending",
     "swarm.state.tensors": "swarm.storage.tensors",
+    "swarm.storage.name_book": "swarm.storage.name_registry",
 }
 """Maps the name of a module in an earlier release to its name today."""
 MOVED_TYPES = {

@@ -36,7 +36,7 @@ from swarm.node.lifecycle.state_lock import StateLock
 from swarm.observer.visitor_chain import VisitorChain
 from swarm.sovereignty.ledger import Ledger
 from swarm.storage.memory_store import MemoryStore
-from swarm.storage.name_book import MAX_NAMES, MAX_REGISTRY_BYTES
+from swarm.storage.name_registry import MAX_NAMES, MAX_REGISTRY_BYTES
 from swarm.storage.store import DiskStore, Store
 
 CACHE_VARIABLE = "TAPESTRY_RECORD_CACHE"

@@ -29,7 +29,7 @@ from swarm.round.due import poll_s
 from swarm.round.handover import handover_limit_s
 from swarm.storage.documents import DocumentStore
 from swarm.storage.memory_store import MemoryStore
-from swarm.storage.name_book import NameVerifier
+from swarm.storage.name_registry import NameVerifier
 from swarm.storage.stored_chain import Archive
 from swarm.storage.tokens import TokensOnRecord
 

@@ -13,7 +13,7 @@ import pytest
 
 from swarm import events
 from swarm.node.lifecycle.paths import OPENING_KEY_NAME
-from swarm.storage.name_book import load_names
+from swarm.storage.name_registry import load_names
 from tests.long import LAB
 from tests.processes.conftest import LOOPBACK
 from tests.processes.credentials import MODEL, write_data

@@ -10,7 +10,7 @@ from peers.running import consent
 from peers.running.options import PeerOptions
 from swarm.errors import ProtocolError, UsageError
 from swarm.net import wire
-from swarm.storage.name_book import MAX_NAME_BYTES, NAMES_FILE, NameRegistry, NameVerifier, load_names, read_name
+from swarm.storage.name_registry import MAX_NAME_BYTES, NAMES_FILE, NameRegistry, NameVerifier, load_names, read_name
 from swarm.text import display_names
 from tests.processes.processes import in_process
 from tests.simulation import peer_identity

@@ -20,7 +20,7 @@ from swarm.charter.holdings import newest_of
 from swarm.clock import WallClock
 from swarm.errors import ProtocolError, StateError
 from swarm.net import wire
-from swarm.storage.name_book import NameVerifier
+from swarm.storage.name_registry import NameVerifier
 
 _RECORDS_PER_BATCH = 200
 """The number of records that are read between two progress messages."""

@@ -34,7 +34,7 @@ from swarm.node.lifecycle.paths import BOOTSTRAP_KEY_NAME, INVITE_NAME, OPENING_
 from swarm.observer.entrance import Entrance, NameRegistries, Visitor, enter
 from swarm.observer.visitor_chain import VisitorChain
 from swarm.storage.disk import disk_errors, read_file, replace_file
-from swarm.storage.name_book import load_names
+from swarm.storage.name_registry import load_names
 from swarm.storage.store import DiskStore
 
 _REQUEST_TIMEOUT_S = 30.0

@@ -32,7 +32,7 @@ from swarm.observer import observer
 from swarm.observer.entrance import cached_records
 from swarm.observer.observed_chain import ObservedChain
 from swarm.observer.reporting import PeerEvents, make_remarker, run_seen
-from swarm.storage.name_book import load_names
+from swarm.storage.name_registry import load_names
 from swarm.sync.client import ChainClient
 from swarm.sync.folder import folder_source
 from swarm.telemetry.facts import Facts, apply

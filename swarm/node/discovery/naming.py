@@ -23,7 +23,7 @@ from swarm.net.calls import Caller
 from swarm.net.transport import StreamLostError
 from swarm.node.discovery.announcements import idle_period_s
 from swarm.round.context import Context
-from swarm.storage.name_book import NameRegistry, read_name
+from swarm.storage.name_registry import NameRegistry, read_name
 from swarm.text import display_names
 
 _GENESIS_KEEPERS = 2

@@ -38,7 +38,7 @@ from swarm.storage.checkpoints import Checkpoints
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.storage.documents import DocumentStore
 from swarm.storage.head import Head
-from swarm.storage.name_book import NAMES_FILE, load_names, read_name
+from swarm.storage.name_registry import NAMES_FILE, load_names, read_name
 from swarm.storage.past_rounds import read_trail
 from swarm.storage.placement import IN_FILES, IN_MEMORY, Placement
 from swarm.storage.policies import kept_policies, policies_of

@@ -20,7 +20,7 @@ from swarm.errors import ProtocolError, UsageError
 from swarm.net import wire
 from swarm.net.transport import StreamLostError
 from swarm.node.discovery.naming import Naming
-from swarm.storage.name_book import load_names, read_name
+from swarm.storage.name_registry import load_names, read_name
 from swarm.storage.store import DiskStore
 from swarm.storage.tokens import TokensOnRecord
 from tests.governing import amendment, revocation
