@@ -100,7 +100,7 @@ async def follow(chain: StoredChain, caller: Caller, peer: PeerId) -> None:
     The node keeps them so that it can still tell newcomers the newest round while all peers are offline.
     """
     status = await caller.try_ask(peer, wire.GetStatus(), wire.Status, wire.MAX_REQUEST_BYTES, _ASK_LIMIT_S)
-    if status is not None and status.head_digest != chain.mark.digest:
+    if status is not None and status.head_digest != chain.position.digest:
         await ChainClient(chain).switch(peer_record_source(caller, peer), status.head)
 
 
@@ -160,7 +160,7 @@ class BootstrapNode:
 
         self._witness = Witness(self._run, self._identity, Acceptor(self._store), StoredChain(self._run, self._store))
         """Holds this node's chain of records, even if the node does not vote."""
-        witnesses = {*self._run.charter.genesis.witnesses, *self._witness.chain.mark.voter_set.witnesses}
+        witnesses = {*self._run.charter.genesis.witnesses, *self._witness.chain.position.voter_set.witnesses}
         self._is_witness = self._identity.peer_id in witnesses
         self._opening = Opening.of(self._run, self._identity.peer_id, self._store, charter, sink)
 
@@ -169,7 +169,7 @@ class BootstrapNode:
         if passport_file.exists():
             self._issued_passport = read_document(passport_file, passports.MAX_PASSPORT_BYTES, PassportError)
         self._documents = DocumentStore(self._store, sink)
-        self._documents.look(self._witness.chain.mark.rules)
+        self._documents.look(self._witness.chain.position.rules)
         check_not_expired(self._run_now.charter, unix_s())
 
         self._relay = Relay()
@@ -225,7 +225,7 @@ class BootstrapNode:
         observer_service = ObserverService(
             run=self._run,
             gate=self._gate,
-            head=lambda: self._witness.chain.mark.round,
+            head=lambda: self._witness.chain.position.round,
             load_record=self._witness.chain.record,
             status=None,
             wall_clock=unix_s,
@@ -275,19 +275,19 @@ class BootstrapNode:
                 self._log(f"{error}: this node keeps no further records until it is started again")
                 return
             await self._save_carried_documents()
-            if chain.mark.round:
+            if chain.position.round:
                 opening.end()
 
     async def _save_carried_documents(self) -> None:
         """Store the amendments and revocations that new records have put in force, as newcomers ask for them here."""
         chain = self._witness.chain
-        since = chain.mark.rules.since
+        since = chain.position.rules.since
         if since == self._documents.carried_since:
             return
         self._documents.carried_since = since
         carried = carried_documents(self._store.load_record, since)
         await self._documents.save(self._documents.hold(carried))
-        self._documents.drop_outvoted(chain.mark.rules)
+        self._documents.drop_outvoted(chain.position.rules)
 
     async def _answer(self, stream: AuditedStream, request: wire.Request, passport: Passport) -> None:
         """Serve an admitted peer's request. Raises ProtocolError for one that only a full peer can answer."""
@@ -299,7 +299,7 @@ class BootstrapNode:
             case wire.GetRecords():
                 await self._state_server.give_records(stream, request)
             case wire.GetStatus():
-                position = self._witness.chain.mark
+                position = self._witness.chain.position
                 status = wire.Status(position.round, position.digest, 0, "bootstrap", term=position.voter_set.term)
                 await stream.send(status)
             case wire.JoinRound() if self._opening is not None:
@@ -330,7 +330,7 @@ class BootstrapNode:
                 if self._is_witness:
                     await self._witness.restart(documents)
             case wire.PushDocuments(documents):
-                await self._documents.save(self._documents.take(self._witness.chain.mark.rules, documents))
+                await self._documents.save(self._documents.take(self._witness.chain.position.rules, documents))
             case wire.GetRestarts():
                 await stream.send(wire.RestartsAre(self._witness.chain.restarts))
             case _:
@@ -347,13 +347,13 @@ class BootstrapNode:
     @property
     def _run_now(self) -> Run:
         """The run under the rules in force. Only a witness knows the round, so other nodes use the newest amendment."""
-        position = self._witness.chain.mark
+        position = self._witness.chain.position
         open_round = position.round + 1 if self._is_witness else None
         return self._run.under(in_force_now(position.rules, self._documents.held, open_round))
 
     def _newest(self) -> tuple[Rules, int]:
         """Return the newest known rules and the next restart's term, which new proposals have to build on."""
-        position = self._witness.chain.mark
+        position = self._witness.chain.position
         return newest_of(position.rules, self._documents.held), next_term(self._run, position.voter_set.term)
 
     def _log(self, text: str) -> None:

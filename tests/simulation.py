@@ -399,7 +399,7 @@ class Simulation:
                 case wire.PushRestarts(documents):
                     await witness.restart(documents)
                 case wire.GetStatus():
-                    mark = witness.chain.mark
+                    mark = witness.chain.position
                     await stream.send(wire.Status(mark.round, mark.digest, 0, "bootstrap", term=mark.voter_set.term))
                 case _:
                     await stream.send(wire.Refusal("witness", "a witness only votes"))

@@ -154,7 +154,7 @@ class ChainSwitch:
 
     async def _find_fork(self, peer: PeerId, their_round: int) -> Fork | None:
         ctx = self.ctx
-        chain = StoredChain(ctx.run, ctx.replica.store, ctx.head.mark)
+        chain = StoredChain(ctx.run, ctx.replica.store, ctx.head.position)
         source = peer_record_source(self.caller, peer)
         first_look = ctx.run.kept_rounds
         return await find_fork(chain, source, our_round=ctx.head.round, their_round=their_round, first_look=first_look)
@@ -312,7 +312,7 @@ class ChainSwitch:
         restored = await self.restorer.take(at)
         with nullcontext() if restored is None else restored:
             base = None
-            if restored is not None and restored.mark == at:
+            if restored is not None and restored.position == at:
                 base = replace(restored, voter_set=start.voter_set)
 
             try:

@@ -136,7 +136,7 @@ class ChainSync:
         catch_up = self._make_catch_up(contacts)
         caught_up = await self._retry_until_state(catch_up, on_disk, contacts, reconnect)
         head = caught_up.head
-        self.is_stale = head.round < catch_up.records.mark.round
+        self.is_stale = head.round < catch_up.records.position.round
 
         if on_disk is not None and head.round <= on_disk.round:
             source = "disk"
@@ -170,7 +170,7 @@ class ChainSync:
                     return CaughtUp(on_disk, True, catch_up.received_bytes)
 
                 # Verified records prove that the run exists, so this peer waits for their state unless all refuse it.
-                last = catch_up.records.mark
+                last = catch_up.records.position
                 is_refused = bool(catch_up.answers.refusals) and not catch_up.answers.statuses
                 is_waiting = catch_up.is_queued or (last.round > 0 and not is_refused)
                 if is_waiting or catch_up.received_bytes > bytes_before:
@@ -213,7 +213,7 @@ class ChainSync:
             while not is_paused:
                 await asyncio.sleep(max(_PAUSE_AFTER_S, ctx.run.charter.training.round_seconds / 2))
                 # Only proof that this peer is behind stops its trainer, and never another peer's mere claim.
-                if must_switch or catch_up.records.mark.round > ctx.head.round:
+                if must_switch or catch_up.records.position.round > ctx.head.round:
                     stop_training()
 
         watchdog = asyncio.create_task(stop_training_if_slow())
@@ -229,7 +229,7 @@ class ChainSync:
     async def _leave_chain(self, ctx: Context, chains: ChainSwitch, stop_training: Callable[[], None]) -> bool:
         """Try to leave this chain for as long as it is known to have lost, and return whether the head has moved."""
         while True:
-            donors = await self._find_donors(sorted(ctx.voter_set.peers), ctx.head.mark)
+            donors = await self._find_donors(sorted(ctx.voter_set.peers), ctx.head.position)
             # The seeds include the bootstrap node, the only one that keeps the initial weights for a restart from them.
             if await chains.switch_chain([*donors, *self.seeds]):
                 return True
@@ -243,7 +243,7 @@ class ChainSync:
         while True:
             with suppress(NetworkError):
                 await self._try_catch_up(ctx, catch_up)
-            if ctx.head.round == catch_up.records.mark.round:
+            if ctx.head.round == catch_up.records.position.round:
                 break
 
             for peer, status in catch_up.answers.statuses.items():
@@ -251,10 +251,10 @@ class ChainSync:
                     ctx.receive_status(peer, status)
             if not _must_leave_chain(ctx):
                 stop_training()
-                await self._pause_before_retry(catch_up.records.mark)
+                await self._pause_before_retry(catch_up.records.position)
             # Check again, because a restart may have arrived during the pause.
             if _must_leave_chain(ctx):
-                catch_up.records.cut(ctx.head.mark)
+                catch_up.records.cut(ctx.head.position)
                 break
         return ctx.head.round > first_round
 

@@ -27,24 +27,24 @@ class ObservedChain(StoredChain):
         """`take` gets the values for the projection."""
         super().__init__(run, MemoryStore(), ChainPosition.genesis(run))
         self._take = take
-        self._points = {0: (self.mark, Curve())}
+        self._points = {0: (self.position, Curve())}
         self._number = 0
         """The chain's number; it grows with every switch to another chain."""
 
     @property
     def curve(self) -> Curve:
         """The held-out losses up to `mark`."""
-        return self._points[self.mark.round][1]
+        return self._points[self.position.round][1]
 
     def saved_at(self, round_number: int) -> ChainPosition | None:
-        is_kept = round_number <= self.mark.round and round_number in self._points
+        is_kept = round_number <= self.position.round and round_number in self._points
         return self._points[round_number][0] if is_kept else None
 
     def source(self, ask: Callable[[int], Awaitable[list[bytes]]]) -> RecordSource:
         """The records of a peer that gives a few at a time. A search for a fork reads on to this chain's end."""
 
         async def records(first: int) -> AsyncGenerator[bytes]:
-            end = self.mark.round
+            end = self.position.round
             while found := await ask(first):
                 for record in found:
                     yield record
@@ -56,13 +56,13 @@ class ObservedChain(StoredChain):
     async def add(self, decided: Decided) -> None:
         curve = self.curve.after(decided.roster)
         await super().add(decided)
-        self._points[self.mark.round] = self.mark, curve
-        self._points.pop(self.mark.round - KEPT_ROUNDS - 1, None)
-        self.store.set_aside_record(self.mark.round - KEPT_ROUNDS)
+        self._points[self.position.round] = self.position, curve
+        self._points.pop(self.position.round - KEPT_ROUNDS - 1, None)
+        self.store.set_aside_record(self.position.round - KEPT_ROUNDS)
         self._take(record_to_seen(self.run, decided, self._number))
 
     def cut(self, mark: ChainPosition) -> None:
-        if mark.round < self.mark.round:
+        if mark.round < self.position.round:
             self._number += 1
             self._take(seen.Parted(chain=self._number, round=mark.round))
         super().cut(mark)

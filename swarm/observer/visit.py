@@ -54,7 +54,7 @@ _TO_BE_SURE = f"try again while more peers are online, or {_USE_STATE_FOLDER}"
 class DownloadedBase:
     """A verified Shared Base."""
 
-    mark: ChainPosition
+    position: ChainPosition
     base_N: StoredVector
     doubt: str
     """Why the run may have a later round; empty if nothing speaks for one, or if this round was asked for."""

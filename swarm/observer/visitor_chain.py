@@ -36,7 +36,7 @@ class VisitorChain(ChainClient):
         stored = StoredChain(run, store or MemoryStore(), ChainPosition.genesis(run))
         super().__init__(stored, say, say)
         self._caller = caller
-        self._end, stored.mark = stored.start, stored_end(run, stored.store.load_record)
+        self._end, stored.position = stored.start, stored_end(run, stored.store.load_record)
         self.donors: dict[PeerId, wire.Status] = {}
         """The donors that answered the last look."""
         self.refusal = ""
@@ -65,9 +65,9 @@ class VisitorChain(ChainClient):
     def cached_round(self) -> int:
         """The last round that this or an earlier visit has verified, unless a restart has taken it back."""
         restart = self.pending_restart
-        if restart is not None and ballot_term(self.stored.run, restart) > self.stored.mark.voter_set.term:
-            return min(self.stored.mark.round, restart.round)
-        return self.stored.mark.round
+        if restart is not None and ballot_term(self.stored.run, restart) > self.stored.position.voter_set.term:
+            return min(self.stored.position.round, restart.round)
+        return self.stored.position.round
 
     def why_rounds_may_be_missing(self, announced: Collection[PeerId]) -> str:
         """Returns a reason for which the run may have rounds that no donor knows; empty if there is none.

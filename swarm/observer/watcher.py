@@ -92,7 +92,7 @@ class Watcher:
     @property
     def run_now(self) -> Run:
         """The run under the rules in force. Without records no round is known: the newest amendment counts."""
-        mark = self._chain.mark
+        mark = self._chain.position
         open_round = mark.round + 1 if mark.round else None
         return self.run.under(in_force_now(mark.rules, self._document_store.held, open_round))
 
@@ -115,7 +115,7 @@ class Watcher:
         few = sample_peers(self._doors, MAX_ASKED, f"{self.caller.peer_id}/{number}")
         hidden = [peer for peer, entry in self.announced.items() if not entry.dialable and entry.relays]
         relayed = sample_peers(hidden, MAX_RELAYED, f"{self.caller.peer_id}/{number}") if self.may_relay else []
-        best = [peer for peer in few if self._heads.get(peer, 0) > self._chain.mark.round] or few
+        best = [peer for peer in few if self._heads.get(peer, 0) > self._chain.position.round] or few
         source = best[number % len(best)] if best else None
         asked = (self._follow(peer) if peer == source else self._ask(peer, 0) for peer in (*few, *relayed))
         await asyncio.gather(*asked)
@@ -197,7 +197,7 @@ class Watcher:
         """Takes a peer's figures and one answer's records, or goes over to its chain if that is the better one."""
 
         async def ask(first: int) -> list[bytes]:
-            if first <= self._chain.mark.round:  # the client looks back, so the peer has only just answered
+            if first <= self._chain.position.round:  # the client looks back, so the peer has only just answered
                 await asyncio.sleep(_ASK_AGAIN_S)
             return await self._ask(peer, first)
 
@@ -244,9 +244,9 @@ class Watcher:
     def _tell_of_chain(self) -> None:
         if not self._heads:
             return  # without answers, the charter's first voters would be taken for today's
-        first, *others = self._chain.mark.voter_set.voters
+        first, *others = self._chain.position.voter_set.voters
         self._remark("voters", "" if others else warnings.one_voter(first))
-        owners = sorted(barred_owners(self._chain.mark.voter_set.origin.service))[:_MAX_BARRED]
+        owners = sorted(barred_owners(self._chain.position.voter_set.origin.service))[:_MAX_BARRED]
         self._remark("owners", ". ".join(map(warnings.owner_barred, owners)))
         jump, stall = self._chain.curve.jump, self._chain.curve.stall
         stalled = "" if stall is None else warnings.loss_stalled(*astuple(stall))

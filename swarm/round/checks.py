@@ -197,7 +197,7 @@ class MeanChecks:
         Raises:
             ProtocolError: A result is outside its limits, or the summary does not follow from the results.
         """
-        value, roster = self._replica.head.mark.read(self._replica.run, encoded)
+        value, roster = self._replica.head.position.read(self._replica.run, encoded)
         if not lengths_agree(value.lengths, await self.summary(value, roster, results)):
             raise ProtocolError("a value with other lengths than its results have")
 

@@ -134,7 +134,7 @@ def check_accepted(replica: Replica, ballot: wire.Ballot, accepted: wire.Accepte
         return
     if accepted.ballot > ballot or not replica.voter_set.has_ballot(replica.run.id, replica.round, accepted.ballot):
         raise ProtocolError("a vote in a ballot that is none, or later than the promise it comes with")
-    replica.head.mark.read(replica.run, accepted.value)
+    replica.head.position.read(replica.run, accepted.value)
 
 
 def vote_to_propose_again(
@@ -167,7 +167,7 @@ def _is_void(
     - Several attempts have failed. A voter may be reporting a value whose results nobody has.
     """
     voter_set = replica.voter_set
-    decoded, _ = replica.head.mark.read(replica.run, value)
+    decoded, _ = replica.head.position.read(replica.run, value)
     if voter_set.allows_minority:
         return False  # a minority may have decided it, so nothing proves that it is undecided
 
@@ -185,5 +185,5 @@ def _can_be_decided_here(replica: Replica, value: bytes, present: Set[PeerId]) -
     """
     if not replica.voter_set.allows_minority:
         return True
-    _, roster = replica.head.mark.read(replica.run, value)
+    _, roster = replica.head.position.read(replica.run, value)
     return replica.voter_set.decides(present, roster.peers)

@@ -105,7 +105,7 @@ class Leader:
         self._watch_for_silence()
         until_s = monotonic_s() + ctx.limit_s(Phase.VOTE, self._ballot.attempt)
         voter_set = ctx.voter_set
-        _, roster = ctx.head.mark.read(ctx.run, chosen.encoded)
+        _, roster = ctx.head.position.read(ctx.run, chosen.encoded)
         proposal = ctx.peer.seal(wire.Proposal(ctx.run.id, ctx.round, self._ballot, chosen.digest))
 
         # A vote binds later leaders to its value. So before it votes for a new value, the leader waits for a second

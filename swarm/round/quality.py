@@ -212,7 +212,7 @@ class QualityFloor:
         Raises:
             ProtocolError: This peer objects to the value.
         """
-        value, roster = self._replica.head.mark.read(self._replica.run, encoded)
+        value, roster = self._replica.head.position.read(self._replica.run, encoded)
         charter = self._replica.run_of(value).charter
         is_scored = not isinstance(charter.quality, NoFloor) and not value.is_empty
         if roster.ballot == ballot and is_scored:
@@ -231,7 +231,7 @@ class QualityFloor:
 
     def objection(self, ballot: wire.Ballot, encoded: bytes) -> str | None:
         """Return this peer's objection to a value that is proposed in `ballot`, or None if it has none."""
-        value, roster = self._replica.head.mark.read(self._replica.run, encoded)
+        value, roster = self._replica.head.position.read(self._replica.run, encoded)
         run = self._replica.run_of(value)
         if isinstance(run.charter.quality, NoFloor) or value.is_empty:
             return None

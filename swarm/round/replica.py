@@ -254,7 +254,7 @@ class Replica:
         """
         round_number = round_of(record)
         if round_number == self.round:
-            self.head.mark.verify(self.run, record)
+            self.head.position.verify(self.run, record)
             restarts = wire.decode(record, Record).restarts
             if restarts:  # the record's value can be read only in their term
                 self.receive_restarts(restarts)

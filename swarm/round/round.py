@@ -321,11 +321,11 @@ async def take_restart(ctx: Context) -> bool:
     if ballot_term(ctx.run, newest) <= ctx.voter_set.term:
         ctx.inbox.clear_restarts()  # a record has brought it in the meantime
         return True
-    if not is_named_by_restart(ctx.run, documents, ctx.head.mark):
+    if not is_named_by_restart(ctx.run, documents, ctx.head.position):
         return False
 
     # The new term is on disk before this peer acts in it, so that a crash cannot return it to the old term.
-    position = ctx.head.mark.restarted(ctx.run, documents)
+    position = ctx.head.position.restarted(ctx.run, documents)
     voter_set = position.voter_set
     await ctx.replica.store.save_restarts(encode_restarts(voter_set.restarts))
     await ctx.replica.acceptor.begin_term(position.round, voter_set.term)

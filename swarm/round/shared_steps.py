@@ -174,7 +174,7 @@ async def verify_candidate(
         ProtocolError: The value does not follow this head, or leads to another state than it claims.
         StreamLostError: No reachable peer has its results.
     """
-    value, roster = ctx.head.mark.read(ctx.run, encoded)
+    value, roster = ctx.head.position.read(ctx.run, encoded)
     digest = value_digest(encoded)
     run = ctx.replica.run_of(value)
     ctx.aggregator.check_sums(run, value, roster)
@@ -306,7 +306,7 @@ async def commit(ctx: Context, record: bytes, candidate: Candidate | None, holde
         ProtocolError: The record is not what a quorum signed.
         StreamLostError: No reachable peer has its results.
     """
-    decided = ctx.head.mark.verify(ctx.run, record)
+    decided = ctx.head.position.verify(ctx.run, record)
     if candidate is None or candidate.digest != decided.digest:
         encoded = wire.decode(record, Record).value
         candidate = await verify_candidate(ctx, encoded, [*holders, *decided.roster.peers])

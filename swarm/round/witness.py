@@ -52,7 +52,7 @@ class Witness:
         Raises:
             ProtocolError: The vote is not that member's own.
         """
-        self.direct_votes.note(self.run, self.chain.mark.round + 1, author, answer)
+        self.direct_votes.note(self.run, self.chain.position.round + 1, author, answer)
 
     async def restart(self, documents: tuple[bytes, ...]) -> None:
         """Follow the founders' restart, which names new voters.
@@ -89,7 +89,7 @@ class Witness:
             return redirect
 
         # A peer saves the results before it votes, so each vote in the request proves that its author holds them.
-        value, roster = self.chain.mark.read(self.run, request.value)
+        value, roster = self.chain.position.read(self.run, request.value)
         if len(request.votes) > len(roster.participants):
             raise ProtocolError("more votes than there are peers in the roster")
         voters_by_ballot = count_votes(request.votes, self.run, proposal.round, digest)
@@ -98,7 +98,7 @@ class Witness:
         if not roster.vote_weights.is_majority(holders) and not is_proposed_again:
             return wire.Refusal("too_few_holders", "no more than half of the roster's voices are for this value")
 
-        run = self.run.under(rules_after(self.chain.mark.rules, value))
+        run = self.run.under(rules_after(self.chain.position.rules, value))
         if objection_applies(roster.ballot, proposal.ballot) and self.direct_votes.left_out(run, roster, value):
             return wire.Refusal("votes_left_out", "its outcome would be the other one with all its quality votes")
 
@@ -109,7 +109,7 @@ class Witness:
 
     def _redirect(self, round_number: int, ballot: wire.Ballot, remote: PeerId) -> Elsewhere | None:
         """Return the answer to a misplaced request, or None if `remote` leads this ballot of the open round."""
-        position = self.chain.mark
+        position = self.chain.position
         if not 1 <= round_number <= wire.MAX_ROUND:
             raise ProtocolError(f"there is no round {round_number}")
         if remote != ballot.leader:

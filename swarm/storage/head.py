@@ -85,7 +85,7 @@ class Head(Pinned):
         return self.vectors[1:]
 
     @property
-    def mark(self) -> ChainPosition:
+    def position(self) -> ChainPosition:
         """This head's position in the chain, from which the next record can be verified."""
         return ChainPosition(self.round, self.record_digest, self.voter_set, self.state_digest, self.rules, self.step)
 

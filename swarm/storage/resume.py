@@ -164,7 +164,7 @@ async def _replay(run: Run, store: Store, head: Head, report: Callable[[str], No
             report(f"replaying the rounds since the last checkpoint: round {head.round + 1}")
 
         try:
-            decided = head.mark.verify(run, record)
+            decided = head.position.verify(run, record)
         except ProtocolError:
             _set_aside_record(store, head.round + 1, report)
             break
@@ -235,7 +235,7 @@ class Restorer:
 
     async def take(self, at: ChainPosition) -> Head | None:
         """Return the state at a position of this peer's chain for the caller to release, or None if it is lost."""
-        if self._prepared is None or self._prepared.mark != at:
+        if self._prepared is None or self._prepared.position != at:
             self.release()
             await self.prepare(at.round, at.digest)
         head = self._prepared

@@ -72,19 +72,19 @@ class StoredChain:
         self._lock = asyncio.Lock()
         if start is not None:
             self.start = start
-            self.mark = start
+            self.position = start
             return
 
         self.start = ChainPosition.genesis(run)
-        self.mark = stored_end(run, store.load_record)
+        self.position = stored_end(run, store.load_record)
         restarts = load_restarts(store)
-        if restarts and is_named_by_restart(run, restarts, self.mark):
-            self.mark = self.mark.restarted(run, restarts)
+        if restarts and is_named_by_restart(run, restarts, self.position):
+            self.position = self.position.restarted(run, restarts)
 
     async def load(self, start: ChainPosition) -> None:
         """Begin at a trusted position, and follow the saved records after it for as long as each names the previous."""
         self.start = start
-        self.mark = start
+        self.position = start
         last_round = start.round
         last_digest = start.digest
         while saved := self._read_value(last_round + 1):
@@ -98,7 +98,7 @@ class StoredChain:
         # The first record is verified again, because the founders may have restarted the run at `start`.
         if last_round > self.start.round and self.after(self.start) is not None:
             end = self.at(last_round)
-            self.mark = self.start if end is None else end
+            self.position = self.start if end is None else end
 
     async def advance(self, record: bytes) -> None:
         """Verify and save the next record. A record of any other round is ignored.
@@ -107,14 +107,14 @@ class StoredChain:
             ProtocolError: The record is for the next round, but no quorum has signed it.
         """
         async with self._lock:
-            if round_of(record) != self.mark.round + 1:
+            if round_of(record) != self.position.round + 1:
                 return
-            await self.add(self.mark.verify(self.run, record))
+            await self.add(self.position.verify(self.run, record))
 
     async def add(self, decided: Decided) -> None:
         """Append a record that the caller has verified from `position`."""
         await save_decided(self.store, decided)
-        self.mark = ChainPosition.after(self.run, decided)
+        self.position = ChainPosition.after(self.run, decided)
 
     async def add_batch(self, records: Sequence[bytes]) -> None:
         """Append old records, checking only their links and votes.
@@ -122,18 +122,18 @@ class StoredChain:
         Raises:
             ProtocolError: One of them is invalid. None has been saved.
         """
-        end, restarts = check_batch(self.run, self.mark, records)
+        end, restarts = check_batch(self.run, self.position, records)
         if restarts:
             await self.store.save_restarts(encode_restarts(restarts))
-        await self.store.save_records(self.mark.round + 1, records)
-        self.mark = end
+        await self.store.save_records(self.position.round + 1, records)
+        self.position = end
 
     def cut(self, position: ChainPosition) -> None:
         """Shorten the chain to a position, setting the later records aside."""
         # Going backwards leaves a chain without gaps if the process dies on the way.
-        for round_number in range(self.mark.round, position.round, -1):
+        for round_number in range(self.position.round, position.round, -1):
             self.store.set_aside_record(round_number)
-        self.mark = position
+        self.position = position
 
     async def exchange(self, since: ChainPosition, until: ChainPosition, records: Sequence[Decided]) -> bool:
         """Switch to a fork, by replacing the records from `since` to `until` with ones verified from `since`.
@@ -142,7 +142,7 @@ class StoredChain:
             False if the chain no longer ends at `until`, because a witness's chain may grow while a fork is fetched.
         """
         async with self._lock:
-            if self.mark is not until:
+            if self.position is not until:
                 return False
             self.cut(since)
             for decided in records:
@@ -160,8 +160,8 @@ class StoredChain:
             ProtocolError: A restart is invalid, names an unknown record, or has no term above the one in force.
         """
         async with self._lock:
-            newest = newer_restart(self.run, documents, self.mark.voter_set.term, load_restarts(self.store))
-            if newest is None or newest.round > self.mark.round:
+            newest = newer_restart(self.run, documents, self.position.voter_set.term, load_restarts(self.store))
+            if newest is None or newest.round > self.position.round:
                 return  # either nothing is new, or records are missing, after which the restart is sent again
 
             named_position = self.at(newest.round)
@@ -179,7 +179,7 @@ class StoredChain:
 
     def at(self, round_number: int) -> ChainPosition | None:
         """Return the position after a round, or None if its record is not here."""
-        for known in (self.mark, self.start):
+        for known in (self.position, self.start):
             if known.round == round_number:
                 return known
         return self.saved_at(round_number)
@@ -197,7 +197,7 @@ class StoredChain:
 
     def record(self, round_number: int) -> bytes | None:
         """Return the record of a round, or None if this chain has none."""
-        if not 1 <= round_number <= self.mark.round:
+        if not 1 <= round_number <= self.position.round:
             return None
         return self.store.load_record(round_number)
 

@@ -122,13 +122,13 @@ class CatchUp:
         initial_head = self._head
         if not self._has_begun:
             if initial_head is not None:
-                start = initial_head.mark
+                start = initial_head.position
             await self.records.load(start or self.records.start)
             self._has_begun = True
 
         await self._run_passes()
 
-        is_stuck = self._head is initial_head and self._head_round < self.records.mark.round
+        is_stuck = self._head is initial_head and self._head_round < self.records.position.round
         if self._head is None or is_stuck:
             raise NetworkError(
                 f"none of {len(self.answers.sources)} peers gave a state that its quorum signed{self.answers.reasons}"
@@ -140,14 +140,14 @@ class CatchUp:
         passes = 0
         has_replayed_all = False
         while passes < _MAX_PASSES:
-            progress_before = (self._head_round, self.records.mark)
+            progress_before = (self._head_round, self.records.position)
             if not has_replayed_all:
                 await self._sync_records()
             elif self.answers.sources:
                 # This peer is nearly there, so ask only the best source. Waiting for silent ones would cost time.
                 await self._client.fetch(self._caller, self.answers.sources[0])
             # After a rollback, nobody keeps the old chain's states, so the caller has to switch chains first.
-            if self._head_round == self.records.mark.round or self._client.is_rolled_back:
+            if self._head_round == self.records.position.round or self._client.is_rolled_back:
                 return
 
             prefers_replay = self._is_replay_cheap()
@@ -157,13 +157,13 @@ class CatchUp:
             if not prefers_replay:
                 await self._replay()
 
-            if passes and progress_before == (self._head_round, self.records.mark):
+            if passes and progress_before == (self._head_round, self.records.position):
                 return
             passes += 1
 
     def _is_replay_cheap(self) -> bool:
         """Return whether to replay: sources usually keep that many results, or they are smaller than the state."""
-        unfetched_rounds = self.records.mark.round - self._head_round - len(self._collected)
+        unfetched_rounds = self.records.position.round - self._head_round - len(self._collected)
         rounds_per_state = self._run.state_bytes // self._run.of_round(1).encoded_bytes_total
         return self._head is not None and unfetched_rounds <= max(self._run.kept_rounds, rounds_per_state)
 
@@ -189,12 +189,12 @@ class CatchUp:
         # If that was not enough, try the silent sources too, because they may only have a slow link.
         silent_sources = answers.sources[len(answers.statuses) :]
         for source in silent_sources:
-            has_all_claimed = 0 <= answers.furthest <= self.records.mark.round
+            has_all_claimed = 0 <= answers.furthest <= self.records.position.round
             if not has_all_claimed:
                 await self._client.fetch(self._caller, source)
 
     async def _survey(self) -> None:
-        sources = self._sources if isinstance(self._sources, Sequence) else await self._sources(self.records.mark)
+        sources = self._sources if isinstance(self._sources, Sequence) else await self._sources(self.records.position)
         self.answers = await survey(self._caller, sources)
 
     # --- results ------------------------------------------------------------------------------------------------------
@@ -241,15 +241,15 @@ class CatchUp:
         No checkpoint is written, because a restart replays the saved results, as it does for any other round.
         """
         run = self._run
-        last_round = self.records.mark.round
+        last_round = self.records.position.round
         rounds_at_once = min(_ROUNDS_AT_ONCE, _BYTES_AT_ONCE // run.of_round(1).encoded_bytes_total)
         prefetched_round = 0
         while self._head is not None and self._head.round < last_round:
             head = self._head
             number = head.round + 1
-            decided = self.records.after(head.mark)
+            decided = self.records.after(head.position)
             if decided is None:
-                self.records.cut(head.mark)  # The record is damaged on disk, and the next pass fetches it again.
+                self.records.cut(head.position)  # The record is damaged on disk, and the next pass fetches it again.
                 return True
 
             if number > prefetched_round:
@@ -278,14 +278,14 @@ class CatchUp:
     async def _download(self) -> bool:
         """Download until the state is complete or outdated, or the sources fail. Return whether new pieces arrived."""
         await self._roll_forward()
-        newest = self.records.mark
+        newest = self.records.position
         download = await self._download_at(newest)
         if download.leaves or not download.is_refused:
             return download.has_gained
 
         # Nobody has that state. Unless the run has simply moved on, settle for an older one.
         await self._sync_records()
-        if self.records.mark == newest:
+        if self.records.position == newest:
             for older in self._older_states():
                 download = await self._download_at(older)
                 if download.leaves:
@@ -294,7 +294,7 @@ class CatchUp:
 
     def _older_states(self) -> list[ChainPosition]:
         """Return the states to try if no source has the newest: the previous one and their heads, newest first."""
-        newest = self.records.mark
+        newest = self.records.position
         partial_target = self._partials.target()
         candidates: list[ChainPosition | None] = []
         if newest.round and self.answers.furthest >= newest.round:
@@ -317,7 +317,7 @@ class CatchUp:
     async def _roll_forward(self) -> None:
         """Apply the rounds since an unfinished download's state to its pieces, as far as sources supply the results."""
         target = self._partials.target()
-        last_round = self.records.mark.round
+        last_round = self.records.position.round
         if target is None or not self.records.start.round <= target.round < last_round:
             return
 
@@ -334,8 +334,8 @@ class CatchUp:
 
     async def _download_at(self, wanted: ChainPosition) -> Download:
         """Download the pieces of one state, and make it the head if they are complete."""
-        has_long_rounds = self.records.mark.rules.charter.training.round_seconds >= _LONG_ROUND_S
-        follows = has_long_rounds and wanted == self.records.mark
+        has_long_rounds = self.records.position.rules.charter.training.round_seconds >= _LONG_ROUND_S
+        follows = has_long_rounds and wanted == self.records.position
         target = Target(wanted.round, wanted.state_digest)
         bad_sources = set(self._partials.bad_sources)
         download = Download(self._run, self._caller, self._partials, target, bad_sources, self._sink, follows=follows)
@@ -352,15 +352,15 @@ class CatchUp:
     async def _until_outdated(self, download: Download) -> None:
         """Follow the rounds during a download, and return when the download should move to a newer state."""
         began_s = monotonic_s()
-        first_round = self.records.mark.round
-        round_s = self.records.mark.rules.charter.training.round_seconds or self._run.of_round(1).vector_s
+        first_round = self.records.position.round
+        round_s = self.records.position.rules.charter.training.round_seconds or self._run.of_round(1).vector_s
         current_sources = [source for source, status in self.answers.statuses.items() if status.head >= first_round - 1]
 
         collected_round = first_round
         for source in cycle(current_sources or self.answers.sources):
             await asyncio.sleep(max(_MIN_POLL_S, round_s / _POLLS_PER_ROUND))
             await self._client.fetch(self._caller, source)
-            while collected_round < self.records.mark.round:
+            while collected_round < self.records.position.round:
                 size_bytes = (collected_round - first_round) * self._run.of_round(1).encoded_bytes_total
                 if download.follows or size_bytes > _COLLECTED_BYTES or monotonic_s() - began_s > _HELD_FOR_S:
                     return

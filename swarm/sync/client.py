@@ -114,7 +114,7 @@ class ChainClient:
     @property
     def end(self) -> ChainPosition:
         """The end of the best chain that has been verified."""
-        return self.stored.mark if self._end is None else self._end
+        return self.stored.position if self._end is None else self._end
 
     def has(self, status: wire.Status) -> bool:
         """Return whether the head in a peer's status is part of the verified chain."""
@@ -139,20 +139,20 @@ class ChainClient:
         for peer, status in peers.items():
             if self.has(status) or self.is_rolled_back:
                 continue
-            if term < self.stored.mark.voter_set.term:
+            if term < self.stored.position.voter_set.term:
                 # This peer's chain has lost. The fork may be months old, so it is not worth finding.
                 self._end = None
                 self.proven_round = max(self.proven_round, status.head)
                 continue
 
-            may_fork_above_floor = min(status.head, self.stored.mark.round) > floor
+            may_fork_above_floor = min(status.head, self.stored.position.round) > floor
             if may_fork_above_floor and await self.switch(peer_record_source(caller, peer), status.head, floor):
                 await self._extend(caller, peers)
 
     async def take(self, source: RecordSource) -> str:
         """Append the records that a source has after the stored ones. Return the fault that ended them, or ""."""
         try:
-            async with aclosing(verify_records(self.stored.run, source, self.stored.mark)) as records:
+            async with aclosing(verify_records(self.stored.run, source, self.stored.position)) as records:
                 async for decided in records:
                     await self.stored.add(decided)
                     self._note_growth(len(decided.record))
@@ -175,7 +175,7 @@ class ChainClient:
         if not fault:
             return ""
 
-        our_end = self.stored.mark
+        our_end = self.stored.position
         fork = await self._fork(source, our_end.round)
         if fork is None:
             return fault
@@ -184,14 +184,14 @@ class ChainClient:
 
     async def switch(self, source: RecordSource, their_round: int, floor: int = 0) -> bool:
         """Switch to a source's chain if it is better and shares our records up to `floor`. Return whether it did."""
-        our_end = self.stored.mark
+        our_end = self.stored.position
         fork = await self._fork(source, their_round)
         if fork is None:
             return False
         return await self._switch_if_better(fork, our_end, floor)
 
     async def _fork(self, source: RecordSource, their_round: int) -> Fork | None:
-        our_round = self.stored.mark.round
+        our_round = self.stored.position.round
         return await find_fork(self.stored, source, our_round=our_round, their_round=their_round, first_look=1)
 
     async def _switch_if_better(self, fork: Fork, our_end: ChainPosition, floor: int) -> bool:
@@ -231,17 +231,17 @@ class ChainClient:
 
     async def _extend(self, caller: Caller, peers: Mapping[PeerId, wire.Status]) -> None:
         """Advance `end` through the stored records and beyond them, as far as these peers share the chain."""
-        our_term = self.stored.mark.voter_set.term
+        our_term = self.stored.position.voter_set.term
         current_peers = {peer: status for peer, status in peers.items() if status.term >= our_term}
         await OldRecords(self.stored, caller, self._note_growth, self._blame).take(current_peers)
         for peer, status in peers.items():
-            if status.head > self.stored.mark.round and peer in current_peers:
+            if status.head > self.stored.position.round and peer in current_peers:
                 await self.fetch(caller, peer)
             elif status.head > self.end.round and self._is_stored(status):
                 self._end = self.position(status.head)
 
     def _is_stored(self, status: wire.Status) -> bool:
-        is_within = 0 <= status.head <= self.stored.mark.round
+        is_within = 0 <= status.head <= self.stored.position.round
         return is_within and stored_digest(self.stored.store.load_record, status.head) == status.head_digest
 
     def _note_growth(self, size_bytes: int) -> None:
@@ -251,7 +251,7 @@ class ChainClient:
             self._progress(f"verifying the run's records: round {self.end.round} of {self._claimed_round}")
 
     def _blame(self, peer: PeerId, fault: str) -> None:
-        self._log(f"{peer} gave records up to round {self.stored.mark.round}: {fault}")
+        self._log(f"{peer} gave records up to round {self.stored.position.round}: {fault}")
 
     def _raise_damaged(self, round_number: int) -> NoReturn:
         """Cut the chain before a damaged record, so that the next attempt fetches it again, and raise StateError."""

@@ -42,9 +42,9 @@ class _CollectingChain(StoredChain):
         self._verified_rounds = rounds
 
     async def add(self, decided: Decided) -> None:
-        before = self.mark
+        before = self.position
         await super().add(decided)
-        verified_round = VerifiedRound(decided, before, self.mark)
+        verified_round = VerifiedRound(decided, before, self.position)
         self._verified_rounds.append(verified_round)
         _VERIFIED_ROUNDS[decided.record] = verified_round
 

@@ -172,7 +172,7 @@ class OldRecords:
 
     @property
     def _next_round(self) -> int:
-        return self.chain.mark.round + 1
+        return self.chain.position.round + 1
 
     def _has_more(self) -> bool:
         """Return whether the next record has arrived, or some peer may still supply it."""

@@ -187,7 +187,7 @@ class BaseFetcher:
             run, download = run_until_signal(fetch_base(invite, visitor, folder, round_number, self.report))
         if download.doubt:
             self.warn(download.doubt)
-        return VerifiedBase(run, download.mark, download.base_N, folder)
+        return VerifiedBase(run, download.position, download.base_N, folder)
 
 
 def _local_hint(invite: Invite, after_round: int) -> str:

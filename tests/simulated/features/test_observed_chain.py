@@ -59,7 +59,7 @@ class Watching:
         """Asks until there is nothing to ask."""
         for _ in range(20):
             await self.ask(sim, number)
-            if self.chain.mark.digest == sim.decided(number, sim.committed(number)).digest:
+            if self.chain.position.digest == sim.decided(number, sim.committed(number)).digest:
                 return
         raise AssertionError("it does not come to an end")
 
@@ -94,7 +94,7 @@ def test_amended_rules_are_followed() -> None:
         await sim.until_round(6)
         watching = Watching(Run(sim.charter))
         await watching.until_level(sim, 2)
-        assert watching.chain.mark.rules.epoch == 1 and len(watching.seen.rounds) == sim.committed(2)
+        assert watching.chain.position.rules.epoch == 1 and len(watching.seen.rounds) == sim.committed(2)
 
     played(script, make_charter(3))
 
@@ -133,7 +133,7 @@ def test_a_restart_by_the_founders_is_gone_over_to_whatever_was_seen_before() ->
         stood = sim.committed(0)
         watching = Watching(Run(sim.charter))
         await watching.until_level(sim, 2)
-        assert watching.chain.mark.round > stood
+        assert watching.chain.position.round > stood
         old = digests(sim, 2)
         engine = sim.peers[0].engine
         assert engine is not None
@@ -141,7 +141,7 @@ def test_a_restart_by_the_founders_is_gone_over_to_whatever_was_seen_before() ->
         await sim.until_round(sim.committed(2) + 2, 0, 1)
         await watching.until_level(sim, 0)
         (parted,) = [each for each in watching.told if isinstance(each, Parted)]
-        assert parted.round == stood and watching.chain.mark.voter_set.term == 1
+        assert parted.round == stood and watching.chain.position.voter_set.term == 1
         new = digests(sim, 0)
         assert new[stood] != old[stood]
         assert [row.state_digest for row in watching.seen.rounds] == new
@@ -161,7 +161,7 @@ def test_a_fork_is_found_further_back_than_one_answer_reaches() -> None:
         await sim.until_round(stood + 5, 1, 2)  # the look eight rounds back begins with shared records
         await watching.until_level(sim, 1)
         context(sim, 0).replica.receive_restarts((restart(sim, stood, 0, 0),))
-        await sim.until_round(watching.chain.mark.round + 1, 0)
+        await sim.until_round(watching.chain.position.round + 1, 0)
         assert not await watching.follow(giving(records_of(sim, 0), most=1))
         assert [each.round for each in watching.told if isinstance(each, Parted)] == [stood]
 
@@ -197,12 +197,12 @@ def test_what_follows_nothing_is_refused_after_looking_back() -> None:
         good = records_of(sim, 0)
         elsewhere = Watching(Run(msgspec.structs.replace(sim.charter, members=sim.charter.members[:11])))
         assert await elsewhere.follow(giving(good)) and not elsewhere.told
-        last = watching.chain.mark.round
+        last = watching.chain.position.round
         await sim.until_round(last + 1)
         bad = {each: data[:-8] + bytes([data[-8] ^ 1]) + data[-7:] for each, data in records_of(sim, 0).items()}
         assert not await watching.follow(giving(bad | good)), "nothing new, and nothing wrong"
         assert await watching.follow(giving(bad))
-        assert watching.chain.mark.round == last
+        assert watching.chain.position.round == last
 
     played(script, make_charter(3))
 

@@ -23,8 +23,8 @@ def test_it_follows_a_peer_and_leaves_a_chain_that_has_lost() -> None:
             await more_rounds(won, 2)
             head = won.committed(0)
             await follow(chain, context(won, 1).peer.caller, won.peers[0].id)
-            assert chain.mark.round >= head and chain.mark.digest == won.decided(0, chain.mark.round).digest
-        assert store.load_record(1) != first and StoredChain(run, store).mark == chain.mark
+            assert chain.position.round >= head and chain.position.digest == won.decided(0, chain.position.round).digest
+        assert store.load_record(1) != first and StoredChain(run, store).position == chain.position
         await end(won)
 
     run_virtual(main())

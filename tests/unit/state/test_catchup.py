@@ -212,8 +212,8 @@ def test_a_head_that_nobody_is_ahead_of_stays() -> None:
     async def main() -> None:
         crowd = Crowd(RUN, CHAIN)
         caught = await crowd.catch_up([await crowd.add(50)], CHAIN[2].after)
-        assert (caught.head.mark, caught.head.base_N.version.table) == (
-            CHAIN[2].after.mark,
+        assert (caught.head.position, caught.head.base_N.version.table) == (
+            CHAIN[2].after.position,
             CHAIN[2].after.base_N.version.table,
         )
         assert caught.bytes_received == 0
@@ -539,7 +539,7 @@ def test_a_donor_that_keeps_giving_records_has_as_long_as_it_needs() -> None:
         crowd = Crowd(RUN, chain)
         kept, faults = StoredChain(RUN, MemoryStore()), list[str]()
         await ChainClient(kept, say=faults.append).fetch(crowd.caller(), await crowd.add(50, slowly))
-        assert (kept.mark.round, faults) == (len(chain), [])
+        assert (kept.position.round, faults) == (len(chain), [])
 
     run_virtual(main())
 

@@ -89,7 +89,7 @@ def test_a_download_survives_its_process_follows_a_round_and_becomes_the_snapsho
             partials = DownloadStore(RUN, tmp_path / "download", pytest.fail)
             piece_n = FIRST.after.vectors[index // 3].chunk(index % 3)
             await partials.keep(await partials.open(target), index, chunk_bytes(piece_n))
-        decided = FIRST.after.mark.verify(RUN, SECOND.record)
+        decided = FIRST.after.position.verify(RUN, SECOND.record)
         await partials.step(await partials.open(target), decided, dict(enumerate(SECOND.results)))
         (file,) = (path.stat() for path in (tmp_path / "download").iterdir())
         base_N, m_N = await partials.finish(store)

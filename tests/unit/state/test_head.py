@@ -31,7 +31,7 @@ STATE_SLOTS = RUN.grid.chunks * (1 + RUN.rule.vectors)
 
 async def first_head(chunks: ChunkStores) -> Head:
     head = CHAIN[0].after
-    return Head.at(head.mark, await chunks.copy_state(RUN.grid, head.vectors), head.leaves)
+    return Head.at(head.position, await chunks.copy_state(RUN.grid, head.vectors), head.leaves)
 
 
 def digest(head: Head) -> bytes:
@@ -49,7 +49,7 @@ def test_a_replay_writes_over_a_head_that_is_not_pinned(placement: Placement, is
         chunks = ChunkStores(placement, tmp_path)
         head = await first_head(chunks)
         pinned = head.pin() if is_pinned else None
-        after = await replay_round(RUN, head, head.mark.verify(RUN, CHAIN[1].record), CHAIN[1].results)
+        after = await replay_round(RUN, head, head.position.verify(RUN, CHAIN[1].record), CHAIN[1].results)
         assert after is not None and digest(after) == CHAIN[1].after.state_digest
         assert head.base_N.version.is_released and taken_slots(chunks) == STATE_SLOTS * (1 + is_pinned)
         assert pinned is None or digest(pinned) == CHAIN[0].after.state_digest
@@ -61,7 +61,7 @@ def test_a_replay_of_other_results_gives_no_head_and_keeps_no_slot() -> None:
     async def main() -> None:
         chunks = ChunkStores()
         head = await first_head(chunks)
-        assert await replay_round(RUN, head, head.mark.verify(RUN, CHAIN[1].record), CHAIN[0].results) is None
+        assert await replay_round(RUN, head, head.position.verify(RUN, CHAIN[1].record), CHAIN[0].results) is None
         assert not any(store.used_slots for store in chunks.all)
 
     asyncio.run(main())
@@ -136,7 +136,7 @@ def test_only_an_unreadable_checkpoint_is_set_aside(
 def test_zeros_take_no_room_and_negative_zeros_stay() -> None:
     chunks = ChunkStores()
     zero = CHAIN[0].before
-    with Head.at(zero.mark, asyncio.run(chunks.copy_state(RUN.grid, zero.vectors))) as head:
+    with Head.at(zero.position, asyncio.run(chunks.copy_state(RUN.grid, zero.vectors))) as head:
         assert digest(head) == head.state_digest and taken_slots(chunks) == RUN.grid.chunks
     values_N = np.array([0.0, 0.0, 0.0, -0.0], np.float32)
     stored = StoredVector.of(Grid(4, 2), values_N)

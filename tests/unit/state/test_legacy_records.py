@@ -43,7 +43,7 @@ class OldRound:
         ballot = wire.unseal(wire.decode(encoded, Value).roster, wire.Roster).ballot
         vote = vote_for(self.run, 1, ballot, value_digest(encoded))
         record = wire.encode(Record(encoded, tuple(wire.seal(one, vote) for one in FLEET)))
-        return zero_head(self.run).mark.verify(self.run, record).roster.weights
+        return zero_head(self.run).position.verify(self.run, record).roster.weights
 
 
 OLD = OldRound(Run(small_charter()))

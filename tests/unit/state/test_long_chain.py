@@ -53,7 +53,7 @@ async def rolled_back(rounds: int) -> list[MadeRound]:
         run_id=RUN.id, term=1, round=BACK_TO, record=head.record_digest.hex(), peers=(fleet[0].peer_id,)
     )
     signed = restarts.sign_restart(restarts.SignedRestart(restart=named), RUN.charter, MEMBER_KEYS[0])
-    head = replace(head, voter_set=head.mark.restarted(RUN, [restarts.encode(signed)]).voter_set)
+    head = replace(head, voter_set=head.position.restarted(RUN, [restarts.encode(signed)]).voter_set)
     made = chain()[:BACK_TO]
     for number in range(rounds):
         run, voters = RUN.under(head.rules), [one for one in fleet if one.peer_id in head.voter_set.voters]
@@ -107,10 +107,10 @@ def rosters_read(monkeypatch: pytest.MonkeyPatch) -> Iterator[set[int]]:
 
 def test_a_witness_reads_a_few_records_at_its_start_and_goes_on_before_a_damaged_one() -> None:
     store = Counting(chain())
-    assert StoredChain(RUN, store).mark == chain()[-1].after.mark and store.reads < 30
+    assert StoredChain(RUN, store).position == chain()[-1].after.position and store.reads < 30
     for damaged in (ROUNDS, ROUNDS - 7, ROUNDS - 8):
         asyncio.run(store.save_record(damaged, b"damaged"))
-        assert StoredChain(RUN, store).mark == chain()[damaged - 2].after.mark
+        assert StoredChain(RUN, store).position == chain()[damaged - 2].after.position
 
 
 def test_a_look_at_a_record_reads_only_the_last_record_with_documents() -> None:
@@ -126,7 +126,9 @@ def test_a_look_at_a_record_reads_only_the_last_record_with_documents() -> None:
     store = Counting(made)
     for most_reads in (10, 2):
         store.reads = 0
-        assert stored_position(RUN, store.load_record, len(made)) == made[-1].after.mark and store.reads <= most_reads
+        assert (
+            stored_position(RUN, store.load_record, len(made)) == made[-1].after.position and store.reads <= most_reads
+        )
 
 
 def test_a_state_folder_opens_without_a_listing_of_its_records(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -164,8 +166,10 @@ def test_saved_sums_of_tokens_spare_the_reads_and_stay_right_after_a_rollback(
 def test_certificates_lead_where_full_verification_leads() -> None:
     made = asyncio.run(rolled_back(12))
     for last in range(BACK_TO + 1, len(made) + 1):
-        mark, carried = check_batch(RUN, made[BACK_TO - 3].after.mark, [one.record for one in made[BACK_TO - 2 : last]])
-        assert mark == made[last - 1].after.mark and carried == made[BACK_TO].before.voter_set.restarts
+        mark, carried = check_batch(
+            RUN, made[BACK_TO - 3].after.position, [one.record for one in made[BACK_TO - 2 : last]]
+        )
+        assert mark == made[last - 1].after.position and carried == made[BACK_TO].before.voter_set.restarts
     assert mark.rules.epoch == 1
 
 
@@ -254,7 +258,7 @@ def test_a_newcomer_shows_progress_and_goes_on_where_it_was_stopped() -> None:
         crowd.network.limit_link(donor, 4 * len(chain()[0].record))
         with pytest.raises(TimeoutError):
             await asyncio.wait_for(crowd.catch_up([donor]), 30)
-        kept = StoredChain(RUN, crowd.store).mark.round
+        kept = StoredChain(RUN, crowd.store).position.round
         assert kept > ROUNDS / 4
         assert any(isinstance(note, events.Note) and f"of {ROUNDS}" in note.text for note in crowd.seen)
         caught = await crowd.catch_up([donor])
@@ -281,14 +285,18 @@ def test_a_client_leaves_a_lost_chain_but_no_record_up_to_its_floor(floor: int, 
         other, crowd, stored = await rolled_back(10), crowd_of(chain()), StoredChain(RUN, Counting(chain()))
         answers = await survey(crowd.caller(), [await crowd.add(50), await crowd.add(51, chain=other)])
         await ChainClient(stored).sync(crowd.caller(), answers.statuses, floor)
-        assert stored.mark == StoredChain(RUN, stored.store).mark == (other if is_left else chain())[-1].after.mark
+        assert (
+            stored.position
+            == StoredChain(RUN, stored.store).position
+            == (other if is_left else chain())[-1].after.position
+        )
 
     run_virtual(main())
 
 
 def test_a_fork_is_not_taken_if_the_chain_has_moved_meanwhile() -> None:
     stored = StoredChain(RUN, Counting(chain()[:2]))
-    compared = stored.mark
+    compared = stored.position
     asyncio.run(stored.advance(chain()[2].record))
     assert not asyncio.run(stored.exchange(stored.start, compared, ())) and stored.record(3) == chain()[2].record
 
@@ -307,21 +315,21 @@ def test_a_second_visit_fetches_only_new_records_and_follows_a_rollback() -> Non
     async def main() -> None:
         other, crowd, store = await rolled_back(10), crowd_of(chain()), Counting()
         behind, ahead = await crowd.add(50, chain=chain()[:-3]), await crowd.add(51)
-        assert (await visit(crowd, store, behind)).end == chain()[-4].after.mark
+        assert (await visit(crowd, store, behind)).end == chain()[-4].after.position
         frames, store.reads = Counter[PeerId](), 0
         crowd.network.on_send = lambda source, target: frames.update([source])
         taking = await visit(crowd, store, ahead)
-        assert taking.end == chain()[-1].after.mark and frames[ahead] < 10 and store.reads < 40
+        assert taking.end == chain()[-1].after.position and frames[ahead] < 10 and store.reads < 40
         assert taking.record(7) == chain()[6].record and taking.decided(7).digest == chain()[6].digest
         taking = await visit(crowd, store, behind)
         assert taking.end.round == ROUNDS - 3 and taking.record(ROUNDS) is None, "no donor stands on later ones"
         restarted = await crowd.add(52, chain=other)
         for donors in ((ahead, restarted), (ahead,)):
-            assert (await visit(crowd, store, *donors)).end == other[-1].after.mark
+            assert (await visit(crowd, store, *donors)).end == other[-1].after.position
         await store.save_record(5, b"damaged")
         with pytest.raises(StateError, match="round 5 was damaged"):
             (await visit(crowd, store, restarted)).position(5)
-        assert (await visit(crowd, store, restarted)).position(5) == other[4].after.mark
+        assert (await visit(crowd, store, restarted)).position(5) == other[4].after.position
 
     run_virtual(main())
 

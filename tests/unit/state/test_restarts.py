@@ -38,7 +38,7 @@ def document(mark: ChainPosition, *, term: int = 1, record: bytes | None = None,
 
 def after_restart(made: MadeRound, *, term: int = 1) -> MadeRound:
     """The next round, by the crew that the founders named."""
-    mark = made.after.mark.restarted(RUN, (document(made.after.mark, term=term),))
+    mark = made.after.position.restarted(RUN, (document(made.after.position, term=term),))
     head = replace(made.after, voter_set=mark.voter_set)
     return asyncio.run(make_round(RUN, head, FLEET, seed=9))
 
@@ -48,7 +48,7 @@ def carrying(made: MadeRound, *documents: bytes) -> bytes:
     return wire.encode(msgspec.structs.replace(record, restarts=documents))
 
 
-MARK = CHAIN[-1].after.mark
+MARK = CHAIN[-1].after.position
 NEXT = after_restart(CHAIN[-1])
 INSTEAD = after_restart(CHAIN[0])
 
@@ -58,7 +58,7 @@ def test_a_record_carries_its_restart_and_needs_it() -> None:
     after = ChainPosition.after(RUN, decided)
     assert (after.voter_set.term, after.voter_set.peers) == (1, {one.peer_id for one in FLEET})
     assert after.voter_set.restarts == () and after.voter_set.replaced is None
-    for documents in ((), (document(MARK, term=2),), (document(CHAIN[0].after.mark),)):
+    for documents in ((), (document(MARK, term=2),), (document(CHAIN[0].after.position),)):
         with pytest.raises(ProtocolError):
             MARK.verify(RUN, carrying(NEXT, *documents))
 
@@ -89,7 +89,7 @@ def test_a_witness_follows_founders_back_and_keeps_the_chain_on_disk() -> None:
         chain = StoredChain(RUN, store)
         for made in CHAIN:
             await chain.advance(made.record)
-        first = CHAIN[0].after.mark
+        first = CHAIN[0].after.position
         back_to: list[ChainPosition] = []
 
         async def going_back(mark: ChainPosition) -> None:
@@ -97,16 +97,16 @@ def test_a_witness_follows_founders_back_and_keeps_the_chain_on_disk() -> None:
             back_to.append(mark)
 
         await chain.restart((document(first),), going_back)
-        assert (chain.mark.round, chain.mark.voter_set.term) == (1, 1)
+        assert (chain.position.round, chain.position.voter_set.term) == (1, 1)
         assert store.load_record(2) is None
         await chain.restart((document(first),), going_back)  # known already
         assert back_to == [first.restarted(RUN, (document(first),))]
         with pytest.raises(ProtocolError, match="a second restart of term 1"):
             await chain.restart((document(ChainPosition.genesis(RUN)),), going_back)
-        assert StoredChain(RUN, store).mark == chain.mark, "also after a crash"
+        assert StoredChain(RUN, store).position == chain.position, "also after a crash"
         await chain.advance(INSTEAD.record)
-        assert chain.mark.round == 2 and StoredChain(RUN, store).mark == chain.mark
-        assert stored_position(RUN, store.load_record, 2) == chain.mark
+        assert chain.position.round == 2 and StoredChain(RUN, store).position == chain.position
+        assert stored_position(RUN, store.load_record, 2) == chain.position
         assert stored_position(RUN, store.load_record, 3) is None
 
     asyncio.run(main())

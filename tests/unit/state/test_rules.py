@@ -99,10 +99,12 @@ def test_records_bring_their_documents_and_a_chain_verifies_from_the_charter_alo
     assert [one.value.epoch for one in made] == [0, 1, 1] and [one.value.amended_in for one in made] == [0, 0, 2]
     mark = last_position(RUN, store.load_record)
     assert (mark.round, mark.rules.epoch, mark.rules.since) == (3, 1, 2)
-    assert [stored_position(RUN, store.load_record, number) for number in (1, 2, 3)] == [one.after.mark for one in made]
+    assert [stored_position(RUN, store.load_record, number) for number in (1, 2, 3)] == [
+        one.after.position for one in made
+    ]
     found = Archive(RUN, store).committed(3)
     assert found is not None and found.roster.peers == made[2].roster.peers
-    start = made[0].after.mark
+    start = made[0].after.position
     for changes, cause in (
         ({"documents": ()}, "it follows rules of epoch 0"),
         ({"epoch": 0}, "of epoch 0"),
@@ -129,7 +131,7 @@ def test_the_vote_of_a_peer_whose_passport_is_withdrawn_makes_no_quorum() -> Non
         vote = vote_for(RUN, 2, second.ballot, value_digest(encoded))
         return wire.encode(Record(encoded, tuple(wire.seal(FLEET[number], vote) for number in numbers)))
 
-    mark = first.after.mark
+    mark = first.after.position
     assert mark.verify(RUN, voted_by(0, 1)).rules == second.after.rules
     assert mark.verify(RUN, voted_by(0, 1, 2)).rules == second.after.rules
     for revoked_and_one_more in ((0, 2), (1, 2)):

@@ -42,9 +42,9 @@ class Table:
     """The joins of the round after `mark`. Peer 0 is the member's; four of five volunteers are behind NAT."""
 
     def __init__(self, peers: int, mark: ChainPosition | None = None, run: Run = RUN) -> None:
-        self.run, self.mark = run, mark or ChainPosition.genesis(run)
+        self.run, self.position = run, mark or ChainPosition.genesis(run)
         self.keys = {peer_identity(number).peer_id: peer_identity(number) for number in range(peers)}
-        self.ballot = self.mark.voter_set.ballot(run.id, self.mark.round + 1, 1)
+        self.ballot = self.position.voter_set.ballot(run.id, self.position.round + 1, 1)
         self.joins = [self.join(number) for number in range(peers)]
 
     def join(self, number: int, **changes: object):
@@ -52,9 +52,9 @@ class Table:
         own = passports.encode(passports.volunteer(key, run.charter, "DE", CREATED_S + 10**7, CREATED_S))
         join = wire.Join(
             run_id=run.id,
-            round=self.mark.round + 1,
+            round=self.position.round + 1,
             ballot=self.ballot,
-            base_digest=self.mark.state_digest,
+            base_digest=self.position.state_digest,
             passport=own if number else passport_of(run, key),
             contributes=True,
             dialable=number % 5 == 0,
@@ -72,38 +72,38 @@ class Table:
 
     @property
     def listed(self) -> wire.Roster:
-        return build_roster(self.run, self.mark.voter_set, self.mark.round + 1, self.ballot, self.joins)
+        return build_roster(self.run, self.position.voter_set, self.position.round + 1, self.ballot, self.joins)
 
     def read(self, listed: wire.Roster):
-        return read_roster(wire.seal(self.keys[self.ballot.leader], listed), self.run, self.mark.state_digest)
+        return read_roster(wire.seal(self.keys[self.ballot.leader], listed), self.run, self.position.state_digest)
 
     def value(self, listed: wire.Roster) -> Value:
         """Its chunks have ten different sets of contributors."""
-        roster, draw = self.read(listed), random.Random(self.mark.round)
+        roster, draw = self.read(listed), random.Random(self.position.round)
         participants = range(len(roster.participants))
         bitmaps = tuple(roster.bitmap(set(participants) - {chunk % 10 or -1}) for chunk in range(240))
         return Value(
             run_id=self.run.id,
             epoch=0,
-            round=self.mark.round + 1,
-            previous=self.mark.digest,
-            base_digest=self.mark.state_digest,
+            round=self.position.round + 1,
+            previous=self.position.digest,
+            base_digest=self.position.state_digest,
             roster=wire.seal(self.keys[self.ballot.leader], listed),
             weights=(),
             chunk_digests=tuple(draw.randbytes(32) for _ in bitmaps),
             contributors=bitmaps,
             state_digest=draw.randbytes(32),
-            service=service_after(self.mark.voter_set.service, roster, bitmaps),
+            service=service_after(self.position.voter_set.service, roster, bitmaps),
         )
 
     def record(self, listed: wire.Roster | None = None) -> bytes:
-        data, voters = pack_value(self.value(listed or self.listed)), self.mark.voter_set
-        vote = wire.Vote(self.run.id, self.mark.round + 1, self.ballot, value_digest(data))
+        data, voters = pack_value(self.value(listed or self.listed)), self.position.voter_set
+        vote = wire.Vote(self.run.id, self.position.round + 1, self.ballot, value_digest(data))
         quorum = voters.first_quorum(sorted(voters.peers))
         return wire.encode(Record(data, tuple(wire.seal(self.keys[peer], vote) for peer in quorum)))
 
     def committed(self) -> ChainPosition:
-        return ChainPosition.after(self.run, self.mark.verify(self.run, self.record()))
+        return ChainPosition.after(self.run, self.position.verify(self.run, self.record()))
 
 
 @pytest.mark.parametrize(("peers", "most_bytes"), [(50, 17_000), pytest.param(1000, 85_000, marks=LONG)])
@@ -111,7 +111,7 @@ def test_a_record_of_240_chunks_is_short(peers: int, most_bytes: int) -> None:
     table = Table(peers, Table(peers).committed())
     record = table.record()
     assert len(record) < most_bytes
-    assert len(table.mark.verify(RUN, record).roster.participants) == peers
+    assert len(table.position.verify(RUN, record).roster.participants) == peers
 
 
 def test_a_short_seat_says_what_the_join_said() -> None:
@@ -142,7 +142,7 @@ def test_a_value_in_short_forms_reads_like_the_value_and_its_tokens_count() -> N
 def test_short_forms_that_do_not_fit_are_refused(forms: dict[str, object]) -> None:
     table = Table(12)
     with pytest.raises(ProtocolError, match="a value with"):
-        table.mark.read(RUN, wire.with_fields(pack_value(table.value(table.listed)), **forms))
+        table.position.read(RUN, wire.with_fields(pack_value(table.value(table.listed)), **forms))
 
 
 def test_members_and_statements_of_privacy_keep_their_signatures() -> None:
@@ -161,8 +161,8 @@ def test_a_voter_of_this_round_or_the_next_cannot_have_a_short_seat() -> None:
             short = listed.short_seats + pack_entries([read_join(sealed, RUN)[1]])
             lie = msgspec.structs.replace(listed, joins=tuple(set(listed.joins) - {sealed}), short_seats=short)
             with pytest.raises(ProtocolError, match="lacks the signed join of a voter"):
-                table.mark.verify(RUN, table.record(lie))
-    assert len(second.mark.voter_set.passports) == 3
+                table.position.verify(RUN, table.record(lie))
+    assert len(second.position.voter_set.passports) == 3
 
 
 def test_a_peer_has_one_seat_and_a_banned_one_none() -> None:
@@ -223,7 +223,7 @@ def test_a_donor_can_add_nothing_to_a_record(added: str) -> None:
         term = int(added == "a vote of a later term")
         more = wire.seal(author, msgspec.structs.replace(vote, ballot=wire.Ballot(1, author.peer_id, term)))
         bad = wire.encode(Record(record.value, (*record.votes, more)))
-    assert check_batch(RUN, table.mark, [good, after])[0].round == 3
+    assert check_batch(RUN, table.position, [good, after])[0].round == 3
     for batch in ([bad], [bad, after]):
         with pytest.raises(ProtocolError, match="a record"):
-            check_batch(RUN, table.mark, batch)
+            check_batch(RUN, table.position, batch)

@@ -56,7 +56,7 @@ def test_from_a_state_folder_to_a_document_that_peers_take(place: Path) -> None:
     assert "has 0" in tapestry("verify", out, *charter, code=1)
     assert "1 valid" in tapestry("sign", out, *charter, "--identity", place / "founder.key")
     assert json.loads(tapestry("verify", out, *charter, "--json"))["peers"] == list(SURVIVORS[1::2])
-    mark: ChainPosition = CHAIN[-1].after.mark
+    mark: ChainPosition = CHAIN[-1].after.position
     assert mark.restarted(RUN, (out.read_bytes(),)).voter_set.vote_weights.total == 2
 
 

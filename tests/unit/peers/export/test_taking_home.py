@@ -51,7 +51,7 @@ def test_recent_rounds_come_bit_for_bit_and_lost_ones_are_named() -> None:
         for wanted in (None, 20, 19, 18):
             taken = await take(sim, taking, wanted)
             head = await resume(sim.run_info, sim.peers[0].store, print, until=wanted or 21)
-            assert head is not None and head.round == taken.mark.round and not taken.doubt
+            assert head is not None and head.round == taken.position.round and not taken.doubt
             assert np.array_equal(taken.base_N[:], head.base_N[:])
         assert "speaks of round 30" in (await take(sim, taking, None, 30)).doubt
         for wanted, cause in ((2, "--archive"), (22, "are at round 21")):
@@ -79,7 +79,7 @@ def test_rounds_that_founders_took_back_do_not_count() -> None:
         restart = restarts.Restart(run_id=sim.run_info.id, term=1, round=1, record=record, peers=peers)
         signed = restarts.sign_restart(restarts.SignedRestart(restart=restart), sim.charter, MEMBER_KEYS[0])
         await sim.peers[2].store.save_restarts(encode_restarts([restarts.encode(signed)]))
-        assert (await take(sim, visitor(sim), None)).mark.round == 1
+        assert (await take(sim, visitor(sim), None)).position.round == 1
         await sim.finish()
 
     run_virtual(main())
@@ -94,7 +94,7 @@ def test_the_better_of_two_chains_counts() -> None:
         await sim.until_round(5)
         alone = await take(sim, taking, None)
         sim.network.heal()
-        assert alone.mark.digest != (await take(sim, taking, None)).mark.digest == sim.decided(1, 5).digest
+        assert alone.position.digest != (await take(sim, taking, None)).position.digest == sim.decided(1, 5).digest
         await sim.finish()
 
     run_virtual(main())
@@ -125,7 +125,7 @@ def test_a_peer_that_the_run_began_without_does_not_pass_round_0_off_as_the_newe
         assert np.array_equal((await taking.take(0)).base_N[:], sim.base_zero())
         await taking.look([late.id], 0, announced=[peer_identity(1).peer_id])
         taken = await taking.take(None)
-        assert (taken.mark.round, taken.doubt) == (0, ""), "no round can have been committed without both"
+        assert (taken.position.round, taken.doubt) == (0, ""), "no round can have been committed without both"
         await sim.finish()
 
     run_virtual(main())
@@ -141,8 +141,8 @@ def test_the_round_of_a_peer_that_was_off_comes_with_a_warning() -> None:
         taking = visitor(sim)
         await taking.look([late.id], 0)
         stale = await taking.take(None)
-        assert stale.mark.round == sim.committed(0) < 5
-        assert f"round {stale.mark.round} may not be the newest" in stale.doubt and "final-model" in stale.doubt
+        assert stale.position.round == sim.committed(0) < 5
+        assert f"round {stale.position.round} may not be the newest" in stale.doubt and "final-model" in stale.doubt
         await sim.finish()
 
     run_virtual(main())
