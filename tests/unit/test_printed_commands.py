@@ -26,12 +26,32 @@ COMMAND = re.compile(
     r"|(?:^|\}|\b(?:give|take|add|with|in)) --[a-z0-9-]+[ =]\{[^}]*\}"  # an option that is advised or appended
 )
 PLAIN = {
-    *("invite", "at.invite", "encode(decode_any(options.invite))", "draft.py:text", "members.py:text"),
-    *("me", "found.peer_id", "''.join(peers)", "run.id", "posted", "shown.fields['proposal']", "uuids"),
+    *("invite", "visit.invite", "encode(decode_any(options.invite))", "draft.py:text", "members.py:invitation"),
+    *("peer_id", "findings.peer_id", "''.join(peers)", "run.id", "short_id", "preview.fields['proposal']", "uuids"),
     *("code", "codeor'COUNTRY'", "dataset.residency", "codec", "alike", "running_version()"),
-    *("rate", "safe", "most", "context", "port", "rounds", "seeds", "good_round", "1", "jump.before", "os.getuid()"),
-    *("min(hard,65536)", "setup.peers", "setup.outer.lr", "day.MAX_DOWNLOADING", "recipe.CPU_TFLOPS", "_LARGE"),
-    *("_INDEX", "'--dataFOLDER'*(notfigures.has_text)", "output.py:command", "pausing.py:word"),
+    *(
+        "rate",
+        "safe_rate",
+        "most",
+        "context",
+        "port",
+        "rounds",
+        "seeds",
+        "good_round",
+        "1",
+        "jump.before",
+        "os.getuid()",
+    ),
+    *(
+        "min(hard,65536)",
+        "setup.peers",
+        "setup.outer.lr",
+        "day.MAX_DOWNLOADING",
+        "hyperparameters.CPU_TFLOPS",
+        "_LARGE",
+    ),
+    *("_INDEX", "'--dataFOLDER'*(notfigures.has_text)", "output.py:command", "pausing.py:name"),
+    *("app.py:name", "app.py:purpose", "max_tflops"),
     *("run.py:part", "run.py:named", "setting.py:*words"),
 }
 """Expressions that are numbers, ids, invites or our own words. A vague one is listed with its file."""

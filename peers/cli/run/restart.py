@@ -106,16 +106,16 @@ async def open_rollback(visit: Visit) -> "Rollback":
     """Fetch what a rollback needs to know about the run."""
     from swarm.observer.rollback import Rollback
 
-    rollback = Rollback(visit.entrance, visit.report)
-    await rollback.look()
-    return rollback
+    client = Rollback(visit.entrance, visit.report)
+    await client.look()
+    return client
 
 
 async def _list_restorable(visit: Visit) -> Outcome:
-    rollback = await open_rollback(visit)
-    head = rollback.head
-    states = await rollback.states()
-    figures_by_round = rollback.figures([state.round for state in states])
+    client = await open_rollback(visit)
+    head = client.head
+    states = await client.states()
+    figures_by_round = client.figures([state.round for state in states])
     rows = [asdict(state) | asdict(figures_by_round[state.round]) for state in states]
     fields: dict[str, object] = {"run_id": visit.entrance.run.id, "head": head, "restorable": rows}
     if not states:
@@ -137,18 +137,18 @@ async def _go_back(wanted_round: int, visit: Visit, *, or_earlier: bool, keep_ra
     """Sign a rollback to the wanted round, and deliver it if no other founder has to sign."""
     from swarm.observer.rollback import GoneError
 
-    rollback = await open_rollback(visit)
+    client = await open_rollback(visit)
     outcome = Outcome()
     # Rounds continue meanwhile and peers thin out their checkpoints, so the planned state may be gone on delivery.
     for attempts_left in reversed(range(_ROLLBACK_ATTEMPTS)):
-        restart = await rollback.plan(wanted_round, or_earlier=or_earlier)
+        restart = await client.plan(wanted_round, or_earlier=or_earlier)
 
         # The rate comes first: otherwise the first round after the rollback would do the damage again.
         if not keep_rate:
-            earlier_rate = rollback.rate_in(restart.round)
-            if earlier_rate < rollback.rate:
+            earlier_rate = client.rate_in(restart.round)
+            if earlier_rate < client.rate:
                 epoch = await _lower_rate(visit, earlier_rate, outcome)
-                await rollback.look()
+                await client.look()
                 restart = replace(restart, epoch=max(restart.epoch, epoch))
 
         signed = await sign_or_propose(visit, [SignedRestart(restart=restart)], visit.entrance.run.rules)
@@ -158,7 +158,7 @@ async def _go_back(wanted_round: int, visit: Visit, *, or_earlier: bool, keep_ra
             return outcome
 
         try:
-            delivered = await deliver_rollback(rollback, *signed)
+            delivered = await deliver_rollback(client, *signed)
         except TapestryError as error:
             if attempts_left and isinstance(error, GoneError):
                 continue
@@ -192,13 +192,13 @@ async def _lower_rate(visit: Visit, rate: float, outcome: Outcome) -> int:
     return amendment.amendment.epoch
 
 
-async def deliver_rollback(rollback: "Rollback", document: bytes) -> Outcome:
+async def deliver_rollback(client: "Rollback", document: bytes) -> Outcome:
     """Deliver a fully signed rollback, wait for the first round after it, and report what was given up."""
     restart = restarts.decode(document).restart
-    old_head = rollback.head
-    committed = await rollback.deliver(document)
+    old_head = client.head
+    committed = await client.deliver(document)
 
-    figures = rollback.figures([restart.round, old_head])
+    figures = client.figures([restart.round, old_head])
     lost_rounds = old_head - restart.round
     lost_tokens = figures[old_head].tokens - figures[restart.round].tokens
     lost = f"{format_count(lost_rounds, 'round')} with {format_count(lost_tokens, 'token')}"
@@ -207,12 +207,12 @@ async def deliver_rollback(rollback: "Rollback", document: bytes) -> Outcome:
         f"given up: {lost}, and any after round {old_head}",
         "peers that are away follow when they return; bans and other amendments stay in force",
     ]
-    if rollback.is_finishing:
+    if client.is_finishing:
         lines.append(
             "so does the finish: the run goes to its end again, unless you type `tapestry run finish --cancel`"
         )
-    lines += _rate_warnings(rollback, restart.round)
-    lost_witnesses = sorted(rollback.witnesses.difference(restart.witnesses, restart.peers))
+    lines += _rate_warnings(client, restart.round)
+    lost_witnesses = sorted(client.witnesses.difference(restart.witnesses, restart.peers))
     if lost_witnesses:
         lines.append(f"witnesses that did not answer, and vote no more: {', '.join(lost_witnesses)}")
 
@@ -222,20 +222,20 @@ async def deliver_rollback(rollback: "Rollback", document: bytes) -> Outcome:
         "committed": committed,
         "lost_rounds": lost_rounds,
         "lost_tokens": lost_tokens,
-        "inner_lr": rollback.rate,
+        "inner_lr": client.rate,
     }
     return Outcome(fields, lines)
 
 
-def _rate_warnings(rollback: "Rollback", round_number: int) -> list[str]:
+def _rate_warnings(client: "Rollback", round_number: int) -> list[str]:
     """Return a warning if the learning rate is higher than it was in the restored round, or at the run's start."""
     remedy = "`tapestry run set INVITE --identity KEY --inner-lr X` lowers it"
-    rate = rollback.rate
-    rate_then = rollback.rate_in(round_number)
+    rate = client.rate
+    rate_then = client.rate_in(round_number)
     if rate > rate_then:
         return [f"warning: the raised learning rate of {rate:g} stays, and that round had {rate_then:g}: {remedy}"]
 
-    first_rate = rollback.rate_in(0)
+    first_rate = client.rate_in(0)
     if rate > first_rate:  # A raise may have come shortly before its damage showed.
         return [f"the learning rate had risen from {first_rate:g} to {rate:g} before that round: {remedy}"]
     return []

@@ -34,7 +34,7 @@ def test_only_the_first_voter_of_a_clocked_run_is_a_peer(start: StartingNode) ->
 def test_a_small_server_falls_back_only_before_it_has_voted(
     start: StartingNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(role, "room_here", lambda *_: Resources(memory_bytes=50 * 10**6))
+    monkeypatch.setattr(role, "measure_resources", lambda *_: Resources(memory_bytes=50 * 10**6))
     said: list[str] = []
     assert not is_auxiliary(start, said.append)
     assert "MB of free memory, and this machine has 50" in said[0] and "--no-trainer" in said[0]

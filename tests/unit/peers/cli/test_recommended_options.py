@@ -39,9 +39,9 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
         "dashboard",
     ),  # the page explains its line of `tapestry join`
     "peers.tools.page.publishing.invite_of": ("watch", "dashboard"),  # they give no invite, and drop its warning
-    "peers.tools.exit.write.guide": ("exit write",),  # the end of a `tapestry peer` line in the bundle's guide
+    "peers.tools.exit.write._format_guide": ("exit write",),  # the end of a `tapestry peer` line in the bundle's guide
     # `bench device` reports on that option of a peer, and the others never ask for 8 bits.
-    "peers.training.inner_optimizer._adamw_of_8_bits": (
+    "peers.training.inner_optimizer._adamw_8bit": (
         "demo",
         "bench train",
         "bench device",
@@ -69,6 +69,7 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     ),  # they replace voters that answer
     "peers.cli.run.set_.amend_charter": ("run rollback",),  # it changes only the rate
     "peers.cli.run.set_.with_corpus": ("run rollback",),
+    "peers.cli.run.set_._mix_in": ("run rollback",),
     "swarm.observer.rollback.Rollback": ("run sign",),  # it only delivers
     # At a run's end they print these errors as those of a `tapestry export` line, and write no GGUF.
     "peers.tools.export.write.Export": _PEERS,
@@ -97,6 +98,7 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     # A bootstrap node runs a peer's code, with its papers at hand and without a trainer.
     "peers.running.messages._describe_skipped_steps": ("bootstrap", "demo", "status"),
     "peers.running.messages._describe_checkpoint_budget": ("bootstrap", "demo", "status"),
+    "peers.running.messages.describe_event": ("bootstrap", "demo", "status"),
     "swarm.corpora.supply.ShardSupply": ("bootstrap",),
     "swarm.node.lifecycle.credentials.Credentials": ("bootstrap",),
     "swarm.node.lifecycle.credentials._only_jurisdiction": ("bootstrap",),

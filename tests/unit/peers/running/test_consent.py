@@ -84,7 +84,7 @@ def pc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Any:
         "supervisor.Peer.run": run,
         "run.stop_on_signals": lambda stop: None,
         "configs.find": lambda *_: seen.card,
-        "configs.room_here": room,
+        "configs.measure_resources": room,
         "configs.choose_level": lambda _, ranks, *__, **___: replace(HIGHEST, ranks=ranks),
         "screen.Screen": screen,
     }.items():

@@ -82,7 +82,7 @@ def test_an_auxiliary_peer_takes_no_data(machine: Any) -> None:
 
 
 def test_anyway_starts_a_machine_that_is_too_small(machine: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("peers.running.configs.room_here", lambda *_: Resources(memory_bytes=1000))
+    monkeypatch.setattr("peers.running.configs.measure_resources", lambda *_: Resources(memory_bytes=1000))
     refused = machine.type(INVITE)
     assert refused.exit_code == 1 and "--anyway" in refused.stderr
     started = machine.type(f"{INVITE} --anyway --trainer 'python train.py'")
