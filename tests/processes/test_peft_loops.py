@@ -99,7 +99,7 @@ def test_a_loop_in_its_own_process_ends_with_the_shared_adapter(run: Run, kind: 
 def test_a_peer_shows_why_its_script_s_adapter_is_refused(run: Run, tmp_path: Path) -> None:
     script = tmp_path / "script" / "other_rank.py"
     script.parent.mkdir()
-    other = '__import__("dataclasses").replace(lora_config(run), r=8)'
-    script.write_text(EXAMPLE.read_text().replace("lora_config(run)", other))
+    other = '__import__("dataclasses").replace(swarm.lora_config(run), r=8)'
+    script.write_text(EXAMPLE.read_text().replace("swarm.lora_config(run)", other))
     peer = run.peer("state", "--trainer", f"python {script} --text {run.text}")
     assert peer.end() == 1 and "has rank 8, and the charter 4: set r=4" in " ".join(peer.stderr.split())
