@@ -1,16 +1,16 @@
-"""Plays each row: a lab, a peer on each of its hosts, inner steps to warm up, then the counted ones.
+"""Measures each row of `tapestry bench overlap`, with real peers and stand-in trainers on a shaped network.
 
-The engines run by themselves, and the bench only hears of their commits. Figures are means over peers and rounds, taken
-from one commit to another:
+The engines run by themselves, and the benchmark only observes their commits. After a warm-up, it computes these means
+over peers and rounds:
 
-- `compute_share`: share of the time that the stand-in trainer was inside a step.
-- `steps_per_round`: steps made in a round, from the time inside steps; `planned_steps` is the charter's number.
-- `round_s`: from a peer's update to its new base.
-- `counted_share`: parts that the committed rounds counted, as a share of chunks times peers.
-- `cpu_wait_share`: share of the time that the trainer had a hand-over or a new base to work on, and no processor. A
-  peer with a machine of its own computes for most of that time, too.
-- `cpu_share`: share of this machine's processor time that the peers and the lab took.
-- `busy_share`: the same for all programs. Well above `cpu_share`, others were at work, and the figures are too low.
+- `compute_share`: the share of time that the stand-in trainer was inside a step.
+- `steps_per_round`: the steps made in a round. `planned_steps` is the number in the charter.
+- `round_s`: the time from a peer's update to its new base.
+- `counted_share`: the parts that the committed rounds included, as a share of chunks times peers.
+- `cpu_wait_share`: the share of time in which the trainer had an update or a base to copy, but no processor. A peer
+  with a machine of its own would compute for most of that time too.
+- `cpu_share`: the share of this machine's processor time that the peers and the network emulation used.
+- `busy_share`: the same for all programs. If it is well above `cpu_share`, others were running and lowered the figures.
 """
 
 import os
@@ -34,25 +34,25 @@ from swarm.errors import UsageError
 PEERS = 4
 _WORKER = "benchmarks.overlap.worker:OverlapWorker"
 _PEER_BYTES = 40 * PARAMETERS + 500_000_000
-"""Its vectors, and an idle peer."""
-_ROUND_FLOOR_S, _ROUND_TIMES_STEPS = 180.0, 10
-"""How long a round may take before the bench gives up."""
+"""The memory of one peer: its vectors, and what an idle peer needs."""
+_MIN_TIMEOUT_S = 180.0
+_TIMEOUT_FACTOR = 10
+"""The benchmark gives up if a round takes this many times as long as its inner steps."""
 _PROGRESS = (
     "computing {0.compute_share:.1%} of the time, {0.round_s:.1f} s from update to base, "
     "{0.cpu_wait_share:.1%} waiting for a CPU"
 )
-_NEARLY = 0.9
-"""Share of the wanted steps that is enough, since rounds do not end with an exact step."""
+_ENOUGH_STEPS_SHARE = 0.9
+"""This share of the target steps suffices, since rounds do not end at an exact step."""
 
 
 class Measured(msgspec.Struct, frozen=True, kw_only=True):
-    """The module's docstring defines each field."""
+    """The figures of one row. The module's docstring defines each."""
 
     round_s: float
     compute_share: float
     steps_per_round: float
     planned_steps: int
-    """Inner steps of a round, by the charter."""
     counted_share: float
     cpu_wait_share: float
     cpu_share: float
@@ -60,7 +60,7 @@ class Measured(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class FullSize(msgspec.Struct, frozen=True, kw_only=True):
-    """The run that a result stands for."""
+    """The full-size run that a result stands for."""
 
     parameters: int
     link_mbit_s: float
@@ -68,14 +68,14 @@ class FullSize(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Result(Measured, frozen=True, kw_only=True):
-    """One row as it was played; nothing is calculated back to full size."""
+    """The figures of one row, as measured on the scaled-down run."""
 
     name: str
     peers: int
     parameters: int
     link_mbit_s: float
     inner_s: float
-    """Seconds that the planned inner steps of a round take."""
+    """The time that the planned inner steps of a round take."""
     full_size: FullSize
 
 
@@ -86,26 +86,27 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Moment:
-    """The figures when a round is committed and every peer has seen it."""
+    """A snapshot of all counters, taken when every peer has committed a round."""
 
     commits: Sequence[CommitFigures]
     cpu_s: float
-    """Processor seconds of the peers and the lab, since they began."""
+    """The processor time that the peers and the network emulation have used so far."""
     machine: machine_load.Reading
 
     def steps(self, played: Played) -> int:
-        """Inner steps that every peer has made since it began."""
+        """Return the number of inner steps that the slowest peer has made so far."""
         return round(min(figures.computed_s for figures in self.commits) / played.step_s)
 
 
 def run(say: ProgressLog) -> Document:
-    """Measures each row.
+    """Measure all rows.
 
     Raises:
-        UsageError: the machine has not the memory.
-        BenchError: no network can be built here, or an engine failed.
+        UsageError: The machine has too little memory.
+        BenchError: The network cannot be built here, or an engine failed.
     """
-    needed_bytes, available_bytes = PEERS * _PEER_BYTES, available_memory_bytes()
+    needed_bytes = PEERS * _PEER_BYTES
+    available_bytes = available_memory_bytes()
     if needed_bytes > available_bytes:
         raise UsageError(
             f"{PEERS} peers with {PARAMETERS:,} parameters need about {needed_bytes / 1e9:.0f} GB of memory, and "
@@ -116,7 +117,7 @@ def run(say: ProgressLog) -> Document:
 
 
 def result(row: Row, measured: Measured) -> Result:
-    """A row with its figures."""
+    """Combine a row's settings with its figures."""
     played = row.played()
     return Result(
         name=row.name,
@@ -132,50 +133,55 @@ def result(row: Row, measured: Measured) -> Result:
 
 
 def measure(name: str, played: Played, *, phases: int, say: ProgressLog, count: int = PEERS) -> Measured:
-    """Builds the network, runs `count` engines in it, and leaves nothing behind.
+    """Build the network, run `count` engines in it for `phases` times their inner steps, and tear it all down.
 
     Raises:
-        BenchError: no network can be built here, or a worker failed.
+        BenchError: The network cannot be built here, or a worker failed.
     """
     topology = Topology(hosts=(Host(rate_bps=played.link_bps),) * count, round_trip_s=played.round_trip_s)
-    limit_s = max(_ROUND_FLOOR_S, _ROUND_TIMES_STEPS * played.inner_steps * played.step_s)
+    timeout_s = max(_MIN_TIMEOUT_S, _TIMEOUT_FACTOR * played.inner_steps * played.step_s)
     say(f"{name}: {count} peers, preparing")
-    plan = Plan(worker=_WORKER, sites=(Site(played=played),) * count, codec="", elements=1, timeout_s=limit_s)
+    plan = Plan(worker=_WORKER, sites=(Site(played=played),) * count, codec="", elements=1, timeout_s=timeout_s)
     with with_workers(topology, plan) as (lab, workers):
 
         def next_commit() -> Moment:
             commits = workers.ask("go")
             return Moment(commits=commits, cpu_s=lab.cpu_s() + workers.cpu_s(), machine=machine_load.read(process_s()))
 
-        moments = [next_commit()]
-        while moments[0].steps(played) < played.inner_steps:
-            moments = [next_commit()]
+        start = next_commit()
+        while start.steps(played) < played.inner_steps:
+            start = next_commit()
         say(f"{name}: warm")
-        wanted, made = phases * played.inner_steps, 0
-        while made < _NEARLY * wanted:
+
+        moments = [start]
+        target_steps = phases * played.inner_steps
+        steps = 0
+        while steps < _ENOUGH_STEPS_SHARE * target_steps:
             moments.append(next_commit())
-            made = moments[-1].steps(played) - moments[0].steps(played)
-            say(f"{name}: {made} of {wanted} steps: {_PROGRESS.format(between(moments[-2:], played))}")
+            steps = moments[-1].steps(played) - start.steps(played)
+            last_round = between(moments[-2:], played)
+            say(f"{name}: {steps} of {target_steps} steps: {_PROGRESS.format(last_round)}")
         workers.ask("close")
     return between(moments, played)
 
 
 def between(moments: Sequence[Moment], played: Played) -> Measured:
-    """Figures from the first to the last of these moments."""
-    began, ended = moments[0], moments[-1]
+    """Compute the figures for the time from the first to the last of these moments."""
+    began = moments[0]
+    ended = moments[-1]
     spans = list(zip(began.commits, ended.commits, strict=True))
-    counted = [figures for moment in moments[1:] for figures in moment.commits]
-    cpus_s = (ended.machine.at_s - began.machine.at_s) * (os.cpu_count() or 1)
+    commits = [figures for moment in moments[1:] for figures in moment.commits]
+    available_cpu_s = (ended.machine.at_s - began.machine.at_s) * (os.cpu_count() or 1)
     return Measured(
-        round_s=mean(figures.round_s for figures in counted),
+        round_s=mean(commit.round_s for commit in commits),
         compute_share=mean((last.computed_s - first.computed_s) / (last.at_s - first.at_s) for first, last in spans),
         cpu_wait_share=mean((last.waited_s - first.waited_s) / (last.at_s - first.at_s) for first, last in spans),
         steps_per_round=mean(
             (last.computed_s - first.computed_s) / played.step_s / (last.round - first.round) for first, last in spans
         ),
         planned_steps=ended.commits[0].planned_steps,
-        counted_share=sum(one.counted_parts for one in counted) / sum(one.parts for one in counted),
-        cpu_share=(ended.cpu_s - began.cpu_s) / cpus_s,
+        counted_share=sum(commit.counted_parts for commit in commits) / sum(commit.parts for commit in commits),
+        cpu_share=(ended.cpu_s - began.cpu_s) / available_cpu_s,
         busy_share=machine_load.busy_share(
             (began.machine, ended.machine), begin_s=began.machine.at_s, end_s=ended.machine.at_s
         ),
@@ -183,21 +189,21 @@ def between(moments: Sequence[Moment], played: Played) -> Measured:
 
 
 def table(results: Sequence[Result]) -> Table:
-    """One column per row of the bench. Fits 80 characters."""
+    """Build a table with one column for each result. It fits 80 characters."""
     rows = (
-        ("stands for", *(_run(one.full_size) for one in results)),
-        ("played", *(_run(one) for one in results)),
-        ("time computing", *(f"{one.compute_share:.1%}" for one in results)),
-        ("waiting for a CPU", *(f"{one.cpu_wait_share:.1%}" for one in results)),
-        ("inner steps a round", *(f"{one.steps_per_round:.1f} of {one.planned_steps}" for one in results)),
-        ("parts counted", *(f"{one.counted_share:.1%}" for one in results)),
-        ("update to new base", *(f"{one.round_s:.1f} s" for one in results)),
-        ("CPUs used by the peers", *(f"{one.cpu_share:.0%}" for one in results)),
-        ("CPUs in use", *(f"{one.busy_share:.0%}" for one in results)),
+        ("stands for", *(_describe_run(column.full_size) for column in results)),
+        ("played", *(_describe_run(column) for column in results)),
+        ("time computing", *(f"{column.compute_share:.1%}" for column in results)),
+        ("waiting for a CPU", *(f"{column.cpu_wait_share:.1%}" for column in results)),
+        ("inner steps a round", *(f"{column.steps_per_round:.1f} of {column.planned_steps}" for column in results)),
+        ("parts counted", *(f"{column.counted_share:.1%}" for column in results)),
+        ("update to new base", *(f"{column.round_s:.1f} s" for column in results)),
+        ("CPUs used by the peers", *(f"{column.cpu_share:.0%}" for column in results)),
+        ("CPUs in use", *(f"{column.busy_share:.0%}" for column in results)),
     )
-    header = ["", *(one.name for one in results)]
+    header = ["", *(column.name for column in results)]
     return report.table(header, rows, title=f"{PEERS} peers with stand-in trainers, all times a tenth")
 
 
-def _run(size: FullSize | Result) -> str:
+def _describe_run(size: FullSize | Result) -> str:
     return f"{size.parameters / 1e6:,.0f} M, {size.link_mbit_s:,.0f} Mbit/s\n{size.inner_s:.0f} s of steps"

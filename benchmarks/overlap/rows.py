@@ -1,22 +1,23 @@
-"""The runs that `tapestry bench overlap` stands for, and the smaller ones that it plays instead. Pure data.
+"""The full-size runs that `tapestry bench overlap` is about, and the scaled-down runs that it measures instead.
 
-A trainer's wait depends on two times only: that of the inner steps, and that of a round's bytes on a link. Both shrink
-to a tenth, so the trainer computes for the same share of the time as at full size:
+How long a trainer waits depends on only two times: that of its inner steps, and that of a round's bytes on its link.
+Both are scaled down to a tenth, so the trainer computes for the same share of the time as at full size:
 
-    played parameters = 50 M for every row          bytes shrink by  parameters / 50 M
-    played step       = step / 10                   times shrink by  10
-    played link       = link * 10 * 50 M / parameters
+    scaled parameters = 50 M for every row
+    scaled step time  = step time / 10
+    scaled link rate  = link rate * 10 * 50 M / parameters
 
-Checked by hand, with int8 (a byte a parameter), for 1 B parameters at 100 Mbit/s and 50 steps of 4 s:
+For example, with one byte a parameter, 1 B parameters at 100 Mbit/s, and 50 steps of 4 s:
 
-    at full size      50 * 4 s   = 200 s of steps;  8 * 1 Gbit  / 100 Mbit/s = 80 s for one vector
-    as it is played   50 * 0.4 s =  20 s of steps;  8 * 50 Mbit /  50 Mbit/s =  8 s for one vector
+    at full size   50 * 4 s   = 200 s of steps;  8 * 1 Gbit  / 100 Mbit/s = 80 s for one vector
+    scaled down    50 * 0.4 s =  20 s of steps;  8 * 50 Mbit /  50 Mbit/s =  8 s for one vector
 
-The round trip of 40 ms shrinks to 4 ms. Two things do not shrink in this way:
+The round trip of 40 ms becomes 4 ms. Two things do not scale in this way:
 
-- Messages, votes and deadlines take as long for any size, and so weigh ten times more here. So do the lab's queues.
-- Processors: the peers share those of this machine. A vector shrinks to a twentieth (1 B) or a 140th (7 B), the time
-  only to a tenth. So each peer needs half, or a fourteenth, of the processor time per second at full size.
+- Messages, votes, deadlines and the emulated routers' queues take the same time at any size, so they weigh ten times
+  more here.
+- The peers share this machine's processors. The vector shrinks to a twentieth (1 B) or a 140th (7 B), but the time only
+  to a tenth, so each peer needs half, or a fourteenth, of the processor time per second that it would at full size.
 """
 
 from dataclasses import dataclass
@@ -29,7 +30,7 @@ _MBIT = 1_000_000
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Played:
-    """The smaller run that is played: its model, its steps and its links."""
+    """A scaled-down run: its model, its steps and its links."""
 
     parameters: int
     step_s: float
@@ -48,16 +49,16 @@ class Row:
     step_s: float
     inner_steps: int = 50
     phases: int
-    """Counted phases of `inner_steps` each, after one phase to warm up."""
+    """How many times `inner_steps` are measured, after as many steps of warm-up as one phase has."""
 
     def played(self) -> Played:
-        """The same run with fewer parameters, in a tenth of the time."""
-        smaller = self.parameters / PARAMETERS
+        """Return the same run with fewer parameters, in a tenth of the time."""
+        size_factor = self.parameters / PARAMETERS
         return Played(
             parameters=PARAMETERS,
             step_s=self.step_s / FASTER,
             inner_steps=self.inner_steps,
-            link_bps=round(self.link_mbit_s * _MBIT * FASTER / smaller),
+            link_bps=round(self.link_mbit_s * _MBIT * FASTER / size_factor),
             round_trip_s=_ROUND_TRIP_S / FASTER,
         )
 

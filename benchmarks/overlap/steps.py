@@ -1,9 +1,9 @@
-"""The stand-in trainer's process: a loop whose steps only wait, with the real `SwarmOptimizer`.
+"""The stand-in trainer's process: a training loop with the real `SwarmOptimizer`, whose steps only sleep.
 
-The loop goes by the clock. If this machine's timer ends a step late, the next step is shorter, since no accelerator
-would have waited. The time inside `SwarmOptimizer.step`, where updates and bases are handed over, is no step.
+If this machine's timer ends a step late, the next step is shortened, since a real accelerator would not have lost that
+time. The time inside `SwarmOptimizer.step`, where updates and bases are handed over, does not count as computing.
 
-Run by `worker.py` as `python -m benchmarks.overlap.steps CONTROL_FD VECTORS_FD CLOCK_FD PARAMETERS STEP_S`.
+`worker.py` runs it as `python -m benchmarks.overlap.steps CONTROL_FD VECTORS_FD CLOCK_FD PARAMETERS STEP_S`.
 """
 
 import ctypes
@@ -22,58 +22,70 @@ from swarm.errors import NetworkError
 from swarm.node.training.link import TrainerEnd
 from swarm.node.training.shared_vectors import SharedVectors
 
-_MOVED = 1e-3
+_WEIGHT_CHANGE = 1e-3
 _NOISE_ELEMENTS = 2**20
 
 
 class StepClock(ctypes.Structure):
-    """A trainer's seconds by use, in memory that its node's process reads."""
+    """How a trainer has spent its time. It lives in shared memory, so that the node's process can read it."""
 
     _fields_ = (
-        ("finished_s", ctypes.c_double),  # inside finished steps
-        ("began_s", ctypes.c_double),  # when the current step began; 0 between two
-        ("waited_s", ctypes.c_double),  # with work and without a processor
+        ("finished_s", ctypes.c_double),  # the time inside finished steps
+        ("began_s", ctypes.c_double),  # when the current step began, or 0 between steps
+        ("waited_s", ctypes.c_double),  # the time with work but without a processor
     )
 
     def computed_s(self, step_s: float) -> float:
-        """Seconds inside steps until now, the current step included."""
-        finished_s, began_s = self.finished_s, self.began_s
-        return finished_s + (min(max(0.0, process_s() - began_s), step_s) if began_s else 0.0)
+        """Return the time spent inside steps until now, including the current step."""
+        finished_s = self.finished_s
+        began_s = self.began_s
+        if not began_s:
+            return finished_s
+        current_step_s = min(max(0.0, process_s() - began_s), step_s)
+        return finished_s + current_step_s
 
 
 def main() -> None:
-    """Entry point of the process; ends with the node."""
+    """Run the training loop until the node ends."""
     control_fd, vectors_fd, clock_fd, parameters = map(int, sys.argv[1:5])
     step_s = float(sys.argv[5])
     torch.set_num_threads(1)
-    end = TrainerEnd(socket.socket(fileno=control_fd))
-    charter = files.decode_toml(end.await_charter()).charter
-    model, clock = nn.Module(), StepClock.from_buffer(mmap.mmap(clock_fd, 0))
-    model.weight = weight_N = nn.Parameter(torch.zeros(parameters))
+    link = TrainerEnd(socket.socket(fileno=control_fd))
+    charter = files.decode_toml(link.await_charter()).charter
+    clock = StepClock.from_buffer(mmap.mmap(clock_fd, 0))
+
+    weight_N = nn.Parameter(torch.zeros(parameters))
+    model = nn.Module()
+    model.weight = weight_N
     inner = torch.optim.SGD(model.parameters(), lr=1.0)  # without gradients it leaves the weights alone
     vectors = SharedVectors(vectors_fd)
-    optimizer = SwarmOptimizer(model, inner, end, vectors, charter.training, charter.reduce.chunk_elements)
+    optimizer = SwarmOptimizer(model, inner, link, vectors, charter.training, charter.reduce.chunk_elements)
+
     began_s = process_s()
     while not optimizer.is_finished:
         clock.began_s = began_s
-        if optimizer.steps == 1:  # the weights change about as a round's steps would change them, all at once
-            noise_n = torch.randn(_NOISE_ELEMENTS) * _MOVED
+        if optimizer.steps == 1:
+            # Change the weights once a round, by about as much as all its steps would.
+            noise_n = torch.randn(_NOISE_ELEMENTS) * _WEIGHT_CHANGE
             for part_n in weight_N.detach().split(_NOISE_ELEMENTS):
                 part_n.add_(noise_n[: part_n.numel()])
         pause_s(max(0.0, began_s + step_s - process_s()))
         clock.began_s = 0.0
         clock.finished_s += step_s
-        ended_s, waited_s = process_s(), _without_processor_s()
+
+        ended_s = process_s()
+        waited_before_s = _without_processor_s()
         optimizer.step()
-        clock.waited_s += max(0.0, _without_processor_s() - waited_s)  # two clocks, apart by microseconds
+        # The difference comes from two clocks, so it can be negative by microseconds.
+        clock.waited_s += max(0.0, _without_processor_s() - waited_before_s)
         began_s += step_s + process_s() - ended_s
 
 
 def _without_processor_s() -> float:
-    """Seconds that this thread was ready to run and did not."""
+    """Return the total time for which this thread was ready to run, but had no processor."""
     return thread_busy_s() - thread_cpu_s()
 
 
 if __name__ == "__main__":
-    with suppress(NetworkError):  # the node is gone, and with it the bench
+    with suppress(NetworkError):  # the node has ended, and so has the benchmark
         main()

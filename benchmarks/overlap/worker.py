@@ -1,4 +1,4 @@
-"""One peer of `tapestry bench overlap`: a real engine with a stand-in trainer, which gets no vectors from the bench."""
+"""One peer of `tapestry bench overlap`: a real engine with a stand-in trainer in a process of its own."""
 
 import asyncio
 import ctypes
@@ -28,20 +28,19 @@ from swarm.node.training.shared_vectors import SharedVectors
 from swarm.storage.chunk_stores import ChunkStores
 from swarm.vector.flatten import schema_digest
 
-_Found = TypeVar("_Found")
+_Result = TypeVar("_Result")
 
 
 class OverlapWorker(Worker):
-    """The first call of `round` starts the engine, which then runs by itself. Each call returns the next commit's
-    figures. The mean of noise is not checked.
-    """
+    """A peer that runs by itself once `round` has been called. Each call returns the figures of the next commit."""
 
     _running: asyncio.Task[None] | None = None
 
     async def prepare(self, context: WorkerContext) -> None:
         assert context.site.played is not None
-        self._played, self._commits = context.site.played, asyncio.Queue[CommitFigures]()
-        self._setup = await connect_peers(context, lambda _, cards: _charter(self._played, cards))
+        self._played = context.site.played
+        self._commits = asyncio.Queue[CommitFigures]()
+        self._setup = await connect_peers(context, lambda _, introductions: _charter(self._played, introductions))
         self._link = await self._start_trainer()
         store = VolatileStore()
         store.chunks = ChunkStores(bases=self._link.shared.bases)
@@ -50,23 +49,26 @@ class OverlapWorker(Worker):
         await self._first_of(self._link.hello)
 
     async def _start_trainer(self) -> NodeEnd:
-        """Starts the process of `steps.py`, and returns the link that every trainer has."""
-        played, run = self._played, self._setup.run
-        ours, theirs = socket.socketpair()
-        vectors_fd, clock_fd = make_shared_fd(), make_shared_fd()
+        """Start the process of `steps.py`, and return the node's end of the link to it."""
+        run = self._setup.run
+        node_socket, trainer_socket = socket.socketpair()
+        vectors_fd = make_shared_fd()
+        clock_fd = make_shared_fd()
         os.ftruncate(clock_fd, ctypes.sizeof(steps.StepClock))
         shared = SharedVectors.lay_out(vectors_fd, run.fragments)
         self._clock = steps.StepClock.from_buffer(mmap.mmap(clock_fd, 0))
-        fds = (theirs.fileno(), vectors_fd, clock_fd)
-        self._trainer = subprocess.Popen(  # noqa: ASYNC220 - nothing else is on this loop yet
-            [sys.executable, "-P", "-m", steps.__name__, *map(str, (*fds, played.parameters, played.step_s))],
-            pass_fds=fds,
-        )
-        theirs.close()
+
+        fds = (trainer_socket.fileno(), vectors_fd, clock_fd)
+        arguments = [str(value) for value in (*fds, self._played.parameters, self._played.step_s)]
+        command = [sys.executable, "-P", "-m", steps.__name__, *arguments]
+        self._trainer = subprocess.Popen(command, pass_fds=fds)  # noqa: ASYNC220 - nothing else is on this loop yet
+        trainer_socket.close()
         os.close(vectors_fd)
         os.close(clock_fd)
+
         charter_toml = self._setup.charter_bytes.decode()
-        return await NodeEnd.open(ours.detach(), shared, charter_toml, run.charter.model.schema_digest, lambda _: None)
+        schema = run.charter.model.schema_digest
+        return await NodeEnd.open(node_socket.detach(), shared, charter_toml, schema, lambda _: None)
 
     async def round(self) -> CommitFigures:
         if self._running is None:
@@ -82,8 +84,8 @@ class OverlapWorker(Worker):
         await self._engine.leave()
         await self._setup.stack.aclose()
 
-    async def _first_of(self, wanted: "asyncio.Future[_Found]", *others: asyncio.Task[None]) -> _Found:
-        """Returns the result of `wanted`. Raises if the engine or its trainer ends before."""
+    async def _first_of(self, wanted: "asyncio.Future[_Result]", *others: asyncio.Task[None]) -> _Result:
+        """Wait for the result of `wanted`, but raise if the engine or its trainer ends first."""
         await asyncio.wait([wanted, self._listening, *others], return_when=asyncio.FIRST_COMPLETED)
         for task in (self._listening, *others):
             if task.done():
@@ -109,24 +111,26 @@ class OverlapWorker(Worker):
         )
 
 
-def _charter(played: Played, cards: list[Introduction]) -> Charter:
-    """As `tapestry charter new` writes it for these inner steps. Every peer is in genesis, with a member of its own."""
-    from peers.founding.charter import draft_charter  # needed by one peer only
+def _charter(played: Played, introductions: list[Introduction]) -> Charter:
+    """Draft the charter that `tapestry charter new` writes, with every peer as a first voter of its own member."""
+    from peers.founding.charter import draft_charter  # only one peer needs these slow imports
     from peers.founding.options import RunOptions
     from peers.founding.pacing import with_pacing
 
-    members = tuple(Member(name=f"member{rank}", key=PeerId(card.member)) for rank, card in enumerate(cards))
+    members = tuple(Member(name=f"member{rank}", key=PeerId(peer.member)) for rank, peer in enumerate(introductions))
+    peer_ids = tuple(PeerId(introduction.peer) for introduction in introductions)
     options = RunOptions(
         name="bench",
         regions=(Region(name="home", jurisdictions=("DE",)),),
         members=members,
         founders=(members[0].key,),
-        genesis=Genesis(peers=tuple(PeerId(card.peer) for card in cards), members=tuple(each.name for each in members)),
+        genesis=Genesis(peers=peer_ids, members=tuple(member.name for member in members)),
         config_json="{}",
         inner_steps=played.inner_steps,
         link_mbit=played.link_bps / 1e6,
         phase_seconds=played.step_s * played.inner_steps,
     )
-    charter, schema = draft_charter(options), schema_digest((("weight", (played.parameters,)),))
+    charter = draft_charter(options)
+    schema = schema_digest((("weight", (played.parameters,)),))
     model = msgspec.structs.replace(charter.model, parameters=played.parameters, schema_digest=schema)
     return with_pacing(msgspec.structs.replace(charter, model=model), options)
