@@ -138,14 +138,14 @@ async def connect_peers(
     transport = network.transport
     addresses = tuple(str(address) for address in await transport.addresses())
 
-    card = Introduction(
+    introduction = Introduction(
         peer=identity.peer_id,
         member=member.peer_id,
         jurisdiction=context.site.jurisdiction,
         addresses=addresses,
         is_late=is_late,
     )
-    texts = await context.exchange("card", msgspec.json.encode(card).decode())
+    texts = await context.exchange("card", msgspec.json.encode(introduction).decode())
     cards = [msgspec.json.decode(text, type=Introduction) for text in texts]
     if context.rank == 0:
         unsigned = SignedCharter(charter=_with_state_digest(make_charter(context, cards), base))
@@ -154,21 +154,23 @@ async def connect_peers(
     charter = verify_charter(signed)
     run = Run(charter)
 
-    for card in cards[: context.rank]:  # each pair dials once
-        await _connect(transport, card)
+    for introduction in cards[: context.rank]:  # each pair dials once
+        await _connect(transport, introduction)
     # Start the DHT only when all are connected. If it dialled a peer that is dialling it, libp2p would back off.
     await context.exchange("connected")
     return PeerSetup(
         stack=stack,
         transport=transport,
-        dht=await network.join_dht(lambda: run, [card.peer for card in cards[: context.rank]]),
+        dht=await network.join_dht(lambda: run, [introduction.peer for introduction in cards[: context.rank]]),
         identity=identity,
         run=run,
         charter_bytes=files.encode_toml(signed).encode(),
         passport=issue(member, charter, identity.peer_id, context.site.jurisdiction, unix_s() + _LIFETIME_S, unix_s()),
         addresses=addresses,
-        peers=tuple(card.peer for card in cards),
-        abroad=frozenset(card.peer for card in cards if card.jurisdiction != context.site.jurisdiction),
+        peers=tuple(introduction.peer for introduction in cards),
+        abroad=frozenset(
+            introduction.peer for introduction in cards if introduction.jurisdiction != context.site.jurisdiction
+        ),
         base=base,
     )
 
@@ -185,18 +187,18 @@ def _with_state_digest(charter: Charter, base: Callable[[int], Vector]) -> Chart
     return replace(charter, model=replace(charter.model, state_digest=digest.hex()))
 
 
-async def _connect(transport: LibP2PTransport, card: Introduction) -> None:
+async def _connect(transport: LibP2PTransport, introduction: Introduction) -> None:
     """Dial a peer, with a few retries.
 
     Two peers that dial each other at the same moment may both fail, and libp2p then waits before it dials again.
     """
     for _ in range(_DIALS - 1):
         try:
-            await transport.connect([Multiaddr(address) for address in card.addresses])
+            await transport.connect([Multiaddr(address) for address in introduction.addresses])
             return
         except StreamLostError:
             await asyncio.sleep(_DIAL_PAUSE_S)
-    await transport.connect([Multiaddr(address) for address in card.addresses])
+    await transport.connect([Multiaddr(address) for address in introduction.addresses])
 
 
 def bench_charter(context: WorkerContext, cards: list[Introduction]) -> Charter:
@@ -226,10 +228,12 @@ def bench_charter(context: WorkerContext, cards: list[Introduction]) -> Charter:
         deadlines=_DEADLINES,
         regions=tuple(
             manifest.Region(name=code.lower(), jurisdictions=(code,))
-            for code in sorted({card.jurisdiction for card in cards})
+            for code in sorted({introduction.jurisdiction for introduction in cards})
         ),
-        members=tuple(manifest.Member(name=f"member {rank}", key=card.member) for rank, card in enumerate(cards)),
+        members=tuple(
+            manifest.Member(name=f"member {rank}", key=introduction.member) for rank, introduction in enumerate(cards)
+        ),
         founders=manifest.Founders(keys=(cards[0].member,), threshold=1),
-        genesis=manifest.Genesis(peers=tuple(card.peer for card in cards if not card.is_late)),
+        genesis=manifest.Genesis(peers=tuple(introduction.peer for introduction in cards if not introduction.is_late)),
     )
     return with_needs(charter)

@@ -23,7 +23,7 @@ from rich.table import Table
 
 from benchmarks import report
 from benchmarks.harness import Machine, ProgressLog, available_memory_bytes, fingerprint
-from benchmarks.overlap.rows import PARAMETERS, ROWS, Played, Row
+from benchmarks.overlap.rows import PARAMETERS, ROWS, Row, ScaledRun
 from benchmarks.wan import machine_load
 from benchmarks.wan.lab import with_workers
 from benchmarks.wan.topology import Host, Topology
@@ -93,9 +93,9 @@ class Moment:
     """The processor time that the peers and the network emulation have used so far."""
     machine: machine_load.Reading
 
-    def steps(self, played: Played) -> int:
+    def steps(self, scaled_run: ScaledRun) -> int:
         """Return the number of inner steps that the slowest peer has made so far."""
-        return round(min(figures.computed_s for figures in self.commits) / played.step_s)
+        return round(min(figures.computed_s for figures in self.commits) / scaled_run.step_s)
 
 
 def run(say: ProgressLog) -> Document:
@@ -112,19 +112,19 @@ def run(say: ProgressLog) -> Document:
             f"{PEERS} peers with {PARAMETERS:,} parameters need about {needed_bytes / 1e9:.0f} GB of memory, and "
             f"{available_bytes / 1e9:.1f} GB are free"
         )
-    results = (result(row, measure(row.name, row.played(), phases=row.phases, say=say)) for row in ROWS)
+    results = (result(row, measure(row.name, row.scaled_run(), phases=row.phases, say=say)) for row in ROWS)
     return Document(machine=fingerprint(), results=tuple(results))
 
 
 def result(row: Row, measured: Measured) -> Result:
     """Combine a row's settings with its figures."""
-    played = row.played()
+    scaled_run = row.scaled_run()
     return Result(
         name=row.name,
         peers=PEERS,
-        parameters=played.parameters,
-        link_mbit_s=played.link_bps / 1e6,
-        inner_s=measured.planned_steps * played.step_s,
+        parameters=scaled_run.parameters,
+        link_mbit_s=scaled_run.link_bps / 1e6,
+        inner_s=measured.planned_steps * scaled_run.step_s,
         **msgspec.structs.asdict(measured),
         full_size=FullSize(
             parameters=row.parameters, link_mbit_s=row.link_mbit_s, inner_s=row.inner_steps * row.step_s
@@ -132,16 +132,16 @@ def result(row: Row, measured: Measured) -> Result:
     )
 
 
-def measure(name: str, played: Played, *, phases: int, say: ProgressLog, count: int = PEERS) -> Measured:
+def measure(name: str, scaled_run: ScaledRun, *, phases: int, say: ProgressLog, count: int = PEERS) -> Measured:
     """Build the network, run `count` engines in it for `phases` times their inner steps, and tear it all down.
 
     Raises:
         BenchError: The network cannot be built here, or a worker failed.
     """
-    topology = Topology(hosts=(Host(rate_bps=played.link_bps),) * count, round_trip_s=played.round_trip_s)
-    timeout_s = max(_MIN_TIMEOUT_S, _TIMEOUT_FACTOR * played.inner_steps * played.step_s)
+    topology = Topology(hosts=(Host(rate_bps=scaled_run.link_bps),) * count, round_trip_s=scaled_run.round_trip_s)
+    timeout_s = max(_MIN_TIMEOUT_S, _TIMEOUT_FACTOR * scaled_run.inner_steps * scaled_run.step_s)
     say(f"{name}: {count} peers, preparing")
-    plan = Plan(worker=_WORKER, sites=(Site(played=played),) * count, codec="", elements=1, timeout_s=timeout_s)
+    plan = Plan(worker=_WORKER, sites=(Site(scaled_run=scaled_run),) * count, codec="", elements=1, timeout_s=timeout_s)
     with with_workers(topology, plan) as (lab, workers):
 
         def next_commit() -> Moment:
@@ -149,23 +149,23 @@ def measure(name: str, played: Played, *, phases: int, say: ProgressLog, count: 
             return Moment(commits=commits, cpu_s=lab.cpu_s() + workers.cpu_s(), machine=machine_load.read(process_s()))
 
         start = next_commit()
-        while start.steps(played) < played.inner_steps:
+        while start.steps(scaled_run) < scaled_run.inner_steps:
             start = next_commit()
         say(f"{name}: warm")
 
         moments = [start]
-        target_steps = phases * played.inner_steps
+        target_steps = phases * scaled_run.inner_steps
         steps = 0
         while steps < _ENOUGH_STEPS_SHARE * target_steps:
             moments.append(next_commit())
-            steps = moments[-1].steps(played) - start.steps(played)
-            last_round = between(moments[-2:], played)
+            steps = moments[-1].steps(scaled_run) - start.steps(scaled_run)
+            last_round = figures_between(moments[-2:], scaled_run)
             say(f"{name}: {steps} of {target_steps} steps: {_PROGRESS.format(last_round)}")
         workers.ask("close")
-    return between(moments, played)
+    return figures_between(moments, scaled_run)
 
 
-def between(moments: Sequence[Moment], played: Played) -> Measured:
+def figures_between(moments: Sequence[Moment], scaled_run: ScaledRun) -> Measured:
     """Compute the figures for the time from the first to the last of these moments."""
     began = moments[0]
     ended = moments[-1]
@@ -177,7 +177,8 @@ def between(moments: Sequence[Moment], played: Played) -> Measured:
         compute_share=mean((last.computed_s - first.computed_s) / (last.at_s - first.at_s) for first, last in spans),
         cpu_wait_share=mean((last.waited_s - first.waited_s) / (last.at_s - first.at_s) for first, last in spans),
         steps_per_round=mean(
-            (last.computed_s - first.computed_s) / played.step_s / (last.round - first.round) for first, last in spans
+            (last.computed_s - first.computed_s) / scaled_run.step_s / (last.round - first.round)
+            for first, last in spans
         ),
         planned_steps=ended.commits[0].planned_steps,
         counted_share=sum(commit.counted_parts for commit in commits) / sum(commit.parts for commit in commits),

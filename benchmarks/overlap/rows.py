@@ -29,7 +29,7 @@ _MBIT = 1_000_000
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Played:
+class ScaledRun:
     """A scaled-down run: its model, its steps and its links."""
 
     parameters: int
@@ -51,10 +51,10 @@ class Row:
     phases: int
     """How many times `inner_steps` are measured, after as many steps of warm-up as one phase has."""
 
-    def played(self) -> Played:
+    def scaled_run(self) -> ScaledRun:
         """Return the same run with fewer parameters, in a tenth of the time."""
         size_factor = self.parameters / PARAMETERS
-        return Played(
+        return ScaledRun(
             parameters=PARAMETERS,
             step_s=self.step_s / FASTER,
             inner_steps=self.inner_steps,

@@ -16,7 +16,7 @@ from benchmarks.engines.tapestry_worker import counted_peers
 from benchmarks.engines.volatile_store import VolatileStore
 from benchmarks.harness import BenchError
 from benchmarks.overlap import steps
-from benchmarks.overlap.rows import Played
+from benchmarks.overlap.rows import ScaledRun
 from benchmarks.workers.interface import CommitFigures, Worker, WorkerContext
 from swarm import events
 from swarm.charter.manifest import Charter, Genesis, Member, Region
@@ -37,10 +37,10 @@ class OverlapWorker(Worker):
     _running: asyncio.Task[None] | None = None
 
     async def prepare(self, context: WorkerContext) -> None:
-        assert context.site.played is not None
-        self._played = context.site.played
+        assert context.site.scaled_run is not None
+        self._scaled_run = context.site.scaled_run
         self._commits = asyncio.Queue[CommitFigures]()
-        self._setup = await connect_peers(context, lambda _, introductions: _charter(self._played, introductions))
+        self._setup = await connect_peers(context, lambda _, introductions: _charter(self._scaled_run, introductions))
         self._link = await self._start_trainer()
         store = VolatileStore()
         store.chunks = ChunkStores(bases=self._link.shared.bases)
@@ -59,7 +59,7 @@ class OverlapWorker(Worker):
         self._clock = steps.StepClock.from_buffer(mmap.mmap(clock_fd, 0))
 
         fds = (trainer_socket.fileno(), vectors_fd, clock_fd)
-        arguments = [str(value) for value in (*fds, self._played.parameters, self._played.step_s)]
+        arguments = [str(value) for value in (*fds, self._scaled_run.parameters, self._scaled_run.step_s)]
         command = [sys.executable, "-P", "-m", steps.__name__, *arguments]
         self._trainer = subprocess.Popen(command, pass_fds=fds)  # noqa: ASYNC220 - nothing else is on this loop yet
         trainer_socket.close()
@@ -101,7 +101,7 @@ class OverlapWorker(Worker):
             CommitFigures(
                 round=event.round,
                 at_s=process_s(),
-                computed_s=self._clock.computed_s(self._played.step_s),
+                computed_s=self._clock.computed_s(self._scaled_run.step_s),
                 waited_s=self._clock.waited_s,
                 planned_steps=self._setup.run.charter.training.round_steps,
                 round_s=event.seconds,
@@ -111,7 +111,7 @@ class OverlapWorker(Worker):
         )
 
 
-def _charter(played: Played, introductions: list[Introduction]) -> Charter:
+def _charter(scaled_run: ScaledRun, introductions: list[Introduction]) -> Charter:
     """Draft the charter that `tapestry charter new` writes, with every peer as a first voter of its own member."""
     from peers.founding.charter import draft_charter  # only one peer needs these slow imports
     from peers.founding.options import RunOptions
@@ -126,11 +126,11 @@ def _charter(played: Played, introductions: list[Introduction]) -> Charter:
         founders=(members[0].key,),
         genesis=Genesis(peers=peer_ids, members=tuple(member.name for member in members)),
         config_json="{}",
-        inner_steps=played.inner_steps,
-        link_mbit=played.link_bps / 1e6,
-        phase_seconds=played.step_s * played.inner_steps,
+        inner_steps=scaled_run.inner_steps,
+        link_mbit=scaled_run.link_bps / 1e6,
+        phase_seconds=scaled_run.step_s * scaled_run.inner_steps,
     )
     charter = draft_charter(options)
-    schema = schema_digest((("weight", (played.parameters,)),))
-    model = msgspec.structs.replace(charter.model, parameters=played.parameters, schema_digest=schema)
+    schema = schema_digest((("weight", (scaled_run.parameters,)),))
+    model = msgspec.structs.replace(charter.model, parameters=scaled_run.parameters, schema_digest=schema)
     return with_pacing(msgspec.structs.replace(charter, model=model), options)

@@ -11,7 +11,7 @@ from typing import Literal, Protocol
 
 import torch
 
-from benchmarks.overlap.rows import Played
+from benchmarks.overlap.rows import ScaledRun
 
 _POLL_S = 0.02
 
@@ -51,7 +51,7 @@ class Site:
     """How many members an aggregate must include before it may cross a border. All peers agree."""
     worker: str = ""
     """This peer's worker class, if it differs from the plan's."""
-    played: Played | None = None
+    scaled_run: ScaledRun | None = None
     """The run that a stand-in trainer imitates, or None if the harness supplies the vectors."""
 
 

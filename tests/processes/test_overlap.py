@@ -1,14 +1,14 @@
 """`tapestry bench overlap` with real engines on shaped links, and a model so small that it takes a moment."""
 
 from benchmarks.overlap.measure import measure
-from benchmarks.overlap.rows import Played
+from benchmarks.overlap.rows import ScaledRun
 from tests.long import LAB
 from tests.processes.test_wan import refusal_expected_where_impossible
 
 
 @LAB
 def test_trainers_compute_until_their_rounds_cross_the_links() -> None:
-    played = Played(parameters=600_000, step_s=0.05, inner_steps=10, link_bps=10_000_000, round_trip_s=0.004)
+    played = ScaledRun(parameters=600_000, step_s=0.05, inner_steps=10, link_bps=10_000_000, round_trip_s=0.004)
     said: list[str] = []
     with refusal_expected_where_impossible():
         found = measure("tiny", played, phases=2, say=said.append, count=2)

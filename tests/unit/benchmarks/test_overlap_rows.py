@@ -9,7 +9,7 @@ from rich.console import Console
 from benchmarks import harness
 from benchmarks.harness import to_json
 from benchmarks.overlap import measure
-from benchmarks.overlap.measure import Moment, between
+from benchmarks.overlap.measure import Moment, figures_between
 from benchmarks.overlap.rows import ROWS, Row
 from benchmarks.wan.machine_load import Reading
 from benchmarks.workers.interface import CommitFigures
@@ -52,7 +52,7 @@ def _moment(at_s: float, round_number: int, *computed_s: float, counted_parts: i
 
 def test_figures_are_those_between_the_first_and_the_last_commit() -> None:
     moments = [_moment(100.0, 1, 10.0, 20.0), _moment(130.0, 2, 30.0, 40.0, counted_parts=4), _moment(160.0, 3, 50, 50)]
-    found = between(moments, ROWS[0].played())
+    found = figures_between(moments, ROWS[0].played())
     assert found.compute_share == pytest.approx((40 / 60 + 30 / 60) / 2)
     assert found.steps_per_round == pytest.approx((40 + 30) / 2 / 0.4 / 2)
     assert found.cpu_wait_share == pytest.approx(0.1)
@@ -61,7 +61,7 @@ def test_figures_are_those_between_the_first_and_the_last_commit() -> None:
 
 def test_json_has_the_names_of_the_contract_and_the_table_fits() -> None:
     row = ROWS[1]
-    measured = between([_moment(0.0, 1, 0.0), _moment(100.0, 2, 70.0)], row.played())
+    measured = figures_between([_moment(0.0, 1, 0.0), _moment(100.0, 2, 70.0)], row.played())
     result = measure.result(row, measured)
     (parsed,) = json.loads(to_json(measure.Document(machine=harness.fingerprint(), results=(result,))))["results"]
     names = {"name", "parameters", "link_mbit_s", "inner_s", "round_s", "compute_share", "steps_per_round"}
