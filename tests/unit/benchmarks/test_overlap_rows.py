@@ -17,7 +17,7 @@ from benchmarks.workers.interface import CommitFigures
 
 @pytest.mark.parametrize("row", ROWS, ids=lambda row: row.name)
 def test_steps_and_bytes_take_the_same_share_of_a_played_round(row: Row) -> None:
-    played = row.played()
+    played = row.scaled_run()
     full_steps_s = row.inner_steps * row.step_s
     full_vector_s = 8 * row.parameters / (row.link_mbit_s * 1e6)
     assert played.inner_steps * played.step_s == pytest.approx(full_steps_s / 10)
@@ -26,7 +26,7 @@ def test_steps_and_bytes_take_the_same_share_of_a_played_round(row: Row) -> None
 
 
 def test_a_billion_parameters_at_100_mbit_are_played_at_50() -> None:
-    played = ROWS[0].played()
+    played = ROWS[0].scaled_run()
     assert (played.step_s, played.inner_steps, played.link_bps) == (0.4, 50, 50_000_000)
 
 
@@ -52,7 +52,7 @@ def _moment(at_s: float, round_number: int, *computed_s: float, counted_parts: i
 
 def test_figures_are_those_between_the_first_and_the_last_commit() -> None:
     moments = [_moment(100.0, 1, 10.0, 20.0), _moment(130.0, 2, 30.0, 40.0, counted_parts=4), _moment(160.0, 3, 50, 50)]
-    found = figures_between(moments, ROWS[0].played())
+    found = figures_between(moments, ROWS[0].scaled_run())
     assert found.compute_share == pytest.approx((40 / 60 + 30 / 60) / 2)
     assert found.steps_per_round == pytest.approx((40 + 30) / 2 / 0.4 / 2)
     assert found.cpu_wait_share == pytest.approx(0.1)
@@ -61,7 +61,7 @@ def test_figures_are_those_between_the_first_and_the_last_commit() -> None:
 
 def test_json_has_the_names_of_the_contract_and_the_table_fits() -> None:
     row = ROWS[1]
-    measured = figures_between([_moment(0.0, 1, 0.0), _moment(100.0, 2, 70.0)], row.played())
+    measured = figures_between([_moment(0.0, 1, 0.0), _moment(100.0, 2, 70.0)], row.scaled_run())
     result = measure.result(row, measured)
     (parsed,) = json.loads(to_json(measure.Document(machine=harness.fingerprint(), results=(result,))))["results"]
     names = {"name", "parameters", "link_mbit_s", "inner_s", "round_s", "compute_share", "steps_per_round"}
