@@ -146,30 +146,32 @@ async def connect_peers(
         is_late=is_late,
     )
     texts = await context.exchange("card", msgspec.json.encode(introduction).decode())
-    cards = [msgspec.json.decode(text, type=Introduction) for text in texts]
+    introductions = [msgspec.json.decode(text, type=Introduction) for text in texts]
     if context.rank == 0:
-        unsigned = SignedCharter(charter=_with_state_digest(make_charter(context, cards), base))
+        unsigned = SignedCharter(charter=_with_state_digest(make_charter(context, introductions), base))
         context.rendezvous.publish("charter", files.encode_toml(sign_charter(unsigned, member)))
     signed = files.decode_toml(await context.rendezvous.read("charter"))
     charter = verify_charter(signed)
     run = Run(charter)
 
-    for introduction in cards[: context.rank]:  # each pair dials once
+    for introduction in introductions[: context.rank]:  # each pair dials once
         await _connect(transport, introduction)
     # Start the DHT only when all are connected. If it dialled a peer that is dialling it, libp2p would back off.
     await context.exchange("connected")
     return PeerSetup(
         stack=stack,
         transport=transport,
-        dht=await network.join_dht(lambda: run, [introduction.peer for introduction in cards[: context.rank]]),
+        dht=await network.join_dht(lambda: run, [introduction.peer for introduction in introductions[: context.rank]]),
         identity=identity,
         run=run,
         charter_bytes=files.encode_toml(signed).encode(),
         passport=issue(member, charter, identity.peer_id, context.site.jurisdiction, unix_s() + _LIFETIME_S, unix_s()),
         addresses=addresses,
-        peers=tuple(introduction.peer for introduction in cards),
+        peers=tuple(introduction.peer for introduction in introductions),
         abroad=frozenset(
-            introduction.peer for introduction in cards if introduction.jurisdiction != context.site.jurisdiction
+            introduction.peer
+            for introduction in introductions
+            if introduction.jurisdiction != context.site.jurisdiction
         ),
         base=base,
     )
@@ -201,7 +203,7 @@ async def _connect(transport: LibP2PTransport, introduction: Introduction) -> No
     await transport.connect([Multiaddr(address) for address in introduction.addresses])
 
 
-def bench_charter(context: WorkerContext, cards: list[Introduction]) -> Charter:
+def bench_charter(context: WorkerContext, introductions: list[Introduction]) -> Charter:
     """Draft a charter with a member for each peer and a region for each jurisdiction.
 
     Its outer step simply subtracts the mean from the base.
@@ -228,12 +230,15 @@ def bench_charter(context: WorkerContext, cards: list[Introduction]) -> Charter:
         deadlines=_DEADLINES,
         regions=tuple(
             manifest.Region(name=code.lower(), jurisdictions=(code,))
-            for code in sorted({introduction.jurisdiction for introduction in cards})
+            for code in sorted({introduction.jurisdiction for introduction in introductions})
         ),
         members=tuple(
-            manifest.Member(name=f"member {rank}", key=introduction.member) for rank, introduction in enumerate(cards)
+            manifest.Member(name=f"member {rank}", key=introduction.member)
+            for rank, introduction in enumerate(introductions)
         ),
-        founders=manifest.Founders(keys=(cards[0].member,), threshold=1),
-        genesis=manifest.Genesis(peers=tuple(introduction.peer for introduction in cards if not introduction.is_late)),
+        founders=manifest.Founders(keys=(introductions[0].member,), threshold=1),
+        genesis=manifest.Genesis(
+            peers=tuple(introduction.peer for introduction in introductions if not introduction.is_late)
+        ),
     )
     return with_needs(charter)

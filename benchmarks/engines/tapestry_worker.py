@@ -224,9 +224,9 @@ async def _tick(times_s: list[float]) -> None:
         times_s.append(process_s())
 
 
-def _as_founded(context: WorkerContext, cards: list[Introduction]) -> Charter:
+def _as_founded(context: WorkerContext, introductions: list[Introduction]) -> Charter:
     """Draft the benchmark's charter with the outer step and the guards that `tapestry charter new` writes."""
-    charter = bench_charter(context, cards)
+    charter = bench_charter(context, introductions)
     training = replace(charter.training, fragments=context.plan.fragments)
     aggregation = Mean(guarded=True) if isinstance(charter.aggregation, Mean) else charter.aggregation
     return with_needs(replace(charter, outer=Nesterov(), training=training, aggregation=aggregation))
