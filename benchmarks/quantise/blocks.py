@@ -1,7 +1,7 @@
-"""`tapestry bench blocks`: speed, error and size of our codecs, by the size of their blocks.
+"""`tapestry bench blocks` measures how the block size affects the speed, error and size of our codecs.
 
-Our codecs with scales, each with several block sizes, on a Gaussian vector and on one with outliers (Student's t
-with 3 degrees of freedom). Speeds are those on the Gaussian.
+Each codec runs on a Gaussian vector, and on one with outliers (Student's t with 3 degrees of freedom). The reported
+speeds are those on the Gaussian vector.
 """
 
 from functools import partial
@@ -24,30 +24,31 @@ BLOCK_ELEMENTS = {
 
 
 class Blocks(msgspec.Struct, frozen=True, kw_only=True):
-    """The same codecs in the same order, once on each vector."""
+    """The results for the same codecs in the same order, once on each kind of vector."""
 
     gaussian: Document
     student_t3: Document
 
 
 def run(mb: int, say: ProgressLog) -> Blocks:
+    """Measure every codec with each of its block sizes."""
     sizes = [(name, block) for name, blocks in BLOCK_ELEMENTS.items() for block in blocks]
-    entries = {f"{name} {block}": partial(OurCodec, name, block) for name, block in sizes}
+    loaders = {f"{name} {block}": partial(OurCodec, name, block) for name, block in sizes}
     return Blocks(
-        gaussian=measure.run(mb, say, entries, draw=gaussian),
-        student_t3=measure.run(mb, say, entries, repetitions=1, draw=student_t3),
+        gaussian=measure.run(mb, say, loaders, draw=gaussian),
+        student_t3=measure.run(mb, say, loaders, repetitions=1, draw=student_t3),
     )
 
 
 def table(blocks: Blocks) -> Table:
-    """One row per block size. Fits 100 characters."""
+    """Build a table with one row for each codec and block size. It fits 100 characters."""
     rows: list[tuple[str, ...]] = []
-    for one, t3 in zip(blocks.gaussian.results, blocks.student_t3.results, strict=True):
-        errors = f"{100 * one.rms_error:.3f}", f"{100 * t3.rms_error:.3f}"
-        rows.append((one.codec, f"{one.bytes_per_element:.4f}", *errors, *speeds(one)))
+    for normal, with_outliers in zip(blocks.gaussian.results, blocks.student_t3.results, strict=True):
+        errors = (f"{100 * normal.rms_error:.3f}", f"{100 * with_outliers.rms_error:.3f}")
+        rows.append((normal.codec, f"{normal.bytes_per_element:.4f}", *errors, *speeds(normal)))
     return report.table(
         ("codec and block", "B/elem", "% error, Gaussian", "% error, Student t3", "quantise GB/s", "dequantise GB/s"),
         rows,
         title=f"{blocks.gaussian.mb} MB of float32, one thread",
-        caption="GB/s are per second of CPU time, median \\[min-max]",
+        caption="GB/s of float32 input, median \\[min-max]",
     )

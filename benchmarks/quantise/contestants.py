@@ -27,11 +27,11 @@ class Contestant(Protocol):
     def quantise(self, values_N: Vector) -> Any: ...
 
     def dequantise(self, encoded: Any, elements: int) -> Vector:
-        """The values (elements,); the next call may overwrite them."""
+        """Decode a chunk of `elements` values. The next call may overwrite the result."""
         ...
 
     def encoded_bytes(self, encoded: Any) -> int:
-        """Bytes to send, without any message around them."""
+        """Return the size of the encoded chunk, without any message around it."""
         ...
 
 
@@ -40,7 +40,7 @@ Entries = Mapping[str, Callable[[], Contestant]]
 
 
 class OurCodec:
-    """A codec that a charter can name. Decoding includes the check that bytes from other peers go through."""
+    """A codec that a charter can name. Decoding includes the validation that bytes from other peers undergo."""
 
     def __init__(self, name: str, block_elements: int) -> None:
         self._codec = make_codec(name, block_elements)
@@ -58,14 +58,15 @@ class OurCodec:
 
 
 class HivemindCodec:
-    """One of hivemind's 8-bit codecs, by its own `compress` and `extract`."""
+    """One of hivemind's 8-bit codecs, called through its own `compress` and `extract`."""
 
     def __init__(self, name: str) -> None:
         os.environ["QUANTIZATION_THREADS"] = "1"  # as for every contestant; hivemind reads it at import
         from hivemind import compression
 
-        self._codec, self._info_of = getattr(compression, name)(), compression.CompressionInfo.from_tensor
-        # two of them use torch's old quantisation calls
+        self._codec = getattr(compression, name)()
+        self._info_of = compression.CompressionInfo.from_tensor
+        # Two of these codecs use torch's deprecated quantisation calls.
         warnings.filterwarnings("ignore", message=".*quantize_per_tensor", category=UserWarning)
 
     def quantise(self, values_N: Vector) -> Any:
@@ -99,10 +100,10 @@ class BitsandbytesCodec:
 
 
 def entries() -> Entries:
-    """All contestants, ours first."""
-    usual = Reduce().block_elements
+    """Return the loaders of all contestants, ours first."""
+    default_block = Reduce().block_elements
     return {
-        **{name: partial(OurCodec, name, usual) for name in ("float32", "bfloat16", "int8")},
+        **{name: partial(OurCodec, name, default_block) for name in ("float32", "bfloat16", "int8")},
         **{name: partial(OurCodec, name, BLOCK_ELEMENTS[name]) for name in ("int4", "int3", "int2")},
         "hivemind uniform": partial(HivemindCodec, "Uniform8BitQuantization"),
         "hivemind quantile": partial(HivemindCodec, "Quantile8BitQuantization"),

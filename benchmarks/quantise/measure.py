@@ -1,8 +1,8 @@
 """Measures codecs side by side: `tapestry bench quantise`.
 
-All contestants work on the same vector, chunk by chunk, on one thread, and take turns: repetition by
-repetition, so that a slow minute of the machine falls on all of them. A first turn, not counted, loads code, grows
-memory pools and gives error and size.
+All contestants work on the same vector, chunk by chunk and on one thread. They take turns in each repetition, so that a
+slow minute of the machine affects all of them. A first pass, which is not timed, loads the code, grows the memory pools
+and measures the error and the size.
 """
 
 import math
@@ -23,10 +23,10 @@ from swarm.vector.grid import Vector
 REPETITIONS = 7
 _SEED = 0
 _COMPETITOR_ERRORS = (ImportError, OSError, RuntimeError, TypeError, ValueError, AttributeError, AssertionError)
-"""Errors of a library that is missing, or does not go with the versions of others installed here."""
+"""The errors of a library that is missing, or is incompatible with the other versions installed here."""
 
 Draw = Callable[[np.random.Generator, int], Vector]
-"""Makes the vector that is quantised, from its number of elements."""
+"""Draws the vector to quantise, given its number of elements."""
 
 
 def gaussian(random: np.random.Generator, elements: int) -> Vector:
@@ -34,7 +34,7 @@ def gaussian(random: np.random.Generator, elements: int) -> Vector:
 
 
 def student_t3(random: np.random.Generator, elements: int) -> Vector:
-    """Three degrees of freedom: it has outliers."""
+    """Draw from Student's t with three degrees of freedom, which has outliers."""
     return random.standard_t(3, elements).astype(np.float32)
 
 
@@ -43,11 +43,11 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
 
     codec: str
     quantise_gb_s: float
-    """10^9 bytes of float32 per second of CPU time."""
+    """The speed of encoding, in 10^9 bytes of float32 per second."""
     dequantise_gb_s: float
-    """The same for dequantising; ours includes the check of the bytes."""
+    """The speed of decoding. For our codecs it includes validating the bytes."""
     rms_error: float
-    """Error of the decoded values, relative to the root mean square of the input."""
+    """The error of the decoded values, relative to the root mean square of the input."""
     bytes_per_element: float
     spread: Spread
 
@@ -60,11 +60,13 @@ class Absent(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Document(msgspec.Struct, frozen=True, kw_only=True):
+    """The output of `tapestry bench quantise`."""
+
     machine: Machine
     mb: int
-    """Float32 input, in units of 10^6 bytes."""
+    """The size of the float32 input, in units of 10^6 bytes."""
     chunk_elements: int
-    """Values quantised in one call."""
+    """The number of values that one call quantises."""
     repetitions: int
     results: tuple[Result, ...]
     absent: tuple[Absent, ...]
@@ -73,16 +75,21 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
 def run(
     mb: int, say: ProgressLog, contestants: Entries | None = None, repetitions: int = REPETITIONS, draw: Draw = gaussian
 ) -> Document:
-    """Measures every contestant on `mb` x 10^6 bytes of float32; `say` gets progress lines."""
+    """Measure the given contestants, or by default all, on `mb` x 10^6 bytes of float32."""
     machine = fingerprint()
     vector_N = draw(np.random.default_rng(_SEED), mb * ELEMENTS_PER_MB)
-    # for the OpenMP of libraries that are loaded only now; torch's own is already here
+    if contestants is None:
+        contestants = entries()
+
+    # The variable limits the libraries that are loaded from now on. torch is already loaded, so it needs a call.
     os.environ["OMP_NUM_THREADS"] = "1"
-    threads = torch.get_num_threads()
+    previous_threads = torch.get_num_threads()
     torch.set_num_threads(1)
-    loaded, quality, absent = dict[str, Contestant](), dict[str, Sample](), list[Absent]()
+    loaded: dict[str, Contestant] = {}
+    quality: dict[str, Sample] = {}
+    absent: list[Absent] = []
     try:
-        for codec, load in (entries() if contestants is None else contestants).items():
+        for codec, load in contestants.items():
             say(f"loading {codec}")
             try:
                 loaded[codec] = load()
@@ -91,16 +98,19 @@ def run(
                 cause = f"{type(error).__name__}: {error}".splitlines()[0]
                 say(f"{codec} is absent: {cause}")
                 absent.append(Absent(codec=codec, cause=cause))
-        turns = {codec: list[Sample]() for codec in quality}
+
+        timings: dict[str, list[Sample]] = {codec: [] for codec in quality}
         for repetition in range(repetitions):
             say(f"repetition {repetition + 1} of {repetitions}")
-            for codec, samples in turns.items():
-                samples.append(_turn(loaded[codec], vector_N))
+            for codec, samples in timings.items():
+                samples.append(_time_one_pass(loaded[codec], vector_N))
     finally:
-        torch.set_num_threads(threads)
-    results = (
-        summarise(Result, its, codec=codec, spread=spread(its), **quality[codec]) for codec, its in turns.items()
-    )
+        torch.set_num_threads(previous_threads)
+
+    results = [
+        summarise(Result, samples, codec=codec, spread=spread(samples), **quality[codec])
+        for codec, samples in timings.items()
+    ]
     return Document(
         machine=machine,
         mb=mb,
@@ -112,19 +122,22 @@ def run(
 
 
 def _error_and_size(contestant: Contestant, vector_N: Vector) -> Sample:
-    error_square = sent_bytes = 0.0
+    """Measure a codec's relative error and its encoded bytes per element."""
+    squared_error = 0.0
+    sent_bytes = 0
     for chunk_n in _chunks(vector_N):
         encoded = contestant.quantise(chunk_n)
         sent_bytes += contestant.encoded_bytes(encoded)
         error_n = contestant.dequantise(encoded, chunk_n.size) - chunk_n
-        error_square += float(np.dot(error_n, error_n))
-    rms_error = math.sqrt(error_square / float(np.dot(vector_N, vector_N)))
+        squared_error += float(np.dot(error_n, error_n))
+    rms_error = math.sqrt(squared_error / float(np.dot(vector_N, vector_N)))
     return {"rms_error": rms_error, "bytes_per_element": sent_bytes / vector_N.size}
 
 
-def _turn(contestant: Contestant, vector_N: Vector) -> Sample:
-    """Quantises and dequantises chunk by chunk, as a peer does: no encoding outlives its chunk."""
-    quantise_s = dequantise_s = 0.0
+def _time_one_pass(contestant: Contestant, vector_N: Vector) -> Sample:
+    """Time encoding and decoding chunk by chunk. As in a peer, each encoding is dropped before the next chunk."""
+    quantise_s = 0.0
+    dequantise_s = 0.0
     for chunk_n in _chunks(vector_N):
         started_s = process_s()
         encoded = contestant.quantise(chunk_n)
@@ -141,23 +154,24 @@ def _chunks(vector_N: Vector) -> list[Vector]:
 
 
 def table(document: Document) -> Table:
-    """One row per codec: medians with their spread, error and size. Fits 80 characters."""
+    """Build a table with each codec's speeds, error and size. It fits 80 characters."""
+    rows = [
+        (result.codec, *speeds(result), f"{result.rms_error * 100:.2f}", f"{result.bytes_per_element:.3f}")
+        for result in document.results
+    ]
+    absences = "".join(f"{absent.codec} is absent: {absent.cause}\n" for absent in document.absent)
     return report.table(
         ("codec", "quantise GB/s", "dequantise GB/s", "error %", "B/elem"),
-        (
-            (one.codec, *speeds(one), f"{one.rms_error * 100:.2f}", f"{one.bytes_per_element:.3f}")
-            for one in document.results
-        ),
+        rows,
         title=f"{document.mb} MB of Gaussian float32, one thread, median of {document.repetitions} \\[min-max]",
-        caption="GB/s are per second of CPU time\n"
-        + "".join(f"{one.codec} is absent: {one.cause}\n" for one in document.absent),
+        caption=f"GB/s are of float32 input\n{absences}",
     )
 
 
-def speeds(one: Result) -> list[str]:
-    """The speeds of quantising and of dequantising: the median with its spread."""
-    return [report.with_range(getattr(one, name), ends, _short) for name, ends in one.spread.items()]
+def speeds(result: Result) -> list[str]:
+    """Format the table cells for the speeds of encoding and of decoding, each as a median with its range."""
+    return [report.with_range(getattr(result, name), bounds, _format_speed) for name, bounds in result.spread.items()]
 
 
-def _short(value: float) -> str:
-    return f"{value:.1f}" if value >= 10 else f"{value:.2f}"
+def _format_speed(gb_s: float) -> str:
+    return f"{gb_s:.1f}" if gb_s >= 10 else f"{gb_s:.2f}"
