@@ -1,6 +1,8 @@
-"""Everything that a peer derives from the charter in force: grid, codecs, outer rule, weights and limits.
+"""Derives everything that follows from the charter in force: the chunk grid, codecs, outer rule, weights and limits.
 
-There is one `Run` for each set of rules that was ever in force. `under` leads from any of them to any other.
+Most of the protocol receives a `Run` instead of a charter. There is one `Run` for each set of rules that has been in
+force, and `under` leads from any of them to any other. If the model has several fragments, `of_round` gives a view
+whose grid and sizes are those of the fragment that one round averages.
 """
 
 import math
@@ -22,34 +24,34 @@ from swarm.vector.secure_codes import UINT16, SecureCodes
 from swarm.vector.weights import capped_members, capped_weights
 
 KEPT_ROUNDS = 8
-"""Rounds whose results every peer keeps, for each fragment of the model."""
+"""For how many rounds of each fragment every peer keeps the results."""
 _MAX_CLAIMS = 16
-"""A claim of tokens counts for at most this many medians: about the best accelerator beside a common one."""
+"""A claim of tokens counts for at most this many medians, roughly the ratio of the best accelerator to a common one."""
 _FULL_STEPS = 32
-"""Steps between two updates of a fragment. An update of so many is long enough for the outer rate."""
+"""With this many steps between two updates of a fragment, an update is long enough for the outer rate."""
 _MAX_SLOWER = 10.0
 """Limits the scaling of slow peers' updates. A higher inner rate would gain as much, but a large model may diverge."""
-_CHUNKS_BESIDE = 16
-"""Frames of other lanes that may travel ahead of a chunk that was asked for."""
-_BEATS_A_ROUND, _LONGEST_BEAT_S = 60, 5.0
+_CHUNKS_AHEAD = 16
+"""How many chunks on other streams may travel ahead of one that was asked for."""
+_BEATS_PER_ROUND = 60
+_LONGEST_BEAT_S = 5.0
 _PASS_RATE = 100
-"""A machine goes through its state at least so many times as fast as the charter's slowest link carries bytes. At 10
-Mbit/s that is 125 MB a second, for hashing, arithmetic and disk together."""
+"""A machine passes over its state at least this many times as fast as the charter's slowest link carries bytes. At 10
+Mbit/s that is 125 MB per second, for hashing, arithmetic and disk together."""
 _MAX_PASS_BYTES_PER_S = 500e6
-"""Fast links make no processor or disk faster than this."""
-
-
-_GAINS = {"int2": 1.62, "int3": 1.6}
-"""How much longer a vector may become by quantising; a few per cent for other codecs."""
+"""The fastest pass that is assumed, because a fast link does not make the processor or the disk faster."""
+_NORM_GROWTH = {"int2": 1.62, "int3": 1.6}
+"""By what factor quantising may lengthen a vector."""
+_OTHER_NORM_GROWTH = 1.05
 
 
 def max_quantised_norm(codec: Codec, norm: float) -> float:
-    """The largest norm that a vector may have after quantising, if the sender's gate allows `norm`."""
-    return norm * _GAINS.get(codec.name, 1.05)
+    """Return the largest norm that a vector can have after quantising, if the sender's gate allows `norm`."""
+    return norm * _NORM_GROWTH.get(codec.name, _OTHER_NORM_GROWTH)
 
 
 def outer_rule(outer: Outer) -> OuterRule:
-    """The outer optimiser that a charter names. Raises ValueError for rates that make no sense."""
+    """Return the outer optimizer that a charter names. Raises `ValueError` if its settings make no sense."""
     if isinstance(outer, Nesterov):
         return NesterovRule(
             lr=outer.lr, momentum=outer.momentum, full_lr_peers=outer.full_lr_peers, state_dtype=outer.state_dtype
@@ -59,52 +61,56 @@ def outer_rule(outer: Outer) -> OuterRule:
 
 @dataclass(frozen=True, eq=False)
 class Run:
-    """A verified charter and everything that follows from it. Compared by identity, so it is a cheap cache key."""
+    """A verified charter and everything that follows from it. It compares by identity, and so is a cheap cache key."""
 
     charter: Charter
-    """The charter in force: the genesis charter, or an amendment's."""
+    """The charter in force, which is the original one or that of an amendment."""
     amended: Rules | None = None
-    """None under the genesis charter while nothing is revoked."""
+    """The rules in force, or None under the original charter while nothing is revoked."""
     round: int = 0
-    """0 for the whole model; otherwise `grid` is that of the fragment which this round averages."""
+    """0 for the whole model. Otherwise `grid` is that of the fragment which this round averages."""
     _origin: "Run | None" = field(default=None, repr=False)
-    _family: "dict[Rules, Run]" = field(default_factory=dict["Rules", "Run"], repr=False)
+    """The run under the original charter, unless this is that run."""
+    _by_rules: "dict[Rules, Run]" = field(default_factory=dict["Rules", "Run"], repr=False)
     _views: "list[Run]" = field(default_factory=list["Run"], repr=False)
     """This run with the grid of each fragment."""
     _whole: "Run | None" = field(default=None, repr=False)
-    """The run of the whole model, if this one is for a fragment."""
+    """The run for the whole model, if this one is a fragment's view."""
+
+    # --- rules and views ----------------------------------------------------------------------------------------------
 
     @cached_property
     def rules(self) -> Rules:
-        return self.amended or Rules.genesis(self.charter)
+        return Rules.genesis(self.charter) if self.amended is None else self.amended
 
     @property
     def genesis(self) -> "Run":
-        return self._origin or self
+        """This run under its original charter."""
+        return self if self._origin is None else self._origin
 
     def under(self, rules: Rules) -> "Run":
-        """This run under other rules; always the same instance for the same rules."""
+        """Return this run under other rules. The same rules always give the same instance."""
         genesis = self.genesis
         if rules == genesis.rules:
             return genesis
-        if rules not in genesis._family:
-            genesis._family[rules] = Run(rules.charter, rules, _origin=genesis)
-        return genesis._family[rules]
+        if rules not in genesis._by_rules:
+            genesis._by_rules[rules] = Run(rules.charter, rules, _origin=genesis)
+        return genesis._by_rules[rules]
 
     def of_round(self, round_number: int) -> "Run":
-        """This run with the grid of the fragment that a round averages; always the same instance for one fragment."""
+        """Return this run with the grid of a round's fragment. The same fragment always gives the same instance."""
         whole = self.whole
         if self.fragments.count == 1:
             return whole
         if not whole._views:
-            for first in range(1, self.fragments.count + 1):
-                whole._views.append(Run(whole.charter, whole.amended, first, _origin=whole.genesis, _whole=whole))
+            for first_round in range(1, self.fragments.count + 1):
+                whole._views.append(Run(whole.charter, whole.amended, first_round, _origin=whole.genesis, _whole=whole))
         return whole._views[self.fragments.of_round(round_number)]
 
     @property
     def whole(self) -> "Run":
         """This run with the grid of the whole model."""
-        return self._whole or self
+        return self if self._whole is None else self._whole
 
     @property
     def id(self) -> str:
@@ -113,9 +119,11 @@ class Run:
 
     @cached_property
     def genesis_members(self) -> Mapping[PeerId, str]:
-        """Members of the genesis peers, as far as the charter names them."""
+        """The member of each genesis peer, as far as the charter names them."""
         genesis = self.charter.genesis
-        return {peer: name for peer, name in zip(genesis.peers, genesis.members, strict=False) if name}
+        return {peer: member for peer, member in zip(genesis.peers, genesis.members, strict=False) if member}
+
+    # --- the model and its outer step ---------------------------------------------------------------------------------
 
     @cached_property
     def fragments(self) -> Fragments:
@@ -123,41 +131,47 @@ class Run:
 
     @cached_property
     def grid(self) -> Grid:
-        return self.fragments.grid(self.fragments.of_round(self.round)) if self.round else self.fragments.whole
+        """The chunks of this view's fragment, or of the whole model."""
+        if not self.round:
+            return self.fragments.whole
+        return self.fragments.grid(self.fragments.of_round(self.round))
 
     @property
     def state_bytes(self) -> int:
-        """Of the base and the outer optimiser's vectors on `grid`."""
+        """The size of the base and the outer optimizer's vectors on `grid`."""
         return self.grid.elements * sum(dtype.itemsize for dtype in self.rule.dtypes)
 
     @cached_property
     def coarseness(self) -> int:
-        """How many chunks of the default size one of this run's holds. Limits for a single chunk grow by as much."""
-        return -(-self.charter.reduce.chunk_elements // Reduce().chunk_elements)
+        """How many default-sized chunks one of this run's chunks spans. Limits for a single chunk grow by as much."""
+        default_elements = Reduce().chunk_elements
+        return (self.charter.reduce.chunk_elements + default_elements - 1) // default_elements
 
     @property
     def kept_rounds(self) -> int:
-        """Rounds back for which every peer keeps results, for peers that come late."""
+        """For how many rounds every peer keeps the results, so that late peers can replay them."""
         return KEPT_ROUNDS * self.fragments.count
 
-    @property
-    def peer_bps(self) -> int:
-        """The rate that an owner needs for each peer: it carries a vector in half of `round_seconds`."""
-        bits = 8 * max(self.encoded_bytes_total, self.part_bytes_total)
-        return 2000 * bits // int(1000 * self.charter.training.round_seconds) + 1
+    @cached_property
+    def rule(self) -> OuterRule:
+        """The outer optimizer."""
+        return outer_rule(self.charter.outer)
 
     @property
-    def beat_s(self) -> float:
-        """The least pause between heartbeats and similar signs of life; 0 without `round_seconds`."""
-        return min(self.genesis.charter.training.round_seconds / _BEATS_A_ROUND, _LONGEST_BEAT_S)
+    def is_adaptive(self) -> bool:
+        """Whether each record states its own outer step (`swarm.chain.schedule`)."""
+        return isinstance(self.charter.outer, Nesterov) and self.charter.outer.schedule == "adaptive"
+
+    # --- aggregation --------------------------------------------------------------------------------------------------
 
     @cached_property
     def codec(self) -> Codec:
-        """The codec of parts and sums."""
+        """The codec of *parts*, which are chunks of single updates, and of the sums of regions or groups."""
         return make_codec(self.charter.reduce.codec, self.charter.reduce.block_elements)
 
     @cached_property
     def result_codec(self) -> Codec:
+        """The codec of *results*, which are the final means."""
         name = self.charter.reduce.result_codec
         return make_codec(name, BLOCK_ELEMENTS.get(name, 1)) if name else self.codec
 
@@ -168,134 +182,147 @@ class Run:
 
     @property
     def checks_means(self) -> bool:
-        """Whether means come with their inner products (`swarm.reduce.inspector`)."""
+        """Whether means come with their inner products with the updates (`swarm.reduce.inspector`)."""
         return isinstance(self.charter.aggregation, Mean) and self.charter.aggregation.checked
 
     @cached_property
     def secure(self) -> SecureSum | None:
-        """The charter's rule for secure sums; None where owners see single updates."""
-        rule = self.charter.aggregation
-        return rule if isinstance(rule, SecureSum) else None
+        """The charter's settings for secure sums, or None if owners see single updates."""
+        aggregation = self.charter.aggregation
+        return aggregation if isinstance(aggregation, SecureSum) else None
 
     @cached_property
     def secure_codes(self) -> SecureCodes:
-        """The codes that secure sums add. The charter must have a rule for them."""
+        """The integer codes that secure sums add up. The run must have secure sums."""
         assert self.secure is not None
         return SecureCodes(self.secure.bits, self.secure.block_elements)
 
-    @cached_property
-    def rule(self) -> OuterRule:
-        return outer_rule(self.charter.outer)
-
-    @property
-    def is_adaptive(self) -> bool:
-        """Whether records state their outer steps (`swarm.chain.schedule`)."""
-        return isinstance(self.charter.outer, Nesterov) and self.charter.outer.schedule == "adaptive"
-
     @property
     def min_members(self) -> int:
-        """Members that an aggregate must hold to go to every region; 1 if there is only one region."""
+        """How many members an aggregate must include before it may leave its region. It is 1 with only one region."""
         if self.secure is not None and self.secure.across_regions:
-            return 1  # sums are masked among all members, so no region's part can be told
+            return 1  # sums are masked among all members, so no region's part can be recovered
         return self.charter.reduce.min_members if len(self.charter.regions) > 1 else 1
 
     @cached_property
     def border(self) -> BorderRules:
-        """The charter's rules for a gate."""
+        """The part of the charter that the data-policy gate enforces."""
         return BorderRules(self.min_members, self.charter.data.licences)
 
     def check_part(self, data: Buffer, elements: int) -> None:
-        """Checks the encoding and the norm of a part or a sum.
-
-        A mean of updates that keep the charter's norm bound keeps it too.
+        """Check the encoding and the norm of a part or a sum. A mean of updates within the norm bound is within it too.
 
         Raises:
-            ProtocolError: the encoding is not valid, or the norm is above the bound.
+            ProtocolError: The encoding is invalid, or the norm is above the charter's bound.
         """
-        self._check(self.codec, data, elements)
+        self._check_chunk(self.codec, data, elements)
 
     def check_result(self, data: Buffer, elements: int) -> None:
-        """The same for a result."""
-        self._check(self.result_codec, data, elements)
+        """Check the encoding and the norm of a result, as `check_part` does for a part."""
+        self._check_chunk(self.result_codec, data, elements)
 
-    def _check(self, codec: Codec, data: Buffer, elements: int) -> None:
+    def _check_chunk(self, codec: Codec, data: Buffer, elements: int) -> None:
         codec.check(data, elements)
         if not codec.is_within(data, elements, max_quantised_norm(codec, self.charter.reduce.max_rms)):
             raise ProtocolError("a chunk above the charter's norm bound (reduce.max_rms)")
 
+    # --- sizes and times ----------------------------------------------------------------------------------------------
+
     def encoded_bytes(self, chunk: int) -> int:
-        """Bytes of one encoded chunk of a result."""
+        """Return the size of a chunk's encoded result."""
         return self.result_codec.encoded_bytes(self.grid.length(chunk))
 
     def part_bytes(self, chunk: int) -> int:
-        """Bytes of one chunk of an update as it travels."""
+        """Return the size of one chunk of an update as it travels."""
         length = self.grid.length(chunk)
         return self.codec.encoded_bytes(length) if self.secure is None else UINT16.itemsize * length
 
     @cached_property
     def max_chunk_bytes(self) -> int:
-        """The length of the longest chunk on its way: a part, a sum or a result."""
+        """The size of the largest chunk that can travel, whether it is a part, a sum or a result."""
         return max(self.encoded_bytes(0), self.part_bytes(0), self.codec.encoded_bytes(self.grid.length(0)))
 
     @cached_property
     def encoded_bytes_total(self) -> int:
-        """Bytes of all results."""
+        """The size of all results together."""
         return self.encoded_bytes(0) * (self.grid.chunks - 1) + self.encoded_bytes(self.grid.chunks - 1)
 
     @cached_property
     def part_bytes_total(self) -> int:
-        """Bytes of a whole update as it travels."""
+        """The size of a whole update as it travels."""
         return self.part_bytes(0) * (self.grid.chunks - 1) + self.part_bytes(self.grid.chunks - 1)
+
+    @property
+    def peer_bps(self) -> int:
+        """The rate that an owner needs for each peer, in order to carry one vector in half of `round_seconds`."""
+        vector_bits = 8 * max(self.encoded_bytes_total, self.part_bytes_total)
+        round_ms = int(1000 * self.charter.training.round_seconds)
+        return 2 * 1000 * vector_bits // round_ms + 1
+
+    @property
+    def beat_s(self) -> float:
+        """The shortest pause between heartbeats and similar signs of life, or 0 without `round_seconds`."""
+        return min(self.genesis.charter.training.round_seconds / _BEATS_PER_ROUND, _LONGEST_BEAT_S)
 
     @cached_property
     def vector_s(self) -> float:
-        """Seconds that an update, or all results, take over the slowest link that the charter waits for.
-
-        0 if the charter names no such link: then deadlines do not depend on sizes.
-        """
+        """How long an update, or all results, take over the charter's slowest link. It is 0 with unscaled deadlines."""
         if self.secure is not None:
-            return self._slowest_s(self.encoded_bytes_total + UINT16.itemsize * self.grid.elements)
-        return self._slowest_s(max(self.encoded_bytes_total, self.part_bytes_total))
+            return self._slowest_link_s(self.encoded_bytes_total + UINT16.itemsize * self.grid.elements)
+        return self._slowest_link_s(max(self.encoded_bytes_total, self.part_bytes_total))
 
     @property
     def chunk_s(self) -> float:
-        """Seconds that one chunk may take over the slowest link during a round; 0 if `vector_s` is 0."""
-        return _CHUNKS_BESIDE * self.vector_s / self.grid.chunks
+        """How long one chunk may take over the slowest link during a round. It is 0 with unscaled deadlines."""
+        return _CHUNKS_AHEAD * self.vector_s / self.grid.chunks
 
     @cached_property
     def pass_s(self) -> float:
-        """Seconds that the slowest machine takes to hash, compute or store the whole state; 0 like `vector_s`."""
-        by_link_s = self._slowest_s(self.state_bytes) / _PASS_RATE
-        return max(by_link_s, self.state_bytes / _MAX_PASS_BYTES_PER_S) if by_link_s else 0.0
+        """How long the slowest machine takes to hash, compute or store the state. It is 0 with unscaled deadlines."""
+        by_link_s = self._slowest_link_s(self.state_bytes) / _PASS_RATE
+        if not by_link_s:
+            return 0.0
+        return max(by_link_s, self.state_bytes / _MAX_PASS_BYTES_PER_S)
 
-    def _slowest_s(self, size_bytes: int) -> float:
+    def _slowest_link_s(self, size_bytes: int) -> float:
         deadlines = self.charter.deadlines
         return 8 * size_bytes / deadlines.slowest_bps if deadlines.are_scaled else 0.0
 
+    # --- weights ------------------------------------------------------------------------------------------------------
+
     def weights(self, tokens: Sequence[int], members: Sequence[str]) -> tuple[int, ...]:
-        """Integer weights by the charter's policy and cap, one per peer. ValueError if the cap cannot be kept."""
+        """Return each peer's integer weight in a mean, given its tokens and its member.
+
+        Raises:
+            ValueError: No weights can keep the charter's cap on one member's share.
+        """
         return capped_weights(self._claims(tokens), members, self.charter.weights.cap)
 
-    def update_scale(self, tokens: int, most_tokens: int) -> float:
-        """The factor for the updates of a peer that makes so many tokens in a round, beside its fastest peer's.
-
-        An update of a few steps is short, and would shorten the mean. It grows with about the root of its steps, so
-        the factor brings it to the length of the others. Only runs whose outer rate follows the peers do this.
-        """
-        training, outer = self.charter.training, self.charter.outer
-        if not (isinstance(outer, Nesterov) and outer.full_lr_peers and self.charter.weights.policy == "tokens"):
-            return 1.0
-        full_tokens = _FULL_STEPS * training.batch_size * training.sequence_length / training.fragments
-        return math.sqrt(min(_MAX_SLOWER, max(1.0, min(most_tokens, full_tokens) / max(1, tokens))))
-
     def capped(self, tokens: Sequence[int], members: Sequence[str]) -> tuple[str, ...]:
-        """Members whose claims the cap lowers, sorted. `weights` must accept the same arguments."""
+        """Return the sorted members whose weights the cap lowers. `weights` must have accepted the same arguments."""
         return capped_members(self._claims(tokens), members, self.charter.weights.cap)
 
     def _claims(self, tokens: Sequence[int]) -> list[int]:
-        """The tokens that each peer claims. In a guarded run no claim counts for more than `_MAX_CLAIMS` medians."""
+        """Return each peer's weight before the cap. In a guarded run, none is more than `_MAX_CLAIMS` medians."""
         if self.charter.weights.policy == "uniform":
             return [1] * len(tokens)
         claims = [max(1, count) for count in tokens]
-        most = _MAX_CLAIMS * median_low(claims) if self.is_guarded and claims else max(claims, default=1)
-        return [min(claim, most) for claim in claims]
+        if not self.is_guarded or not claims:
+            return claims
+        max_claim = _MAX_CLAIMS * median_low(claims)
+        return [min(claim, max_claim) for claim in claims]
+
+    def update_scale(self, tokens: int, max_tokens: int) -> float:
+        """Return the factor for the updates of a peer that makes `tokens` per round, if the fastest makes `max_tokens`.
+
+        An update of only a few steps is short, and would shorten the mean. Its length grows roughly with the square
+        root of its steps, so this factor brings it to the length of the others. It applies only in runs whose outer
+        rate follows the number of peers.
+        """
+        training = self.charter.training
+        outer = self.charter.outer
+        if not (isinstance(outer, Nesterov) and outer.full_lr_peers and self.charter.weights.policy == "tokens"):
+            return 1.0
+        full_tokens = _FULL_STEPS * training.batch_size * training.sequence_length / training.fragments
+        times_slower = min(max_tokens, full_tokens) / max(1, tokens)
+        return math.sqrt(min(_MAX_SLOWER, max(1.0, times_slower)))

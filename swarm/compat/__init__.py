@@ -1,5 +1,6 @@
-"""Keeps the runs of releases 0.1 to 0.9 going, whose charters have no `round_seconds`.
+"""Keeps alive the runs that releases 0.1 to 0.9 founded with a charter that has no `round_seconds`.
 
-Those releases ran such a charter on a protocol of its own. Its records still verify (`records.py`), and its peers
-upgrade together (`charters.py`). Everything here is frozen: it describes what those releases signed and stored.
+Those releases ran such charters on a separate protocol, which 0.10 replaced. `records.py` still verifies the records of
+that protocol, and `charters.py` lets the peers of such a run upgrade. The behaviour of this package must not change,
+because it describes what those releases signed and stored.
 """

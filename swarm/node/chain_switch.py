@@ -167,8 +167,7 @@ class ChainSwitch:
         if ctx.replica.is_restart_due:
             return await self._follow_restart(donors)
 
-        peer = ctx.inbox.better_chain_peer
-        ctx.inbox.better_chain_peer = None
+        peer = ctx.inbox.pop_better_chain_peer()
         if peer is None:
             return False
         return await self._follow_better_chain(peer, donors)
@@ -178,7 +177,7 @@ class ChainSwitch:
         ctx = self.ctx
         restart = read_restarts(ctx.inbox.restarts, ctx.run)
         if ballot_term(ctx.run, restart) <= ctx.voter_set.term:
-            ctx.inbox.restarts = ()  # A record has put it in force in the meantime.
+            ctx.inbox.clear_restarts()  # A record has put it in force in the meantime.
             return False
         if self._reported_restart != restart:
             self._reported_restart = restart
@@ -283,7 +282,7 @@ class ChainSwitch:
             return
 
         self._failures = 0
-        self.ctx.inbox.better_chain_peer = None
+        self.ctx.inbox.pop_better_chain_peer()
         now_s = monotonic_s()
         self._ignored_until_s = {other: until_s for other, until_s in self._ignored_until_s.items() if until_s > now_s}
         self._ignored_until_s[peer] = now_s + _IGNORE_FOR_S

@@ -270,7 +270,7 @@ class Engine:
             await self.catch_up()
 
         ctx = self._context
-        ctx.last_round = max_rounds
+        ctx.stop_after(max_rounds)
         self._is_running = True
         try:
             if trainer is None:
@@ -360,7 +360,7 @@ class Engine:
         mine.relays = reach.relays
         mine.is_proxied = reach.is_proxied
         if self.ctx is not None:
-            self.ctx.peer.is_dialable = reach.is_dialable
+            self.ctx.peer.set_dialable(is_dialable=reach.is_dialable)
         self._presence.announce_soon()
 
     def announced(self) -> Mapping[PeerId, wire.Announcement]:

@@ -15,7 +15,6 @@ from swarm.chain.held_out import Curve, curve_at
 from swarm.chain.records import Decided
 from swarm.chain.run import Run
 from swarm.chain.verdicts import Standing
-from swarm.clock import monotonic_s
 from swarm.identity.peer_id import PeerId
 from swarm.net import tasks
 from swarm.net.audited import DIRECTORY, is_service
@@ -25,8 +24,8 @@ from swarm.node.discovery.presence import Presence
 from swarm.node.training.interface import Trainer
 from swarm.node.training.messages import Account
 from swarm.node.training.round_length import is_round_over
-from swarm.node.training.update_states import SPENT, TOO_OLD
-from swarm.node.training.updates import UpdateTracker, max_missed_rounds
+from swarm.node.training.update_states import SPENT, TOO_OLD, max_missed_rounds
+from swarm.node.training.updates import UpdateTracker
 from swarm.round import handover
 from swarm.round.context import Context
 from swarm.round.outcome import HeldOutScore, NoTrainer, Offer, TrainerLink
@@ -71,7 +70,7 @@ class TrainerRounds:
             ctx.replica.rulebook, ctx.me, trainer, left.residual, ctx.sink, left.carried_tokens
         )
         # On an unchanged base, the trainer could make the spent update again, so the open round counts as spent too.
-        self.updates.spent_round = ctx.round if _is_base_unchanged_since(ctx, spent_round) else spent_round
+        self.updates.set_spent_round(ctx.round if _is_base_unchanged_since(ctx, spent_round) else spent_round)
 
         self.scorer = Scorer(trainer.score)
         self.held_out: HeldOutScore | None = None
@@ -162,12 +161,9 @@ class TrainerRounds:
         From the end of its steps until its next update, this peer takes part like an auxiliary one.
         """
         ctx = self._ctx
-        has_resumed = ctx.peer.is_idle and not is_idle
-        ctx.peer.back_s = monotonic_s() if has_resumed else None
-
-        if is_idle and not ctx.peer.is_idle:
-            ctx.peer.is_idle = True
-            self.updates.is_idle = True
+        has_become_idle = ctx.peer.note_trainer_idle(is_idle=is_idle)
+        if has_become_idle:
+            self.updates.set_idle(is_idle=True)
             ctx.peer.in_background(watch_leader(ctx))
             if self._presence.mine.phase == "training":
                 self._announce_training()
@@ -189,9 +185,8 @@ class TrainerRounds:
         # A trainer that has resumed stops counting as idle once it delivers new steps.
         peer = self._ctx.peer
         if peer.back_s is not None and offer.tokens > self.updates.carried_tokens:
-            peer.back_s = None
-            peer.is_idle = False
-            self.updates.is_idle = False
+            peer.end_idleness()
+            self.updates.set_idle(is_idle=False)
         await wait_for_slower_peers(self._ctx, self._donor.gave_s)
 
         self._presence.mine.tokens = offer.tokens
@@ -250,7 +245,7 @@ class RoundLoop:
     async def assist(self, on_round_end: Callable[[], None]) -> None:
         """Take part in rounds as an auxiliary peer."""
         ctx = self.ctx
-        ctx.peer.is_auxiliary = True
+        ctx.peer.become_auxiliary()
         while self._has_rounds_left:
             read_documents(ctx)
             self.presence.set_phase("auxiliary")

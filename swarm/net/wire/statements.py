@@ -112,7 +112,7 @@ class Join(Frame, frozen=True):
     release: str = ""
     """The peer's release, in runs that earlier releases would run with another protocol (`swarm.compat.charters`)."""
     verdicts: bytes | None = None
-    """The packed verdicts of spot checks, if the peer is a server that runs them (`swarm.chain.participant`)."""
+    """The packed verdicts of spot checks, if the peer is a server that runs them (`swarm.chain.verdicts`)."""
 
 
 class Name(Frame, frozen=True):
@@ -148,7 +148,7 @@ class Roster(Frame, frozen=True):
     rules: RulesId = GENESIS_RULES
     """The rules in force for the roster and every join in it."""
     short_seats: bytes = b""
-    """Compact entries for further volunteers, which only the leader vouches for (`swarm.chain.participant`)."""
+    """Compact entries for further volunteers, which only the leader vouches for (`swarm.chain.compact_entries`)."""
     refused: tuple[Sealed, ...] = ()
     """The `MeanMade` statements of refused means. Their authors own no chunks here, unless nobody else can."""
     same_address: tuple[tuple[int, ...], ...] = ()

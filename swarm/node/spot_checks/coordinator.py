@@ -9,7 +9,7 @@ text, but it has no GPU. It therefore borrows another trainer, the *checker*, to
   3. A checker at another address gets the chunks and the shuffled sequences. It answers with the cosine between each
      sequence's gradient and each update.
   4. The findings add up to a verdict (`verdicts.py`), which reaches the commit record through the coordinator's join
-     request (`swarm.chain.participant`).
+     request (`swarm.chain.verdicts`).
 
 The checker learns neither whose chunks it has, nor which sequences were claimed. No round waits for any of this.
 Frames, events and the charter call a spot check an "audit", because those names are part of released formats.
@@ -169,7 +169,7 @@ class SpotCheckCoordinator:
         self._budget = float(_INITIAL_BUDGET)
         """The number of spot checks that the rounds so far have paid for."""
         self._last_roster: Roster | None = None
-        ctx.aggregator.spot_checks = self
+        ctx.aggregator.attach_spot_checks(self)
 
     # --- publishing verdicts ------------------------------------------------------------------------------------------
 

@@ -1,1 +1,4 @@
-"""The node's link to its trainer, and the account of the updates that come over it. Read `interface.py` first."""
+"""Connects a node to its trainer, and keeps account of the updates that the trainer delivers.
+
+Read `interface.py` first. `link.py` implements that interface across two processes, and `updates.py` uses it.
+"""

@@ -1,10 +1,10 @@
-"""The node's half of the control socket: takes a limited number of bytes from the trainer, and no file descriptors.
+"""Implements the node's end of the control socket, which limits how much the trainer can send.
 
-A trainer without a network could still leak data through its reports to the node. So the node accepts a few bytes for
-each base that it hands out, and a few more each second. If a file descriptor arrives, the node closes it at once and
-ends the connection. Nothing that belongs to the trainer may be open in the process that has the network.
+A trainer without a network could still leak data through its reports to the node. So the node accepts only a few bytes
+for each base that it hands out, and a few more each second. It accepts no file descriptors at all, because nothing that
+belongs to the trainer may be open in the process that has the network.
 
-The metrics process (`swarm.node.sinks`) speaks to the node through such a socket too, under the same limits.
+The metrics process (`swarm.node.sinks`) also talks to the node through such a socket, under the same limits.
 """
 
 import asyncio
@@ -16,40 +16,41 @@ from swarm.clock import monotonic_s
 from swarm.errors import ModelError
 
 BUDGET_BYTES = 16 * 1024
-"""Bytes that a trainer may send at once, and the most it can save up. Its introduction takes about a thousand."""
+"""The most that a trainer may send at once, or save up. Its first messages take about a thousand bytes."""
 BUDGET_BYTES_PER_BASE = 1024
-"""Bytes added with each base that the trainer gets: its report on a round takes about 200."""
+"""What is added for each base that the trainer gets. Its report on a round takes about 200 bytes."""
 BUDGET_BYTES_PER_S = 512
-"""Bytes added each second: progress, sent twice a second, takes half of them."""
+"""What is added each second. Progress reports, which are sent twice a second, take half of it."""
 _MAX_DESCRIPTORS = 253
-"""Most that one message can carry (the kernel's SCM_MAX_FD)."""
+"""The most file descriptors that one message can carry (the kernel's SCM_MAX_FD)."""
 _READ_BYTES = 64 * 1024
 
 
 class ByteBudget:
-    """A token bucket of bytes."""
+    """A token bucket for the bytes that the trainer may send."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._left = float(BUDGET_BYTES)
-        self._at_s = clock()
+        self._left_bytes = float(BUDGET_BYTES)
+        self._refilled_s = clock()
 
-    def grant(self, count: float) -> None:
-        self._left = min(BUDGET_BYTES, self._left + count)
+    def grant(self, size_bytes: float) -> None:
+        """Add bytes to the bucket, up to its capacity."""
+        self._left_bytes = min(BUDGET_BYTES, self._left_bytes + size_bytes)
 
-    def spend(self, count: int) -> bool:
-        """Takes `count` bytes. Returns False, and takes nothing, if fewer are left."""
+    def spend(self, size_bytes: int) -> bool:
+        """Take bytes from the bucket. If too few are left, take nothing and return False."""
         now_s = self._clock()
-        self.grant((now_s - self._at_s) * BUDGET_BYTES_PER_S)
-        self._at_s = now_s
-        if count > self._left:
+        self.grant((now_s - self._refilled_s) * BUDGET_BYTES_PER_S)
+        self._refilled_s = now_s
+        if size_bytes > self._left_bytes:
             return False
-        self._left -= count
+        self._left_bytes -= size_bytes
         return True
 
 
 class ControlSocket:
-    """Takes over a connected stream socket; needs a running event loop."""
+    """A connected stream socket from which lines are read under a budget. It needs a running event loop."""
 
     def __init__(self, control: socket.socket, max_line_bytes: int, clock: Callable[[], float] = monotonic_s) -> None:
         self._socket = control
@@ -58,14 +59,14 @@ class ControlSocket:
         self._budget = ByteBudget(clock)
         self._loop = asyncio.get_running_loop()
         self._unsent = bytearray()
-        self._open = True
-        self._loop.add_reader(self._socket.fileno(), self._take)
+        self._is_open = True
+        self._loop.add_reader(self._socket.fileno(), self._on_readable)
 
     async def readline(self) -> bytes:
-        """The next line; empty once the trainer is gone.
+        """Return the next line, or empty bytes once the trainer is gone.
 
         Raises:
-            ModelError: the trainer said more than it may, or sent a descriptor.
+            ModelError: The trainer has sent more than it may, or a file descriptor.
         """
         try:
             return await self._lines.readline()
@@ -73,29 +74,32 @@ class ControlSocket:
             raise ModelError("the trainer sent a message longer than any there is") from None
 
     def write(self, data: bytes) -> None:
-        """Sends data as soon as the trainer has read earlier data. Does nothing once the trainer is gone."""
-        if self._open:
+        """Queue data for the trainer without blocking. Once the trainer is gone, this does nothing."""
+        if self._is_open:
             self._unsent += data
-            self._give()
+            self._flush()
 
     def grant(self) -> None:
-        """Adds the bytes for the trainer's report on a base that it was given."""
+        """Allow the bytes for the trainer's report on a base that it has been given."""
         self._budget.grant(BUDGET_BYTES_PER_BASE)
 
-    def _give(self) -> None:
+    def _flush(self) -> None:
+        """Send as much as the socket takes, and arrange to be called again if anything is left."""
         try:
-            del self._unsent[: self._socket.send(self._unsent)]
+            sent_bytes = self._socket.send(self._unsent)
+            del self._unsent[:sent_bytes]
         except BlockingIOError:
             pass
         except ConnectionError:
             self.close()
             return
+
         if self._unsent:
-            self._loop.add_writer(self._socket.fileno(), self._give)
+            self._loop.add_writer(self._socket.fileno(), self._flush)
         else:
             self._loop.remove_writer(self._socket.fileno())
 
-    def _take(self) -> None:
+    def _on_readable(self) -> None:
         try:
             data, descriptors, _, _ = socket.recv_fds(self._socket, _READ_BYTES, _MAX_DESCRIPTORS)
         except BlockingIOError:
@@ -103,6 +107,8 @@ class ControlSocket:
         except ConnectionError:
             self.close()
             return
+
+        # Any descriptor could give this process access to the data, so it is closed before anything else happens.
         for descriptor in descriptors:
             os.close(descriptor)
         if descriptors:
@@ -116,10 +122,10 @@ class ControlSocket:
             self._lines.feed_data(data)
 
     def close(self, error: ModelError | None = None) -> None:
-        """Ends the connection. With an error, `readline` raises it."""
-        if not self._open:
+        """End the connection. If an error is given, `readline` raises it."""
+        if not self._is_open:
             return
-        self._open = False
+        self._is_open = False
         self._loop.remove_reader(self._socket.fileno())
         self._loop.remove_writer(self._socket.fileno())
         self._socket.close()

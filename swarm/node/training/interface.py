@@ -1,4 +1,4 @@
-"""The interface between a node's rounds and a trainer's inner steps."""
+"""Defines what a node's rounds need from a trainer. `link.py` implements it for a trainer in another process."""
 
 import asyncio
 from dataclasses import dataclass
@@ -12,57 +12,55 @@ from swarm.vector.grid import Readable, Writable
 
 @dataclass(frozen=True)
 class Update:
-    """The work of inner steps since the last update: weights before minus weights after (or a mean gradient), [N].
-
-    The round's fragment lies in front. The engine takes the vector over and writes to it, until it asks the trainer to
-    begin a round.
-    """
+    """A trainer's work since its last update: its weights before minus its weights after, or else a mean gradient."""
 
     update_N: Writable
+    """The vector, whose first elements are the round's fragment. The node may write to it until the next `begin`."""
     tokens: int
     tokens_per_s: float = 0.0
-    """0 if the trainer does not say."""
+    """The trainer's pace, or 0 if it does not report one."""
     step_s: float = 0.0
-    """Seconds that the trainer's shortest step takes."""
+    """How long the trainer's shortest step takes."""
     receipt: Receipt | None = None
-    """States the differential privacy that was spent, from trainers that work under it."""
+    """The privacy spent so far, if the trainer uses differential privacy."""
 
 
 class Trainer(Protocol):
-    """The source of updates. Every inner step is in one update at most."""
+    """The source of updates. Every inner step is in at most one update."""
 
     def begin(
         self, head: Head, seconds: float | None = None, *, keeps: bool = False, is_fresh: bool = False
     ) -> "asyncio.Future[Update]":
-        """Trains for the round after `head`, for `seconds` or the charter's number of steps. Returns the coming update.
+        """Start training for the round after `head`, and return the future update. Call `release` first.
 
-        Call `release` first. The head may be released after this call: a trainer pins the base that it reads later.
+        The head may be released after this call, so a trainer that reads the base later must pin it.
 
         Args:
-            keeps: steps since the last update stay on top of the new base, and go into this update.
-            is_fresh: the inner optimizer forgets its state, because its steps led nowhere.
+            seconds: How long to train, or None for the charter's number of steps.
+            keeps: Whether the steps since the last update are reapplied to the new base, and go into this update.
+            is_fresh: Whether the inner optimizer forgets its state, because its steps led nowhere.
         """
         ...
 
     async def release(self) -> None:
-        """Waits until the trainer is between two steps and can be given another base."""
+        """Wait until the trainer is between two steps and can be given another base."""
         ...
 
     def pause(self) -> None:
-        """Ends the inner steps until the next `begin`, because their base is stale. No update comes meanwhile."""
+        """Stop the inner steps until the next `begin`, because their base is stale. No update comes meanwhile."""
         ...
 
     def keep_training(self) -> None:
-        """Lets a trainer that waits for a base make steps meanwhile: they go into its next update."""
+        """Let a trainer that waits for a base make more steps meanwhile. They go into its next update."""
         ...
 
     def finish(self) -> None:
-        """Asks for the update after the current step."""
+        """Ask for the update after the current step."""
         ...
 
     async def score(self, base_N: Readable) -> Losses | None:
-        """The loss of a base, float32 [N], on held-out data, or the losses of its pieces.
+        """Return the loss of a base (float32 [N]) on the trainer's held-out data, or on pieces of that data.
 
-        Infinite if the loss is no finite number, None if the trainer cannot tell.
+        The loss is infinite instead of NaN, and None if the trainer has no such data.
         """
         ...

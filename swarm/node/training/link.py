@@ -1,10 +1,11 @@
-"""Connects a trainer process and its node process: vectors in shared memory and small typed messages on a socket.
+"""Connects a trainer process and its node process, with vectors in shared memory and small messages on a socket.
 
-The trainer's side is synchronous (`TrainerEnd`), the node's is asyncio (`NodeEnd`). Access to the vectors:
+The trainer's side (`TrainerEnd`) is synchronous, while the node's side (`NodeEnd`) uses asyncio. The shared vectors
+have no locks, because the messages decide who may touch them:
 
-  a base     only the node writes it. The node pins each base that a message names, until the trainer has followed a
-             newer one or has scored it
-  update_F   the trainer's from `Base` to its `UpdateMade`; then the node's until the next `Base`
+  a base       Only the node writes it. The node pins each base that a message names, until the trainer has moved on to
+               a newer one or has finished scoring it.
+  update_F     It belongs to the trainer from `Base` until its `UpdateMade`, and then to the node until the next `Base`.
 """
 
 import asyncio
@@ -39,21 +40,22 @@ _PLAN_IS_DONE = (
 
 
 class TrainerEnd:
-    """The trainer's side; blocks where it must wait for the node."""
+    """The trainer's end of the socket. Its methods block, and raise `NetworkError` once the node process has ended."""
 
     def __init__(self, control: socket.socket) -> None:
         self._control = control
         self._buffer = b""
 
     def send(self, message: messages.FromTrainer) -> None:
+        """Send a message to the node."""
         try:
             self._control.sendall(msgspec.json.encode(message) + b"\n")
         except OSError:
             raise NetworkError(_NODE_GONE) from None
 
     def receive(self) -> messages.FromNode:
-        """Waits for the next message. Raises NetworkError when the node process has ended."""
-        pieces = [self._buffer]  # joined only once, since the table of a large base has megabytes
+        """Wait for the next message."""
+        pieces = [self._buffer]  # joined only once, because the table of a large base has megabytes
         while b"\n" not in pieces[-1]:
             data = b""
             with suppress(OSError):
@@ -65,66 +67,76 @@ class TrainerEnd:
         return messages.read_order(line)
 
     def await_charter(self) -> str:
-        """Waits for the node to have verified the run's charter (TOML). Raises NetworkError when it ends first."""
+        """Wait until the node has verified the run's charter, and return it as TOML."""
         message = self.receive()
         assert isinstance(message, messages.Begin), "a node begins with Begin"
         return message.charter
 
     def wait(self, limit_s: float | None) -> messages.FromNode | None:
-        """The next message; None if none comes within a limit. Raises NetworkError when the node process has ended."""
-        if b"\n" not in self._buffer and not select.select([self._control], [], [], limit_s)[0]:
+        """Return the next message, or None if none begins to arrive within `limit_s`."""
+        if b"\n" not in self._buffer and not self._is_readable(limit_s):
             return None
         return self.receive()
 
+    def poll(self) -> messages.FromNode | None:
+        """Return the next message if there is one, without waiting."""
+        return self.wait(0.0)
+
     def has_message(self, limit_s: float) -> bool:
-        """Whether a message comes within a limit; it stays unread. Raises NetworkError when the node has ended."""
+        """Return whether a message arrives within `limit_s`, and leave it unread."""
         if b"\n" in self._buffer:
             return True
-        if not select.select([self._control], [], [], limit_s)[0]:
+        if not self._is_readable(limit_s):
             return False
+
+        # A closed socket is readable too, but has no data.
         with suppress(OSError):
             if self._control.recv(1, socket.MSG_PEEK):
                 return True
         raise NetworkError(_NODE_GONE)
 
-    def poll(self) -> messages.FromNode | None:
-        """The next message if there is one."""
-        return self.wait(0.0)
+    def _is_readable(self, limit_s: float | None) -> bool:
+        readable, _, _ = select.select([self._control], [], [], limit_s)
+        return bool(readable)
 
 
 @dataclass(eq=False)
 class NodeEnd:
-    """The node's side: a `swarm.node.training.interface.Trainer`."""
+    """The node's end of the socket, which implements `Trainer` (`interface.py`) for the trainer process."""
 
     control: ControlSocket
     shared: SharedVectors
     schema_digest: str
+    """The digest of the parameter names and shapes that the trainer's model must have."""
     on_message: Callable[[messages.FromTrainer], None]
     private: PrivacySettings | None = None
+    """The settings for differential privacy, if the policy demands it."""
 
     def __post_init__(self) -> None:
-        self._update: asyncio.Future[Update] | None = None
         self._round = 0
-        self._asked = 0
-        """How many bases the trainer was asked to score."""
+        self._update: asyncio.Future[Update] | None = None
         self._score: asyncio.Future[Losses | None] | None = None
-        self._given: list[StoredVector] = []
-        """Pins of the newest base, and of older ones that the trainer may still follow from."""
-        self._is_base_last = False
-        """Whether a base went out after the last `Release`. The answer to that then comes before it is followed."""
+        self._score_number = 0
+        """The number of the latest `Score` request. Answers to earlier ones are ignored."""
+
+        self._pinned_bases: list[StoredVector] = []
+        """The newest base, last, and older ones that the trainer may still need to move on from."""
+        self._sending_base: asyncio.Task[None] | None = None
+        """The task that sends a base, which may take a while. Later messages must not overtake it."""
+        self._has_base_since_release = False
+        """Whether a base was sent after the last `Release`. The trainer then answers before it moves to that base."""
+        self._open_releases = 0
+        """How many `Release` messages are not answered yet. Only the last answer means that the trainer is free."""
         self._is_free = asyncio.Event()
-        """Set while the trainer makes no step for a base."""
+        """Set while the trainer is not working on a base."""
         self._is_free.set()
-        self._releases = 0
-        """`Release` messages that are not answered yet: only the last answer sets the trainer free."""
-        self._giving: asyncio.Task[None] | None = None
-        """The task that gives a base, which may take a while."""
-        self._told_plan = 0
-        """The planned tokens whose end was reported."""
+
+        self._reported_plan_tokens = 0
+        """The planned number of tokens whose end has been reported."""
         self.tokens_at: Callable[[int, bytes], int] = lambda round_number, digest: 0
-        """Counts the tokens on record; set when the node has its records."""
+        """Counts the tokens in the records up to a round. The node sets this once it has its records."""
         self.account: Callable[[], messages.Account] = messages.Account
-        """Says what has become of the trainer's updates; set when the node has its rounds."""
+        """Returns what has become of the trainer's updates. The node sets this once its rounds have begun."""
         self.hello: asyncio.Future[messages.TrainerHello] = asyncio.get_running_loop().create_future()
 
     @classmethod
@@ -137,151 +149,186 @@ class NodeEnd:
         on_message: Callable[[messages.FromTrainer], None],
         private: PrivacySettings | None = None,
     ) -> "NodeEnd":
-        """Takes the socket over and sends the trainer the charter. `private` is set for differential privacy."""
+        """Take over the socket `control_fd`, and send the trainer the charter."""
         control = ControlSocket(socket.socket(fileno=control_fd), messages.MAX_REPORT_BYTES)
         end = cls(control, shared, schema_digest, on_message, private)
         end._write(messages.Begin(charter))
         return end
 
+    # --- messages from the trainer ------------------------------------------------------------------------------------
+
     async def listen(self) -> None:
-        """Takes the trainer's messages until it closes its end.
+        """Handle the trainer's messages, and pass each to `on_message`, until the trainer closes its end.
 
         Raises:
-            ModelError: the trainer has another model, or sends something that it may not send.
+            ModelError: The trainer has another model, or sends something that it may not send.
         """
         is_first = True
         while line := await self.control.readline():
             message = messages.read_report(line)
+            # The launcher sends the first message before the trainer's code runs. Later ones are not trusted this far.
             if isinstance(message, messages.Confined) and not is_first:
                 raise ModelError("the trainer speaks of its own sandbox: only what started it can")
             is_first = False
+
             if self.private is not None:
-                message = await self._withhold(message, self.private)
-            match message:
-                case messages.TrainerHello():
-                    if message.schema_digest != self.schema_digest:
-                        raise ModelError(
-                            "the trainer's parameters (names and shapes) are not those the charter was made for"
-                        )
-                    self.hello.set_result(message)
-                case messages.UpdateMade(tokens=tokens, tokens_per_s=pace, step_s=step_s, receipt=receipt):
-                    if not self._releases:
-                        self._is_free.set()
-                    if self._update is not None and not self._update.done():
-                        self._update.set_result(Update(self.shared.update_F, tokens, pace, step_s, receipt))
-                case messages.Released():
-                    self._releases = max(0, self._releases - 1)
-                    if not self._releases:
-                        self._is_free.set()
-                        if not self._is_base_last:
-                            self._drop_older_bases()  # a trainer that waits for memory reports nothing else
-                case messages.Scored(number, loss, has_diverged, pieces) if number == self._asked:
-                    if self._score is not None and not self._score.done():
-                        self._score.set_result(math.inf if has_diverged else pieces or loss)
-                case _:
-                    pass
-            if isinstance(message, messages.Progress | messages.UpdateMade) and message.round == self._round:
-                self._drop_older_bases()
+                message = await self._enforce_privacy(message, self.private)
+            self._handle(message)
             self.on_message(message)
 
-    async def _withhold(self, message: messages.FromTrainer, private: PrivacySettings) -> messages.FromTrainer:
-        """Removes private figures from a report. An update without a good receipt is emptied, too."""
+    async def _enforce_privacy(self, message: messages.FromTrainer, private: PrivacySettings) -> messages.FromTrainer:
+        """Return a message without its private figures. An update without a valid receipt is also set to zero."""
         if isinstance(message, messages.UpdateMade):
             receipt = await private.spending.confirm(message.receipt)
             private.spending.begin()
             if receipt is None:
-                await threads.clear(self.shared.update_F)  # else the residual would carry it into the next update
+                await threads.clear(self.shared.update_F)  # or the residual would carry it into the next update
             message = msgspec.structs.replace(message, receipt=receipt)
         return messages.without_private_figures(message, private.step_tokens)
+
+    def _handle(self, message: messages.FromTrainer) -> None:
+        match message:
+            case messages.TrainerHello():
+                if message.schema_digest != self.schema_digest:
+                    raise ModelError(
+                        "the trainer's parameters (names and shapes) are not those the charter was made for"
+                    )
+                self.hello.set_result(message)
+            case messages.UpdateMade():
+                self._on_update(message)
+            case messages.Released():
+                self._on_released()
+            case messages.Scored():
+                self._on_scored(message)
+            case _:
+                pass
+
+        # A report about the current round shows that the trainer has moved to the newest base.
+        if isinstance(message, messages.Progress | messages.UpdateMade) and message.round == self._round:
+            self._unpin_older_bases()
+
+    def _on_update(self, message: messages.UpdateMade) -> None:
+        if not self._open_releases:
+            self._is_free.set()
+        if self._update is not None and not self._update.done():
+            update = Update(self.shared.update_F, message.tokens, message.tokens_per_s, message.step_s, message.receipt)
+            self._update.set_result(update)
+
+    def _on_released(self) -> None:
+        self._open_releases = max(0, self._open_releases - 1)
+        if self._open_releases:
+            return
+        self._is_free.set()
+        if not self._has_base_since_release:
+            self._unpin_older_bases()  # a trainer that waits for memory sends no other report
+
+    def _on_scored(self, message: messages.Scored) -> None:
+        if message.number != self._score_number or self._score is None or self._score.done():
+            return
+        if message.has_diverged:
+            self._score.set_result(math.inf)
+        else:
+            self._score.set_result(message.pieces if message.pieces else message.loss)
+
+    def _unpin_older_bases(self) -> None:
+        while len(self._pinned_bases) > 1:
+            self._pinned_bases.pop(0).release()
+
+    # --- messages to the trainer --------------------------------------------------------------------------------------
 
     def begin(
         self, head: Head, seconds: float | None = None, *, keeps: bool = False, is_fresh: bool = False
     ) -> "asyncio.Future[Update]":
+        """Send the trainer the base of `head` in the background, and return the future update."""
         self._round = head.round + 1
         self._update = asyncio.get_running_loop().create_future()
-        charter = head.rules.charter
-        since_s = None if seconds is None or charter.training.waits else process_s()
-        rate = charter.training.inner_lr if head.rules.epoch else None
-        decay = head.rules.lr_decay
+        training = head.rules.charter.training
+        is_amended = bool(head.rules.epoch)
         order = messages.Base(
-            self._round, seconds, decay, keeps, is_fresh, since_s=since_s, inner_lr=rate, outer_step=head.step
+            round=self._round,
+            seconds=seconds,
+            lr_decay=head.rules.lr_decay,
+            keeps=keeps,
+            is_fresh=is_fresh,
+            since_s=None if seconds is None or training.waits else process_s(),
+            inner_lr=training.inner_lr if is_amended else None,
+            outer_step=head.step,
         )
         if self._round == head.rules.scoring_round:
             order = msgspec.structs.replace(order, seconds=0.0, is_final=True)
-        self._giving = asyncio.create_task(self._give_base(order, head.record_digest, head.base_N.pin()))
+        self._sending_base = asyncio.create_task(self._send_base(order, head.record_digest, head.base_N.pin()))
         return self._update
 
-    async def _give_base(self, order: messages.Base, record_digest: bytes, base_N: StoredVector) -> None:
+    async def _send_base(self, order: messages.Base, record_digest: bytes, base_N: StoredVector) -> None:
+        """Complete an order with the run's token count, and send it. This releases the pin `base_N`."""
         with base_N:
-            # In a thread, since a newcomer's first count reads all records.
+            # Count in a thread, because a newcomer's first count reads all records.
             tokens = await asyncio.to_thread(self.tokens_at, order.round - 1, record_digest)
             order = msgspec.structs.replace(order, tokens=tokens)
-            if self._told_plan < order.lr_decay.tokens <= tokens:
-                self._told_plan = order.lr_decay.tokens
+            if self._reported_plan_tokens < order.lr_decay.tokens <= tokens:
+                self._reported_plan_tokens = order.lr_decay.tokens
                 self.on_message(messages.Warned(_PLAN_IS_DONE))
-            await self._give(order, base_N)
+            await self._send_with_base(order, base_N)
 
-    async def _give(self, order: messages.Base | messages.Stop, base_N: Readable) -> None:
-        self._given.append(given := await self._share(base_N))
-        self._is_base_last = True
+    async def _send_with_base(self, order: messages.Base | messages.Stop, base_N: Readable) -> None:
+        shared_N = await self._share(base_N)
+        self._pinned_bases.append(shared_N)
+        self._has_base_since_release = True
         self._is_free.clear()
         self.control.grant()
-        self._write(msgspec.structs.replace(order, table=given.version.table, account=self.account()))
+        self._write(msgspec.structs.replace(order, table=shared_N.version.table, account=self.account()))
 
     async def _share(self, base_N: Readable) -> StoredVector:
-        """A pin in the shared store. A peer's own heads lie there already."""
+        """Return a pinned copy of a base in the shared store. This peer's own heads are there already."""
         return await StoredVector.copy_async(self.shared.grid, base_N, self.shared.bases)
 
-    def _drop_older_bases(self) -> None:
-        while len(self._given) > 1:
-            self._given.pop(0).release()
-
     async def release(self) -> None:
-        if self._giving is not None:
-            await asyncio.wait([self._giving])
+        """Wait until the trainer is between two steps, stopping it if it still owes an update."""
+        if self._sending_base is not None:
+            await asyncio.wait([self._sending_base])
         if self._update is not None and not self._update.done():
             self.pause()
         await self._is_free.wait()
 
     def pause(self) -> None:
-        if self._giving is not None and not self._giving.done():
-            self._giving.add_done_callback(lambda _: self.pause())  # behind the base
+        """Tell the trainer to stop after its current step."""
+        if self._sending_base is not None and not self._sending_base.done():
+            self._sending_base.add_done_callback(lambda _: self.pause())
             return
         self._is_free.clear()
-        self._is_base_last = False
-        self._releases += 1
+        self._has_base_since_release = False
+        self._open_releases += 1
         self._write(messages.Release())
 
     def keep_training(self) -> None:
+        """Tell the trainer to make more steps instead of waiting for a base."""
         self._write(messages.GoOn())
 
     def finish(self) -> None:
+        """Tell the trainer to deliver its update after the current step."""
         order = messages.Finish(self._round)
-        if self._giving is not None and not self._giving.done():
-            self._giving.add_done_callback(lambda _: self._write(order))  # behind the base
+        if self._sending_base is not None and not self._sending_base.done():
+            self._sending_base.add_done_callback(lambda _: self._write(order))
         elif self._update is not None and not self._update.done():
             self._write(order)
 
     async def score(self, base_N: Readable) -> Losses | None:
-        """The loss of a base on the trainer's held-out data, or on pieces of it; infinite if it is no finite number.
-
-        None if the trainer has no such data. A trainer at work scores between two steps.
-        """
-        self._asked += 1
-        number = self._asked
-        # A trainer may still read after a cancelled call has released the base. Its answer is then ignored.
-        with await self._share(base_N) as given:
-            score = self._score = asyncio.get_running_loop().create_future()
+        """Have the trainer score a base between two steps, and return the loss (see `Trainer.score`)."""
+        self._score_number += 1
+        number = self._score_number
+        # If this call is cancelled, the trainer may still read the released base. Its answer is then ignored.
+        with await self._share(base_N) as shared_N:
+            self._score = asyncio.get_running_loop().create_future()
             self.control.grant()
-            self._write(messages.Score(number, given.version.table))
-            return await score
+            self._write(messages.Score(number, shared_N.version.table))
+            return await self._score
 
     async def stop(self, head: Head, reason: str, limit_s: float) -> None:
-        """Hands the trainer the final base, if the trainer lets go of the old one within `limit_s`."""
+        """Send the trainer the final base, provided that it lets go of the previous one within `limit_s`."""
         with head.base_N.pin() as base_N, suppress(TimeoutError):
             async with asyncio.timeout(limit_s):
                 await self.release()
-                await self._give(messages.Stop(head.round, reason), base_N)
+                await self._send_with_base(messages.Stop(head.round, reason), base_N)
 
     def _write(self, message: messages.FromNode) -> None:
         self.control.write(msgspec.json.encode(message) + b"\n")

@@ -1,7 +1,7 @@
-"""The messages between a trainer process and its node process: one typed JSON line each.
+"""Defines the messages between a trainer process and its node process, each of which is one line of JSON.
 
-A trainer without a network could hide data in its reports. So the node rounds their figures. Under differential privacy
-it also removes those that depend on private records.
+The trainer has the data but no network, so it could try to hide data in its reports. The node therefore rounds their
+figures. Under differential privacy, it also removes those that depend on private examples.
 """
 
 import msgspec
@@ -14,19 +14,22 @@ from swarm.sovereignty.privacy import Receipt
 from swarm.vector.outer import OuterStep
 
 MAX_REPORT_BYTES = 4096
-"""A trainer's longest message."""
+"""The longest message that a trainer may send."""
 LAST_ROUND = "the last round is done"
-"""The reason of a `Stop` that nobody has asked for."""
-_LOSS_DIGITS = 4
-"""Digits that are kept of figures which are only shown or estimated: a trainer can hide little in them."""
+"""The reason in a `Stop` that nobody has asked for."""
+_SIGNIFICANT_DIGITS = 4
+"""The precision of figures that are only displayed or estimated. A trainer can hide little in so few digits."""
 
 
 class Message(msgspec.Struct, frozen=True, tag=True, tag_field="t", forbid_unknown_fields=True):
-    """One JSON line on the control socket."""
+    """One line of JSON on the control socket."""
+
+
+# --- from the trainer -------------------------------------------------------------------------------------------------
 
 
 class Confined(Message, frozen=True):
-    """Sent first, by the trainer's launcher, before the trainer runs: how far the kernel confines the trainer."""
+    """States how far the kernel confines the trainer. The launcher sends it first, before the trainer's code runs."""
 
     isolation: str
     """A level of `swarm.sandbox.levels`."""
@@ -34,36 +37,42 @@ class Confined(Message, frozen=True):
 
 
 class TrainerHello(Message, frozen=True):
+    """The trainer has built its model, whose parameter names and shapes have this digest."""
+
     schema_digest: str
 
 
 class Progress(Message, frozen=True):
+    """The trainer's progress in a round, for displays and announcements."""
+
     round: int
     step: int
     loss: float | None
-    """None if the trainer reports none, or it is no finite number."""
+    """None if the trainer reports no loss, or if it is not finite."""
     tokens: int
     tokens_per_s: float
 
 
 class UpdateMade(Message, frozen=True):
+    """The trainer has written its update to the shared vector, which now belongs to the node."""
+
     round: int
     tokens: int
     loss: float | None
-    """None if the trainer reports none, or it is no finite number."""
+    """None if the trainer reports no loss, or if it is not finite."""
     steps: int
     tokens_per_s: float = 0.0
     step_s: float = 0.0
-    """Seconds that the shortest step takes."""
+    """How long the shortest step takes."""
     receipt: Receipt | None = None
-    """States the privacy that all steps so far have cost; None without differential privacy."""
+    """The privacy that all steps so far have cost, or None without differential privacy."""
 
 
 class Imported(Message, frozen=True):
-    """The built-in trainer has imported what it needs."""
+    """The built-in trainer has finished importing its libraries."""
 
     seconds: float
-    """Since its process was started."""
+    """The time since its process was started."""
 
 
 class SetUp(Message, frozen=True):
@@ -73,32 +82,33 @@ class SetUp(Message, frozen=True):
 
 
 class Warned(Message, frozen=True):
-    """The built-in trainer has something to tell its user, such as that it waits for memory."""
+    """The built-in trainer has a warning for its user, for example that it is waiting for memory."""
 
     text: str
     holds_up: bool = False
-    """Whether the text stays true until the trainer's next step."""
+    """Whether the warning stays true until the trainer's next step."""
 
 
 class Busy(Message, frozen=True):
-    """The built-in trainer makes no steps for a while, because of this work or wait."""
+    """The built-in trainer makes no steps for a while, because of the work or wait that `text` describes."""
 
     text: str
     done: float = 0.0
+    """The share of that work that is finished."""
 
 
 class Idle(Message, frozen=True):
-    """A gateway has lost its job or takes one on, or a loop has ended. No round waits for an idle trainer's steps."""
+    """A gateway has lost or gained its job, or a user's loop has ended. No round waits for an idle trainer's steps."""
 
     is_idle: bool
 
 
 class Skipped(Message, frozen=True):
-    """The trainer has left out inner steps whose loss or gradient was no finite number."""
+    """The trainer has skipped inner steps whose loss or gradient was not finite."""
 
     round: int
     steps: int
-    """All that were left out since the trainer started."""
+    """The number of all skipped steps since the trainer started."""
     in_a_row: int
 
 
@@ -106,9 +116,9 @@ class HeldOut(Message, frozen=True):
     """The loss of a new base on text that this trainer never trains on."""
 
     round: int
-    """Committed rounds that are in the base."""
+    """The number of committed rounds in the base."""
     loss: float | None
-    """In nats a token; None if it is no finite number."""
+    """The loss in nats per token, or None if it is not finite."""
     is_shared: bool = False
     """Whether the text is the run's held-out text, which all peers score."""
 
@@ -119,85 +129,88 @@ class Scored(Message, frozen=True):
     number: int
     """The number in the `Score` message."""
     loss: float | None
-    """On the trainer's held-out data; None if there is no such data, or the loss is no finite number."""
+    """The loss on the trainer's held-out data, or None if there is no such data or the loss is not finite."""
     has_diverged: bool = False
-    """Whether the loss is no finite number."""
+    """Whether the loss is not finite."""
     pieces: tuple[float, ...] = ()
-    """Losses of pieces of that data, always the same pieces, if the scorer gives them."""
+    """The losses on pieces of that data, which are always the same pieces, if the trainer computes them."""
 
 
 class Released(Message, frozen=True):
-    """The trainer is between two steps, and waits for another base."""
+    """The trainer's answer to `Release`: it is between two steps, and waits for another base."""
+
+
+# --- from the node ----------------------------------------------------------------------------------------------------
 
 
 class Begin(Message, frozen=True):
-    """First message of a node."""
+    """The node's first message."""
 
     charter: str
-    """The run's verified charter, as TOML: a sandboxed trainer cannot open the state folder."""
+    """The run's verified charter as TOML, because a sandboxed trainer cannot open the state folder."""
 
 
 class Account(msgspec.Struct, frozen=True):
-    """What has become of a trainer's updates. A loop that ends by itself waits until its last one is counted."""
+    """What has become of a trainer's updates. A loop that ends by itself waits until its last one counts."""
 
     counted_round: int = 0
-    """The last round whose base has an update of this trainer."""
+    """The last round whose base includes an update of this trainer."""
     carried_tokens: int = 0
-    """Tokens of whole updates that the node keeps for the coming round, because their own went by without them."""
+    """The tokens of whole updates that have missed their own rounds, and that the node keeps for the coming one."""
     round_limit_s: float = 0.0
-    """The longest that a round takes if the run can commit it."""
+    """The longest that a round takes, provided that the run can commit it."""
 
 
 class Base(Message, frozen=True):
-    """Train for a round, from a base in the shared chunk store."""
+    """Tells the trainer to train for a round, from a base in the shared chunk store."""
 
     round: int
     seconds: float | None = None
-    """How long to train; None for the charter's number of inner steps."""
+    """How long to train, or None for the charter's number of inner steps."""
     lr_decay: RateDecay = RateDecay()
-    """The decay in force: members may amend it."""
+    """The learning rate decay in force, which members may have amended."""
     keeps: bool = False
-    """Whether steps since the last update stay on top of the base, and go into the next update."""
+    """Whether the steps since the last update are reapplied to the base, and go into the next update."""
     is_fresh: bool = False
     """Whether the inner optimizer forgets its state."""
     table: bytes = b""
-    """Names the base (`SharedVectors.base`)."""
+    """Locates the base in the store (`SharedVectors.base`)."""
     tokens: int = 0
-    """Tokens on record before this round, if the schedule follows them."""
+    """The tokens in all records before this round, if the schedule depends on them."""
     since_s: float | None = None
     """When `seconds` began, by `process_s`. A trainer that does not wait reads this message only after its step."""
     inner_lr: float | None = None
-    """The peak rate in force, if members have amended it."""
+    """The peak learning rate in force, if the charter has been amended."""
     outer_step: OuterStep | None = None
-    """From the last record, under an adaptive schedule."""
+    """The outer step in the last record, if the schedule is adaptive."""
     is_final: bool = False
     """Whether this is the run's final model. The trainer scores it before its update, which no round will take."""
     account: Account = Account()
 
 
 class Release(Message, frozen=True):
-    """The round is over: its update is not wanted any more, and another base follows."""
+    """Tells the trainer that the round is over, so that its update is no longer wanted, and another base follows."""
 
 
 class GoOn(Message, frozen=True):
-    """Make inner steps instead of waiting for a base: they go into the next update."""
+    """Tells the trainer to make inner steps instead of waiting for a base. They go into the next update."""
 
 
 class Score(Message, frozen=True):
-    """Score a base; the trainer's own weights stay what they were."""
+    """Tells the trainer to score a base, and to leave its own weights as they were."""
 
     number: int
     table: bytes = b""
 
 
 class Finish(Message, frozen=True):
-    """Hand over the update after the step that is being made."""
+    """Tells the trainer to deliver its update after the current step."""
 
     round: int
 
 
 class Stop(Message, frozen=True):
-    """The node is done; `table` names the Shared Base of `round` committed rounds."""
+    """Tells the trainer that the node has finished. `table` locates the Shared Base after `round` rounds."""
 
     round: int
     reason: str
@@ -224,7 +237,7 @@ FromNode = Begin | Base | Release | GoOn | Score | Finish | Stop
 
 
 def without_private_figures(message: FromTrainer, step_tokens: int) -> FromTrainer:
-    """Removes figures that depend on private records: no loss, no pace, and tokens as the charter plans them."""
+    """Return a message without the figures that depend on private examples: loss, pace and the true token count."""
     match message:
         case Progress(step=steps) | UpdateMade(steps=steps):
             return msgspec.structs.replace(message, loss=None, tokens=steps * step_tokens, tokens_per_s=0.0)
@@ -235,30 +248,35 @@ def without_private_figures(message: FromTrainer, step_tokens: int) -> FromTrain
 
 
 def read_order(line: bytes) -> FromNode:
-    """Decodes a node's message."""
+    """Decode a message from the node."""
     return _FROM_NODE.decode(line)
 
 
 def read_report(line: bytes) -> FromTrainer:
-    """Decodes a trainer's message and rounds its figures. Raises ModelError for an invalid one."""
+    """Decode a message from the trainer, and round its figures.
+
+    Raises:
+        ModelError: The line is not a valid message.
+    """
     try:
         message = _FROM_TRAINER.decode(line)
     except msgspec.DecodeError:
         raise ModelError("the trainer sent its node something that is no message") from None
+
     if isinstance(message, Progress | UpdateMade):
         if not 0 <= message.tokens <= MAX_ROUND:
             raise ModelError(f"the trainer says that it has seen {message.tokens} tokens")
-        loss = None if message.loss is None else _coarse(message.loss)
-        return msgspec.structs.replace(message, loss=loss, tokens_per_s=_coarse(message.tokens_per_s))
+        loss = None if message.loss is None else _round_figure(message.loss)
+        return msgspec.structs.replace(message, loss=loss, tokens_per_s=_round_figure(message.tokens_per_s))
     if isinstance(message, Scored | HeldOut) and message.loss is not None:
-        return msgspec.structs.replace(message, loss=_coarse(message.loss))
+        return msgspec.structs.replace(message, loss=_round_figure(message.loss))
     if isinstance(message, Imported):
-        return Imported(_coarse(message.seconds))
+        return Imported(_round_figure(message.seconds))
     return message
 
 
-def _coarse(value: float) -> float:
-    return float(f"{value:.{_LOSS_DIGITS}g}")
+def _round_figure(value: float) -> float:
+    return float(f"{value:.{_SIGNIFICANT_DIGITS}g}")
 
 
 _FROM_NODE = msgspec.json.Decoder(FromNode)

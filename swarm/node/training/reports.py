@@ -1,4 +1,4 @@
-"""Turns a trainer's reports into events, and hands them to the parts of the node that need them."""
+"""Turns a trainer's reports into events, and passes them on to the parts of the node that need them."""
 
 import math
 from typing import TYPE_CHECKING
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 
 class Reports:
-    """Call it with each message of the trainer."""
+    """The handler for the trainer's messages, which `NodeEnd` calls with each of them."""
 
     def __init__(
         self,
@@ -34,24 +34,21 @@ class Reports:
         self._startup = startup
         self._private = private
         self._isolation = UNCONFINED
-        """The trainer's level and detail, until its launcher says otherwise."""
+        """The trainer's isolation level and its description. It is unconfined until its launcher reports otherwise."""
         self.engine: Engine | None = None
-        """Announces the trainer's progress, once there is an engine."""
+        """The engine that announces the trainer's progress, once there is one."""
         self._gate: Gate | None = None
 
     def attach_gate(self, gate: Gate) -> None:
-        """Tells the gate how far the trainer is isolated, now and when its launcher has said more."""
+        """Tell the gate how far the trainer is isolated, both now and when its launcher reports on that."""
         self._gate = gate
-        gate.set_isolation(self._isolation[0])
+        level, _ = self._isolation
+        gate.set_isolation(level)
 
     def __call__(self, message: messages.FromTrainer) -> None:
         match message:
             case messages.Confined():
-                self._isolation = (message.isolation, message.detail)
-                if self._is_gateway:  # its sandbox does not hold the job, which reads the text
-                    self._isolation = cluster_level(*self._isolation)
-                if self._gate is not None:
-                    self._gate.set_isolation(self._isolation[0])
+                self._on_confined(message)
             case messages.Imported():
                 self._startup.trainer_imports_s = message.seconds
             case messages.TrainerHello():
@@ -69,25 +66,49 @@ class Reports:
                 self.engine.training.set_idle(is_idle=message.is_idle)
             case messages.Skipped():
                 self._sink(events.StepsSkipped(round=message.round, steps=message.steps, in_a_row=message.in_a_row))
-            case messages.Progress(round=number, step=step, tokens=tokens, tokens_per_s=pace):
-                if self.engine is not None:
-                    self.engine.progress(tokens, pace)
-                loss = _loss(message)
-                self._sink(
-                    events.TrainingProgress(round=number, step=step, loss=loss, tokens=tokens, tokens_per_s=pace)
-                )
-            case messages.UpdateMade(round=number, tokens=tokens, steps=steps):
-                if self._private is not None:
-                    self._private.tell(message)
-                self._sink(events.UpdateReady(round=number, tokens=tokens, loss=_loss(message), steps=steps))
-            case messages.HeldOut(round_number, loss):
-                if message.is_shared and self.engine is not None and self.engine.training is not None:
-                    self.engine.training.scored(round_number, math.inf if loss is None else loss)
-                if loss is not None:
-                    self._sink(events.HeldOutLoss(round=round_number, loss=loss))
+            case messages.Progress():
+                self._on_progress(message)
+            case messages.UpdateMade():
+                self._on_update(message)
+            case messages.HeldOut():
+                self._on_held_out(message)
             case _:
                 pass
 
+    def _on_confined(self, message: messages.Confined) -> None:
+        self._isolation = (message.isolation, message.detail)
+        if self._is_gateway:  # a gateway's sandbox does not contain the cluster's job, which is what reads the text
+            self._isolation = cluster_level(*self._isolation)
+        if self._gate is not None:
+            level, _ = self._isolation
+            self._gate.set_isolation(level)
 
-def _loss(message: messages.Progress | messages.UpdateMade) -> float:
+    def _on_progress(self, message: messages.Progress) -> None:
+        if self.engine is not None:
+            self.engine.progress(message.tokens, message.tokens_per_s)
+        self._sink(
+            events.TrainingProgress(
+                round=message.round,
+                step=message.step,
+                loss=_loss_for_event(message),
+                tokens=message.tokens,
+                tokens_per_s=message.tokens_per_s,
+            )
+        )
+
+    def _on_update(self, message: messages.UpdateMade) -> None:
+        if self._private is not None:
+            self._private.tell(message)
+        loss = _loss_for_event(message)
+        self._sink(events.UpdateReady(round=message.round, tokens=message.tokens, loss=loss, steps=message.steps))
+
+    def _on_held_out(self, message: messages.HeldOut) -> None:
+        # Only a score on the run's shared text goes into this peer's joins.
+        if message.is_shared and self.engine is not None and self.engine.training is not None:
+            self.engine.training.scored(message.round, math.inf if message.loss is None else message.loss)
+        if message.loss is not None:
+            self._sink(events.HeldOutLoss(round=message.round, loss=message.loss))
+
+
+def _loss_for_event(message: messages.Progress | messages.UpdateMade) -> float:
     return events.UNKNOWN_LOSS if message.loss is None else message.loss

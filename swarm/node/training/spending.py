@@ -1,12 +1,13 @@
-"""A node's side of differential privacy: the budget, the published figures, and a mark on disk of what is spent.
+"""Implements the node's side of differential privacy, so that spent privacy can never be spent again.
 
-The trainer keeps the account itself, in the folder that it can write. The node adds up the steps of the updates it is
-given. If the account is put back to an older state, the next receipt states fewer steps. That update and all later ones
-then count as updates without a receipt, until the account is back.
+The trainer keeps the privacy account itself, in the folder that it can write, and attaches a *receipt* to each update.
+The node independently adds up the steps of all updates in a *watermark* on disk. If the account is reset to an older
+copy, the next receipt states fewer steps than the watermark. That update and all later ones then count as having no
+receipt, until the newest account is restored.
 
-The node's mark is on disk before an update may leave, and is never lowered. It may lie below the account (steps of a
-trainer that was killed), and never above it. If the whole state folder is an older copy, the mark is taken from this
-peer's own joins on record, which other peers hold, so that it cannot take them back.
+The watermark is on disk before an update may leave, and is never lowered. It may be below the account, for example by
+the steps of a trainer that was killed, but never above it. If the whole state folder is an older copy, the watermark is
+recovered from this peer's own joins in the records, which other peers hold too, so that it cannot take them back.
 """
 
 import asyncio
@@ -30,78 +31,96 @@ from swarm.storage.disk import read_file, replace_file
 from swarm.versioning import serialization
 
 WATERMARK_FILE = "privacy-spent.json"
-"""In the state folder, which the trainer cannot write."""
+"""The watermark's file in the state folder, which the trainer cannot write."""
 _READS_CONVERSATION = "0.9"
+"""The first release that can read the privacy unit `conversation` in a join."""
 
 
 class SpentMark(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The content of the file."""
+    """The watermark as it is stored."""
 
     steps: int
     epsilon: float
 
 
 class Spending:
-    """One peer's mark: the least steps that a receipt must state."""
+    """One peer's watermark, which is the smallest number of steps that a receipt may state."""
 
-    def __init__(self, state: Path, say: Callable[[str], None]) -> None:
-        """Reads the mark, if there is one. Raises StateError when it cannot be read."""
+    def __init__(self, state: Path, warn: Callable[[str], None]) -> None:
+        """Read the watermark from the state folder, if there is one.
+
+        Raises:
+            StateError: The file is damaged or unreadable.
+        """
         self._path = state / WATERMARK_FILE
-        self._say = say
-        self._is_said = False
-        self._most = SpentMark(0, 0.0)
+        self._warn = warn
+        self._has_warned = False
+        self._watermark = SpentMark(0, 0.0)
         data = read_file(self._path)
         if data is not None:
             try:
-                self._most = msgspec.json.decode(data, type=SpentMark)
+                self._watermark = msgspec.json.decode(data, type=SpentMark)
             except msgspec.DecodeError:
                 raise StateError(f"{self._path} is damaged: what privacy was spent is unknown") from None
-        self._before_round = self._most.steps
+        self._steps_before_update = self._watermark.steps
 
     def begin(self) -> None:
-        """Notes that the trainer is given a base: the steps of its next update are new ones."""
-        self._before_round = self._most.steps
+        """Note that another update begins, whose steps all come on top of the present watermark."""
+        self._steps_before_update = self._watermark.steps
 
     async def heed(self, stated: Spent) -> None:
-        """Lifts the mark to the privacy that this peer has stated on record. Raises StateError."""
-        if stated.steps > self._most.steps:
-            await self._keep(SpentMark(stated.steps, max(self._most.epsilon, stated.epsilon)))
+        """Raise the watermark to the spending that this peer has stated in a record.
+
+        Raises:
+            StateError: The watermark cannot be written.
+        """
+        if stated.steps > self._watermark.steps:
+            await self._raise_watermark(stated.steps, stated.epsilon)
             self.begin()
 
     async def confirm(self, receipt: Receipt | None) -> Receipt | None:
-        """Returns the receipt, once the mark is on disk; None if it states less than was spent. Raises StateError."""
+        """Save the steps of an update in the watermark. Return its receipt, or None if that understates the spending.
+
+        Raises:
+            StateError: The watermark cannot be written.
+        """
         if receipt is None:
             return None
         spent = receipt.spent
-        least = max(self._most.steps, self._before_round + receipt.update_steps)
-        if max(least, spent.steps) > self._most.steps:
-            await self._keep(SpentMark(max(least, spent.steps), max(self._most.epsilon, spent.epsilon)))
-        if spent.steps >= least:
+        min_steps = max(self._watermark.steps, self._steps_before_update + receipt.update_steps)
+
+        # The watermark rises even if the receipt is refused, and before the update can leave.
+        steps = max(min_steps, spent.steps)
+        if steps > self._watermark.steps:
+            await self._raise_watermark(steps, spent.epsilon)
+        if spent.steps >= min_steps:
             return receipt
-        if not self._is_said:
-            self._is_said = True
-            self._say(
+
+        if not self._has_warned:
+            self._has_warned = True
+            self._warn(
                 f"the privacy account in the trainer's folder is an older copy: it states {spent.steps} steps, and at "
-                f"least {least} were made; nothing leaves until the newest one is back"
+                f"least {min_steps} were made; nothing leaves until the newest one is back"
             )
         return None
 
-    async def _keep(self, mark: SpentMark) -> None:
-        await asyncio.to_thread(replace_file, self._path, [serialization.to_json(mark)])
-        self._most = mark
+    async def _raise_watermark(self, steps: int, epsilon: float) -> None:
+        watermark = SpentMark(steps, max(self._watermark.epsilon, epsilon))
+        await asyncio.to_thread(replace_file, self._path, [serialization.to_json(watermark)])
+        self._watermark = watermark
 
 
 @dataclass(frozen=True)
 class PrivacySettings:
-    """The values that a node needs to withhold private figures of its trainer."""
+    """What the link to the trainer needs in order to check receipts and to withhold private figures."""
 
     spending: Spending
     step_tokens: int
-    """Tokens that are reported for every step: the charter's batch, because the size of the drawn one is private."""
+    """The tokens to report for every step. This is the charter's batch, because a sampled batch's size is private."""
 
 
 class PrivateTraining:
-    """One peer's private training, under its policy's `[dp]` table."""
+    """The node's view of one peer's training under the `[dp]` table of its policy."""
 
     def __init__(self, rules: DpRules, state: Path, sink: events.Sink) -> None:
         self._rules = rules
@@ -111,19 +130,18 @@ class PrivateTraining:
         self._spending: Spending | None = None
 
     def budget(self, charter: Charter) -> Budget:
-        """The budget that the gate holds every update's receipt to."""
+        """Return the budget against which the gate checks every update's receipt."""
         return budget_of(self._rules, charter.privacy.delta)
 
     def link_settings(self, charter: Charter) -> PrivacySettings:
-        """Settings with which the link withholds figures.
+        """Read the watermark, and return the settings for the link to the trainer.
 
         Raises:
-            StateError: the spent privacy cannot be read.
-            PolicyError: other peers of this run may be too old to read the policy's unit in a join.
+            StateError: The watermark cannot be read.
+            PolicyError: Other peers of this run may be too old to read the policy's privacy unit in a join.
         """
-        if self._rules.unit == "conversation" and serialization.is_newer(
-            _READS_CONVERSATION, charter.needs or serialization.FIRST_RELEASE
-        ):
+        oldest_release = charter.needs or serialization.FIRST_RELEASE
+        if self._rules.unit == "conversation" and serialization.is_newer(_READS_CONVERSATION, oldest_release):
             raise PolicyError(
                 'this run admits releases that do not know unit = "conversation": write unit = "document" in '
                 "the policy's [dp] table, which protects each row in the same way"
@@ -133,22 +151,23 @@ class PrivateTraining:
         return PrivacySettings(self._spending, step_tokens)
 
     async def recover_from_records(self, load_record: LoadRecord, head: int, me: PeerId) -> None:
-        """Counts at least the privacy that this peer has stated on record: this state folder may be an older copy.
+        """Raise the watermark to what this peer has stated in the records, in case the state folder is an older copy.
 
-        Raises StateError when the mark cannot be written.
+        Raises:
+            StateError: The watermark cannot be written.
         """
         stated = await asyncio.to_thread(newest_spending, load_record, head, me)
         if stated is not None and self._spending is not None:
             await self._spending.heed(stated)
 
-    def tell(self, made: UpdateMade) -> None:
-        """Reports the privacy that an update's receipt states, until it has reported that the budget is spent."""
-        if made.receipt is None or self._is_spent:
+    def tell(self, update: UpdateMade) -> None:
+        """Report the privacy that an update's receipt states, up to the first report that the budget is spent."""
+        if update.receipt is None or self._is_spent:
             return
-        spent = made.receipt.spent
+        spent = update.receipt.spent
         self._sink(
             events.PrivacySpent(
-                round=made.round,
+                round=update.round,
                 unit=spent.unit,
                 epsilon=spent.epsilon,
                 delta=spent.delta,
@@ -159,20 +178,27 @@ class PrivateTraining:
                 accountant=spent.accountant,
             )
         )
-        if made.receipt.update_steps == 0:
+        if update.receipt.update_steps == 0:
             self._is_spent = True
-            self._sink(events.PrivacyBudgetSpent(round=made.round, epsilon=spent.epsilon, budget=self._rules.epsilon))
+            self._sink(events.PrivacyBudgetSpent(round=update.round, epsilon=spent.epsilon, budget=self._rules.epsilon))
 
 
 def newest_spending(load_record: LoadRecord, head: int, peer: PeerId) -> Spent | None:
-    """The privacy spending that `peer` stated last, up to round `head`; None if it never stated any.
+    """Return the privacy spending that `peer` last stated in a record up to round `head`, or None if it never did.
 
     Missing and damaged records are skipped.
     """
     for round_number in range(head, 0, -1):
         with suppress(ProtocolError):
-            joins = wire.decode(value_in(load_record(round_number) or b"").roster.payload, wire.Roster).joins
-            mine = next((sealed for sealed in joins if sealed.author == peer), None)
-            if mine is not None and (stated := wire.decode(mine.payload, wire.Join).privacy) is not None:
+            stated = _spending_in(load_record(round_number) or b"", peer)
+            if stated is not None:
                 return stated
+    return None
+
+
+def _spending_in(record: bytes, peer: PeerId) -> Spent | None:
+    roster = wire.decode(value_in(record).roster.payload, wire.Roster)
+    for join in roster.joins:
+        if join.author == peer:
+            return wire.decode(join.payload, wire.Join).privacy
     return None

@@ -25,6 +25,7 @@ from swarm.node.training.round_length import StepBudget
 from swarm.node.training.update_states import (
     DISK_FULL,
     LEFT,
+    MAX_MISSED,
     NOT_IN_ROSTER,
     NOT_READY,
     PARTITIONED,
@@ -33,8 +34,9 @@ from swarm.node.training.update_states import (
     TOO_LARGE,
     TOO_OLD,
     UNKNOWN,
+    max_missed_rounds,
 )
-from swarm.node.training.updates import MAX_MISSED, UpdateTracker, max_missed_rounds
+from swarm.node.training.updates import UpdateTracker
 from swarm.round.outcome import Offer
 from swarm.storage.documents import DocumentStore, Rulebook
 from swarm.storage.head import Head
@@ -451,7 +453,7 @@ def test_who_leaves_says_which_late_steps_nobody_will_get() -> None:
 def test_steps_that_repeat_a_spent_update_enter_no_later_round() -> None:
     async def scene() -> None:
         stage = Stage()
-        stage.work.spent_round = 1
+        stage.work.set_spent_round(1)
         (await stage.begin(0)).cancel()
         stage.trainer.step(2)
         await stage.miss(1, tokens=20)

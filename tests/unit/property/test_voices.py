@@ -36,7 +36,7 @@ def test_any_two_quorums_have_a_voter_in_common(
     one = data.draw(st.sets(st.sampled_from(everybody)))
     assert not (counted.is_majority(one) and counted.is_majority(set(everybody) - one))
     assert counted.is_majority(everybody)
-    assert counted.count(everybody) == counted.all
+    assert counted.count(everybody) == counted.total
 
 
 @given(sizes.filter(lambda members: len(members) > 1), st.integers(0, 2), st.data())
@@ -47,7 +47,7 @@ def test_minted_passports_gain_nothing(members: dict[str, int], witnesses: int, 
     before, after = made(members, witnesses)[0], made(minted, witnesses)[0]
     mine_before = [peer for peer in peers_of(members) if peer.startswith(member)]
     mine_after = [peer for peer in peers_of(minted) if peer.startswith(member)]
-    assert before.all == after.all
+    assert before.total == after.all
     assert before.count(mine_before) == after.count(mine_after) == 1
     for others in _subsets([peer for peer in peers_of(members) if not peer.startswith(member)]):
         assert before.is_majority([*others, *mine_before]) == after.is_majority([*others, *mine_after])
@@ -93,7 +93,7 @@ def test_a_single_members_one_voice_is_split_evenly_and_no_witness_is_needed(
 ) -> None:
     counted, everybody = made({"a": peers}, witnesses)
     some = data.draw(st.sets(st.sampled_from(everybody)))
-    assert counted.all == 1
+    assert counted.total == 1
     assert counted.count(some) == Fraction(len(some), peers + witnesses)
     watching = {peer for peer in everybody if peer.startswith("witness")}
     assert counted.is_majority(set(everybody) - watching) == (peers > witnesses)

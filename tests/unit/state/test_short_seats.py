@@ -122,7 +122,7 @@ def test_a_short_seat_says_what_the_join_said() -> None:
     for _, signed in table.joins:
         participant = roster.participants[roster.index[signed.peer]]
         rates = {"up_bps": 20_000_000, "down_bps": 100_000_000, "reduce_s": pytest.approx(200.1)}
-        unproven = {"passport": None, "valid_from_s": 0.0, "expires_s": math.inf, "is_short": True}
+        unproven = {"passport": None, "valid_from_s": 0.0, "expires_s": math.inf, "is_compact": True}
         short = replace(signed, **rates, **unproven, tokens_per_s=pytest.approx(3333.3))
         assert participant == signed or (participant == short and matches_join(participant, signed))
         assert not matches_join(replace(participant, tokens=1), signed)
