@@ -103,16 +103,16 @@ def unpack_entries(data: bytes, run: Run) -> list[Participant]:
     if not data:
         return []
     if not allows_compact_entries(run):
-        raise ProtocolError("a roster with short seats in a run that takes signed joins only")
+        raise ProtocolError("a roster with compact entries in a run that takes signed joins only")
 
     region = run.charter.regions[0].name
     participants: list[Participant] = []
     for entry in _raw_entries(data):
         peer = _cached_peer_id_of(entry.public_key)
         if not _is_possible(entry):
-            raise ProtocolError(f"a short seat of {peer} that no join can have")
+            raise ProtocolError(f"a compact entry of {peer} that no join can have")
         if run.genesis_members.get(peer, OPEN_MEMBER) != OPEN_MEMBER or is_banned(peer, run.rules):
-            raise ProtocolError(f"a short seat of {peer}, which may not take part as a volunteer")
+            raise ProtocolError(f"a compact entry of {peer}, which may not take part as a volunteer")
         participants.append(
             Participant(
                 peer=peer,
@@ -166,7 +166,7 @@ def claims_in(data: bytes) -> dict[PeerId, int]:
 def _raw_entries(data: bytes) -> Iterator[_Entry]:
     if len(data) % COMPACT_ENTRY_BYTES or len(data) > COMPACT_ENTRY_BYTES * wire.MAX_PEERS:
         raise ProtocolError(
-            f"short seats of {len(data)} bytes: each has {COMPACT_ENTRY_BYTES}, for {wire.MAX_PEERS} at most"
+            f"compact entries of {len(data)} bytes: each has {COMPACT_ENTRY_BYTES}, for {wire.MAX_PEERS} at most"
         )
     return map(_Entry._make, _ENTRY.iter_unpack(data))
 

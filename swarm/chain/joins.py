@@ -77,7 +77,7 @@ def _check_figures(join: wire.Join, run: Run) -> None:
     if join.privacy is not None:
         fault = find_fault(join.privacy)
         if fault is not None:
-            raise ProtocolError(f"a join whose statement of privacy is none: {fault}")
+            raise ProtocolError(f"a join with an invalid statement of privacy: {fault}")
     if not (0 <= join.up_bps <= MAX_BPS and 0 <= join.down_bps <= MAX_BPS):
         raise ProtocolError("a join with an impossible rate")
     if not 0 <= join.reduce_s <= wire.MAX_ROUND:

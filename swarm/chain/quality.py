@@ -69,7 +69,7 @@ def tally_of(run: Run, roster: Roster, votes: Iterable[wire.Sealed], *, base: by
     for signed in votes:
         vote = wire.unseal(signed, wire.QualityVote)
         if signed.author not in members or signed.author in accepts:
-            raise ProtocolError("a quality vote of somebody who has none, or has given it")
+            raise ProtocolError("a quality vote from outside the roster, or a second one from the same peer")
         if (vote.run_id, vote.round, vote.base_digest, vote.candidate) != (run.id, roster.round, base, candidate):
             raise ProtocolError("a quality vote on something else")
         if vote.change_percent is not None and abs(vote.change_percent) > MAX_CHANGE_PERCENT:

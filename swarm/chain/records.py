@@ -265,7 +265,7 @@ def _read_value(
     _check_closing(run, voter_set, roster)
 
     if value.bitmap_of or value.seated_service:
-        raise ProtocolError("a value with short forms that do not fit its bitmaps or its roster")
+        raise ProtocolError("a value with packed fields that do not fit its bitmaps or its roster")
     _check_ranges(run, value)
     roster.format.check_value(data, roster.weights)
     # Service decides who votes next, so a leader must have no say in it.
@@ -285,7 +285,7 @@ def _check_closing(run: Run, voter_set: VoterSet, roster: Roster) -> None:
     if voters_of_term is None or not voters_of_term.has_ballot(run.id, roster.round, roster.ballot):
         raise ProtocolError(f"a value whose roster is of a ballot that no attempt of round {roster.round} has")
     if not voters_of_term.may_close(roster.peers):
-        raise ProtocolError(f"a value whose roster has no quorum of round {roster.round}'s electorate in it")
+        raise ProtocolError(f"a value whose roster has no quorum of round {roster.round}'s voters in it")
     check_voters_signed(voters_of_term, roster)
 
 
@@ -420,7 +420,7 @@ def check_votes(
         ProtocolError: There is no such quorum, or a vote does not belong in the record.
     """
     if len(votes) > len(voter_set.voters):
-        raise ProtocolError("a record with more votes than there are electors")
+        raise ProtocolError("a record with more votes than there are voters")
 
     # A voter whose old passport is withdrawn still counts if it is in the roster, where it has shown a valid one.
     disqualified = voter_set.withdrawn(rules).difference(roster.peers)
@@ -431,9 +431,9 @@ def check_votes(
     if not any(voter_set.decides(voters, roster.peers) for voters in groups):
         weights = voter_set.vote_weights
         best = float(max((weights.count(voters) for voters in groups), default=0))
-        message = f"a record of round {roster.round} with votes of {best:.3g} of {weights.total} voices: no quorum"
+        message = f"a record of round {roster.round} with {best:.3g} of {weights.total} votes: no quorum"
         if disqualified:
-            message += ", those of peers whose passports are withdrawn left out"
+            message += ", not counting peers whose passports are withdrawn"
         raise ProtocolError(message)
 
     # No signature covers the list of votes, so anybody could add to it, and a stored record's term is read from it

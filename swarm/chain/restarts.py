@@ -102,7 +102,7 @@ def apply_restarts(
             )
         new_voters = voters_named_by(run, restart)
         if new_voters.term == voter_set.term:
-            raise ProtocolError(f"a second restart of term {restart.term}: that term's electorate is in force already")
+            raise ProtocolError(f"a second restart of term {restart.term}: that term already has its voters")
         if new_voters.term < voter_set.term:
             raise ProtocolError(f"a restart of term {restart.term}, and term {voter_set.term} is in force")
         voter_set = replace(new_voters, restarts=(*voter_set.restarts, document), replaced=voter_set)
@@ -110,7 +110,7 @@ def apply_restarts(
 
 
 def _describe_record(digest_hex: str) -> str:
-    return digest_hex[:16] if digest_hex else "state 0"
+    return digest_hex[:16] if digest_hex else "initial weights"
 
 
 def voters_in_force(
@@ -133,5 +133,5 @@ def voters_in_force(
             f"a record of term {voters.term}, which the founders' restart of term {voter_set.term} has ended"
         )
     if voters.term == voter_set.term and voters.voters != voter_set.voters:
-        raise ProtocolError(f"a second restart of term {voters.term}: that term's electorate is in force already")
+        raise ProtocolError(f"a second restart of term {voters.term}: that term already has its voters")
     return voters

@@ -317,7 +317,7 @@ def sites_of(run: Run, participants: Sequence[Participant], same_address: Sequen
                 site_of_index[index] = group[0]
     # Each of the three possible faults makes the left side smaller than the right.
     if len(site_of_index) != sum(max(2, len(group)) for group in same_address):
-        raise ProtocolError("a roster whose groups by address are not groups of its seats")
+        raise ProtocolError("a roster whose groups by address are not groups of its participants")
     return {participant.peer: site_of_index.get(index, index) for index, participant in enumerate(participants)}
 
 

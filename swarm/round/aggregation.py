@@ -261,7 +261,7 @@ class Aggregator:
             return
         expected = form_masking_groups(run, roster, self.plan_of(run, roster), self._ranges()).contributors
         if set(contributors) != {roster.bitmap(expected)}:
-            raise ProtocolError("chunks that are not the sums of all that gave to a secure sum")
+            raise ProtocolError("chunks that are not the sums of all contributors to a secure sum")
 
     def check_sums(self, run: Run, value: Value, roster: Roster) -> None:
         """Check what a value states about secure sums.

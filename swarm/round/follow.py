@@ -223,7 +223,7 @@ class Follower:
                 raise AttemptError("the leader is in a later term")
             case wire.DocumentsAre(documents):
                 if not receive_documents(ctx, documents):  # otherwise the attempt begins again under the new rules
-                    raise AttemptError("the leader goes by other rules")
+                    raise AttemptError("the leader follows other rules")
             case wire.Refusal(code, reason):
                 if code == "ahead":
                     ctx.inbox.note_peer_ahead(ctx.round)
@@ -250,7 +250,7 @@ class Follower:
                 self._early_s = monotonic_s()
 
         if monotonic_s() > self._until_s:
-            raise AttemptError(f"the leader lives and no {self._awaited_message()} came from it in time")
+            raise AttemptError(f"the leader is alive, but no {self._awaited_message()} came from it in time")
 
     def _awaited_message(self) -> str:
         if self._ctx.open_round.is_forming:
@@ -280,7 +280,7 @@ class Follower:
         if own_entry.is_compact:
             _, as_joined = read_join(self._join, ctx.run)
             if not matches_join(own_entry, as_joined):
-                raise ProtocolError("a roster in which this peer's seat differs from its join")
+                raise ProtocolError("a roster in which this peer's entry differs from its join")
 
         now_unix_s = ctx.peer.wall_clock()
         for participant in roster.participants:

@@ -115,8 +115,8 @@ class Forming:
                     self._report_no_quorum(promised)
                 if self._trying_s >= ctx.ceiling_s(Phase.JOIN) + self._call_limit_s:
                     weights = voter_set.vote_weights
-                    share = f"{float(weights.count(promised)):.3g} of {weights.total} voices"
-                    raise AttemptError(f"electors with {share} came: no quorum")
+                    share = f"{float(weights.count(promised)):.3g} of {weights.total} votes"
+                    raise AttemptError(f"only voters with {share} joined: no quorum")
 
             await ctx.followers.changed.wait_within(_CHECK_EVERY_S)
             await asyncio.sleep(PAUSE_PER_FOLLOWER_S * len(followers))

@@ -133,7 +133,7 @@ def check_accepted(replica: Replica, ballot: wire.Ballot, accepted: wire.Accepte
     if accepted is None:
         return
     if accepted.ballot > ballot or not replica.voter_set.has_ballot(replica.run.id, replica.round, accepted.ballot):
-        raise ProtocolError("a vote in a ballot that is none, or later than the promise it comes with")
+        raise ProtocolError("a vote in an impossible ballot, or in a later one than its promise")
     replica.head.position.read(replica.run, accepted.value)
 
 

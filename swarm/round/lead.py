@@ -95,7 +95,7 @@ class Leader:
         # The earlier value may be decided, so a leader that objects to it gives up instead of proposing another.
         objection = ctx.quality.objection(self._ballot, earlier_vote.value)
         if objection is not None:
-            raise AttemptError(f"{objection}, and too few electors are here to tell that it was not decided")
+            raise AttemptError(f"{objection}, and too few voters are present to show that it was not decided")
         self._candidate = await verify_candidate(ctx, earlier_vote.value, follower_peers)
 
     async def vote(self) -> None:
@@ -303,7 +303,7 @@ class Leader:
         present = {ctx.me, *(follower.peer for follower in self._forming.followers)}
         next_voters = VoterSet.after(ctx.run, roster, ctx.voter_set, service)
         if not (next_voters.allows_minority or next_voters.has_quorum(present | self._forming.promises.keys())):
-            raise ProtocolError("too many of this roster were lost on the way to commit anything after it")
+            raise ProtocolError("too many peers of this roster were lost for the next round to have a quorum")
         return service
 
     # --- collecting votes ---------------------------------------------------------------------------------------------

@@ -115,7 +115,7 @@ async def _serve_join(ctx: Context, stream: AuditedStream, signed_join: wire.Sea
     if signed_join.author != stream.remote:
         raise ProtocolError("a join that belongs to another peer")
     if is_outdated(ctx.run.charter, join.release):
-        return wire.Refusal("upgrade", f"this run goes on with Tapestry {ONE_PROTOCOL}: upgrade this machine")
+        return wire.Refusal("upgrade", f"this run continues with Tapestry {ONE_PROTOCOL}: upgrade this machine")
     if join.round == ctx.round and stream.remote in ctx.voter_set.voters:
         join = await fetch_voted_value(ctx, join, stream.remote)
 
@@ -172,7 +172,7 @@ def _answer_if_out_of_step(ctx: Context, join: wire.Join, sender: PeerId) -> wir
         return wire.Refusal("behind", f"this peer is still at round {ctx.round}")
 
     if join.base_digest != ctx.head.state_digest:
-        return wire.Refusal("other_base", "this peer stands on another base")
+        return wire.Refusal("other_base", "this peer has a different base")
     return None
 
 
@@ -181,7 +181,7 @@ async def _serve_follower(ctx: Context, follower: FollowerConnection) -> None:
         _report_lost_follower(ctx, follower, "it joined again, so its older stream is closed")
     await follower.attend(ctx.followers.changed, ctx.run.beat_s)
     if not follower.is_dismissed:
-        _report_lost_follower(ctx, follower, "it left this leader's table")
+        _report_lost_follower(ctx, follower, "it closed its stream to this leader")
 
 
 def _report_lost_follower(ctx: Context, follower: FollowerConnection, reason: str) -> None:

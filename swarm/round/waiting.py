@@ -27,7 +27,7 @@ _MIN_WAIT_S = 0.001
 """Event loops round shorter waits down to zero."""
 _RETURN_SHARE = 0.75
 """A peer whose trainer has come back waits for its update for this share of the leader's wait, then joins without."""
-_TOO_FEW = "a secure sum takes three members' updates, and too few train. It goes on when another member's job runs"
+_TOO_FEW = "a secure sum needs three members' updates, and too few train. It resumes when another member's job runs"
 _EMPTY_EVERY = 8
 """Every eighth attempt omits updates, so that updates which the cap or the gate refuses cannot block a handover."""
 

@@ -96,7 +96,7 @@ class Witness:
         holders = voters_by_ballot.get(proposal.ballot, frozenset())
         is_proposed_again = proposal.ballot > roster.ballot and proposal.ballot.leader in holders
         if not roster.vote_weights.is_majority(holders) and not is_proposed_again:
-            return wire.Refusal("too_few_holders", "no more than half of the roster's voices are for this value")
+            return wire.Refusal("too_few_holders", "no more than half of the roster's votes are for this value")
 
         run = self.run.under(rules_after(self.chain.position.rules, value))
         if objection_applies(roster.ballot, proposal.ballot) and self.direct_votes.left_out(run, roster, value):

@@ -157,7 +157,7 @@ def test_a_script_that_sends_its_node_more_than_reports_ends_the_peer(place: Pla
     peer = place.peer("flood", join, levels.NONE, before=flood)
     assert peer.end() == 1
     (cause,) = [line for line in peer.stderr.splitlines() if line.startswith("tapestry: ")]
-    assert "the trainer" in cause and ("more to its node" in cause or "longer than any" in cause)
+    assert "the trainer" in cause and ("more to its node" in cause or "is too long" in cause)
     assert not peer.happened(events.RoundCommitted)
 
 

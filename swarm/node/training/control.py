@@ -71,7 +71,7 @@ class ControlSocket:
         try:
             return await self._lines.readline()
         except ValueError:
-            raise ModelError("the trainer sent a message longer than any there is") from None
+            raise ModelError("the trainer sent a message that is too long") from None
 
     def write(self, data: bytes) -> None:
         """Queue data for the trainer without blocking. Once the trainer is gone, this does nothing."""
@@ -117,7 +117,7 @@ class ControlSocket:
             self.close()
         elif not self._budget.spend(len(data)):
             allowed = f"{BUDGET_BYTES} bytes at once, {BUDGET_BYTES_PER_BASE} a round and {BUDGET_BYTES_PER_S} a second"
-            self.close(ModelError(f"the trainer says more to its node than its reports need ({allowed})"))
+            self.close(ModelError(f"the trainer sends more to its node than its reports need ({allowed})"))
         else:
             self._lines.feed_data(data)
 

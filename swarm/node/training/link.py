@@ -34,7 +34,7 @@ from swarm.vector.stored import StoredVector
 _READ_BYTES = 64 * 1024
 _NODE_GONE = "the node process has ended; its last message says why"
 _PLAN_IS_DONE = (
-    "the run has reached its planned tokens, and goes on at a hundredth of its rate: its founder ends it with "
+    "the run has reached its planned tokens, and continues at a hundredth of its rate: its founder ends it with "
     "`tapestry run finish --now`, or plans more with `tapestry run set --tokens N`"
 )
 
@@ -168,7 +168,7 @@ class NodeEnd:
             message = messages.read_report(line)
             # The launcher sends the first message before the trainer's code runs. Later ones are not trusted this far.
             if isinstance(message, messages.Confined) and not is_first:
-                raise ModelError("the trainer speaks of its own sandbox: only what started it can")
+                raise ModelError("the trainer reported on its own sandbox, which only its launcher may do")
             is_first = False
 
             if self.private is not None:

@@ -261,7 +261,7 @@ def read_report(line: bytes) -> FromTrainer:
     try:
         message = _FROM_TRAINER.decode(line)
     except msgspec.DecodeError:
-        raise ModelError("the trainer sent its node something that is no message") from None
+        raise ModelError("the trainer sent its node something that is not a valid message") from None
 
     if isinstance(message, Progress | UpdateMade):
         if not 0 <= message.tokens <= MAX_ROUND:

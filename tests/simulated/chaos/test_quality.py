@@ -227,7 +227,7 @@ def test_a_value_that_does_not_follow_from_its_votes_is_refused() -> None:
         refused("does not follow", is_rejected=False, state_digest=value.candidate)
         refused("another state", state_digest=value.candidate)
         refused("does not follow", quality=votes[:1])
-        refused("has given it", quality=(*votes[:2], votes[0]))
+        refused("a second one", quality=(*votes[:2], votes[0]))
         refused("more quality votes", quality=(*votes, votes[0]))
         refused("something else", candidate=bytes(32))
         stranger = wire.seal(peer_identity(50), wire.unseal(votes[0], wire.QualityVote))

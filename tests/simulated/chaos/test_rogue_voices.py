@@ -139,7 +139,7 @@ def test_a_voters_vote_that_nobody_can_have_cast_is_no_promise() -> None:
             wire.Accepted(ctx.ballot(2), b"x"),
             invented(sim, ctx, rogue),
         ):
-            with pytest.raises(ProtocolError, match=r"bad frame|a vote in a ballot"):
+            with pytest.raises(ProtocolError, match=r"bad frame|a vote in an impossible ballot"):
                 check_accepted(ctx.replica, ctx.ballot(1), accepted)
         check_accepted(ctx.replica, ctx.ballot(1), None)
         await sim.finish()
@@ -198,7 +198,7 @@ def test_a_leader_that_lives_and_hangs_is_left(monkeypatch: pytest.MonkeyPatch) 
         await sim.until_round(3, within_s=90)
         assert hung
         reasons = {event.reason for peer in sim.peers.values() for event in peer.of(events.RoundAborted)}
-        assert "the leader lives and no proposal came from it in time" in reasons
+        assert "the leader is alive, but no proposal came from it in time" in reasons
         await sim.finish()
         sim.check()
 

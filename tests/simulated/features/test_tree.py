@@ -194,7 +194,7 @@ def test_a_volunteer_sends_no_update_under_a_seat_that_differs_from_its_join(lie
         with patch("swarm.chain.voter_set.pack_entries", forged):
             await more_rounds(sim, 1)
         assert counted(sim, 0) == {1, 2, 3, 4, 5} - {victim}
-        assert any("seat differs from its join" in each.reason for each in sim.peers[victim].of(events.FrameRefused))
+        assert any("entry differs from its join" in each.reason for each in sim.peers[victim].of(events.FrameRefused))
         await more_rounds(sim, 2)
         assert victim in counted(sim, 0)
         await end(sim)

@@ -236,7 +236,9 @@ async def joining_and_leaving(sim: Simulation) -> None:
 def test_a_peer_that_joins_and_leaves_is_not_waited_for_and_is_shown() -> None:
     sim = play(joining_and_leaving)
     visitor = peer_identity(PEERS).peer_id
-    assert [event.reason for event in lost(sim, "guest") if event.peer == visitor] == ["it left this leader's table"]
+    assert [event.reason for event in lost(sim, "guest") if event.peer == visitor] == [
+        "it closed its stream to this leader"
+    ]
     assert all(visitor not in event.peers for event in closings(sim))
 
 

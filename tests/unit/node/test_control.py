@@ -112,7 +112,7 @@ def test_more_than_the_reports_need_is_refused() -> None:
 def test_a_message_longer_than_any_is_refused() -> None:
     async def scene(control: ControlSocket, trainer: socket.socket, clock: ManualClock) -> None:
         trainer.sendall(b"x" * (2 * MAX_REPORT_BYTES + 1))
-        with pytest.raises(ModelError, match="longer than any"):
+        with pytest.raises(ModelError, match="is too long"):
             await control.readline()
 
     play(scene)
@@ -155,13 +155,13 @@ def test_only_the_first_message_says_how_the_trainer_is_confined() -> None:
     confined = Confined(levels.CONFINED, "all of it")
     first, hello = msgspec.json.encode(confined), msgspec.json.encode(TrainerHello("digest"))
     assert listen(first, hello) == ([confined, TrainerHello("digest")], "")
-    assert "only what started it can" in listen(first, first)[1]
-    assert "only what started it can" in listen(hello, first)[1]
+    assert "only its launcher may do" in listen(first, first)[1]
+    assert "only its launcher may do" in listen(hello, first)[1]
 
 
 @pytest.mark.parametrize("line", [b"", b"{", b'{"t":"Text","data":"x"}', b'{"t":"Released","data":"x"}', b"\xff"])
 def test_what_is_no_message_is_refused(line: bytes) -> None:
-    assert listen(line)[1] == "the trainer sent its node something that is no message"
+    assert listen(line)[1] == "the trainer sent its node something that is not a valid message"
 
 
 def test_figures_that_are_only_shown_lose_their_last_digits() -> None:

@@ -56,7 +56,7 @@ class HandReduction:
 
     roster: Roster
     plan: ReducePlan
-    participant: int
+    index: int
     delivery: Delivery
 
 
@@ -139,8 +139,8 @@ def _pass_on(
 
 
 def _quantise(open_sums: OpenSums, owner: HandReduction, chunk: int) -> tuple[bytes, bytes]:
-    taken = open_sums.take(chunk, owner.participant, goes_up=False)
-    if owner.participant in taken.counted:
+    taken = open_sums.take(chunk, owner.index, goes_up=False)
+    if owner.index in taken.counted:
         data = owner.delivery.encode_mean(chunk, taken.values_n, taken.own_share, RUN.codec)
     else:
         data = RUN.codec.encode(taken.values_n)

@@ -78,14 +78,14 @@ def test_a_good_record_and_any_quorum_of_its_votes() -> None:
 
 def test_too_few_votes() -> None:
     for votes in ((), (vote(FLEET[0]),)):
-        with pytest.raises(ProtocolError, match="of 3 voices: no quorum"):
+        with pytest.raises(ProtocolError, match="of 3 votes: no quorum"):
             verify(record_with(*votes))
 
 
 def test_one_elector_counts_once() -> None:
-    with pytest.raises(ProtocolError, match="votes of 1 of 3 voices"):
+    with pytest.raises(ProtocolError, match="with 1 of 3 votes"):
         verify(record_with(vote(FLEET[0]), vote(FLEET[0])))
-    with pytest.raises(ProtocolError, match="votes of 1 of 3 voices"):
+    with pytest.raises(ProtocolError, match="with 1 of 3 votes"):
         verify(record_with(vote(FLEET[0]), vote(FLEET[0], ballot=ballot_led_by(FLEET[1], 2))))
 
 
@@ -95,12 +95,12 @@ def test_votes_of_different_ballots_do_not_add_up() -> None:
         vote(FLEET[1], ballot=ballot_led_by(FLEET[0], 2)),
         vote(FLEET[2], ballot=ballot_led_by(FLEET[1], 3)),
     )
-    with pytest.raises(ProtocolError, match="votes of 1 of 3 voices"):
+    with pytest.raises(ProtocolError, match="with 1 of 3 votes"):
         verify(record_with(*split))
 
 
 def test_votes_of_others_do_not_count() -> None:
-    with pytest.raises(ProtocolError, match="votes of 1 of 3 voices"):
+    with pytest.raises(ProtocolError, match="with 1 of 3 votes"):
         verify(record_with(vote(FLEET[0]), vote(STRANGER), vote(peer_identity(50))))
 
 
@@ -114,7 +114,7 @@ def test_witnesses_count() -> None:
     voter_set = VoterSet(MADE.before.voter_set.peers, frozenset({witness.peer_id, peer_identity(91).peer_id}))
     assert (voter_set.vote_weights.total, voter_set.is_thin) == (5, False)
     assert verify(record_with(vote(FLEET[0]), vote(FLEET[1]), vote(witness)), voter_set).digest == MADE.digest
-    with pytest.raises(ProtocolError, match="votes of 2 of 5 voices: no quorum"):
+    with pytest.raises(ProtocolError, match="with 2 of 5 votes: no quorum"):
         verify(record_with(vote(FLEET[0]), vote(witness)), voter_set)
 
 

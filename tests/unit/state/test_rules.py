@@ -135,7 +135,7 @@ def test_the_vote_of_a_peer_whose_passport_is_withdrawn_makes_no_quorum() -> Non
     assert mark.verify(RUN, voted_by(0, 1)).rules == second.after.rules
     assert mark.verify(RUN, voted_by(0, 1, 2)).rules == second.after.rules
     for revoked_and_one_more in ((0, 2), (1, 2)):
-        with pytest.raises(ProtocolError, match="votes of 1 of 3 voices: no quorum, those of peers whose passports"):
+        with pytest.raises(ProtocolError, match="with 1 of 3 votes: no quorum, not counting peers whose passports"):
             mark.verify(RUN, voted_by(*revoked_and_one_more))
     before = asyncio.run(make_round(RUN, first.after, FLEET))
     assert mark.verify(RUN, before.record), "under the rules before, the same peers were a quorum"

@@ -190,7 +190,7 @@ def test_a_peer_has_one_seat_and_a_banned_one_none() -> None:
 )
 def test_a_short_seat_keeps_the_limits_of_a_join(place: int, data: bytes) -> None:
     good = pack_entries([Table(2).joins[1][1]])
-    with pytest.raises(ProtocolError, match="short seat"):
+    with pytest.raises(ProtocolError, match="compact entr"):
         unpack_entries(good[:place] + data + good[place + len(data) :], RUN)
 
 
