@@ -161,7 +161,7 @@ class Aggregator:
         masked_offer = offer if offer is not None and masking.takes(offer) else None
         masking_group = masking.masking_groups.summed_by(plan.neighbours(roster.index[self._peer.me]))
         contribution = await self._ask_gate(roster, plan, masked_offer, count_members(roster, masking_group))
-        return MaskedSums(run, roster, contribution, masking.stage(masked_offer), self._replica.residuals)
+        return MaskedSums(run, roster, contribution, masking.make_driver(masked_offer), self._replica.residuals)
 
     async def _ask_gate(
         self, roster: Roster, plan: ReducePlan, offer: Offer | None, masked_among: int = 0
@@ -218,7 +218,7 @@ class Aggregator:
         if offer is not None and self._replica.run.secure is not None and not offer.is_withheld:
             await self._peer.gate.measure_update(offer.x_N, self._replica.run.grid)
 
-    def entry(self, ballot: wire.Ballot, offer: Offer | None) -> tuple[bool, bytes]:
+    def announce_update(self, ballot: wire.Ballot, offer: Offer | None) -> tuple[bool, bytes]:
         """Return whether this peer's join announces an update, and the public key for its masks if it needs one."""
         if offer is None:
             return False, b""
@@ -309,7 +309,7 @@ class Masking:
             return False
         return True
 
-    def stage(self, offer: Offer | None) -> SecureSumDriver:
+    def make_driver(self, offer: Offer | None) -> SecureSumDriver:
         """Return the driver of this attempt's secure sums, with `offer` as this peer's input."""
 
         async def spend() -> None:

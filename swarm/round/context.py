@@ -118,7 +118,7 @@ class Context:
 
     def limit_s(self, phase: Phase, attempt: int) -> float:
         """Return the deadline of a phase in an attempt."""
-        return self.deadlines.of_run(self.run, phase, attempt)
+        return self.deadlines.limit_for_run(self.run, phase, attempt)
 
     def stop_after(self, last_round: int | None) -> None:
         """Set the round after which this peer stops. With None, it has no limit of its own."""

@@ -116,7 +116,7 @@ class AdaptiveDeadlines:
         """Return the median duration of a phase, or 0 if none was observed."""
         return median(self._observed_s[phase]) if self._observed_s[phase] else 0.0
 
-    def of_run(self, run: Run, phase: Phase, attempt: int) -> float:
+    def limit_for_run(self, run: Run, phase: Phase, attempt: int) -> float:
         """Return the deadline of a phase in an attempt, under a run's rules."""
         scaled = scaled_deadlines(run, phase)
         if phase is Phase.VOTE:

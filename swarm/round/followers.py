@@ -150,7 +150,7 @@ class Followers:
         reserved = sum(voter not in followers for voter in voters)
         return len(followers) + reserved < wire.MAX_PEERS
 
-    def at(self, round_number: int, ballot: wire.Ballot) -> list[FollowerConnection]:
+    def connected(self, round_number: int, ballot: wire.Ballot) -> list[FollowerConnection]:
         """Return the followers of one attempt that are still connected, sorted by peer id."""
         followers = self._by_attempt.get((round_number, ballot), {})
         return [followers[peer] for peer in sorted(followers) if not followers[peer].is_lost]
@@ -159,7 +159,7 @@ class Followers:
         """Return when `count` of `peers` had joined an attempt, or None if fewer have or no follower is left."""
         join_times_s = self._join_times_s.get((round_number, ballot), {})
         times_s = [joined_s for peer, joined_s in join_times_s.items() if peer in peers]
-        if len(times_s) < count or not self.at(round_number, ballot):
+        if len(times_s) < count or not self.connected(round_number, ballot):
             return None
         return times_s[count - 1]
 

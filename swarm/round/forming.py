@@ -71,7 +71,7 @@ class Forming:
     @property
     def followers(self) -> list[FollowerConnection]:
         """The peers that have joined this attempt and are still connected."""
-        return self._ctx.followers.at(self._ctx.round, self._ballot)
+        return self._ctx.followers.connected(self._ctx.round, self._ballot)
 
     def close(self) -> None:
         """Stop calling and probing other peers."""

@@ -34,7 +34,7 @@ def make_signed_join(
     ctx: Context, ballot: wire.Ballot, offer: Offer | None, score: HeldOutScore | None = None
 ) -> wire.Sealed:
     """Return this peer's signed join to an attempt. A voter's promise of `ballot` must already be on disk."""
-    contributes, mask_key = ctx.aggregator.entry(ballot, offer)
+    contributes, mask_key = ctx.aggregator.announce_update(ballot, offer)
     held_out, held_out_age = _held_out(ctx, score)
     spot_checker = ctx.aggregator.spot_checks
     return ctx.peer.seal(

@@ -101,7 +101,7 @@ class QualityFloor:
             follower.quality = None
         self._broadcast.send_to_all(followers, wire.AskQuality(computed.chunk_digests, candidate))
 
-        deadline_s = began_s + self._deadlines.of_run(self._replica.run, Phase.SCORE, roster.ballot.attempt)
+        deadline_s = began_s + self._deadlines.limit_for_run(self._replica.run, Phase.SCORE, roster.ballot.attempt)
         # A peer whose stream has broken may still send its vote to the other voters, which wait `floor_s` for it
         # (`hear_members`). The leader waits as long, or they would object to its value.
         deadline_for_lost_s = min(began_s + self._replica.run.charter.deadlines.floor_s, deadline_s)

@@ -122,7 +122,7 @@ def _time_to_wait_s(ctx: Context, *, has_update: bool) -> float:
         return min(due_in_s, pause_s(ctx))
     if wanted_s is not None:
         return wanted_s + grace_s(ctx.run) - monotonic_s()
-    has_followers = ctx.followers.at(ctx.round, ctx.ballot(ctx.open_round.attempt))
+    has_followers = ctx.followers.connected(ctx.round, ctx.ballot(ctx.open_round.attempt))
     return poll_s(ctx.run) if has_followers else pause_s(ctx)
 
 
@@ -146,7 +146,7 @@ def _followers_want_attempt(ctx: Context) -> bool:
     Followers that have no reason to wait are dismissed.
     """
     ballot = ctx.ballot(ctx.open_round.attempt)
-    followers = ctx.followers.at(ctx.round, ballot)
+    followers = ctx.followers.connected(ctx.round, ballot)
     if any(follower.participant.contributes for follower in followers):
         if ctx.due.stated_s is None:
             ctx.due.receive_time_left(0.0)  # this leader does not know the time, and updates come when they are due

@@ -98,7 +98,7 @@ class Reports:
 
     def _on_update(self, message: messages.UpdateMade) -> None:
         if self._private is not None:
-            self._private.tell(message)
+            self._private.report_spending(message)
         loss = _loss_for_event(message)
         self._sink(events.UpdateReady(round=message.round, tokens=message.tokens, loss=loss, steps=message.steps))
 

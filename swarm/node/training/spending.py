@@ -68,7 +68,7 @@ class Spending:
         """Note that another update begins, whose steps all come on top of the present watermark."""
         self._steps_before_update = self._watermark.steps
 
-    async def heed(self, stated: Spent) -> None:
+    async def raise_to_recorded(self, stated: Spent) -> None:
         """Raise the watermark to the spending that this peer has stated in a record.
 
         Raises:
@@ -158,9 +158,9 @@ class PrivateTraining:
         """
         stated = await asyncio.to_thread(newest_spending, load_record, head, me)
         if stated is not None and self._spending is not None:
-            await self._spending.heed(stated)
+            await self._spending.raise_to_recorded(stated)
 
-    def tell(self, update: UpdateMade) -> None:
+    def report_spending(self, update: UpdateMade) -> None:
         """Report the privacy that an update's receipt states, up to the first report that the budget is spent."""
         if update.receipt is None or self._is_spent:
             return

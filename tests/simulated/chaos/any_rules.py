@@ -200,7 +200,7 @@ def _check_one_record(sim: Simulation) -> None:
 
 @contextmanager
 def _each_mask_once() -> Generator[None]:
-    opened, keys, make = set[bytes](), set[bytes](), Masking.stage
+    opened, keys, make = set[bytes](), set[bytes](), Masking.make_driver
 
     def watched(masking: Masking, offer: Offer | None) -> SecureSumDriver:
         stage = make(masking, offer)
@@ -219,5 +219,5 @@ def _each_mask_once() -> Generator[None]:
         stage.spend = spend_once
         return stage
 
-    with patch.object(Masking, "stage", watched):
+    with patch.object(Masking, "make_driver", watched):
         yield

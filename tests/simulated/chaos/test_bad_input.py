@@ -232,7 +232,9 @@ def test_a_peer_that_joins_and_gives_nothing_for_ever_costs_a_deadline(monkeypat
         assert {event.peer for event in late if "did not come within" in event.reason} == {peer_identity(ROGUE).peer_id}
         for number in HONEST:
             for event in sim.peers[number].of(events.Reduced):  # the first guess of the deadline is the longest
-                assert event.reduce_s <= AdaptiveDeadlines().of_run(sim.run_info, Phase.REDUCE, event.attempt) + 1
+                assert (
+                    event.reduce_s <= AdaptiveDeadlines().limit_for_run(sim.run_info, Phase.REDUCE, event.attempt) + 1
+                )
         await check_without_rogue(sim, least=3)
 
     with memoised():

@@ -109,11 +109,11 @@ class Swarm(Simulation):
 
     @asynccontextmanager
     async def running(self) -> AsyncGenerator["Swarm"]:
-        stage = Masking.stage
+        stage = Masking.make_driver
         with (
             memoised(),
             patch("tests.simulation.FakeTrainer", lambda number, seconds: Marking(self, number, seconds)),
-            patch.object(Masking, "stage", lambda masking, offer: self.watch(stage(masking, offer), offer)),
+            patch.object(Masking, "make_driver", lambda masking, offer: self.watch(stage(masking, offer), offer)),
         ):
             for number in range(len(self.charter.genesis.peers)):
                 await self.start(number)

@@ -188,7 +188,7 @@ def test_a_death_in_any_phase_costs_at_most_an_update(
 def watch_spending(monkeypatch: pytest.MonkeyPatch) -> set[tuple[PeerId, bytes]]:
     """The updates whose self-mask went out, filled as a simulation runs; none of them may enter another sum."""
     spent: set[tuple[PeerId, bytes]] = set()
-    stage, spend = Masking.stage, SecurePeerState.spend
+    stage, spend = Masking.make_driver, SecurePeerState.spend
     last: dict[SecurePeerState, tuple[PeerId, bytes]] = {}
 
     def watched(self: Masking, offer: Offer | None) -> SecureSumDriver:

@@ -157,7 +157,7 @@ def test_spending_is_published_and_its_end_is_said_once(tmp_path: Path) -> None:
     rules = DpRules(epsilon=1.4, noise_multiplier=1.0, max_grad_norm=1.0)
     training = PrivateTraining(rules, tmp_path, said.append)
     for number, given in enumerate((receipt(10), None, receipt(13, 0), receipt(13, 0)), start=1):
-        training.tell(UpdateMade(number, 0, None, 0, receipt=given))
+        training.report_spending(UpdateMade(number, 0, None, 0, receipt=given))
     assert [type(event) for event in said] == [events.PrivacySpent, events.PrivacySpent, events.PrivacyBudgetSpent]
     first, _, end = said
     assert isinstance(first, events.PrivacySpent) and (first.epsilon, first.budget, first.steps) == (1.0, 1.4, 10)

@@ -70,5 +70,5 @@ def test_a_guest_that_comes_again_takes_its_own_place_and_others_that_leave_were
     first, second = guest(1), guest(1)
     participants.add(first, 10.0)
     participants.add(second, 11.0)
-    assert participants.at(1, BALLOT) == [second]
+    assert participants.connected(1, BALLOT) == [second]
     assert (first.is_dismissed, second.is_dismissed) == (True, False)
