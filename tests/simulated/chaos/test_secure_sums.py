@@ -288,7 +288,7 @@ def test_what_a_gate_keeps_from_everybody_is_not_waited_for(monkeypatch: pytest.
         await sim.finish()
 
     sims = list[Simulation]()
-    monkeypatch.setattr(Gate, "_unpaid", unpaid)
+    monkeypatch.setattr(Gate, "_check_privacy_budget", unpaid)
     run_virtual(main())
 
 

@@ -67,7 +67,7 @@ def test_signatures_cover_all_of_it(change: dict[str, object]) -> None:
         ({"peers": ()}, "1 to"),
         ({"peers": (GOOD.peers[0], GOOD.peers[0])}, "twice"),
         ({"witnesses": (GOOD.peers[0],)}, "twice"),
-        ({"peers": ("nobody",)}, "electorate"),
+        ({"peers": ("nobody",)}, "voter set"),
         ({"members": ("ada",)}, "1 members for 2 peers"),
         ({"members": ("ada", "x" * 65)}, "1 to 64 characters"),
         ({"members": ("ada", "b\x1bo")}, "control characters"),

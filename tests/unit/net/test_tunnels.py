@@ -70,7 +70,9 @@ async def walled_in(folder: Path, patch: pytest.MonkeyPatch) -> AsyncGenerator[t
     patch.setattr(tunnels, "_find_direct_address", nothing_answers)
     deaf = socket.socket()
     deaf.bind((LOOPBACK, 0))
-    patch.setattr(network, "_for_daemons", lambda _: [tcp_address(*deaf.getsockname())])  # or they find a direct way
+    patch.setattr(
+        network, "_addresses_for_daemons", lambda _: [tcp_address(*deaf.getsockname())]
+    )  # or they find a direct way
     async with open_network(key(folder / "node"), [tcp_address(LOOPBACK, 0)]) as node:
         node.stack.callback(deaf.close)
         await node.transport.serve(echo)
@@ -159,4 +161,4 @@ def test_the_daemon_dials_where_no_proxy_is_needed(
 
 def test_daemons_learn_no_name_that_those_behind_a_proxy_would_look_up() -> None:
     kept = [Multiaddr("/dns/run.test/tcp/31337"), tcp_address("203.0.113.7", 443)]
-    assert network._for_daemons([Multiaddr("/dns/run.test/tcp/443"), *kept]) == kept
+    assert network._addresses_for_daemons([Multiaddr("/dns/run.test/tcp/443"), *kept]) == kept

@@ -47,7 +47,7 @@ class Wire:
 def contacts_of(wire: Wire, met: Sequence[int]) -> Contacts:
     ways = {peer_identity(number).peer_id: [address(number)] for number in met}
     parts: dict[str, Any] = {"transport": wire, "dht": wire, "engine": None, "sink": lambda event: None}
-    book: Any = SimpleNamespace(ways=lambda: ways)
+    book: Any = SimpleNamespace(addresses_by_peer=lambda: ways)
     return Contacts(**parts, book=book, joins=[address(99)])
 
 

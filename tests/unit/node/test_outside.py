@@ -36,8 +36,8 @@ def test_a_wait_for_a_passport_ends_with_its_daemon(tmp_path: Path, monkeypatch:
 
     address = f"/ip4/127.0.0.1/tcp/1/p2p/{peer_identity(1).peer_id}"
     monkeypatch.setattr(Daemon, "start", noted)
-    monkeypatch.setattr(preflight, "reach", answers)
-    monkeypatch.setattr(Preflight, "_wait", waits)
+    monkeypatch.setattr(preflight, "dial_all", answers)
+    monkeypatch.setattr(Preflight, "_wait_for_passport", waits)
 
     async def main() -> None:
         async with asyncio.timeout(20.0):
