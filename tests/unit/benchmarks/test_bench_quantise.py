@@ -72,7 +72,7 @@ def test_the_table_fits_a_terminal() -> None:
     text = io.StringIO()
     Console(file=text, width=80).print(quantise.table(_document()))
     assert "halver" in text.getvalue() and "50.00" in text.getvalue()
-    assert "GB/s are per second of CPU time" in text.getvalue()
+    assert "GB/s are of float32 input" in text.getvalue()
     assert all(len(line) <= 80 for line in text.getvalue().splitlines())
 
 
