@@ -169,7 +169,7 @@ class BootstrapNode:
         if passport_file.exists():
             self._issued_passport = read_document(passport_file, passports.MAX_PASSPORT_BYTES, PassportError)
         self._documents = DocumentStore(self._store, sink)
-        self._documents.look(self._witness.chain.position.rules)
+        self._documents.scan_folder(self._witness.chain.position.rules)
         check_not_expired(self._run_now.charter, unix_s())
 
         self._relay = Relay()

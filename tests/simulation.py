@@ -205,7 +205,7 @@ class FakeTrainer:
         charter = head.rules.charter
         if charter.training.fragments > 1:  # the round's fragment goes to the front
             fragments = fragments_of(charter)
-            for there, here in fragments.places(fragments.of_round(head.round + 1)):
+            for there, here in fragments.chunk_slices(fragments.of_round(head.round + 1)):
                 update_N[here] = update_N[there]
         pace = 1000 / self._step_s if charter.training.target_tokens and self._step_s else 0.0
         return Update(update_N, 1000, pace, step_s=0.0 if charter.training.due == "steps" else self._step_s)

@@ -183,7 +183,7 @@ class Learner:
     def _measure_cosines(self, spot_check: SpotCheck) -> list[tuple[float, ...]]:
         """Return for each sequence the cosines between its gradient and the updates under check."""
         directions_Pn = np.stack([_normalise_blocks(update_n) for update_n in spot_check.updates(self._run)])
-        places = spot_check.places(self._run)
+        places = spot_check.chunk_slices(self._run)
         all_tokens_BL = torch.tensor([list(data[: _LENGTH + 1]) for data in spot_check.sequences])
         rows: list[tuple[float, ...]] = []
         for tokens_BL in all_tokens_BL.split(2 * _BATCH):
@@ -217,7 +217,7 @@ class Learner:
         self._unsent_N = base_N - np.asarray(self._weights_N)
 
         update_F = np.empty(self._run.fragments.grid(fragment).elements, np.float32)
-        for in_vector, in_fragment in self._run.fragments.places(fragment):
+        for in_vector, in_fragment in self._run.fragments.chunk_slices(fragment):
             update_F[in_fragment] = self._unsent_N[in_vector]
             self._unsent_N[in_vector] = 0
         self._last_updates[fragment] = update_F

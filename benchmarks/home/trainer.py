@@ -51,7 +51,7 @@ class CommonGoal:
         self._random = np.random.default_rng(host)
 
     def make(self, round_number: int, base_N: Vector, steps: int) -> tuple[Vector, int]:
-        places = self._fragments.places(self._fragments.of_round(round_number))
+        places = self._fragments.chunk_slices(self._fragments.of_round(round_number))
         base_F = np.concatenate([base_N[in_vector] for in_vector, _ in places])
         goal_F = np.random.default_rng(round_number).standard_normal(base_F.size, np.float32) * _PULL
         update_F = (base_F - goal_F) * _PULL + self._random.standard_normal(goal_F.size, np.float32) * _NOISE

@@ -321,7 +321,7 @@ class Gateway:
         return RATES_AHEAD
 
     def _hand_over_zeros(self) -> None:
-        for _, in_fragment in self._fragments.places(self._fragments.of_round(self._base.round)):
+        for _, in_fragment in self._fragments.chunk_slices(self._fragments.of_round(self._base.round)):
             self._shared.update_F[in_fragment] = np.zeros(in_fragment.stop - in_fragment.start, np.float32)
         self._hand_over(Counts())
 

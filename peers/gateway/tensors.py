@@ -152,7 +152,7 @@ class CheckpointTensors:
     def _split_by_tensor(self, fragments: Fragments, fragment: int) -> dict[Rows, list[tuple[slice, slice]]]:
         """Cut a fragment at the tensors' borders. Each part is given as slices of the vector and of the fragment."""
         parts: dict[Rows, list[tuple[slice, slice]]] = {}
-        for in_vector, in_fragment in fragments.places(fragment):
+        for in_vector, in_fragment in fragments.chunk_slices(fragment):
             start = in_vector.start
             while start < in_vector.stop:
                 tensor = self.shared[bisect_right(self.shared, start, key=lambda rows: rows.offset) - 1]

@@ -166,7 +166,7 @@ class DiLoCo:
         # Nesterov momentum (vector/outer.py):  m = momentum * m + g;  base -= lr * (g + fade * weight * m)
         fragments = self.run.fragments
         step_count = (number - 1) // fragments.count + 1
-        chunk_slices = fragments.places(fragments.of_round(number))
+        chunk_slices = fragments.chunk_slices(fragments.of_round(number))
         for (in_model, in_fragment), peers in zip(chunk_slices, reduced.peers, strict=True):
             base_n = self.base_N[in_model]
             momentum_Vn = tuple(m_N[in_model] for m_N in self._momentum_VN)
@@ -184,7 +184,7 @@ class DiLoCo:
 
     def _fragment_indices(self, number: int) -> np.ndarray:
         """Return the indices of the model's elements that a round averages."""
-        chunk_slices = self.run.fragments.places(self.run.fragments.of_round(number))
+        chunk_slices = self.run.fragments.chunk_slices(self.run.fragments.of_round(number))
         return np.concatenate([np.arange(in_model.start, in_model.stop) for in_model, _ in chunk_slices])
 
 

@@ -195,7 +195,7 @@ class Engine:
             NetworkError: No peer could provide a verified state.
             StateError: The state folder cannot be used.
         """
-        await self._document_store.save(self._document_store.look(self.run_info.rules))
+        await self._document_store.save(self._document_store.scan_folder(self.run_info.rules))
         await self._transport.serve(self.server.handle)
         await self._presence.refresh()
 

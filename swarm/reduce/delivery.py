@@ -61,7 +61,7 @@ class Delivery:
         """The scaled quantisation errors of the means that this peer has computed with its own part in them."""
         self._mean_ids: dict[int, bytes] = {}
         """What identifies each of those means: the digest of a result, or the contributors' bitmap of a sum."""
-        self.rounding: AuxiliaryResidual | None = None
+        self.auxiliary_residual: AuxiliaryResidual | None = None
         """On an auxiliary peer, the residual that takes the errors of its means."""
         self.is_over = False
         """Whether the round is committed. From then on, only `settle_chunk` may read the contribution."""

@@ -239,7 +239,7 @@ class Owner:
     def _note_if_counted(self, own_sum: wire.Sum) -> None:
         """Let an auxiliary peer carry the quantisation error of its sum forward if the result includes that sum."""
         attempt = self._attempt
-        residual = attempt.delivery.rounding
+        residual = attempt.delivery.auxiliary_residual
         if residual is None:
             return
         in_sum = attempt.roster.contributors(own_sum.contributors)
@@ -356,7 +356,7 @@ class Owner:
             # The result goes to every region, so a mean of too few members is replaced by an empty one.
             closed = ClosedSum(frozenset(), np.zeros_like(closed.values_n))
 
-        residual = attempt.delivery.rounding
+        residual = attempt.delivery.auxiliary_residual
         closed, data = self._limit_and_encode(chunk, closed, attempt.run.result_codec, residual)
         self._open_sums.recycle(closed.values_n)
         result = wire.ChunkResult(chunk, attempt.roster.bitmap(closed.counted), memoryview(data))
@@ -377,7 +377,7 @@ class Owner:
         """Quantise the group's mean of a chunk and queue it for the owner above, as an owner below the root."""
         attempt = self._attempt
         closed = self._open_sums.take(chunk, attempt.index, goes_up=True)
-        residual = attempt.delivery.rounding
+        residual = attempt.delivery.auxiliary_residual
         closed, data = self._limit_and_encode(chunk, closed, attempt.run.codec, residual)
 
         length = closed.length
@@ -412,8 +412,10 @@ class Owner:
         delivery = self._attempt.delivery
         if self._attempt.index in closed.counted:
             return delivery.encode_mean(chunk, closed.values_n, closed.own_share, codec)
-        if delivery.rounding is not None and closed.counted:
-            return delivery.rounding.encode(chunk, closed.values_n, codec, self._share_of_result(chunk, closed))
+        if delivery.auxiliary_residual is not None and closed.counted:
+            return delivery.auxiliary_residual.encode(
+                chunk, closed.values_n, codec, self._share_of_result(chunk, closed)
+            )
         return codec.encode(closed.values_n)
 
     def _share_of_result(self, chunk: int, closed: ClosedSum) -> float:

@@ -99,7 +99,7 @@ class Aggregator:
 
     def forget_updates(self) -> None:
         """Forget what this peer, as an owner, has kept of others' updates, because their rounds were rolled back."""
-        self.rounding = AuxiliaryResidual(self._replica.run.fragments, self._replica.residuals)
+        self.auxiliary_residual = AuxiliaryResidual(self._replica.run.fragments, self._replica.residuals)
         """The error feedback of an auxiliary peer."""
         self.judge = Judge(partial(on_loop, self._peer.note), self._peer.me)
         """Remembers whose updates have contradicted all the others."""

@@ -209,7 +209,7 @@ async def adopt(ctx: Context, outcome: Committed) -> None:
     # End the reduction first, so that none of its threads adds a rounding error while those errors are settled.
     ctx.aggregator.end_round()
     if ctx.peer.is_auxiliary and outcome.successor.results is not None:
-        ctx.aggregator.rounding.settle(outcome.decided.value.chunk_digests)
+        ctx.aggregator.auxiliary_residual.settle(outcome.decided.value.chunk_digests)
     ctx.begin_round()
 
 

@@ -120,7 +120,7 @@ async def begin_reduction(ctx: Context, roster: Roster, offer: Offer | None, *, 
 
     ctx.aggregator.end_reduction()
     if ctx.peer.is_auxiliary:
-        sums.delivery.rounding = ctx.aggregator.rounding.begin(roster.round)
+        sums.delivery.auxiliary_residual = ctx.aggregator.auxiliary_residual.begin(roster.round)
     reduction = Reduction(
         run=ctx.run,
         roster=roster,

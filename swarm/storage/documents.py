@@ -82,7 +82,7 @@ class DocumentStore:
             reason = f"{describe_document(decode(outvoted))}: another amendment is on record instead"
             self._report_once(reason, events.DocumentRefused(code="refused", reason=reason))
 
-    def look(self, rules: Rules) -> list[bytes]:
+    def scan_folder(self, rules: Rules) -> list[bytes]:
         """Scan the state folder, and accept and return the new valid documents in it."""
         return self.take(rules, self._store.load_documents())
 

@@ -173,7 +173,7 @@ class Fragments:
             return divmod(chunk, usual_chunks + 1)
         return divmod(chunk - longer_fragments, usual_chunks)
 
-    def places(self, fragment: int) -> Iterator[tuple[slice, slice]]:
+    def chunk_slices(self, fragment: int) -> Iterator[tuple[slice, slice]]:
         """Yield two slices for each chunk of a fragment: in the whole vector, and in the fragment's own vector."""
         start = 0
         for chunk in self.chunks(fragment):

@@ -125,7 +125,7 @@ class Fleet:
         self._learner.train(number, weights_N, [peak * share for share in shares])
         unsent_N = self._unsent[number] = head.base_N[:] - weights_N
         update_N, fragments = np.zeros_like(unsent_N), self.sim.run_info.fragments
-        for there, here in fragments.places(fragments.of_round(head.round + 1)):
+        for there, here in fragments.chunk_slices(fragments.of_round(head.round + 1)):
             update_N[here], unsent_N[there] = unsent_N[there], 0
         return Update(update_N, steps * STEP_TOKENS, step_s=0.1)
 

@@ -200,7 +200,7 @@ def _read_restart_point(charter: Charter, state: Path, round_number: int | None)
     # Documents that no record carries yet count too. An amendment among them may have moved the run's end.
     document_store = DocumentStore(DiskStore(state, read_only=True), lambda event: None)
     if (state / "governance").is_dir():
-        document_store.look(last.rules)
+        document_store.scan_folder(last.rules)
     newest_rules = newest_of(last.rules, document_store.held)
     check_not_expired(newest_rules.charter, unix_s())
 

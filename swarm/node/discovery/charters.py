@@ -101,7 +101,7 @@ async def apply_documents(run: Run, documents: Sequence[bytes], store: Store) ->
     """Save new amendments and revocations to the store, and return the run under the newest rules that it then has."""
     # This store gets no event sink, because the engine reports the documents when it reads the folder later.
     document_store = DocumentStore(store)
-    document_store.look(run.rules)
+    document_store.scan_folder(run.rules)
 
     # This peer may have left with an amendment that later lost to a rival one, on which the others have built.
     their_rules = newest_of(run.rules, DocumentStore(MemoryStore()).take(run.rules, documents))

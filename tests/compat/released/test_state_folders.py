@@ -172,7 +172,7 @@ def test_documents_are_good_and_bear_the_names_they_had(stored: Stored, state: P
     document_store = DocumentStore(
         DiskStore(state), lambda event: None if isinstance(event, events.DocumentTaken) else fail(event)
     )
-    taken = document_store.look(stored.run.rules)
+    taken = document_store.scan_folder(stored.run.rules)
     asyncio.run(document_store.save(taken))
     assert len(taken) == 2
     assert {path.name for path in (state / "governance").iterdir()} == {

@@ -483,6 +483,6 @@ class ClockedSchedule(Schedule):
         ctx = None if engine is None else engine.ctx
         if ctx is not None:
             self.strike("flip", str(number))
-            there, _ = next(ctx.run.fragments.places(ctx.run.fragments.of_round(ctx.round)))
+            there, _ = next(ctx.run.fragments.chunk_slices(ctx.run.fragments.of_round(ctx.round)))
             flip_bit(self.sim, number, there.start)
             self.sim.flipped.add(number)

@@ -69,7 +69,7 @@ class SteppingTrainer:
     def _look(self, least: int = PLANNED) -> None:
         if self._coming is not None and self._steps >= least:
             made_N = np.zeros(ELEMENTS, np.float32)
-            for there, here in self.fragments.places(self.fragments.of_round(self._round)):
+            for there, here in self.fragments.chunk_slices(self.fragments.of_round(self._round)):
                 made_N[here] = self._made_N[there]
                 self._made_N[there] = 0
             coming, self._coming = self._coming, None
@@ -130,7 +130,7 @@ class Given:
             decided = sim.decided(1, at)
             participant = decided.roster.index.get(IDS[number])
             fragments = sim.run_info.fragments
-            places = list(fragments.places(fragments.of_round(at)))
+            places = list(fragments.chunk_slices(fragments.of_round(at)))
             for chunk, bitmap in enumerate(decided.value.contributors):
                 if participant in decided.roster.contributors(bitmap):
                     there, here = places[chunk]

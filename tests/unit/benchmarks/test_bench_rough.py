@@ -106,7 +106,7 @@ def test_only_a_sound_update_follows_the_text_that_it_claims(fault: day.Fault) -
         update_F, claimed = learner.make(5, base_N, steps)
         texts = [learning.batches(pc, 5, steps).flatten(0, 1) for pc in range(1, 21)]
         gradients = [learning.gradient(torch.as_tensor(base_N), tokens_BL) for tokens_BL in texts]
-        places = np.r_[tuple(there for there, _ in SCALE.run.fragments.places(0))]
+        places = np.r_[tuple(there for there, _ in SCALE.run.fragments.chunk_slices(0))]
         own, *others = (np.corrcoef(each.numpy()[places], update_F)[0, 1] for each in gradients)
         assert (own > np.mean(others) + 4 * np.std(others)) == (not fault) == (not conduct.broken)
         assert update_F.any() and claimed == (16 * steps if fault == "idle" else steps)

@@ -61,7 +61,7 @@ def train(fragments: Fragments, rate: float, *, waits: bool, corrects_in: int = 
             correct(model)
         if not waits:
             step(number)
-        for there, here in fragments.places(fragment):
+        for there, here in fragments.chunk_slices(fragment):
             base_N[there] -= update_F[here]
         steps.follow(StoredVector.of(GRID, base_N), [fragment])
     return made_N, first_N - base_N

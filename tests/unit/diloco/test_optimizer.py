@@ -194,7 +194,7 @@ def test_every_part_of_a_model_is_averaged_in_its_turn(model: nn.Module, node: F
             assert isinstance(made, UpdateMade) and made.round == number
             fragment = fragments.of_round(number)
             updates.append((fragment, made.steps, node.shared.update_F[: fragments.grid(fragment).elements].copy()))
-            for there, _ in fragments.places(fragment):
+            for there, _ in fragments.chunk_slices(fragment):
                 base_N[there] = number
             if number < 9:
                 node.put(base_N)

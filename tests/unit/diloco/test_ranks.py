@@ -56,7 +56,7 @@ def converse(node: FakeNode, training: Training) -> list[np.ndarray]:
         node.send(Base(number, keeps=number > 1))
         fragment = fragments.of_round(number)
         updates.append(node.hear_update()[: fragments.grid(fragment).elements])
-        for there, here in fragments.places(fragment):
+        for there, here in fragments.chunk_slices(fragment):
             base_N[there] -= updates[-1][here]
     node.stop(base_N, ROUNDS)
     return updates

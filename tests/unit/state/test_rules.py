@@ -148,12 +148,12 @@ def test_what_lies_in_the_governance_folder_is_taken_and_stays(tmp_path) -> None
     (tmp_path / "governance" / "holiday.txt").write_bytes(b"not a document")
     document_store = DocumentStore(store, seen.append)
     for _ in range(2):
-        taken = document_store.look(RUN.rules)
+        taken = document_store.scan_folder(RUN.rules)
         asyncio.run(document_store.save(taken))
     assert document_store.held == (document,)
     assert sorted(type(event).__name__ for event in seen) == ["DocumentRefused", "DocumentTaken"], "each is said once"
     later = DocumentStore(DiskStore(tmp_path), seen.append)
-    later.look(RUN.rules)
+    later.scan_folder(RUN.rules)
     assert later.held == (document,)
 
 

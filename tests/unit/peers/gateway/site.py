@@ -89,7 +89,7 @@ class Site(ExitStack):
         """Waits for the round's update, and returns it in its place in the whole vector."""
         assert self.hear(messages.UpdateMade).round == self.round
         update_N = np.zeros_like(self.base_N)
-        for there, here in self.fragments.places(self.fragments.of_round(self.round)):
+        for there, here in self.fragments.chunk_slices(self.fragments.of_round(self.round)):
             update_N[there] = self._shared.update_F[here]
         return update_N
 

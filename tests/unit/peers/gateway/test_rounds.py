@@ -101,7 +101,7 @@ def test_each_step_is_in_one_update_of_each_fragment(tmp_path: Path, layout: Any
             given_N += site.update()
             made = [each for each in site.heard if isinstance(each, UpdateMade)]
             assert made[-1].tokens == 10 * made[-1].steps and (made[-1].steps == 2 or not waits)
-            for there, _ in site.fragments.places(site.fragments.of_round(site.round)):
+            for there, _ in site.fragments.chunk_slices(site.fragments.of_round(site.round)):
                 assert set(given_N[there]) == {sum(each.steps for each in made)}
                 site.base_N[there] += draws.integers(-9, 9, 16)
     assert [each.round for each in site.heard if isinstance(each, HeldOut)] == [0, 9]
