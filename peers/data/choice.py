@@ -128,7 +128,7 @@ def require_state_outside(state: Path, folder: Path, policy: Path | None, *, sho
     is_hidden = any(part.startswith(".") for part in resolved_state.relative_to(resolved_folder).parts)
     if not is_hidden or shows_all or labelling.names_hidden_paths(read_policy(find_policy(folder, policy))):
         raise UsageError(
-            f"the state folder {state} lies inside the data folder {folder}, where its logs would count as text: give "
+            f"the state folder {state} is inside the data folder {folder}, where its logs would count as text: give "
             "--state a place outside, and move the state folder there if it exists"
         )
 

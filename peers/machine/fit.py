@@ -188,7 +188,7 @@ def check_fit(charter_path: Path, planned: PlannedPeer) -> list[str]:
 def _tolerate_slow_link(comparison: Comparison) -> Comparison:
     if comparison.what != LINK or comparison.fit is not Fit.TOO_SMALL:
         return comparison
-    remedy = "it has taken part before and starts all the same, but rounds may go on without it"
+    remedy = "it has taken part before and starts all the same, but rounds may continue without it"
     return replace(comparison, min_share=0, remedy=remedy)
 
 

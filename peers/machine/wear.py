@@ -17,9 +17,9 @@ HEAVY_BYTES_PER_DAY = 100e9
 HOME_BPS = 20e6
 """The uplink speed that is assumed if none was measured."""
 MEMORY_MODE_DESCRIPTIONS: dict[MemoryMode, str] = {
-    "float32": "all weights lie on the device in float32",
+    "float32": "all weights are on the device in float32",
     "lean": "weights are bf16 with a correction byte, and the optimizer's states have 8 bits",
-    "streamed": "weights lie in memory, and the layers pass through the GPU",
+    "streamed": "weights stay in memory, and the layers pass through the GPU",
 }
 _VECTOR_NAMES = {"state": "the Shared Base", "residual": "the residual", "update": "the update"}
 
@@ -49,11 +49,11 @@ def is_heavy(needs: Needs, round_s: float) -> bool:
 def describe_wear(needs: Needs, round_s: float) -> str:
     """Return a sentence on which vectors are stored in files, and how much is written to those."""
     if needs.placement == IN_MEMORY:
-        return "its vectors lie in memory"
+        return "its vectors are kept in memory"
 
     in_files = [name for field, name in _VECTOR_NAMES.items() if getattr(needs.placement, field) == "files"]
     *others, last = in_files
-    placement = f"{', '.join(others)} and {last} lie in files" if others else f"{last} lies in a file"
+    placement = f"{', '.join(others)} and {last} are kept in files" if others else f"{last} is kept in a file"
     daily_bytes = file_bytes_per_day(needs, round_s)
     sentence = f"{placement}: up to {format_size(daily_bytes)} of writes a day"
     if is_heavy(needs, round_s):
@@ -64,7 +64,7 @@ def describe_wear(needs: Needs, round_s: float) -> str:
 def remedy(needs: Needs) -> str:
     """Return a sentence on how much memory would avoid the files."""
     memory_gb = math.ceil(needs.without_files_bytes / 1e8) / 10  # rounded up to one decimal
-    return f"with {memory_gb:,.1f} GB of memory for the peer, none lies in a file"
+    return f"with {memory_gb:,.1f} GB of memory for the peer, none is kept in a file"
 
 
 def lines(needs: Needs, round_s: float) -> list[tuple[str, str]]:

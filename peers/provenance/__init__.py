@@ -1,1 +1,5 @@
-"""States a model folder's origin: the signed statement (`statement.py`), and the mark of private weights."""
+"""Records where a model came from.
+
+`statement` defines the signed statement about a model, `subjects` lists its files, and `dsse` signs it. `mark` labels a
+member's private weights, so that they are not shared by accident.
+"""

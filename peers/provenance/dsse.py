@@ -1,8 +1,8 @@
-"""DSSE envelopes around in-toto statements: signed with a peer's identity key, checked from the peer id alone.
+"""Signs and verifies in-toto statements, in the format of DSSE (Dead Simple Signing Envelope), version 1.
 
-The signature covers the pre-authentication encoding of the DSSE protocol, version 1, over exactly the payload's bytes.
-The key id is the peer id. An envelope has one signature and one spelling: a file is refused unless it is byte for byte
-the output of `seal`.
+A peer signs with its identity key, and the envelope's key id is its peer id, which is all that a verifier needs. The
+signature covers DSSE's pre-authentication encoding of exactly the payload's bytes. An envelope has one signature and
+one spelling, so a file is refused unless it is byte for byte the output of `seal`.
 """
 
 from pathlib import Path
@@ -22,29 +22,33 @@ MAX_ENVELOPE_BYTES = 64 * 1024 * 1024
 
 
 class EnvelopeSignature(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """A signature in an envelope, with the id of its key."""
+
     keyid: PeerId
     sig: bytes
-    """64 bytes; base64 in JSON."""
+    """The signature's 64 bytes, which are base64 in JSON."""
 
 
 class Envelope(msgspec.Struct, frozen=True, forbid_unknown_fields=True, rename="camel"):
+    """A DSSE envelope, which holds a payload and its signatures."""
+
     payload: bytes
-    """Base64 in JSON."""
+    """The signed bytes, which are base64 in JSON."""
     payload_type: str
     signatures: tuple[EnvelopeSignature, ...]
 
 
 def seal(payload: bytes, identity: Identity) -> bytes:
-    """The file of an envelope: one line of JSON."""
+    """Sign a payload, and return its envelope as one line of JSON."""
     signature = EnvelopeSignature(identity.peer_id, identity.sign_dsse(PAYLOAD_TYPE, payload))
     return _encode(Envelope(payload, PAYLOAD_TYPE, (signature,)))
 
 
 def unseal(data: bytes, what: str) -> tuple[PeerId, bytes]:
-    """The signer and the payload. `what` names the file in messages.
+    """Verify an envelope, and return its signer and its payload. `what` names the file in messages.
 
     Raises:
-        LineageError: the data is no envelope, or its author did not sign it.
+        LineageError: the data is not an envelope, or its signature does not verify.
     """
     try:
         envelope = msgspec.json.decode(data, type=Envelope)
@@ -61,10 +65,10 @@ def unseal(data: bytes, what: str) -> tuple[PeerId, bytes]:
 
 
 def read_envelope(path: Path) -> tuple[PeerId, bytes]:
-    """`unseal` for a file.
+    """Read and verify the envelope in a file, and return its signer and its payload.
 
     Raises:
-        UsageError: nothing lies at `path`.
+        UsageError: there is no file at `path`.
         LineageError: the file cannot be read, is too long, or fails in `unseal`.
     """
     return unseal(read_limited(path, MAX_ENVELOPE_BYTES, LineageError), str(path))
@@ -75,8 +79,13 @@ def _encode(envelope: Envelope) -> bytes:
 
 
 def read_statement(file: Path) -> tuple[PeerId, Statement]:
-    """Signer and statement, after a check of signature and rules. Raises UsageError or LineageError."""
+    """Read a statement, check its signature and its rules, and return its signer with it.
+
+    Raises:
+        UsageError: the file does not exist.
+        LineageError: it is not a valid statement.
+    """
     signer, payload = read_envelope(file)
-    found = statement.decode(payload, str(file))
-    statement.check_rules(found.predicate)
-    return signer, found
+    decoded = statement.decode(payload, str(file))
+    statement.check_rules(decoded.predicate)
+    return signer, decoded

@@ -1,7 +1,7 @@
-"""Marks a member's own weights: in a model's config, and in the header of every safetensors file of a build.
+"""Labels the weights of a member's private build, so that they cannot become a shared run's start by accident.
 
-`transformers` keeps the config's mark when a model is trained further. A copied file keeps the mark in its header. The
-marks do not stop a person who removes both by hand.
+There is a marker in the model's config, which `transformers` keeps when the model is trained further, and one in the
+header of every safetensors file, which survives copying the file. They do not stop a person who removes both by hand.
 """
 
 import struct
@@ -18,11 +18,17 @@ from peers.provenance.subjects import STATEMENT_NAME
 from swarm.errors import LineageError, ModelError
 from swarm.storage.disk import disk_errors, replace_file
 
-BUILD_MANIFEST_NAME, MODEL_FOLDER, BASE_FOLDER = "build.json", "model", "base"
-"""Names in the folder of a build."""
-DOMAIN_KEY, SOVEREIGN = "tapestry_domain", "sovereign"
-"""Key and value in config.json and in the header's metadata."""
+# Names in the folder of a build.
+BUILD_MANIFEST_NAME = "build.json"
+MODEL_FOLDER = "model"
+BASE_FOLDER = "base"
+# The marker's key and value, both in config.json and in a header's metadata.
+DOMAIN_KEY = "tapestry_domain"
+SOVEREIGN = "sovereign"
+
 _METADATA = "__metadata__"
+_LENGTH_BYTES = 8
+"""A safetensors file begins with the length of its header."""
 _MAX_HEADER_BYTES = 100_000_000
 """The format's own limit."""
 _ALIGNMENT = 8
@@ -30,11 +36,11 @@ _PIECE_BYTES = 4 * 1024 * 1024
 
 
 def mark_weights(folder: Path) -> None:
-    """Puts the mark into the safetensors files of a folder; the tensors' bytes do not change.
+    """Put the marker into the safetensors files of a folder. The tensors' bytes do not change.
 
     Raises:
-        ModelError: a file with that suffix is no safetensors file.
-        StateError: the disk refuses; the file is unchanged.
+        ModelError: a file with that suffix is not a safetensors file.
+        StateError: a file cannot be rewritten, in which case it is unchanged.
     """
     for path in sorted(folder.glob("*.safetensors")):
         with disk_errors(path), path.open("rb") as file:
@@ -42,53 +48,68 @@ def mark_weights(folder: Path) -> None:
             if header is None:
                 raise ModelError(f"{path} is not a safetensors file")
             header[_METADATA][DOMAIN_KEY] = SOVEREIGN
-            text = msgspec.json.encode(header, order="deterministic")
-            text += b" " * (-len(text) % _ALIGNMENT)
+            encoded = msgspec.json.encode(header, order="deterministic")
+            encoded += b" " * (-len(encoded) % _ALIGNMENT)
             tensors = iter(partial(file.read, _PIECE_BYTES), b"")
-            replace_file(path, chain([struct.pack("<Q", len(text)) + text], tensors))
+            replace_file(path, chain([struct.pack("<Q", len(encoded)) + encoded], tensors))
 
 
 def is_sovereign(path: Path) -> bool:
-    """Whether a folder or file of weights belongs to a build: by its mark, or because it lies in a build.
+    """Return whether a folder or a file of weights is private, because it has a marker or is stored in a build.
 
-    A build's base does not count: it is the Shared Base.
+    A build's copy of its base does not count, because that is the Shared Base.
     """
-    place = (path if path.is_dir() else path.parent).absolute()
-    if place.name != BASE_FOLDER and (place.parent / BUILD_MANIFEST_NAME).is_file():
+    folder = (path if path.is_dir() else path.parent).absolute()
+    if folder.name != BASE_FOLDER and (folder.parent / BUILD_MANIFEST_NAME).is_file():
         return True
+
     with suppress(OSError, msgspec.DecodeError, UnicodeDecodeError):
-        config = msgspec.json.decode((place / "config.json").read_bytes(), type=dict[str, object])
+        config = msgspec.json.decode((folder / "config.json").read_bytes(), type=dict[str, object])
         if config.get(DOMAIN_KEY) == SOVEREIGN:
             return True
-    for weights in path.glob("*.safetensors") if path.is_dir() else [path]:
-        with suppress(OSError), weights.open("rb") as file:
-            # A file that is not safetensors has no mark, and loaders refuse it.
-            if (header := _read_header(file)) and header[_METADATA].get(DOMAIN_KEY) == SOVEREIGN:
-                return True
-    return False
+
+    weight_files = path.glob("*.safetensors") if path.is_dir() else [path]
+    return any(map(_has_marker, weight_files))
+
+
+def _has_marker(weights: Path) -> bool:
+    """Return whether a file's header has the marker. An unreadable or invalid file has none, and loaders refuse it."""
+    try:
+        with weights.open("rb") as file:
+            header = _read_header(file)
+    except OSError:
+        return False
+    return header is not None and header[_METADATA].get(DOMAIN_KEY) == SOVEREIGN
 
 
 def _read_header(file: BinaryIO) -> dict[str, Any] | None:
-    """The header of a safetensors file, read up to its tensors and always with metadata; None for another file."""
-    length = file.read(8)
-    if len(length) < 8 or (size := int.from_bytes(length, "little")) > _MAX_HEADER_BYTES:
+    """Read a safetensors file up to its tensors. Return its header, always with metadata, or None for another file."""
+    prefix = file.read(_LENGTH_BYTES)
+    header_bytes = int.from_bytes(prefix, "little")
+    if len(prefix) < _LENGTH_BYTES or header_bytes > _MAX_HEADER_BYTES:
         return None
     try:
-        header = msgspec.json.decode(file.read(size), type=dict[str, Any])
+        header = msgspec.json.decode(file.read(header_bytes), type=dict[str, Any])
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return None
-    return header if isinstance(header.get(_METADATA), dict) else header | {_METADATA: {}}
+    if not isinstance(header.get(_METADATA), dict):
+        header[_METADATA] = {}
+    return header
 
 
 def require_shareable(weights: Path) -> None:
-    """Refuses a member's own model as the beginning of a shared one, signed or not.
+    """Refuse a member's private model, whether it is signed or not, as the start of a shared one.
 
-    `weights` is a model folder or one of its files.
+    Args:
+        weights: a model's folder, or one of its files.
 
     Raises:
-        LineageError: the model is a Sovereign Build, or its statement does not hold.
+        LineageError: the model is a Sovereign Build, or its statement is not valid.
     """
-    file = (weights if weights.is_dir() else weights.parent) / STATEMENT_NAME
-    is_signed_as_own = file.is_file() and read_statement(file)[1].predicate.domain != "shared"
-    if is_signed_as_own or is_sovereign(weights):
+    folder = weights if weights.is_dir() else weights.parent
+    is_signed_as_private = False
+    if (folder / STATEMENT_NAME).is_file():
+        _, statement = read_statement(folder / STATEMENT_NAME)
+        is_signed_as_private = statement.predicate.domain != "shared"
+    if is_signed_as_private or is_sovereign(weights):
         raise LineageError(f"a private parent inside a shared model: {weights} is a Sovereign Build, which stays home")

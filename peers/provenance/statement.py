@@ -1,11 +1,14 @@
-"""The statement about one model: in-toto Statement v1 with a predicate of this project, and the rules for it.
+"""Defines the statement about a model's origin, and the rules that it must obey.
+
+It is an in-toto Statement v1 with a predicate of our own:
 
     subject      the model's files, each with its digests
     predicate    kind, parents, the run and its rounds, data, privacy spent, evaluation, stages, code
 
-There are two domains: a run's shared models (Shared Bases) and a member's own models (builds). A build descends from a
-Shared Base, never the reverse. A statement shows data sets as its tier may see them. The types have no fields for the
-private tier (names, digests, salts). Signatures are in `dsse.py`.
+A model belongs to one of two *domains*: a run's Shared Bases are "shared", and a member's builds are "sovereign". A
+build descends from a Shared Base, but never the reverse. A statement is written for a *tier* of readers, and shows data
+sets only as far as that tier may see them. The types have no fields for what only the private tier sees, such as names,
+digests and salts. Signatures are the job of `dsse.py`.
 """
 
 from pathlib import Path
@@ -30,17 +33,17 @@ from swarm.versioning import serialization
 STATEMENT_TYPE = "https://in-toto.io/Statement/v1"
 PREDICATE_TYPE = "urn:tapestry-swarm:lineage:v1"
 STATE_DIGEST = "tapestryState"
-"""Algorithm name of a Merkle root over base and outer-optimiser state (swarm.vector.digest)."""
+"""The algorithm name for a Merkle root of the base and the outer optimizer's state (`swarm.vector.digest`)."""
 WEIGHTS_DIGEST = "tapestryWeights"
-"""Algorithm name of a digest over a folder's safetensors files (peers.data.digests)."""
+"""The algorithm name for a digest of a folder's safetensors files (`peers.data.digests`)."""
 FROZEN_DIGEST = "tapestryFrozen"
-"""Algorithm name of a digest over a frozen model's config and weights (swarm.corpora.frozen)."""
+"""The algorithm name for a digest of a frozen model's config and weights (`swarm.corpora.frozen`)."""
 
 Domain = Literal["shared", "sovereign"]
 Relation = Literal["shared-base", "fine-tune", "adapter", "rebase", "withdrawn"]
-"""`withdrawn`: a Shared Base that stages were trained on, and whose round was taken back since."""
+"""How a model descends from a parent. "withdrawn" is a Shared Base whose round was taken back after it was used."""
 FrozenRelation = Literal["", "adapter", "merge"]
-"""In an adapter run: whether the files hold the adapter alone, or the frozen weights with the adapter merged in."""
+"""Whether an adapter run's files hold the adapter alone, or the frozen weights with the adapter merged in."""
 _PACKAGES = ("swarm", "peers")
 
 
@@ -58,45 +61,45 @@ class Parent(_Part, frozen=True, kw_only=True):
 
 
 class Base(_Part, frozen=True, kw_only=True):
-    """A point of a run's chain: the Shared Base itself, or the base that a build began from."""
+    """A position in a run's chain: that of the Shared Base itself, or of the one that a build began from."""
 
     run_id: str
     run_name: str
     round: int
     record: str
-    """Hex digest of the round's commit record; empty for round 0."""
+    """The hex digest of the round's commit record, or "" for round 0."""
     state: str
-    """Hex state digest."""
+    """The hex digest of the state."""
     epoch: int
-    """Epoch of the charter in force at that round."""
+    """The epoch of the charter that was in force in that round."""
     origin: str = ""
-    """The model that the run adopted, as its charter names it; empty if it names none."""
+    """The model that the run adopted, if its charter names one."""
     licence: str = ""
     """The licence of that model."""
     frozen: str = ""
-    """In an adapter run: the charter's digest of that model's weights, which stay frozen."""
+    """In an adapter run, the charter's digest of that model's weights, which stay frozen."""
 
 
 class Counted(_Part, frozen=True, kw_only=True):
-    """One seat of a roster, over a span of rounds."""
+    """One participant's contribution over a span of rounds."""
 
     peer: PeerId
     member: str
     region: str
     weight: int
     rounds: int
-    """Rounds of the span in which the peer's update went into the mean of some chunk."""
+    """The number of the span's rounds in which the peer's update went into the mean of some chunk."""
     tokens: int = 0
-    """Tokens that the peer reported for those rounds, repetitions included."""
+    """The tokens that the peer reported for those rounds, including repetitions."""
 
 
 class Span(_Part, frozen=True, kw_only=True):
-    """Successive rounds with one roster and the same weights; or all rounds, where they are due after seconds."""
+    """Successive rounds with the same roster and weights. In a run with timed rounds, all rounds form one span."""
 
     first: int
     last: int
     rejected: int
-    """Rounds that a vote on quality left without effect."""
+    """The number of rounds that had no effect, because a vote on quality rejected them."""
     roster: tuple[Counted, ...]
 
 
@@ -111,14 +114,14 @@ class DataSource(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     owner: str = ""
     rights: tuple[str, ...] = ()
     residency: tuple[str, ...] | None = None
-    """None for everywhere, and also if the tier does not show the residency."""
+    """The countries in which the data may be, or None if it may be anywhere or the tier does not see this."""
     privacy: tuple[str, ...] = ()
     language: str = ""
     lineage: tuple[str, ...] = ()
 
 
 class PrivacySpent(_Part, frozen=True, kw_only=True):
-    """Privacy that the signer's own records have spent, over all rounds."""
+    """The differential privacy budget that the signer's own data has spent over all rounds."""
 
     epsilon: float
     delta: float
@@ -128,6 +131,8 @@ class PrivacySpent(_Part, frozen=True, kw_only=True):
 
 
 class Measure(_Part, frozen=True, kw_only=True):
+    """One result of an evaluation."""
+
     name: str
     value: float
     unit: str = ""
@@ -139,21 +144,23 @@ class Stage(_Part, frozen=True, kw_only=True):
     name: str
     method: str
     parent: str
-    """Hex digest of the weights that the stage began from: the base's, or an earlier stage's result."""
+    """The hex digest of the weights that the stage began from, which are the base or an earlier stage's result."""
     result: str
     data: tuple[str, ...]
-    """Ids in `Lineage.data`."""
+    """The ids of the data sets in `Lineage.data` that it used."""
     evaluation: tuple[Measure, ...]
     isolation: str
-    """Isolation level of the process that trained the stage, as the process itself reports."""
+    """The sandbox level of the process that trained the stage, as that process reports it."""
     started: float
     finished: float
 
 
 class Code(_Part, frozen=True, kw_only=True):
+    """The version of Tapestry that made a model."""
+
     version: str
     digest: str
-    """Hex BLAKE3 over the sources of the packages that made the model."""
+    """The hex BLAKE3 digest of its source files."""
 
 
 class Lineage(_Part, frozen=True, kw_only=True):
@@ -162,24 +169,25 @@ class Lineage(_Part, frozen=True, kw_only=True):
     version: Literal[1] = 1
     kind: Literal["shared-base", "build"]
     made_at: float
-    """Unix seconds, on the signer's clock."""
+    """The time in Unix seconds, on the signer's clock."""
     tier: Tier
     """The readers to whom the statement shows its data sets."""
     parents: tuple[Parent, ...]
     base: Base
     frozen_relation: FrozenRelation = ""
     rounds: tuple[Span, ...]
-    """From round 1 up to the base's round."""
+    """The rounds from the first up to that of the base."""
     data: tuple[DataSource, ...]
-    """Data sets of the signer. Other members' sets are on their own records."""
+    """The signer's own data sets. Other members account for theirs themselves."""
     privacy: PrivacySpent | None = None
     evaluation: tuple[Measure, ...] = ()
-    """A build's scores after its last stage, or members' votes on a Shared Base and the signer's scores."""
+    """A build's scores after its last stage, or the members' votes on a Shared Base and the signer's scores."""
     stages: tuple[Stage, ...] = ()
     code: Code
 
     @property
     def domain(self) -> Domain:
+        """Whether the model is shared or private."""
         return "shared" if self.kind == "shared-base" else "sovereign"
 
 
@@ -191,20 +199,22 @@ class InToto(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
 
 class Statement(InToto, frozen=True, kw_only=True):
+    """A statement about a model."""
+
     predicate_type: Literal["urn:tapestry-swarm:lineage:v1"] = PREDICATE_TYPE
     predicate: Lineage
 
 
 def encode(statement: Statement) -> bytes:
-    """The payload that is signed."""
+    """Return the payload that is signed."""
     return serialization.to_json(statement)
 
 
 def decode(payload: bytes, what: str) -> Statement:
-    """The statement in a verified payload. `what` names it in messages. `check_rules` checks its rules later.
+    """Parse the statement in a verified payload, without `check_rules`. `what` names the file in messages.
 
     Raises:
-        LineageError: the payload is no statement.
+        LineageError: the payload is not a statement.
     """
     try:
         return msgspec.json.decode(payload, type=Statement)
@@ -213,21 +223,31 @@ def decode(payload: bytes, what: str) -> Statement:
 
 
 def source_of(artefact: Artefact, tier: Tier) -> DataSource:
-    """A data set as a tier may see it. No statement is for the private tier."""
+    """Describe a data set as a tier may see it. Statements are never written for the private tier."""
     assert tier is not Tier.PRIVATE, "a statement is for others"
     return msgspec.convert(visible_fields(artefact, tier), DataSource)
 
 
 def check_rules(lineage: Lineage) -> None:
-    """Checks the rules that a statement must keep by itself, without other files.
+    """Check the rules that can be judged from a statement alone, without other files.
 
     Raises:
         LineageError: a shared model has a private parent or stages, a parent is missing, or data is not for this use.
     """
+    _check_parents(lineage)
+    use = Use.SHARED_BASE if lineage.domain == "shared" else Use.SOVEREIGN_BUILD
+    for source in lineage.data:
+        if use not in source.use_constraints:
+            raise LineageError(f"data set {source.artifact_id[:16]}... may not be used for a {use.value}")
+    _check_stages(lineage)
+
+
+def _check_parents(lineage: Lineage) -> None:
     if not lineage.parents:
-        raise LineageError("the statement names no parent: every model here descends from a run's state 0")
+        raise LineageError("the statement names no parent: every model here descends from a run's initial weights")
     if bool(lineage.base.frozen) != bool(lineage.frozen_relation):
         raise LineageError("the statement must name a frozen model together with its relation to it")
+
     if lineage.domain == "shared":
         for parent in lineage.parents:
             if parent.domain != "shared" or parent.relation != "shared-base":
@@ -236,26 +256,27 @@ def check_rules(lineage: Lineage) -> None:
             raise LineageError("a private parent inside a shared model: the statement has the stages of a build")
     elif lineage.parents[0].digest.get(STATE_DIGEST) != lineage.base.state:
         raise LineageError("the statement's first parent is not the Shared Base that it names")
-    use = Use.SHARED_BASE if lineage.domain == "shared" else Use.SOVEREIGN_BUILD
-    for source in lineage.data:
-        if use not in source.use_constraints:
-            raise LineageError(f"data set {source.artifact_id[:16]}... may not be used for a {use.value}")
-    known = {value for parent in lineage.parents for value in parent.digest.values()}
-    sources = {source.artifact_id for source in lineage.data}
+
+
+def _check_stages(lineage: Lineage) -> None:
+    """Check that each stage begins from a parent or an earlier stage's result, and uses only the listed data."""
+    known_weights = {digest for parent in lineage.parents for digest in parent.digest.values()}
+    known_data = {source.artifact_id for source in lineage.data}
     for stage in lineage.stages:
-        if stage.parent not in known:
+        if stage.parent not in known_weights:
             raise LineageError(
                 f"a missing parent: stage {stage.name} began from {stage.parent[:16]}..., which is nothing here"
             )
-        unknown = [each for each in stage.data if each not in sources]
-        if unknown:
-            raise LineageError(f"stage {stage.name} names data that the statement does not: {unknown[0][:16]}...")
-        known.add(stage.result)
+        for data_id in stage.data:
+            if data_id not in known_data:
+                raise LineageError(f"stage {stage.name} names data that the statement does not: {data_id[:16]}...")
+        known_weights.add(stage.result)
 
 
 def check_private_data(lineage: Lineage, run: Run) -> None:
-    """Checks that private data in a shared model was protected. Raises LineageError."""
-    if lineage.domain == "sovereign" or isinstance(run.charter.aggregation, SecureSum) or lineage.privacy is not None:
+    """Raise LineageError if a shared model has private data without secure aggregation or differential privacy."""
+    is_protected = isinstance(run.charter.aggregation, SecureSum) or lineage.privacy is not None
+    if lineage.domain == "sovereign" or is_protected:
         return
     for source in lineage.data:
         if source.visibility is Label.PRIVATE:
@@ -265,11 +286,12 @@ def check_private_data(lineage: Lineage, run: Run) -> None:
 
 
 def code() -> Code:
-    """Version and digest of the packages that are installed here. The digest reveals a changed copy."""
-    root, tree = Path(swarm.__file__).parent.parent, blake3()
+    """Return the version and the digest of the packages that are installed here. The digest reveals a changed copy."""
+    root = Path(swarm.__file__).parent.parent
+    hasher = blake3()
     for package in _PACKAGES:
         for path in sorted((root / package).rglob("*.py")):
             data = path.read_bytes()
-            tree.update(f"{path.relative_to(root).as_posix()}\0{len(data)}\0".encode())
-            tree.update(data)
-    return Code(version=running_version(), digest=tree.hexdigest())
+            hasher.update(f"{path.relative_to(root).as_posix()}\0{len(data)}\0".encode())
+            hasher.update(data)
+    return Code(version=running_version(), digest=hasher.hexdigest())

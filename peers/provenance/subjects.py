@@ -1,7 +1,8 @@
-"""Files and their digests: the subjects of a statement or a bundle, and the check of a folder against them.
+"""Lists a folder's files with their digests, and checks a folder against such a list.
 
-Each file has two digests: SHA-256, which all tools know, and BLAKE3. Every file counts: a file without a name in the
-list, a link or a device is a fault. No signatures here.
+In in-toto's terms, these files are the *subjects* of a statement or a bundle. Each has two digests, SHA-256, which all
+tools know, and BLAKE3. Every file counts, so an unlisted file, a link or a device is an error. See `dsse.py` for
+signatures.
 """
 
 import hashlib
@@ -20,28 +21,32 @@ _BLOCK_BYTES = 1 << 20
 
 
 class Subject(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """An in-toto ResourceDescriptor: a file by its path below the folder, `/` between parts."""
+    """One file, as an in-toto ResourceDescriptor."""
 
     name: str
+    """The file's path within the folder, with `/` between its parts."""
     digest: dict[str, str]
-    """Algorithm to hex digest: `sha256` and `blake3`."""
+    """The hex digests, under the keys `sha256` and `blake3`."""
 
 
 def digests(file: BinaryIO, length_bytes: int | None = None) -> tuple[dict[str, str], int]:
-    """Digests of a file from its current position, over `length_bytes` or up to its end; and the bytes read."""
-    sha256, tree, done = hashlib.sha256(), blake3(), 0
-    while length_bytes is None or done < length_bytes:
-        block = file.read(_BLOCK_BYTES if length_bytes is None else min(_BLOCK_BYTES, length_bytes - done))
+    """Hash a file from its current offset, for `length_bytes` or to its end. Return the digests and the bytes read."""
+    sha256_hasher = hashlib.sha256()
+    blake3_hasher = blake3()
+    read_bytes = 0
+    while length_bytes is None or read_bytes < length_bytes:
+        block_bytes = _BLOCK_BYTES if length_bytes is None else min(_BLOCK_BYTES, length_bytes - read_bytes)
+        block = file.read(block_bytes)
         if not block:
             break
-        sha256.update(block)
-        tree.update(block)
-        done += len(block)
-    return {"sha256": sha256.hexdigest(), "blake3": tree.hexdigest()}, done
+        sha256_hasher.update(block)
+        blake3_hasher.update(block)
+        read_bytes += len(block)
+    return {"sha256": sha256_hasher.hexdigest(), "blake3": blake3_hasher.hexdigest()}, read_bytes
 
 
 def files_of(folder: Path, leave_out: Iterable[str] = (STATEMENT_NAME,)) -> list[Path]:
-    """Every file below a folder, by its relative path, in the order of names.
+    """Return the relative path of every file within a folder, sorted by name.
 
     Raises:
         UsageError: there is no such folder.
@@ -50,33 +55,34 @@ def files_of(folder: Path, leave_out: Iterable[str] = (STATEMENT_NAME,)) -> list
     if not folder.is_dir():
         raise UsageError(f"folder {folder} does not exist")
     left_out = {folder / name for name in leave_out}
-    found: list[Path] = []
+    files: list[Path] = []
     for path in sorted(folder.rglob("*")):
         if path in left_out or (path.is_dir() and not path.is_symlink()):
             continue
         if path.is_symlink() or not path.is_file():
             raise LineageError(f"{path} is not a plain file")
-        found.append(path.relative_to(folder))
-    return found
+        files.append(path.relative_to(folder))
+    return files
 
 
 def subjects_of(folder: Path) -> tuple[Subject, ...]:
-    """A model folder's files, without its statement.
+    """Hash all files of a model's folder, except its statement.
 
     Raises:
         UsageError: there is no such folder.
-        LineageError: the folder is empty, a file cannot be read, or weights have a format that runs code.
+        LineageError: the folder is empty, a file cannot be read, or weights are in a format that can run code.
     """
-    names = files_of(folder)
-    if not names:
+    paths = files_of(folder)
+    if not paths:
         raise LineageError(f"{folder} is empty: there is no model to speak of")
     try:
         refuse_pickles(folder)
-        found: list[Subject] = []
-        for name in names:
-            with (folder / name).open("rb") as file:
-                found.append(Subject(name.as_posix(), digests(file)[0]))
-        return tuple(found)
+        subjects: list[Subject] = []
+        for path in paths:
+            with (folder / path).open("rb") as file:
+                file_digests, _ = digests(file)
+            subjects.append(Subject(path.as_posix(), file_digests))
+        return tuple(subjects)
     except ModelError as error:
         raise LineageError(str(error)) from None
     except OSError as error:
@@ -84,12 +90,12 @@ def subjects_of(folder: Path) -> tuple[Subject, ...]:
 
 
 def check_folder(folder: Path, subjects: Sequence[Subject]) -> None:
-    """Checks that a folder holds exactly these files. Raises LineageError that names the first difference."""
-    stated = {subject.name: subject.digest for subject in subjects}
-    for found in subjects_of(folder):
-        if found.name not in stated:
-            raise LineageError(f"{folder / found.name} is not in the statement")
-        if stated.pop(found.name) != found.digest:
-            raise LineageError(f"{folder / found.name} is not the file that was signed")
-    if stated:
-        raise LineageError(f"{folder / min(stated)} is missing: the statement names it")
+    """Check that a folder holds exactly these files. Raises a LineageError that names the first difference."""
+    expected = {subject.name: subject.digest for subject in subjects}
+    for actual in subjects_of(folder):
+        if actual.name not in expected:
+            raise LineageError(f"{folder / actual.name} is not in the statement")
+        if expected.pop(actual.name) != actual.digest:
+            raise LineageError(f"{folder / actual.name} is not the file that was signed")
+    if expected:
+        raise LineageError(f"{folder / min(expected)} is missing: the statement names it")

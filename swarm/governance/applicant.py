@@ -1,9 +1,11 @@
-"""The side of an invited member, from its first reply until the charter in force names its key.
+"""Implements the invited member's side of an invitation, from its first reply until the charter names its key.
 
-    a draft         keys sent -> all have come -> the charter is shown -> signature sent -> all have signed
+The steps depend on whether the run is still a draft (`draft.py`) or is already running (`board.py`):
+
+    a draft         keys sent -> all have replied -> the charter is shown -> signature sent -> all have signed
     a running run   the charter is shown -> keys sent -> the members have signed the amendment
 
-`wait` returns whenever a person has to read a charter. Only `agree` signs, and only the charter that was returned.
+`Applicant.wait` returns whenever a person has to read a charter. Only `agree` signs, and only the charter it is given.
 """
 
 import asyncio
@@ -32,37 +34,46 @@ from swarm.storage.memory_store import MemoryStore
 from swarm.text.escaping import shell_word
 
 Ask = Callable[[wire.Frame, UnionType], Awaitable[Any]]
-"""Asks a node of the invitation until it answers."""
+"""A function that sends a request to the invitation's nodes until one answers with a frame of the given types."""
 
 
 @dataclass
 class Applicant:
+    """An invited member on its way into a run. It checks everything that the run's nodes tell it."""
+
     invitation: Invitation
     member: Identity
     peer: PeerId
     is_member: bool = False
+    """Whether it has agreed to the charter, and the rules in force name its key."""
     founding: SignedCharter | None = None
+    """The run's founding charter, once the run has begun."""
     documents: Sequence[bytes] = ()
-    """The run's charter and its valid amendments and revocations, once it has begun."""
+    """The run's valid amendments and revocations, once it has begun."""
     _genesis: Rules | None = None
-    _agreed: str = ""
+    _agreed_digest: str = ""
     _signature: str = ""
 
     @property
     def is_founder(self) -> bool:
+        """Whether the invitation is to a draft. Its run id then lacks the members' keys, and is not the final one."""
         return self._genesis is None or self._genesis.run_id != self.invitation.invite.run_id
 
     async def wait(self, ask: Ask, show: Callable[[wire.Signing], None]) -> Rules:
-        """Returns rules that need this member's consent; or else those in force, and sets `is_member`.
+        """Poll until there are rules that need this member's consent, or until `is_member` is set, and return them.
+
+        Args:
+            show: receives the other members' progress after each poll.
 
         Raises:
             CharterError: the invitation is refused, or the charter does not make this member an equal one.
         """
         refusal = None
         while True:
-            if (rules := await self._in_force(ask)) is not None:
+            rules = await self._fetch_rules(ask)
+            if rules is not None:
                 # Anybody can put a public key into an amendment, so being named is not consent.
-                has_agreed = self.is_founder or self._agreed in digests_of(rules)
+                has_agreed = self.is_founder or self._agreed_digest in digests_of(rules)
                 self.is_member = has_agreed and self.member.peer_id in rules.voters
                 if self.is_member:
                     return rules
@@ -70,69 +81,83 @@ class Applicant:
                     raise CharterError("this member key has left the run: give another --state for a new invitation")
                 if not has_agreed:
                     return rules
-            if refusal is not None:  # only now, since a node also forgets an invitation that has just succeeded
-                raise self._refused(refusal)
+
+            # A refusal counts only after another look at the rules, since a node also forgets a successful invitation.
+            if refusal is not None:
+                raise self._refusal_error(refusal)
             answer = await self._reply(ask)
             if isinstance(answer, wire.Refusal):
                 refusal = answer
                 continue
+
             if rules is None and answer.charter:
-                drafted = Rules.genesis(self._checked(files.decode_bytes(answer.charter).charter))
-                if not verify_signature(
-                    self.member.peer_id, answer.signature, CHARTER_DOMAIN, canonical_bytes(drafted.charter)
-                ):
+                charter = files.decode_bytes(answer.charter).charter
+                self._check_draft(charter)
+                drafted = Rules.genesis(charter)
+                message = canonical_bytes(drafted.charter)
+                if not verify_signature(self.member.peer_id, answer.signature, CHARTER_DOMAIN, message):
                     return drafted
-                self.agree(drafted)  # it was signed at an earlier start
+                self.agree(drafted)  # this member has signed it before, in an earlier process
             show(answer)
             await asyncio.sleep(ASK_EVERY_S)
 
     def agree(self, rules: Rules) -> None:
-        self._agreed = rules.digest
+        """Consent to the rules that `wait` has returned. A founder also signs them."""
+        self._agreed_digest = rules.digest
         if self.is_founder:
             self._signature = self.member.sign(CHARTER_DOMAIN, canonical_bytes(rules.charter)).hex()
 
     async def decline(self, ask: Ask) -> None:
+        """Tell the run that this member declines the invitation."""
         await self._reply(ask, declines=True)
 
     async def _reply(self, ask: Ask, *, declines: bool = False) -> wire.Signing | wire.Refusal:
         reply = reply_to(self.invitation.secret, self.member, self.peer, declines=declines)
-        return await ask(wire.AnswerInvitation(reply, self._agreed, self._signature), wire.Signing | wire.Refusal)
+        request = wire.AnswerInvitation(reply, self._agreed_digest, self._signature)
+        return await ask(request, wire.Signing | wire.Refusal)
 
-    async def _in_force(self, ask: Ask) -> Rules | None:
-        """None while the run is a draft."""
+    async def _fetch_rules(self, ask: Ask) -> Rules | None:
+        """Return the run's newest rules, or None while it is a draft. Raises CharterError."""
         if self._genesis is None:
             answer = await ask(wire.GetCharter(), wire.CharterIs | wire.Refusal)
             if isinstance(answer, wire.Refusal):
                 return None
-            signed = self.founding = files.decode_bytes(answer.charter)
+            signed = files.decode_bytes(answer.charter)
+            self.founding = signed
             self._genesis = Rules.genesis(verify_charter(signed))
             if self.is_founder and self.member.peer_id not in signed.charter.founders.keys:
-                raise self._refused(USED)
+                raise self._refusal_error(USED)
             if self.is_founder and valid_signers(signed) != frozenset(signed.charter.founders.keys):
                 raise CharterError("the run has begun with a charter that not all members signed: tell the others")
+
         answer = await ask(wire.GetDocuments(), wire.DocumentsAre | wire.Refusal)
         documents = answer.documents if isinstance(answer, wire.DocumentsAre) else ()
         self.documents = DocumentStore(MemoryStore(), lambda _: None).take(self._genesis, documents)
         return newest_of(self._genesis, self.documents)
 
-    def _checked(self, charter: Charter) -> Charter:
-        """Refuses voters and founders that the summary would not show."""
+    def _check_draft(self, charter: Charter) -> None:
+        """Raise CharterError if a draft lacks our keys, or has voters or founders that its summary would not show."""
         check_charter(charter)
-        name, country = self.invitation.name, self.invitation.country
-        keys = {each.name: (each.key, peer) for each, peer in zip(charter.members, charter.genesis.peers, strict=False)}
+        name = self.invitation.name
+        country = self.invitation.country
+        members_with_peers = zip(charter.members, charter.genesis.peers, strict=False)
+        keys = {member.name: (member.key, peer) for member, peer in members_with_peers}
         if keys.get(name) != (self.member.peer_id, self.peer) or not charter.region_of(country):
             fault = f"does not have this machine's keys for {name} in {country}"
         elif membership_tables(keys) != (charter.members, charter.founders, charter.genesis):
             fault = "does not give every member one vote and one signature"
         else:
-            return charter
+            return
         raise CharterError(f"the bootstrap node's charter {fault}. It was not signed: tell the other members")
 
-    def _refused(self, refusal: wire.Refusal) -> CharterError:
-        name = self.invitation.name
+    def _refusal_error(self, refusal: wire.Refusal) -> CharterError:
+        if refusal.code == "shared_key":
+            return CharterError(refusal.reason)  # it already has its remedy
+
         remedy = "ask a member for a new one, from `tapestry run invite`"
         if self._genesis is None:
-            remedy = f"ask the founder for a new one, from `tapestry bootstrap --reinvite {shell_word(name)}`"
+            name = shell_word(self.invitation.name)
+            remedy = f"ask the founder for a new one, from `tapestry bootstrap --reinvite {name}`"
         if refusal == USED:
             remedy = f"if that was you, give the same --state or --member-key. If not, warn the others, and {remedy}"
-        return CharterError(refusal.reason if refusal.code == "shared_key" else f"{refusal.reason}: {remedy}")
+        return CharterError(f"{refusal.reason}: {remedy}")

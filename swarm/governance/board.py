@@ -1,11 +1,14 @@
-"""The open proposals and invitations of a run, as one node or one command knows them.
+"""Keeps a run's open proposals and invitations, as one node or one command knows them.
 
-They are a set of signed statements, so two nodes agree by sending each other what is missing. A statement goes when it
-expires, when it is in force, or when another amendment has taken its epoch. Nothing here changes a rule: the last
-signer delivers the documents as those of a file, and peers judge them by their signatures.
+The *board* is a set of signed statements, so two nodes agree simply by sending each other the ones that are missing. A
+statement is dropped when it expires, when its change is in force, or when another amendment has taken its epoch.
+
+Nothing here changes a rule. The last signer delivers the documents just as it would those from a file, and the peers
+judge them by their signatures alone.
 """
 
 import hashlib
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -45,229 +48,346 @@ S = TypeVar("S", bound=Statement)
 
 @dataclass(frozen=True)
 class OpenProposal:
+    """A change that is waiting for more signatures."""
+
     id: str
     documents: tuple[proposal.Document, ...]
-    """Without signatures."""
+    """The proposed documents, without signatures."""
     signers: frozenset[PeerId] = frozenset()
 
 
 class Board:
+    """A set of signed statements about proposals and invitations."""
+
     def __init__(self, now: Callable[[], tuple[Rules, int]], wall_clock: WallClock, path: Path | None = None) -> None:
-        """`now` gives the newest rules, and the term of the next restart. `path` keeps the statements."""
-        self.now, self._wall_clock, self._path = now, wall_clock, path
-        self._held: dict[bytes, tuple[wire.Sealed, Statement]] = {}
-        """In the order of arrival, so a statement follows the one that it refers to."""
-        with suppress(ProtocolError):  # other nodes make up for a damaged file
-            self.take(wire.decode((path and read_file(path)) or b"", tuple[wire.Sealed, ...]))
+        """Create a board, and load its stored statements.
+
+        Args:
+            now: returns the newest rules, and the term of the next restart.
+            path: the file in which the statements are stored. Without one, they are only kept in memory.
+        """
+        self.now = now
+        self._wall_clock = wall_clock
+        self._path = path
+        self._statements: dict[bytes, tuple[wire.Sealed, Statement]] = {}
+        """The statements by id, in the order of their arrival, so each comes after the one that it refers to."""
+        with suppress(ProtocolError):  # if the file is damaged, other nodes supply its statements again
+            stored = read_file(path) if path else None
+            self.take(wire.decode(stored or b"", tuple[wire.Sealed, ...]))
 
     def take(self, statements: Sequence[wire.Sealed] = ()) -> None:
-        """Keeps the valid ones, and forgets all that is settled."""
-        if not (statements or self._held):
+        """Add those of the statements that are valid, and drop all that are settled or have expired."""
+        if not (statements or self._statements):
             return
-        before, self._held = self._held, {}
-        admission = _Admission(*self.now(), self._wall_clock())
-        new = {_id_of(each): each for each in statements[:MAX_STATEMENTS] if len(each.payload) <= MAX_STATEMENT_BYTES}
-        for name, sealed in (dict.fromkeys(before) | new).items():
+        previous = self._statements
+        self._statements = {}
+        rules, term = self.now()
+        admission = _Admission(rules, term, self._wall_clock())
+
+        # The old statements are judged again, and first, so that new ones cannot crowd them out.
+        for statement_id, (sealed, statement) in previous.items():
             with suppress(ProtocolError, CharterError):
-                entry = before[name] if sealed is None or name in before else (sealed, _read(sealed))
-                if admission.admits(*entry):
-                    self._held[name] = entry
-        if self._path is not None and self._held.keys() != before.keys():
+                if admission.admits(sealed, statement):
+                    self._statements[statement_id] = (sealed, statement)
+
+        within_limits = [sealed for sealed in statements[:MAX_STATEMENTS] if len(sealed.payload) <= MAX_STATEMENT_BYTES]
+        received = {_statement_id(sealed): sealed for sealed in within_limits}
+        for statement_id, sealed in received.items():
+            if statement_id in previous:
+                continue
+            with suppress(ProtocolError, CharterError):
+                statement = _read_statement(sealed)
+                if admission.admits(sealed, statement):
+                    self._statements[statement_id] = (sealed, statement)
+
+        if self._path is not None and self._statements.keys() != previous.keys():
             with suppress(StateError):  # the rounds report a full disk
-                replace_file(self._path, [serialization.to_msgpack(self._beyond(()))])
+                replace_file(self._path, [serialization.to_msgpack(self._statements_except(()))])
 
     def answer(self, request: wire.ShareProposals, documents: int) -> wire.ProposalsAre:
+        """Accept another node's statements, and answer with those that it lacks. `documents` is passed on to it."""
         self.take(request.statements)
-        return wire.ProposalsAre(tuple(self._held), self._beyond(request.known), documents)
+        return wire.ProposalsAre(tuple(self._statements), self._statements_except(request.known), documents)
 
     async def exchange(self, caller: Caller, peer: PeerId) -> wire.ProposalsAre | None:
-        """Gets a node's statements, and gives it those that it lacks. Returns its last answer."""
+        """Fetch a node's statements, and send it those that it lacks. Return its last answer, if any."""
 
         async def share(statements: tuple[wire.Sealed, ...]) -> wire.ProposalsAre | None:
-            request = wire.ShareProposals(tuple(self._held), statements)
+            request = wire.ShareProposals(tuple(self._statements), statements)
             answer = await caller.try_ask(peer, request, wire.ProposalsAre, wire.MAX_CONTROL_BYTES, _ASK_LIMIT_S)
             self.take(answer.statements if answer else ())
             return answer
 
         answer = await share(())
-        return await share(lacking) if answer and (lacking := self._beyond(answer.known)) else answer
+        if not answer:
+            return None
+        missing_there = self._statements_except(answer.known)
+        if missing_there:
+            return await share(missing_there)
+        return answer
 
     async def publish(self, sealed: wire.Sealed, caller: Caller, peers: Iterable[PeerId]) -> list[PeerId]:
-        """Returns those of the peers that hold the statement now."""
+        """Add a statement, send it to some peers, and return those that now hold it."""
         self.take([sealed])
         answers = {peer: await self.exchange(caller, peer) for peer in peers}
-        return [peer for peer, answer in answers.items() if answer and _id_of(sealed) in answer.known]
+        return [peer for peer, answer in answers.items() if answer and _statement_id(sealed) in answer.known]
 
     def answer_invitee(self, request: wire.AnswerInvitation) -> wire.Signing | wire.Refusal:
-        """Raises ProtocolError for a forged reply."""
-        ticket, key = read_reply(request.reply).ticket, request.reply.author
+        """Accept an invited member's reply, and answer with who has signed its admission so far.
+
+        Raises:
+            ProtocolError: the reply is forged.
+        """
+        ticket = read_reply(request.reply).ticket
+        key = request.reply.author
         self.take([request.reply])
-        found = next((each for each in self.invitations() if each[0].ticket == ticket), None)
-        if found is None or found[1] != key:
-            return UNKNOWN if found is None else USED
-        if found[2] == "declined":
+
+        matching = [entry for entry in self.invitations() if entry[0].ticket == ticket]
+        if not matching:
+            return UNKNOWN
+        invited, replying_key, status = matching[0]
+        if replying_key != key:
+            return USED
+        if status == "declined":
             return DECLINED
-        rules, signers = self.now()[0], frozenset[PeerId]()
+
+        rules, _ = self.now()
+        signers = frozenset[PeerId]()
         with suppress(CharterError):
-            signers = self._signers(_admitting(rules, found[0], key).id)
-        voters = rules.voters
-        members = (each for each in rules.charter.members if each.key in voters)
-        return wire.Signing(tuple((each.name, "signed" if each.key in signers else "here") for each in members))
+            signers = self._signers(_admission_proposal(rules, invited, key).id)
+        active_keys = rules.voters
+        members = [member for member in rules.charter.members if member.key in active_keys]
+        return wire.Signing(tuple((member.name, "signed" if member.key in signers else "here") for member in members))
 
     def invitations(self) -> list[tuple[wire.Invited, PeerId, wire.SigningStatus]]:
-        """Each with the key of its member, which is empty until that has come."""
+        """Return each open invitation with its member's key, which is "" until that has replied, and its status."""
         replies: dict[PeerId, tuple[PeerId, wire.SigningStatus]] = {}
-        for key, reply in sorted(self._all(wire.Reply), key=lambda each: each[1].declines):  # declining is final
-            replies[reply.ticket] = key, "declined" if reply.declines else "here"
-        return [(each, *replies.get(each.ticket, (PeerId(""), "invited"))) for _, each in self._all(wire.Invited)]
+        for key, reply in self._of_type(wire.Reply):
+            if reply.declines:  # declining is final
+                replies[reply.ticket] = (key, "declined")
+            else:
+                replies.setdefault(reply.ticket, (key, "here"))
+
+        invitations: list[tuple[wire.Invited, PeerId, wire.SigningStatus]] = []
+        for _, invited in self._of_type(wire.Invited):
+            key, status = replies.get(invited.ticket, (PeerId(""), "invited"))
+            invitations.append((invited, key, status))
+        return invitations
 
     def proposals(self, head: int = 0) -> list[OpenProposal]:
-        """The oldest first. An invited member that has come is one, also before anybody has signed."""
-        found = {each.id: each for each in (_parsed(posted.documents)[0] for _, posted in self._all(wire.Proposed))}
+        """Return the open proposals, oldest first.
+
+        The admission of an invited member that has replied is a proposal too, even before anybody has signed it.
+
+        Args:
+            head: the run's last committed round.
+        """
+        by_id: dict[str, OpenProposal] = {}
+        for _, posted in self._of_type(wire.Proposed):
+            parsed, _ = _parse_proposal(posted.documents)
+            by_id[parsed.id] = parsed
         for invited, key, status in self.invitations():
             if status == "here":
                 with suppress(CharterError):
-                    found.setdefault((each := _admitting(self.now()[0], invited, key)).id, each)
+                    rules, _ = self.now()
+                    admission = _admission_proposal(rules, invited, key)
+                    by_id.setdefault(admission.id, admission)
+
         still_open: list[OpenProposal] = []
-        for name, each in found.items():
-            first = each.documents[0]
+        for proposal_id, candidate in by_id.items():
+            first = candidate.documents[0]
             if isinstance(first, SignedRestart) and not first.restart.undoes and head > first.restart.round:
-                continue  # it would recover a run that has gone on by itself
-            still_open.append(OpenProposal(name, each.documents, self._signers(name)))
+                continue  # it would recover a run that has since continued by itself
+            still_open.append(OpenProposal(proposal_id, candidate.documents, self._signers(proposal_id)))
         return still_open
 
     def with_signatures(self, documents: Sequence[proposal.Document]) -> list[proposal.Document]:
-        """The documents with their own valid signatures, and with all that are known here."""
-        name, rules = id_of(documents), self.now()[0]
-        found = [list(each.signatures) for each in documents]
-        for _, posted in self._all(wire.Proposed):
-            known, signed = _parsed(posted.documents)
-            for signatures, document in zip(found, signed if known.id == name else (), strict=False):
-                signatures += document.signatures
-        for key, endorsed in self._all(wire.Endorsed):
-            if endorsed.proposal == name:
-                for signatures, digits in zip(found, endorsed.signatures, strict=False):
-                    signatures.append(Signature(key=key, signature=digits))
+        """Return the documents with all valid signatures, both their own and those on this board."""
+        proposal_id = id_of(documents)
+        rules, _ = self.now()
+        signature_lists = [list(document.signatures) for document in documents]
+
+        for _, posted in self._of_type(wire.Proposed):
+            parsed, signed_documents = _parse_proposal(posted.documents)
+            if parsed.id == proposal_id:
+                for signatures, document in zip(signature_lists, signed_documents, strict=False):
+                    signatures += document.signatures
+        for key, endorsed in self._of_type(wire.Endorsed):
+            if endorsed.proposal == proposal_id:
+                for signatures, hex_signature in zip(signature_lists, endorsed.signatures, strict=False):
+                    signatures.append(Signature(key=key, signature=hex_signature))
+
         return [
             proposal.with_valid_signatures(document, signatures, proposal.eligible_signers(document, rules))
-            for document, signatures in zip(documents, found, strict=True)
+            for document, signatures in zip(documents, signature_lists, strict=True)
         ]
 
     def statement_for(self, signed: Sequence[proposal.Document], key: Identity) -> wire.Sealed:
-        """The shortest statement that passes on the signatures under these documents, which `key` has signed."""
-        name = id_of(signed)
-        known = self._signers(name)
-        if known and {each.key for each in signed[0].signatures} <= {*known, key.peer_id}:
-            own = (each.signature for document in signed for each in document.signatures if each.key == key.peer_id)
-            return wire.seal(key, wire.Endorsed(name, tuple(own)))
-        return wire.seal(key, wire.Proposed(b"".join(map(proposal.encode, signed)), int(self._wall_clock()) + VALID_S))
+        """Return the shortest statement that passes on the signatures of these documents, which `key` has signed."""
+        proposal_id = id_of(signed)
+        known_signers = self._signers(proposal_id)
+        signers = {signature.key for signature in signed[0].signatures}
+        if not known_signers or not signers <= {*known_signers, key.peer_id}:
+            expires = int(self._wall_clock()) + VALID_S
+            return wire.seal(key, wire.Proposed(b"".join(map(proposal.encode, signed)), expires))
 
-    def _signers(self, name: str) -> frozenset[PeerId]:
-        """For screens, so an endorsement counts by its seal alone."""
-        posted = (_parsed(each.documents)[0] for _, each in self._all(wire.Proposed))
-        endorsers = frozenset(key for key, each in self._all(wire.Endorsed) if each.proposal == name)
-        return endorsers.union(*(each.signers for each in posted if each.id == name))
+        # The board already has the documents and all other signatures, so an endorsement is enough.
+        own_signatures: list[str] = []
+        for document in signed:
+            own_signatures += [entry.signature for entry in document.signatures if entry.key == key.peer_id]
+        return wire.seal(key, wire.Endorsed(proposal_id, tuple(own_signatures)))
 
-    def _all(self, kind: type[S]) -> list[tuple[PeerId, S]]:
-        return [(sealed.author, each) for sealed, each in self._held.values() if isinstance(each, kind)]
+    def _signers(self, proposal_id: str) -> frozenset[PeerId]:
+        """Return who has signed a proposal. This is for display, so an endorsement's signatures are not checked."""
+        signers = {key for key, endorsed in self._of_type(wire.Endorsed) if endorsed.proposal == proposal_id}
+        for _, posted in self._of_type(wire.Proposed):
+            parsed, _ = _parse_proposal(posted.documents)
+            if parsed.id == proposal_id:
+                signers |= parsed.signers
+        return frozenset(signers)
 
-    def _beyond(self, known: Collection[bytes]) -> tuple[wire.Sealed, ...]:
-        theirs = set(known)
-        return tuple(sealed for name, (sealed, _) in self._held.items() if name not in theirs)
+    def _of_type(self, kind: type[S]) -> list[tuple[PeerId, S]]:
+        """Return the statements of one type, each with its author."""
+        entries = self._statements.values()
+        return [(sealed.author, statement) for sealed, statement in entries if isinstance(statement, kind)]
+
+    def _statements_except(self, known_ids: Collection[bytes]) -> tuple[wire.Sealed, ...]:
+        excluded = set(known_ids)
+        return tuple(sealed for statement_id, (sealed, _) in self._statements.items() if statement_id not in excluded)
 
 
 class _Admission:
-    """Judges statements in their order. One member can fill only its own share, and a stranger nothing."""
+    """One pass over a board's statements, in their order, that decides which of them are kept.
+
+    It bounds the board's size in such a way that a member can fill only its own share, and a stranger nothing.
+    """
 
     def __init__(self, rules: Rules, term: int, now_s: float) -> None:
-        self._rules, self._term, self._now_s, self._voters = rules, term, now_s, rules.voters
-        self._authors = self._voters.union(rules.charter.founders.keys)
-        self._opened: list[PeerId] = []
-        self._documents: dict[str, int] = {}
-        self._users: dict[PeerId, PeerId] = {}
-        """For each ticket, the key that has used it."""
-        self._said: set[object] = set()
-        self._bytes = 0
+        self._rules = rules
+        self._term = term
+        self._now_s = now_s
+        self._member_keys = rules.voters
+        self._allowed_authors = self._member_keys.union(rules.charter.founders.keys)
+        self._open_by_author = Counter[PeerId]()
+        self._document_counts: dict[str, int] = {}
+        """For each admitted proposal, the number of its documents."""
+        self._ticket_users: dict[PeerId, PeerId] = {}
+        """For the ticket of each admitted invitation, the key that has used it, or "" if none has."""
+        self._admitted_once: set[object] = set()
+        self._total_bytes = 0
 
     def admits(self, sealed: wire.Sealed, statement: Statement) -> bool:
-        """Raises CharterError for documents that break a rule."""
-        size = max(len(sealed.payload), MAX_BYTES // MAX_STATEMENTS)
-        is_admitted = self._bytes + size <= MAX_BYTES and self._is_wanted(sealed.author, statement)
-        self._bytes += size * is_admitted
+        """Return whether to keep the next statement. Raises CharterError for documents that break a rule."""
+        # Counting a minimum size for each statement also limits their number.
+        size_bytes = max(len(sealed.payload), MAX_BYTES // MAX_STATEMENTS)
+        if self._total_bytes + size_bytes > MAX_BYTES:
+            return False
+
+        match statement:
+            case wire.Reply():
+                is_admitted = self._admit_reply(sealed.author, statement)
+            case wire.Endorsed():
+                is_admitted = self._admit_endorsement(sealed.author, statement)
+            case _:
+                is_admitted = self._admit_opening(sealed.author, statement)
+        if is_admitted:
+            self._total_bytes += size_bytes
         return is_admitted
 
-    def _is_wanted(self, author: PeerId, statement: Statement) -> bool:
-        rules = self._rules
-        match statement:
-            case wire.Reply(ticket=ticket):
-                if self._users.get(ticket) not in ("", author):
-                    return False
-                self._users[ticket] = author
-                return self._is_first((ticket, statement.declines))
-            case wire.Endorsed(name, signatures):
-                is_whole = len(signatures) == self._documents.get(name) and all(map(is_canonical_hex, signatures))
-                return is_whole and author in self._authors and self._is_first((name, author))
-            case _ if author not in self._authors or self._opened.count(author) >= MAX_OPEN_PER_MEMBER:
+    def _admit_reply(self, author: PeerId, reply: wire.Reply) -> bool:
+        """Admit a reply only to an open invitation, from the first key that used it, and once for each answer."""
+        if self._ticket_users.get(reply.ticket) not in ("", author):
+            return False
+        self._ticket_users[reply.ticket] = author
+        return self._is_first((reply.ticket, reply.declines))
+
+    def _admit_endorsement(self, author: PeerId, endorsed: wire.Endorsed) -> bool:
+        """Admit one endorsement of an open proposal from each member or founder, with a signature for each document."""
+        is_complete = len(endorsed.signatures) == self._document_counts.get(endorsed.proposal)
+        if not is_complete or not all(map(is_canonical_hex, endorsed.signatures)):
+            return False
+        return author in self._allowed_authors and self._is_first((endorsed.proposal, author))
+
+    def _admit_opening(self, author: PeerId, statement: wire.Invited | wire.Proposed) -> bool:
+        """Admit an invitation or a proposal that is valid now, and is within its author's share."""
+        if author not in self._allowed_authors or self._open_by_author[author] >= MAX_OPEN_PER_MEMBER:
+            return False
+        if not self._now_s < statement.expires <= self._now_s + VALID_S + CLOCK_SKEW_S:
+            return False
+
+        if isinstance(statement, wire.Invited):
+            is_admitted = self._admit_invitation(author, statement)
+        else:
+            is_admitted = self._admit_proposal(author, statement)
+        if is_admitted:
+            self._open_by_author[author] += 1
+        return is_admitted
+
+    def _admit_invitation(self, author: PeerId, invited: wire.Invited) -> bool:
+        if invited.run_id != self._rules.run_id or author not in self._member_keys:
+            return False
+        # An invitation must name the key that it replaces. A member that has left keeps its entry in the charter, so
+        # its first invitation does not come back to life.
+        for member in self._rules.charter.members:
+            if fold_name(member.name) == fold_name(invited.name) and member.key != invited.replaces:
                 return False
-            case _ if not self._now_s < statement.expires <= self._now_s + VALID_S + CLOCK_SKEW_S:
-                return False
-            case wire.Invited():
-                # A member that has left keeps its entry, so its first invitation does not come back to life.
-                there = (each for each in rules.charter.members if fold_name(each.name) == fold_name(statement.name))
-                if statement.run_id != rules.run_id or author not in self._voters:
-                    return False
-                if any(each.key != statement.replaces for each in there):
-                    return False
-                self._users.setdefault(statement.ticket, PeerId(""))
-            case wire.Proposed():
-                found, _ = _parsed(statement.documents)
-                if author not in found.signers & proposal.eligible_signers(found.documents[0], rules):
-                    return False
-                if not _is_open(statement.documents, rules, self._term):
-                    return False
-                self._documents[found.id] = len(found.documents)
-        self._opened.append(author)
+        self._ticket_users.setdefault(invited.ticket, PeerId(""))
         return True
 
-    def _is_first(self, what: object) -> bool:
-        is_first = what not in self._said
-        self._said.add(what)
+    def _admit_proposal(self, author: PeerId, proposed: wire.Proposed) -> bool:
+        parsed, _ = _parse_proposal(proposed.documents)
+        if author not in parsed.signers & proposal.eligible_signers(parsed.documents[0], self._rules):
+            return False
+        if not _is_open(proposed.documents, self._rules, self._term):
+            return False
+        self._document_counts[parsed.id] = len(parsed.documents)
+        return True
+
+    def _is_first(self, key: object) -> bool:
+        is_first = key not in self._admitted_once
+        self._admitted_once.add(key)
         return is_first
 
 
 def id_of(documents: Sequence[proposal.Document]) -> str:
-    """Names a proposal, whatever signatures it has."""
-    return hashlib.sha256(b"".join(proposal.encode(replace(each, signatures=())) for each in documents)).hexdigest()
+    """Return a proposal's id, which does not depend on its signatures."""
+    unsigned = (proposal.encode(replace(document, signatures=())) for document in documents)
+    return hashlib.sha256(b"".join(unsigned)).hexdigest()
 
 
-def _id_of(sealed: wire.Sealed) -> bytes:
+def _statement_id(sealed: wire.Sealed) -> bytes:
     return hashlib.sha256(wire.encode_sealed(sealed)).digest()[:16]
 
 
-def _read(sealed: wire.Sealed) -> Statement:
+def _read_statement(sealed: wire.Sealed) -> Statement:
+    """Decode a statement and verify its signature. Raises ProtocolError or CharterError."""
     statement: Statement = wire.decode(sealed.payload, Statement)
+    if isinstance(statement, wire.Reply):
+        return read_reply(sealed)
     if isinstance(statement, wire.Invited):
         check_name("a member's name", statement.name)
         if not is_jurisdiction(statement.country):
             raise ProtocolError("an invitation without a country")
-    return read_reply(sealed) if isinstance(statement, wire.Reply) else wire.unseal(sealed, type(statement))
+    return wire.unseal(sealed, type(statement))
 
 
 @lru_cache(64)
-def _parsed(data: bytes) -> tuple[OpenProposal, list[proposal.Document]]:
+def _parse_proposal(data: bytes) -> tuple[OpenProposal, list[proposal.Document]]:
+    """Return a proposal with the keys that have validly signed its first document, and its documents as they came."""
     documents = proposal.decode(data)
     claimed = documents[0].signatures
-    valid = proposal.with_valid_signatures(documents[0], claimed, {each.key for each in claimed}).signatures
-    bare = tuple(replace(each, signatures=()) for each in documents)
-    return OpenProposal(id_of(bare), bare, frozenset(each.key for each in valid)), documents
+    valid = proposal.with_valid_signatures(documents[0], claimed, {signature.key for signature in claimed}).signatures
+    unsigned = tuple(replace(document, signatures=()) for document in documents)
+    return OpenProposal(id_of(unsigned), unsigned, frozenset(signature.key for signature in valid)), documents
 
 
 @lru_cache(64)
 def _is_open(data: bytes, rules: Rules, term: int) -> bool:
-    return proposal.is_open(_parsed(data)[1], rules, term)
+    _, documents = _parse_proposal(data)
+    return proposal.is_open(documents, rules, term)
 
 
 @lru_cache(64)
-def _admitting(rules: Rules, invited: wire.Invited, key: PeerId) -> OpenProposal:
+def _admission_proposal(rules: Rules, invited: wire.Invited, key: PeerId) -> OpenProposal:
     documents = (admission_amendment(rules, invited.name, invited.country, key),)
     return OpenProposal(id_of(documents), documents)

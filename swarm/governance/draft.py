@@ -1,10 +1,10 @@
-"""A run whose members have yet to sign its charter, as its bootstrap node keeps it.
+"""Collects the members' keys and signatures for a run that has not begun yet. The bootstrap node does this.
 
-    FOLDER/charter.toml       the draft: unsigned, and with placeholders for the members' keys
+    FOLDER/charter.toml       the draft, which is unsigned and has placeholders for the members' keys
     FOLDER/invitations.json   each member's secret, and its keys and signature once it has sent them
 
-A reply is on disk before it is answered, so a restart loses nothing. The last signature replaces the draft by the
-signed charter. Members do not trust this side: `applicant.py` checks all that it says.
+A reply is written to the disk before it is answered, so a restart loses nothing. When the last signature arrives, the
+signed charter replaces the draft. Members do not trust this side, and `applicant.py` checks everything that it says.
 """
 
 import secrets
@@ -33,11 +33,13 @@ INVITATIONS_NAME = "invitations.json"
 
 
 class Invitee(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """One member's entry in `invitations.json`."""
+
     name: str
     country: str
     secret: bytes = b""
     expires: int = 0
-    """Unix seconds. A member that has come in time may sign later."""
+    """The deadline for the first reply, in Unix seconds. A member that has replied in time may sign later."""
     key: PeerId = PeerId("")
     peer: PeerId = PeerId("")
     signature: str = ""
@@ -45,121 +47,202 @@ class Invitee(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 
     @property
     def status(self) -> wire.SigningStatus:
-        return "signed" if self.signature else "declined" if self.declines else "here" if self.key else "invited"
+        """How far this member has come. "here" means that it has sent its keys, but has not signed."""
+        if self.signature:
+            return "signed"
+        if self.declines:
+            return "declined"
+        return "here" if self.key else "invited"
 
 
 def membership_tables(keys: Mapping[str, tuple[PeerId, PeerId]]) -> tuple[tuple[Member, ...], Founders, Genesis]:
-    """The tables of equal members: each is a founder with one voter. `keys` are the member's and the peer's."""
+    """Return the charter's tables for equal members, each of which is a founder and has one voter.
+
+    Args:
+        keys: for each member's name, its own key and that of its peer.
+    """
     members = tuple(Member(name=name, key=key) for name, (key, _) in keys.items())
-    founders = Founders(keys=tuple(each.key for each in members), threshold=2 * len(keys) // 3 + 1)
-    return members, founders, Genesis(peers=tuple(peer for _, peer in keys.values()), members=tuple(keys))
+    more_than_two_thirds = 2 * len(keys) // 3 + 1
+    founders = Founders(keys=tuple(member.key for member in members), threshold=more_than_two_thirds)
+    genesis = Genesis(peers=tuple(peer for _, peer in keys.values()), members=tuple(keys))
+    return members, founders, genesis
 
 
 def has_small_region(regions: Sequence[Region], countries: Sequence[str]) -> bool:
-    """Whether members in these countries leave a region whose sum may cross a border only under masks."""
-    sizes = (sum(code in region.jurisdictions for code in countries) for region in regions)
-    return len(regions) > 1 and any(0 < size < CROSSING_MEMBERS for size in sizes)
+    """Return whether, with members in these countries, some region has too few for its plain sum to cross a border."""
+    if len(regions) <= 1:
+        return False
+    for region in regions:
+        members = sum(1 for country in countries if country in region.jurisdictions)
+        if 0 < members < CROSSING_MEMBERS:
+            return True
+    return False
 
 
 def save_invitees(charter: Path, invitees: Sequence[Invitee]) -> None:
+    """Write `invitations.json` beside the charter. Only its owner can read it, because it holds the secrets."""
     replace_file(charter.with_name(INVITATIONS_NAME), [msgspec.json.encode(invitees)], mode=0o600)
 
 
 def is_draft(charter: Path) -> bool:
+    """Return whether a charter is still waiting for its invited members."""
     return charter.with_name(INVITATIONS_NAME).exists() and not files.read(charter).signatures
 
 
 class Draft:
+    """A charter that is waiting for its members' keys and signatures."""
+
     def __init__(self, path: Path, wall_clock: WallClock, renew: Sequence[str] = (), drop: Sequence[str] = ()) -> None:
-        """Gives new invitations to the members in `renew`, and in place of expired ones. Raises TapestryError."""
-        self._path, self._wall_clock, self._drafted = path, wall_clock, files.read(path).charter
-        listed = path.with_name(INVITATIONS_NAME)
-        try:
-            kept = msgspec.json.decode(read_document(listed, files.MAX_CHARTER_BYTES, CharterError), type=list[Invitee])
-        except msgspec.DecodeError as error:
-            raise StateError(f"{listed} is damaged ({error}): found the run again") from None
-        if lost := next((each for each in kept if not self._drafted.region_of(each.country)), None):
-            raise UsageError(f"{path} has no region for {lost.name}'s country {lost.country!r} in {listed}: mend one")
-        # A member that an earlier start has dropped may still be on the command line.
-        for name, known in (*((name, kept) for name in renew), *((name, self._drafted.members) for name in drop)):
-            if all(fold_name(name) != fold_name(each.name) for each in known):
-                raise UsageError(f"{name!r} is not invited: the members are {', '.join(each.name for each in kept)}")
-        self.invitees = [each for each in kept if fold_name(each.name) not in map(fold_name, drop)]
-        for at, each in enumerate(self.invitees):
-            if fold_name(each.name) in map(fold_name, renew) or self._has_expired(each):
-                secret, expires = secrets.token_bytes(SECRET_BYTES), int(wall_clock()) + VALID_S
-                self.invitees[at] = Invitee(name=each.name, country=each.country, secret=secret, expires=expires)
-        self._tickets = {ticket_of(each.secret).peer_id: at for at, each in enumerate(self.invitees)}
+        """Load the draft at `path`, and replace its expired invitations. Raises TapestryError.
+
+        Args:
+            renew: the members that get a new invitation in any case.
+            drop: the members to remove from the draft.
+        """
+        self._path = path
+        self._wall_clock = wall_clock
+        self._drafted = files.read(path).charter
+        stored = self._load_invitees()
+        _require_invited(renew, stored, stored)
+        # A member that an earlier start has dropped may still be on the command line, so check against the draft.
+        _require_invited(drop, self._drafted.members, stored)
+
+        dropped = set(map(fold_name, drop))
+        renewed = set(map(fold_name, renew))
+        self.invitees = [invitee for invitee in stored if fold_name(invitee.name) not in dropped]
+        for index, invitee in enumerate(self.invitees):
+            if fold_name(invitee.name) in renewed or self._has_expired(invitee):
+                self.invitees[index] = self._invite_again(invitee)
+        self._index_by_ticket = {
+            ticket_of(invitee.secret).peer_id: index for index, invitee in enumerate(self.invitees)
+        }
+
         self._compose()
-        try:
-            check_charter(self.charter)
-            is_small = has_small_region(self.charter.regions, [each.country for each in self.invitees])
-            if drop and is_small and isinstance(self.charter.aggregation, Mean):
-                raise CharterError("a region would have too few members for its sum to cross a border")
-        except CharterError as error:
-            raise CharterError(f"{error}. Keep all members, or found the run again" if drop else str(error)) from None
+        self._check_charter(has_dropped=bool(drop))
         self._save()
 
     @property
     def statuses(self) -> tuple[tuple[str, wire.SigningStatus], ...]:
-        return tuple((each.name, each.status) for each in self.invitees)
+        """Each member's name and status."""
+        return tuple((invitee.name, invitee.status) for invitee in self.invitees)
 
     @property
     def is_signed(self) -> bool:
-        return all(each.signature for each in self.invitees)
+        """Whether all members have signed, so that the run can begin."""
+        return all(invitee.signature for invitee in self.invitees)
 
     def answer(self, request: wire.AnswerInvitation) -> wire.Signing | wire.Refusal:
-        """Raises ProtocolError for a forged reply, and StateError if the disk refuses."""
-        reply, key = read_reply(request.reply), request.reply.author
-        at = self._tickets.get(reply.ticket)
-        if at is None or self._has_expired(before := self.invitees[at]):
+        """Store a member's keys and signature, and answer with everybody's status and, if it is new, the charter.
+
+        Raises:
+            ProtocolError: the reply is forged.
+            StateError: it cannot be stored.
+        """
+        reply = read_reply(request.reply)
+        key = request.reply.author
+        index = self._index_by_ticket.get(reply.ticket)
+        if index is None or self._has_expired(self.invitees[index]):
             return UNKNOWN
-        if before.key not in ("", key):
+        invitee = self.invitees[index]
+        if invitee.key not in ("", key):
             return USED
-        if any({key, reply.peer} & {each.key, each.peer} for each in self.invitees if each is not before):
+        if any({key, reply.peer} & {other.key, other.peer} for other in self.invitees if other is not invitee):
             return wire.Refusal("shared_key", "another member has these keys: give each its own --state")
         if request.signature and not is_canonical_hex(request.signature):
             raise ProtocolError("a signature that is not 128 hexadecimal digits")
-        if not self.is_signed:
-            self.invitees[at] = replace(before, key=key, peer=reply.peer, declines=reply.declines)
-            if (key, reply.peer) != (before.key, before.peer):
-                self._compose()
-            if (
-                self.run_id
-                and not before.signature
-                and verify_signature(key, request.signature, CHARTER_DOMAIN, self._message)
-            ):
-                self.invitees[at] = replace(self.invitees[at], signature=request.signature)
-            if self.invitees[at] != before:
-                self._save()
-        is_new = self.run_id not in ("", request.known)
-        return wire.Signing(self.statuses, self._text if is_new else b"", self.invitees[at].signature)
+
+        if not self.is_signed:  # a signed charter is final
+            self._store_reply(index, key, reply, request.signature)
+        is_new_to_member = self.run_id not in ("", request.known)
+        charter_text = self._charter_text if is_new_to_member else b""
+        return wire.Signing(self.statuses, charter_text, self.invitees[index].signature)
+
+    def _store_reply(self, index: int, key: PeerId, reply: wire.Reply, signature: str) -> None:
+        previous = self.invitees[index]
+        self.invitees[index] = replace(previous, key=key, peer=reply.peer, declines=reply.declines)
+        if (key, reply.peer) != (previous.key, previous.peer):
+            self._compose()
+
+        may_sign = self.run_id and not previous.signature
+        if may_sign and verify_signature(key, signature, CHARTER_DOMAIN, self._signed_bytes):
+            self.invitees[index] = replace(self.invitees[index], signature=signature)
+        if self.invitees[index] != previous:
+            self._save()
+
+    def _load_invitees(self) -> list[Invitee]:
+        list_path = self._path.with_name(INVITATIONS_NAME)
+        try:
+            data = read_document(list_path, files.MAX_CHARTER_BYTES, CharterError)
+            invitees = msgspec.json.decode(data, type=list[Invitee])
+        except msgspec.DecodeError as error:
+            raise StateError(f"{list_path} is damaged ({error}): found the run again") from None
+        for invitee in invitees:
+            if not self._drafted.region_of(invitee.country):
+                raise UsageError(
+                    f"{self._path} has no region for {invitee.name}'s country {invitee.country!r} in {list_path}: "
+                    "mend one"
+                )
+        return invitees
+
+    def _invite_again(self, invitee: Invitee) -> Invitee:
+        secret = secrets.token_bytes(SECRET_BYTES)
+        expires = int(self._wall_clock()) + VALID_S
+        return Invitee(name=invitee.name, country=invitee.country, secret=secret, expires=expires)
 
     def _has_expired(self, invitee: Invitee) -> bool:
         return not invitee.key and self._wall_clock() >= invitee.expires
 
+    def _check_charter(self, *, has_dropped: bool) -> None:
+        """Raise CharterError if the charter is not valid for the members that remain."""
+        try:
+            check_charter(self.charter)
+            is_small = has_small_region(self.charter.regions, [invitee.country for invitee in self.invitees])
+            if has_dropped and is_small and isinstance(self.charter.aggregation, Mean):
+                raise CharterError("a region would have too few members for its sum to cross a border")
+        except CharterError as error:
+            remedy = ". Keep all members, or found the run again" if has_dropped else ""
+            raise CharterError(f"{error}{remedy}") from None
+
     def _compose(self) -> None:
-        """Puts the keys into the draft. Signatures under any other charter are dropped."""
+        """Put the keys received so far into the draft, and drop the signatures that were made for any other charter."""
         drafted = self._drafted
-        stand_ins = {
-            each.name: (each.key, peer) for each, peer in zip(drafted.members, drafted.genesis.peers, strict=False)
-        }
-        if any(each.name not in stand_ins for each in self.invitees):
-            raise UsageError(f"the members in {self._path} were changed: undo that, or found the run again")
-        keys = {each.name: (each.key, each.peer) if each.key else stand_ins[each.name] for each in self.invitees}
+        members_with_peers = zip(drafted.members, drafted.genesis.peers, strict=False)
+        placeholders = {member.name: (member.key, peer) for member, peer in members_with_peers}
+        keys: dict[str, tuple[PeerId, PeerId]] = {}
+        for invitee in self.invitees:
+            if invitee.name not in placeholders:
+                raise UsageError(f"the members in {self._path} were changed: undo that, or found the run again")
+            keys[invitee.name] = (invitee.key, invitee.peer) if invitee.key else placeholders[invitee.name]
         members, founders, genesis = membership_tables(keys)
         self.charter: Charter = replace(drafted, members=members, founders=founders, genesis=genesis)
-        self.run_id, self._message, self._text = "", b"", b""
-        if all(each.key for each in self.invitees):
-            self.run_id, self._message = run_id(self.charter), canonical_bytes(self.charter)
-            self._text = files.encode_toml(SignedCharter(charter=self.charter)).encode()
-        for at, each in enumerate(self.invitees):
-            if each.signature and not verify_signature(each.key, each.signature, CHARTER_DOMAIN, self._message):
-                self.invitees[at] = replace(each, signature="")
+
+        # There is nothing to sign until all keys are in.
+        self.run_id = ""
+        self._signed_bytes = b""
+        self._charter_text = b""
+        if all(invitee.key for invitee in self.invitees):
+            self.run_id = run_id(self.charter)
+            self._signed_bytes = canonical_bytes(self.charter)
+            self._charter_text = files.encode_toml(SignedCharter(charter=self.charter)).encode()
+
+        for index, invitee in enumerate(self.invitees):
+            if not invitee.signature:
+                continue
+            if not verify_signature(invitee.key, invitee.signature, CHARTER_DOMAIN, self._signed_bytes):
+                self.invitees[index] = replace(invitee, signature="")
 
     def _save(self) -> None:
         save_invitees(self._path, self.invitees)
         if self.is_signed:
-            signatures = tuple(Signature(key=each.key, signature=each.signature) for each in self.invitees)
+            signatures = tuple(Signature(key=invitee.key, signature=invitee.signature) for invitee in self.invitees)
             text = files.encode_toml(SignedCharter(charter=self.charter, signatures=signatures))
             replace_file(self._path, [text.encode()])
+
+
+def _require_invited(names: Sequence[str], candidates: Sequence[Invitee | Member], invitees: Sequence[Invitee]) -> None:
+    """Raise a UsageError, which lists the invitees, unless each of the names is that of a candidate."""
+    known_names = {fold_name(candidate.name) for candidate in candidates}
+    for name in names:
+        if fold_name(name) not in known_names:
+            members = ", ".join(invitee.name for invitee in invitees)
+            raise UsageError(f"{name!r} is not invited: the members are {members}")

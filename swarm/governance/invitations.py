@@ -1,8 +1,8 @@
-"""The rules of invitations, for a draft and for a running run alike. Pure.
+"""Defines how an invited member proves its invitation, both before a run has begun and while it is running.
 
-An invitation's secret stands for a key, its ticket. The invited member answers with the public ids of its own keys, and
-signs them with the ticket. The first answer uses the invitation up. That only keeps strangers out: members rely on the
-fingerprints that they compare.
+An invitation's secret is the seed of a key, called its *ticket*. The invited member replies with the public ids of its
+own keys, and signs its member key with the ticket. The first reply uses the invitation up. That only keeps strangers
+out, so members also compare fingerprints with each other. All functions are pure.
 """
 
 import hashlib
@@ -21,9 +21,9 @@ from swarm.net import wire
 
 VALID_DAYS = 14
 VALID_S = VALID_DAYS * 86_400
-"""Of invitations and of proposals."""
+"""How long invitations and proposals stay valid."""
 FINGERPRINT_DIGITS = 40
-"""160 bits, since whoever makes two charters may search for a pair with one fingerprint."""
+"""A fingerprint has 160 bits, because whoever writes two charters could search for a pair that shares a shorter one."""
 UNKNOWN = wire.Refusal("unknown_invitation", "this invitation has expired or was replaced")
 USED = wire.Refusal("used_invitation", "this invitation has been used with another key")
 DECLINED = wire.Refusal("declined_invitation", "you have declined this invitation")
@@ -31,16 +31,19 @@ _DOMAIN = "invitation"
 
 
 def ticket_of(secret: bytes) -> Identity:
+    """Derive the ticket from an invitation's secret."""
     return Identity.from_seed(hashlib.sha256(_DOMAIN.encode() + secret).digest())
 
 
 def reply_to(secret: bytes, member: Identity, peer: PeerId, *, declines: bool = False) -> wire.Sealed:
+    """Return a member's signed reply to an invitation, which names the peer that it will run."""
     ticket = ticket_of(secret)
-    return wire.seal(member, wire.Reply(ticket.peer_id, ticket.sign(_DOMAIN, member.peer_id.encode()), peer, declines))
+    proof = ticket.sign(_DOMAIN, member.peer_id.encode())
+    return wire.seal(member, wire.Reply(ticket.peer_id, proof, peer, declines))
 
 
 def read_reply(sealed: wire.Sealed) -> wire.Reply:
-    """Raises ProtocolError unless the author holds both its member key and the invitation."""
+    """Verify a reply. Raises ProtocolError unless its author holds both its member key and the invitation."""
     reply = wire.unseal(sealed, wire.Reply)
     try:
         check_peer_id("the peer", reply.peer)
@@ -52,27 +55,38 @@ def read_reply(sealed: wire.Sealed) -> wire.Reply:
 
 
 def fingerprint(digest: str) -> str:
-    """The beginning of a hex digest, in groups that people can read aloud."""
-    return "-".join(digest[at : at + 4] for at in range(0, FINGERPRINT_DIGITS, 4))
+    """Return the beginning of a hex digest, in groups that people can read aloud."""
+    return "-".join(digest[start : start + 4] for start in range(0, FINGERPRINT_DIGITS, 4))
 
 
 def digests_of(rules: Rules) -> list[str]:
-    """Of these rules and of all earlier epochs. Members who were compared at one of them have signed the later ones."""
-    return [rules.digest, *(digests_of(rules.before) if rules.before else ())]
+    """Return the digests of these rules and of all earlier epochs.
+
+    Having compared any one of them is enough, because the members of that epoch have signed the later ones.
+    """
+    earlier = digests_of(rules.before) if rules.before else []
+    return [rules.digest, *earlier]
 
 
 def key_fingerprint(key: PeerId) -> str:
+    """Return the fingerprint of a member's public key."""
     return fingerprint(hashlib.sha256(key.encode()).hexdigest())
 
 
 def admission_amendment(rules: Rules, name: str, country: str, key: PeerId) -> SignedAmendment:
-    """The amendment that adds a member. Every signer computes the same one. Raises CharterError."""
-    charter, voters = rules.charter, rules.voters
-    if any(fold_name(each.name) == fold_name(name) and each.key in voters for each in charter.members):
-        raise CharterError(f"{name} is a member already")
-    others = (
-        each for each in charter.members if fold_name(each.name) != fold_name(name)
-    )  # one that has left may return
-    region = () if charter.region_of(country) else (Region(name=country.lower(), jurisdictions=(country,)),)
-    amended = replace(charter, members=(*others, Member(name=name, key=key)), regions=charter.regions + region)
+    """Return the unsigned amendment that adds a member. Every signer computes the same one. Raises CharterError."""
+    charter = rules.charter
+    active_keys = rules.voters
+    # A member that has left keeps its entry, which is replaced if it returns.
+    others: list[Member] = []
+    for member in charter.members:
+        if fold_name(member.name) != fold_name(name):
+            others.append(member)
+        elif member.key in active_keys:
+            raise CharterError(f"{name} is a member already")
+
+    regions = charter.regions
+    if not charter.region_of(country):
+        regions += (Region(name=country.lower(), jurisdictions=(country,)),)
+    amended = replace(charter, members=(*others, Member(name=name, key=key)), regions=regions)
     return proposal.next_epoch(rules, amended, f"{name} in {country} becomes a member")

@@ -1,4 +1,4 @@
-"""Says what a proposal does and who has yet to sign, in the same words on every screen."""
+"""Describes what a proposal does and who has yet to sign it, in the same words on every screen."""
 
 from collections.abc import Iterable, Sequence
 from itertools import zip_longest
@@ -14,83 +14,105 @@ from swarm.identity.peer_id import PeerId
 from swarm.net import wire
 
 SHORT_ID = 16
-"""Hex digits of a proposal's id on screens. A script signs by them, so they must be hard to match."""
+"""The hex digits of a proposal's id that screens show. A script signs by them, so they must be hard to forge."""
 _MAX_NAMED = 8
-_STATUSES = {"invited": "not here yet", "declined": "declined", "here": "not signed yet"}
+_STATUS_LABELS = {"invited": "not here yet", "declined": "declined", "here": "not signed yet"}
 
 
 def format_names(names: Iterable[str]) -> str:
-    """A list that fits on a line, however many members a run has."""
-    listed = list(names)
-    more = len(listed) - _MAX_NAMED
-    return ", ".join(listed[:_MAX_NAMED]) + (f" and {more:,} more" if more > 0 else "")
+    """Join names into a list that fits on a line, however many members a run has."""
+    all_names = list(names)
+    listed = ", ".join(all_names[:_MAX_NAMED])
+    omitted = len(all_names) - _MAX_NAMED
+    return f"{listed} and {omitted:,} more" if omitted > 0 else listed
 
 
 def who_is_missing(statuses: Sequence[tuple[str, wire.SigningStatus]]) -> str:
-    groups = {status: [name for name, its in statuses if its == status] for status in _STATUSES}
-    if groups["invited"]:  # nobody can sign before all have come
-        del groups["here"]
-    return "; ".join(f"{_STATUSES[status]}: {format_names(names)}" for status, names in groups.items() if names)
+    """Return the members that have not signed, grouped by their status."""
+    names_by_status: dict[str, list[str]] = {status: [] for status in _STATUS_LABELS}
+    for name, status in statuses:
+        if status in names_by_status:
+            names_by_status[status].append(name)
+    if names_by_status["invited"]:  # nobody can sign before all have replied
+        del names_by_status["here"]
+    groups = [f"{_STATUS_LABELS[status]}: {format_names(names)}" for status, names in names_by_status.items() if names]
+    return "; ".join(groups)
 
 
 def changes_of(signed: SignedAmendment, rules: Rules) -> list[Change]:
-    return changes((rules.of_epoch(signed.amendment.epoch - 1) or rules).charter, signed.amendment.charter)
+    """Return how an amendment changes the charter of the epoch before it, or if that is unknown, the newest one."""
+    previous = rules.of_epoch(signed.amendment.epoch - 1) or rules
+    return changes(previous.charter, signed.amendment.charter)
 
 
 def effects(document: proposal.Document, rules: Rules) -> list[str]:
-    """Describes a document by its content, and not by the reason that it gives."""
+    """Describe what a document does, judging by its content and not by the reason that its author gives."""
     match document:
         case SignedAmendment(amendment=amendment):
-            later = f"only from round {amendment.from_round:,} on, and all further changes wait for it"
-            lines = [line for change in changes_of(document, rules) for line in _lines_of(change)]
-            return [later, *lines] if amendment.from_round > 1 else lines
+            lines: list[str] = []
+            if amendment.from_round > 1:
+                lines.append(f"only from round {amendment.from_round:,} on, and all further changes wait for it")
+            for change in changes_of(document, rules):
+                lines += _describe_change(change)
+            return lines
         case SignedRevocation(revocation=revocation):
-            whose = "".join(f" (member {each.name})" for each in rules.charter.members if each.key == revocation.key)
+            owners = [member.name for member in rules.charter.members if member.key == revocation.key]
+            whose = "".join(f" (member {name})" for name in owners)
             return [f"{describe_scope(revocation)} withdrawn{whose}: {revocation.reason}"]
         case SignedRestart(restart=restart):
-            peers = zip_longest(restart.peers, restart.members)
-            voters = ", ".join(
-                (*(f"{peer} of {member}" if member else peer for peer, member in peers), *restart.witnesses)
-            )
-            gives_up = f"a restart after round {restart.round}, which gives up later rounds"
-            return [f"{gives_up}; term {restart.term:,}, voters: {voters}"]
+            peers_with_members = zip_longest(restart.peers, restart.members)
+            peers = [f"{peer} of {member}" if member else peer for peer, member in peers_with_members]
+            voters = ", ".join((*peers, *restart.witnesses))
+            effect = f"a restart after round {restart.round}, which gives up later rounds"
+            return [f"{effect}; term {restart.term:,}, voters: {voters}"]
 
 
 def unsigned_by(document: proposal.Document, signers: Iterable[PeerId], rules: Rules) -> list[str]:
-    """The names of those who may still sign."""
-    gone = " (has left, and signs by file)"
-    names = {each.key: each.name + gone * rules.revoked.has_key(each.key) for each in rules.charter.members}
-    return sorted(
-        names.get(key, f"…{key[-8:]}") for key in proposal.eligible_signers(document, rules).difference(signers)
-    )
+    """Return the names of those who may still sign a document."""
+    names: dict[PeerId, str] = {}
+    for member in rules.charter.members:
+        has_left = rules.revoked.has_key(member.key)
+        names[member.key] = f"{member.name} (has left, and signs by file)" if has_left else member.name
+    missing = proposal.eligible_signers(document, rules).difference(signers)
+    return sorted(names.get(key, f"…{key[-8:]}") for key in missing)
 
 
-def describe_proposal(found: OpenProposal, rules: Rules) -> str:
-    first = found.documents[0]
-    valid = len(found.signers & proposal.eligible_signers(first, rules))
-    what = format_names(line for document in found.documents for line in effects(document, rules))
-    count = f"{valid} of {proposal.count_signatures(first, rules)[1]} signatures"
-    missing = format_names(unsigned_by(first, found.signers, rules)) or "nobody"
-    return f"proposal {found.id[:SHORT_ID]}: {what} ({count}; not signed yet: {missing})"
+def describe_proposal(pending: OpenProposal, rules: Rules) -> str:
+    """Return one line with a proposal's id, its effects, and the state of its signatures."""
+    first = pending.documents[0]
+    valid = len(pending.signers & proposal.eligible_signers(first, rules))
+    summary = format_names(line for document in pending.documents for line in effects(document, rules))
+    needed = proposal.count_signatures(first, rules)[1]
+    missing = format_names(unsigned_by(first, pending.signers, rules)) or "nobody"
+    return f"proposal {pending.id[:SHORT_ID]}: {summary} ({valid} of {needed} signatures; not signed yet: {missing})"
 
 
 def describe_invitations(board: Board) -> list[str]:
-    return [
-        f"{invited.name} in {invited.country} is invited, and has "
-        + ("declined" if key else f"not come yet; it must see the fingerprint {fingerprint(board.now()[0].digest)}")
-        for invited, key, status in board.invitations()
-        if status != "here"
-    ]
+    """Return a line for each invitation that is unanswered or declined. An accepted one appears as a proposal."""
+    lines: list[str] = []
+    for invited, key, status in board.invitations():
+        if status == "here":
+            continue
+        if key:
+            state = "declined"
+        else:
+            rules, _ = board.now()
+            state = f"not come yet; it must see the fingerprint {fingerprint(rules.digest)}"
+        lines.append(f"{invited.name} in {invited.country} is invited, and has {state}")
+    return lines
 
 
-def _lines_of(change: Change) -> list[str]:
-    """Long lists are shown by their difference."""
+def _describe_change(change: Change) -> list[str]:
+    """Return the lines for one change. The lists of members and regions are long, so only their difference is shown."""
     if change.key not in ("members", "regions"):
         return [change.text]
-    old, new = set(change.old), set(change.new)
-    added, gone = [each for each in change.new if each not in old], [each for each in change.old if each not in new]
+
+    old = set(change.old)
+    new = set(change.new)
+    lines = [f"{entry.name} is removed from the {change.key}" for entry in change.old if entry not in new]
+    added = [entry for entry in change.new if entry not in old]
     if change.key == "regions":
-        lines = [f"new region {each.name} of {' '.join(each.jurisdictions)}" for each in added]
+        lines += [f"new region {region.name} of {' '.join(region.jurisdictions)}" for region in added]
     else:
-        lines = [f"new member {each.name} with key fingerprint {key_fingerprint(each.key)}" for each in added]
-    return [*(f"{each.name} is removed from the {change.key}" for each in gone), *lines] or [change.text]
+        lines += [f"new member {member.name} with key fingerprint {key_fingerprint(member.key)}" for member in added]
+    return lines or [change.text]

@@ -1,4 +1,9 @@
-"""Enters a run by its invite, for a program that only sends requests: it announces nothing and joins no round."""
+"""Connects a visitor to a run, given its invite.
+
+A visitor is a command such as `tapestry export` or `tapestry run set`. It only sends requests, so it announces nothing
+and joins no round. `enter` makes the connection, and the `Entrance` that it returns has the requests that all visitors
+need.
+"""
 
 import asyncio
 import os
@@ -40,24 +45,25 @@ from swarm.storage.name_registry import MAX_NAMES, MAX_REGISTRY_BYTES
 from swarm.storage.store import DiskStore, Store
 
 CACHE_VARIABLE = "TAPESTRY_RECORD_CACHE"
-_FOLDERS = 3
-ASK_LIMIT_S, _NAMES_LIMIT_S = 10.0, 30.0
+_CACHE_FOLDERS = 3
+ASK_LIMIT_S = 10.0
+_NAMES_LIMIT_S = 30.0
 F = TypeVar("F")
 NameRegistries = dict[PeerId, wire.NamesAre | None]
-"""The unverified names at each keeper; None if it has not answered."""
+"""For each node that keeps the peers' display names, its unverified list, or None if it has not answered."""
 
 
 @dataclass(frozen=True)
 class Visitor:
-    """The papers of a visit."""
+    """The credentials and the local files of a visit."""
 
     key: Path
     passport: Callable[[Run], SignedPassport]
-    """Gives the key's passport for the run under the rules in force, or raises the reason not to go on."""
+    """Returns the key's passport for the run under the rules in force, or raises the reason to end the visit."""
     ledger: Path | None = None
-    """The ledger of a key that also runs a peer: every frame under that key is on its record."""
+    """The ledger of a key that also runs a peer, since every frame that is sent under that key must be in it."""
     records: Store | None = None
-    """A store of its own, so that a long visit leaves the cached records to the founder's commands."""
+    """A separate store for the records, so that a long visit leaves the cache to the founder's commands."""
 
 
 @dataclass(frozen=True)
@@ -65,64 +71,84 @@ class Entrance:
     """A visitor's connection to a run."""
 
     run: Run
-    """Under the newest rules."""
+    """The run under its newest rules."""
     charter_bytes: bytes
     seeds: list[PeerId]
-    """The invite's nodes that answered."""
+    """Those of the invite's nodes that answered."""
     caller: Caller
     known: dict[PeerId, wire.Announcement]
+    """The peers that `look` has found in the DHT."""
     records: Store
-    """For `VisitorChain`: the records that earlier visits from this machine have verified."""
+    """The store for a `VisitorChain`, with the records that earlier visits from this machine have verified."""
     _transport: LibP2PTransport
     _dht: DHT
 
     async def look(self) -> None:
-        """Adds the DHT's announcements to `known`."""
-        found = (read_announcement(entry, self.run, unix_s()) for entry in await self._dht.announcements())
-        self.known.update({entry.peer: entry for entry in found if entry is not None})
+        """Read the DHT, and add its valid announcements to `known`."""
+        for entry in await self._dht.announcements():
+            announcement = read_announcement(entry, self.run, unix_s())
+            if announcement is not None:
+                self.known[announcement.peer] = announcement
 
     def member(self, peer: PeerId) -> str:
-        """The member that admitted a known peer; empty for another peer."""
-        return passports.decode(self.known[peer].passport).payload.member if peer in self.known else ""
+        """Return the member that admitted a peer, or "" if the peer is not known."""
+        if peer not in self.known:
+            return ""
+        return passports.decode(self.known[peer].passport).payload.member
 
     async def ask(self, peer: PeerId, request: wire.Frame, expected: type[F], limit_s: float = ASK_LIMIT_S) -> F | None:
-        """A peer's answer; None if it gives none of that type."""
+        """Send a request to a peer, and return its answer, or None if it gives none of the expected type."""
         return await self.caller.try_ask(peer, request, expected, wire.MAX_CONTROL_BYTES, limit_s)
 
     async def documents_of(self, peer: PeerId) -> tuple[bytes, ...]:
-        """The amendments and revocations that a peer holds, not verified yet."""
+        """Return the amendments and revocations that a peer holds. They are not verified yet."""
         answer = await self.ask(peer, wire.GetDocuments(), wire.DocumentsAre)
         return () if answer is None else answer.documents
 
     async def follow(self, chain: VisitorChain, peers: Sequence[PeerId]) -> None:
-        """Brings a chain up to date from those of the peers that answer."""
+        """Bring a chain up to date from those of the peers that answer."""
         await self.dial(peers)
         await chain.look(peers)
         await chain.update()
 
-    async def names(self, chain: VisitorChain, held: NameRegistries) -> NameRegistries:
-        """Asks the keepers and the invite's nodes for names that differ from the last result, `held`."""
+    async def names(self, chain: VisitorChain, previous: NameRegistries) -> NameRegistries:
+        """Fetch the peers' display names from the nodes that keep them, and from the invite's nodes.
 
-        async def ask(peer: PeerId) -> wire.NamesAre | None:
-            request = wire.GetNames(kept.digest if (kept := held.get(peer)) else b"")
+        Args:
+            previous: the last result. A node sends its list only if that has changed since.
+        """
+
+        async def fetch_registry(peer: PeerId) -> wire.NamesAre | None:
+            cached = previous.get(peer)
+            request = wire.GetNames(cached.digest if cached else b"")
             answer = await self.caller.try_ask(peer, request, wire.NamesAre, MAX_REGISTRY_BYTES, _NAMES_LIMIT_S)
-            return answer if answer and len(answer.names) <= MAX_NAMES else kept
+            return answer if answer and len(answer.names) <= MAX_NAMES else cached
 
-        keepers = keepers_of(self.run, chain.decided(chain.end.round).roster if chain.end.round else None)
-        await self.dial(asked := list(dict.fromkeys([*self.seeds, *keepers])))
-        books = zip(asked, await asyncio.gather(*map(ask, asked)), strict=True)
-        return {peer: book for peer, book in books if book or peer in keepers}
+        last_roster = chain.decided(chain.end.round).roster if chain.end.round else None
+        keepers = keepers_of(self.run, last_roster)
+        peers = list(dict.fromkeys([*self.seeds, *keepers]))
+        await self.dial(peers)
+        registries = await asyncio.gather(*map(fetch_registry, peers))
+        return {peer: registry for peer, registry in zip(peers, registries, strict=True) if registry or peer in keepers}
 
     async def dial(self, peers: Collection[PeerId]) -> None:
-        """Connects to those of the peers that are known, or to their relays."""
-        entries = [self.known[peer] for peer in peers if peer in self.known]
-        dialled = {peer for entry in entries for peer in ([entry.peer] if entry.dialable else entry.relays)}
-        ways = (addresses_of(self.known[peer]) for peer in dialled if peer in self.known)
-        await asyncio.gather(*(try_connect(self._transport, addresses) for addresses in ways if addresses))
+        """Connect to those of the peers that are known. For one that is not dialable, connect to its relays."""
+        targets: set[PeerId] = set()
+        for peer in peers:
+            if peer in self.known:
+                announcement = self.known[peer]
+                targets.update([announcement.peer] if announcement.dialable else announcement.relays)
+        address_lists = (addresses_of(self.known[peer]) for peer in targets if peer in self.known)
+        await asyncio.gather(*(try_connect(self._transport, addresses) for addresses in address_lists if addresses))
 
 
 async def enter(network: Network, invite: Invite, visitor: Visitor) -> Entrance:
-    """Raises NetworkError if no node answers, and CharterError if the charter is not that of the invite."""
+    """Connect to the invite's nodes, fetch the run's rules from them, and join the DHT as a client.
+
+    Raises:
+        NetworkError: no node answers.
+        CharterError: the charter is not that of the invite.
+    """
     transport = network.transport
     addresses = [parse_join_address(text) for text in invite.addresses]
     entries = await dial_all(transport, group_by_peer(addresses))
@@ -135,35 +161,44 @@ async def enter(network: Network, invite: Invite, visitor: Visitor) -> Entrance:
             "with an open port",
         )
     seeds = [peer_of(address) for address in entries]
+
+    # The charter and its amendments are public. They come first, because the passport depends on them.
     ledger = network.stack.enter_context(Ledger(visitor.ledger, unix_s))
     direct = request_only_transport(transport, ledger)
-    data, charter = await ask_charter(Caller(direct), entries, invite.run_id)
+    charter_bytes, charter = await ask_charter(Caller(direct), entries, invite.run_id)
     run = await apply_documents(Run(charter), await ask_documents(Caller(direct), entries), MemoryStore())
     hello = wire.Hello(run.id, passports.encode(visitor.passport(run)))
+
     relayed = RelayedTransport(transport, Caller(direct, hello), Identity.load(visitor.key), run.id)
     network.stack.push_async_callback(relayed.close)
     dht = await network.join_dht(lambda: run, seeds, is_dialable=False)
-    known: dict[PeerId, wire.Announcement] = {}
-    relayed.announced = lambda: known
+    announcements: dict[PeerId, wire.Announcement] = {}
+    relayed.announced = lambda: announcements
     caller = Caller(request_only_transport(relayed, ledger, min_release(charter)), hello)
-    records = visitor.records or network.stack.enter_context(cached_records(run.id))
-    return Entrance(run, data, seeds, caller, known, records, transport, dht)
+
+    records = visitor.records
+    if records is None:
+        records = network.stack.enter_context(cached_records(run.id))
+    return Entrance(run, charter_bytes, seeds, caller, announcements, records, transport, dht)
 
 
 @contextmanager
 def cached_records(run_id: str) -> Generator[DiskStore]:
-    """A store for the records that visitors have verified, so that the next command fetches only the new ones.
+    """Yield a store for the records that visitors have verified, so that the next command fetches only new ones.
 
-    It lies in ~/.cache/tapestry/records/RUN_ID/N, which may be deleted between commands. One command at a time uses
-    such a folder, and others take the next. The store is temporary if all are in use, or none can be written.
+    The store is in ~/.cache/tapestry/records/RUN_ID/N, which may be deleted between commands. Each command locks one
+    such folder, and a concurrent one takes the next. If all are in use or none can be written, the store is temporary.
     """
     with ExitStack() as stack:
         store = None
-        for number in range(_FOLDERS):
-            with suppress(StateError, OSError, RuntimeError):  # the last: a user without a home folder
-                place = Path(os.environ.get(CACHE_VARIABLE) or Unix("tapestry").user_cache_path / "records") / run_id
-                place.mkdir(mode=0o700, parents=True, exist_ok=True)  # only members may read a closed run's records
-                stack.enter_context(StateLock(place / str(number)))
-                store = DiskStore(place / str(number))
+        for number in range(_CACHE_FOLDERS):
+            with suppress(StateError, OSError, RuntimeError):  # RuntimeError: the user has no home folder
+                cache = Path(os.environ.get(CACHE_VARIABLE) or Unix("tapestry").user_cache_path / "records")
+                run_folder = cache / run_id
+                run_folder.mkdir(mode=0o700, parents=True, exist_ok=True)  # a closed run's records are for members only
+                stack.enter_context(StateLock(run_folder / str(number)))
+                store = DiskStore(run_folder / str(number))
                 break
-        yield store or DiskStore(Path(stack.enter_context(tempfile.TemporaryDirectory())))
+        if store is None:
+            store = DiskStore(Path(stack.enter_context(tempfile.TemporaryDirectory())))
+        yield store

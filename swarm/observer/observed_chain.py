@@ -1,6 +1,6 @@
-"""Keeps the end of a chain in memory for `watch`, and reports each record that the chain client adds or takes back.
+"""Keeps the end of a run's chain in memory for a `Watcher`, and reports each record that is added or taken back.
 
-A watch may last for months, so only the last rounds stay. A fork further back cannot be compared.
+An observer may run for months, so only the last rounds are kept. A fork that is further back cannot be compared.
 """
 
 from collections.abc import AsyncGenerator, Awaitable, Callable
@@ -17,81 +17,97 @@ from swarm.sync.records import RecordSource
 from swarm.telemetry import seen
 
 KEPT_ROUNDS = 256
-"""Rounds whose records are kept, to compare another chain with."""
+"""The number of rounds whose records are kept, for comparison with another chain."""
 
 
 class ObservedChain(StoredChain):
-    """The chain that one observer follows, with a `ChainClient`."""
+    """The chain that one observer follows. A `ChainClient` fills it."""
 
-    def __init__(self, run: Run, take: Callable[[seen.Seen], None]) -> None:
-        """`take` gets the values for the projection."""
+    def __init__(self, run: Run, on_observation: Callable[[seen.Seen], None]) -> None:
+        """Begin at the charter. `on_observation` receives each new record, and each switch to another chain."""
         super().__init__(run, MemoryStore(), ChainPosition.genesis(run))
-        self._take = take
+        self._on_observation = on_observation
         self._points = {0: (self.position, Curve())}
-        self._number = 0
-        """The chain's number; it grows with every switch to another chain."""
+        """For each recent round, the position after it and the held-out losses up to it."""
+        self._chain_number = 0
+        """The number of times that the observer has switched to another chain."""
 
     @property
     def curve(self) -> Curve:
-        """The held-out losses up to `mark`."""
-        return self._points[self.position.round][1]
+        """The held-out losses up to the end of the chain."""
+        _, curve = self._points[self.position.round]
+        return curve
 
     def saved_at(self, round_number: int) -> ChainPosition | None:
-        is_kept = round_number <= self.position.round and round_number in self._points
-        return self._points[round_number][0] if is_kept else None
+        """Return the position after a round, if it is recent enough to be kept."""
+        if round_number > self.position.round or round_number not in self._points:
+            return None
+        position, _ = self._points[round_number]
+        return position
 
-    def source(self, ask: Callable[[int], Awaitable[list[bytes]]]) -> RecordSource:
-        """The records of a peer that gives a few at a time. A search for a fork reads on to this chain's end."""
+    def source(self, fetch: Callable[[int], Awaitable[list[bytes]]]) -> RecordSource:
+        """Return a source of records that calls `fetch` for a few at a time.
+
+        The source stops once it has passed the end of this chain. So it normally makes a single request, and only the
+        search for a fork makes more.
+        """
 
         async def records(first: int) -> AsyncGenerator[bytes]:
-            end = self.position.round
-            while found := await ask(first):
-                for record in found:
+            own_end = self.position.round
+            next_round = first
+            while batch := await fetch(next_round):
+                for record in batch:
                     yield record
-                if (first := first + len(found)) > end:
+                next_round += len(batch)
+                if next_round > own_end:
                     return
 
         return records
 
     async def add(self, decided: Decided) -> None:
+        """Append a verified record, report it, and forget the oldest one."""
         curve = self.curve.after(decided.roster)
         await super().add(decided)
-        self._points[self.position.round] = self.position, curve
+        self._points[self.position.round] = (self.position, curve)
         self._points.pop(self.position.round - KEPT_ROUNDS - 1, None)
         self.store.set_aside_record(self.position.round - KEPT_ROUNDS)
-        self._take(record_to_seen(self.run, decided, self._number))
+        self._on_observation(record_to_seen(self.run, decided, self._chain_number))
 
-    def cut(self, mark: ChainPosition) -> None:
-        if mark.round < self.position.round:
-            self._number += 1
-            self._take(seen.Parted(chain=self._number, round=mark.round))
-        super().cut(mark)
+    def cut(self, position: ChainPosition) -> None:
+        """Take back the records after a position, and report that as a switch to another chain."""
+        if position.round < self.position.round:
+            self._chain_number += 1
+            self._on_observation(seen.Parted(chain=self._chain_number, round=position.round))
+        super().cut(position)
 
 
 def record_to_seen(run: Run, decided: Decided, chain: int = 0) -> seen.Decided:
-    """A verified record as a value for the projection."""
-    value, roster = decided.value, decided.roster
+    """Turn a verified record into an observation. `chain` is the number of the observer's current chain."""
+    value = decided.value
+    roster = decided.roster
     record = wire.decode(decided.record, Record)
     quality = None
     if value.is_rejected:
-        then = run.under(decided.rules or run.genesis.rules)
-        quality = tally_of(then, roster, value.quality, base=value.base_digest, candidate=value.candidate)
+        run_then = run.under(decided.rules or run.genesis.rules)
+        quality = tally_of(run_then, roster, value.quality, base=value.base_digest, candidate=value.candidate)
+
+    participants = tuple(
+        seen.Participant(
+            peer=participant.peer,
+            region=participant.region,
+            member=participant.member,
+            tokens=participant.tokens,
+            weight=weight,
+            counted=index in decided.trained,
+        )
+        for index, (participant, weight) in enumerate(zip(roster.participants, roster.weights, strict=True))
+    )
     return seen.Decided(
         round=value.round,
         chain=chain,
         attempt=roster.ballot.attempt,
         leader=roster.ballot.leader,
-        participants=tuple(
-            seen.Participant(
-                peer=participant.peer,
-                region=participant.region,
-                member=participant.member,
-                tokens=participant.tokens,
-                weight=weight,
-                counted=number in decided.trained,
-            )
-            for number, (participant, weight) in enumerate(zip(roster.participants, roster.weights, strict=True))
-        ),
+        participants=participants,
         votes=tuple(sorted({sealed.author for sealed in record.votes})),
         voters=0 if decided.voters is None else len(decided.voters.voters),
         is_empty=value.is_empty,

@@ -1,7 +1,8 @@
-"""Runs an observer on the real network: an identity and daemon of its own, the charter, the DHT, a `Watcher`.
+"""Runs a `Watcher` on the real network, for `tapestry watch` and the dashboard.
 
-An observer makes a fresh identity unless it is given a key; a passport needs the key that it was issued to. It enters
-the DHT as a client: other peers do not find it there, and it keeps no records for them.
+This module starts a libp2p daemon, fetches the charter and joins the DHT. It joins as a client, so other peers do not
+find it there, and it stores no entries for them. An observer uses a fresh identity unless it is given a key, which a
+passport requires.
 """
 
 import contextlib
@@ -40,43 +41,47 @@ async def observe(
     identity: Path | None = None,
     looks: int | None = None,
 ) -> None:
-    """Watches the run behind `joins` and hands everything seen to `take`: for so many looks, or until cancelled.
+    """Watch the run at the addresses `joins`, and pass every observation to `take`.
+
+    Args:
+        run_id: the id that the run must have. Without it, whatever run is found there is trusted.
+        passport: a passport, with which peers also report their own figures.
+        identity: the key that the passport was issued to.
+        looks: how often to poll the peers; by default until the task is cancelled.
 
     Raises:
         NetworkError: no peer answers there, or p2pd does not start.
-        CharterError: the charter does not hold, or is not that of `run_id`.
-        PassportError, IdentityError, UsageError: the papers cannot be used.
+        CharterError: the charter is not valid, or is not that of `run_id`.
+        PassportError, IdentityError, UsageError: the credentials cannot be used.
     """
-    if passport is not None and identity is None:
-        raise UsageError("--passport needs the --identity it was issued to")
-    shown = b"" if passport is None else read_document(passport, passports.MAX_PASSPORT_BYTES, PassportError)
-    if shown and identity is not None and passports.decode(shown).payload.peer_id != Identity.load(identity).peer_id:
-        raise PassportError(f"{passport} was issued to another key than {identity}")
+    passport_bytes = _read_passport(passport, identity)
 
     async def watch(key: Path, network: Network) -> None:
         transport = network.transport
-        if not (entries := await dial_all(transport, group_by_peer(joins))):
+        entries = await dial_all(transport, group_by_peer(joins))
+        if not entries:
             cause = f"cannot reach {' or '.join(map(str, joins))}"
             raise unreachable_error(transport, joins, cause, "is it running, and is the address the one it printed?")
         seeds = [peer_of(address) for address in entries]
+
         ledger = network.stack.enter_context(Ledger(None, unix_s))
         direct = request_only_transport(transport, ledger)
         _, charter = await ask_charter(Caller(direct), entries, run_id)
         run = Run(charter)
-        hello = wire.Hello(run.id, shown)
+        hello = wire.Hello(run.id, passport_bytes)
         relayed = RelayedTransport(transport, Caller(direct, hello), Identity.load(key), run.id)
         network.stack.push_async_callback(relayed.close)
-
-        watcher: Watcher | None = None
 
         async def connect(peer: PeerId, addresses: Sequence[str]) -> None:
             try:
                 parsed = [parse_join_address(text) for text in addresses]
             except UsageError:
-                return  # a peer's own mistake; others reach it, or do not
+                return  # the peer has announced a malformed address, which is its own problem
             if all(peer_of(address) == peer for address in parsed):
                 await transport.connect(parsed)
 
+        # The DHT needs the rules in force, which the watcher tracks once it exists.
+        watcher: Watcher | None = None
         dht = await network.join_dht(lambda: run if watcher is None else watcher.run_now, seeds, is_dialable=False)
         trust = "as the invite or --run-id asked" if run_id else "trusted because it was found there: --run-id pins it"
         take(Remark(subject="charter", at=unix_s(), text=f"run {run.id[:16]}, {trust}"))
@@ -88,10 +93,23 @@ async def observe(
             take=take,
             wall_clock=unix_s,
             connect=connect,
-            may_relay=bool(shown),
+            may_relay=bool(passport_bytes),
         )
         relayed.announced = lambda: watcher.announced
         await watcher.keep_watching(looks)
 
-    with contextlib.nullcontext(identity) if identity is not None else fresh_identity() as key:
+    key_context = fresh_identity() if identity is None else contextlib.nullcontext(identity)
+    with key_context as key:
         await run_as_client(key, partial(watch, key))
+
+
+def _read_passport(passport: Path | None, identity: Path | None) -> bytes:
+    """Return the passport after checking that it belongs to the key, or b"" if there is none."""
+    if passport is None:
+        return b""
+    if identity is None:
+        raise UsageError("--passport needs the --identity it was issued to")
+    data = read_document(passport, passports.MAX_PASSPORT_BYTES, PassportError)
+    if data and passports.decode(data).payload.peer_id != Identity.load(identity).peer_id:
+        raise PassportError(f"{passport} was issued to another key than {identity}")
+    return data

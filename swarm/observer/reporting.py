@@ -1,4 +1,7 @@
-"""Turns charters, remarks and a peer's events into values for the projection (swarm.telemetry). Loads no network."""
+"""Turns charters, remarks and a peer's events into observations, the input of `swarm.telemetry`.
+
+This module imports no networking code, so that displays of local logs can use it too.
+"""
 
 from collections.abc import Callable
 
@@ -9,6 +12,7 @@ from swarm.telemetry.seen import Logged, Remark, RunSeen, Seen
 
 
 def run_seen(run_id: str, charter: Charter, at: float) -> RunSeen:
+    """Return the observation of a charter that is in force since `at`, in Unix seconds."""
     return RunSeen(
         at=at,
         run_id=run_id,
@@ -22,30 +26,31 @@ def run_seen(run_id: str, charter: Charter, at: float) -> RunSeen:
 
 
 def make_remarker(take: Callable[[Seen], None], wall_clock: WallClock) -> Callable[[str, str], None]:
-    """A function of a subject and a text, which hands on a remark only when the text has changed."""
-    said: dict[str, str] = {}
+    """Return a function that passes a subject and a text to `take` as a `Remark`, but only if the text has changed."""
+    last_texts: dict[str, str] = {}
 
     def remark(subject: str, text: str) -> None:
-        if said.get(subject, "") != text:
-            said[subject] = text
+        if last_texts.get(subject, "") != text:
+            last_texts[subject] = text
             take(Remark(subject=subject, at=wall_clock(), text=text))
 
     return remark
 
 
 class PeerEvents:
-    """Hands on one peer's events under its id. The earliest wait until `NodeStarted` names it."""
+    """An adapter that labels one peer's events with its id, and passes them on as observations."""
 
     def __init__(self, take: Callable[[Seen], None]) -> None:
-        self._take = take
+        self._on_observation = take
         self._peer = ""
-        self._waiting: list[events.Stamped] = []
+        self._pending: list[events.Stamped] = []
 
     def see(self, stamped: events.Stamped) -> None:
+        """Pass an event on. The earliest ones are held back until `NodeStarted` has revealed the peer's id."""
         if isinstance(stamped.event, events.NodeStarted):
             self._peer = stamped.event.peer
-        self._waiting.append(stamped)
+        self._pending.append(stamped)
         if self._peer:
-            for each in self._waiting:
-                self._take(Logged(peer=self._peer, at=each.at, event=each.event))
-            self._waiting.clear()
+            for pending in self._pending:
+                self._on_observation(Logged(peer=self._peer, at=pending.at, event=pending.event))
+            self._pending.clear()

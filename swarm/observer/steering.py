@@ -1,10 +1,11 @@
-"""Delivers amendments and revocations from outside a run, and waits for the record that carries them.
+"""Delivers amendments and revocations to a run from outside, and waits for the record that puts them in force.
 
-The first voter gets a document before all other peers. Of two conflicting commands, the later one mostly stops there.
+This is the network side of commands such as `tapestry run set` and `run ban`. Every command hands its documents to the
+same voter first, so of two conflicting commands, the later one usually notices the conflict there and stops.
 """
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Set
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
@@ -34,12 +35,13 @@ from swarm.storage.stored_chain import Archive
 from swarm.storage.tokens import TokensOnRecord
 
 RECENT_RECORDS = 300
-"""Peers of so many records can be named, even if they are off now: a day of a large run."""
-_MAX_ASKED, _MAX_VOTERS = 8, 64
-_STEPS_WAIT_S = 600.0
-"""For a round whose length the charter does not say."""
-_PLANS = 3
-"""Tries at a restart. Banned voters may commit a record just then."""
+"""How many records are searched for peers that are offline now. This covers about a day of a large run."""
+_MAX_ASKED = 8
+_MAX_VOTERS = 64
+_UNTIMED_ROUND_S = 600.0
+"""How long to wait for a round whose length the charter does not state."""
+_PLAN_ATTEMPTS = 3
+"""How often a restart is planned, since banned voters may commit a record at that very moment."""
 
 
 class ConflictError(CharterError):
@@ -47,199 +49,236 @@ class ConflictError(CharterError):
 
     def __init__(self, epoch: int, winner: str) -> None:
         super().__init__(
-            f"another amendment has won epoch {epoch} ({winner}), and this one counts nowhere: "
+            f"another amendment has won epoch {epoch} ({winner}), and this one has no effect: "
             "if you still want it, type the first command again"
         )
 
 
 @dataclass(frozen=True)
 class NoQuorum:
-    """The voters that the documents leave in the run cannot carry them. A restart must name others."""
+    """The documents exclude so many voters that the rest cannot commit them. A restart must name new voters."""
 
     excluded: tuple[PeerId, ...]
 
 
 class Steering:
-    """Call `look` first. Then make documents that follow `rules`, `deliver` them, and wait until they are `carried`."""
+    """A visit that changes a run's rules.
 
-    def __init__(self, entrance: Entrance, say: Callable[[str], None]) -> None:
-        """`say` gets the current work."""
+    Call `look` first. Then write documents that follow on from `rules`, `deliver` them, and `wait_until_committed`.
+    """
+
+    def __init__(self, entrance: Entrance, report: Callable[[str], None]) -> None:
+        """Prepare the visit. `report` receives the current activity, for a progress display."""
         self._entrance = entrance
         self._genesis = entrance.run.genesis
         self._announced = entrance.known
-        self._say = say
-        self._chain = VisitorChain(self._genesis, entrance.caller, self._say_of_chain, entrance.records)
+        self._report = report
+        self._chain = VisitorChain(self._genesis, entrance.caller, self._report_chain_progress, entrance.records)
         self._document_store = DocumentStore(MemoryStore())
         self._delivered: tuple[bytes, ...] = ()
 
     @property
     def end(self) -> ChainPosition:
-        """The newest verified record."""
+        """The position after the newest verified record."""
         return self._chain.end
 
     @property
     def rules(self) -> Rules:
-        """The rules once all documents that peers hold are on record."""
+        """The rules as they will be once all documents that the peers hold are committed."""
         return newest_of(self.end.rules, self._document_store.held)
 
     @property
     def awaits_amendment(self) -> bool:
-        """Whether an amendment waits for a later round. No newer one can count before it."""
-        return in_force_now(self.end.rules, self._document_store.held, self.end.round + 1).epoch < self.rules.epoch
+        """Whether an amendment is waiting for a later round. No newer one can take effect before it."""
+        next_rules = in_force_now(self.end.rules, self._document_store.held, self.end.round + 1)
+        return next_rules.epoch < self.rules.epoch
 
     @property
     def next_term(self) -> int:
+        """The term that the next restart must have."""
         return next_term(self._genesis, self._chain.voters.term)
 
     async def look(self) -> None:
-        """Finds the newest record and the documents that wait for one. Raises NetworkError if no node answers."""
-        await self._follow()
-        if not self._chain.donors:
+        """Find the newest record, and the documents that are not committed yet. Raises NetworkError if none answers."""
+        await self._update_chain()
+        if not self._chain.source_peers:
             raise NetworkError("no node of the run answers this key's visit: try again, or give another invite")
-        await self._follow()  # the last record names the voters
-        for peer in self._in_order()[:_MAX_ASKED]:
+        await self._update_chain()  # now that the last record has named the voters, ask those too
+        for peer in self._delivery_order()[:_MAX_ASKED]:
             self._document_store.take(self.end.rules, await self._entrance.documents_of(peer))
 
     async def peers(self) -> dict[PeerId, str]:
-        """The peers that are online or in a recent record, each with its member's name."""
-        self._say("reading the recent records")
+        """Return the peers that are online or appear in a recent record, each with its member's name."""
+        self._report("reading the recent records")
         first = self._chain.position(max(0, self.end.round - RECENT_RECORDS))
-        recent = walk_stored_chain(self._genesis, self._chain.record, first)
-        found = {
-            participant.peer: participant.member for _, decided in recent for participant in decided.roster.participants
-        }
-        return found | {peer: self._entrance.member(peer) for peer in self._announced}
+        members: dict[PeerId, str] = {}
+        for _, decided in walk_stored_chain(self._genesis, self._chain.record, first):
+            for participant in decided.roster.participants:
+                members[participant.peer] = participant.member
+        return members | {peer: self._entrance.member(peer) for peer in self._announced}
 
     async def names(self) -> tuple[dict[PeerId, str], bool]:
-        """The names on the run's page, and whether all their keepers have answered."""
-        books = (await self._entrance.names(self._chain, {})).values()
-        stated = NameVerifier(self._genesis.id).newest(sealed for book in books if book for sealed in book.names)
-        return {peer: each.name for peer, each in stated.items()}, all(books)
+        """Return the peers' names on the run's page, and whether all nodes that keep these names have answered."""
+        registries = (await self._entrance.names(self._chain, {})).values()
+        statements = (sealed for registry in registries if registry for sealed in registry.names)
+        newest = NameVerifier(self._genesis.id).newest(statements)
+        return {peer: statement.name for peer, statement in newest.items()}, all(registries)
 
     def tokens(self) -> int:
-        """The tokens on record."""
-        self._say("counting the tokens on record")
+        """Return the number of tokens that the records count."""
+        self._report("counting the tokens on record")
         return TokensOnRecord(self._genesis.charter, self._chain.record).at(self.end.round, self.end.digest)
 
     def curve(self) -> Curve:
-        """The held-out loss on record, from a sample of the records in a long run."""
-        self._say("reading the held-out losses on record")
-        return curve_at(Archive(self._genesis, self._chain.stored.store).roster, self.end.round, RECENT_RECORDS)
+        """Return the held-out losses in the records. In a long run, only a sample of the records is read."""
+        self._report("reading the held-out losses on record")
+        archive = Archive(self._genesis, self._chain.stored.store)
+        return curve_at(archive.roster, self.end.round, RECENT_RECORDS)
 
     def check(self, amendment: SignedAmendment) -> None:
-        """Raises ConflictError if the amendment does not follow the epochs that are known by now."""
-        self._check(self.rules, epochs.encode(amendment))
+        """Raise ConflictError if the amendment does not follow on from the epochs that are known by now."""
+        _check_no_conflict(self.rules, epochs.encode(amendment))
 
     async def deliver(self, documents: Sequence[bytes]) -> None:
-        """Hands documents with all their signatures to the voters, and to the peers that they shut out.
+        """Hand fully signed documents to the voters, and also to the peers that the documents exclude.
 
         Raises:
-            ConflictError: the first voter holds another amendment of the epoch.
-            CharterError: a document is not valid, or no node takes it.
+            ConflictError: the first voter holds another amendment for the same epoch.
+            CharterError: a document is not valid, or no node accepts it.
         """
-        self._say("handing the document to the peers")
-        rules = self.rules
+        self._report("handing the document to the peers")
+        new_rules = self.rules
         for data in documents:
-            self._check(rules, data)
-            rules = rules if _has(rules, data) else epochs.apply_document(rules, data)
-        shut_out, push = self._shut_out(rules), wire.PushDocuments(tuple(documents))
-        staying = [peer for peer in self._in_order() if peer not in shut_out]
+            _check_no_conflict(new_rules, data)
+            if not _includes(new_rules, data):
+                new_rules = epochs.apply_document(new_rules, data)
+        excluded = self._excluded_by(new_rules)
+        staying = [peer for peer in self._delivery_order() if peer not in excluded]
+
+        # One peer must accept the documents before the others get them, so that a conflict stops here.
+        push = wire.PushDocuments(tuple(documents))
         for peer in staying[:_MAX_ASKED]:
             await self._entrance.ask(peer, push, wire.Missing)  # the peer closes the stream once it has read
-            theirs = DocumentStore(MemoryStore())
-            there = newest_of(self.end.rules, theirs.take(self.end.rules, await self._entrance.documents_of(peer)))
-            for data in documents:
-                self._check(there, data)
-            if all(_has(there, data) for data in documents):
+            if await self._has_accepted(peer, documents):
                 break
         else:
             raise CharterError("no node that stays in the run has taken the document: nothing is known to have changed")
+
         self._delivered = tuple(documents)
         self._document_store.take(self.end.rules, documents)
-        others = sorted({*staying, *sample_peers(sorted(shut_out), _MAX_VOTERS, "")})
-        await self._entrance.dial(others)
-        await asyncio.gather(*(self._entrance.ask(peer, push, wire.Missing) for peer in others))
+        recipients = sorted({*staying, *sample_peers(sorted(excluded), _MAX_VOTERS, "")})
+        await self._entrance.dial(recipients)
+        await asyncio.gather(*(self._entrance.ask(peer, push, wire.Missing) for peer in recipients))
 
     async def wait_until_committed(self) -> ChainPosition | NoQuorum:
-        """Waits for the record with the delivered documents, and returns the newest point of the chain.
+        """Wait for the record that puts the delivered documents in force, and return the end of the chain.
 
         Raises:
-            ConflictError: a record carries another amendment of the epoch.
+            ConflictError: a record carries another amendment for the same epoch.
+            StateError: the run has finished first.
             NetworkError: no record comes in time.
         """
         run = self._genesis.under(self.end.rules)
-        wait_s = 2 * (handover_limit_s(run) + run.vector_s) + (
-            0 if run.charter.training.round_seconds else _STEPS_WAIT_S
-        )
-        until_s = monotonic_s() + wait_s
+        wait_s = 2 * (handover_limit_s(run) + run.vector_s)
+        if not run.charter.training.round_seconds:
+            wait_s += _UNTIMED_ROUND_S
+        deadline_s = monotonic_s() + wait_s
+
         while True:
-            await self._follow()
+            await self._update_chain()
             for data in self._delivered:
-                self._check(self.end.rules, data)
-            if all(_has(self.end.rules, data) for data in self._delivered):
+                _check_no_conflict(self.end.rules, data)
+            if all(_includes(self.end.rules, data) for data in self._delivered):
                 return self.end
             if self.end.round >= self.end.rules.last_round > 0:
                 raise StateError(f"the run has finished with round {self.end.round}, before a record carried this")
-            voters, is_late = self._chain.voters, monotonic_s() > until_s
-            lost = voters.voters & self._shut_out(self.rules)
-            there = (voters.voters - lost) & {*self._chain.donors, *self._announced}
-            if lost and (is_late or not (voters.decides(there, there) and there & voters.eligible_leaders)):
-                return NoQuorum(tuple(sorted(lost)))
+
+            is_late = monotonic_s() > deadline_s
+            excluded_voters = self._chain.voters.voters & self._excluded_by(self.rules)
+            if excluded_voters and (is_late or not self._can_commit_without(excluded_voters)):
+                return NoQuorum(tuple(sorted(excluded_voters)))
             if is_late:
                 raise NetworkError(
                     f"peers hold the document, and no record has carried it within {wait_s:,.0f} s: it counts as "
-                    "soon as rounds go on. If most voters are lost for good, `tapestry run recover` replaces them"
+                    "soon as rounds resume. If most voters are lost for good, `tapestry run recover` replaces them"
                 )
-            self._say(f"waiting for a record after round {self.end.round}; the document stays if you press Ctrl+C")
+            self._report(f"waiting for a record after round {self.end.round}; the document stays if you press Ctrl+C")
             await asyncio.sleep(poll_s(run))
 
     async def plan_restart(self) -> tuple[Recovery, RecoveryPlan]:
-        """A restart without the peers that the delivered documents shut out. Raises as `Recovery.plan`."""
+        """Plan a restart without the peers that the delivered documents exclude. Raises as `Recovery.plan` does."""
         entrance = replace(self._entrance, run=self._genesis.under(self.rules))
-        recovery = Recovery(entrance, self._say, without=self._shut_out(self.rules))
-        for _ in range(_PLANS - 1):
+        recovery = Recovery(entrance, self._report, without=self._excluded_by(self.rules))
+        for _ in range(_PLAN_ATTEMPTS - 1):
             with suppress(StateError):
                 return recovery, await recovery.plan(anyway=True)
         return recovery, await recovery.plan(anyway=True)
 
-    def _say_of_chain(self, text: str) -> None:
-        if not self._delivered:  # later looks are short, and the wait has its own line
-            self._say(text)
+    def _report_chain_progress(self, text: str) -> None:
+        if not self._delivered:  # later updates of the chain are short, and the wait has its own line
+            self._report(text)
 
-    def _check(self, rules: Rules, data: bytes) -> None:
-        document = epochs.decode(data)
-        if not isinstance(document, SignedAmendment):
-            return
-        epoch = document.amendment.epoch
-        for number, digest in ((epoch - 1, document.amendment.previous), (epoch, epochs.digest_of(data))):
-            if (there := rules.of_epoch(number)) is not None and there.digest != digest:
-                raise ConflictError(number, f"digest {there.digest[:16]}")
+    async def _has_accepted(self, peer: PeerId, documents: Sequence[bytes]) -> bool:
+        """Return whether a peer now holds all the documents. Raises ConflictError if it holds a rival amendment."""
+        store = DocumentStore(MemoryStore())
+        its_rules = newest_of(self.end.rules, store.take(self.end.rules, await self._entrance.documents_of(peer)))
+        for data in documents:
+            _check_no_conflict(its_rules, data)
+        return all(_includes(its_rules, data) for data in documents)
 
-    def _shut_out(self, rules: Rules) -> frozenset[PeerId]:
-        """The voters and online peers that these rules do not admit."""
-        shown = {peer: passports.decode(entry.passport) for peer, entry in self._announced.items()}
-        verdicts = {peer: rules.admit(signed, peer, signed.payload.not_before) for peer, signed in shown.items()}
-        refused = {peer for peer, verdict in verdicts.items() if not isinstance(verdict, Admitted)}
-        return self.end.voter_set.withdrawn(rules).difference(shown) | refused
+    def _can_commit_without(self, excluded: Set[PeerId]) -> bool:
+        """Return whether the other voters that are online have a quorum and a leader."""
+        voters = self._chain.voters
+        online = (voters.voters - excluded) & {*self._chain.source_peers, *self._announced}
+        return voters.decides(online, online) and bool(online & voters.eligible_leaders)
 
-    def _in_order(self) -> list[PeerId]:
-        """The nodes that answer, in the same order for every command: voters that lead come first."""
-        leading, donors = self._chain.voters.eligible_leaders, self._chain.donors
-        return sorted(donors, key=lambda peer: (donors[peer].phase == BOOTSTRAP, peer not in leading, peer))
+    def _excluded_by(self, rules: Rules) -> frozenset[PeerId]:
+        """Return the voters and the online peers that these rules do not admit."""
+        refused: set[PeerId] = set()
+        for peer, announcement in self._announced.items():
+            passport = passports.decode(announcement.passport)
+            if not isinstance(rules.admit(passport, peer, passport.payload.not_before), Admitted):
+                refused.add(peer)
+        # An online voter is judged by the passport that it shows now.
+        offline_voters = self.end.voter_set.withdrawn(rules).difference(self._announced)
+        return offline_voters | refused
 
-    async def _follow(self) -> None:
-        dialable = sorted(peer for peer, entry in self._announced.items() if entry.dialable)
-        asked = {
+    def _delivery_order(self) -> list[PeerId]:
+        """Return the nodes that answer, in an order that is the same for every command. Possible leaders come first."""
+        leaders = self._chain.voters.eligible_leaders
+        statuses = self._chain.source_peers
+        return sorted(statuses, key=lambda peer: (statuses[peer].phase == BOOTSTRAP, peer not in leaders, peer))
+
+    async def _update_chain(self) -> None:
+        """Bring the chain up to date from the voters, the invite's nodes and a few other peers."""
+        dialable = sorted(peer for peer, announcement in self._announced.items() if announcement.dialable)
+        peers = {
             *sample_peers(sorted(self._chain.voters.voters), _MAX_VOTERS, ""),
             *sample_peers(dialable, _MAX_ASKED, ""),
+            *self._entrance.seeds,
         }
-        peers = sorted((asked | {*self._entrance.seeds}) - (self._shut_out(self.rules) if self._delivered else set()))
-        await self._entrance.follow(self._chain, peers)
+        if self._delivered:
+            peers -= self._excluded_by(self.rules)
+        await self._entrance.follow(self._chain, sorted(peers))
 
 
-def _has(rules: Rules, data: bytes) -> bool:
+def _check_no_conflict(rules: Rules, data: bytes) -> None:
+    """Raise ConflictError if the document is an amendment, and the rules have another one in or before its epoch."""
+    document = epochs.decode(data)
+    if not isinstance(document, SignedAmendment):
+        return
+    epoch = document.amendment.epoch
+    expected_digests = {epoch - 1: document.amendment.previous, epoch: epochs.digest_of(data)}
+    for number, digest in expected_digests.items():
+        existing = rules.of_epoch(number)
+        if existing is not None and existing.digest != digest:
+            raise ConflictError(number, f"digest {existing.digest[:16]}")
+
+
+def _includes(rules: Rules, data: bytes) -> bool:
+    """Return whether an amendment or a revocation is already part of the rules."""
     document = epochs.decode(data)
     if not isinstance(document, SignedAmendment):
         return document.revocation in rules.revoked.entries
-    there = rules.of_epoch(document.amendment.epoch)
-    return there is not None and there.digest == epochs.digest_of(data)
+    existing = rules.of_epoch(document.amendment.epoch)
+    return existing is not None and existing.digest == epochs.digest_of(data)

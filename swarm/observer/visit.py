@@ -1,8 +1,8 @@
-"""Visits a run for the Shared Base of one round, the model's files, or frozen weights.
+"""Downloads a run's Shared Base, its tokenizer and config, or its frozen weights, without joining the run.
 
-A visitor shows a passport and sends only requests. It reads the DHT, announces nothing and joins no round, so no peer
-waits for it. Records are verified from the charter on, and each piece of the state against its record
-(`swarm.sync.download`). Unlike `CatchUp`, a visit leaves out the outer optimiser's state if it can.
+A visitor shows a passport and only sends requests. It reads the DHT, but announces nothing and joins no round, so no
+peer waits for it. It verifies the records from the charter onwards, and each piece of the state against its record
+(`swarm.sync.download`). Unlike a peer that catches up, it leaves out the outer optimizer's state if it can.
 """
 
 import asyncio
@@ -40,8 +40,8 @@ from swarm.sync.partial import DownloadStore, Target
 from swarm.sync.results import fetch_results
 from swarm.vector.stored import StoredVector, pin_all
 
-_TRIES = 5
-"""A round may end between the look and the download. Every try asks other donors."""
+_ATTEMPTS = 5
+"""A round may end between asking for the head and downloading it. Every attempt asks other peers."""
 _PAUSE_S = 0.5
 _SCRATCH_NAME = "scratch"
 _USE_STATE_FOLDER = (
@@ -52,69 +52,77 @@ _TO_BE_SURE = f"try again while more peers are online, or {_USE_STATE_FOLDER}"
 
 @dataclass(frozen=True)
 class DownloadedBase:
-    """A verified Shared Base."""
+    """A Shared Base that has been verified against its record."""
 
     position: ChainPosition
     base_N: StoredVector
     doubt: str
-    """Why the run may have a later round; empty if nothing speaks for one, or if this round was asked for."""
+    """A warning if the newest round was wanted and the run may have a later one, and otherwise ""."""
 
 
 class ModelDownload:
-    """Call `look`, then `take`. Both may be repeated with other donors: verified records and pieces are kept."""
+    """The download of one Shared Base.
+
+    Call `look` and then `take`. Both may be repeated with other peers, because verified records and pieces are kept.
+    """
 
     def __init__(
         self,
         run: Run,
         caller: Caller,
-        say: Callable[[str], None],
+        report: Callable[[str], None],
         store: Store | None = None,
         scratch: Store | None = None,
     ) -> None:
-        """
+        """Prepare the download.
+
         Args:
-            say: gets the current work, for a display of progress.
-            store: keeps the records (`cached_records`).
-            scratch: takes the vectors, and the results of rounds that are replayed. By default they lie in memory.
+            report: receives the current activity, for a progress display.
+            store: caches the records, as `cached_records` does.
+            scratch: holds the vectors, and the results of rounds that are replayed. By default they are in memory.
         """
         self._run = run
         self._caller = caller
-        self._say = say
+        self._report = report
         self._scratch = scratch or MemoryStore()
-        self._partials = DownloadStore(run, None, say, self._scratch.chunks)
-        self.chain = VisitorChain(run, caller, say, store)
-        self._claimed = 0
-        """The furthest round that any node speaks of."""
+        self._partials = DownloadStore(run, None, report, self._scratch.chunks)
+        self.chain = VisitorChain(run, caller, report, store)
+        self._claimed_round = 0
+        """The furthest round that any node claims, with or without proof."""
         self._announced = frozenset[PeerId]()
         """The peers that have an entry in the DHT."""
 
-    async def look(self, donors: Sequence[PeerId], announced_round: int, announced: Collection[PeerId] = ()) -> None:
-        """Asks donors how far the run is.
+    async def look(self, peers: Sequence[PeerId], announced_round: int, announced: Collection[PeerId] = ()) -> None:
+        """Ask some peers how far the run has come.
 
         Args:
             announced_round: the last committed round according to the DHT.
             announced: the peers that have an entry there.
         """
-        await self.chain.look(donors)
+        await self.chain.look(peers)
         self._announced = frozenset(announced)
-        self._claimed = max([announced_round, *(status.head for status in self.chain.donors.values())])
-        for donor, status in self.chain.donors.items():
-            if status.phase == BOOTSTRAP:  # its status may say round 0, though it has records
-                seen = await self._caller.try_ask(donor, wire.Observe(0), wire.Observed, MAX_SUMMARY_BYTES, ASK_LIMIT_S)
-                self._claimed = max(self._claimed, 0 if seen is None else seen.head)
+        self._claimed_round = max([announced_round, *(status.head for status in self.chain.source_peers.values())])
+        for peer, status in self.chain.source_peers.items():
+            if status.phase != BOOTSTRAP:
+                continue
+            # A bootstrap node's status may say round 0 although it has records, so ask it as an observer would.
+            observed = await self._caller.try_ask(peer, wire.Observe(0), wire.Observed, MAX_SUMMARY_BYTES, ASK_LIMIT_S)
+            if observed is not None:
+                self._claimed_round = max(self._claimed_round, observed.head)
 
     async def take(self, round_number: int | None) -> DownloadedBase:
-        """The base after a round; None: the newest on the best chain.
+        """Download the Shared Base after a round, or with None, the newest one on the best chain.
 
         Raises:
-            NetworkError: these donors cannot give it, or they know only round 0 of a run that may be further.
-            StateError: the disk refuses.
+            NetworkError: these peers cannot supply it, or they know only round 0 of a run that may be further.
+            StateError: it cannot be stored.
         """
-        if not self.chain.donors:
+        if not self.chain.source_peers:
             raise NetworkError(f"no node of the run gives its model ({self.chain.refusal}): try again later")
         if round_number != 0:
             await self.chain.update()
-        doubt = self._doubt() if round_number is None else ""
+
+        doubt = self._find_doubt() if round_number is None else ""
         wanted = self.chain.end.round if round_number is None else round_number
         if doubt and wanted == 0:
             raise NetworkError(
@@ -125,153 +133,192 @@ class ModelDownload:
             raise NetworkError(f"no peer answers: try again while one is online, or {_USE_STATE_FOLDER}")
         if wanted > self.chain.end.round:
             raise NetworkError(f"the nodes that answer are at round {self.chain.end.round}: try round {wanted} later")
-        vectors = await self._download(wanted, 1)
-        base_N = await self._replayed(wanted) if vectors is None else vectors[0].pin()
-        if base_N is not None:
-            warning = doubt and f"round {wanted} may not be the newest, because {doubt}: {_TO_BE_SURE}"
-            return DownloadedBase(self.chain.position(wanted), base_N, warning)
-        remedy = "take the newest round, or the state folder of a `tapestry join --archive`"
-        if wanted and self.chain.has_only_bootstrap_nodes:
-            remedy = f"only peers keep it, so try again while one is online, or {_USE_STATE_FOLDER}"
-        elif wanted == self.chain.end.round:
-            remedy = "try again" if wanted else "try again while the run's bootstrap node is online"
-        raise NetworkError(f"no node that answers gave the model of round {wanted}: {remedy}")
 
-    def _doubt(self) -> str:
-        """Returns a reason for which the run may be further than the verified chain; empty if there is none."""
+        vectors = await self._download_state(wanted, vector_count=1)
+        if vectors is not None:
+            base_N = vectors[0].pin()
+        else:
+            base_N = await self._replay_from_checkpoint(wanted)
+        if base_N is None:
+            raise NetworkError(f"no node that answers gave the model of round {wanted}: {self._remedy_for(wanted)}")
+
+        warning = f"round {wanted} may not be the newest, because {doubt}: {_TO_BE_SURE}" if doubt else ""
+        return DownloadedBase(self.chain.position(wanted), base_N, warning)
+
+    def _remedy_for(self, round_number: int) -> str:
+        """Return what the user can do if no node supplies the model of this round."""
+        if round_number and self.chain.has_only_bootstrap_nodes:
+            return f"only peers keep it, so try again while one is online, or {_USE_STATE_FOLDER}"
+        if round_number == self.chain.end.round:
+            return "try again" if round_number else "try again while the run's bootstrap node is online"
+        return "take the newest round, or the state folder of a `tapestry join --archive`"
+
+    def _find_doubt(self) -> str:
+        """Return a reason why the run may be further than the verified chain, or "" if there is none."""
         chain = self.chain
-        if self._claimed > chain.proven_round:
-            return f"a node speaks of round {self._claimed}, but those that answer prove only round {chain.end.round}"
+        claimed = self._claimed_round
+        if claimed > chain.proven_round:
+            return f"a node claims round {claimed}, but those that answer prove only round {chain.end.round}"
         if chain.cached_round > chain.end.round:
             return f"an earlier command on this machine has seen round {chain.cached_round}"
         return chain.why_rounds_may_be_missing(self._announced)
 
-    async def _download(self, round_number: int, count: int) -> tuple[StoredVector, ...] | None:
-        """The first `count` vectors of a state; None if the donors do not give them."""
-        run, target = self._run, Target(round_number, self.chain.position(round_number).state_digest)
-        wanted = count * run.grid.chunks
-        unwanted = range(wanted, (1 + run.rule.vectors) * run.grid.chunks)
-        megabytes = 1e-6 * run.grid.elements * sum(dtype.itemsize for dtype in run.rule.dtypes[:count])
+    async def _download_state(self, round_number: int, vector_count: int) -> tuple[StoredVector, ...] | None:
+        """Download the first vectors of a round's state, of which the first is the base. Return None if that fails."""
+        run = self._run
+        target = Target(round_number, self.chain.position(round_number).state_digest)
+        wanted_pieces = vector_count * run.grid.chunks
+        unwanted = range(wanted_pieces, (1 + run.rule.vectors) * run.grid.chunks)
+        megabytes = 1e-6 * run.grid.elements * sum(dtype.itemsize for dtype in run.rule.dtypes[:vector_count])
 
-        def see(event: events.AnyEvent) -> None:
+        def on_event(event: events.AnyEvent) -> None:
             if isinstance(event, events.StateProgress):
-                share = (event.pieces - len(unwanted)) / wanted
-                self._say(f"downloading round {round_number}: {share:.0%} of {megabytes:,.1f} MB")
+                share = (event.pieces - len(unwanted)) / wanted_pieces
+                self._report(f"downloading round {round_number}: {share:.0%} of {megabytes:,.1f} MB")
 
-        self._say(f"asking for the model of round {round_number}")
+        self._report(f"asking for the model of round {round_number}")
         partial = await self._partials.open(target)
-        partial.held.update(unwanted)  # pieces that count as held are not asked for
-        download = Download(run, self._caller, self._partials, target, set(self._partials.bad_sources), see)
-        vectors = await download.run(list(self.chain.donors))
+        # Pretend to have the unwanted pieces already, so that they are not requested.
+        partial.held.update(unwanted)
+        download = Download(run, self._caller, self._partials, target, set(self._partials.bad_sources), on_event)
+        vectors = await download.run(list(self.chain.source_peers))
         partial.held.difference_update(unwanted)
-        return None if vectors is None else vectors[:count]
+        return None if vectors is None else vectors[:vector_count]
 
-    async def _replayed(self, wanted: int) -> StoredVector | None:
-        """The base of a round from an earlier checkpoint and the means since; None if they are gone."""
+    async def _replay_from_checkpoint(self, wanted: int) -> StoredVector | None:
+        """Compute a round's base from an earlier checkpoint and the means since then. Return None if those are gone."""
         run = self._run
         if len(run.under(self.chain.end.rules).charter.regions) > 1:
-            return None  # donors give means by the passport's region, and a visitor's passport names any
-        later, archive = list[Decided](), Archive(run, self._scratch)
-        holders = [donor for donor, status in self.chain.donors.items() if status.phase != BOOTSTRAP]
+            return None  # peers hand out means by the passport's region, and a visitor's passport may name any
+
+        # Walk backwards, collecting each round's means, until some peer has the state before that round.
+        archive = Archive(run, self._scratch)
+        holders = [peer for peer, status in self.chain.source_peers.items() if status.phase != BOOTSTRAP]
+        rounds_to_replay: list[Decided] = []
         for number in range(wanted, max(0, wanted - 2 * run.kept_rounds), -1):
             decided = self.chain.decided(number)
-            # Before the state: its download may take longer than donors keep results.
-            if not decided.value.keeps_base:
-                value, digest, chunks = decided.value, decided.digest, range(len(decided.value.chunk_digests))
-                found = await fetch_results(run, self._caller, holders, value, digest, chunks, hold=archive.hold)
-                if len(found) < len(chunks):
-                    return None
-                await self._scratch.save_results(value.round, digest, [found[chunk] for chunk in chunks])
-            later.insert(0, decided)
-            mark = self.chain.position(decided.value.round - 1)
-            vectors = await self._download(mark.round, 1 + run.rule.vectors)
+            # Fetch the means first, because downloading the state may take longer than peers keep them.
+            if not decided.value.keeps_base and not await self._fetch_means(decided, holders, archive):
+                return None
+            rounds_to_replay.insert(0, decided)
+            checkpoint = self.chain.position(decided.value.round - 1)
+            vectors = await self._download_state(checkpoint.round, 1 + run.rule.vectors)
             if vectors is not None:
                 break
         else:
             return None
-        head = Head.at(mark, pin_all(vectors))
-        await self._partials.clear()  # so the outer steps write in place
-        for decided in later:
+
+        head = Head.at(checkpoint, pin_all(vectors))
+        await self._partials.clear()  # release the download's hold on the vectors, so that outer steps write in place
+        for decided in rounds_to_replay:
             results = () if decided.value.keeps_base else await archive.results(decided.value, decided.digest)
-            if results is None or (head := await replay_round(run, head, decided, results)) is None:
+            if results is None:
+                return None
+            head = await replay_round(run, head, decided, results)
+            if head is None:
                 return None
         with head:
             return head.base_N.pin()
 
+    async def _fetch_means(self, decided: Decided, holders: list[PeerId], archive: Archive) -> bool:
+        """Download a round's means into the scratch store, and return whether all of them were available."""
+        value = decided.value
+        chunks = range(len(value.chunk_digests))
+        means = await fetch_results(self._run, self._caller, holders, value, decided.digest, chunks, hold=archive.hold)
+        if len(means) < len(chunks):
+            return False
+        await self._scratch.save_results(value.round, decided.digest, [means[chunk] for chunk in chunks])
+        return True
+
 
 async def fetch_base(
-    invite: Invite, visitor: Visitor, folder: Path, round_number: int | None, say: Callable[[str], None]
+    invite: Invite, visitor: Visitor, folder: Path, round_number: int | None, report: Callable[[str], None]
 ) -> tuple[Run, DownloadedBase]:
-    """The run under its founding charter, and its base after a round (None: the newest).
+    """Visit a run, and return it under its founding charter, with its Shared Base after a round (None: the newest).
 
-    `folder` takes the base, and the charter and the model's files in the places that they have in a state folder.
+    `folder` receives the base, and also the charter and the model's files, at the same paths as in a state folder.
 
     Raises:
-        NetworkError: no node answers, or none gives the base or the model's files.
+        NetworkError: no node answers, or none supplies the base or the model's files.
         CharterError: the charter is not that of the invite.
-        ModelError: the run has a tokenizer that does not travel.
-        StateError: the disk refuses.
+        ModelError: the run has a tokenizer that its nodes do not pass on.
+        StateError: the files cannot be stored.
     """
 
-    async def over(network: Network) -> tuple[Run, DownloadedBase]:
+    async def visit(network: Network) -> tuple[Run, DownloadedBase]:
         entrance = await enter(network, invite, visitor)
         replace_file(folder / CHARTER_NAME, [entrance.charter_bytes])
-        run, charter, caller = entrance.run.genesis, entrance.run.charter, entrance.caller
+        run = entrance.run.genesis
+        charter = entrance.run.charter
         if run.charter.model.tokenizer_digest and not model_files.digest_of(charter):
             raise ModelError("this run's nodes do not pass its tokenizer on: give a peer's state folder instead")
+
         scratch = DiskStore(folder / _SCRATCH_NAME, archive=True, chunks=ChunkStores(IN_FILES, folder))
-        download = ModelDownload(run, caller, say, entrance.records, scratch)
-        taken = await _take(entrance, download, round_number)
+        download = ModelDownload(run, entrance.caller, report, entrance.records, scratch)
+        base = await _download_with_retries(entrance, download, round_number)
+
         if charter.model.files_digest or charter.model.tokenizer_digest:
-            say("downloading the tokenizer and the model's other files")
-            donors = list(download.chain.donors)
-            if not await model_files.fetch(caller, donors, charter, folder, lambda donor, fault: None):
+            report("downloading the tokenizer and the model's other files")
+            peers = list(download.chain.source_peers)
+            if not await model_files.fetch(entrance.caller, peers, charter, folder, lambda _peer, _fault: None):
                 remedy = "try again while the bootstrap node is online"
                 raise NetworkError(f"no node that answers gave the tokenizer: {remedy}")
-        return run, taken
+        return run, base
 
-    return await run_as_client(visitor.key, over)
+    return await run_as_client(visitor.key, visit)
 
 
-async def _take(entrance: Entrance, download: ModelDownload, round_number: int | None) -> DownloadedBase:
-    for tries_left in reversed(range(_TRIES)):
-        donors = await _some_donors(entrance, tries_left)
-        announced_round = max((entry.round - 1 for entry in entrance.known.values()), default=0)
-        await download.look(list(dict.fromkeys([*donors, *entrance.seeds])), announced_round, entrance.known)
+async def _download_with_retries(
+    entrance: Entrance, download: ModelDownload, round_number: int | None
+) -> DownloadedBase:
+    for attempts_left in reversed(range(_ATTEMPTS)):
+        peers = await _dial_some_peers(entrance, attempts_left)
+        announced_round = max((announcement.round - 1 for announcement in entrance.known.values()), default=0)
+        await download.look(list(dict.fromkeys([*peers, *entrance.seeds])), announced_round, entrance.known)
         try:
             return await download.take(round_number)
         except NetworkError:
-            if not tries_left:
+            if not attempts_left:
                 raise
         await asyncio.sleep(_PAUSE_S)
-    raise AssertionError("the last try returns or raises")
+    raise AssertionError("the last attempt returns or raises")
 
 
-async def fetch_frozen(invite: Invite, visitor: Visitor, folder: CorpusFolder, tell: Callable[[int], None]) -> None:
-    """Visits a run for the frozen weights that a checked folder lacks. `tell` gets the bytes that are there.
+async def fetch_frozen(invite: Invite, visitor: Visitor, folder: CorpusFolder, progress: Callable[[int], None]) -> None:
+    """Visit a run, and download the frozen weights that a folder, which has been checked, still lacks.
+
+    Args:
+        progress: receives the number of bytes that the folder has.
 
     Raises:
-        NetworkError: no node answers, or none gives them.
-        StateError: the disk refuses, or is too small.
+        NetworkError: no node answers, or none supplies the weights.
+        StateError: they cannot be stored, or the disk is too small.
     """
 
-    async def over(network: Network) -> None:
-        entrance, liars, faults = await enter(network, invite, visitor), set[PeerId](), dict[PeerId, str]()
-        for salt in range(_TRIES):
-            donors = list(dict.fromkeys([*entrance.seeds, *await _some_donors(entrance, salt)]))
-            if await frozen.fetch(entrance.caller, donors, folder, liars, faults.__setitem__, tell):
+    async def visit(network: Network) -> None:
+        entrance = await enter(network, invite, visitor)
+        bad_sources = set[PeerId]()
+        faults = dict[PeerId, str]()
+        for attempt in range(_ATTEMPTS):
+            sampled = await _dial_some_peers(entrance, attempt)
+            peers = list(dict.fromkeys([*entrance.seeds, *sampled]))
+            if await frozen.fetch(entrance.caller, peers, folder, bad_sources, faults.__setitem__, progress):
                 return
-        name, why = folder.files[folder.lacking()[0]].name, next(iter(faults.values()), "none has it")
-        raise NetworkError(f"no peer gave {name} ({why}): try again while a peer that trains is online")
 
-    await run_as_client(visitor.key, over)
+        name = folder.files[folder.lacking()[0]].name
+        first_fault = next(iter(faults.values()), "none has it")
+        raise NetworkError(f"no peer gave {name} ({first_fault}): try again while a peer that trains is online")
+
+    await run_as_client(visitor.key, visit)
 
 
-async def _some_donors(entrance: Entrance, salt: int) -> list[PeerId]:
-    """Reads the DHT, and dials a few peers, the furthest among them."""
+async def _dial_some_peers(entrance: Entrance, salt: int) -> list[PeerId]:
+    """Read the DHT, and dial and return the most advanced peer and a sample of others, which depends on `salt`."""
     await entrance.look()
-    me, known = entrance.caller.peer_id, entrance.known
-    present = [peer for peer, entry in known.items() if entry.phase != "leaving" and peer != me]
-    furthest = sorted(present, key=lambda peer: known[peer].round)[-1:]
-    await entrance.dial(donors := [*furthest, *sample_peers(present, MAX_DONORS, f"{me}/{salt}")])
-    return donors
+    own_id = entrance.caller.peer_id
+    announced = entrance.known
+    present = [peer for peer, entry in announced.items() if entry.phase != "leaving" and peer != own_id]
+    furthest = sorted(present, key=lambda peer: announced[peer].round)[-1:]
+    peers = [*furthest, *sample_peers(present, MAX_DONORS, f"{own_id}/{salt}")]
+    await entrance.dial(peers)
+    return peers

@@ -1,7 +1,8 @@
-"""The chain of a run as a visitor sees it: an export, the page, or a founder's command.
+"""Fetches and verifies a run's chain of records for a visitor, such as an export, the page or a founder's command.
 
-Records that an earlier visit has kept spare their download, and count as far as a donor stands on them. A restart
-counts as soon as a donor shows it, since the rounds after it are given up even if no record follows it yet.
+The nodes that supply the records are called source peers. Records that an earlier visit has cached need not be
+downloaded again, but count only as far as some source peer's chain agrees with them. A restart counts as soon as a
+source peer shows it, because the rounds after it are given up even if no record follows it yet.
 """
 
 import asyncio
@@ -29,26 +30,34 @@ BOOTSTRAP = "bootstrap"
 
 
 class VisitorChain(ChainClient):
-    """Call `look`, then `update`. Both may be repeated with other donors."""
+    """A visitor's copy of the chain. Call `look` and then `update`. Both may be repeated with other peers."""
 
-    def __init__(self, run: Run, caller: Caller, say: Callable[[str], None], store: Store | None = None) -> None:
-        """`say` gets the current work, for a display of progress. `store` keeps the records (`cached_records`)."""
+    def __init__(self, run: Run, caller: Caller, report: Callable[[str], None], store: Store | None = None) -> None:
+        """Begin at the charter.
+
+        Args:
+            report: receives the current activity, for a progress display.
+            store: caches the records, as `cached_records` does. By default they are kept in memory.
+        """
         stored = StoredChain(run, store or MemoryStore(), ChainPosition.genesis(run))
-        super().__init__(stored, say, say)
+        super().__init__(stored, report, report)
         self._caller = caller
-        self._end, stored.position = stored.start, stored_end(run, stored.store.load_record)
-        self.donors: dict[PeerId, wire.Status] = {}
-        """The donors that answered the last look."""
+        # The cached records are available, but do not count until a source peer confirms them.
+        stored.position = stored_end(run, stored.store.load_record)
+        self._end = stored.start
+        self.source_peers: dict[PeerId, wire.Status] = {}
+        """The nodes that answered the last `look`, each with its status."""
         self.refusal = ""
-        """Why the last donor without an answer gave none."""
+        """The most recent reason why a node did not answer."""
         self.restart: Restart | None = None
-        """The newest restart that a donor has shown."""
+        """The newest restart that a source peer has shown."""
 
     @property
     def pending_restart(self) -> Restart | None:
-        """That restart, if no record carries it yet."""
-        is_new = self.restart is not None and ballot_term(self.stored.run, self.restart) > self.end.voter_set.term
-        return self.restart if is_new else None
+        """The newest restart, if no record follows it yet."""
+        if self.restart is not None and ballot_term(self.stored.run, self.restart) > self.end.voter_set.term:
+            return self.restart
+        return None
 
     @property
     def voters(self) -> VoterSet:
@@ -58,19 +67,19 @@ class VisitorChain(ChainClient):
 
     @property
     def has_only_bootstrap_nodes(self) -> bool:
-        """Whether no peer has answered. A plain bootstrap node has no trained model, and in a consortium no records."""
-        return all(status.phase == BOOTSTRAP for status in self.donors.values())
+        """Whether only plain bootstrap nodes answered, which have no trained model, and in a consortium no records."""
+        return all(status.phase == BOOTSTRAP for status in self.source_peers.values())
 
     @property
     def cached_round(self) -> int:
-        """The last round that this or an earlier visit has verified, unless a restart has taken it back."""
+        """The last round that this or an earlier visit has verified, and that no restart has taken back."""
         restart = self.pending_restart
         if restart is not None and ballot_term(self.stored.run, restart) > self.stored.position.voter_set.term:
             return min(self.stored.position.round, restart.round)
         return self.stored.position.round
 
     def why_rounds_may_be_missing(self, announced: Collection[PeerId]) -> str:
-        """Returns a reason for which the run may have rounds that no donor knows; empty if there is none.
+        """Return a reason why the run may have rounds that no source peer knows, or "" if there is none.
 
         Args:
             announced: the peers that have an entry in the DHT.
@@ -79,33 +88,37 @@ class VisitorChain(ChainClient):
             return ""  # the run has finished with this round
         if self.has_only_bootstrap_nodes:
             return "the bootstrap node may not know how far the run is"
-        # Every round needs a quorum. So the run cannot have gone on unseen, unless the absent voters form one.
-        absent = self.voters.voters.difference(announced, self.donors)
+        # Every round needs a quorum, so the run cannot have continued unseen unless the absent voters form one.
+        absent = self.voters.voters.difference(announced, self.source_peers)
         if self.voters.has_quorum(absent):
             return "most of the run's voters do not answer"
         return ""
 
-    async def look(self, donors: Sequence[PeerId]) -> None:
-        """Asks donors for their heads and their restarts."""
-        self.donors = {}
-        await asyncio.gather(*map(self._ask, donors))
+    async def look(self, peers: Sequence[PeerId]) -> None:
+        """Ask peers for their heads and their restarts. Those that answer become the source peers."""
+        self.source_peers = {}
+        await asyncio.gather(*map(self._query, peers))
 
     async def update(self) -> None:
-        """Goes to the end of the best chain that a donor proves."""
+        """Advance to the end of the best chain that a source peer can prove."""
         self._progress("verifying the run's records")
-        await self.sync(self._caller, self.donors)
-        if (restart := self.pending_restart) is not None:  # the founders have taken later rounds back
+        await self.sync(self._caller, self.source_peers)
+        restart = self.pending_restart
+        if restart is not None:  # the founders have taken the later rounds back
             self._end = self.position(min(self.end.round, restart.round))
 
-    async def _ask(self, donor: PeerId) -> None:
-        run, ask = self.stored.run, self._caller.ask
+    async def _query(self, peer: PeerId) -> None:
         try:
-            self.donors[donor] = await ask(donor, wire.GetStatus(), wire.Status, wire.MAX_REQUEST_BYTES, ASK_LIMIT_S)
+            status = await self._caller.ask(peer, wire.GetStatus(), wire.Status, wire.MAX_REQUEST_BYTES, ASK_LIMIT_S)
         except (StreamLostError, ProtocolError) as error:
             self.refusal = str(error)
             return
+        self.source_peers[peer] = status
+
+        run = self.stored.run
         with suppress(StreamLostError, ProtocolError):
-            told = await ask(donor, wire.GetRestarts(), wire.RestartsAre, wire.MAX_CONTROL_BYTES, ASK_LIMIT_S)
-            restart = read_restarts(told.documents, run)
+            request = wire.GetRestarts()
+            answer = await self._caller.ask(peer, request, wire.RestartsAre, wire.MAX_CONTROL_BYTES, ASK_LIMIT_S)
+            restart = read_restarts(answer.documents, run)
             if self.restart is None or ballot_term(run, restart) > ballot_term(run, self.restart):
                 self.restart = restart

@@ -1,8 +1,10 @@
-"""Watches a swarm and takes no part: reads the DHT, asks peers for what they publish, and verifies records.
+"""Watches a swarm without taking part: reads the DHT, polls peers for the figures they publish, and verifies records.
 
-Works on any transport and DHT; `observer.py` gives it libp2p. All that it learns goes to one sink as values for
-the projection (swarm.telemetry). It announces nothing and keeps nothing for other peers. It asks only for `Observe`,
-and for amendments and revocations, which are as public as the charter. So no update, result or state can reach it.
+Everything that the watcher learns goes to one callback as observations, the input of `swarm.telemetry`. It works on any
+transport and DHT, and `observer.py` gives it libp2p.
+
+It announces nothing and stores nothing for other peers. It only sends `Observe`, and requests for amendments and
+revocations, which are as public as the charter. So no update, mean or state can reach it.
 """
 
 import asyncio
@@ -40,43 +42,45 @@ from swarm.versioning import serialization
 
 LOOK_EVERY_S = 2.0
 DOCUMENTS_EVERY = 15
-"""Looks between two questions for amendments and revocations; each question goes to another peer."""
+"""The number of polls between two requests for amendments and revocations. Each request goes to another peer."""
 MAX_ASKED = 32
-"""Peers asked at each look; the choice changes each time."""
+"""The number of peers that are asked in each poll. The choice changes every time."""
 MAX_RELAYED = 4
-"""Peers behind NATs that are asked at each look: each answer costs a relay twice its bytes."""
+"""The number of peers behind NAT that are asked in each poll. Each answer costs a relay twice its bytes."""
 _ASK_LIMIT_S = 4.0
+_RECORDS_LIMIT_S = 4 * _ASK_LIMIT_S
 _ASK_AGAIN_S = 1.2 * MIN_INTERVAL_S
 _FOLLOW_LIMIT_S = 30.0
-"""For one peer's records and the search for a fork, so that a slow peer does not hold up the next look for long."""
-_LONGEST_TEXT = 80
+"""The limit for one peer's records and the search for a fork, so that a slow peer does not delay the next poll much."""
+_MAX_TEXT_CHARACTERS = 80
 _MAX_BARRED = 8
 _MAX_LISTED = 128
 _WITHOUT_PASSPORT = "give --passport and --identity for peers' own figures, or a member's --identity for the progress"
 NO_PASSPORT = "admission"
-"""Subject of the remark that an observer without a passport is told little."""
+"""The subject of the remark that peers report little to an observer without a passport."""
 
 
 @dataclass(kw_only=True, eq=False)
 class Watcher:
-    """One observer's view of a run, brought up to date by `look`."""
+    """One observer's knowledge of a run, which each call of `look` brings up to date."""
 
     run: Run
     caller: Caller
     dht: DHT
     entries: Sequence[PeerId]
-    """They are asked besides the peers in the DHT."""
+    """The nodes that are polled besides the peers in the DHT."""
     take: Callable[[seen.Seen], None]
+    """Receives the observations."""
     wall_clock: WallClock
     connect: Callable[[PeerId, Sequence[str]], Awaitable[None]]
     """Dials a peer at its announced addresses."""
     may_relay: bool = False
-    """Whether the observer has a passport, with which relays let it through to peers behind NATs."""
+    """Whether the observer has a passport, with which relays let it through to peers behind NAT."""
 
     def __post_init__(self) -> None:
-        self._chain = ObservedChain(self.run, self._take_of_chain)
+        self._chain = ObservedChain(self.run, self._on_chain_change)
         self._document_store = DocumentStore(MemoryStore())
-        """Amendments and revocations that peers gave: an observer without records learns of them only here."""
+        """The amendments and revocations from peers. An observer that gets no records learns of them only here."""
         self._heads: dict[PeerId, int] = {}
         """The newest round of which each answering peer has a record."""
         self._releases: dict[PeerId, str] = {}
@@ -86,206 +90,245 @@ class Watcher:
         self._dialled: dict[PeerId, tuple[str, ...]] = {}
         self._remark = make_remarker(self.take, self.wall_clock)
         self._rules = self.run.rules
-        """The rules under which the known entries were read."""
+        """The rules under which the announcements were checked."""
         self.take(run_seen(self.run.id, self.run.charter, float(self.run.charter.run.created)))
 
     @property
     def run_now(self) -> Run:
-        """The run under the rules in force. Without records no round is known: the newest amendment counts."""
-        mark = self._chain.position
-        open_round = mark.round + 1 if mark.round else None
-        return self.run.under(in_force_now(mark.rules, self._document_store.held, open_round))
+        """The run under the rules in force. Without records the round is unknown, so the newest amendment counts."""
+        position = self._chain.position
+        open_round = position.round + 1 if position.round else None
+        return self.run.under(in_force_now(position.rules, self._document_store.held, open_round))
 
     async def keep_watching(self, looks: int | None = None) -> None:
-        """Looks again and again: so many times, or until cancelled."""
-        for number in count() if looks is None else range(looks):
+        """Poll the run this many times, or by default until the task is cancelled."""
+        numbers = count() if looks is None else range(looks)
+        for number in numbers:
             if number:
                 await asyncio.sleep(LOOK_EVERY_S)
             await self.look(number)
 
     async def look(self, number: int = 0) -> None:
-        """Reads the DHT and asks peers for their figures. One peer, if possible one that is ahead, gives
-        records."""
-        if number % DOCUMENTS_EVERY == 0 and (doors := self._doors):
-            door, most_bytes = doors[number // DOCUMENTS_EVERY % len(doors)], wire.MAX_CONTROL_BYTES
-            answer = await self.caller.try_ask(door, wire.GetDocuments(), wire.DocumentsAre, most_bytes, _ASK_LIMIT_S)
-            if answer:  # a peer that does not answer, or holds nothing valid, is no obstacle
-                self._document_store.take(self.run.rules, answer.documents)
+        """Poll the run once: read the DHT, and ask a sample of peers, which depends on `number`, for their figures."""
+        if number % DOCUMENTS_EVERY == 0:
+            await self._fetch_documents(number // DOCUMENTS_EVERY)
         await self._read_dht()
-        few = sample_peers(self._doors, MAX_ASKED, f"{self.caller.peer_id}/{number}")
-        hidden = [peer for peer, entry in self.announced.items() if not entry.dialable and entry.relays]
-        relayed = sample_peers(hidden, MAX_RELAYED, f"{self.caller.peer_id}/{number}") if self.may_relay else []
-        best = [peer for peer in few if self._heads.get(peer, 0) > self._chain.position.round] or few
-        source = best[number % len(best)] if best else None
-        asked = (self._follow(peer) if peer == source else self._ask(peer, 0) for peer in (*few, *relayed))
-        await asyncio.gather(*asked)
-        self._tell_of_chain()
+
+        salt = f"{self.caller.peer_id}/{number}"
+        direct = sample_peers(self._direct_peers, MAX_ASKED, salt)
+        behind_nat = [peer for peer, entry in self.announced.items() if not entry.dialable and entry.relays]
+        relayed = sample_peers(behind_nat, MAX_RELAYED, salt) if self.may_relay else []
+
+        # Only one peer is also asked for records, if possible one that is known to be ahead of us.
+        ahead = [peer for peer in direct if self._heads.get(peer, 0) > self._chain.position.round]
+        candidates = ahead or direct
+        record_source = candidates[number % len(candidates)] if candidates else None
+
+        requests = [
+            self._follow(peer) if peer == record_source else self._poll(peer, 0) for peer in (*direct, *relayed)
+        ]
+        await asyncio.gather(*requests)
+        self._report_chain_warnings()
         self._report_releases()
 
     def _report_releases(self) -> None:
-        """Remarks on different releases while a run is being upgraded."""
-        running = Counter(self._releases[peer] for peer in self._heads if peer in self._releases)
-        # Sorts 0.9 before 0.10. It parses no numbers, because a peer may send any text as its release.
-        in_order = sorted(running, key=lambda release: [(len(part), part) for part in release.split(".")])
-        told = ", ".join(f"{running[release]} on {release}" for release in in_order)
-        self._remark("releases", f"nodes run different releases: {told}" if len(running) > 1 else "")
+        """Remark on different releases while a run is being upgraded."""
+        counts = Counter(self._releases[peer] for peer in self._heads if peer in self._releases)
+        # This sorts 0.9 before 0.10 without parsing numbers, because a peer may send any text as its release.
+        releases = sorted(counts, key=lambda release: [(len(part), part) for part in release.split(".")])
+        listing = ", ".join(f"{counts[release]} on {release}" for release in releases)
+        self._remark("releases", f"nodes run different releases: {listing}" if len(counts) > 1 else "")
 
     @property
-    def _doors(self) -> list[PeerId]:
-        """Peers that can be asked without a relay."""
+    def _direct_peers(self) -> list[PeerId]:
+        """The peers that can be asked without a relay."""
         dialable = (peer for peer, entry in self.announced.items() if entry.dialable)
-        return [*dict.fromkeys((*self.entries, *dialable))]
+        return list(dict.fromkeys((*self.entries, *dialable)))
 
     # --- the rules ----------------------------------------------------------------------------------------------------
 
+    async def _fetch_documents(self, turn: int) -> None:
+        """Ask the peer whose turn it is for amendments and revocations. It does not matter if it has none."""
+        peers = self._direct_peers
+        if not peers:
+            return
+        peer = peers[turn % len(peers)]
+        request = wire.GetDocuments()
+        answer = await self.caller.try_ask(peer, request, wire.DocumentsAre, wire.MAX_CONTROL_BYTES, _ASK_LIMIT_S)
+        if answer:
+            self._document_store.take(self.run.rules, answer.documents)
+
     def _follow_rules(self, run: Run, now_s: float) -> None:
-        """Drops peers that the rules in force no longer admit, and reports another charter."""
+        """Report a new charter, and forget the peers that the rules in force no longer admit."""
         is_over = now_s >= run.charter.run.expires
         self._remark("expiry", "the run is over: the charter in force has expired" if is_over else "")
         if run.rules == self._rules:
             return
+
         if run.charter != self._rules.charter:
             self.take(run_seen(run.id, run.charter, now_s))
         self._rules = run.rules
-        for peer, entry in [*self.announced.items()]:
-            signed = passports.decode(entry.passport)
-            if not isinstance(run.rules.admit(signed, peer, signed.payload.not_before), Admitted):
+        for peer, announcement in list(self.announced.items()):
+            passport = passports.decode(announcement.passport)
+            if not isinstance(run.rules.admit(passport, peer, passport.payload.not_before), Admitted):
                 del self.announced[peer]
                 self._heads.pop(peer, None)
 
     # --- the DHT ------------------------------------------------------------------------------------------------------
 
     async def _read_dht(self) -> None:
-        now_s, run = self.wall_clock(), self.run_now
+        """Report the new announcements in the DHT, and dial the peers that accept connections."""
+        now_s = self.wall_clock()
+        run = self.run_now
         self._follow_rules(run, now_s)
         try:
-            found = await self.dht.announcements()
+            entries = await self.dht.announcements()
         except (TimeoutError, OSError):
             self._remark("directory", "the DHT does not answer")
             return
         self._remark("directory", "")
-        for data in found:
-            entry = read_announcement(data, run, now_s)
-            if entry is None or self.announced.get(entry.peer) == entry:
-                continue
-            self.announced[entry.peer] = entry
-            passport = passports.decode(entry.passport).payload
-            self.take(
-                seen.Announced(
-                    peer=entry.peer,
-                    at=now_s,  # by this clock: a peer with a slow clock must not look silent
-                    region=passport.region,
-                    member=passport.member,
-                    phase=_text(entry.phase),
-                    round=max(0, entry.round - 1),
-                    tokens_per_s=entry.tokens_per_s,
-                    reach="direct" if entry.dialable else "through a proxy" if entry.is_proxied else "behind NAT",
-                )
-            )
+
+        for data in entries:
+            announcement = read_announcement(data, run, now_s)
+            if announcement is not None and self.announced.get(announcement.peer) != announcement:
+                self.announced[announcement.peer] = announcement
+                self.take(_announcement_to_seen(announcement, now_s))
         await asyncio.gather(*(self._dial(peer, entry) for peer, entry in self.announced.items() if entry.dialable))
 
-    async def _dial(self, peer: PeerId, entry: wire.Announcement) -> None:
-        if self._dialled.get(peer) == entry.addresses or not entry.addresses:
+    async def _dial(self, peer: PeerId, announcement: wire.Announcement) -> None:
+        if self._dialled.get(peer) == announcement.addresses or not announcement.addresses:
             return
-        self._dialled[peer] = entry.addresses
-        with suppress(StreamLostError, TimeoutError):  # asking the peer will show it
-            await self.connect(peer, entry.addresses)
+        self._dialled[peer] = announcement.addresses
+        with suppress(StreamLostError, TimeoutError):  # polling the peer will show the failure
+            await self.connect(peer, announcement.addresses)
 
-    # --- asking -------------------------------------------------------------------------------------------------------
+    # --- polling ------------------------------------------------------------------------------------------------------
 
     async def _follow(self, peer: PeerId) -> None:
-        """Takes a peer's figures and one answer's records, or goes over to its chain if that is the better one."""
+        """Poll a peer for its figures and its next records, and switch to its chain if that is the better one."""
 
-        async def ask(first: int) -> list[bytes]:
-            if first <= self._chain.position.round:  # the client looks back, so the peer has only just answered
+        async def fetch_records(first: int) -> list[bytes]:
+            # A request for known rounds is the search for a fork. The peer has only just answered, and limits the rate.
+            if first <= self._chain.position.round:
                 await asyncio.sleep(_ASK_AGAIN_S)
-            return await self._ask(peer, first)
+            return await self._poll(peer, first)
 
         with suppress(TimeoutError):
             async with asyncio.timeout(_FOLLOW_LIMIT_S):
-                if (fault := await ChainClient(self._chain).follow(self._chain.source(ask))) and peer in self._heads:
-                    self._blame(peer, fault)
+                fault = await ChainClient(self._chain).follow(self._chain.source(fetch_records))
+                if fault and peer in self._heads:
+                    self._report_fault(peer, fault)
 
-    async def _ask(self, peer: PeerId, first: int) -> list[bytes]:
-        """Takes a peer's figures. Returns its unverified records from round `first` on; 0 asks for none."""
-        found: list[bytes] = []
+    async def _poll(self, peer: PeerId, first: int) -> list[bytes]:
+        """Report a peer's figures, and return its unverified records from round `first` on. 0 asks for no records."""
+        records: list[bytes] = []
         try:
             with closing(await self.caller.open(peer, wire.Observe(first), _ASK_LIMIT_S)) as stream:
-                async with asyncio.timeout(_ASK_LIMIT_S * (4 if first else 1)):
+                async with asyncio.timeout(_RECORDS_LIMIT_S if first else _ASK_LIMIT_S):
                     answer = await stream.receive(wire.Observed | wire.Refusal, MAX_SUMMARY_BYTES)
                     if isinstance(answer, wire.Refusal):
                         if answer.code != TOO_OFTEN:
-                            self._remark(NO_PASSPORT, f"{_text(answer.reason)}: {_WITHOUT_PASSPORT}")
+                            self._remark(NO_PASSPORT, f"{_safe_text(answer.reason)}: {_WITHOUT_PASSPORT}")
                         return []
-                    self._remark(NO_PASSPORT, "")
-                    self._heads[peer] = answer.head
-                    self._releases[peer] = answer.release or serialization.FIRST_RELEASE
-                    if answer.summary is not None:
-                        self.take(self._read_summary(peer, answer.summary))
+                    self._note_answer(peer, answer)
+
                     for _ in range(MAX_RECORDS + 1):
-                        given = await stream.receive(wire.ObservedRecord | wire.Missing, wire.MAX_CONTROL_BYTES)
-                        if isinstance(given, wire.Missing):
+                        frame = await stream.receive(wire.ObservedRecord | wire.Missing, wire.MAX_CONTROL_BYTES)
+                        if isinstance(frame, wire.Missing):
                             break
-                        found.append(given.record)
+                        records.append(frame.record)
         except ProtocolError as error:
-            self._blame(peer, str(error))
+            self._report_fault(peer, str(error))
         except (StreamLostError, TimeoutError):
             self._heads.pop(peer, None)
-        return found
+        return records
 
-    def _blame(self, peer: PeerId, fault: str) -> None:
-        self._remark(f"peer {peer}", f"{peer[-6:]} gave something that does not hold: {_text(fault)}")
+    def _note_answer(self, peer: PeerId, answer: wire.Observed) -> None:
+        self._remark(NO_PASSPORT, "")
+        self._heads[peer] = answer.head
+        self._releases[peer] = answer.release or serialization.FIRST_RELEASE
+        if answer.summary is not None:
+            self.take(self._read_summary(peer, answer.summary))
 
-    def _take_of_chain(self, each: seen.Seen) -> None:
-        if isinstance(each, seen.Parted):
-            self._remark("chain", f"the swarm went over to another chain after round {each.round}: watched from there")
-        self.take(each)
+    def _report_fault(self, peer: PeerId, fault: str) -> None:
+        self._remark(f"peer {peer}", f"{peer[-6:]} sent something invalid: {_safe_text(fault)}")
 
-    def _tell_of_chain(self) -> None:
+    def _on_chain_change(self, observation: seen.Seen) -> None:
+        if isinstance(observation, seen.Parted):
+            text = f"the swarm went over to another chain after round {observation.round}: watched from there"
+            self._remark("chain", text)
+        self.take(observation)
+
+    def _report_chain_warnings(self) -> None:
+        """Remark on what the records show: a sole voter, barred owners, and alarms about the held-out loss."""
         if not self._heads:
-            return  # without answers, the charter's first voters would be taken for today's
-        first, *others = self._chain.position.voter_set.voters
-        self._remark("voters", "" if others else warnings.one_voter(first))
-        owners = sorted(barred_owners(self._chain.position.voter_set.origin.service))[:_MAX_BARRED]
+            return  # without any answers, the charter's first voters would be mistaken for the current ones
+        voter_set = self._chain.position.voter_set
+        first_voter, *other_voters = voter_set.voters
+        self._remark("voters", "" if other_voters else warnings.one_voter(first_voter))
+        owners = sorted(barred_owners(voter_set.origin.service))[:_MAX_BARRED]
         self._remark("owners", ". ".join(map(warnings.owner_barred, owners)))
-        jump, stall = self._chain.curve.jump, self._chain.curve.stall
-        stalled = "" if stall is None else warnings.loss_stalled(*astuple(stall))
-        self._remark("held-out loss", stalled if jump is None else warnings.loss_jumped(*astuple(jump)))
+
+        jump = self._chain.curve.jump
+        stall = self._chain.curve.stall
+        alarm = ""
+        if jump is not None:
+            alarm = warnings.loss_jumped(*astuple(jump))
+        elif stall is not None:
+            alarm = warnings.loss_stalled(*astuple(stall))
+        self._remark("held-out loss", alarm)
 
     def _read_summary(self, peer: PeerId, sealed: wire.Sealed) -> seen.Told:
-        """A peer's signed figures of itself. Raises ProtocolError for figures that no peer would publish."""
+        """Verify a peer's signed figures, and remark on its problems. Raises ProtocolError if they are not valid."""
         summary = wire.unseal(sealed, wire.Summary)
         if sealed.author != peer or summary.run_id != self.run.id:
             raise ProtocolError("a summary of another peer or run")
-        told, fault, slow_s = summary_to_seen(peer, summary, self.wall_clock()), summary.fault, summary.too_slow_s
-        self._remark(f"hardware {peer}", warnings.hardware_fault(peer, "by its own report", *fault) if fault else "")
-        self._remark(f"slow {peer}", warnings.too_slow(f"…{peer[-8:]}", *slow_s) if slow_s else "")
-        return told
+        observation = summary_to_seen(peer, summary, self.wall_clock())
+
+        hardware_warning = warnings.hardware_fault(peer, "by its own report", *summary.fault) if summary.fault else ""
+        self._remark(f"hardware {peer}", hardware_warning)
+        speed_warning = warnings.too_slow(f"…{peer[-8:]}", *summary.too_slow_s) if summary.too_slow_s else ""
+        self._remark(f"slow {peer}", speed_warning)
+        return observation
+
+
+def _announcement_to_seen(announcement: wire.Announcement, now_s: float) -> seen.Announced:
+    if announcement.dialable:
+        reach = "direct"
+    elif announcement.is_proxied:
+        reach = "through a proxy"
+    else:
+        reach = "behind NAT"
+    passport = passports.decode(announcement.passport).payload
+    return seen.Announced(
+        peer=announcement.peer,
+        at=now_s,  # by our own clock, so that a peer with a slow clock does not look silent
+        region=passport.region,
+        member=passport.member,
+        phase=_safe_text(announcement.phase),
+        round=max(0, announcement.round - 1),
+        tokens_per_s=announcement.tokens_per_s,
+        reach=reach,
+    )
 
 
 def summary_to_seen(peer: PeerId, summary: wire.Summary, now_s: float) -> seen.Told:
-    """A signed summary as a value for the projection. Raises ProtocolError for figures that cannot be."""
-    numbers: list[float | None] = [summary.tokens_per_s, summary.delta, summary.loss, summary.epsilon]
-    for part in summary.rounds:
-        numbers += [part.at, part.seconds, part.form_s, part.reduce_s, part.loss, part.held_out]
-        numbers += [part.round, part.tokens, part.inside_bytes, part.across_bytes]
-    numbers += [*(summary.fault or ()), *(summary.too_slow_s or ())]
-    numbers += [summary.round, summary.refused, summary.denied, summary.aborted, summary.lost]
-    numbers += [each.bytes for each in (*summary.sent, *summary.links)]
-    if not all(number is None or 0 <= number <= wire.MAX_ROUND**2 for number in numbers):  # a NaN is in no range
-        raise ProtocolError("a summary with a figure that is out of range")
-    if max(len(summary.rounds), len(summary.links), len(summary.sent)) > _MAX_LISTED:
-        raise ProtocolError("a summary that is too long")
+    """Turn a peer's summary into an observation. Raises ProtocolError if its figures are impossible."""
+    _check_summary(summary)
     parts = {part.round: convert(part, seen.RoundPart, from_attributes=True) for part in summary.rounds}
+    links = tuple(
+        seen.Recipient(peer=_safe_text(link.peer), region=_safe_text(link.region), bytes=link.bytes)
+        for link in summary.links
+    )
     return seen.Told(
         peer=peer,
         at=now_s,
         round=summary.round,
-        isolation=_text(summary.isolation),
-        reach=_text(summary.reach),
+        isolation=_safe_text(summary.isolation),
+        reach=_safe_text(summary.reach),
         tokens_per_s=float(summary.tokens_per_s),
         loss=summary.loss,
-        bytes_by_kind={_text(each.kind): each.bytes for each in summary.sent},
+        bytes_by_kind={_safe_text(traffic.kind): traffic.bytes for traffic in summary.sent},
         refused=summary.refused,
         denied=summary.denied,
         aborted=summary.aborted,
@@ -293,12 +336,25 @@ def summary_to_seen(peer: PeerId, summary: wire.Summary, now_s: float) -> seen.T
         epsilon=summary.epsilon,
         delta=summary.delta,
         rounds={number: replace(part, committed=True) for number, part in parts.items()},
-        links=tuple(
-            seen.Recipient(peer=_text(each.peer), region=_text(each.region), bytes=each.bytes) for each in summary.links
-        ),
+        links=links,
     )
 
 
-def _text(text: str) -> str:
-    """A stranger's text, short and without control characters."""
-    return printable(text[:_LONGEST_TEXT])
+def _check_summary(summary: wire.Summary) -> None:
+    """Raise ProtocolError if a summary has a negative, huge or NaN figure, or lists too much."""
+    numbers: list[float | None] = [summary.tokens_per_s, summary.delta, summary.loss, summary.epsilon]
+    for part in summary.rounds:
+        numbers += [part.at, part.seconds, part.form_s, part.reduce_s, part.loss, part.held_out]
+        numbers += [part.round, part.tokens, part.inside_bytes, part.across_bytes]
+    numbers += [*(summary.fault or ()), *(summary.too_slow_s or ())]
+    numbers += [summary.round, summary.refused, summary.denied, summary.aborted, summary.lost]
+    numbers += [traffic.bytes for traffic in (*summary.sent, *summary.links)]
+    if not all(number is None or 0 <= number <= wire.MAX_ROUND**2 for number in numbers):  # a NaN is in no range
+        raise ProtocolError("a summary with a figure that is out of range")
+    if max(len(summary.rounds), len(summary.links), len(summary.sent)) > _MAX_LISTED:
+        raise ProtocolError("a summary that is too long")
+
+
+def _safe_text(text: str) -> str:
+    """Return a stranger's text shortened and without control characters."""
+    return printable(text[:_MAX_TEXT_CHARACTERS])

@@ -1,10 +1,10 @@
-"""Folds everything that was seen into facts. Dashboard, terminal, metrics and peers' own summaries read the view of
-them (`view.py`).
+"""Folds observations of a swarm (`seen.py`) into facts, from which `view.py` makes the tables for all displays.
 
-    facts = apply(facts, seen)
+    facts = apply(facts, observation)
 
-Pure; the order does not matter. Of two statements about one thing the later one holds, ties broken by content. Counts
-add up. Known parts of a round stay known. The oldest rounds are forgotten. Does not judge, verify or fetch.
+`apply` is pure, and the order of the observations does not matter. To achieve that, the later of two statements about
+the same thing wins, with ties broken by content. Counts add up, and the known parts of a round stay known. Only the
+oldest rounds are forgotten. Nothing is judged, verified or fetched here.
 """
 
 import math
@@ -22,8 +22,8 @@ KEPT_PEERS = 4096
 
 T = TypeVar("T")
 D = TypeVar("D")
-_content = msgspec.json.Encoder(order="deterministic").encode
-"""A sort key that depends on the value only."""
+_content_key = msgspec.json.Encoder(order="deterministic").encode
+"""A sort key that depends only on a value's content."""
 
 
 class Stamp(msgspec.Struct, frozen=True):
@@ -34,235 +34,282 @@ class Stamp(msgspec.Struct, frozen=True):
 
 
 class PeerFacts(msgspec.Struct, frozen=True):
-    """One peer: the latest value of every field, and counts from its own log."""
+    """What is known about one peer: the latest value of every field, and counts of events in its own log."""
 
     seen_at: float = 0.0
     latest: dict[str, Stamp] = {}
-    """By field: region, member, phase, round, tokens_per_s, loss, held_out, isolation, reach, bytes_by_kind, links,
-    epsilon, delta, is_auxiliary, and the counts that the peer itself reports."""
+    """The latest value of each field.
+
+    The fields are region, member, phase, round, tokens_per_s, loss, held_out, isolation, reach, bytes_by_kind, links,
+    epsilon, delta and is_auxiliary, and with the prefix "told_", the counts that the peer reports to an observer.
+    """
     refused: int = 0
     denied: int = 0
     aborted: int = 0
     lost: int = 0
-    """Times that this peer lost another one during a round."""
+    """How often this peer has lost another one during a round."""
 
 
 class RoundFacts(msgspec.Struct, frozen=True):
-    """One round, committed or open."""
+    """What is known about one round, which may be committed or still open."""
 
     decided: Decided | None = None
     """The verified record."""
     peers: tuple[str, ...] = ()
-    """The roster from a log, as long as there is no record."""
+    """The roster according to a log, for use as long as there is no record."""
     contributors: tuple[str, ...] = ()
     voters: int = 0
     attempt: int = 0
     digests: dict[str, float] = {}
-    """State digests that logs report, each with the time of its first report."""
+    """The state digests that logs report, each with the time of its first report."""
     accepting: float | None = None
-    """Voices for a candidate base that the members rejected; `rejecting` has those against it."""
+    """The weight of the votes for a model that the members rejected. `rejecting` has that of the votes against it."""
     rejecting: float | None = None
     parts: dict[str, RoundPart] = {}
+    """Each peer's own figures for the round."""
     is_empty: bool = False
     """Whether a log reports a record without updates."""
 
 
 class Facts(msgspec.Struct, frozen=True):
-    """All facts about a run."""
+    """Everything that is known about a run."""
 
     run: RunSeen | None = None
     peers: dict[str, PeerFacts] = {}
     rounds: dict[int, RoundFacts] = {}
     remarks: dict[str, Remark] = {}
     parted: dict[int, int] = {}
-    """For each chain, the last round that it shares with the chain followed before it."""
+    """For each chain that the observer has switched to, the last round that it shares with the previous one."""
     rollbacks: dict[int, tuple[float, int]] = {}
-    """By term: the time of the first report in a log, and the round that the run went back to."""
+    """For each rollback's term, the time of its first report in a log, and the round that the run went back to."""
 
 
 def apply(facts: Facts, seen: Seen) -> Facts:
-    """The facts after one more input."""
+    """Return the facts after one more observation."""
     match seen:
         case RunSeen():
-            newest = seen if facts.run is None else max(facts.run, seen, key=lambda each: (each.at, _content(each)))
-            return replace(facts, run=newest)
+            newest_run = max(facts.run or seen, seen, key=lambda run: (run.at, _content_key(run)))
+            return replace(facts, run=newest_run)
         case Logged():
-            return _logged(facts, seen)
+            return _apply_event(facts, seen)
         case Announced():
-            return _with_peer(facts, **msgspec.structs.asdict(seen))
+            return _update_peer(facts, **msgspec.structs.asdict(seen))
         case Decided():
-            known = facts.rounds.get(seen.round, RoundFacts())
-            best = max(known.decided or seen, seen, key=lambda each: (each.chain, _content(each)))
-            facts = _with_round(facts, seen.round, replace(known, decided=best))
-            for participant in seen.participants:  # a record's seats never expire, but any newer statement wins
-                facts = _with_peer(facts, participant.peer, 0.0, region=participant.region, member=participant.member)
-            return facts
+            return _apply_record(facts, seen)
         case Parted():
             return replace(facts, parted=facts.parted | {seen.chain: seen.round})
         case Told():
-            return _told(facts, seen)
+            return _apply_summary(facts, seen)
         case Remark():
-            best_remark = max(facts.remarks.get(seen.subject, seen), seen, key=lambda each: (each.at, each.text))
-            return replace(facts, remarks=facts.remarks | {seen.subject: best_remark})
+            previous = facts.remarks.get(seen.subject, seen)
+            newest_remark = max(previous, seen, key=lambda remark: (remark.at, remark.text))
+            return replace(facts, remarks=facts.remarks | {seen.subject: newest_remark})
 
 
-def _logged(facts: Facts, seen: Logged) -> Facts:
-    at, peer, event = seen.at, seen.peer, seen.event
-    match event:
-        case events.NodeStarted():
-            facts = _with_peer(facts, peer, at, region=event.region, member=event.member)
-            return _with_peer(facts, peer, at, phase="joining", is_auxiliary=event.is_auxiliary)
-        case events.Reachable():
-            return _with_peer(facts, peer, at, reach=event.how)
-        case events.TrainerReady():
-            return _with_peer(facts, peer, at, isolation=event.isolation, phase="training")
-        case events.TrainingProgress():
-            return _with_peer(facts, peer, at, loss=finite(event.loss), tokens_per_s=event.tokens_per_s)
-        case events.UpdateReady():
-            facts = _with_part(facts, event.round, peer, RoundPart(at=at, loss=finite(event.loss), tokens=event.tokens))
-            return _with_peer(facts, peer, at, loss=finite(event.loss), phase="ready")
-        case events.HeldOutLoss():
-            if event.round:
-                facts = _with_part(facts, event.round, peer, RoundPart(at=at, held_out=event.loss))
-            return _with_peer(facts, peer, at, held_out=event.loss, held_out_round=event.round)
-        case events.PrivacySpent():
-            return _with_peer(facts, peer, at, epsilon=event.epsilon, delta=event.delta)
-        case events.AttemptStarted():
-            return _raised(facts, event.round, attempt=event.attempt)
-        case events.RosterReady():
-            return _with_part(facts, event.round, peer, RoundPart(at=at, form_s=event.form_s))
-        case events.Reduced():
-            return _with_part(facts, event.round, peer, RoundPart(at=at, reduce_s=event.reduce_s))
-        case events.RoundCommitted() | events.RoundRejected():
-            known = facts.rounds.get(event.round, RoundFacts())
-            first = {event.state_digest: min(at, known.digests.get(event.state_digest, at))}
-            facts = _with_round(facts, event.round, replace(known, digests=known.digests | first))
-            facts = _raised(facts, event.round, peers=event.peers, attempt=event.attempt)
-            if isinstance(event, events.RoundCommitted):
-                facts = _raised(facts, event.round, contributors=event.trained, voters=event.voters)
-            else:
-                facts = _raised(facts, event.round, accepting=event.accepting, rejecting=event.rejecting)
-            facts = _with_part(facts, event.round, peer, RoundPart(at=at, committed=True, seconds=event.seconds))
-            return _with_peer(facts, peer, at, round=event.round, phase="training")
-        case events.RolledBack():
-            rollback = min((at, event.round), facts.rollbacks.get(event.term, (at, event.round)))
-            return _with_peer(replace(facts, rollbacks=facts.rollbacks | {event.term: rollback}), peer, at)
-        case events.StateReady():
-            return _with_peer(facts, peer, at, round=event.round)
-        case events.CaughtUp():
-            return _with_peer(facts, peer, at, round=event.to_round)
-        case events.BytesOut():
-            links = tuple(Recipient(peer=each.peer, region=each.region, bytes=each.bytes) for each in event.sent_to)
-            facts = _with_peer(facts, peer, at, bytes_by_kind=event.by_kind, links=links)
-            part = RoundPart(at=at, inside_bytes=event.inside_bytes, across_bytes=event.across_bytes)
-            return _with_part(facts, event.round, peer, part) if links else facts
-        case events.FrameRefused():
-            return _counted(facts, peer, at, "refused")
-        case events.RoundEmpty():
-            facts = _raised(facts, event.round, peers=event.peers, attempt=event.attempt, is_empty=True)
-            facts = _with_part(facts, event.round, peer, RoundPart(at=at, committed=True))
-            return _with_peer(facts, peer, at, round=event.round)
-        case events.VotersChanged():
-            text = warnings.one_voter(event.voters[0]) if len(event.voters) == 1 else ""
-            return apply(facts, Remark(subject="voters", at=at, text=text))
-        case events.HardwareFault():
-            text = warnings.hardware_fault(event.peer, event.reason, event.round, event.is_repaired)
-            return apply(facts, Remark(subject=f"hardware {event.peer}", at=at, text=text))
-        case events.LossJumped() | events.LossStalled():
-            words = warnings.loss_jumped if isinstance(event, events.LossJumped) else warnings.loss_stalled
-            text = words(event.good_round, event.good_loss, event.round, event.loss)
-            return apply(facts, Remark(subject="held-out loss", at=at, text=text))
-        case events.LossRecovered():
-            return apply(facts, Remark(subject="held-out loss", at=at, text=""))
-        case events.OwnerRefused():
-            text = warnings.owner_refused(event.peer, event.reason, event.round)
-            return apply(facts, Remark(subject=f"owner {event.peer}", at=at, text=text))
-        case events.OwnerBarred():
-            return apply(facts, Remark(subject=f"owner {event.peer}", at=at, text=warnings.owner_barred(event.peer)))
-        case events.AuditVerdict():
-            text = "" if event.has_passed else warnings.failed_spot_checks(event.peer)
-            return apply(facts, Remark(subject=f"audits {event.peer}", at=at, text=text))
-        case events.TooSlow():
-            text = warnings.too_slow(f"…{peer[-8:]}", event.step_s, event.limit_s)
-            return apply(facts, Remark(subject=f"slow {peer}", at=at, text=text))
-        case events.UpdateDenied():
-            return _counted(facts, peer, at, "denied")
-        case events.RoundAborted():
-            return _counted(facts, peer, at, "aborted")
-        case events.PeerLost() if event.peer != peer:
-            return _counted(facts, peer, at, "lost")
-        case events.NodeStopped():
-            return _with_peer(facts, peer, at, phase="stopped", tokens_per_s=0.0)
-        case _:
-            return _with_peer(facts, peer, at)
-
-
-def _raised(facts: Facts, number: int, **fields: object) -> Facts:
-    """Keeps the larger value in each of these fields of a round, so that the order of reports does not matter."""
-    known = facts.rounds.get(number, RoundFacts())
-    larger = {name: _larger(getattr(known, name), value) for name, value in fields.items()}
-    return _with_round(facts, number, replace(known, **larger))
-
-
-def _told(facts: Facts, seen: Told) -> Facts:
-    facts = _with_peer(
-        facts,
-        seen.peer,
-        seen.at,
-        round=seen.round,
-        isolation=seen.isolation,
-        tokens_per_s=seen.tokens_per_s,
-        bytes_by_kind=seen.bytes_by_kind,
-        told_refused=seen.refused,
-        told_denied=seen.denied,
-        told_aborted=seen.aborted,
-        told_lost=seen.lost,
-    )
-    optional = {"reach": seen.reach, "loss": seen.loss, "links": seen.links}
-    facts = _with_peer(facts, seen.peer, seen.at, **{name: value for name, value in optional.items() if value})
-    if seen.epsilon is not None:
-        facts = _with_peer(facts, seen.peer, seen.at, epsilon=seen.epsilon, delta=seen.delta)
-    for number, part in seen.rounds.items():
-        facts = _with_part(facts, number, seen.peer, part)
+def _apply_record(facts: Facts, record: Decided) -> Facts:
+    known = facts.rounds.get(record.round, RoundFacts())
+    newest = max(known.decided or record, record, key=lambda decided: (decided.chain, _content_key(decided)))
+    facts = _set_round(facts, record.round, replace(known, decided=newest))
+    for participant in record.participants:  # a record has no time, so any other statement about the peer wins
+        facts = _update_peer(facts, participant.peer, 0.0, region=participant.region, member=participant.member)
     return facts
 
 
-def _with_peer(facts: Facts, peer: str, at: float, **fields: object) -> Facts:
-    """Keeps the latest value of each field. Of two at the same instant the larger in content wins, whatever their
-    order."""
+def _apply_event(facts: Facts, logged: Logged) -> Facts:
+    at = logged.at
+    peer = logged.peer
+    event = logged.event
+    remark = _remark_for(logged)
+    if remark is not None:
+        return apply(facts, remark)
+
+    match event:
+        # The peer's own state.
+        case events.NodeStarted():
+            facts = _update_peer(facts, peer, at, region=event.region, member=event.member)
+            return _update_peer(facts, peer, at, phase="joining", is_auxiliary=event.is_auxiliary)
+        case events.Reachable():
+            return _update_peer(facts, peer, at, reach=event.how)
+        case events.TrainerReady():
+            return _update_peer(facts, peer, at, isolation=event.isolation, phase="training")
+        case events.TrainingProgress():
+            return _update_peer(facts, peer, at, loss=finite(event.loss), tokens_per_s=event.tokens_per_s)
+        case events.PrivacySpent():
+            return _update_peer(facts, peer, at, epsilon=event.epsilon, delta=event.delta)
+        case events.StateReady():
+            return _update_peer(facts, peer, at, round=event.round)
+        case events.CaughtUp():
+            return _update_peer(facts, peer, at, round=event.to_round)
+        case events.NodeStopped():
+            return _update_peer(facts, peer, at, phase="stopped", tokens_per_s=0.0)
+
+        # The course of a round.
+        case events.UpdateReady():
+            part = RoundPart(at=at, loss=finite(event.loss), tokens=event.tokens)
+            facts = _merge_part(facts, event.round, peer, part)
+            return _update_peer(facts, peer, at, loss=finite(event.loss), phase="ready")
+        case events.AttemptStarted():
+            return _merge_round(facts, event.round, attempt=event.attempt)
+        case events.RosterReady():
+            return _merge_part(facts, event.round, peer, RoundPart(at=at, form_s=event.form_s))
+        case events.Reduced():
+            return _merge_part(facts, event.round, peer, RoundPart(at=at, reduce_s=event.reduce_s))
+        case events.RoundCommitted() | events.RoundRejected():
+            return _apply_commit(facts, peer, at, event)
+        case events.RoundEmpty():
+            facts = _merge_round(facts, event.round, peers=event.peers, attempt=event.attempt, is_empty=True)
+            facts = _merge_part(facts, event.round, peer, RoundPart(at=at, committed=True))
+            return _update_peer(facts, peer, at, round=event.round)
+        case events.HeldOutLoss():
+            if event.round:
+                facts = _merge_part(facts, event.round, peer, RoundPart(at=at, held_out=event.loss))
+            return _update_peer(facts, peer, at, held_out=event.loss, held_out_round=event.round)
+        case events.BytesOut():
+            links = tuple(Recipient(peer=link.peer, region=link.region, bytes=link.bytes) for link in event.sent_to)
+            facts = _update_peer(facts, peer, at, bytes_by_kind=event.by_kind, links=links)
+            part = RoundPart(at=at, inside_bytes=event.inside_bytes, across_bytes=event.across_bytes)
+            return _merge_part(facts, event.round, peer, part) if links else facts
+        case events.RolledBack():
+            report = (at, event.round)
+            first_report = min(report, facts.rollbacks.get(event.term, report))
+            return _update_peer(replace(facts, rollbacks=facts.rollbacks | {event.term: first_report}), peer, at)
+
+        # Problems that are counted.
+        case events.FrameRefused():
+            return _increment(facts, peer, at, "refused")
+        case events.UpdateDenied():
+            return _increment(facts, peer, at, "denied")
+        case events.RoundAborted():
+            return _increment(facts, peer, at, "aborted")
+        case events.PeerLost() if event.peer != peer:
+            return _increment(facts, peer, at, "lost")
+
+        case _:  # any other event still shows that the peer is alive
+            return _update_peer(facts, peer, at)
+
+
+def _remark_for(logged: Logged) -> Remark | None:
+    """Return the remark that an event makes or withdraws, or None if it is not that kind of event."""
+    event = logged.event
+    match event:
+        case events.VotersChanged():
+            subject = "voters"
+            text = warnings.one_voter(event.voters[0]) if len(event.voters) == 1 else ""
+        case events.HardwareFault():
+            subject = f"hardware {event.peer}"
+            text = warnings.hardware_fault(event.peer, event.reason, event.round, event.is_repaired)
+        case events.LossJumped():
+            subject = "held-out loss"
+            text = warnings.loss_jumped(event.good_round, event.good_loss, event.round, event.loss)
+        case events.LossStalled():
+            subject = "held-out loss"
+            text = warnings.loss_stalled(event.good_round, event.good_loss, event.round, event.loss)
+        case events.LossRecovered():
+            subject = "held-out loss"
+            text = ""
+        case events.OwnerRefused():
+            subject = f"owner {event.peer}"
+            text = warnings.owner_refused(event.peer, event.reason, event.round)
+        case events.OwnerBarred():
+            subject = f"owner {event.peer}"
+            text = warnings.owner_barred(event.peer)
+        case events.AuditVerdict():
+            subject = f"audits {event.peer}"
+            text = "" if event.has_passed else warnings.failed_spot_checks(event.peer)
+        case events.TooSlow():
+            subject = f"slow {logged.peer}"
+            text = warnings.too_slow(f"…{logged.peer[-8:]}", event.step_s, event.limit_s)
+        case _:
+            return None
+    return Remark(subject=subject, at=logged.at, text=text)
+
+
+def _apply_commit(facts: Facts, peer: str, at: float, event: events.RoundCommitted | events.RoundRejected) -> Facts:
+    known = facts.rounds.get(event.round, RoundFacts())
+    first_reported_at = min(at, known.digests.get(event.state_digest, at))
+    digests = known.digests | {event.state_digest: first_reported_at}
+    facts = _set_round(facts, event.round, replace(known, digests=digests))
+
+    facts = _merge_round(facts, event.round, peers=event.peers, attempt=event.attempt)
+    if isinstance(event, events.RoundCommitted):
+        facts = _merge_round(facts, event.round, contributors=event.trained, voters=event.voters)
+    else:
+        facts = _merge_round(facts, event.round, accepting=event.accepting, rejecting=event.rejecting)
+    facts = _merge_part(facts, event.round, peer, RoundPart(at=at, committed=True, seconds=event.seconds))
+    return _update_peer(facts, peer, at, round=event.round, phase="training")
+
+
+def _apply_summary(facts: Facts, summary: Told) -> Facts:
+    facts = _update_peer(
+        facts,
+        summary.peer,
+        summary.at,
+        round=summary.round,
+        isolation=summary.isolation,
+        tokens_per_s=summary.tokens_per_s,
+        bytes_by_kind=summary.bytes_by_kind,
+        told_refused=summary.refused,
+        told_denied=summary.denied,
+        told_aborted=summary.aborted,
+        told_lost=summary.lost,
+    )
+    # A figure that the summary leaves out must not erase one that is known from elsewhere.
+    optional = {"reach": summary.reach, "loss": summary.loss, "links": summary.links}
+    present = {name: value for name, value in optional.items() if value}
+    facts = _update_peer(facts, summary.peer, summary.at, **present)
+    if summary.epsilon is not None:
+        facts = _update_peer(facts, summary.peer, summary.at, epsilon=summary.epsilon, delta=summary.delta)
+    for number, part in summary.rounds.items():
+        facts = _merge_part(facts, number, summary.peer, part)
+    return facts
+
+
+def _update_peer(facts: Facts, peer: str, at: float, **fields: object) -> Facts:
+    """Note that a peer was seen at `at`, and set those of the fields that have no later value."""
     if peer not in facts.peers and len(facts.peers) >= KEPT_PEERS:
         return facts
     known = facts.peers.get(peer, PeerFacts())
     latest = known.latest
     for name, value in fields.items():
         old = latest.get(name)
-        if old is None or at > old.at or (at == old.at and _content(value) > _content(old.value)):
+        # Of two values from the same instant the larger content wins, so that their order does not matter.
+        if old is None or at > old.at or (at == old.at and _content_key(value) > _content_key(old.value)):
             latest = latest | {name: Stamp(at, value)}
-    return replace(facts, peers=facts.peers | {peer: replace(known, seen_at=max(known.seen_at, at), latest=latest)})
+    updated = replace(known, seen_at=max(known.seen_at, at), latest=latest)
+    return replace(facts, peers=facts.peers | {peer: updated})
 
 
-def _counted(facts: Facts, peer: str, at: float, count: Literal["refused", "denied", "aborted", "lost"]) -> Facts:
-    facts = _with_peer(facts, peer, at)
+def _increment(facts: Facts, peer: str, at: float, counter: Literal["refused", "denied", "aborted", "lost"]) -> Facts:
+    facts = _update_peer(facts, peer, at)
     known = facts.peers.get(peer)
-    if known is None:
+    if known is None:  # there are too many peers already
         return facts
-    return replace(facts, peers=facts.peers | {peer: replace(known, **{count: getattr(known, count) + 1})})
+    updated = replace(known, **{counter: getattr(known, counter) + 1})
+    return replace(facts, peers=facts.peers | {peer: updated})
 
 
-def _with_part(facts: Facts, number: int, peer: str, part: RoundPart) -> Facts:
-    """Merges a peer's part of a round: known values stay known, and of two values the larger wins."""
+def _merge_round(facts: Facts, number: int, **fields: object) -> Facts:
+    """Keep the larger value in each of these fields of a round, so that the order of reports does not matter."""
     known = facts.rounds.get(number, RoundFacts())
-    before = known.parts.get(peer, part)
-    # The time of a part is that of its commit; until then, that of its newest value.
-    commits = [each.at for each in (before, part) if each.committed]
-    larger = {name: _larger(getattr(before, name), getattr(part, name)) for name in RoundPart.__struct_fields__}
-    merged = replace(part, **larger | {"at": min(commits, default=larger["at"])})
-    facts = _with_round(facts, number, replace(known, parts=known.parts | {peer: merged}))
-    return _with_peer(facts, peer, part.at)
+    merged = {name: _larger(getattr(known, name), value) for name, value in fields.items()}
+    return _set_round(facts, number, replace(known, **merged))
 
 
-def _with_round(facts: Facts, number: int, round_facts: RoundFacts) -> Facts:
-    """Adds a round, and forgets the one with the lowest number if there are too many."""
+def _merge_part(facts: Facts, number: int, peer: str, part: RoundPart) -> Facts:
+    """Merge a peer's figures into a round. Known values stay known, and of two values the larger wins."""
+    known = facts.rounds.get(number, RoundFacts())
+    old_part = known.parts.get(peer, part)
+    fields = {name: _larger(getattr(old_part, name), getattr(part, name)) for name in RoundPart.__struct_fields__}
+    # The time of a part is that of its commit, and until then that of its newest value.
+    commit_times = [version.at for version in (old_part, part) if version.committed]
+    if commit_times:
+        fields["at"] = min(commit_times)
+    facts = _set_round(facts, number, replace(known, parts=known.parts | {peer: replace(part, **fields)}))
+    return _update_peer(facts, peer, part.at)
+
+
+def _set_round(facts: Facts, number: int, round_facts: RoundFacts) -> Facts:
+    """Store a round, and forget the one with the lowest number if there are too many."""
     rounds: dict[int, RoundFacts] = facts.rounds | {number: round_facts}
     if len(rounds) > KEPT_ROUNDS:
         del rounds[min(rounds)]
@@ -270,31 +317,36 @@ def _with_round(facts: Facts, number: int, round_facts: RoundFacts) -> Facts:
 
 
 def record_of(facts: Facts, number: int) -> Decided | None:
-    """The record of a round; None if there is none, or if its chain was left before this round."""
-    known = facts.rounds[number].decided
-    if known is None or any(chain > known.chain and number > last for chain, last in facts.parted.items()):
+    """Return the record of a round, or None if there is none or the observer has left its chain before that round."""
+    record = facts.rounds[number].decided
+    if record is None:
         return None
-    return known
+    is_void = any(chain > record.chain and number > last_shared for chain, last_shared in facts.parted.items())
+    return None if is_void else record
 
 
 def reported_digests(facts: Facts, number: int) -> set[str]:
-    """The state digests of a round in logs, without those that a rollback has taken back."""
-    since = max((at for at, last in facts.rollbacks.values() if last < number), default=-math.inf)
-    return {digest for digest, at in facts.rounds[number].digests.items() if at >= since}
+    """Return the state digests that logs report for a round, except those that a rollback has taken back."""
+    rollback_times = [at for at, target_round in facts.rollbacks.values() if target_round < number]
+    valid_since = max(rollback_times, default=-math.inf)
+    return {digest for digest, at in facts.rounds[number].digests.items() if at >= valid_since}
 
 
 def value_of(peer: PeerFacts, name: str, kind: type[T], default: D) -> T | D:
-    """A field of a peer, or `default` where it is not known."""
+    """Return a field of a peer, or `default` if it is unknown or not of the type `kind`."""
     stamp = peer.latest.get(name)
     return stamp.value if stamp is not None and isinstance(stamp.value, kind) else default
 
 
 def finite(number: float | None) -> float | None:
-    """The number if it is finite, else None: an unknown loss is a NaN."""
+    """Return the number if it is finite, and otherwise None. Events report an unknown loss as NaN."""
     return number if number is not None and math.isfinite(number) else None
 
 
-def _larger(one: T | None, other: T | None) -> T | None:
-    if one is None or other is None:
-        return other if one is None else one
-    return max(one, other)  # pyright: ignore[reportArgumentType]  # numbers both
+def _larger(first: T | None, second: T | None) -> T | None:
+    """Return the larger of two values, where any value is larger than None."""
+    if first is None:
+        return second
+    if second is None:
+        return first
+    return max(first, second)  # pyright: ignore[reportArgumentType]  # both have the same comparable type

@@ -1,7 +1,7 @@
-"""Computes the only figures that a metrics service outside the run gets of a committed round.
+"""Computes the figures of a committed round for a metrics service outside the run, which gets nothing else.
 
-The figures come from the peer's own events. They do not say what the data is, where files lie, or which other peers
-take part. The gate decides whether they hold the loss (`Gate.may_export_loss`). This file sends nothing.
+The figures come from the peer's own events. They do not reveal what the data is, where files are stored, or which other
+peers take part. The gate decides whether they include the loss (`Gate.may_export_loss`). This module sends nothing.
 """
 
 from dataclasses import dataclass
@@ -13,23 +13,24 @@ from swarm import events
 
 
 class Figures(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """One committed round of one peer. Unknown values are left out."""
+    """One peer's figures for one committed round. Unknown values are left out."""
 
     round: int
     at: float
-    """Unix seconds of the commit on this machine."""
+    """The time of the commit on this machine, in Unix seconds."""
     seconds: float
-    """From this peer's update to its new base."""
+    """The time from this peer's update to its new Shared Base."""
     peers: int
     counted: int
+    """The number of peers whose updates counted."""
     loss: float | None = None
     held_out_loss: float | None = None
-    """The newest loss on text that this peer never trains on, of the base that `held_out_round` made."""
+    """The newest loss on text that this peer never trains on, for the Shared Base of `held_out_round`."""
     held_out_round: int | None = None
     tokens: int = 0
     tokens_per_s: float = 0.0
     sent_bytes: int = 0
-    """Bytes since the node started; likewise the next two."""
+    """The bytes sent since the node started. The next two fields count those within and beyond its region."""
     inside_bytes: int = 0
     across_bytes: int = 0
     epsilon: float | None = None
@@ -38,7 +39,7 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 @dataclass
 class FiguresCollector:
-    """Collects the next round's figures. Give `see` every event."""
+    """The latest values for the next round's figures. Pass every event to `see`."""
 
     update: events.UpdateReady | None = None
     held_out: events.HeldOutLoss | None = None
@@ -47,7 +48,7 @@ class FiguresCollector:
     epsilon: float | None = None
 
     def see(self, at: float, event: events.AnyEvent, *, with_loss: bool) -> Figures | None:
-        """Takes one event. Returns a round's figures if the event is its commit. `at` is in Unix seconds."""
+        """Take note of an event at `at`, in Unix seconds. If it is a round's commit, return that round's figures."""
         match event:
             case events.TrainingProgress():
                 self.tokens_per_s = event.tokens_per_s
@@ -60,24 +61,34 @@ class FiguresCollector:
             case events.BytesOut():
                 self.sent = event
             case events.RoundCommitted():
-                sent = self.sent
-                update = self.update if self.update is not None and self.update.round == event.round else None
-                return Figures(
-                    round=event.round,
-                    at=at,
-                    seconds=event.seconds,
-                    peers=len(event.peers),
-                    counted=len(event.trained),
-                    loss=update.loss if with_loss and update is not None and isfinite(update.loss) else None,
-                    held_out_loss=self.held_out.loss if with_loss and self.held_out is not None else None,
-                    held_out_round=self.held_out.round if with_loss and self.held_out is not None else None,
-                    tokens=0 if update is None else update.tokens,
-                    tokens_per_s=self.tokens_per_s,
-                    sent_bytes=0 if sent is None else sum(sent.by_kind.values()),
-                    inside_bytes=0 if sent is None else sent.inside_bytes,
-                    across_bytes=0 if sent is None else sent.across_bytes,
-                    epsilon=self.epsilon,
-                )
+                return self._figures_of(event, at, with_loss=with_loss)
             case _:
                 pass
         return None
+
+    def _figures_of(self, commit: events.RoundCommitted, at: float, *, with_loss: bool) -> Figures:
+        tokens = 0
+        loss = None
+        if self.update is not None and self.update.round == commit.round:
+            tokens = self.update.tokens
+            if with_loss and isfinite(self.update.loss):
+                loss = self.update.loss
+
+        held_out = self.held_out if with_loss else None
+        sent = self.sent
+        return Figures(
+            round=commit.round,
+            at=at,
+            seconds=commit.seconds,
+            peers=len(commit.peers),
+            counted=len(commit.trained),
+            loss=loss,
+            held_out_loss=None if held_out is None else held_out.loss,
+            held_out_round=None if held_out is None else held_out.round,
+            tokens=tokens,
+            tokens_per_s=self.tokens_per_s,
+            sent_bytes=0 if sent is None else sum(sent.by_kind.values()),
+            inside_bytes=0 if sent is None else sent.inside_bytes,
+            across_bytes=0 if sent is None else sent.across_bytes,
+            epsilon=self.epsilon,
+        )

@@ -1,8 +1,8 @@
-"""Lists all that an observer can learn of a swarm, as one tagged union: the input of the projection (`facts.py`).
+"""Defines the *observations*, which are everything that can be learnt about a swarm and the input of `facts.py`.
 
-Local event logs give `Logged`; an observer on the network gives the rest. Each input has the time at which it was true
-(`at`, Unix seconds on its author's clock) or is true for good. So their order does not matter. Nothing is verified
-here: the code that makes an input has done that.
+Local event logs produce `Logged`, and an observer on the network produces the others. Each observation is either true
+for good, or has the time `at` at which it was true, in Unix seconds on its author's clock. Their order therefore does
+not matter. Nothing is verified here, because the code that makes an observation has already done that.
 """
 
 import msgspec
@@ -24,8 +24,9 @@ class RunSeen(_Seen, frozen=True, kw_only=True):
     min_contributors: int
     parameters: int
     frozen_parameters: int = 0
-    """In an adapter run; `parameters` are then the adapter's."""
+    """The number of frozen parameters in an adapter run, where `parameters` counts only those of the adapter."""
     regions: dict[str, tuple[str, ...]]
+    """The countries of each region."""
 
 
 class Logged(_Seen, frozen=True, kw_only=True):
@@ -47,6 +48,7 @@ class Announced(_Seen, frozen=True, kw_only=True):
     round: int
     tokens_per_s: float
     reach: str
+    """How the peer can be reached, such as "direct" or "behind NAT"."""
 
 
 class Participant(msgspec.Struct, frozen=True, kw_only=True):
@@ -58,39 +60,38 @@ class Participant(msgspec.Struct, frozen=True, kw_only=True):
     tokens: int
     weight: int
     counted: bool
-    """Whether its update is in at least one chunk."""
+    """Whether its update went into the mean of at least one chunk."""
 
 
 class Decided(_Seen, frozen=True, kw_only=True):
-    """A commit record. The code that makes this has verified it."""
+    """A verified commit record."""
 
     round: int
     attempt: int
     leader: str
     participants: tuple[Participant, ...] = msgspec.field(name="seats")
     votes: tuple[str, ...]
-    """The peers that signed the certificate."""
+    """The peers whose votes are in the record."""
     voters: int
     state_digest: str
     chain: int = 0
-    """The number of the chain, of those that the observer has followed. The highest is the one that it follows now."""
+    """Which of the chains that the observer has followed this record is on. The highest is the current one."""
     accepting: float | None = None
     rejecting: float | None = None
-    """Members' voices on quality, if they have rejected the candidate; None in other rounds."""
+    """The weights of the members' votes on quality if they rejected the round's model, and otherwise None."""
     is_empty: bool = False
     """Whether this is a record without updates."""
 
 
 class Parted(_Seen, frozen=True, kw_only=True):
-    """The observer has changed to another chain, which is the same up to `round`. Later records of the old one are
-    void."""
+    """The observer has switched to another chain, which forks off after `round`. The old later records are void."""
 
     chain: int
     round: int
 
 
 class Recipient(msgspec.Struct, frozen=True, kw_only=True):
-    """Bytes to one peer since the sender's node started."""
+    """The bytes that a peer has sent to one other peer since its node started."""
 
     peer: str
     region: str
@@ -98,25 +99,27 @@ class Recipient(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RoundPart(msgspec.Struct, frozen=True, kw_only=True):
-    """One peer's part in a round. Unknown values are None."""
+    """One peer's figures for one round. Unknown values are None."""
 
     at: float
-    """Unix seconds of the commit on the peer's clock. Until then, of the newest value of this part."""
+    """The time of the commit in Unix seconds on the peer's clock, or until then, that of the newest value here."""
     committed: bool = False
     seconds: float | None = None
+    """The time from the peer's update to its new Shared Base."""
     form_s: float | None = None
     reduce_s: float | None = None
     inside_bytes: int | None = None
-    """Bytes sent inside the region since the node started, as of this round."""
+    """The bytes sent within the peer's region from the node's start up to this round."""
     across_bytes: int | None = None
+    """The same for the bytes sent to other regions."""
     loss: float | None = None
     held_out: float | None = None
-    """The loss of the round's base on text that this peer never trains on."""
+    """The loss of the round's Shared Base on text that this peer never trains on."""
     tokens: int = 0
 
 
 class Told(_Seen, frozen=True, kw_only=True):
-    """The figures that a peer publishes about itself."""
+    """The figures that a peer reports about itself to an observer. See `PeerRow` for their meanings."""
 
     peer: str
     at: float
@@ -137,12 +140,13 @@ class Told(_Seen, frozen=True, kw_only=True):
 
 
 class Remark(_Seen, frozen=True, kw_only=True):
-    """A sentence from the observer about what it sees or cannot see. A newer one replaces it."""
+    """A sentence about what the observer sees or cannot see. It replaces an older one on the same subject."""
 
     subject: str
     at: float
     text: str
-    """An empty text takes the remark back."""
+    """The sentence, or "" to withdraw the previous one."""
 
 
 Seen = RunSeen | Logged | Announced | Decided | Parted | Told | Remark
+"""Any observation."""

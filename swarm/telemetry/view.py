@@ -1,30 +1,34 @@
-"""Makes the view of a swarm from the facts: a frozen model, which every display reads.
+"""Turns the facts about a swarm (`facts.py`) into the `View`, the immutable tables that every display draws.
 
-Pure: `view(facts, now_s)`. Figures are peers' own statements unless a row says that its record was verified. Bytes are
-payload bytes since the sender's node started.
+`view(facts, now_s)` is pure. The figures are the peers' own claims, unless a row says that its record was verified.
+Bytes are payload bytes since the sender's node started.
 """
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Sequence
+from typing import NamedTuple
 
 import msgspec
 
 from swarm.telemetry.facts import Facts, PeerFacts, RoundFacts, record_of, reported_digests, value_of
-from swarm.telemetry.seen import RoundPart, RunSeen
+from swarm.telemetry.seen import Decided, RoundPart, RunSeen
 
 SHOWN_ROUNDS = 120
 SHOWN_LINKS = 24
-"""The most peers in the matrix of links; a larger swarm is shown by region."""
+"""The maximum number of peers in the matrix of links. A larger swarm is shown by region."""
 SILENT_AFTER_S = 45.0
-"""A peer without news for longer is shown as silent. Announcements live for 30 s."""
+"""A peer that has not been seen for longer than this is shown as silent. Announcements live for 30 s."""
 UNPLACED = "elsewhere"
+"""The region of a peer whose region is unknown."""
 OTHERS = "others"
-"""Bootstrap nodes and observers together, in the matrix of links."""
-_TOLD = frozenset({"isolation", "bytes_by_kind"})
-"""Fields of a peer that only its log or its summary gives."""
+"""The name for all bootstrap nodes and observers together, in the matrix of links."""
+_SELF_REPORTED_FIELDS = frozenset({"isolation", "bytes_by_kind"})
+"""The fields of a peer that come only from its log or its summary."""
 
 
 class RegionRow(msgspec.Struct, frozen=True, kw_only=True):
+    """One row of the table of regions."""
+
     name: str
     jurisdictions: tuple[str, ...]
     peers: int
@@ -32,90 +36,100 @@ class RegionRow(msgspec.Struct, frozen=True, kw_only=True):
     members: int
     tokens_per_s: float
     loss: float | None
-    """The loss of the last round that has one: the mean over the region's peers, weighted by tokens."""
+    """The mean loss of the region's peers, weighted by their tokens, in the last round that has one."""
     inside_bytes: int | None
     across_bytes: int | None
-    """Bytes sent by the region's peers that report them; None if no peer does."""
+    """The bytes sent within and beyond the region by its peers that report them, or None if none does."""
 
 
 class PeerRow(msgspec.Struct, frozen=True, kw_only=True):
+    """One row of the table of peers."""
+
     peer: str
     name: str
-    """The end of the peer id, by which people tell peers apart."""
+    """The end of the peer's id, by which people tell peers apart."""
     region: str
     member: str
     state: str
-    """"training", "ready", "auxiliary", "joining", "leaving", "stopped", or "silent"."""
+    """One of "training", "ready", "auxiliary", "joining", "leaving", "stopped" and "silent"."""
     tells: bool
-    """Whether the peer reports more than the DHT and the records show: traffic, refusals, isolation."""
+    """Whether the peer reports more than the DHT and the records show, namely traffic, refusals and isolation."""
     round: int
     tokens_per_s: float
     loss: float | None
     held_out: float | None = None
-    """Its newest loss on text that it never trains on, of the base that `held_out_round` made."""
+    """Its newest loss on text that it never trains on, for the Shared Base of `held_out_round`."""
     held_out_round: int | None = None
     isolation: str
     reach: str
     sent_bytes: int
     refused: int
+    """The number of frames that it has refused."""
     denied: int
+    """How often its data policy has denied sending an update."""
     aborted: int
+    """The number of its aborted attempts at rounds."""
     lost: int
-    """Times that this peer lost another one during a round."""
+    """How often it has lost another peer during a round."""
     epsilon: float | None
     delta: float | None
     seen_s_ago: float | None
-    """None for a peer that only records name."""
+    """The time since it was last seen, or None for a peer that is known only from records."""
 
 
 class RoundRow(msgspec.Struct, frozen=True, kw_only=True):
+    """One row of the table of rounds."""
+
     round: int
     committed: bool
     verified: bool
     """Whether a record with a quorum's signatures was checked here."""
     apart: bool
-    """Whether peers report different bases, which must never happen."""
+    """Whether peers report different states for this round, which must never happen."""
     at: float
     attempt: int
     peers: int
     counted: int
+    """The number of peers whose updates counted."""
     votes: int | None
-    """Signatures in the record; None without a record."""
+    """The number of signatures in the record, or None without a record."""
     voters: int
     form_s: float | None
     reduce_s: float | None
     seconds: float | None
-    """Seconds from a peer's update to its new base. Like the two fields above, that of the slowest peer."""
+    """The time from a peer's update to its new Shared Base. Like the two fields above, it is the slowest peer's."""
     tokens: int
     inside_bytes: int | None
     across_bytes: int | None
-    """Bytes sent in this round by the peers that report them; None if no peer does."""
+    """The bytes sent within and between regions in this round by the peers that report them, or None if none does."""
     loss: dict[str, float]
-    """Mean, by region."""
+    """The mean loss in each region."""
     held_out: float | None = None
-    """The loss of the round's base on text that no peer reporting it trains on: the mean over those peers."""
+    """The mean of the losses that peers report for the round's Shared Base on text that they never train on."""
     state_digest: str
     accepting: float | None
     rejecting: float | None
-    """Voices on quality, if members rejected the candidate and the base stayed as it was. None in other rounds."""
+    """The weights of the votes on quality if the members rejected the round's model, and otherwise None."""
     is_empty: bool = False
     """Whether the round has no updates, and only changes voters or rules."""
 
 
 class Links(msgspec.Struct, frozen=True, kw_only=True):
-    """The bytes sent between each two peers or regions."""
+    """The matrix of the bytes sent between each two peers or regions."""
 
     names: tuple[str, ...]
     regions: tuple[str, ...]
     bytes: tuple[tuple[int, ...], ...]
-    """[from][to]."""
+    """The matrix, indexed by sender and then by recipient."""
 
 
 class Totals(msgspec.Struct, frozen=True, kw_only=True):
+    """The sums over all peers."""
+
     peers: int
     live: int
     telling: int
-    """Peers that report their own figures; only they are in the counts below."""
+    """The number of peers that report their own figures. Only they are in the counts below."""
     tokens_per_s: float
     sent_bytes: int
     inside_bytes: int
@@ -130,63 +144,92 @@ class Totals(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class View(msgspec.Struct, frozen=True, kw_only=True):
+    """Everything that a display shows about a swarm at one moment."""
+
     at: float
     run: RunSeen | None
     head: int
-    """The last committed round. If no round is shown, the last one that a peer reports."""
+    """The last committed round. If no round is shown, this is the last one that a peer reports."""
     state_digest: str
     totals: Totals
     regions: tuple[RegionRow, ...]
     peers: tuple[PeerRow, ...]
     rounds: tuple[RoundRow, ...]
-    """Oldest first."""
+    """The recent rounds, oldest first."""
     links: Links
     remarks: tuple[str, ...]
 
 
+class _Traffic(NamedTuple):
+    """The bytes that a peer has sent within its region and beyond it, from its node's start up to a round."""
+
+    round: int = 0
+    inside_bytes: int = 0
+    across_bytes: int = 0
+
+
 def view(facts: Facts, now_s: float) -> View:
-    """The view at `now_s`, in Unix seconds. For logs of a run that has ended, pass the time of the last line."""
-    rows = (_peer_row(name, each, now_s) for name, each in facts.peers.items())
-    peers = tuple(sorted(rows, key=lambda row: (row.region == UNPLACED, row.region, row.member, row.peer)))
-    regions_of = {row.peer: row.region for row in peers}
-    rounds = tuple(_round_rows(facts, regions_of))
+    """Return the view at `now_s`, in Unix seconds. For the logs of a run that has ended, pass their last time."""
+    peer_rows = (_peer_row(peer, peer_facts, now_s) for peer, peer_facts in facts.peers.items())
+    peers = tuple(sorted(peer_rows, key=lambda row: (row.region == UNPLACED, row.region, row.member, row.peer)))
+    rounds = tuple(_round_rows(facts, {row.peer: row.region for row in peers}))
     committed = [row for row in rounds if row.committed]
-    live = [row for row in peers if row.state not in ("silent", "stopped")]
-    crossings: dict[str, tuple[int, int]] = dict.fromkeys(facts.peers, (0, 0))
-    for number in sorted(facts.rounds):  # running totals, so each peer's newest round counts
-        for peer, part in facts.rounds[number].parts.items():
-            if part.inside_bytes is not None and part.across_bytes is not None:
-                crossings[peer] = (part.inside_bytes, part.across_bytes)
-    by_kind = Counter[str]()
-    for each in facts.peers.values():
-        by_kind.update(value_of(each, "bytes_by_kind", dict, {}))
+    traffic = _latest_traffic(facts)
     return View(
         at=now_s,
         run=facts.run,
         head=max((row.round for row in committed or peers), default=0),
-        state_digest=next(
-            (row.state_digest for row in reversed(committed) if row.state_digest or not row.is_empty), ""
-        ),
-        totals=Totals(
-            peers=len(peers),
-            live=len(live),
-            telling=sum(row.tells for row in peers),
-            tokens_per_s=sum(row.tokens_per_s for row in live),
-            sent_bytes=sum(row.sent_bytes for row in peers),
-            inside_bytes=sum(inside for inside, _ in crossings.values()),
-            across_bytes=sum(across for _, across in crossings.values()),
-            by_kind=dict(by_kind.most_common()),
-            refused=sum(row.refused for row in peers),
-            denied=sum(row.denied for row in peers),
-            aborted=sum(row.aborted for row in peers),
-            lost=sum(row.lost for row in peers),
-            epsilon=max((row.epsilon for row in peers if row.epsilon is not None), default=None),
-        ),
-        regions=tuple(_region_rows(facts, peers, committed, crossings)),
+        state_digest=_newest_state_digest(committed),
+        totals=_totals(facts, peers, traffic),
+        regions=tuple(_region_rows(facts, peers, committed, traffic)),
         peers=peers,
         rounds=rounds,
         links=_links(facts, peers),
-        remarks=tuple(each.text for _, each in sorted(facts.remarks.items()) if each.text),
+        remarks=tuple(remark.text for _, remark in sorted(facts.remarks.items()) if remark.text),
+    )
+
+
+def _newest_state_digest(committed: Sequence[RoundRow]) -> str:
+    for row in reversed(committed):
+        # A round without updates leaves the state unchanged, and logs do not report its digest.
+        if row.state_digest or not row.is_empty:
+            return row.state_digest
+    return ""
+
+
+def _latest_traffic(facts: Facts) -> dict[str, _Traffic]:
+    """Return each peer's running totals as of the newest round for which it has reported them."""
+    traffic = dict.fromkeys(facts.peers, _Traffic())
+    for number in sorted(facts.rounds):
+        for peer, part in facts.rounds[number].parts.items():
+            if part.inside_bytes is not None and part.across_bytes is not None:
+                traffic[peer] = _Traffic(number, part.inside_bytes, part.across_bytes)
+    return traffic
+
+
+def _is_live(row: PeerRow) -> bool:
+    return row.state not in ("silent", "stopped")
+
+
+def _totals(facts: Facts, peers: Sequence[PeerRow], traffic: dict[str, _Traffic]) -> Totals:
+    live = [row for row in peers if _is_live(row)]
+    bytes_by_kind = Counter[str]()
+    for peer_facts in facts.peers.values():
+        bytes_by_kind.update(value_of(peer_facts, "bytes_by_kind", dict, {}))
+    return Totals(
+        peers=len(peers),
+        live=len(live),
+        telling=sum(1 for row in peers if row.tells),
+        tokens_per_s=sum(row.tokens_per_s for row in live),
+        sent_bytes=sum(row.sent_bytes for row in peers),
+        inside_bytes=sum(totals.inside_bytes for totals in traffic.values()),
+        across_bytes=sum(totals.across_bytes for totals in traffic.values()),
+        by_kind=dict(bytes_by_kind.most_common()),
+        refused=sum(row.refused for row in peers),
+        denied=sum(row.denied for row in peers),
+        aborted=sum(row.aborted for row in peers),
+        lost=sum(row.lost for row in peers),
+        epsilon=_max_known(row.epsilon for row in peers),
     )
 
 
@@ -201,7 +244,7 @@ def _peer_row(peer: str, facts: PeerFacts, now_s: float) -> PeerRow:
         region=value_of(facts, "region", str, "") or UNPLACED,
         member=value_of(facts, "member", str, ""),
         state="silent" if is_silent else phase,
-        tells=not _TOLD.isdisjoint(facts.latest),
+        tells=not _SELF_REPORTED_FIELDS.isdisjoint(facts.latest),
         round=value_of(facts, "round", int, 0),
         tokens_per_s=0.0 if is_silent else float(value_of(facts, "tokens_per_s", float, 0.0)),
         loss=value_of(facts, "loss", float, None),
@@ -210,6 +253,7 @@ def _peer_row(peer: str, facts: PeerFacts, now_s: float) -> PeerRow:
         isolation=value_of(facts, "isolation", str, ""),
         reach=value_of(facts, "reach", str, ""),
         sent_bytes=sum(value_of(facts, "bytes_by_kind", dict, {}).values()),
+        # These counts may come from the peer's log, from its summary, or from both.
         refused=max(facts.refused, value_of(facts, "told_refused", int, 0)),
         denied=max(facts.denied, value_of(facts, "told_denied", int, 0)),
         aborted=max(facts.aborted, value_of(facts, "told_aborted", int, 0)),
@@ -220,129 +264,160 @@ def _peer_row(peer: str, facts: PeerFacts, now_s: float) -> PeerRow:
     )
 
 
-def _round_rows(facts: Facts, regions_of: dict[str, str]) -> Iterable[RoundRow]:
-    before: dict[str, tuple[int, int, int]] = {}
+def _round_rows(facts: Facts, region_of: dict[str, str]) -> Iterable[RoundRow]:
+    """Yield the recent rounds. A row is made from the peers' reports, and then corrected by the record, if any."""
+    earlier_traffic: dict[str, _Traffic] = {}
     for number in sorted(facts.rounds)[-SHOWN_ROUNDS:]:
-        each = facts.rounds[number]
-        parts = each.parts.values()
-        inside, across = _sent_in(number, each, before)
+        known = facts.rounds[number]
+        inside_bytes, across_bytes = _round_traffic(number, known, earlier_traffic)
         record = record_of(facts, number)
-        digests = reported_digests(facts, number) | (set[str]() if record is None else {record.state_digest})
-        if each.digests and not digests:  # rolled back, and not yet made again
+        digests = reported_digests(facts, number)
+        if record is not None:
+            digests.add(record.state_digest)
+        if known.digests and not digests:  # the round was rolled back, and has not been repeated yet
             continue
-        held_out = [part.held_out for part in parts if part.held_out is not None]
-        yield RoundRow(
+
+        parts = known.parts.values()
+        held_out_losses = [part.held_out for part in parts if part.held_out is not None]
+        row = RoundRow(
             round=number,
             committed=bool(digests) or any(part.committed for part in parts),
-            verified=record is not None,
+            verified=False,
             apart=len(digests) > 1,
             at=min((part.at for part in parts if part.committed), default=0.0),
-            attempt=each.attempt if record is None else record.attempt,
-            peers=len(each.peers) if record is None else len(record.participants),
-            counted=len(each.contributors)
-            if record is None
-            else sum(participant.counted for participant in record.participants),
-            votes=None if record is None else len(record.votes),
-            voters=each.voters if record is None else record.voters,
-            form_s=_most(part.form_s for part in parts),
-            reduce_s=_most(part.reduce_s for part in parts),
-            seconds=_most(part.seconds for part in parts),
-            tokens=sum(part.tokens for part in parts)
-            if record is None
-            else sum(participant.tokens for participant in record.participants),
-            inside_bytes=inside,
-            across_bytes=across,
-            loss=_losses(each.parts, regions_of),
-            held_out=sum(held_out) / len(held_out) if held_out else None,
-            state_digest=min(digests, default="") if record is None else record.state_digest,
-            is_empty=each.is_empty if record is None else record.is_empty,
-            accepting=each.accepting if record is None else record.accepting,
-            rejecting=each.rejecting if record is None else record.rejecting,
+            attempt=known.attempt,
+            peers=len(known.peers),
+            counted=len(known.contributors),
+            votes=None,
+            voters=known.voters,
+            form_s=_max_known(part.form_s for part in parts),
+            reduce_s=_max_known(part.reduce_s for part in parts),
+            seconds=_max_known(part.seconds for part in parts),
+            tokens=sum(part.tokens for part in parts),
+            inside_bytes=inside_bytes,
+            across_bytes=across_bytes,
+            loss=_losses_by_region(known.parts, region_of),
+            held_out=sum(held_out_losses) / len(held_out_losses) if held_out_losses else None,
+            state_digest=min(digests, default=""),
+            is_empty=known.is_empty,
+            accepting=known.accepting,
+            rejecting=known.rejecting,
         )
+        yield row if record is None else _with_record(row, record)
 
 
-def _sent_in(number: int, each: RoundFacts, before: dict[str, tuple[int, int, int]]) -> tuple[int | None, int | None]:
-    """The bytes of one round, from running totals. Updates `before`: each peer's last round with its totals.
+def _with_record(row: RoundRow, record: Decided) -> RoundRow:
+    """Return a row in which the figures of a verified record replace those that peers have reported."""
+    return msgspec.structs.replace(
+        row,
+        verified=True,
+        attempt=record.attempt,
+        peers=len(record.participants),
+        counted=sum(1 for participant in record.participants if participant.counted),
+        votes=len(record.votes),
+        voters=record.voters,
+        tokens=sum(participant.tokens for participant in record.participants),
+        state_digest=record.state_digest,
+        is_empty=record.is_empty,
+        accepting=record.accepting,
+        rejecting=record.rejecting,
+    )
 
-    A peer counts only if its totals after the round before are known.
+
+def _round_traffic(number: int, known: RoundFacts, earlier: dict[str, _Traffic]) -> tuple[int | None, int | None]:
+    """Return the bytes sent within and between regions in one round, and update each peer's totals in `earlier`.
+
+    Peers report running totals, so a peer counts only if its totals after the previous round are known too.
     """
-    inside = across = 0
+    inside_bytes = 0
+    across_bytes = 0
     is_known = False
-    for peer, part in each.parts.items():
+    for peer, part in known.parts.items():
         if part.inside_bytes is None or part.across_bytes is None:
             continue
-        last_round, *last = before.get(peer, (0, 0, 0))
-        now = (part.inside_bytes, part.across_bytes)
-        before[peer] = (number, *now)
-        if now[0] < last[0] or now[1] < last[1]:  # the node was restarted, so its totals began anew
-            last_round, last = number - 1, [0, 0]
-        if last_round == number - 1:
-            inside, across, is_known = inside + now[0] - last[0], across + now[1] - last[1], True
-    return (inside, across) if is_known else (None, None)
+        previous = earlier.get(peer, _Traffic())
+        earlier[peer] = _Traffic(number, part.inside_bytes, part.across_bytes)
+        if part.inside_bytes < previous.inside_bytes or part.across_bytes < previous.across_bytes:
+            previous = _Traffic(number - 1)  # the node was restarted, so its totals began again from zero
+        if previous.round == number - 1:
+            inside_bytes += part.inside_bytes - previous.inside_bytes
+            across_bytes += part.across_bytes - previous.across_bytes
+            is_known = True
+    return (inside_bytes, across_bytes) if is_known else (None, None)
 
 
-def _losses(parts: dict[str, RoundPart], regions_of: dict[str, str]) -> dict[str, float]:
-    sums: dict[str, tuple[float, float]] = {}
+def _losses_by_region(parts: dict[str, RoundPart], region_of: dict[str, str]) -> dict[str, float]:
+    """Return each region's mean loss, weighted by tokens."""
+    weighted_sums = defaultdict[str, float](float)
+    weights = defaultdict[str, float](float)
     for peer, part in parts.items():
         if part.loss is not None:
-            region, weight = regions_of.get(peer, UNPLACED), float(max(part.tokens, 1))
-            total, weights = sums.get(region, (0.0, 0.0))
-            sums[region] = total + part.loss * weight, weights + weight
-    return {region: total / weights for region, (total, weights) in sorted(sums.items())}
+            region = region_of.get(peer, UNPLACED)
+            weight = float(max(part.tokens, 1))
+            weighted_sums[region] += part.loss * weight
+            weights[region] += weight
+    return {region: weighted_sums[region] / weights[region] for region in sorted(weights)}
 
 
 def _region_rows(
-    facts: Facts, peers: Sequence[PeerRow], rounds: Sequence[RoundRow], crossings: dict[str, tuple[int, int]]
+    facts: Facts, peers: Sequence[PeerRow], rounds: Sequence[RoundRow], traffic: dict[str, _Traffic]
 ) -> Iterable[RegionRow]:
-    named = {} if facts.run is None else facts.run.regions
-    names = sorted({*named, *(row.region for row in peers)} - {UNPLACED})
-    for name in [*names, *([UNPLACED] if any(row.region == UNPLACED for row in peers) else [])]:
-        here = [row for row in peers if row.region == name]
-        live = [row for row in here if row.state not in ("silent", "stopped")]
-        tells = any(row.tells for row in here)
+    charter_regions = {} if facts.run is None else facts.run.regions
+    peer_regions = {row.region for row in peers}
+    names = sorted({*charter_regions, *peer_regions} - {UNPLACED})
+    if UNPLACED in peer_regions:
+        names.append(UNPLACED)
+
+    for name in names:
+        rows = [row for row in peers if row.region == name]
+        live = [row for row in rows if _is_live(row)]
+        has_reports = any(row.tells for row in rows)
         losses = [row.loss[name] for row in rounds if name in row.loss]
         yield RegionRow(
             name=name,
-            jurisdictions=named.get(name, ()),
-            peers=len(here),
+            jurisdictions=charter_regions.get(name, ()),
+            peers=len(rows),
             live=len(live),
-            members=len({row.member for row in here if row.member}),
+            members=len({row.member for row in rows if row.member}),
             tokens_per_s=sum(row.tokens_per_s for row in live),
             loss=losses[-1] if losses else None,
-            inside_bytes=sum(crossings[row.peer][0] for row in here) if tells else None,
-            across_bytes=sum(crossings[row.peer][1] for row in here) if tells else None,
+            inside_bytes=sum(traffic[row.peer].inside_bytes for row in rows) if has_reports else None,
+            across_bytes=sum(traffic[row.peer].across_bytes for row in rows) if has_reports else None,
         )
 
 
 def _links(facts: Facts, peers: Sequence[PeerRow]) -> Links:
-    """The bytes between peers, or between regions if there are too many peers to draw."""
-    sent: dict[tuple[str, str], int] = {}
-    regions_of = {row.peer: row.region for row in peers}
-    names = {row.peer: row.name for row in peers}
-    seated = {peer for each in facts.rounds.values() for peer in each.peers}
+    """Return the bytes sent between peers, or between regions if there are too many peers to draw."""
+    region_of = {row.peer: row.region for row in peers}
+    short_names = {row.peer: row.name for row in peers}
+    in_rosters = {peer for known in facts.rounds.values() for peer in known.peers}
     is_by_region = len(peers) > SHOWN_LINKS
+
+    sent_bytes = Counter[tuple[str, str]]()
     for row in peers:
+        sender = row.region if is_by_region else row.peer
         for link in value_of(facts.peers[row.peer], "links", tuple, ()):
-            source, target = row.peer, link.peer
             if is_by_region:
-                source, target = row.region, regions_of.get(target, link.region or UNPLACED)
-            elif target in names or target in seated:
-                names.setdefault(target, target[-6:])
-                regions_of.setdefault(target, link.region or UNPLACED)
+                recipient = region_of.get(link.peer, link.region or UNPLACED)
+            elif link.peer in short_names or link.peer in in_rosters:
+                recipient = link.peer
+                short_names.setdefault(recipient, recipient[-6:])
+                region_of.setdefault(recipient, link.region or UNPLACED)
             else:
-                target = OTHERS
-            sent[source, target] = sent.get((source, target), 0) + link.bytes
-    if not sent:
+                recipient = OTHERS
+            sent_bytes[sender, recipient] += link.bytes
+    if not sent_bytes:
         return Links(names=(), regions=(), bytes=())
-    order = sorted({name for pair in sent for name in pair}) if is_by_region else [*names]
-    if any(target == OTHERS for _, target in sent):
+
+    order = sorted({name for pair in sent_bytes for name in pair}) if is_by_region else list(short_names)
+    if any(recipient == OTHERS for _, recipient in sent_bytes):
         order.append(OTHERS)
-    return Links(
-        names=tuple(names.get(each, each) for each in order),
-        regions=tuple(order if is_by_region else (regions_of.get(peer, UNPLACED) for peer in order)),
-        bytes=tuple(tuple(sent.get((source, target), 0) for target in order) for source in order),
-    )
+    regions = order if is_by_region else [region_of.get(peer, UNPLACED) for peer in order]
+    matrix: list[tuple[int, ...]] = []
+    for sender in order:
+        matrix.append(tuple(sent_bytes[sender, recipient] for recipient in order))
+    return Links(names=tuple(short_names.get(key, key) for key in order), regions=tuple(regions), bytes=tuple(matrix))
 
 
-def _most(values: Iterable[float | None]) -> float | None:
+def _max_known(values: Iterable[float | None]) -> float | None:
     return max((value for value in values if value is not None), default=None)

@@ -283,7 +283,7 @@ def _explain_syntax(error: json.JSONDecodeError) -> str:
     if error.msg.startswith("Unterminated string"):
         return "a text without its closing quotation mark; the line is cut off, or a line end in the text is not \\n"
     if not rest:
-        return "it is cut off, or goes on in the next line"
+        return "it is cut off, or continues in the next line"
     if rest.startswith("'"):
         return "single quotation marks, where JSON has double ones"
     if rest.startswith(("//", "/*", "#")):

@@ -139,14 +139,14 @@ class Mirror:
         # The choice of extra sources changes with each reading of the DHT.
         extra_sources = sample_peers(dialable, _EXTRA_SOURCES, f"{self._next_dht_read_s}")
         await entrance.follow(chain, list(dict.fromkeys([*entrance.seeds, *extra_sources])))
-        if not chain.donors:
+        if not chain.source_peers:
             raise NetworkError("no peer of the run answers")
         self._may_be_behind = bool(chain.why_rounds_may_be_missing(announcements))
         # A consortium's bootstrap node keeps no records. The page must not fall back to round 0 while all peers pause.
         self._last_round = chain.cached_round if chain.has_only_bootstrap_nodes else chain.end.round
 
         # Fetch the documents too, so that a ban counts before a record contains it.
-        for peer in chain.donors.keys() & entrance.seeds:
+        for peer in chain.source_peers.keys() & entrance.seeds:
             reply = await entrance.ask(peer, wire.GetDocuments(), wire.DocumentsAre, _REQUEST_TIMEOUT_S)
             if reply is not None and reply.documents != self._documents:
                 await apply_documents(run, reply.documents, self._store)

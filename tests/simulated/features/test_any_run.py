@@ -336,7 +336,7 @@ def test_a_witness_of_an_earlier_release_is_named_and_holds_a_rollback_back() ->
         await sim.until_round(3)
         rollback, old = await visit(sim, FOUNDER, 0), wire.Status(0, b"", 0, "bootstrap")
         assert (await rollback.plan(1, or_earlier=True)).witnesses == (witness,)
-        rollback._chain.donors[witness] = old
+        rollback._chain.source_peers[witness] = old
         with pytest.raises(StateError, match=f"cannot follow a rollback: {witness}"):
             await rollback.plan(1, or_earlier=True)
         context(sim, 0).receive_status(witness, old)

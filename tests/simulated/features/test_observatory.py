@@ -308,7 +308,7 @@ def test_a_record_that_does_not_hold_is_not_taken() -> None:
 
         door.server.observe = answer
         seen = await door.look(shown)
-        assert seen.head == 0 and any("does not hold" in remark for remark in seen.remarks)
+        assert seen.head == 0 and any("sent something invalid" in remark for remark in seen.remarks)
 
     watching(script)
 

@@ -317,7 +317,7 @@ def test_of_two_rollbacks_at_once_one_wins_and_the_other_says_so(wanted: tuple[i
         ends = await asyncio.gather(*deliveries, return_exceptions=True)
         (winner,) = (plan for plan, end in zip(plans, ends, strict=True) if isinstance(end, int))
         (refusal,) = (str(end) for end in ends if isinstance(end, StateError))
-        assert f"another rollback has won (term 1): the run goes on after round {winner.round}" in refusal
+        assert f"another rollback has won (term 1): the run resumes after round {winner.round}" in refusal
         await all_follow(sim, winner)
 
     run_virtual(main())

@@ -208,7 +208,7 @@ def test_json_as_others_write_it() -> None:
         ("a.jsonl", '{"text": "secret"},\n', "a comma behind the object"),
         ("a.jsonl", '[{"text": "secret"}]', "line 1: not a JSON object, but an array"),
         ("a.jsonl", "{'text': 'secret'}", "single quotation marks"),
-        ("a.jsonl", '\n\n{\n"text": "secret"}', "line 3: not a JSON object: it is cut off, or goes on in the next"),
+        ("a.jsonl", '\n\n{\n"text": "secret"}', "line 3: not a JSON object: it is cut off, or continues in the next"),
         ("a.jsonl", '{"text": ' + "9" * 5000 + "}", "a number with thousands of digits"),
         ("a.json", '[{"text": "secret"},\n]', "line 2: a comma behind the last object"),
         ("a.json", '[{"text": "secret"}\n{"text": "secret"}]', "line 2: no comma between two objects"),

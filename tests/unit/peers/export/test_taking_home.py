@@ -53,7 +53,7 @@ def test_recent_rounds_come_bit_for_bit_and_lost_ones_are_named() -> None:
             head = await resume(sim.run_info, sim.peers[0].store, print, until=wanted or 21)
             assert head is not None and head.round == taken.position.round and not taken.doubt
             assert np.array_equal(taken.base_N[:], head.base_N[:])
-        assert "speaks of round 30" in (await take(sim, taking, None, 30)).doubt
+        assert "claims round 30" in (await take(sim, taking, None, 30)).doubt
         for wanted, cause in ((2, "--archive"), (22, "are at round 21")):
             with pytest.raises(NetworkError, match=cause):
                 await take(sim, taking, wanted)

@@ -57,10 +57,10 @@ def test_other_text_keeps_a_trainer_without_network(host: Host, tmp_path: Path) 
     assert (one["level"], one["lowest"], one["has_driver"]) == (host.one, FILTERED, True)
     assert (two["level"], two["ranks"]) == (host.one, 1 if host.two == NONE else 2)
     if host.two == NONE:
-        assert re.match("only one of 2 devices trains.*--sandbox none", two["fewer"])
+        assert re.match("only one of 2 devices trains.*--sandbox none", two["rank_warning"])
         assert re.match("PolicyError.*--devices 1.*--sandbox none", insisting)
     else:
-        assert insisting == two and not two["fewer"]
+        assert insisting == two and not two["rank_warning"]
 
 
 @LONG
@@ -72,7 +72,7 @@ def test_neither_open_text_nor_the_owner_goes_below_the_policy(tmp_path: Path) -
         *(demands, demands | {"typed": NONE}, OPEN | {"required": NAMESPACES}, OPEN | {"typed": CONFINED}),
         {"doctor": True},
     )
-    assert (two["level"], two["ranks"]) == (FILTERED, 1) and "--sandbox" not in two["fewer"]
+    assert (two["level"], two["ranks"]) == (FILTERED, 1) and "--sandbox" not in two["rank_warning"]
     assert typed == 'UsageError: --sandbox none: the policy demands isolation "system call filter" or more'
     assert re.match('PolicyError: the policy demands isolation "namespaces".*unshare.*administrator', more)
     assert re.match("UsageError: --sandbox confined was given.*--sandbox system-call-filter works here", typed_more)

@@ -104,7 +104,7 @@ def test_a_shared_machine_watches_only_the_cards_of_its_ranks(pc: Any, monkeypat
 @WAYS_IN
 def test_with_enough_memory_it_names_the_memory_mode(pc: Any, way_in: str) -> None:
     said = pc.type(f"{way_in} --memory-gb 64 --verbose").stdout
-    assert "in lean mode" in said and "its vectors lie in memory" in said
+    assert "in lean mode" in said and "its vectors are kept in memory" in said
     assert pc.started == [(IN_MEMORY, "auto", 1)]
 
 
@@ -114,7 +114,7 @@ def test_unattended_it_says_the_writes_and_goes_on(pc: Any, way_in: str, is_term
     pc.is_terminal = is_terminal
     for starts in (1, 2):  # the second start knows the charter
         said = pc.type(f"{way_in} --memory-gb 6 {option}").stdout
-        assert said.count("TB of writes a day") == 1 and "of memory for the peer, none lies in a file" in said
+        assert said.count("TB of writes a day") == 1 and "of memory for the peer, none is kept in a file" in said
         assert pc.started == [(IN_FILES, "auto", 1)] * starts and "Take part" not in said
 
 
