@@ -112,7 +112,7 @@ def log_event(event: AnyEvent) -> None:
         case events.QuorumMissing() | events.IslandBegan():
             _log.warning("round %d waits for more voters. Missing: %s", event.round, ", ".join(event.missing))
         case events.IslandEnded():
-            _log.warning("enough voters are online: rounds go on")
+            _log.warning("enough voters are online: rounds continue")
         case events.UpdateDenied():
             _log.warning("this round's update stays on this machine: %s", event.reason)
         case events.RolledBack():

@@ -63,7 +63,7 @@ class InnerSteps:
 
         scattered = [span.name for span in weights if not span.tensor.is_contiguous()]
         if scattered and self._fragments.count > 1:
-            raise ModelError(f"{scattered[0]} does not lie in one piece: call .contiguous() on it before run.wrap")
+            raise ModelError(f"{scattered[0]} is not contiguous: call .contiguous() on it before run.wrap")
 
     def begin(self, base_N: Readable) -> None:
         """Load a base into the model, discarding all steps."""

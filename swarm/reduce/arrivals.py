@@ -93,9 +93,8 @@ class Arrivals:
             return []
 
         for index in stragglers:
-            text = (
-                f"round {roster.round} goes on without …{roster.peers[index][-8:]}: its link is too slow for this run"
-            )
+            short_id = roster.peers[index][-8:]
+            text = f"round {roster.round} continues without …{short_id}: its link is too slow for this run"
             attempt.sink(events.Note(text=text, is_warning=True))
         return stragglers
 

@@ -134,11 +134,11 @@ def _read_header(file: FileIO, path: Path) -> tuple[dict[str, msgspec.Raw], int]
         entries.pop("__metadata__", None)
         stops = [msgspec.json.decode(entry, type=_Extent).data_offsets[1] for entry in entries.values()]
     except msgspec.DecodeError as error:
-        raise ValueError(f"{path} has a header that is none: {error}") from None
+        raise ValueError(f"{path} has a malformed header: {error}") from None
 
     data_start = _HEADER_LENGTH.size + header_bytes
     if data_start + max(stops, default=0) != os.fstat(file.fileno()).st_size:
-        raise ValueError(f"{path} has not the length that its header says")
+        raise ValueError(f"{path} does not have the length that its header states")
     return entries, data_start
 
 
