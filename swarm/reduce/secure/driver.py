@@ -256,7 +256,7 @@ class SecureSumDriver:
         self_mask = wire.unseal(sealed, wire.SelfMask)
         author = self._check_author(sealed, self_mask.run_id)
         if author not in self.masking_group or len(self_mask.seed) != SEED_BYTES:
-            raise ProtocolError("a self-mask that is none, or of another circle")
+            raise ProtocolError("a self-mask that is malformed, or from another masking group")
 
         # A repeated seed is ignored. A second, different seed is queued for the lanes, and then ends the sum.
         if self._check_sum_id(author, self_mask.group) and self._phases.seeds.get(author) != self_mask.seed:

@@ -130,7 +130,7 @@ class MaskedOpenSums(OpenSums):
         check_size(data, UINT16.itemsize * self._run.grid.length(chunk))
         open_sum = self._open_sum(chunk)
         if not indices <= self._driver.masking_group:
-            raise ProtocolError("a masked part of a peer that is in no circle with this one")
+            raise ProtocolError("a masked part from a peer outside this peer's masking group")
         if open_sum.settled.isdisjoint(indices):
             self._accumulate(chunk, indices, np.frombuffer(data, UINT16))
 

@@ -67,10 +67,8 @@ def form_masking_groups(run: Run, roster: Roster, plan: ReducePlan, ranges_K: Ve
     if not rule.across_regions:
         groups = [group for group in groups if _may_cross(roster, group, groups, run.min_members)]
     if not groups:
-        raise ProtocolError(
-            f"a secure sum takes updates of {min_members} distinct members at least, and this roster has them "
-            + ("nowhere" if rule.across_regions else "in no region")
-        )
+        shortage = "this roster has fewer" if rule.across_regions else "this roster has them in no region"
+        raise ProtocolError(f"secure aggregation needs updates from {min_members} distinct members, but {shortage}")
 
     for group in groups:
         weight = sum(roster.weights[index] for index in group)

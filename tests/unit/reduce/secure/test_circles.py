@@ -54,7 +54,7 @@ def givers(across: bool, roster: Roster) -> frozenset[int]:
 @pytest.mark.parametrize("across", [False, True])
 def test_three_peers_of_two_members_are_no_circle(across: bool) -> None:
     assert givers(across, roster_of("abc", "eee")) == {0, 1, 2}
-    with pytest.raises(ProtocolError, match="takes updates of 3 distinct members at least"):
+    with pytest.raises(ProtocolError, match="needs updates from 3 distinct members"):
         givers(across, roster_of("abb", "eee"))
 
 
