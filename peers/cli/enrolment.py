@@ -386,7 +386,7 @@ def format_terms(rules: Rules, country: str) -> list[str]:
         sent += ", votes on the model's quality"
 
     if epsilon:
-        result = f"goes to all; differential privacy protects your records, with epsilon {epsilon:g}"
+        result = f"goes to all; differential privacy protects your examples, with epsilon {epsilon:g}"
     else:
         result = "goes to all, and may repeat passages of your text unless your policy asks for differential privacy"
 

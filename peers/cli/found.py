@@ -350,7 +350,7 @@ def _report_draft(charter: Charter, countries: dict[str, str]) -> _Report:
     if privacy.epsilon:
         lines.append(
             f"differential privacy with noise multiplier {privacy.noise_multiplier:g}: epsilon {privacy.epsilon:g} "
-            f"lasts the planned rounds for a member with at least {PLANNED_EXAMPLES:,} records"
+            f"lasts the planned rounds for a member with at least {PLANNED_EXAMPLES:,} examples"
         )
     return {"draft": True, "members": countries, "secure": is_secure, "epsilon": privacy.epsilon or None}, lines
 

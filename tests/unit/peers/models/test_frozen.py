@@ -175,7 +175,7 @@ def test_a_step_goes_on_after_compiling(name: str, tmp_path: Path, monkeypatch: 
 @LAB
 def test_bitsandbytes_says_nothing_and_fetches_no_kernel(tmp_path: Path) -> None:
     (tmp_path / "kernels.py").write_text("print('the fetcher of kernels was imported')")
-    code = "from peers.models.lora.nf4 import *; quantised(torch.ones(64))"
+    code = "from peers.models.lora.nf4 import *; quantise_nf4(torch.ones(64))"
     done = subprocess.run([sys.executable, "-c", code], cwd=tmp_path, capture_output=True, text=True, check=True)
     assert done.stdout + done.stderr == ""
 

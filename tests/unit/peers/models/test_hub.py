@@ -164,6 +164,6 @@ def test_a_trainers_folder_gives_its_final_model_or_else_its_newest(tmp_path: Pa
 
 
 def test_a_look_into_the_cache_loads_nothing_slow() -> None:
-    code = f"import sys, peers.models.hub as hub; hub.cached('{ORIGIN}'); print(*sys.modules)"
+    code = f"import sys, peers.models.hub as hub; hub.find_cached_snapshot('{ORIGIN}'); print(*sys.modules)"
     loaded = subprocess.check_output([sys.executable, "-c", code], text=True).split()
     assert not {"torch", "transformers", "huggingface_hub.hf_api"} & set(loaded)
