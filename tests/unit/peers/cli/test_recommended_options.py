@@ -97,7 +97,7 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     "peers.running.messages.describe_reachability": ("demo", "status"),
     # A bootstrap node runs a peer's code, with its papers at hand and without a trainer.
     "peers.running.messages._describe_skipped_steps": ("bootstrap", "demo", "status"),
-    "peers.running.messages._describe_checkpoint_budget": ("bootstrap", "demo", "status"),
+    "peers.running.messages._describe_checkpoint_budget": ("demo", "status"),
     "peers.running.messages.describe_event": ("bootstrap", "demo", "status"),
     "swarm.corpora.supply.ShardSupply": ("bootstrap",),
     "swarm.node.lifecycle.credentials.Credentials": ("bootstrap",),
