@@ -214,7 +214,7 @@ class Aggregator:
     # --- what joins and values state about secure sums ----------------------------------------------------------------
 
     async def weigh(self, offer: Offer | None) -> None:
-        """Have the gate measure an update for a secure sum. Call `entry` right afterwards, which needs the result."""
+        """Have the gate measure an update for a secure sum. Call `announce_update` right afterwards."""
         if offer is not None and self._replica.run.secure is not None and not offer.is_withheld:
             await self._peer.gate.measure_update(offer.x_N, self._replica.run.grid)
 
