@@ -33,6 +33,7 @@ NEVER_PRINTED: dict[str, tuple[str, ...]] = {
     "peers.machine.fit._compare_memory": ("found", "charter new"),
     "peers.machine.fit.Comparison": ("found", "charter new"),
     "peers.models.lora.adapter.targets_in": ("join", "peer", "service install"),  # the charter has the layers
+    "peers.models.lora.adapter._unknown_layer_error": ("join", "peer", "service install"),
     "peers.tools.page.markup._join_section": (
         "page",
         "watch",
