@@ -1,4 +1,4 @@
-"""The tasks of `tapestry bench scaling`, and its two kinds of job for the pool: a swarm, and its baseline."""
+"""The models and texts that `tapestry bench scaling` trains on, and its two kinds of job: a swarm, and a baseline."""
 
 import json
 import math
@@ -25,22 +25,22 @@ _WINDOWS_AT_ONCE = 128
 
 
 class Size(msgspec.Struct, frozen=True, kw_only=True):
-    """A byte-level Llama like the demo's, and the work of one peer."""
+    """The shape of a byte-level Llama like the demo's, and the amount of training."""
 
     hidden_size: int
     intermediate_size: int
     layers: int
     heads: int
     initializer_range: float
-    """About 1 / sqrt(hidden_size). With the library's 0.02 a narrow model stays on a plateau, for a time of chance."""
+    """About 1 / sqrt(hidden_size). With the library's 0.02, a narrow model stays on a plateau for a random time."""
     batch_size: int = 4
     sequence_length: int = 32
     steps: int = 960
-    """Of one peer; in a long setting, of all peers together."""
+    """The steps of one peer. In a long setting, it is the steps of all peers together."""
     outer_steps: int = 0
-    """Of each fragment in a long setting. With 0, rounds have as many steps as those of the public run."""
+    """The outer steps of each fragment, in a long setting. With 0, rounds have as many steps as in the public run."""
     held_out_bytes: int = 65_536
-    """Of all languages together."""
+    """The size of the held-out text of all languages together."""
 
     @property
     def parameters(self) -> int:
@@ -84,7 +84,7 @@ SIZES = {
 
 
 class Task(msgspec.Struct, frozen=True, kw_only=True):
-    """A model and a text. One seed gives all trainings the same first weights, and each peer the same batches."""
+    """A model and a text. With one seed, all trainings have the same initial weights and the same batches."""
 
     device: str
     seed: int = 0
@@ -99,7 +99,7 @@ class Task(msgspec.Struct, frozen=True, kw_only=True):
         raise NotImplementedError
 
     def score(self, model: Any) -> tuple[float, ...]:
-        """Held-out losses; infinite if the training has diverged."""
+        """Return the held-out losses, which are infinite if the training has diverged."""
         raise NotImplementedError
 
 
@@ -109,7 +109,7 @@ class ByteTask(Task, frozen=True, kw_only=True):
     size: Size
     train: tuple[str, ...]
     held_out: tuple[str, ...]
-    """Paths, one for each language."""
+    """The paths of the held-out texts, one for each language."""
     text_digest: str
 
     def model(self) -> Any:
@@ -117,44 +117,61 @@ class ByteTask(Task, frozen=True, kw_only=True):
         return model.to(self.device)
 
     def batches(self, peer: int) -> Iterator[Batch]:
-        size, paths = self.size, [Path(path) for path in self.train]
-        return ByteSampler(paths, size.batch_size, size.sequence_length, own_seed(self.seed, str(peer))).batches(1)
+        paths = [Path(path) for path in self.train]
+        sampler = ByteSampler(paths, self.size.batch_size, self.size.sequence_length, own_seed(self.seed, str(peer)))
+        return sampler.batches(1)
 
     def score(self, model: Any) -> tuple[float]:
-        """Held-out bits per byte, the mean over the languages."""
-        window, each_bytes = self.size.sequence_length, -(-self.size.held_out_bytes // len(self.held_out))
+        """Return the held-out bits per byte, as a mean over the languages."""
+        window = self.size.sequence_length
+        bytes_per_language = math.ceil(self.size.held_out_bytes / len(self.held_out))
         texts = (Path(path).read_bytes() for path in self.held_out)
-        bits = mean(bits_per_byte(model, text, window, each_bytes, _WINDOWS_AT_ONCE) for text in texts)
+        bits = mean(bits_per_byte(model, text, window, bytes_per_language, _WINDOWS_AT_ONCE) for text in texts)
         return (math.inf if math.isnan(bits) else bits,)
 
 
 class SwarmJob(msgspec.Struct, frozen=True, kw_only=True):
+    """The training of a task by a swarm under a charter."""
+
     task: Task
     charter: Charter
     swarm: Swarm
     scored_rounds: tuple[int, ...] = ()
-    """The scores after these rounds come before the final ones."""
+    """Further rounds after which the model is scored. Their scores precede the final ones in the result."""
 
     @property
     def label(self) -> str:
-        peers, speed = len(self.swarm.speeds), self.swarm.total_speed
-        who = f"swarm of {peers}" + (f" at a total speed of {speed:.3g}" if set(self.swarm.speeds) != {1} else "")
-        who += ", some missing" * bool(self.swarm.missing_share or self.swarm.has_nights)
-        who += f", {self.swarm.rounds} rounds" + " with momentum" * bool(Run(self.charter).rule.vectors)
-        return _label(self.task, who, self.charter.training)
+        description = f"swarm of {len(self.swarm.speeds)}"
+        if set(self.swarm.speeds) != {1}:
+            description += f" at a total speed of {self.swarm.total_speed:.3g}"
+        if self.swarm.missing_share or self.swarm.has_nights:
+            description += ", some missing"
+        description += f", {self.swarm.rounds} rounds"
+        if Run(self.charter).rule.vectors:
+            description += " with momentum"
+        return _label(self.task, description, self.charter.training)
 
     @property
     def sources(self) -> tuple[str, ...]:
-        return (*SWARM_SOURCES, *["swarm.chain.schedule"] * Run(self.charter).is_adaptive, type(self.task).__module__)
+        schedule_sources = ("swarm.chain.schedule",) if Run(self.charter).is_adaptive else ()
+        return (*SWARM_SOURCES, *schedule_sources, type(self.task).__module__)
 
     def run(self) -> tuple[float, ...]:
-        task, model, scores = self.task, self.task.model(), list[float]()
-        after = dict.fromkeys(self.scored_rounds, lambda: scores.extend(task.score(model)))
-        train_swarm(model, self.charter, self.swarm, task.batches, self.label, task.loss, after)
-        return (*scores, *task.score(model))
+        model = self.task.model()
+        scores: list[float] = []
+
+        def score() -> None:
+            scores.extend(self.task.score(model))
+
+        after_rounds = dict.fromkeys(self.scored_rounds, score)
+        train_swarm(model, self.charter, self.swarm, self.task.batches, self.label, self.task.loss, after_rounds)
+        score()
+        return tuple(scores)
 
 
 class BaselineJob(msgspec.Struct, frozen=True, kw_only=True):
+    """The ordinary data-parallel training of a task."""
+
     task: Task
     training: Training
     replicas: float
@@ -176,6 +193,6 @@ class BaselineJob(msgspec.Struct, frozen=True, kw_only=True):
         return self.task.score(model)
 
 
-def _label(task: Task, who: str, training: Training) -> str:
-    inner = f"{training.recipe.optimizer} at {training.inner_lr:g}, weight decay {training.inner_weight_decay:g}"
-    return f"seed {task.seed}, {who}, {inner}"
+def _label(task: Task, description: str, training: Training) -> str:
+    optimizer = f"{training.recipe.optimizer} at {training.inner_lr:g}, weight decay {training.inner_weight_decay:g}"
+    return f"seed {task.seed}, {description}, {optimizer}"

@@ -9,7 +9,7 @@ from benchmarks.scaling.report import Document
 from benchmarks.scaling.setting import CEILING, DEFAULTS, OPTIMIZERS, RELEASE_0_8, RELEASE_0_9
 from peers.terminal.figures import format_count
 
-_RECIPES = {
+_LABELS_AND_COLOURS = {
     DEFAULTS: ("defaults", "#1f6fd0"),
     RELEASE_0_9: ("release 0.9", "#d9730d"),
     RELEASE_0_8: ("release 0.8", "#8a56b8"),
@@ -18,7 +18,7 @@ _RECIPES = {
 
 
 def plot(document: Document) -> bytes:
-    """Both plots side by side, as PNG."""
+    """Draw both plots side by side, and return the picture as PNG."""
     return render_png(_draw, document, (11, 4.6), dpi=140)
 
 
@@ -33,16 +33,22 @@ def _draw(figure: Any, document: Document) -> None:
 
 def _losses(axes: Any, document: Document) -> None:
     for (optimizer, title), colour in zip(OPTIMIZERS.items(), (MUTED, INK), strict=True):
-        if found := [one for one in document.baselines if one.optimizer == optimizer]:
-            tokens, losses = [one.tokens / 1e6 for one in found], [one.bits_per_byte.values() for one in found]
+        baselines = [baseline for baseline in document.baselines if baseline.optimizer == optimizer]
+        if baselines:
+            tokens = [baseline.tokens / 1e6 for baseline in baselines]
+            losses = [baseline.bits_per_byte.values() for baseline in baselines]
             _line(axes, tokens, losses, "s-", colour, f"data-parallel {title}: each point ends a tuned run")
+
     # More than the two largest swarms would hide each other.
     sizes = sorted({row.peers for row in document.results if row.name == DEFAULTS})[-2:]
     for row in document.results:
         if row.name in (DEFAULTS, RELEASE_0_9) and row.peers in sizes:
-            (label, colour), style = _RECIPES[row.name], ".-" if row.peers == sizes[0] else ".--"
-            tokens, losses = [each / 1e6 for each in row.tokens], [*zip(*(one.curve for one in row.seeds), strict=True)]
+            label, colour = _LABELS_AND_COLOURS[row.name]
+            style = ".-" if row.peers == sizes[0] else ".--"
+            tokens = [count / 1e6 for count in row.tokens]
+            losses = list(zip(*(seed.curve for seed in row.seeds), strict=True))
             _line(axes, tokens, losses, style, colour, f"{format_count(row.peers, 'peer')}, {label}")
+
     axes.set_xscale("log", base=2)
     axes.xaxis.set_major_formatter("{x:.3g}")
     axes.set(xlabel="million tokens, of all peers", ylabel="held-out bits per byte")
@@ -53,14 +59,18 @@ def _worths(axes: Any, document: Document) -> None:
     peers = sorted(row.peers for row in document.results if row.name == DEFAULTS)
     ends = [peers[0] / 1.4, peers[-1] * 1.7]
     axes.plot(ends, ends, color=MUTED, linestyle="--", linewidth=1, label="ideal: every token counts")
-    for name, (label, colour) in _RECIPES.items():
-        if rows := [row for row in document.results if row.name == name]:
-            worths = [[one.worth.replicas for one in row.seeds] for row in rows]
-            _line(axes, [row.peers for row in rows], worths, "o-", colour, label)
+    for name, (label, colour) in _LABELS_AND_COLOURS.items():
+        rows = [row for row in document.results if row.name == name]
+        if not rows:
+            continue
+        worths = [[seed.worth.replicas for seed in row.seeds] for row in rows]
+        _line(axes, [row.peers for row in rows], worths, "o-", colour, label)
+        offset = (-22, 3) if name == CEILING else (7, -11)
         for row in rows:
-            text, offset = f"{row.worth_bound} {row.worth:.1f}".strip(), (-22, 3) if name == CEILING else (7, -11)
-            if name == DEFAULTS or row.peers > 2:  # the recipes lie too close together for more
+            if name == DEFAULTS or row.peers > 2:  # with fewer peers, the lines are too close together for more labels
+                text = f"{row.worth_bound} {row.worth:.1f}".strip()
                 axes.annotate(text, (row.peers, row.worth), offset, textcoords="offset points", color=colour)
+
     axes.set_xscale("log", base=2)
     axes.set_yscale("log", base=2)
     axes.set_xticks(peers, [str(count) for count in peers])
@@ -71,10 +81,12 @@ def _worths(axes: Any, document: Document) -> None:
 
 
 def _line(
-    axes: Any, x: Sequence[float], of_seeds: Sequence[Collection[float]], style: str, colour: str, label: str
+    axes: Any, x: Sequence[float], values_by_x: Sequence[Collection[float]], style: str, colour: str, label: str
 ) -> None:
-    """The seeds' mean at each x, with their range."""
-    least, most = list(map(min, of_seeds)), list(map(max, of_seeds))
-    axes.plot(x, list(map(mean, of_seeds)), style, color=colour, markersize=4, linewidth=1.3, label=label)
-    axes.vlines(x, least, most, color=colour, linewidth=1)
-    axes.plot([*x, *x], least + most, "_", color=colour, markersize=6)
+    """Draw the mean of the seeds' values at each x, with their range."""
+    minima = [min(values) for values in values_by_x]
+    maxima = [max(values) for values in values_by_x]
+    means = [mean(values) for values in values_by_x]
+    axes.plot(x, means, style, color=colour, markersize=4, linewidth=1.3, label=label)
+    axes.vlines(x, minima, maxima, color=colour, linewidth=1)
+    axes.plot([*x, *x], minima + maxima, "_", color=colour, markersize=6)

@@ -1,9 +1,10 @@
-"""Runs trainings side by side, each in a process with one thread, and keeps their results on disk.
+"""Runs trainings in parallel, each in a process with one thread, and caches their results on disk.
 
     with Pool(say) as pool:
-        results = pool.results(jobs)            or, in a search:  await pool.result(job)
+        results = pool.results(jobs)  # or, inside a search: await pool.result(job)
 
-A job is a frozen `msgspec.Struct` that holds everything which decides its result.
+A job is a frozen `msgspec.Struct` with all settings that affect its result. The cache's key covers those settings, the
+relevant source code and the versions of the main libraries.
 """
 
 import ast
@@ -19,7 +20,7 @@ from contextlib import suppress
 from functools import cache
 from importlib import import_module, metadata
 from pathlib import Path
-from typing import Any, Protocol, Self
+from typing import Protocol, Self
 
 import msgspec
 import torch
@@ -55,24 +56,27 @@ class Job(Protocol):
         ...
 
     def run(self) -> tuple[float, ...]:
-        """Trains, and returns the scores. The last one is shown as progress."""
+        """Train, and return the scores. The last one is shown as progress."""
         ...
 
 
 class Trained(msgspec.Struct, frozen=True):
+    """The result of a job."""
+
     scores: tuple[float, ...]
     cpu_s: float
 
 
 class Pool:
-    """Trains each job one time at most."""
+    """A pool of processes that trains each distinct job at most once."""
 
     def __init__(self, say: ProgressLog, cache_folder: Path | None = None, processes: int | None = None) -> None:
-        """By default no result is kept on disk, and each processor gets a process."""
-        self._say, self._folder = say, cache_folder
+        """Create the pool. By default it caches nothing on disk, and has one process for each processor."""
+        self._say = say
+        self._folder = cache_folder
         processes = processes or len(os.sched_getaffinity(0))
-        self._executor = ProcessPoolExecutor(processes, multiprocessing.get_context("spawn"), _prepare)
-        self._asked: dict[Job, asyncio.Future[Trained]] = {}
+        self._executor = ProcessPoolExecutor(processes, multiprocessing.get_context("spawn"), _prepare_process)
+        self._requests: dict[Job, asyncio.Future[Trained]] = {}
         self.trained: list[Trained] = []
         self.cached: list[Trained] = []
 
@@ -83,27 +87,30 @@ class Pool:
         self._executor.shutdown(cancel_futures=True)
 
     def results(self, jobs: Iterable[Job]) -> list[Trained]:
-        """The result of each job. Raises TapestryError."""
+        """Return the result of each job. Raises TapestryError if a process dies or runs out of memory."""
 
-        async def gathered() -> list[Trained]:
+        async def gather_results() -> list[Trained]:
             return await asyncio.gather(*map(self.result, jobs))
 
-        return asyncio.run(gathered())
+        return asyncio.run(gather_results())
 
     async def result(self, job: Job) -> Trained:
-        """Raises TapestryError."""
-        if job not in self._asked:
-            self._asked[job] = asyncio.ensure_future(self._found(job))
-        return await self._asked[job]
+        """Return the result of one job. Raises TapestryError if its process dies or runs out of memory."""
+        if job not in self._requests:
+            self._requests[job] = asyncio.ensure_future(self._load_or_train(job))
+        return await self._requests[job]
 
-    async def _found(self, job: Job) -> Trained:
+    async def _load_or_train(self, job: Job) -> Trained:
         path = None if self._folder is None else self._folder / f"{_key(job)}.json"
         if path is not None:
             with suppress(OSError, msgspec.DecodeError):
-                self.cached.append(msgspec.json.decode(path.read_bytes(), type=Trained))
-                return self._told(job, self.cached[-1], "from the cache")
+                cached = msgspec.json.decode(path.read_bytes(), type=Trained)
+                self.cached.append(cached)
+                self._report(job, cached, "from the cache")
+                return cached
+
         try:
-            trained = await asyncio.get_running_loop().run_in_executor(self._executor, _trained, job)
+            trained = await asyncio.get_running_loop().run_in_executor(self._executor, _train, job)
         except BrokenProcessPool:
             raise TapestryError("a training's process has died: free some memory, and run the command again") from None
         except (RuntimeError, MemoryError) as error:
@@ -111,26 +118,27 @@ class Pool:
                 raise
             raise TapestryError(f"the memory is too small for {job.label}: free some, or measure fewer peers") from None
         self.trained.append(trained)
+
         if path is not None:
             try:
                 path.parent.mkdir(parents=True, exist_ok=True)
                 path.write_bytes(msgspec.json.encode(trained))
             except OSError as error:
                 self._say(f"this result is not kept, since {path.parent} cannot be written ({error.strerror})")
-        return self._told(job, trained, f"in {trained.cpu_s:.0f} s")
-
-    def _told(self, job: Job, trained: Trained, how: str) -> Trained:
-        done = len(self.trained) + len(self.cached)
-        self._say(f"{done} of {len(self._asked)} so far: {job.label}: {trained.scores[-1]:.4f} {how}")
+        self._report(job, trained, f"in {trained.cpu_s:.0f} s")
         return trained
 
+    def _report(self, job: Job, trained: Trained, origin: str) -> None:
+        done = len(self.trained) + len(self.cached)
+        self._say(f"{done} of {len(self._requests)} so far: {job.label}: {trained.scores[-1]:.4f} {origin}")
 
-def _prepare() -> None:
-    torch.set_num_threads(1)  # one core, and the same bits each time
-    keep_freed_chunks(_KEPT_BYTES)  # or each pass pays page faults for its activations
+
+def _prepare_process() -> None:
+    torch.set_num_threads(1)  # one thread also gives the same bits each time
+    keep_freed_chunks(_KEPT_BYTES)  # otherwise each pass would pay page faults for its activations
 
 
-def _trained(job: Job) -> Trained:
+def _train(job: Job) -> Trained:
     before = os.times()
     scores = job.run()
     after = os.times()
@@ -138,6 +146,7 @@ def _trained(job: Job) -> Trained:
 
 
 def _key(job: Job) -> str:
+    """Return a job's key in the cache."""
     versions = [metadata.version(name) for name in ("torch", "transformers", "numpy")]
     code = [_digest(name) for name in job.sources]
     return hashlib.sha256(msgspec.json.encode([type(job).__name__, job, code, versions])).hexdigest()
@@ -145,13 +154,15 @@ def _key(job: Job) -> str:
 
 @cache
 def _digest(name: str) -> str:
-    """Of the code of a module or a package, without comments and docstrings. A name that is gone fails here."""
-    digest, file = hashlib.sha256(), Path(inspect.getfile(import_module(name)))
-    for path in sorted(file.parent.rglob("*.py")) if file.name == "__init__.py" else [file]:
+    """Hash the code of a module or a package, ignoring comments and docstrings. It raises if the name is gone."""
+    module_file = Path(inspect.getfile(import_module(name)))
+    is_package = module_file.name == "__init__.py"
+    paths = sorted(module_file.parent.rglob("*.py")) if is_package else [module_file]
+    digest = hashlib.sha256()
+    for path in paths:
         tree = ast.parse(path.read_bytes())
         for node in ast.walk(tree):
-            statement: Any = node
             if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant):
-                statement.value = ast.Constant("")
+                node.value = ast.Constant("")
         digest.update(ast.unparse(tree).encode())
     return digest.hexdigest()

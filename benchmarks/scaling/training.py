@@ -1,10 +1,10 @@
-"""Trains any `transformers` model in one process: as a swarm under a charter, or data-parallel.
+"""Trains any `transformers` model in one process, either as a swarm under a charter or data-parallel.
 
-    model = build(config_json, seed)                        or a pretrained one, on any device
+    model = build(config_json, seed)  # or a pretrained model, on any device
     train_swarm(model, charter, Swarm(speeds=(1.0,) * 8, rounds=120, delay_steps=6), batches)
-    bits_per_byte(model, held_out, ...)                     the model now holds the last Shared Base
+    bits_per_byte(model, held_out, ...)  # the model now holds the last Shared Base
 
-Both ways take the product's warm-up and decay, planned for exactly the tokens that they train on.
+Both ways use the product's warm-up and decay, planned for exactly the tokens that they train on.
 
 Shapes: M peers, P of them in a pass; N elements of the model; B sequences of L tokens, plus the token to predict.
 """
@@ -37,47 +37,52 @@ from swarm.vector.outer import OuterStep
 Batch = NDArray[np.int64]
 """Tokens, [B, L+1]."""
 Batches = Callable[[int], Iterator[Batch]]
-"""Gets the number of a peer or a replica, and returns its endless batches of the charter's shape."""
+"""Returns the endless batches of the peer or replica with the given number."""
 
 STRETCH_ROUNDS = 4
-"""Rounds for which the same peers are away."""
-_DAY_ROUNDS, _NIGHT_ROUNDS = 288, 96
-"""24 hours and 8 hours, in the public run's rounds of five minutes."""
+"""The same peers are absent for this many rounds."""
+# 24 hours and 8 hours, in the public run's rounds of five minutes.
+_DAY_ROUNDS = 288
+_NIGHT_ROUNDS = 96
 _PASS_ELEMENTS = 10_000_000
-"""Weights and activations of one pass. Larger passes are no quicker."""
-_SPEED_UNITS = 1000
-_TELL_EVERY_S = 60.0
+"""The limit on the weights and activations of one pass. Larger passes are no quicker."""
+_MAX_SPEED_DENOMINATOR = 1000
+_PROGRESS_EVERY_S = 60.0
 
 
 class Swarm(msgspec.Struct, frozen=True, kw_only=True):
-    """The peers of a training, and its length."""
+    """The peers of a simulated training, and its length."""
 
     speeds: tuple[float, ...]
-    """Of each peer. A peer of speed 1 makes the charter's `round_steps` in a round."""
+    """The speed of each peer. A peer of speed 1 makes the charter's `round_steps` in a round."""
     rounds: int
     delay_steps: float
-    """Steps at speed 1 that are made before a round's result arrives, on average; 0 if trainers wait."""
+    """How many steps at speed 1 are made, on average, before a round's result arrives. It is 0 if trainers wait."""
     missing_share: float = 0.0
-    """Share of the peers that are away. They are drawn anew for each `STRETCH_ROUNDS`."""
+    """The share of peers that are absent. They are drawn anew every `STRETCH_ROUNDS` rounds."""
     seed: int = 0
-    """Of those draws."""
+    """The seed for drawing the absent peers."""
     has_nights: bool = False
     """Whether the first peer is alone by day."""
 
     def present(self, round_number: int) -> list[int]:
-        """The peers of a round. The number of those that are away is rounded so that its mean is exact."""
-        if self.has_nights and (round_number - 1) % _DAY_ROUNDS < _DAY_ROUNDS - _NIGHT_ROUNDS:
+        """Return the numbers of the peers that take part in a round."""
+        is_daytime = (round_number - 1) % _DAY_ROUNDS < _DAY_ROUNDS - _NIGHT_ROUNDS
+        if self.has_nights and is_daytime:
             return [0]
-        stretch, away = (round_number - 1) // STRETCH_ROUNDS, self.missing_share * len(self.speeds)
-        count = round((stretch + 1) * away) - round(stretch * away)
-        return sorted(np.random.default_rng((self.seed, stretch)).permutation(len(self.speeds))[count:].tolist())
+
+        # Rounding the running total, and not each stretch, makes the mean number of absent peers exact.
+        stretch = (round_number - 1) // STRETCH_ROUNDS
+        mean_absent = self.missing_share * len(self.speeds)
+        absent = round((stretch + 1) * mean_absent) - round(stretch * mean_absent)
+        shuffled = np.random.default_rng((self.seed, stretch)).permutation(len(self.speeds))
+        return sorted(shuffled[absent:].tolist())
 
     @property
     def total_speed(self) -> float:
-        """The number of data-parallel replicas that train on as many tokens."""
-        return (
-            sum(self.speeds[peer] for number in range(self.rounds) for peer in self.present(number + 1)) / self.rounds
-        )
+        """The number of data-parallel replicas that would train on as many tokens."""
+        speeds = (self.speeds[peer] for number in range(1, self.rounds + 1) for peer in self.present(number))
+        return sum(speeds) / self.rounds
 
 
 class Trainers:
@@ -89,9 +94,12 @@ class Trainers:
     """
 
     def __init__(self, model: Any, training: Training, count: int, loss: Loss = causal_loss) -> None:
-        self._model, self._training, self._loss_of = model, training, loss
-        self._named = vector_parameters(model)
-        self.weights_MN = torch.cat([each.detach().flatten() for each in self._named.values()]).repeat(count, 1)
+        self._model = model
+        self._training = training
+        self._loss_function = loss
+        self._model_parameters = vector_parameters(model)
+        initial_N = torch.cat([parameter.detach().flatten() for parameter in self._model_parameters.values()])
+        self.weights_MN = initial_N.repeat(count, 1)
         """Each peer's parameters, in the order of the Shared Base."""
         self._rows = list(self.weights_MN)
         self._parameters = [self._views(weights_N) for weights_N in self._rows]
@@ -101,49 +109,60 @@ class Trainers:
 
         # The optimizer sorts the model's parameters into its groups. The peers' copies then take their places.
         self._inner = inner_optimizer(model, training)
-        names = {id(parameter): name for name, parameter in self._named.items()}
+        names_by_id = {id(parameter): name for name, parameter in self._model_parameters.items()}
         for group in self._inner.param_groups:
-            group["params"][:] = [own[names[id(each)]] for own in self._parameters for each in group["params"]]
+            names = [names_by_id[id(parameter)] for parameter in group["params"]]
+            group["params"][:] = [peer_parameters[name] for peer_parameters in self._parameters for name in names]
 
-        words, width = model.get_input_embeddings().weight.shape
-        elements, tokens = self.weights_MN.shape[1], training.batch_size * training.sequence_length
-        self._at_once = max(1, _PASS_ELEMENTS // (elements + tokens * (words + elements // width)))
-        if count > 1 and self._at_once > 1:
+        vocabulary, width = model.get_input_embeddings().weight.shape
+        elements = initial_N.numel()
+        tokens = training.batch_size * training.sequence_length
+        elements_per_peer = elements + tokens * (vocabulary + elements // width)
+        self._peers_per_pass = max(1, _PASS_ELEMENTS // elements_per_peer)
+        if count > 1 and self._peers_per_pass > 1:
             model.set_attn_implementation("eager")  # vmap cannot batch the fused attention
         model.train()
 
     def step(self, peers: Sequence[int], batches: Sequence[Batch], lr: float, outer: OuterStep | None = None) -> None:
-        """One inner step of each of these peers, on its batch. A gradient that is not finite is dropped."""
-        stepping: set[int] = set()
+        """Make one inner step for each of these peers, on its batch. A gradient that is not finite is dropped."""
+        max_norm = self._training.recipe.max_grad_norm
+        stepping_peers: set[int] = set()
         for peer, gradient_N in zip(peers, self.gradients(peers, batches), strict=True):
             weights_N = self._rows[peer]
             weights_N.grad = self._gradients[peer].copy_(gradient_N)
             norm = torch.linalg.vector_norm(gradient_N)  # pyright: ignore
-            if most := self._training.recipe.max_grad_norm:
-                nn.utils.clip_grads_with_norm_(weights_N, most, norm)
+            if max_norm:
+                nn.utils.clip_grads_with_norm_(weights_N, max_norm, norm)
             if norm.isfinite():
-                stepping.add(peer)
+                stepping_peers.add(peer)
+
+        # The optimizer skips parameters without a gradient, so attach gradients only to the peers that step.
         for peer, had_gradient in enumerate(self._has_gradient):
-            if had_gradient != (peer in stepping):  # optimizers skip parameters without a gradient
-                self._has_gradient[peer] = not had_gradient
+            is_stepping = peer in stepping_peers
+            if is_stepping != had_gradient:
+                self._has_gradient[peer] = is_stepping
                 for name, parameter in self._parameters[peer].items():
-                    parameter.grad = None if had_gradient else self._gradient_views[peer][name]
+                    parameter.grad = self._gradient_views[peer][name] if is_stepping else None
+
         for group in self._inner.param_groups:
             group["lr"] = lr * (outer.inner_lr_factor if outer else 1)
         follow_outer_step(self._inner.param_groups, outer)
         self._inner.step()
 
     def gradients(self, peers: Sequence[int], batches: Sequence[Batch]) -> Iterator[Tensor]:
-        """Each peer's gradient of its mean loss, [N]. A single peer's batch may have any number of sequences."""
+        """Yield each peer's gradient of its mean loss, [N]. A single peer's batch may have any number of sequences."""
         tokens_MBL = torch.from_numpy(np.stack(batches)).to(self.weights_MN.device)
-        for first in range(0, len(peers), self._at_once):
-            some, tokens_PBL = peers[first : first + self._at_once], tokens_MBL[first : first + self._at_once]
-            weights_PN = torch.stack([self._rows[peer] for peer in some]).requires_grad_()
-            if len(some) > 1:
+        for first in range(0, len(peers), self._peers_per_pass):
+            in_pass = slice(first, first + self._peers_per_pass)
+            tokens_PBL = tokens_MBL[in_pass]
+            weights_PN = torch.stack([self._rows[peer] for peer in peers[in_pass]]).requires_grad_()
+            if len(weights_PN) > 1:
                 vmap(self._loss, randomness="different")(weights_PN, tokens_PBL).sum().backward()
             else:
-                for tokens_bL in tokens_PBL[0].split(self._at_once * self._training.batch_size):
-                    (self._loss(weights_PN.squeeze(0), tokens_bL) * (len(tokens_bL) / tokens_PBL.shape[1])).backward()
+                # A baseline's batch may be too large for one pass, so accumulate it.
+                for tokens_bL in tokens_PBL[0].split(self._peers_per_pass * self._training.batch_size):
+                    share_of_batch = len(tokens_bL) / tokens_PBL.shape[1]
+                    (self._loss(weights_PN.squeeze(0), tokens_bL) * share_of_batch).backward()
             assert weights_PN.grad is not None
             yield from weights_PN.grad
 
@@ -151,11 +170,13 @@ class Trainers:
         def forward(**inputs: Any) -> Any:
             return functional_call(self._model, self._views(weights_N), (), inputs)
 
-        return self._loss_of(forward, tokens_BL)
+        return self._loss_function(forward, tokens_BL)
 
     def _views(self, vector_N: Tensor) -> dict[str, Tensor]:
-        pieces = vector_N.split([each.numel() for each in self._named.values()])
-        return {name: piece.view(each.shape) for (name, each), piece in zip(self._named.items(), pieces, strict=True)}
+        """Return views of a flat vector with the names and shapes of the model's parameters."""
+        parameters = self._model_parameters
+        pieces = vector_N.split([parameter.numel() for parameter in parameters.values()])
+        return {name: piece.view(parameters[name].shape) for name, piece in zip(parameters, pieces, strict=True)}
 
 
 def train_swarm(
@@ -167,12 +188,12 @@ def train_swarm(
     loss: Loss = causal_loss,
     after: Mapping[int, Callable[[], None]] | None = None,
 ) -> None:
-    """Trains from the model's weights, and leaves the last Shared Base in it.
+    """Train as a swarm, starting from the model's weights, and leave the last Shared Base in the model.
 
     Args:
-        charter: its `model.parameters` must be the model's.
-        label: names the training in a line of progress, once a minute.
-        after: what to call after some rounds, while the model holds their Shared Base.
+        charter: The run's rules. Its `model.parameters` must match the model.
+        label: Names the training in a line of progress, which is printed once a minute.
+        after: A function to call after each of some rounds, while the model holds that round's Shared Base.
     """
     training = charter.training
     trainers = Trainers(model, training, len(swarm.speeds), loss)
@@ -188,11 +209,11 @@ def train_swarm(
     base_N = replicas[0].weights()
     run = DiLoCo(run=planned, base_N=base_N, replicas=replicas, inner_step=inner_step)
     for number in range(1, swarm.rounds + 1):
-        # The last round's result is late by whole steps, whose mean is the swarm's delay.
-        late = math.floor(number * swarm.delay_steps) - math.floor((number - 1) * swarm.delay_steps)
-        if not late:
+        # The previous round's result is late by a whole number of steps, whose mean is the swarm's delay.
+        late_steps = math.floor(number * swarm.delay_steps) - math.floor((number - 1) * swarm.delay_steps)
+        if not late_steps:
             run.outer_step()
-        run.delay_steps = max(1, late)
+        run.delay_steps = max(1, late_steps)
         run.round(number, [replicas[peer] for peer in swarm.present(number)])
         if after and number in after:
             load_vector(model, base_N)
@@ -210,7 +231,7 @@ def train_data_parallel(
     label: str = "",
     loss: Loss = causal_loss,
 ) -> None:
-    """Trains the model on the batches of so many replicas at once. Half a replica has half a batch."""
+    """Train the model on the batches of `replicas` replicas at once. Half a replica has half a batch."""
     trainers = Trainers(model, training, 1, loss)
     streams = [batches(replica) for replica in range(math.ceil(replicas))]
     schedule = _Schedule(training, replicas * steps, label)
@@ -221,29 +242,32 @@ def train_data_parallel(
 
 
 def replicas_of(trainers: Trainers, speeds: Sequence[float]) -> list[Replica]:
-    """The trainers as peers of `swarm.diloco.algorithm`."""
+    """Wrap the trainers as replicas for `swarm.diloco.algorithm`."""
     replicas: list[Replica] = []
     for peer, (weights_N, speed) in enumerate(zip(trainers.weights_MN, speeds, strict=True)):
-        replicas.append(Replica(f"peer {peer}", weights_N, Fraction(speed).limit_denominator(_SPEED_UNITS)))
-        replicas[-1].progress = Fraction(3 * peer % 10, 10)  # or slow peers would all end their steps together
+        replica = Replica(f"peer {peer}", weights_N, Fraction(speed).limit_denominator(_MAX_SPEED_DENOMINATOR))
+        # Stagger the peers, since otherwise all slow ones would end their steps together.
+        replica.progress = Fraction(3 * peer % 10, 10)
+        replicas.append(replica)
     return replicas
 
 
 class _Schedule:
-    """The learning rate of a run that is planned for so many batches of all peers."""
+    """The learning-rate schedule of a run that is planned for a total number of batches."""
 
     def __init__(self, training: Training, batches: float, label: str) -> None:
-        self._training, self._label = training, label
+        self._training = training
+        self._label = label
         self._batch_tokens = training.batch_size * training.sequence_length
         self.decay = RateDecay(tokens=round(batches * self._batch_tokens))
         self._tokens = 0
-        self._told_s = process_s()
+        self._reported_s = process_s()
 
     def next_rate(self, batches: float) -> float:
-        """The rate for the next so many batches."""
+        """Return the rate for the next `batches` batches, and count them as trained."""
         share = share_by_tokens(self._training, self.decay, 1, self._tokens)
         self._tokens += round(batches * self._batch_tokens)
-        if process_s() - self._told_s >= _TELL_EVERY_S:
-            self._told_s = process_s()
+        if process_s() - self._reported_s >= _PROGRESS_EVERY_S:
+            self._reported_s = process_s()
             say(f"{self._label}: {self._tokens / self.decay.tokens:.0%} trained")
         return self._training.inner_lr * share

@@ -1,4 +1,7 @@
-"""Finds the best hyperparameters, and how much data-parallel training reaches a loss. Trains nothing itself."""
+"""Searches for the best hyperparameters, and for the amount of data-parallel training that reaches a given loss.
+
+The caller supplies the function that trains.
+"""
 
 import asyncio
 import math
@@ -10,28 +13,34 @@ import msgspec
 from msgspec.structs import asdict, replace
 
 MAX_RATES = 10
-"""A search ends after so many trials for each of its hyperparameters, even if it has not found their best values."""
+"""A search ends after this many trials for each axis, even if it has not found the best values."""
 _NOISE = 0.002
-"""Seeds differ by more than this share of the loss. A search takes such a gain, but does not go on from it."""
+"""Seeds differ by more than this share of the loss. A search accepts a smaller gain, but does not continue from it."""
 
 Bound = Literal["", "at most", "at least", "roughly"]
-"""Empty for a measured figure. A mean of upper and lower bounds is rough."""
+"""Qualifies a figure that is only a bound. It is empty for a measured one, and "roughly" for a mean of mixed bounds."""
 
 
 class Worth(msgspec.Struct, frozen=True):
-    """A number of data-parallel replicas."""
+    """The number of data-parallel replicas that reach the same loss as a swarm."""
 
     replicas: float
     bound: Bound = ""
 
     def __str__(self) -> str:
-        return f"{self.bound} {self.replicas:.{1 if self.replicas >= 10 else 2}f}".strip()
+        digits = 1 if self.replicas >= 10 else 2
+        return f"{self.bound} {self.replicas:.{digits}f}".strip()
 
     @classmethod
-    def mean(cls, several: Sequence[Self]) -> Self:
-        bounds: set[Bound] = {one.bound for one in several if one.bound}
-        bound: Bound = "roughly" if len(bounds) > 1 else bounds.pop() if bounds else ""
-        return cls(mean(one.replicas for one in several), bound)
+    def mean(cls, worths: Sequence[Self]) -> Self:
+        """Return the mean of several worths, which is a bound if any of them is."""
+        bounds: set[Bound] = {worth.bound for worth in worths if worth.bound}
+        bound: Bound = ""
+        if len(bounds) > 1:
+            bound = "roughly"
+        elif bounds:
+            bound = bounds.pop()
+        return cls(mean(worth.replicas for worth in worths), bound)
 
 
 class Tuning(msgspec.Struct, frozen=True, order=True):
@@ -40,55 +49,74 @@ class Tuning(msgspec.Struct, frozen=True, order=True):
     rate: float
     weight_decay: float
     replicas: float
-    """The batch, in batches of one peer."""
+    """The batch size, in batches of one peer."""
 
 
 class Tried(Tuning, frozen=True):
+    """One trial of a search, with its loss."""
+
     bits_per_byte: float
 
 
 class Search(msgspec.Struct, frozen=True):
+    """The result of `tune`."""
+
     best: Tuning
     is_bracketed: bool
-    """Whether the search ended at a point whose neighbours on all axes were no better but for noise."""
+    """Whether the search ended at a point whose neighbours on all axes were no better, except by noise."""
     tried: tuple[Tried, ...]
 
 
 async def tune(loss_at: Callable[[Tuning], Awaitable[float]], first: Tuning, axes: Sequence[Sequence[str]]) -> Search:
-    """Coordinate descent: halves or doubles the values that each axis names, until no such change lowers the loss."""
-
-    def moved(names: Sequence[str], factor: float) -> Tuning:
-        return replace(centre, **{name: getattr(centre, name) * factor for name in names})
-
-    centre, losses = first, dict[Tuning, float]()
+    """Run coordinate descent: halve or double the values that each axis names, until that no longer lowers the loss."""
+    centre = first
+    losses: dict[Tuning, float] = {}
     while True:
-        lines = ([moved(names, factor) for factor in (1, 0.5, 2)] for names in axes)
-        untried = next(filter(None, ([one for one in line if one not in losses] for line in lines)), None)
-        if untried is None or len(losses) >= MAX_RATES * len(axes):
-            tried = tuple(Tried(**asdict(one), bits_per_byte=losses[one]) for one in sorted(losses))
-            return Search(min(losses, key=losses.__getitem__), untried is None, tried)
-        losses.update(zip(untried, await asyncio.gather(*map(loss_at, untried)), strict=True))
-        if losses[best := min(losses, key=losses.__getitem__)] < losses[centre] * (1 - _NOISE):
+        untried = _next_trials(centre, axes, losses)
+        if not untried or len(losses) >= MAX_RATES * len(axes):
+            break
+        new_losses = await asyncio.gather(*map(loss_at, untried))
+        losses.update(zip(untried, new_losses, strict=True))
+        best = min(losses, key=losses.__getitem__)
+        if losses[best] < losses[centre] * (1 - _NOISE):
             centre = best
+
+    tried = tuple(Tried(**asdict(tuning), bits_per_byte=losses[tuning]) for tuning in sorted(losses))
+    return Search(min(losses, key=losses.__getitem__), is_bracketed=not untried, tried=tried)
+
+
+def _next_trials(centre: Tuning, axes: Sequence[Sequence[str]], losses: dict[Tuning, float]) -> list[Tuning]:
+    """Return the untried points among the centre and its two neighbours, on the first axis that has any."""
+    for names in axes:
+        points = [replace(centre, **{name: getattr(centre, name) * factor for name in names}) for factor in (1, 0.5, 2)]
+        untried = [point for point in points if point not in losses]
+        if untried:
+            return untried
+    return []
 
 
 async def search_worth(
     bits_per_byte: float, loss_of: Callable[[float], Awaitable[float]], *, first: float, least: float, most: float
 ) -> Worth:
-    """Halves or doubles the replicas until two neighbours enclose the loss, and interpolates in their logarithm.
+    """Halve or double the replicas until two neighbours enclose the loss, and interpolate in their logarithm.
 
-    Beyond `least` and `most` the result is a bound: nothing is extrapolated.
+    Nothing is extrapolated, so outside the range from `least` to `most` the result is only a bound.
     """
-    replicas, loss = first, await loss_of(first)
-    factor = 2.0 if loss > bits_per_byte else 0.5
+    replicas = first
+    loss = await loss_of(first)
+    needs_more = loss > bits_per_byte
+    factor = 2.0 if needs_more else 0.5
     while least <= replicas * factor <= most:
         next_loss = await loss_of(replicas * factor)
-        if (next_loss > bits_per_byte) != (loss > bits_per_byte):
-            return Worth(replicas * math.pow(factor, (loss - bits_per_byte) / (loss - next_loss)))
-        replicas, loss = replicas * factor, next_loss
-    return Worth(replicas, "at least" if factor > 1 else "at most")
+        if (next_loss > bits_per_byte) != needs_more:
+            fraction_of_step = (loss - bits_per_byte) / (loss - next_loss)
+            return Worth(replicas * math.pow(factor, fraction_of_step))
+        replicas *= factor
+        loss = next_loss
+    return Worth(replicas, "at least" if needs_more else "at most")
 
 
-def against_the_better(several: Sequence[Worth]) -> Worth:
-    """The better optimizer needs fewer replicas."""
-    return min(several, key=lambda one: (one.replicas, {"at most": -1, "at least": 1}.get(one.bound, 0)))
+def against_the_better(worths: Sequence[Worth]) -> Worth:
+    """Return the worth against the better of the baselines' optimizers, which is the one that needs fewer replicas."""
+    tie_breaks = {"at most": -1, "at least": 1}
+    return min(worths, key=lambda worth: (worth.replicas, tie_breaks.get(worth.bound, 0)))
