@@ -37,7 +37,7 @@ class Rogue:
         self.passport = passports.encode(passport)
 
     async def send(self, number: int, frame: wire.Frame) -> Stream:
-        stream = await self._transport.open_round(self._sim.peers[number].id)
+        stream = await self._transport.open(self._sim.peers[number].id)
         await stream.send(wire.encode(wire.Hello(self._sim.run_info.id, self.passport)))
         await stream.send(wire.encode(frame))
         return stream

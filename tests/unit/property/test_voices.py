@@ -47,7 +47,7 @@ def test_minted_passports_gain_nothing(members: dict[str, int], witnesses: int, 
     before, after = made(members, witnesses)[0], made(minted, witnesses)[0]
     mine_before = [peer for peer in peers_of(members) if peer.startswith(member)]
     mine_after = [peer for peer in peers_of(minted) if peer.startswith(member)]
-    assert before.total == after.all
+    assert before.total == after.total
     assert before.count(mine_before) == after.count(mine_after) == 1
     for others in _subsets([peer for peer in peers_of(members) if not peer.startswith(member)]):
         assert before.is_majority([*others, *mine_before]) == after.is_majority([*others, *mine_after])
