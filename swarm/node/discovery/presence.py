@@ -143,7 +143,7 @@ class Presence:
             # Peers on the first release would ignore an entry with this field, so it is set only if they cannot join.
             is_proxied=mine.is_proxied and bool(min_release(charter)),
             release=stated_release(charter),
-            round=self.open(),
+            round=self.open_round(),
             tokens=mine.tokens,
             tokens_per_s=mine.tokens_per_s,
             privacy=mine.privacy,
