@@ -85,7 +85,7 @@ def test_an_export_is_ended_when_it_does_not_get_on(
         TrainerLaunch(given=TrainerData(trained=()), data=tmp_path, command=["script"]),
         lambda _: None,
     )
-    peer._movement = ProgressMonitor(0, tmp_path, OUTPUT)
+    peer._progress = ProgressMonitor(0, tmp_path, OUTPUT)
     trainer = Exporting(clock, tmp_path / name, pieces)
     peer._await_export(cast("subprocess.Popen[bytes]", trainer))
     assert trainer.waited_s == waited_s
