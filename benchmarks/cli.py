@@ -125,10 +125,10 @@ def wan(
     """Measure all-reduce and checkpoint download on slow, distant and unequal links, in network namespaces (Linux)."""
     from benchmarks.wan import privilege, scenarios
 
-    selected = tuple(scenarios.slower(chosen, slower) for chosen in scenarios.chosen(scenario or []))
+    selected = tuple(scenarios.slower(chosen, slower) for chosen in scenarios.select_scenarios(scenario or []))
     if list_:
         lines = (f"{case.name:<16} {case.about}" for case in selected)
-        show({"scenarios": scenarios.listed(selected)}, lines, as_json=json)
+        show({"scenarios": scenarios.describe_scenarios(selected)}, lines, as_json=json)
         return
     privilege.become_root_of_a_user_namespace()
 

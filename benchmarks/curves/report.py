@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from rich.table import Table
 
 from benchmarks import report
-from benchmarks.curves.setup import BAR_PERCENT, NUDGED, REFERENCE, Point, Setup, Variant, Way
+from benchmarks.curves.setup import BAR_PERCENT, NUDGED, REFERENCE, Pacing, Point, Setup, Variant
 from benchmarks.harness import UNKNOWN, Machine
 from swarm.charter.sizes import part_bytes, result_bytes
 
@@ -90,7 +90,7 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
     """Ways to time rounds, broken or missing peers, and a larger model."""
 
 
-def joined(before: Document, now: Document) -> Document:
+def merge_documents(before: Document, now: Document) -> Document:
     """Adds results of an earlier document: rows with other names, and codecs if float32 has the same losses in both."""
     named = {one.name for one in now.variants}
     variants = (*(one for one in before.variants if one.name not in named), *now.variants)
@@ -107,13 +107,13 @@ def joined(before: Document, now: Document) -> Document:
         before,
         commit=now.commit if (curves, variants) == (now.curves, now.variants) else commit,
         machine=now.machine,
-        results=tuple(result(one.variant, curves, one.bytes_per_element) for one in results),
+        results=tuple(compare_with_float32(one.variant, curves, one.bytes_per_element) for one in results),
         curves=curves,
         variants=variants,
     )
 
 
-def result(variant: Variant, curves: Sequence[Curve], sent_bytes: float) -> Result:
+def compare_with_float32(variant: Variant, curves: Sequence[Curve], sent_bytes: float) -> Result:
     """Compares one variant's final losses with float32's; `curves` holds both, each with the same seeds."""
     final = final_losses(curves, variant.name)
     reference = final_losses(curves, REFERENCE)
@@ -131,10 +131,10 @@ def result(variant: Variant, curves: Sequence[Curve], sent_bytes: float) -> Resu
     )
 
 
-def compared(ways: Sequence[Variant | Way], curves: Sequence[Curve], languages: int) -> list[Paced]:
+def compare_with_baseline(ways: Sequence[Variant | Pacing], curves: Sequence[Curve], languages: int) -> list[Paced]:
     """A row for each way. Timings are compared with the better of those that wait, and variants with the first."""
     losses = {way.name: list(final_losses(curves, way.name).values()) for way in ways}
-    waiting = (losses[way.name] for way in ways if isinstance(way, Way) and way.waits)
+    waiting = (losses[way.name] for way in ways if isinstance(way, Pacing) and way.waits)
     baseline, rows = min(waiting, key=mean, default=losses[ways[0].name]), list[Paced]()
     for way in ways:
         peers, sent_bytes, changes = languages, 4.0, report.changes_percent(losses[way.name], baseline)

@@ -17,13 +17,13 @@ from benchmarks.curves.setup import (
     CODECS,
     FAULTS,
     MILLION,
-    OF_A_MILLION,
+    MILLION_VARIANTS,
+    PACINGS,
     REFERENCE,
-    WAYS,
     CodecName,
+    Pacing,
     Setup,
     Variant,
-    Way,
     variants,
 )
 from benchmarks.curves.training import PHASE_STEPS, Texts, train, train_paced, write_texts
@@ -47,14 +47,14 @@ def run(
     chosen = variants(codecs) if "codecs" in parts else ()
     phases = max(1, rounds * setup.inner_steps // PHASE_STEPS)
     others = {
-        "pacing": (setup, WAYS, phases),
+        "pacing": (setup, PACINGS, phases),
         "faults": (setup, FAULTS, rounds),
-        "million": (MILLION, OF_A_MILLION, rounds),
+        "million": (MILLION, MILLION_VARIANTS, rounds),
     }
     with tempfile.TemporaryDirectory(prefix="tapestry-curves-") as folder:
         texts = write_texts(corpus, setup, Path(folder))
 
-        def trained(setup: Setup, ways: Sequence[Variant | Way], rounds: int) -> list[Curve]:
+        def trained(setup: Setup, ways: Sequence[Variant | Pacing], rounds: int) -> list[Curve]:
             """Every way with every seed, as many at once as there are processors."""
             jobs = [_Job(setup, texts, way, seed, rounds) for seed in numbers for way in ways]
             with Pool(say) as pool:
@@ -62,8 +62,10 @@ def run(
 
         curves, rows = trained(setup, chosen, rounds), list[report.Paced]()
         for its_setup, ways, its_rounds in (others[part] for part in others if part in parts):
-            rows += report.compared(ways, trained(its_setup, ways, its_rounds), len(texts.train))
-    results = tuple(report.result(variant, curves, report.bytes_per_element(variant)) for variant in chosen)
+            rows += report.compare_with_baseline(ways, trained(its_setup, ways, its_rounds), len(texts.train))
+    results = tuple(
+        report.compare_with_float32(variant, curves, report.bytes_per_element(variant)) for variant in chosen
+    )
     return Document(
         commit=current_commit(),
         machine=machine,
@@ -96,14 +98,14 @@ def command(codecs: Sequence[str], parts: Sequence[str], setup: Setup, *, seeds:
 def save(document: Document, folder: Path) -> None:
     """Writes the JSON and the plot. Results of an earlier run stay if this run has not measured them."""
     if (before := folder / "curves.json").exists():
-        document = report.joined(msgspec.json.decode(before.read_bytes(), type=Document), document)
+        document = report.merge_documents(msgspec.json.decode(before.read_bytes(), type=Document), document)
     harness.save(folder, "curves", document, report.plot(document))
 
 
 class _Job(msgspec.Struct, frozen=True):
     setup: Setup
     texts: Texts
-    way: Variant | Way
+    way: Variant | Pacing
     seed: int
     rounds: int
 
@@ -116,11 +118,11 @@ class _Job(msgspec.Struct, frozen=True):
         return (*SWARM_SOURCES, "benchmarks.curves")
 
     def run(self) -> tuple[float, ...]:
-        if isinstance(self.way, Way):
+        if isinstance(self.way, Pacing):
             return (train_paced(self.setup, self.texts, self.way, seed=self.seed, phases=self.rounds),)
         return tuple(bits for _, bits in train(self.setup, self.texts, self.way, seed=self.seed, rounds=self.rounds))
 
     def curve(self, trained: Trained) -> Curve:
-        rounds = [self.rounds] if isinstance(self.way, Way) else self.setup.scored_rounds(self.rounds)
+        rounds = [self.rounds] if isinstance(self.way, Pacing) else self.setup.scored_rounds(self.rounds)
         points = tuple(zip(rounds, trained.scores, strict=True))
         return Curve(variant=self.way.name, seed=self.seed, points=points, cpu_s=trained.cpu_s)

@@ -159,13 +159,13 @@ FAULTS = (
     replace(_WITH, name="8, a third missing", missing_share=1 / 3),
 )
 """Broken and missing peers. The others are compared with the first one."""
-OF_A_MILLION = (
+MILLION_VARIANTS = (
     Variant(name="1 M parameters, int8", codec="int8", block_elements=128),
     Variant(name="1 M parameters, int2 with guards", codec="int2", block_elements=128, is_guarded=True),
 )
 
 
-class Way(msgspec.Struct, frozen=True, kw_only=True):
+class Pacing(msgspec.Struct, frozen=True, kw_only=True):
     """One way to time rounds beside inner steps. Updates travel as float32, so that only the timing differs.
 
     Where trainers do not wait, a result comes after two thirds of the steps until the next update. That is how long a
@@ -178,10 +178,10 @@ class Way(msgspec.Struct, frozen=True, kw_only=True):
     outer: Nesterov
 
 
-WAYS = (
-    Way(name="waiting", waits=True, fragments=1, outer=SHORT_RUN_OUTER),
-    Way(name="waiting, lr 1.4 alone", waits=True, fragments=1, outer=OVERLAPPED_OUTER),
-    Way(name="beside, whole model", waits=False, fragments=1, outer=OVERLAPPED_OUTER),
-    Way(name="beside, 4 parts", waits=False, fragments=4, outer=OVERLAPPED_OUTER),
+PACINGS = (
+    Pacing(name="waiting", waits=True, fragments=1, outer=SHORT_RUN_OUTER),
+    Pacing(name="waiting, lr 1.4 alone", waits=True, fragments=1, outer=OVERLAPPED_OUTER),
+    Pacing(name="beside, whole model", waits=False, fragments=1, outer=OVERLAPPED_OUTER),
+    Pacing(name="beside, 4 parts", waits=False, fragments=4, outer=OVERLAPPED_OUTER),
 )
 """`charter new` writes the first for small models and the last for large ones."""

@@ -14,7 +14,7 @@ from typing import Any
 import numpy as np
 from msgspec.structs import replace
 
-from benchmarks.curves.setup import Point, Setup, Variant, Way
+from benchmarks.curves.setup import Pacing, Point, Setup, Variant
 from benchmarks.home.charters import draft
 from benchmarks.scaling.training import Batch, Trainers, replicas_of
 from peers.data.batches import ByteSampler
@@ -128,7 +128,7 @@ def train(setup: Setup, texts: Texts, variant: Variant, *, seed: int, rounds: in
     return tuple(points)
 
 
-def train_paced(setup: Setup, texts: Texts, way: Way, *, seed: int, phases: int) -> float:
+def train_paced(setup: Setup, texts: Texts, way: Pacing, *, seed: int, phases: int) -> float:
     """The held-out loss after so many phases. Every way makes the same inner steps, at the same rates."""
     peers = _Peers(setup, texts, seed, len(texts.train))
     # One stream for all rounds, since the ways differ in their number.

@@ -14,9 +14,17 @@ from typing import Any, get_args
 import msgspec
 import torch
 
-from benchmarks.device.memory_modes import Job, MemoryModeFacts, compared, measure_apart
+from benchmarks.device.memory_modes import Job, MemoryModeFacts, add_loss_gaps, measure_in_subprocess
 from benchmarks.device.models import SMOLLM2, SMOLLM2_NAME
-from benchmarks.device.stepping import BOUNDARY, Link, documents, limit_memory, link_of, reset_peak, seconds_of
+from benchmarks.device.stepping import (
+    BOUNDARY,
+    Link,
+    limit_memory,
+    measure_link,
+    measure_seconds,
+    random_documents,
+    reset_peak,
+)
 from benchmarks.harness import Machine, ProgressLog, fingerprint
 from peers.demo.settings import PILOT_MODEL
 from peers.founding.hyperparameters import usual_optimizer_settings
@@ -30,7 +38,7 @@ from swarm.charter import files
 from swarm.charter.manifest import Training
 from swarm.errors import CharterError, DeviceError, UsageError
 
-WORDS = 49_152
+VOCABULARY_SIZE = 49_152
 """The vocabulary of SmolLM2. With 256 words the loss would cost nothing, and in a small model it costs most."""
 MEASURED_S = 2.0
 """Steps are repeated for so long, after one that warms up."""
@@ -147,11 +155,11 @@ def run(
     try:
         for number, job in enumerate(jobs, start=1):
             say(f"measurement {number} of {len(jobs)}")
-            mode_results.append(measure_apart(job, say))
+            mode_results.append(measure_in_subprocess(job, say))
         working = {each.memory_mode for each in mode_results if not each.cause}
         device = probe(found.kind)  # not earlier, because the driver would take memory from the jobs
         limit_memory(device)
-        link = None if device.kind == "cpu" else link_of(device)
+        link = None if device.kind == "cpu" else measure_link(device)
         if "float32" in (working or memory_modes):
             model = model_for(config_json)
             for precision in device.precisions:
@@ -160,7 +168,7 @@ def run(
                 say(f"{precision}: {'compiling, which can take minutes, and ' * compiles}timing steps")
                 results.append(measure(model, device, precision, training, largest, compiles=compiles))
             say("timing the optimizers")
-            of_optimisers = optimisers(model, device, training)
+            of_optimisers = measure_optimisers(model, device, training)
     except KeyboardInterrupt:
         if not mode_results:
             raise
@@ -177,7 +185,7 @@ def run(
         model=model_facts,
         results=tuple(results),
         optimisers=of_optimisers,
-        memory_modes=compared(mode_results),
+        memory_modes=add_loss_gaps(mode_results),
         link=link,
         interrupted=interrupted,
     )
@@ -209,12 +217,12 @@ def measure(
     training = msgspec.structs.replace(training, batch_size=max(most or 0, training.batch_size))
     step = InnerStep(model, training, device, StepOptions(precision=precision, boundary=BOUNDARY))
     first = step.accumulator.setting = (most or step.accumulator.micro_batch, False)
-    tokens_BL = documents(model, training.batch_size, training.sequence_length)
+    tokens_BL = random_documents(model, training.batch_size, training.sequence_length)
     try:
         compiling = step.compile() if compiles else ""
         step(tokens_BL)
         reset_peak(device)  # the attempts that failed have filled the device
-        step_s = seconds_of(lambda: step(tokens_BL), device, MEASURED_S)
+        step_s = measure_seconds(lambda: step(tokens_BL), device, MEASURED_S)
         return Throughput(
             dtype=precision,
             micro_batch=step.accumulator.micro_batch,
@@ -232,7 +240,7 @@ def measure(
         release_memory()
 
 
-def optimisers(model: Any, device: Device, training: Training) -> tuple[OptimiserFacts, ...]:
+def measure_optimisers(model: Any, device: Device, training: Training) -> tuple[OptimiserFacts, ...]:
     """The charter's inner optimizer with full states, and with those of `--inner-state 8bit`."""
     muon = "Muon and " * (training.recipe.optimizer == "muon")
     return (
@@ -248,7 +256,7 @@ def _optimiser(name: str, make: Callable[[], torch.optim.Optimizer], model: Any,
             parameter.grad = torch.full_like(parameter, 1e-3)
         optimiser = make()
         optimiser.step()
-        step_s = seconds_of(optimiser.step, device, MEASURED_S / 2)
+        step_s = measure_seconds(optimiser.step, device, MEASURED_S / 2)
     except (DeviceError, RuntimeError, MemoryError) as error:
         cause = "out of memory" if is_out_of_memory(error) else cause_of(error)
         return OptimiserFacts(name=name, cause=cause, state_bytes=0, step_s=0.0)
@@ -271,7 +279,7 @@ def state_bytes(optimiser: torch.optim.Optimizer) -> int:
 
 def sample_model(device: Device) -> tuple[str, Training, str]:
     """A model with a real vocabulary: SmolLM2-135M's sizes on an accelerator, and the pilot's layers on a CPU."""
-    config = PILOT_MODEL | {"vocab_size": WORDS}
+    config = PILOT_MODEL | {"vocab_size": VOCABULARY_SIZE}
     training = Training(recipe=usual_optimizer_settings("diloco", "adamw", Training().inner_steps, None))
     if device.kind != "cpu":
         config = SMOLLM2

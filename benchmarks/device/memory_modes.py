@@ -20,11 +20,11 @@ from msgspec.structs import replace
 
 from benchmarks.device.stepping import (
     BOUNDARY,
-    documents,
     fill_weights,
     limit_memory,
+    measure_seconds,
+    random_documents,
     reset_peak,
-    seconds_of,
     without_copies,
 )
 from benchmarks.harness import ProgressLog, available_memory_bytes
@@ -87,7 +87,7 @@ class MemoryModeFacts(msgspec.Struct, frozen=True, kw_only=True):
     """Their largest relative distance from those of the highest mode with this optimizer; None for that memory mode."""
 
 
-def measure_apart(job: Job, say: ProgressLog) -> MemoryModeFacts:
+def measure_in_subprocess(job: Job, say: ProgressLog) -> MemoryModeFacts:
     """As `measure`, in a new process. If that fails, the result names the cause.
 
     The process prints lines of progress, and then its result as the last line.
@@ -132,7 +132,7 @@ def measure(job: Job, device: Device, say: ProgressLog = quiet) -> MemoryModeFac
     )
 
 
-def compared(results: Sequence[MemoryModeFacts]) -> tuple[MemoryModeFacts, ...]:
+def add_loss_gaps(results: Sequence[MemoryModeFacts]) -> tuple[MemoryModeFacts, ...]:
     """The same results with their `loss_gap`. Higher memory modes must come first."""
     highest = {each.optimizer: each for each in reversed(results) if not each.cause}
 
@@ -148,14 +148,14 @@ def _steps(job: Job, device: Device, say: ProgressLog) -> MemoryModeFacts:
     training, model = job.training, model_for(job.config_json, memory_mode=job.memory_mode)
     step = InnerStep(model, training, device, StepOptions(memory_mode=job.memory_mode, boundary=BOUNDARY))
     fill_weights(model, device.kind)
-    accumulator, tokens_BL = step.accumulator, documents(model, training.batch_size, training.sequence_length)
+    accumulator, tokens_BL = step.accumulator, random_documents(model, training.batch_size, training.sequence_length)
     losses: list[float] = []
     for number in range(1, _COMPARED_STEPS + 1):
         say(f"step {number} of {_COMPARED_STEPS}, to compare losses")
         losses.append(float(step(tokens_BL)))
     say("timing whole steps")
     reset_peak(device)  # the attempts that failed have filled the device
-    step_s = seconds_of(lambda: step(tokens_BL), device, MEASURED_S)
+    step_s = measure_seconds(lambda: step(tokens_BL), device, MEASURED_S)
     facts = MemoryModeFacts(
         memory_mode=job.memory_mode,
         optimizer=training.recipe.optimizer,
@@ -166,10 +166,10 @@ def _steps(job: Job, device: Device, say: ProgressLog) -> MemoryModeFacts:
         losses=tuple(losses),
     )
     say(f"{facts.tokens_per_s:,.0f} tokens/s; timing the passes without the optimizer")
-    passes_s = seconds_of(lambda: accumulator.backward(tokens_BL), device, MEASURED_S)
+    passes_s = measure_seconds(lambda: accumulator.backward(tokens_BL), device, MEASURED_S)
     if isinstance(accumulator, StreamedAccumulator):
         with without_copies():
-            computing_s = seconds_of(lambda: accumulator.backward(tokens_BL), device, MEASURED_S)
+            computing_s = measure_seconds(lambda: accumulator.backward(tokens_BL), device, MEASURED_S)
         share = max(0.0, passes_s - computing_s) / step_s
         facts = replace(facts, copy_wait_share=share, pinning_refusal=accumulator.copies.refusal)
     say("measuring the step that needs least memory")

@@ -15,7 +15,7 @@ import msgspec
 import torch
 
 from benchmarks.device.models import SMOLLM2, SMOLLM2_NAME, read_config
-from benchmarks.device.stepping import BOUNDARY, documents, fill_weights, limit_memory, seconds_of
+from benchmarks.device.stepping import BOUNDARY, fill_weights, limit_memory, measure_seconds, random_documents
 from benchmarks.harness import BenchError, Machine, ProgressLog, available_memory_bytes, fingerprint
 from peers.founding.default_model import planned_run_for_config
 from peers.founding.hyperparameters import gpu_seconds
@@ -161,7 +161,7 @@ def _inner_step(name: str, charter: Charter, device: Device) -> InnerStep:
 def _measure(step: InnerStep, say: ProgressLog) -> float:
     """Return the tokens a second of whole steps, after a short one that warms up."""
     training = step.training
-    tokens_BL = documents(step.model, training.batch_size, training.sequence_length)
+    tokens_BL = random_documents(step.model, training.batch_size, training.sequence_length)
     step_tokens = training.batch_size * training.sequence_length
 
     # The first step allocates the optimizer's state. On an accelerator it also finds the micro-batch that fits, which
@@ -179,7 +179,7 @@ def _measure(step: InnerStep, say: ProgressLog) -> float:
             reported_s = process_s()
             say(f"  step {steps}: {_rate_text(step_tokens / step_s)} tokens/s")
 
-    return step_tokens / seconds_of(lambda: step(tokens_BL), step.device, MEASURED_S, report)
+    return step_tokens / measure_seconds(lambda: step(tokens_BL), step.device, MEASURED_S, report)
 
 
 def lines(document: Document) -> list[str]:

@@ -48,7 +48,7 @@ def fill_weights(model: Any, kind: str) -> None:
                 corrected.assign(parameter, values_n, part)
 
 
-def documents(model: Any, rows: int, length: int) -> torch.Tensor:
+def random_documents(model: Any, rows: int, length: int) -> torch.Tensor:
     """Random tokens [rows, length + 1] of the model's whole vocabulary, with `BOUNDARY` between documents."""
     generator = torch.Generator().manual_seed(0)
     tokens_BL = torch.randint(1, len(model.get_input_embeddings().weight), (rows, length + 1), generator=generator)
@@ -60,7 +60,7 @@ def reset_peak(device: Device) -> None:
         torch.accelerator.reset_peak_memory_stats()
 
 
-def seconds_of(
+def measure_seconds(
     work: Callable[[], object],
     device: Device,
     least_s: float,
@@ -106,7 +106,7 @@ class Link(msgspec.Struct, frozen=True, kw_only=True):
     """The cause, if pinned memory was refused."""
 
 
-def link_of(device: Device) -> Link:
+def measure_link(device: Device) -> Link:
     host_N = torch.ones(min(_MAX_BYTES, device.memory_bytes // 16), dtype=torch.uint8)
     pageable = _speed(host_N, device)
     try:
@@ -118,8 +118,8 @@ def link_of(device: Device) -> Link:
 
 def _speed(host_N: Tensor, device: Device) -> Speed:
     there_N = host_N.to(device.kind, copy=True)
-    up_s = seconds_of(lambda: there_N.copy_(host_N, non_blocking=True), device, _MEASURED_S)
-    down_s = seconds_of(lambda: host_N.copy_(there_N, non_blocking=True), device, _MEASURED_S)
+    up_s = measure_seconds(lambda: there_N.copy_(host_N, non_blocking=True), device, _MEASURED_S)
+    down_s = measure_seconds(lambda: host_N.copy_(there_N, non_blocking=True), device, _MEASURED_S)
     return Speed(up_gb_s=host_N.nbytes / up_s / 1e9, down_gb_s=host_N.nbytes / down_s / 1e9)
 
 

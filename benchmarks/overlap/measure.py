@@ -25,7 +25,7 @@ from benchmarks import report
 from benchmarks.harness import Machine, ProgressLog, available_memory_bytes, fingerprint
 from benchmarks.overlap.rows import PARAMETERS, ROWS, Row, ScaledRun
 from benchmarks.wan import machine_load
-from benchmarks.wan.lab import with_workers
+from benchmarks.wan.lab import start_lab_with_workers
 from benchmarks.wan.topology import Host, Topology
 from benchmarks.workers.interface import CommitFigures, Plan, Site
 from swarm.clock import process_s
@@ -142,7 +142,7 @@ def measure(name: str, scaled_run: ScaledRun, *, phases: int, say: ProgressLog, 
     timeout_s = max(_MIN_TIMEOUT_S, _TIMEOUT_FACTOR * scaled_run.inner_steps * scaled_run.step_s)
     say(f"{name}: {count} peers, preparing")
     plan = Plan(worker=_WORKER, sites=(Site(scaled_run=scaled_run),) * count, codec="", elements=1, timeout_s=timeout_s)
-    with with_workers(topology, plan) as (lab, workers):
+    with start_lab_with_workers(topology, plan) as (lab, workers):
 
         def next_commit() -> Moment:
             commits = workers.ask("go")

@@ -71,7 +71,7 @@ def run(
     original, vocabulary = task.score(trained), len(trained.get_input_embeddings().weight)
     shape = sum(each.numel() for each in trained.parameters()), work.batch_size, work.sequence_length
     del trained
-    setting = Setting.scaled_down(task, corpus, of_found, shape, work.steps)
+    setting = Setting.scaled_down(task, corpus, adopted_charter, shape, work.steps)
     with pool_on(device, say) as pool:
         measurement = Measurement(setting, pool, seeds, original)
         results = asyncio.run(measurement.results(peers))
@@ -95,7 +95,7 @@ def run(
     )
 
 
-def of_found(parameters: int) -> Charter:
+def adopted_charter(parameters: int) -> Charter:
     """The charter of `tapestry found --open --adopt` for home links."""
     draft = charters.draft(parameters)
     adopted = replace(draft.model, checkpoint_digest=draft.model.state_digest)

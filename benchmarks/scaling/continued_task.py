@@ -111,7 +111,7 @@ def adopted_task(folder: Path, language: str, work: Work, device: str, say: Prog
     if getattr(whole.config, "max_position_embeddings", math.inf) < work.sequence_length:
         raise UsageError(f"--adopt: this size needs a model with a context of {work.sequence_length} tokens or more")
     try:
-        documents, corpus = documents_of(language, cache_folder(), say)
+        documents, corpus = load_documents(language, cache_folder(), say)
         tokens = write_tokens(documents, words, boundary_of(whole.config), work, cache_folder())
     except OSError as error:
         raise DataError(f"the cache {cache_folder()} cannot be used: {error.strerror or error}") from None
@@ -119,7 +119,7 @@ def adopted_task(folder: Path, language: str, work: Work, device: str, say: Prog
     return AdoptedTask(folder=str(folder), weights_digest=digest, tokens=str(tokens), work=work, device=device), corpus
 
 
-def documents_of(language: str, cache: Path, say: ProgressLog) -> tuple[dict[str, list[str]], str]:
+def load_documents(language: str, cache: Path, say: ProgressLog) -> tuple[dict[str, list[str]], str]:
     """All texts, and the source of the new one. Raises DataError, OSError, and UsageError for the language."""
     corpus = corpus_with([language], say)
     kept = cache / "fortunes.json"

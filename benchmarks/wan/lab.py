@@ -147,7 +147,7 @@ class Meter:
 
 
 @contextmanager
-def started(topology: Topology) -> Generator[Lab]:
+def start_lab(topology: Topology) -> Generator[Lab]:
     """Builds the network; it is gone when the block ends, or this process.
 
     Raises:
@@ -183,9 +183,9 @@ def started(topology: Topology) -> Generator[Lab]:
 
 
 @contextmanager
-def with_workers(topology: Topology, wanted: Plan) -> Generator[tuple[Lab, control.Workers]]:
+def start_lab_with_workers(topology: Topology, wanted: Plan) -> Generator[tuple[Lab, control.Workers]]:
     """Builds the network, with a prepared worker on each host. Each site gets its host's address."""
-    with started(topology) as lab:
+    with start_lab(topology) as lab:
         sites = tuple(
             replace(site, listen=str(host_inner(index, nat=host.nat)), namespace=lab.namespace_of(index))
             for index, (site, host) in enumerate(zip(wanted.sites, topology.hosts, strict=True))

@@ -90,7 +90,7 @@ def main() -> None:
 
 
 def _build(topology: Topology) -> tuple[dict[str, int], int]:
-    descriptors = {name: namespace.leave_for_new() for name in plan.namespaces(topology)}
+    descriptors = {name: namespace.enter_new() for name in plan.namespaces(topology)}
     namespace.enter(descriptors[plan.CORE])
     # A lost super packet would be dozens of losses in a row. A lab with loss therefore has no super packets.
     tun = open_tun(plan.TUN, super_packets=topology.loss == 0)

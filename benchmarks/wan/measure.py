@@ -15,7 +15,7 @@ from typing import TypeVar
 import msgspec
 
 from benchmarks.harness import ELEMENTS_PER_MB, ProgressLog, Sample, Spread, median_of, spread, summarise, take_turns
-from benchmarks.wan.lab import Lab, Meter, Traffic, with_workers
+from benchmarks.wan.lab import Lab, Meter, Traffic, start_lab_with_workers
 from benchmarks.wan.machine_load import SATURATED
 from benchmarks.wan.scenarios import AnyScenario, Scenario
 from benchmarks.workers.control import PROGRESS, Workers
@@ -96,7 +96,7 @@ def measure(scenario: Scenario, *, mb: int, rounds: int, rest_s: float, codec: s
     ]
     timeout_s = max(_ROUND_FLOOR_S, _ROUND_TIMES_IDEAL * ideal_s)
     plan = Plan(worker=_WORKER, sites=tuple(sites), codec=codec, elements=elements, timeout_s=timeout_s)
-    with with_workers(scenario.topology, plan) as (lab, workers):
+    with start_lab_with_workers(scenario.topology, plan) as (lab, workers):
 
         def play(index: int) -> Sample | None:
             pause_s(rest_s)
@@ -106,13 +106,15 @@ def measure(scenario: Scenario, *, mb: int, rounds: int, rest_s: float, codec: s
         played = take_turns({scenario.name: play}, progress, rounds=rounds, warm_up=_WARM_UP_ROUNDS, say=say)
         samples, incomplete = played[scenario.name].samples, played[scenario.name].incomplete
         workers.ask("close")
-    return result(scenario, samples, mb=mb, rest_s=rest_s, encoded_bytes=encoded_bytes, incomplete_rounds=incomplete)
+    return summarise_rounds(
+        scenario, samples, mb=mb, rest_s=rest_s, encoded_bytes=encoded_bytes, incomplete_rounds=incomplete
+    )
 
 
-def result(scenario: Scenario, samples: Sequence[Sample], *, encoded_bytes: int, **given: float) -> Result:
+def summarise_rounds(scenario: Scenario, samples: Sequence[Sample], *, encoded_bytes: int, **given: float) -> Result:
     """Reduces the rounds of one scenario to medians and spread."""
     seconds, ideal_s = median_of(samples, "data_s"), scenario.ideal_s(encoded_bytes)
-    return summary_on(
+    return summarise_scenario(
         Result,
         scenario,
         samples,
@@ -126,7 +128,9 @@ def result(scenario: Scenario, samples: Sequence[Sample], *, encoded_bytes: int,
     )
 
 
-def summary_on(kind: type[_Result], scenario: AnyScenario, samples: Sequence[Sample], **given: object) -> _Result:
+def summarise_scenario(
+    kind: type[_Result], scenario: AnyScenario, samples: Sequence[Sample], **given: object
+) -> _Result:
     """As `summarise`, with the fields that the results of all scenarios have."""
     named = {"name": scenario.name, "about": scenario.about, "peers": scenario.peers, "rounds": len(samples)}
     return summarise(kind, samples, saturated=median_of(samples, "cpu_busy") >= SATURATED, **named, **given)

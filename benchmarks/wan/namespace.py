@@ -29,7 +29,7 @@ _IFF_TUN, _IFF_NO_PI, _IFF_VNET_HDR = 0x0001, 0x1000, 0x4000
 _CHECKSUM, _TSO4 = 0x01, 0x02
 
 
-def leave_for_new() -> int:
+def enter_new() -> int:
     """Moves this thread into a new network namespace and returns a descriptor that keeps it alive.
 
     Raises:

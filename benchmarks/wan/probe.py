@@ -20,7 +20,7 @@ import msgspec
 
 from benchmarks.harness import ProgressLog
 from benchmarks.wan import namespace
-from benchmarks.wan.lab import Counters, Lab, Meter, started
+from benchmarks.wan.lab import Counters, Lab, Meter, start_lab
 from benchmarks.wan.scenarios import AnyScenario
 from benchmarks.wan.topology import Topology, host_outer
 from swarm.clock import process_s
@@ -152,7 +152,7 @@ def measure(scenario: AnyScenario, say: ProgressLog) -> Links:
     topology = scenario.topology
     last = scenario.peers - 1
     pairs = [(host, (host + scenario.peers // 2) % scenario.peers) for host in range(scenario.peers)]
-    with started(topology) as built:
+    with start_lab(topology) as built:
         trip_s = round_trip_s(built, 0, last)
         one = transfer(built, [(0, last)], seconds=_SECONDS)
         crowd = transfer(built, pairs, seconds=_SECONDS)

@@ -140,7 +140,7 @@ ALL = (
 )
 
 
-def chosen(names: Sequence[str]) -> tuple[AnyScenario, ...]:
+def select_scenarios(names: Sequence[str]) -> tuple[AnyScenario, ...]:
     """The scenarios of these names in their order, or all.
 
     Raises:
@@ -161,6 +161,6 @@ def slower(scenario: AnyScenario, divisor: int) -> AnyScenario:
     return replace(scenario, about=about, topology=scenario.topology.slower(divisor))
 
 
-def listed(scenarios: Sequence[AnyScenario]) -> list[dict[str, object]]:
+def describe_scenarios(scenarios: Sequence[AnyScenario]) -> list[dict[str, object]]:
     """The names and descriptions, with the links."""
     return [{"name": one.name, "about": one.about, "topology": one.topology} for one in scenarios]

@@ -10,8 +10,8 @@ from contextlib import AbstractContextManager
 from dataclasses import asdict
 
 from benchmarks.harness import ELEMENTS_PER_MB, BenchError, ProgressLog, Sample, Spread, median_of, spread
-from benchmarks.wan.lab import Lab, Meter, with_workers
-from benchmarks.wan.measure import ScenarioResult, summary_on
+from benchmarks.wan.lab import Lab, Meter, start_lab_with_workers
+from benchmarks.wan.measure import ScenarioResult, summarise_scenario
 from benchmarks.wan.scenarios import StateScenario
 from benchmarks.workers.control import Workers
 from benchmarks.workers.interface import JoinFigures, Plan, RoundFigures, Site
@@ -110,7 +110,7 @@ def measure_rounds(scenario: StateScenario, *, rounds: int, say: ProgressLog) ->
 def state_result(scenario: StateScenario, samples: Sequence[Sample]) -> StateResult:
     """Reduces joins to medians and spread."""
     seconds, state_bytes = median_of(samples, "download_s"), round(samples[0]["state_bytes"])
-    return summary_on(
+    return summarise_scenario(
         StateResult,
         scenario,
         samples,
@@ -128,7 +128,7 @@ def state_rounds_result(
     scenario: StateScenario, usual: Sequence[Sample], during: Sequence[Sample]
 ) -> StateRoundsResult:
     """Compares two sets of rounds."""
-    return summary_on(
+    return summarise_scenario(
         StateRoundsResult,
         scenario,
         during,
@@ -148,7 +148,9 @@ def _standing(scenario: StateScenario) -> AbstractContextManager[tuple[Lab, Work
         Site(jurisdiction=host.region, worker=f"{_WORKERS}:{kind}") for host, kind in zip(hosts, kinds, strict=True)
     )
     timeout_s = max(_FLOOR_S, _TIMES_IDEAL * scenario.ideal_s(4 * elements))
-    return with_workers(scenario.topology, Plan(sites=sites, codec="int8", elements=elements, timeout_s=timeout_s))
+    return start_lab_with_workers(
+        scenario.topology, Plan(sites=sites, codec="int8", elements=elements, timeout_s=timeout_s)
+    )
 
 
 def _join(scenario: StateScenario, lab: Lab, workers: Workers) -> Sample:

@@ -98,7 +98,7 @@ def mbit_s(bbr: str, loss: float, way: str, seed: int) -> float:
 
     hosts = Host(rate_bps=10**9), Host(rate_bps=LINK_BPS)
     topology = Topology(hosts=hosts, round_trip_s=ROUND_TRIP_S, loss=loss, seed=seed, burst_bytes=16_000)
-    with lab.started(topology) as network, ExitStack() as stack:
+    with lab.start_lab(topology) as network, ExitStack() as stack:
         printed = ""
         for host in range(len(hosts)):
             route = f"ip route replace default via {host_network(host)[1]} {ROUTES[bbr]}"

@@ -84,7 +84,7 @@ class Natted:
 @contextlib.contextmanager
 def natted(folder: Path, *more: str) -> Generator[Natted]:
     """Peers with `more` options, until the block ends. Raises BenchError where no network can be built."""
-    with lab.started(TOPOLOGY) as built:
+    with lab.start_lab(TOPOLOGY) as built:
         fleet = Natted(built, Credentials(folder / "papers"), folder)
         try:
             fleet.start_all(*more)

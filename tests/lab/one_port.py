@@ -37,7 +37,7 @@ class World:
     """The network, the server, and every peer that was started."""
 
     def __init__(self, folder: Path, stack: ExitStack) -> None:
-        self.lab = stack.enter_context(lab.started(TOPOLOGY))
+        self.lab = stack.enter_context(lab.start_lab(TOPOLOGY))
         self._folder, self._stack, self._data = folder, stack, write_data(folder / "data", "ada")
         self.peers: list[Peer] = []
         server, other = self.lab.namespace_of(SERVER), self.lab.namespace_of(IPV6_ONLY)

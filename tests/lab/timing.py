@@ -95,7 +95,7 @@ def test_a_killed_peer_is_gone_soon_and_counts_again_within_two_rounds(pilot: Fl
 
 def test_links_reach_their_rate_and_their_delay() -> None:
     hosts = (Host(rate_bps=20 * MBIT), Host(rate_bps=20 * MBIT), Host(rate_bps=5 * MBIT))
-    with lab.started(Topology(hosts=hosts, round_trip_s=ROUND_TRIP_S)) as built:
+    with lab.start_lab(Topology(hosts=hosts, round_trip_s=ROUND_TRIP_S)) as built:
         assert probe.round_trip_s(built, 0, 1) < ROUND_TRIP_S + 0.03
         one = probe.transfer(built, [(0, 1), (0, 2)], seconds=2.0)
     source, fast, slow = one.traffic.hosts
@@ -110,7 +110,7 @@ def test_a_border_reaches_its_rate_and_hosts_behind_it_are_near() -> None:
         borders=tuple(Border(region=region, rate_bps=10 * MBIT) for region in ("DE", "JP")),
         round_trip_s=ROUND_TRIP_S,
     )
-    with lab.started(topology) as built:
+    with lab.start_lab(topology) as built:
         assert probe.round_trip_s(built, 0, 1) < ROUND_TRIP_S / 2
         abroad = probe.transfer(built, [(0, 2), (1, 3)], seconds=2.0)
         assert filled(abroad.traffic.borders[0].out_bytes, 10 * MBIT, abroad) > 0.5

@@ -127,7 +127,7 @@ def test_a_lane_through_both_routers(silent: bool) -> None:
         await asyncio.wait(lanes._tasks, timeout=1.0)
 
     topology = Topology(hosts=(host, host), round_trip_s=0.04)
-    with refusal_expected_where_impossible(nat=True), lab.started(topology) as built:
+    with refusal_expected_where_impossible(nat=True), lab.start_lab(topology) as built:
         both(built, opener, answerer)
 
 
@@ -157,7 +157,7 @@ def test_a_lane_on_a_lossy_link_punches_stripes(monkeypatch: pytest.MonkeyPatch)
         await asyncio.wait(lanes._tasks, timeout=20)
 
     topology = Topology(hosts=(host, host), round_trip_s=0.04)
-    with refusal_expected_where_impossible(nat=True), lab.started(topology) as built:
+    with refusal_expected_where_impossible(nat=True), lab.start_lab(topology) as built:
         both(built, opener, answerer)
 
 
@@ -176,6 +176,6 @@ def test_an_end_that_does_not_dial_is_given_up(monkeypatch: pytest.MonkeyPatch) 
 
     with (
         refusal_expected_where_impossible(nat=True),
-        lab.started(Topology(hosts=(host, host), round_trip_s=0.01)) as built,
+        lab.start_lab(Topology(hosts=(host, host), round_trip_s=0.01)) as built,
     ):
         both(built, opener, answerer)

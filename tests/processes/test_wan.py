@@ -58,7 +58,7 @@ def filled(carried_bytes: int, rate_bps: int, transfer: Transfer) -> float:
 
 def test_no_link_is_faster_than_it_was_made() -> None:
     hosts = (Host(rate_bps=20 * _MBIT), Host(rate_bps=20 * _MBIT), Host(rate_bps=5 * _MBIT))
-    with refusal_expected_where_impossible(), lab.started(Topology(hosts=hosts, round_trip_s=_ROUND_TRIP_S)) as built:
+    with refusal_expected_where_impossible(), lab.start_lab(Topology(hosts=hosts, round_trip_s=_ROUND_TRIP_S)) as built:
         assert probe.round_trip_s(built, 0, 1) >= _ROUND_TRIP_S
         one = probe.transfer(built, [(0, 1), (0, 2)], seconds=1.0)
         source, fast, slow = one.traffic.hosts
@@ -74,7 +74,7 @@ def test_a_border_is_shared_and_traffic_at_home_does_not_cross_it() -> None:
         borders=tuple(Border(region=region, rate_bps=10 * _MBIT) for region in ("DE", "JP")),
         round_trip_s=_ROUND_TRIP_S,
     )
-    with refusal_expected_where_impossible(), lab.started(topology) as built:
+    with refusal_expected_where_impossible(), lab.start_lab(topology) as built:
         assert probe.round_trip_s(built, 0, 2) > _ROUND_TRIP_S / 2
         abroad = probe.transfer(built, [(0, 2), (1, 3)], seconds=1.0)
         crossed = abroad.traffic.borders[0].out_bytes
@@ -87,7 +87,7 @@ def test_a_border_is_shared_and_traffic_at_home_does_not_cross_it() -> None:
 
 def test_a_host_behind_nat_dials_and_is_not_dialled() -> None:
     topology = Topology(hosts=(Host(rate_bps=20 * _MBIT), Host(rate_bps=20 * _MBIT, nat=True)), round_trip_s=0.01)
-    with refusal_expected_where_impossible(nat=True), lab.started(topology) as built:
+    with refusal_expected_where_impossible(nat=True), lab.start_lab(topology) as built:
         assert probe.round_trip_s(built, 1, 0) >= 0.01
         with pytest.raises(NetworkError, match="refused"):
             probe.round_trip_s(built, 0, 1)
@@ -95,7 +95,7 @@ def test_a_host_behind_nat_dials_and_is_not_dialled() -> None:
 
 def test_a_silent_nat_answers_nobody_and_lets_its_host_dial() -> None:
     hosts = (Host(rate_bps=20 * _MBIT), Host(rate_bps=20 * _MBIT, nat=True, silent=True))
-    with refusal_expected_where_impossible(nat=True), lab.started(Topology(hosts=hosts, round_trip_s=0.01)) as built:
+    with refusal_expected_where_impossible(nat=True), lab.start_lab(Topology(hosts=hosts, round_trip_s=0.01)) as built:
         assert probe.round_trip_s(built, 1, 0) >= 0.01
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(probe, "_PATIENCE_S", 0.5)
@@ -145,7 +145,7 @@ def test_a_killed_parent_leaves_nothing_behind() -> None:
 
 def test_nothing_is_left_when_the_block_ends() -> None:
     seen: list[Lab] = []
-    with refusal_expected_where_impossible(), lab.started(Topology(hosts=(Host(rate_bps=_MBIT),))) as built:
+    with refusal_expected_where_impossible(), lab.start_lab(Topology(hosts=(Host(rate_bps=_MBIT),))) as built:
         seen.append(built)
     for one in seen:
         assert not one.namespace_of(0).exists()

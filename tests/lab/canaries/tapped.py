@@ -124,7 +124,7 @@ def _as_rows(data: Path) -> None:
 @contextlib.contextmanager
 def tapped(folder: Path, canaries: tuple[Canary, ...]) -> Generator[Tapped]:
     """The crew with its bootstrap node; gone when the block ends. Raises BenchError where no network can be built."""
-    with lab.started(TOPOLOGY) as built:
+    with lab.start_lab(TOPOLOGY) as built:
         fleet = Tapped(built, folder, canaries)
         try:
             yield fleet

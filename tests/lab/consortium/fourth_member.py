@@ -102,7 +102,7 @@ def go_on_from(homes: Path, tutorial: Tutorial) -> dict[str, Any]:
         shutil.copytree(home, folder, dirs_exist_ok=True)
     entrance = json.loads((homes / "bootstrap/screen.txt").read_text().splitlines()[0])
     tutorial.invitations, address = entrance["invitations"], entrance["join"].partition("/p2p/")[0]
-    namespace.leave_for_new()
+    namespace.enter_new()
     setup = f"link set lo up\naddress add {address.split('/')[2]} dev lo\n"  # the invitations name this address
     subprocess.run(("ip", "-batch", "-"), input=setup, text=True, check=True)
     with chdir(folder), ExitStack() as stack:

@@ -49,7 +49,7 @@ class Swarm:
     """The server and the PCs. `stack` ends them."""
 
     def __init__(self, folder: Path, stack: ExitStack) -> None:
-        self._lab, self._folder, self._stack = stack.enter_context(lab.started(TOPOLOGY)), folder, stack
+        self._lab, self._folder, self._stack = stack.enter_context(lab.start_lab(TOPOLOGY)), folder, stack
         self._data = write_data(folder / "data", "ada")
         (folder / "model.json").write_text(json.dumps(_MODEL))
         found = done("found", folder / "run", "--name", "disk", "--config", folder / "model.json", "--open", *_RULES)

@@ -71,7 +71,7 @@ class Row:
 def main() -> None:
     become_root_of_a_user_namespace()
     rounds = int(sys.argv[1]) if len(sys.argv) > 1 else 6
-    with tempfile.TemporaryDirectory() as name, lab.started(_TOPOLOGY) as built:
+    with tempfile.TemporaryDirectory() as name, lab.start_lab(_TOPOLOGY) as built:
         running: list[Running] = []
         try:
             for host in range(len(_TOPOLOGY.hosts)):

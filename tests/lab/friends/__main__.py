@@ -30,7 +30,7 @@ def measure(of_found: list[str]) -> dict[str, Any]:
     typed("corpus", "pack", "german", "--out", "packed", "--tokenizer", MODEL, "--licence", LICENCES["german"])
     found = typed("found", "run", "--name", "friends", "--corpus", "packed", "--open", "--adopt", MODEL, *of_found)
     round_s = files.read(Path(found["charter"])).charter.training.round_seconds
-    with lab.started(TOPOLOGY) as built, ExitStack() as stack:
+    with lab.start_lab(TOPOLOGY) as built, ExitStack() as stack:
         run = story.play(Machines(built, stack), round_s)
     losses = {when: judged(model, unseen)["loss"]["german"] for when, model in (("before", MODEL), ("after", "model"))}
     return {"origin": found["origin"], "recipe": found["recipe"], "network": TOPOLOGY, **run, "unseen_loss": losses}

@@ -105,7 +105,7 @@ def steps(found: Device) -> dict[str, Any]:
 
 def memory(found: Device) -> dict[str, Any]:
     """The peak of the step that needs least, and of scoring after it, beside the prediction. A CPU counts no peak."""
-    from benchmarks.device.stepping import BOUNDARY, documents, reset_peak
+    from benchmarks.device.stepping import BOUNDARY, random_documents, reset_peak
     from peers.machine.needs import needs_of
     from peers.machine.trainer_memory import DRIVER_BYTES, TrainerSetup
     from peers.training.held_out import HeldOutText
@@ -122,7 +122,7 @@ def memory(found: Device) -> dict[str, Any]:
     card = dataclasses.replace(found, memory_bytes=min(found.memory_bytes, predicted))
     step = InnerStep(model, training, card, StepOptions(boundary=BOUNDARY))
     step.accumulator.setting = (1, True)
-    tokens_BL = documents(model, 2, training.sequence_length)
+    tokens_BL = random_documents(model, 2, training.sequence_length)
     reset_peak(found)
     assert step(tokens_BL).isfinite() and HeldOutText(tokens_BL.numpy(), step).loss_of(model) is not None
     peak = peak_bytes(found)
@@ -132,15 +132,15 @@ def memory(found: Device) -> dict[str, Any]:
 
 def link(found: Device) -> dict[str, Any]:
     """The speed of copies between host and device, with and without pinned memory."""
-    from benchmarks.device.stepping import link_of
+    from benchmarks.device.stepping import measure_link
 
-    return msgspec.to_builtins(link_of(found))
+    return msgspec.to_builtins(measure_link(found))
 
 
 def rungs(found: Device) -> dict[str, Any]:
     """Every rung with AdamW and with Muon, on the same weights and tokens. The last job gets no pinned memory."""
     from benchmarks.device.measure import with_each_optimizer
-    from benchmarks.device.memory_modes import Job, compared, measure_apart
+    from benchmarks.device.memory_modes import Job, add_loss_gaps, measure_in_subprocess
     from tests.lab.sizes.rows import TOLERANCE
 
     training = _training(found)
@@ -151,7 +151,7 @@ def rungs(found: Device) -> dict[str, Any]:
         for memory_mode in get_args(MemoryMode)
     ]
     jobs.append(replace(jobs[2], refuses_pinning=True))
-    results = compared([measure_apart(job, lambda line: None) for job in jobs])
+    results = add_loss_gaps([measure_in_subprocess(job, lambda line: None) for job in jobs])
     faults: list[str] = []
     for job, each in zip(jobs, results, strict=True):
         name = f"{each.memory_mode} with {each.optimizer}"
@@ -170,7 +170,7 @@ def rungs(found: Device) -> dict[str, Any]:
 
 def adapter(found: Device) -> dict[str, Any]:
     """An adapter's step on frozen weights in bf16 and in NF4: its loss, and its peak beside the prediction."""
-    from benchmarks.device.stepping import BOUNDARY, documents, reset_peak
+    from benchmarks.device.stepping import BOUNDARY, random_documents, reset_peak
     from peers.models.lora.frozen import map_adapted
     from peers.training.frozen_weights import FrozenWeights
     from peers.training.step import InnerStep, StepOptions
@@ -190,7 +190,7 @@ def adapter(found: Device) -> dict[str, Any]:
             reset_peak(found)
             step = InnerStep(model, case.charter.training, found, options)
             step.accumulator.setting = (1, True)
-            loss, peak = float(step(documents(model, 2, length))), peak_bytes(found)
+            loss, peak = float(step(random_documents(model, 2, length))), peak_bytes(found)
             results[form] = {"loss": loss, "peak_bytes": peak, "predicted_bytes": case.tensor_bytes}
             assert step.updater.were_made() == [True], results
             assert is_slow or peak is None or peak < (1 + TOLERANCE) * case.tensor_bytes, results
@@ -227,7 +227,7 @@ def hand_over(found: Device) -> dict[str, Any]:
 
 def out_of_memory(found: Device) -> dict[str, Any]:
     """A batch that does not fit is cut until it does, and the step is made."""
-    from benchmarks.device.stepping import BOUNDARY, documents
+    from benchmarks.device.stepping import BOUNDARY, random_documents
     from peers.training.step import InnerStep, StepOptions
 
     model, most = _model(_sizes(found)[0], found, 64), 8
@@ -241,7 +241,7 @@ def out_of_memory(found: Device) -> dict[str, Any]:
     training = replace(_training(found), batch_size=most, sequence_length=32)
     step = InnerStep(model, training, found, StepOptions(boundary=BOUNDARY))
     model.get_input_embeddings().register_forward_pre_hook(take_too_much)
-    step(documents(model, most, training.sequence_length))
+    step(random_documents(model, most, training.sequence_length))
     micro_batch = step.accumulator.micro_batch
     assert (micro_batch, max(tried), step.updater.were_made()) == (2, most, [True]), (micro_batch, tried)
     return {"asked_for": most, "micro_batch": micro_batch}
@@ -316,10 +316,10 @@ def _training(found: Device) -> Training:
 
 
 def _config(millions: int, length: int) -> dict[str, object]:
-    from benchmarks.device.measure import WORDS
+    from benchmarks.device.measure import VOCABULARY_SIZE
     from tests.lab.gpu.papers import config_of
 
-    config = config_of(millions) | {"max_position_embeddings": length, "vocab_size": WORDS}
+    config = config_of(millions) | {"max_position_embeddings": length, "vocab_size": VOCABULARY_SIZE}
     return config | {"num_key_value_heads": 2}  # grouped queries, which need a kernel of their own on older cards
 
 

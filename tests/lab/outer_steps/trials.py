@@ -6,7 +6,7 @@ from typing import Any
 from msgspec.structs import asdict, replace
 
 from benchmarks.harness import say
-from benchmarks.scaling.continued import WORKS, of_found
+from benchmarks.scaling.continued import WORKS, adopted_charter
 from benchmarks.scaling.continued_task import AdoptedTask, adopted_task
 from benchmarks.scaling.jobs import SIZES, SwarmJob
 from benchmarks.scaling.setting import MANY_PEERS, NIGHTS, Setting, long_rows
@@ -64,7 +64,9 @@ def _open_setting(kind: type[AdoptedTask]) -> Setting:
     whole, corpus = adopted_task(resolve(MODEL).folder, LANGUAGE, work, "cpu", say)
     task = kind(**asdict(whole))
     parameters = sum(each.numel() for each in vector_parameters(task.model()).values())
-    return Setting.scaled_down(task, corpus, of_found, (parameters, work.batch_size, work.sequence_length), _OPEN_STEPS)
+    return Setting.scaled_down(
+        task, corpus, adopted_charter, (parameters, work.batch_size, work.sequence_length), _OPEN_STEPS
+    )
 
 
 def _of_members(setting: Setting, steps: int, inner_steps: int) -> SwarmJob:

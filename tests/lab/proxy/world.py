@@ -37,7 +37,7 @@ class Network:
     """The hosts and the proxy, which is the only way out for the `walled` ones. `stack` ends them."""
 
     def __init__(self, folder: Path, stack: ExitStack, hosts: Topology, walled: Iterable[int]) -> None:
-        self.lab = stack.enter_context(lab.started(hosts))
+        self.lab = stack.enter_context(lab.start_lab(hosts))
         for host in walled:
             self._wall_in(host)
         self.squid = Squid(folder / "squid", self.on(PROXY), f"{host_outer(SERVER)} {NAME}\n")

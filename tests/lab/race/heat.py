@@ -58,7 +58,7 @@ def run(entries: Sequence[Entry], folder: Path) -> list[dict[str, Any]]:
 
 class _Heat:
     def __init__(self, course: Course, setting: Setting | None, folder: Path, stack: ExitStack) -> None:
-        self._folder, self._lab = folder, stack.enter_context(lab.started(course.topology))
+        self._folder, self._lab = folder, stack.enter_context(lab.start_lab(course.topology))
         self._pipes: list[Connection] = []
         self._pids: list[int] = []
         first = partial(_first, folder / "first")

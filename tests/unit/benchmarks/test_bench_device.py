@@ -77,12 +77,12 @@ def test_what_runs_out_of_memory_is_an_entry_and_the_rest_is_measured(monkeypatc
     model = model_that(sees)
     found = [bench.measure(model, device, precision, TRAINING) for precision in device.precisions]
     assert [(each.micro_batch, each.is_checkpointed) for each in found] == [(0, False), (4, False)]
-    assert bench.optimisers(model, device, TRAINING)[0].cause == ""
+    assert bench.measure_optimisers(model, device, TRAINING)[0].cause == ""
     monkeypatch.setattr(torch.optim.AdamW, "step", no_room)
     none = bench.measure(model, device, "bf16", TRAINING)
     assert (none.micro_batch, none.is_limit) == (0, True)
     assert "not even one sequence fits" in bench._throughput(none, "bf16")
-    assert bench.optimisers(model, device, TRAINING)[0].cause == "out of memory"
+    assert bench.measure_optimisers(model, device, TRAINING)[0].cause == "out of memory"
     assert all(parameter.grad is None for parameter in model.parameters())
 
 
@@ -118,7 +118,7 @@ def test_ctrl_c_keeps_the_finished_measurements(monkeypatch: pytest.MonkeyPatch)
 def test_a_job_in_its_own_process_shows_progress() -> None:
     job = memory_modes.Job(kind="cpu", config_json=json.dumps(PILOT_MODEL), training=TRAINING, memory_mode="float32")
     said: list[str] = []
-    facts = memory_modes.measure_apart(job, said.append)
+    facts = memory_modes.measure_in_subprocess(job, said.append)
     assert facts.cause == "" and len(facts.losses) == 3
     assert "  step 2 of 3, to compare losses" in said
     assert any(f"{facts.tokens_per_s:,.0f} tokens/s" in line for line in said)

@@ -166,7 +166,7 @@ def _document() -> Document:
         for name, finals in losses.items()
         for final in [finals[seed - 1]]
     )
-    results = tuple(report.result(variant, runs, 1.0) for variant in variants(["int8"]))
+    results = tuple(report.compare_with_float32(variant, runs, 1.0) for variant in variants(["int8"]))
     return Document(
         machine=harness.fingerprint(),
         command=run.command(["int8"], run.PARTS, Setup(), seeds=2, rounds=10),
@@ -243,7 +243,9 @@ def test_the_committed_curves_keep_the_bars() -> None:
     results = {one.variant.name: one for one in document.results}
     for name, bar_percent in BAR_PERCENT.items():
         one = results[name]
-        assert one == report.result(one.variant, document.curves, one.bytes_per_element), "by its own curves"
+        assert one == report.compare_with_float32(one.variant, document.curves, one.bytes_per_element), (
+            "by its own curves"
+        )
         assert len(one.difference_percent) == 3
         assert max(map(abs, one.difference_percent)) <= bar_percent
 

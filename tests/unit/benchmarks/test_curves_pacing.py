@@ -4,8 +4,8 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from benchmarks.curves.report import Curve, compared
-from benchmarks.curves.setup import WAYS, Setup
+from benchmarks.curves.report import Curve, compare_with_baseline
+from benchmarks.curves.setup import PACINGS, Setup
 from benchmarks.curves.training import Texts, train_paced
 from tests.long import LONG
 
@@ -17,13 +17,13 @@ def test_ways_are_paired_and_judged_by_the_better_of_those_that_wait(tmp_path: P
     for name in TINY.languages:
         (tmp_path / name).write_text(f"{name} is one of the languages that a peer may have.\n" * 40)
     texts = Texts(tuple(tmp_path / name for name in TINY.languages), (b"de is one of them. " * 8,) * 2)
-    losses = {way.name: train_paced(TINY, texts, way, seed=1, phases=2) for way in WAYS}
+    losses = {way.name: train_paced(TINY, texts, way, seed=1, phases=2) for way in PACINGS}
     curves = [Curve(variant=name, seed=1, points=((2, loss),), cpu_s=0.0) for name, loss in losses.items()]
-    found = {one.name: one for one in compared(WAYS, curves, 2)}
-    assert list(found) == [way.name for way in WAYS]
-    assert min(found["waiting"].change_percent, found[WAYS[1].name].change_percent) == 0
-    assert len({one.bits_per_byte for one in found.values()}) == len(WAYS)
-    assert train_paced(TINY, texts, WAYS[-1], seed=1, phases=2) == found["beside, 4 parts"].bits_per_byte
+    found = {one.name: one for one in compare_with_baseline(PACINGS, curves, 2)}
+    assert list(found) == [way.name for way in PACINGS]
+    assert min(found["waiting"].change_percent, found[PACINGS[1].name].change_percent) == 0
+    assert len({one.bits_per_byte for one in found.values()}) == len(PACINGS)
+    assert train_paced(TINY, texts, PACINGS[-1], seed=1, phases=2) == found["beside, 4 parts"].bits_per_byte
 
 
 @LONG
@@ -31,7 +31,7 @@ def test_with_one_peer_and_a_whole_step_waiting_in_parts_changes_next_to_nothing
     """The mean of one peer is its own update, so the base equals its weights but for the last steps."""
     (tmp_path / "de").write_text("A peer alone learns as ever.\n" * 60)
     texts = Texts((tmp_path / "de",), (b"A peer alone. " * 8,))
-    whole = WAYS[1]
+    whole = PACINGS[1]
     alone = replace(TINY, inner_lr=1e-3)
     once = train_paced(alone, texts, whole, seed=1, phases=3)
     parts = train_paced(alone, texts, replace(whole, name="parts", fragments=4), seed=1, phases=3)

@@ -8,8 +8,8 @@ import pytest
 from benchmarks.harness import Machine, Sample, to_json
 from benchmarks.wan import lab, machine_load, run
 from benchmarks.wan.lab import Counters, Traffic
-from benchmarks.wan.measure import Result, result
-from benchmarks.wan.scenarios import chosen
+from benchmarks.wan.measure import Result, summarise_rounds
+from benchmarks.wan.scenarios import select_scenarios
 
 _NET_DEV = """Inter-|   Receive                                                |  Transmit
  face |bytes    packets errs drop fifo frame compressed multicast|bytes    packets errs drop fifo colls carrier compressed
@@ -70,7 +70,9 @@ def _sample(data_s: float, cpu_busy: float) -> Sample:
 
 def _result(*samples: Sample) -> Result:
     """The ideal time of these bytes is 9 s."""
-    return result(chosen(["regions"])[0], samples, encoded_bytes=56_250_000, mb=1, rest_s=0.0, incomplete_rounds=0)
+    return summarise_rounds(
+        select_scenarios(["regions"])[0], samples, encoded_bytes=56_250_000, mb=1, rest_s=0.0, incomplete_rounds=0
+    )
 
 
 def test_efficiency_is_of_the_median_round() -> None:

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from benchmarks.wan.scenarios import best_split_s, chosen, even_s
+from benchmarks.wan.scenarios import best_split_s, even_s, select_scenarios
 
 _RATES = st.lists(st.floats(1e6, 1e9), min_size=2, max_size=8)
 
@@ -46,7 +46,7 @@ def test_no_split_beats_the_best_one(rates_bps: list[float], parts: list[float])
 
 
 def test_two_regions_send_the_vector_over_the_border_once() -> None:
-    assert chosen(["regions"])[0].ideal_s(1_000_000) == pytest.approx(8e6 / 50e6)
+    assert select_scenarios(["regions"])[0].ideal_s(1_000_000) == pytest.approx(8e6 / 50e6)
 
 
 def split_s(*, encoded_bytes: int, rates_bps: Sequence[float], shares: Sequence[float]) -> float:

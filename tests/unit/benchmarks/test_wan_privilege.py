@@ -60,6 +60,6 @@ def test_a_missing_tool_names_its_package(tmp_path: Path, monkeypatch: pytest.Mo
     monkeypatch.setattr(lab, "TOOL_FOLDERS", ())
     with (
         pytest.raises(TapestryError, match="`ip` is not installed: it comes with the package iproute2"),
-        lab.started(Topology(hosts=(Host(rate_bps=1),))),
+        lab.start_lab(Topology(hosts=(Host(rate_bps=1),))),
     ):
         pytest.fail("it stands")

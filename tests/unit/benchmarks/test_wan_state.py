@@ -42,9 +42,9 @@ def test_what_links_allow_is_the_lesser_of_all_honest_donors_and_the_newcomer() 
 
 
 def test_they_are_among_the_scenarios_and_each_is_what_the_bars_ask_for() -> None:
-    names = [one["name"] for one in scenarios.listed(scenarios.chosen([]))]
+    names = [one["name"] for one in scenarios.describe_scenarios(scenarios.select_scenarios([]))]
     assert names[-3:] == ["state-3", "state-liar", "state-rounds"]
-    assert scenarios.chosen(["state-liar"]) == (BY_NAME["state-liar"],)
+    assert scenarios.select_scenarios(["state-liar"]) == (BY_NAME["state-liar"],)
     for scenario in STATE_SCENARIOS:
         assert [host.rate_bps // MB for host in scenario.topology.hosts] == [100, 100, 100, 300]
         assert scenario.mb == 400

@@ -3,7 +3,7 @@
 import pytest
 
 from benchmarks.wan.probe import allowed_bps
-from benchmarks.wan.scenarios import ALL, Scenario, StateScenario, chosen, slower
+from benchmarks.wan.scenarios import ALL, Scenario, StateScenario, select_scenarios, slower
 from benchmarks.wan.topology import Border, Distance, Host, Topology, host_inner, host_outer
 from swarm.errors import UsageError
 
@@ -60,14 +60,14 @@ def test_scenarios_have_names_of_their_own_and_an_ideal_time() -> None:
     [("even-100", 0.12), ("even-50", 0.28), ("unequal-60", 0.15), ("unequal-20", 0.4), ("regions", 0.16)],
 )
 def test_ideal_times_of_a_megabyte(name: str, ideal_s: float) -> None:
-    assert chosen([name])[0].ideal_s(1_000_000) == pytest.approx(ideal_s)
+    assert select_scenarios([name])[0].ideal_s(1_000_000) == pytest.approx(ideal_s)
 
 
 def test_scenarios_are_chosen_by_name_and_an_unknown_one_is_named() -> None:
-    assert [scenario.name for scenario in chosen(["regions", "even-50"])] == ["regions", "even-50"]
-    assert chosen([]) == ALL
+    assert [scenario.name for scenario in select_scenarios(["regions", "even-50"])] == ["regions", "even-50"]
+    assert select_scenarios([]) == ALL
     with pytest.raises(UsageError, match="'odd-50'"):
-        chosen(["odd-50"])
+        select_scenarios(["odd-50"])
 
 
 @pytest.mark.parametrize("scenario", ALL, ids=[one.name for one in ALL])

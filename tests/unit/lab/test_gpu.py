@@ -32,9 +32,9 @@ def test_the_steps_have_a_real_vocabulary(monkeypatch: pytest.MonkeyPatch) -> No
 
 @pytest.fixture
 def in_this_process(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("benchmarks.device.measure.WORDS", 512)
+    monkeypatch.setattr("benchmarks.device.measure.VOCABULARY_SIZE", 512)
     monkeypatch.setattr("benchmarks.device.memory_modes.MEASURED_S", 0.0)
-    monkeypatch.setattr("benchmarks.device.memory_modes.measure_apart", lambda job, say: measure(job, cpu()))
+    monkeypatch.setattr("benchmarks.device.memory_modes.measure_in_subprocess", lambda job, say: measure(job, cpu()))
 
 
 @pytest.mark.usefixtures("in_this_process")
@@ -57,7 +57,7 @@ def test_a_memory_mode_that_learns_otherwise_fails_and_keeps_its_figures(monkeyp
         losses = (6.0, 5.5 if job.memory_mode == "lean" else 5.0)
         return MemoryModeFacts(memory_mode=job.memory_mode, optimizer=job.training.recipe.optimizer, losses=losses)
 
-    monkeypatch.setattr("benchmarks.device.memory_modes.measure_apart", given)
+    monkeypatch.setattr("benchmarks.device.memory_modes.measure_in_subprocess", given)
     found = checks.rungs(cpu())
     assert not found["passed"] and "lean with muon" in found["cause"] and "streamed" not in found["cause"]
     assert found["rungs"][1]["loss_gap"] == pytest.approx(0.1)
