@@ -5,7 +5,7 @@ from pathlib import Path
 
 from peers.data.shards.manifest import TOKENIZER_FOLDER
 from peers.demo.commands import Commands, typed
-from peers.demo.ground import Ground, PilotMember, part_of
+from peers.demo.members import Ground, PilotMember, part_of
 from peers.demo.settings import Settings
 from peers.demo.text.regions import PilotRegion, write_region_folder
 from swarm.charter import files

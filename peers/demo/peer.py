@@ -15,7 +15,7 @@ from typing import Any, TypeVar, cast
 import msgspec
 
 from peers.demo.commands import Command
-from peers.demo.ground import PilotMember
+from peers.demo.members import PilotMember
 from peers.demo.result import LedgerDuring, Left, MaskedWire, PeerPrivacy, RoundRecord, Spending
 from swarm import events
 from swarm.events.tail import LOG_NAME, Tail

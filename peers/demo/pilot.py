@@ -13,7 +13,7 @@ import msgspec
 from peers.demo import builds, findings
 from peers.demo.commands import Commands
 from peers.demo.consortium import Consortium
-from peers.demo.ground import lay_out
+from peers.demo.members import lay_out
 from peers.demo.own_text import KEPT
 from peers.demo.peer import Peer, ledger_digests, masked_wire, peer_privacy, rounds_seen, what_left
 from peers.demo.report import write_report

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from peers.demo.commands import Command, Commands, typed
 from peers.demo.consortium import Consortium
-from peers.demo.ground import PilotMember
+from peers.demo.members import PilotMember
 from peers.demo.peer import Peer
 from peers.demo.result import Steering
 from peers.demo.screen import Screen

@@ -17,9 +17,9 @@ from pathlib import Path
 from peers.data.accounting import Accounting, accounting_of
 from peers.data.gather import DataFile, parts_of
 from peers.demo.text import store
+from peers.demo.text.cleaning import in_held_out_tenth
 from peers.demo.text.regions import REGIONS, PilotRegion
 from peers.demo.text.store import Corpus, RawText
-from peers.demo.text.text import in_held_out_tenth
 from swarm.errors import DataError, UsageError
 from swarm.sovereignty.files.labelling import LabelledFile, Survey, survey
 from swarm.sovereignty.policy import find_policy, read_policy

@@ -11,8 +11,8 @@ import zipfile
 from collections.abc import Callable, Iterator
 from pathlib import Path, PurePosixPath
 
+from peers.demo.text.cleaning import in_held_out_tenth
 from peers.demo.text.store import RawText
-from peers.demo.text.text import in_held_out_tenth
 from peers.demo.text.tool import run_tool
 from swarm.errors import DataError
 

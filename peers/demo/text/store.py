@@ -17,7 +17,7 @@ from pathlib import Path
 
 import msgspec
 
-from peers.demo.text import text
+from peers.demo.text import cleaning
 
 TRAIN_LIMIT_BYTES = 3_000_000
 HELD_OUT_LIMIT_BYTES = 200_000
@@ -105,17 +105,17 @@ def _write(folder: Path, raw: RawText) -> str:
         held_out = _select(language, raw, raw.held_out[language])
         train = _select(language, raw, raw.train[language])
         # Training text is compared with the whole held-out source, not only with the part kept for scoring.
-        unseen = text.without_copies(train, held_out, text.shared_run_chars(language))
+        unseen = cleaning.without_copies(train, held_out, cleaning.shared_run_chars(language))
         removed.append(f"{language} {len(train) - len(unseen)} of {len(train)}")
         for kind, lines, limit in (("train", unseen, TRAIN_LIMIT_BYTES), ("held_out", held_out, HELD_OUT_LIMIT_BYTES)):
-            kept = "".join(f"{line}\n" for line in text.capped(lines, limit))
+            kept = "".join(f"{line}\n" for line in cleaning.capped(lines, limit))
             (folder / kind / f"{language}.txt").write_bytes(kept.encode())
     return f"Training paragraphs removed because they also stand in the held-out text: {', '.join(removed)}."
 
 
 def _select(language: str, raw: RawText, paragraphs: Sequence[str]) -> list[str]:
-    selected = text.select(paragraphs, min_chars=raw.min_chars[language])
-    return [paragraph for paragraph in selected if not raw.may_hold_english or text.is_in(language, paragraph)]
+    selected = cleaning.select(paragraphs, min_chars=raw.min_chars[language])
+    return [paragraph for paragraph in selected if not raw.may_hold_english or cleaning.is_in(language, paragraph)]
 
 
 def _digest(path: Path) -> str:

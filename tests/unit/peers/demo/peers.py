@@ -3,7 +3,7 @@
 from pathlib import Path
 from unittest.mock import Mock
 
-from peers.demo.ground import PilotMember
+from peers.demo.members import PilotMember
 from peers.demo.peer import Peer
 from peers.demo.text.regions import PilotRegion
 

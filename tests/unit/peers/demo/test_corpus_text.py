@@ -4,14 +4,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peers.demo.text import text
+from peers.demo.text import cleaning
 
 
 def test_clean_joins_lines_and_removes_space_inside_japanese_only() -> None:
-    assert text.clean("  a\n  b\u00a0c ") == "a b c"
-    assert text.clean("設定でき\nます。 この bash は") == "設定できます。この bash は"
-    assert text.clean("이\n장에서는") == "이 장에서는"
-    assert text.clean("u\u0308ber") == "über"
+    assert cleaning.clean("  a\n  b\u00a0c ") == "a b c"
+    assert cleaning.clean("設定でき\nます。 この bash は") == "設定できます。この bash は"
+    assert cleaning.clean("이\n장에서는") == "이 장에서는"
+    assert cleaning.clean("u\u0308ber") == "über"
 
 
 @pytest.mark.parametrize(
@@ -28,13 +28,13 @@ def test_clean_joins_lines_and_removes_space_inside_japanese_only() -> None:
 )
 def test_a_paragraph_in_its_language_is_kept_and_english_is_not(language: str, paragraph: str) -> None:
     english = "If you want to protect the contents, choose the box and use a password for the section."
-    assert text.is_in(language, paragraph)
-    assert text.is_in(language, english) == (language == "xx")
+    assert cleaning.is_in(language, paragraph)
+    assert cleaning.is_in(language, english) == (language == "xx")
 
 
 def test_select_keeps_the_first_of_equal_paragraphs_and_drops_short_and_undecodable_ones() -> None:
     raw = ["zwei  Wörter mehr", "kurz", "eins und zwei", "zwei Wörter\nmehr", "kaputt \ufffd kaputt"]
-    assert text.select(raw, min_chars=6) == ["zwei Wörter mehr", "eins und zwei"]
+    assert cleaning.select(raw, min_chars=6) == ["zwei Wörter mehr", "eins und zwei"]
 
 
 @given(
@@ -44,18 +44,18 @@ def test_select_keeps_the_first_of_equal_paragraphs_and_drops_short_and_undecoda
 )
 def test_any_shared_run_of_the_given_length_is_found(shared: str, before: str, after: str) -> None:
     kept = "x" * 80
-    assert text.without_copies([before + shared + after, kept], ["y" * 13 + shared + "z" * 7], 50) == [kept]
+    assert cleaning.without_copies([before + shared + after, kept], ["y" * 13 + shared + "z" * 7], 50) == [kept]
 
 
 def test_short_paragraphs_are_copies_only_when_equal() -> None:
-    assert text.without_copies(["Abbrechen", "Abbruch"], ["Abbrechen"], 50) == ["Abbruch"]
+    assert cleaning.without_copies(["Abbrechen", "Abbruch"], ["Abbrechen"], 50) == ["Abbruch"]
 
 
 def test_capped_counts_bytes_with_newlines() -> None:
-    assert text.capped(["ää", "bbb", "c"], 5) == ["ää"]
-    assert text.capped(["ää", "bbb", "c"], 9) == ["ää", "bbb"]
+    assert cleaning.capped(["ää", "bbb", "c"], 5) == ["ää"]
+    assert cleaning.capped(["ää", "bbb", "c"], 9) == ["ää", "bbb"]
 
 
 def test_about_a_tenth_is_held_out() -> None:
-    held_out = sum(text.in_held_out_tenth(f"message {i}") for i in range(2000))
+    held_out = sum(cleaning.in_held_out_tenth(f"message {i}") for i in range(2000))
     assert 150 < held_out < 250

@@ -10,7 +10,7 @@ from rich.console import Console
 
 from peers.demo.commands import Commands, typed
 from peers.demo.consortium import Consortium
-from peers.demo.ground import lay_out
+from peers.demo.members import lay_out
 from peers.demo.own_text import scored_text
 from peers.demo.peer import Peer
 from peers.demo.screen import Screen

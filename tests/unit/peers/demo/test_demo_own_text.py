@@ -8,7 +8,7 @@ import pytest
 from peers.data.chat import conversations
 from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile
-from peers.demo.ground import Ground, lay_out
+from peers.demo.members import Ground, lay_out
 from peers.demo.own_text import PROMPT_BYTES, beginning, instructions_of, name_of, preferences_of, recipe, scored_text
 from peers.demo.settings import HELD_OUT_BYTES, Settings
 from peers.tools.build.examples import read_preferences

@@ -7,7 +7,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from peers.demo.ground import lay_out
+from peers.demo.members import lay_out
 from peers.demo.peer import masked_wire, peer_privacy
 from peers.demo.report import write_report
 from peers.demo.result import MaskedWire, PeerPrivacy, PrivacyOfRun, Spending
