@@ -28,8 +28,8 @@ from peers.data.handover import TrainerData
 from peers.data.shards.own import create_copy_folder, packed_text
 from peers.data.shards.sampler import PackedSampler
 from peers.demo.consortium import Consortium
-from peers.demo.own_text import scored_text
-from peers.demo.peer import Peer, rounds_seen
+from peers.demo.own_text import read_scored_text
+from peers.demo.peer import PilotPeer, collect_rounds
 from peers.demo.result import LanguageScore, Steering
 from peers.demo.settings import Settings
 from peers.demo.training import SharedRounds
@@ -64,14 +64,14 @@ class Replay:
     stopped: threading.Event
     """Ends the work early, since Ctrl+C reaches only the main thread."""
 
-    def alone(self, updates: Sequence[tuple[int, str, int]]) -> Any:
+    def train_alone(self, updates: Sequence[tuple[int, str, int]]) -> Any:
         """One model makes the steps of all these updates, each given as (round, peer, steps)."""
         step, batches = self._new_step(), {peer: self.batches[peer]() for peer in {peer for _, peer, _ in updates}}
         for number, peer, steps in updates:
             self._train(step, batches[peer], number, steps)
         return step.model
 
-    def together(self, rounds: Mapping[int, Sequence[str]]) -> Any:
+    def train_together(self, rounds: Mapping[int, Sequence[str]]) -> Any:
         """Each round's peers train from the same base, and the charter's outer step takes their mean."""
         trainers = {peer: (self._new_step(), batches()) for peer, batches in self.batches.items()}
         base_N, rule = flatten_parameters(self.untrained), outer_rule(self.charter.outer)
@@ -128,12 +128,14 @@ def score_all(
     regions = list(dict.fromkeys(peer.region for peer in peers))
     for region in regions:
         ours = [(peer, update) for peer in peers if peer.region == region for update in peer.of(events.UpdateReady)]
-        models[region] = partial(replay.alone, sorted((update.round, peer.id, update.steps) for peer, update in ours))
+        models[region] = partial(
+            replay.train_alone, sorted((update.round, peer.id, update.steps) for peer, update in ours)
+        )
     if settings.privacy is not None:
-        counted = {record.round: record.contributors for record in rounds_seen(peers) if record.contributors}
-        models["clear"] = partial(replay.together, counted)
+        counted = {record.round: record.contributors for record in collect_rounds(peers) if record.contributors}
+        models["clear"] = partial(replay.train_together, counted)
     scorers = {
-        each: reading.scorer_of(scored_text(held_out[each]), training.sequence_length) for each in sorted(held_out)
+        each: reading.scorer_of(read_scored_text(held_out[each]), training.sequence_length) for each in sorted(held_out)
     }
 
     def score(name: str) -> dict[str, float]:
@@ -158,7 +160,7 @@ def score_all(
     }
 
 
-def _packed(peer: Peer, reading: Reading, charter: Charter) -> PackedText:
+def _packed(peer: PilotPeer, reading: Reading, charter: Charter) -> PackedText:
     """The token shards that the peer's trainer has made. Under differential privacy it made none, so this does."""
     data = peer.member.data
     choice = select_data(data, None)

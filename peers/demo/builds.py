@@ -16,9 +16,9 @@ from typing import Any
 import msgspec
 import tomli_w
 
-from peers.demo.commands import Commands, typed
-from peers.demo.own_text import recipe
-from peers.demo.peer import Peer
+from peers.demo.commands import Commands, format_options
+from peers.demo.own_text import make_recipe
+from peers.demo.peer import PilotPeer
 from peers.demo.result import LineageStage, Model, OwnLineage, OwnScore, OwnStage
 from peers.demo.settings import Settings
 from peers.tools.build.manifest import BuildManifest, Stage
@@ -39,7 +39,7 @@ def has_namespaces() -> bool:
 
 
 def make_models(
-    settings: Settings, peers: Sequence[Peer], state0: Path, say: Callable[[str], None]
+    settings: Settings, peers: Sequence[PilotPeer], state0: Path, say: Callable[[str], None]
 ) -> dict[str, Model]:
     """Models by region, from the state folders of those `peers` whose members have kept text. Raises TapestryError."""
     builders = {peer.region: peer for peer in peers if peer.member.own is not None}
@@ -57,7 +57,7 @@ def make_models(
     return {region: done.result() for done, region in work.items()}
 
 
-def own_scores(models: Mapping[str, Model], untrained: Mapping[str, float]) -> dict[str, OwnScore]:
+def collect_own_scores(models: Mapping[str, Model], untrained: Mapping[str, float]) -> dict[str, OwnScore]:
     """By language, the scores that the builds measured, beside the untrained base's score."""
     shared = next(iter(models.values())).stages[0].before
     last = {region: model.accepted[-1].after for region, model in models.items() if model.accepted}
@@ -69,7 +69,7 @@ def own_scores(models: Mapping[str, Model], untrained: Mapping[str, float]) -> d
     }
 
 
-def lineage_of(shown: Mapping[str, Any], verified: Mapping[str, Any]) -> OwnLineage:
+def parse_lineage(shown: Mapping[str, Any], verified: Mapping[str, Any]) -> OwnLineage:
     """One model's lineage, from the documents of `lineage show` and `lineage verify`."""
     said, coverage = shown["statement"]["predicate"], verified["coverage"]
     participants: dict[str, list[Any]] = {}
@@ -97,23 +97,23 @@ def lineage_of(shown: Mapping[str, Any], verified: Mapping[str, Any]) -> OwnLine
     )
 
 
-def _build(settings: Settings, peer: Peer, state0: Path, commands: Commands, before: Sequence[str]) -> Model:
+def _build(settings: Settings, peer: PilotPeer, state0: Path, commands: Commands, before: Sequence[str]) -> Model:
     member, languages = peer.member, tuple(peer.member.region.jurisdictions)
     build, recipe_file = (settings.sovereign / peer.region / name for name in ("build", "recipe.toml"))
-    recipe_file.write_text(tomli_w.dumps(recipe(languages)), encoding="utf-8")
+    recipe_file.write_text(tomli_w.dumps(make_recipe(languages)), encoding="utf-8")
     place = {"--base": peer.state, "--data": member.own, "--member": member.name, "--jurisdiction": member.home}
-    commands.run("build", "new", build, *typed(place))
+    commands.run("build", "new", build, *format_options(place))
     signing = {"--identity": peer.key, "--tier": "consortium"}
     training = {"--recipe": recipe_file, "--sandbox": settings.sandbox}
-    document = commands.run("build", "run", build, *typed(training | signing), before=before)
+    document = commands.run("build", "run", build, *format_options(training | signing), before=before)
     fields = {name: document[name] for name in BuildManifest.__struct_encode_fields__ if name in document}
     record, lineage = msgspec.convert(fields, BuildManifest), None  # the command prints more than its record
     if record.result is not None:
         if record.stages != record.accepted:  # a refusal ends the command before it signs
-            commands.run("lineage", "sign", build, *typed(signing))
+            commands.run("lineage", "sign", build, *format_options(signing))
         chain = {"--state": peer.state, "--initial-weights": state0, "--run-id": record.base.run_id}
-        verified = commands.run("lineage", "verify", build, *typed(chain))
-        lineage = lineage_of(commands.run("lineage", "show", build), verified)
+        verified = commands.run("lineage", "verify", build, *format_options(chain))
+        lineage = parse_lineage(commands.run("lineage", "show", build), verified)
     return Model(
         member=member.name,
         jurisdiction=member.home,

@@ -16,7 +16,7 @@ from swarm.net.lifeline import tie_to_parent
 _STOP_LIMIT_S = 8.0
 
 
-def typed(options: Mapping[str, object]) -> list[str]:
+def format_options(options: Mapping[str, object]) -> list[str]:
     """The words for some options. True is a flag, a list repeats its option, and None or False leaves it out."""
     words: list[str] = []
     for option, value in options.items():

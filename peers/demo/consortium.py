@@ -4,8 +4,8 @@ import json
 from pathlib import Path
 
 from peers.data.shards.manifest import TOKENIZER_FOLDER
-from peers.demo.commands import Commands, typed
-from peers.demo.members import Ground, PilotMember, part_of
+from peers.demo.commands import Commands, format_options
+from peers.demo.members import PilotData, PilotMember, write_corpus_part
 from peers.demo.settings import Settings
 from peers.demo.text.regions import PilotRegion, write_region_folder
 from swarm.charter import files
@@ -18,18 +18,18 @@ _SAMPLED = 4
 class Consortium:
     """The members, and the papers of their run in `settings.documents`."""
 
-    def __init__(self, settings: Settings, ground: Ground, commands: Commands) -> None:
+    def __init__(self, settings: Settings, pilot_data: PilotData, commands: Commands) -> None:
         """Writes the keys, the tokenizer, state 0, and the charter with every member's signature."""
         self._settings, self._commands = settings, commands
-        self.members = ground.members
+        self.members = pilot_data.members
         self.charter_path = settings.documents / "charter.toml"
         self.state0_path = settings.documents / "charter.state0.safetensors"
-        self.bytes_per_token = {region.name: 1.0 for region in ground.regions}
+        self.bytes_per_token = {region.name: 1.0 for region in pilot_data.regions}
         settings.documents.mkdir(parents=True)
-        corpus = self._pack_sample(ground) if settings.terms.vocabulary else None
+        corpus = self._pack_sample(pilot_data) if settings.setup.vocabulary else None
         self.tokenizer = None if corpus is None else corpus / TOKENIZER_FOLDER
         self.bootstrap_id = self.peer_id("bootstrap")
-        commands.run("charter", "new", self.charter_path, *self._charter_options(ground, corpus))
+        commands.run("charter", "new", self.charter_path, *self._charter_options(pilot_data, corpus))
         for member in self.members:
             commands.run("charter", "sign", self.charter_path, "--identity", self.key(f"member-{member.name}"))
         self.charter = files.read(self.charter_path).charter
@@ -53,11 +53,11 @@ class Consortium:
             "--peer": self.peer_id(name),
             "--jurisdiction": member.home,
         }
-        self._commands.run("passport", "issue", path, *typed(options))
+        self._commands.run("passport", "issue", path, *format_options(options))
         return path
 
-    def _charter_options(self, ground: Ground, corpus: Path | None) -> list[str]:
-        settings, terms = self._settings, self._settings.terms
+    def _charter_options(self, pilot_data: PilotData, corpus: Path | None) -> list[str]:
+        settings, terms = self._settings, self._settings.setup
         config = settings.documents / "config.json"
         config.write_text(json.dumps(terms.model))
         names = [member.name for member in self.members]
@@ -67,7 +67,9 @@ class Consortium:
             "--config": config,
             "--corpus": corpus,
             "--seed": settings.seed,
-            "--region": [f"{each.name}={','.join(sorted({*each.jurisdictions.values()}))}" for each in ground.regions],
+            "--region": [
+                f"{each.name}={','.join(sorted({*each.jurisdictions.values()}))}" for each in pilot_data.regions
+            ],
             "--member": [f"member-{name}={self.peer_id(f'member-{name}')}" for name in names],
             "--genesis": [f"member-{name}={self.peer_id(name)}" for name in names],
             "--witness": self.bootstrap_id,
@@ -83,18 +85,18 @@ class Consortium:
             "--outer-lr": 1,
             "--outer-momentum": 0,
         }
-        return typed(options)
+        return format_options(options)
 
-    def _pack_sample(self, ground: Ground) -> Path:
+    def _pack_sample(self, pilot_data: PilotData) -> Path:
         """Trains one tokenizer on the open text of all regions. Returns the folder of the corpus that holds it."""
-        documents, vocabulary = self._settings.documents, self._settings.terms.vocabulary
-        sample = part_of(ground.corpus, documents / "lines", lambda _: slice(None, None, _SAMPLED))
-        everywhere = {language: home for each in ground.regions for language, home in each.jurisdictions.items()}
+        documents, vocabulary = self._settings.documents, self._settings.setup.vocabulary
+        sample = write_corpus_part(pilot_data.corpus, documents / "lines", lambda _: slice(None, None, _SAMPLED))
+        everywhere = {language: home for each in pilot_data.regions for language, home in each.jurisdictions.items()}
         write_region_folder(sample, PilotRegion("all", everywhere), documents / "sample")
         out = documents / "corpus"
         packed = self._commands.run("corpus", "pack", documents / "sample", "--out", out, "--vocabulary", vocabulary)
         tokens = {source["language"]: source["tokens"] for source in packed["sources"]}
-        for region in ground.regions:
+        for region in pilot_data.regions:
             size_bytes = sum(sample.train[language].stat().st_size for language in region.jurisdictions)
             self.bytes_per_token[region.name] = size_bytes / sum(tokens[language] for language in region.jurisdictions)
         return out

@@ -19,16 +19,16 @@ def peer_names(result: Result) -> dict[str, str]:
     return {peer: region if sizes[region] == 1 else f"{region} …{peer[-4:]}" for peer, region in result.regions.items()}
 
 
-def fate(result: Result, peer: str) -> str:
+def peer_suffix(result: Result, peer: str) -> str:
     """Words to put behind a peer's name."""
     return " (killed)" if peer == result.killed else " (joined late)" if peer == result.joined else ""
 
 
-def percent(value: float) -> str:
+def format_percent(value: float) -> str:
     return f"{value:.{0 if value >= 10 else 1}f}\N{NO-BREAK SPACE}%"
 
 
-def average(result: Result) -> LanguageScore | None:
+def average_score(result: Result) -> LanguageScore | None:
     """The scores averaged over the languages with equal weight; None when nothing was scored."""
     scores = list(result.bits_per_byte.values())
     if not scores or not scores[0].alone:
@@ -80,28 +80,28 @@ def spendings(result: Result) -> list[Spending]:
     return [peer.spent for peer in result.privacy.peers.values() if peer.spent] if result.privacy else []
 
 
-def own_saving(own: Sovereign | None) -> float | None:
+def own_model_saving(own: Sovereign | None) -> float | None:
     """Per cent of bits that own models save in their own languages, averaged over the regions; None without models."""
     pairs = [_in_own_languages(own, region) for region, model in own.models.items() if model.accepted] if own else []
     return fmean(100 * (1 - mine / shared) for shared, mine in pairs) if pairs else None
 
 
 def summary(result: Result) -> list[str]:
-    return [headline(result), *on_events(result), *on_privacy(result), *on_own_models(result)]
+    return [headline(result), *describe_events(result), *describe_privacy(result), *describe_own_models(result)]
 
 
 def headline(result: Result) -> str:
     """The run's outcome in one sentence."""
-    if (mean := average(result)) is None:
+    if (mean := average_score(result)) is None:
         return "The run was not scored"
     region, bits = best_alone(mean)
     saved = 100 * (1 - mean.shared / bits)
     if saved > 0:
-        return f"The Shared Base beats every region alone: {percent(saved)} fewer bits per byte than the best of them"
-    return f"The Shared Base does not beat {region} alone: {percent(abs(saved))} more bits per byte"
+        return f"The Shared Base beats every region alone: {format_percent(saved)} fewer bits per byte than the best of them"
+    return f"The Shared Base does not beat {region} alone: {format_percent(abs(saved))} more bits per byte"
 
 
-def on_events(result: Result) -> Iterator[str]:
+def describe_events(result: Result) -> Iterator[str]:
     """The peer that joined, the steering command, and the peer that was killed."""
     names = peer_names(result)
     if result.joined is not None:
@@ -118,11 +118,11 @@ def on_events(result: Result) -> Iterator[str]:
         yield f"The peer {names.get(result.killed, result.killed)} was killed {when}; the others went on."
 
 
-def on_privacy(result: Result) -> Iterator[str]:
+def describe_privacy(result: Result) -> Iterator[str]:
     """The tier's cost, the epsilon spent, and the evidence from the wire."""
     if result.privacy is None:
         return
-    if (mean := average(result)) is not None and mean.clear is not None:
+    if (mean := average_score(result)) is not None and mean.clear is not None:
         learnt, possible = mean.untrained - mean.shared, mean.untrained - mean.clear
         share = f": {100 * learnt / possible:.0f} % of what was to be learnt" if possible > 0 else ""
         yield (
@@ -150,7 +150,7 @@ def on_privacy(result: Result) -> Iterator[str]:
         )
 
 
-def on_own_models(result: Result) -> Iterator[str]:
+def describe_own_models(result: Result) -> Iterator[str]:
     """The outcome of each region's build."""
     if (own := result.sovereign) is None:
         return

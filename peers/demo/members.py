@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 
 from peers.data.accounting import Accounting
-from peers.demo.own_text import KEPT, OwnText, require_readable_everywhere, write_own_folder
+from peers.demo.own_text import KEEP_ONE_IN, OwnTextRules, require_readable_everywhere, write_own_folder
 from peers.demo.settings import Settings
 from peers.demo.text.corpus import default_cache, prepare
 from peers.demo.text.folder import FolderText, read_folder
@@ -44,7 +44,7 @@ class PilotMember:
 
 
 @dataclass(frozen=True)
-class Ground:
+class PilotData:
     """The pilot's text and members."""
 
     corpus: Corpus
@@ -54,19 +54,19 @@ class Ground:
     """By region, for the text of `--data`."""
 
 
-def lay_out(settings: Settings, say: Callable[[str], None]) -> Ground:
+def prepare_data(settings: Settings, say: Callable[[str], None]) -> PilotData:
     """Gets the text and writes every member's folder under `settings.out`.
 
     Raises:
         TapestryError: there is no text, or a policy forbids the pilot's uses or the privacy tier.
     """
     text, bound = _text(settings, say)
-    corpus, regions, terms, shares = text.corpus, text.regions, settings.terms, settings.out / "shares"
+    corpus, regions, terms, shares = text.corpus, text.regions, settings.setup, settings.out / "shares"
     kept: Corpus | None = None
     if settings.build:
         require_readable_everywhere({name: binding for name, (binding, _) in bound.items()})
-        kept = part_of(corpus, shares / "kept", lambda lines: slice(lines - lines // KEPT, None))
-        corpus = part_of(corpus, shares / "shared", lambda lines: slice(lines - lines // KEPT))
+        kept = write_corpus_part(corpus, shares / "kept", lambda lines: slice(lines - lines // KEEP_ONE_IN, None))
+        corpus = write_corpus_part(corpus, shares / "shared", lambda lines: slice(lines - lines // KEEP_ONE_IN))
     members: list[PilotMember] = []
     for region in regions:
         binding, dp = bound[region.name]
@@ -78,17 +78,19 @@ def lay_out(settings: Settings, say: Callable[[str], None]) -> Ground:
             share = corpus
             if terms.members_per_region > 1:
                 own_languages = replace(corpus, train={each: corpus.train[each] for each in region.jurisdictions})
-                share = part_of(own_languages, shares / name, partial(_share, number, terms.members_per_region))
+                share = write_corpus_part(
+                    own_languages, shares / name, partial(_share, number, terms.members_per_region)
+                )
             write_region_folder(share, region, folder, binding, dp or terms.dp)
             member = PilotMember(name, region, folder)
             if kept is not None and number == 1:
                 own = settings.sovereign / region.name / "data"
                 by_language = {each: bound[other.name][0] for other in regions for each in other.jurisdictions}
                 any_dp = dp or next((rules for _, rules in bound.values() if rules is not None), None)
-                write_own_folder(kept, region, OwnText(member.home, by_language, any_dp), own, settings.seed)
+                write_own_folder(kept, region, OwnTextRules(member.home, by_language, any_dp), own, settings.seed)
                 member = replace(member, own=own)
             members.append(member)
-    return Ground(corpus, regions, tuple(members), text.accountings)
+    return PilotData(corpus, regions, tuple(members), text.accountings)
 
 
 def _text(settings: Settings, say: Callable[[str], None]) -> tuple[FolderText, _Bound]:
@@ -113,7 +115,7 @@ def _text(settings: Settings, say: Callable[[str], None]) -> tuple[FolderText, _
     return text, bound
 
 
-def part_of(corpus: Corpus, folder: Path, chosen: Callable[[int], slice]) -> Corpus:
+def write_corpus_part(corpus: Corpus, folder: Path, chosen: Callable[[int], slice]) -> Corpus:
     """The corpus with some lines of each training text, written to `folder`. `chosen` gets the number of lines."""
     folder.mkdir(parents=True)
     for language, path in corpus.train.items():

@@ -20,7 +20,7 @@ from typing import Any
 import msgspec
 
 from peers.demo.settings import HELD_OUT_BYTES
-from peers.demo.text.regions import PilotRegion, dataset, write_policy
+from peers.demo.text.regions import PilotRegion, make_dataset_table, write_policy
 from peers.demo.text.store import Corpus
 from swarm.errors import PolicyError
 from swarm.sandbox.levels import LEVELS
@@ -29,7 +29,7 @@ from swarm.sovereignty.lattice import Restrictions
 from swarm.sovereignty.policy import DpRules
 from swarm.sovereignty.uses import Use
 
-KEPT = 4
+KEEP_ONE_IN = 4
 """One line in so many of each language's text is kept for the member's own model."""
 PROMPT_BYTES, ANSWER_BYTES = 64, 160
 """An example and its end mark fit into a sequence of 256 tokens."""
@@ -47,7 +47,7 @@ Example = dict[str, str]
 
 
 @dataclass(frozen=True)
-class OwnText:
+class OwnTextRules:
     """Restrictions on a member's own text, and on the text that it scores with."""
 
     home: str
@@ -68,68 +68,68 @@ def require_readable_everywhere(bound: Mapping[str, Restrictions]) -> None:
             )
 
 
-def write_own_folder(kept: Corpus, region: PilotRegion, own: OwnText, folder: Path, seed: int) -> None:
+def write_own_folder(kept: Corpus, region: PilotRegion, own: OwnTextRules, folder: Path, seed: int) -> None:
     """Writes the folder of a member's own build. Each file is at least as restricted as the text it is made from."""
     lines = {language: kept.train[language].read_text("utf-8").splitlines() for language in region.jurisdictions}
     datasets: list[dict[str, object]] = []
     for language, text in lines.items():
         others = [line for other, theirs in lines.items() if other != language for line in theirs]
         draw = random.Random(f"{seed} {language}")
-        instructions = list(instructions_of(text, draw))
+        instructions = list(make_instructions(text, draw))
         _write(folder / "private" / f"{language}.txt", "".join(f"{line}\n" for line in text).encode())
-        preferences = list(preferences_of(instructions, others, draw))
+        preferences = list(make_preferences(instructions, others, draw))
         for what, examples in (("instructions", instructions), ("preferences", preferences)):
             _write(folder / what / f"{language}.jsonl", msgspec.json.Encoder().encode_lines(examples))
         for what, file in (("private", "txt"), ("instructions", "jsonl"), ("preferences", "jsonl")):
             datasets.append(_dataset(kept, own, language, what, file, Label.PRIVATE, Use.SOVEREIGN_BUILD))
     for language, path in kept.held_out.items():
-        _write(folder / "held-out" / f"{language}.txt", scored_text(path))
+        _write(folder / "held-out" / f"{language}.txt", read_scored_text(path))
         label = own.bound[language].label
         datasets.append(_dataset(kept, own, language, "held-out", "txt", label, Use.EVALUATION))
     write_policy(folder, datasets, max((each.isolation for each in own.bound.values()), key=LEVELS.index), own.dp)
 
 
-def recipe(languages: Sequence[str]) -> dict[str, Any]:
+def make_recipe(languages: Sequence[str]) -> dict[str, Any]:
     """The content of a member's recipe file: three short stages, each an adapter, so that all can be rebased."""
     stages = [
-        {"stage": name, "data": [name_of(data, language) for language in languages], "method": "lora", **settings}
+        {"stage": name, "data": [dataset_name(data, language) for language in languages], "method": "lora", **settings}
         for name, data, settings in _STAGES
     ]
     return {"version": 1, "stage": stages}
 
 
-def scored_text(path: Path) -> bytes:
+def read_scored_text(path: Path) -> bytes:
     """The beginning of a held-out text, up to a whole character: the part that models are scored on."""
     with path.open("rb") as file:
         return file.read(HELD_OUT_BYTES).decode("utf-8", "ignore").encode()
 
 
-def name_of(what: str, language: str) -> str:
+def dataset_name(what: str, language: str) -> str:
     """The name of a data set in the policy."""
     return f"{what} text, {language}" if what in ("private", "held-out") else f"{what}, {language}"
 
 
-def instructions_of(paragraphs: Sequence[str], draw: random.Random) -> Iterator[Example]:
+def make_instructions(paragraphs: Sequence[str], draw: random.Random) -> Iterator[Example]:
     """Real paragraphs in random order, each cut into a beginning (`prompt`) and its continuation (`completion`)."""
     chosen = [text for text in paragraphs if len(text.encode()) > 2 * PROMPT_BYTES]
     draw.shuffle(chosen)
     for text in chosen[:_MAX_EXAMPLES]:
-        prompt = beginning(text, PROMPT_BYTES)
-        answer = beginning(text[len(prompt) :], ANSWER_BYTES)
+        prompt = truncate_text(text, PROMPT_BYTES)
+        answer = truncate_text(text[len(prompt) :], ANSWER_BYTES)
         if prompt and answer.strip():
             yield {"prompt": prompt, "completion": answer}
 
 
-def preferences_of(instructions: Sequence[Example], others: Sequence[str], draw: random.Random) -> Iterator[Example]:
+def make_preferences(instructions: Sequence[Example], others: Sequence[str], draw: random.Random) -> Iterator[Example]:
     """Adds a wrong answer to each example: text in another language, or the right answer's own words in disorder."""
     for example in instructions:
         answer = example["completion"]
-        wrong = beginning(draw.choice(others), len(answer.encode())) if others else _disordered(answer, draw)
+        wrong = truncate_text(draw.choice(others), len(answer.encode())) if others else _disordered(answer, draw)
         if wrong.strip() and wrong != answer:
             yield {"prompt": example["prompt"], "chosen": answer, "rejected": wrong}
 
 
-def beginning(text: str, limit_bytes: int) -> str:
+def truncate_text(text: str, limit_bytes: int) -> str:
     """The longest beginning of a text that fits, cut at a space if its second half has one."""
     if len(text.encode()) <= limit_bytes:
         return text
@@ -146,10 +146,12 @@ def _disordered(text: str, draw: random.Random) -> str:
 
 
 def _dataset(
-    corpus: Corpus, own: OwnText, language: str, what: str, suffix: str, label: Label, use: Use
+    corpus: Corpus, own: OwnTextRules, language: str, what: str, suffix: str, label: Label, use: Use
 ) -> dict[str, object]:
     bound = replace(own.bound[language], label=label, uses=frozenset({use}))
-    return dataset(corpus, bound, language, name_of(what, language), f"{what}/{language}.{suffix}", own.home)
+    return make_dataset_table(
+        corpus, bound, language, dataset_name(what, language), f"{what}/{language}.{suffix}", own.home
+    )
 
 
 def _write(path: Path, data: bytes) -> None:

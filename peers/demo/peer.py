@@ -1,6 +1,6 @@
 """A peer of the pilot: its `tapestry peer` process, and what its events and its ledger say.
 
-A ledger is its owner's own record. Other peers hold signed heads of it, and `what_left` audits it against them.
+A ledger is its owner's own record. Other peers hold signed heads of it, and `summarize_outbound_traffic` audits it against them.
 Functions that read a ledger raise StateError if they cannot.
 """
 
@@ -34,7 +34,7 @@ _MASKED_BYTES = 2
 
 
 @dataclass(eq=False)
-class Peer:
+class PilotPeer:
     """A peer and its events so far."""
 
     id: str
@@ -78,7 +78,7 @@ class Peer:
         return next((stamped.event for stamped in reversed(self.seen) if isinstance(stamped.event, kind)), None)
 
 
-def rounds_seen(peers: Iterable[Peer]) -> tuple[RoundRecord, ...]:
+def collect_rounds(peers: Iterable[PilotPeer]) -> tuple[RoundRecord, ...]:
     """All rounds with updates. The times of a round are those of the first peer in `peers` that saw its commit."""
     records: dict[int, RoundRecord] = {}
     for peer in peers:
@@ -91,7 +91,7 @@ def rounds_seen(peers: Iterable[Peer]) -> tuple[RoundRecord, ...]:
     return tuple(records[number] for number in sorted(records))
 
 
-def peer_privacy(member: str, happened: Iterable[events.AnyEvent]) -> PeerPrivacy:
+def summarize_privacy(member: str, happened: Iterable[events.AnyEvent]) -> PeerPrivacy:
     """One peer's protections and their cost, from its events."""
     last: dict[type, Any] = {type(event): event for event in happened}
     policy, end = last.get(events.PolicyInForce), last.get(events.PrivacyBudgetSpent)
@@ -100,7 +100,7 @@ def peer_privacy(member: str, happened: Iterable[events.AnyEvent]) -> PeerPrivac
     return PeerPrivacy(member=member, protections=protections, spent=spent, ended_in_round=end and end.round)
 
 
-class Place(StrEnum):
+class Destination(StrEnum):
     """Destination of a frame, seen from the sender's region."""
 
     ABROAD = "to other regions"
@@ -110,7 +110,7 @@ class Place(StrEnum):
     ELSEWHERE = "elsewhere"
 
 
-def masked_wire(
+def count_masked_frames(
     ledgers: Mapping[str, Path],
     regions: Mapping[str, str],
     grid: Grid,
@@ -140,21 +140,23 @@ def masked_wire(
     )
 
 
-def ledger_digests(peers: Sequence[Peer]) -> dict[str, str]:
+def ledger_digests(peers: Sequence[PilotPeer]) -> dict[str, str]:
     """Hex SHA-256 of each peer's ledger file."""
     return {peer.id: hashlib.sha256(b"".join(read_lines(peer.ledger))).hexdigest() for peer in peers}
 
 
-def what_left(peers: Sequence[Peer], bootstrap_id: str, before: Mapping[str, str]) -> dict[str, Left]:
+def summarize_outbound_traffic(
+    peers: Sequence[PilotPeer], bootstrap_id: str, before: Mapping[str, str]
+) -> dict[str, Left]:
     """By region, the bytes that its peers sent, and their ledgers now beside the `ledger_digests` of `before`."""
     after, found = ledger_digests(peers), dict[str, Left]()
     for peer in peers:
-        places = {other.id: Place.HOME if other.region == peer.region else Place.ABROAD for other in peers}
-        places |= {bootstrap_id: Place.BOOTSTRAP, DIRECTORY: Place.DIRECTORY}
+        places = {other.id: Destination.HOME if other.region == peer.region else Destination.ABROAD for other in peers}
+        places |= {bootstrap_id: Destination.BOOTSTRAP, DIRECTORY: Destination.DIRECTORY}
         left = found.setdefault(peer.region, Left(by_kind=Counter(), by_place=Counter(), ledgers={}))
         for entry in _sent(peer.ledger):
             left.by_kind[entry.kind] += entry.bytes
-            left.by_place[places.get(entry.peer, Place.ELSEWHERE)] += entry.bytes
+            left.by_place[places.get(entry.peer, Destination.ELSEWHERE)] += entry.bytes
         seen = audit(peer.ledger, [other.state for other in peers if other is not peer], parse_peer_id(peer.id))
         left.ledgers[peer.id] = LedgerDuring(
             entries=seen.entries, root=seen.root, verdict=seen.verdict, before=before[peer.id], after=after[peer.id]

@@ -58,7 +58,7 @@ DARK = Theme(
 def draw(result: Result, theme: Theme) -> dict[str, bytes]:
     """PNG files by name without suffix: `bits_per_byte`, `loss`, `rounds`, `bytes_sent`."""
     painters: dict[str, tuple[bool, Callable[[Result, Theme], Figure]]] = {
-        "bits_per_byte": (findings.average(result) is not None, _bits_per_byte),
+        "bits_per_byte": (findings.average_score(result) is not None, _bits_per_byte),
         "loss": (any(result.loss.values()), _loss),
         "rounds": (bool(result.rounds), _rounds),
         "bytes_sent": (any(map(bool, result.bytes_sent.values())), _bytes_sent),
@@ -121,7 +121,7 @@ def _name_rows(axes: Axes, places: Sequence[float], names: Sequence[str], theme:
 
 def _bits_per_byte(result: Result, theme: Theme) -> Figure:
     """Groups of horizontal bars: one for the average and one per language. The best region alone is outlined."""
-    mean, of_region = findings.average(result), colours(result, theme)
+    mean, of_region = findings.average_score(result), colours(result, theme)
     assert mean is not None
     groups = {"Average": mean} | {findings.language_name(code): score for code, score in result.bits_per_byte.items()}
     names = ["untrained", *findings.alone_names(mean), "Shared Base"]
@@ -155,7 +155,9 @@ def _loss(result: Result, theme: Theme) -> Figure:
         rounds, losses = zip(*points, strict=True)
         colour, is_late = of_region[result.regions[peer]], peer == result.joined
         line = "o--" if is_late else "o-" if len(points) == 1 else "-"
-        axes.plot(rounds, losses, line, color=colour, lw=1.8, markersize=3.5, label=name + findings.fate(result, peer))
+        axes.plot(
+            rounds, losses, line, color=colour, lw=1.8, markersize=3.5, label=name + findings.peer_suffix(result, peer)
+        )
         if peer == result.killed:
             axes.plot(rounds[-1], losses[-1], "X", markersize=9, color=colour, markeredgecolor=theme.background)
     axes.set(xlabel="round", ylabel="training loss\n(nats per byte)")
@@ -209,7 +211,7 @@ def _bytes_sent(result: Result, theme: Theme) -> Figure:
     axes.bar_label(
         cast(BarContainer, axes.containers[-1]), [f"{total:.1f} MB" for total in left], padding=4, fontsize=8.5
     )
-    labels = [names.get(peer, f"…{peer[-6:]}") + findings.fate(result, peer) for peer in result.bytes_sent]
+    labels = [names.get(peer, f"…{peer[-6:]}") + findings.peer_suffix(result, peer) for peer in result.bytes_sent]
     _name_rows(axes, rows, [label.replace(" …", "\n…") for label in labels], theme)
     axes.set_xlim(0, 1.25 * left.max())
     axes.set_xlabel("megabytes sent, by kind of message")

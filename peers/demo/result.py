@@ -203,7 +203,7 @@ class Left(msgspec.Struct, frozen=True, kw_only=True):
 
     by_kind: dict[str, int]
     by_place: dict[str, int]
-    """Bytes by destination: a name of `peers.demo.peer.Place`."""
+    """Bytes by destination: a name of `peers.demo.peer.Destination`."""
     ledgers: dict[str, LedgerDuring]
     """Ledgers by peer."""
 

@@ -9,8 +9,8 @@ from rich.console import Console, Group
 from rich.live import Live
 from rich.table import Column, Table
 
-from peers.demo.findings import average, fate
-from peers.demo.peer import Peer
+from peers.demo.findings import average_score, peer_suffix
+from peers.demo.peer import PilotPeer
 from peers.demo.result import Result
 from peers.running.messages import describe_event
 from peers.terminal.wrapping import print_line
@@ -47,14 +47,14 @@ class Screen:
     def say(self, text: str) -> None:
         print_line(self._console, text)
 
-    def tell(self, peer: Peer, event: events.AnyEvent, *, speaks_for_all: bool) -> None:
+    def tell(self, peer: PilotPeer, event: events.AnyEvent, *, speaks_for_all: bool) -> None:
         """Says a notable event in the words of `tapestry peer`. All peers report those of the run: one is enough."""
         is_own = isinstance(event, _OF_ONE_PEER)
         if is_own or (speaks_for_all and isinstance(event, _OF_THE_RUN)):
             for text, _ in describe_event(event):
                 self.say(f"{peer.region}: {text}" if is_own else text)
 
-    def draw(self, peers: Sequence[Peer]) -> None:
+    def draw(self, peers: Sequence[PilotPeer]) -> None:
         if self._console.is_terminal:
             has_epsilon = any(peer.last(events.PrivacySpent) for peer in peers)
             columns = ["region", "peer", "doing", "round", "loss", "tokens/s", "MB out", *["ε spent"] * has_epsilon]
@@ -62,7 +62,7 @@ class Screen:
             table.box, table.pad_edge, table.header_style = None, False, "dim"
             self._live.update(table)
 
-    def _row(self, peer: Peer) -> list[str]:
+    def _row(self, peer: PilotPeer) -> list[str]:
         phases = (_PHASES.get(type(stamped.event)) for stamped in reversed(peer.seen))
         progress = peer.last(events.TrainingProgress)
         out, spent = peer.last(events.BytesOut), peer.last(events.PrivacySpent)
@@ -94,7 +94,7 @@ def _table(title: str, columns: Sequence[str], rows: Iterable[Sequence[str]], te
 
 
 def _scores(result: Result) -> Table:
-    mean = average(result)
+    mean = average_score(result)
     assert mean is not None, "a run that prints its result was scored"
     rows: list[list[str]] = []
     for name, score in (*result.bits_per_byte.items(), ("average", mean)):
@@ -124,7 +124,7 @@ def _bytes(result: Result) -> Table:
     for peer, by_kind in result.bytes_sent.items():
         main, total = [by_kind.get(kind, 0) for kind in _MAIN_KINDS], sum(by_kind.values())
         sizes = (f"{count / 1e6:.2f}" for count in (*main, total - sum(main), total))
-        rows.append([f"…{peer[-8:]}{fate(result, peer)}", result.regions[peer], *sizes])
+        rows.append([f"…{peer[-8:]}{peer_suffix(result, peer)}", result.regions[peer], *sizes])
     table = _table("MB sent, from each peer's own ledger", ["peer", "region", *_MAIN_KINDS, "rest", "total"], rows, 2)
     table.columns[1].no_wrap = True
     return table

@@ -42,7 +42,7 @@ _INNER_STEPS_AFTER_JOIN = 100
 
 
 @dataclass(frozen=True, kw_only=True)
-class Terms:
+class TrainingSetup:
     """Settings of the pilot that depend on its text and its privacy tier."""
 
     privacy: Privacy = Privacy.LICENCE
@@ -70,14 +70,14 @@ class Terms:
         return f"only sums of {SECURE_MEMBERS} members or more cross borders"
 
 
-BYTES = Terms()
+BYTE_LEVEL_SETUP = TrainingSetup()
 """For text that a user brings with `--data`. A shared vocabulary could reveal text that is bound to its region."""
-PLAIN = Terms(vocabulary=4096, batch_size=2, inner_lr=4e-3)
+DEFAULT_SETUP = TrainingSetup(vocabulary=4096, batch_size=2, inner_lr=4e-3)
 """A token stands for about three bytes, so two sequences of tokens hold more text than four of bytes, in a faster step.
 Ten rounds with 2,048 tokens gave 3.56 bits per byte, and 3.29 with 4,096."""
-TIERS: dict[PilotTier, Terms] = {
-    "secagg": Terms(privacy=Privacy.SECAGG, members_per_region=SECURE_MEMBERS),
-    "dp": Terms(
+TIER_SETUPS: dict[PilotTier, TrainingSetup] = {
+    "secagg": TrainingSetup(privacy=Privacy.SECAGG, members_per_region=SECURE_MEMBERS),
+    "dp": TrainingSetup(
         privacy=Privacy.DP,
         # About 0.12 M parameters. More of them mean more noise, but no more signal.
         model={**PILOT_MODEL, "hidden_size": 64, "intermediate_size": 172, "num_hidden_layers": 2},
@@ -107,8 +107,8 @@ class Settings:
     """Whether every region makes its own model from the last Shared Base."""
 
     @property
-    def terms(self) -> Terms:
-        return TIERS[self.privacy] if self.privacy else PLAIN if self.data is None else BYTES
+    def setup(self) -> TrainingSetup:
+        return TIER_SETUPS[self.privacy] if self.privacy else DEFAULT_SETUP if self.data is None else BYTE_LEVEL_SETUP
 
     @property
     def sandbox(self) -> str | None:

@@ -13,10 +13,10 @@ from subprocess import TimeoutExpired
 
 from msgspec.structs import replace
 
-from peers.demo.commands import Command, Commands, typed
+from peers.demo.commands import Command, Commands, format_options
 from peers.demo.consortium import Consortium
 from peers.demo.members import PilotMember
-from peers.demo.peer import Peer
+from peers.demo.peer import PilotPeer
 from peers.demo.result import Steering
 from peers.demo.screen import Screen
 from peers.demo.settings import Settings
@@ -45,21 +45,21 @@ class SharedRounds:
 
     def __init__(self, settings: Settings, consortium: Consortium, commands: Commands, screen: Screen) -> None:
         self._settings, self._consortium, self._commands, self._screen = settings, consortium, commands, screen
-        self.peers: list[Peer] = []
-        self.joined: Peer | None = None
-        self.killed: Peer | None = None
+        self.peers: list[PilotPeer] = []
+        self.joined: PilotPeer | None = None
+        self.killed: PilotPeer | None = None
         self.steering: Steering | None = None
         self._invite = ""
         self._run_set: Command | None = None
 
     @property
-    def survivors(self) -> list[Peer]:
+    def survivors(self) -> list[PilotPeer]:
         return [peer for peer in self.peers if not peer.is_killed]
 
     def run(self) -> None:
         """Returns when the peers have committed the last round. Raises TapestryError if one fails, or rounds stall."""
         self._start_bootstrap()
-        self._screen.say(f"in this run {self._settings.terms.crossing}")
+        self._screen.say(f"in this run {self._settings.setup.crossing}")
         for member in self._consortium.members:
             self._start_peer(member, member.name)
         reached, since_s = 0, process_s()
@@ -108,7 +108,7 @@ class SharedRounds:
             self.joined = self._start_peer(member, f"{member.name}-fresh")
         if self.steering is None and front >= settings.steer_after_round:
             key = self._consortium.key(f"member-{self._consortium.members[0].name}")
-            rate = round(_STEERED_SHARE * settings.terms.inner_lr, 6)
+            rate = round(_STEERED_SHARE * settings.setup.inner_lr, 6)
             line = f"tapestry run set INVITE --identity {shell_word(key.name)} --inner-lr {rate}"
             self.steering = Steering(command=line, inner_lr=rate)
             say(f"round {front}: a founder types `{line}`")
@@ -142,7 +142,7 @@ class SharedRounds:
             "--state": self._settings.out / "bootstrap",
             "--listen": _LOOPBACK,
         }
-        node, until_s = self._commands.start("bootstrap", *typed(options)), process_s() + _BOOTSTRAP_LIMIT_S
+        node, until_s = self._commands.start("bootstrap", *format_options(options)), process_s() + _BOOTSTRAP_LIMIT_S
         while "\n" not in node.output:
             if not node.is_running or process_s() > until_s:
                 raise PilotError(f"the bootstrap node did not come up: {node.cause}")
@@ -150,7 +150,7 @@ class SharedRounds:
         self._invite = json.loads(node.output)["invite"]
         self._screen.say(f"the bootstrap node is up, and the INVITE is {self._invite}")
 
-    def _start_peer(self, member: PilotMember, name: str) -> Peer:
+    def _start_peer(self, member: PilotMember, name: str) -> PilotPeer:
         settings, consortium = self._settings, self._consortium
         peer_id, key = consortium.peer_id(name), consortium.key(name)
         state = settings.peers / peer_id
@@ -167,6 +167,6 @@ class SharedRounds:
             "--sandbox": settings.sandbox,
             "--archive": settings.build,  # for replaying own models' whole lineage
         }
-        command = self._commands.start("peer", self._invite, *typed(options))
-        self.peers.append(Peer(peer_id, member, key, state, command))
+        command = self._commands.start("peer", self._invite, *format_options(options))
+        self.peers.append(PilotPeer(peer_id, member, key, state, command))
         return self.peers[-1]

@@ -14,7 +14,7 @@ import pytest
 from dp_accounting import GaussianDpEvent, PoissonSampledDpEvent, SelfComposedDpEvent
 from dp_accounting.rdp import RdpAccountant
 
-from peers.demo.peer import masked_wire, peer_privacy
+from peers.demo.peer import count_masked_frames, summarize_privacy
 from peers.privacy.account import Charge, epsilon_of
 from peers.privacy.examples import find_examples, sample_rate
 from swarm import events
@@ -118,7 +118,7 @@ def test_epsilon_is_dp_accountings_for_the_steps_that_were_made(
     assert last.epsilon == pytest.approx(theirs.get_epsilon(fleet.credentials.charter.privacy.delta), rel=0.01)
     for name, protections in (("ada", ("dp",)), ("bo", BO_TIER), ("cy", ("licence",))):
         happened = [each for kind in (events.PolicyInForce, events.PrivacySpent) for each in fleet[name].happened(kind)]
-        found = peer_privacy(name, happened)
+        found = summarize_privacy(name, happened)
         assert found.protections == protections
         assert (found.spent is not None and found.spent.epsilon == last.epsilon) == (name == "ada")
 
@@ -147,7 +147,9 @@ def test_bases_are_equal_and_no_update_goes_in_the_clear(mixed: tuple[Fleet, Boo
     assert digests and all(len(found) == 1 for found in digests.values())
     ledgers = {peer.id: peer.state / "ledger.jsonl" for peer in peers}
     regions = dict.fromkeys(ledgers, "world")
-    seen = masked_wire(ledgers, regions, Grid(fleet.credentials.charter.model.parameters, CHUNK_ELEMENTS), {}, ())
+    seen = count_masked_frames(
+        ledgers, regions, Grid(fleet.credentials.charter.model.parameters, CHUNK_ELEMENTS), {}, ()
+    )
     assert seen.masked_parts and seen.self_masks
     assert (seen.other_parts, seen.parts_abroad) == (0, 0)
     assert not any(read_totals(path).get("sum") for path in ledgers.values()), "one region: nothing but masked parts"

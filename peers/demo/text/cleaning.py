@@ -37,7 +37,7 @@ def clean(text: str) -> str:
     return _SPACE_INSIDE_JAPANESE.sub("", spaced)
 
 
-def is_in(language: str, paragraph: str) -> bool:
+def is_in_language(language: str, paragraph: str) -> bool:
     """Whether a paragraph is in the language, and not left in English, as in many translated manuals.
 
     Japanese and Korean are recognised by their script, other languages by counting common words against English ones. A
@@ -89,7 +89,7 @@ def without_copies(paragraphs: Sequence[str], held_out: Iterable[str], run_chars
     return [text for text in paragraphs if not copied(text)]
 
 
-def capped(paragraphs: Sequence[str], limit_bytes: int) -> list[str]:
+def take_within_limit(paragraphs: Sequence[str], limit_bytes: int) -> list[str]:
     """The first paragraphs whose lines fit into the limit together, in UTF-8 with their newlines."""
     ends = list(accumulate(len(text.encode()) + 1 for text in paragraphs))
     return list(paragraphs[: bisect_right(ends, limit_bytes)])

@@ -52,7 +52,7 @@ def fetch(folder: Path, say: Callable[[str], None]) -> RawText:
             language = path.parent.parent.name
             if path.suffix != ".po" or language not in train:
                 continue
-            for message_id, translation in messages(archive.read(name).decode("utf-8", "replace")):
+            for message_id, translation in parse_messages(archive.read(name).decode("utf-8", "replace")):
                 side = held_out if in_held_out_tenth(message_id) else train
                 side[language].append(translation)
     return RawText(
@@ -70,7 +70,7 @@ def fetch(folder: Path, say: Callable[[str], None]) -> RawText:
     )
 
 
-def messages(text: str) -> Iterator[tuple[str, str]]:
+def parse_messages(text: str) -> Iterator[tuple[str, str]]:
     """(message id, translation) for each plural form in a .po file, without fuzzy, obsolete and empty ones."""
     fields: dict[str, str] = {}
     current = ""

@@ -56,13 +56,17 @@ def write_region_folder(
     for language in region.jurisdictions:
         shutil.copyfile(corpus.train[language], folder / f"{language}.txt")
     datasets = [
-        dataset(corpus, bound, language, f"{corpus.source} text, {language}", f"{language}.txt", home or jurisdiction)
+        make_dataset_table(
+            corpus, bound, language, f"{corpus.source} text, {language}", f"{language}.txt", home or jurisdiction
+        )
         for language, jurisdiction in region.jurisdictions.items()
     ]
     write_policy(folder, datasets, bound.isolation, dp)
 
 
-def dataset(corpus: Corpus, bound: Restrictions, language: str, name: str, file: str, home: str) -> dict[str, object]:
+def make_dataset_table(
+    corpus: Corpus, bound: Restrictions, language: str, name: str, file: str, home: str
+) -> dict[str, object]:
     """A policy's table for one file with text of the corpus."""
     return {
         "name": name,

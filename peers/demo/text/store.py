@@ -108,14 +108,16 @@ def _write(folder: Path, raw: RawText) -> str:
         unseen = cleaning.without_copies(train, held_out, cleaning.shared_run_chars(language))
         removed.append(f"{language} {len(train) - len(unseen)} of {len(train)}")
         for kind, lines, limit in (("train", unseen, TRAIN_LIMIT_BYTES), ("held_out", held_out, HELD_OUT_LIMIT_BYTES)):
-            kept = "".join(f"{line}\n" for line in cleaning.capped(lines, limit))
+            kept = "".join(f"{line}\n" for line in cleaning.take_within_limit(lines, limit))
             (folder / kind / f"{language}.txt").write_bytes(kept.encode())
     return f"Training paragraphs removed because they also stand in the held-out text: {', '.join(removed)}."
 
 
 def _select(language: str, raw: RawText, paragraphs: Sequence[str]) -> list[str]:
     selected = cleaning.select(paragraphs, min_chars=raw.min_chars[language])
-    return [paragraph for paragraph in selected if not raw.may_hold_english or cleaning.is_in(language, paragraph)]
+    return [
+        paragraph for paragraph in selected if not raw.may_hold_english or cleaning.is_in_language(language, paragraph)
+    ]
 
 
 def _digest(path: Path) -> str:

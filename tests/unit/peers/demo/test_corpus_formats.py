@@ -102,7 +102,7 @@ msgstr[1] "Dateien"
 
 
 def test_a_po_file_gives_ids_and_translations() -> None:
-    assert list(plone.messages(MESSAGES)) == [
+    assert list(plone.parse_messages(MESSAGES)) == [
         ("close", 'Schließen "jetzt"'),
         ("long", "erste Zeile\nzweite"),
         ("file", "Datei"),

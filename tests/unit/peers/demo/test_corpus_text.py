@@ -28,8 +28,8 @@ def test_clean_joins_lines_and_removes_space_inside_japanese_only() -> None:
 )
 def test_a_paragraph_in_its_language_is_kept_and_english_is_not(language: str, paragraph: str) -> None:
     english = "If you want to protect the contents, choose the box and use a password for the section."
-    assert cleaning.is_in(language, paragraph)
-    assert cleaning.is_in(language, english) == (language == "xx")
+    assert cleaning.is_in_language(language, paragraph)
+    assert cleaning.is_in_language(language, english) == (language == "xx")
 
 
 def test_select_keeps_the_first_of_equal_paragraphs_and_drops_short_and_undecodable_ones() -> None:
@@ -52,8 +52,8 @@ def test_short_paragraphs_are_copies_only_when_equal() -> None:
 
 
 def test_capped_counts_bytes_with_newlines() -> None:
-    assert cleaning.capped(["ää", "bbb", "c"], 5) == ["ää"]
-    assert cleaning.capped(["ää", "bbb", "c"], 9) == ["ää", "bbb"]
+    assert cleaning.take_within_limit(["ää", "bbb", "c"], 5) == ["ää"]
+    assert cleaning.take_within_limit(["ää", "bbb", "c"], 9) == ["ää", "bbb"]
 
 
 def test_about_a_tenth_is_held_out() -> None:

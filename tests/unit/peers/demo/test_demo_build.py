@@ -8,9 +8,9 @@ import msgspec
 import pytest
 from rich.console import Console
 
-from peers.demo.builds import lineage_of, own_scores
-from peers.demo.findings import on_own_models
-from peers.demo.peer import Place, ledger_digests, what_left
+from peers.demo.builds import collect_own_scores, parse_lineage
+from peers.demo.findings import describe_own_models
+from peers.demo.peer import Destination, ledger_digests, summarize_outbound_traffic
 from peers.demo.report import write_report
 from peers.demo.result import LedgerDuring, Left, LineageStage, Model, OwnLineage, OwnStage, Result, Sovereign
 from peers.demo.screen import result_tables
@@ -88,7 +88,7 @@ def left(peers: Mapping[str, str]) -> Left:
     }
     return Left(
         by_kind={"sum": 4_200_000, "vote": 21_300},
-        by_place={Place.ABROAD: 4_200_000, Place.BOOTSTRAP: 21_300},
+        by_place={Destination.ABROAD: 4_200_000, Destination.BOOTSTRAP: 21_300},
         ledgers=ledgers,
     )
 
@@ -97,7 +97,7 @@ def with_models(models: Mapping[str, Model] | None = None, sea: str = "aa") -> R
     made = models or {region: model(region, (stage("cpt", region, 0.25),)) for region in LANGUAGES}
     own = Sovereign(
         state_zero="78" * 32,
-        bits_per_byte=own_scores(made, UNTRAINED),
+        bits_per_byte=collect_own_scores(made, UNTRAINED),
         models=dict(made),
         left={
             "eu": left({EU: "aa"}),
@@ -119,7 +119,7 @@ def test_scores_are_those_of_the_last_stage_that_the_gate_let_pass() -> None:
     refused = (stage("cpt", "eu", 0.25), stage("sft", "eu", 1.5, refused="too much"))
     none = (stage("cpt", "east-asia", 1.0, refused="no good"),)
     models = {"eu": model("eu", refused), "east-asia": model("east-asia", none)}
-    scores = own_scores(models, {"de": 8.0, "ja": 7.5})
+    scores = collect_own_scores(models, {"de": 8.0, "ja": 7.5})
     assert msgspec.to_builtins(scores) == {
         "de": {"base": 8.0, "shared": 3.5, "sovereign": {"eu": 3.25}},
         "ja": {"base": 7.5, "shared": 3.5, "sovereign": {"eu": 3.625}},
@@ -182,7 +182,7 @@ def test_a_refused_stage_and_a_changed_ledger_are_said(tmp_path: Path) -> None:
     assert "1 of 4 ledgers changed after the builds had begun." in text
     assert "so the commands had its network" in text
     assert text.count("unchanged") == 3 and "see the ledgers" in text
-    assert next(on_own_models(result)) in text
+    assert next(describe_own_models(result)) in text
 
 
 def test_everything_from_the_document_is_escaped(tmp_path: Path) -> None:
@@ -228,7 +228,7 @@ def test_statements_are_read_as_the_commands_print_them() -> None:
         "signer_is": "named by the charter",
         "coverage": {"records": 7, "means": 2, "weights": False},
     }
-    found = lineage_of(shown, verified)
+    found = parse_lineage(shown, verified)
     assert found == OwnLineage(
         signer="12D3",
         signer_is="named by the charter",
@@ -271,16 +271,16 @@ def test_what_left_is_counted_by_kind_and_place(tmp_path: Path) -> None:
     before = ledger_digests(peers)
     with peers[2].ledger.open("ab") as file:
         file.write(b'{"n":2,"to')
-    found = what_left(peers, bootstrap, before)
+    found = summarize_outbound_traffic(peers, bootstrap, before)
     assert found["eu"].by_kind == {"update": 100, "sum": 30, "vote": 7, "announce": 7, "result": 11}
     assert found["eu"].by_place == {
-        Place.HOME: 111,
-        Place.ABROAD: 30,
-        Place.BOOTSTRAP: 7,
-        Place.DIRECTORY: 5,
-        Place.ELSEWHERE: 2,
+        Destination.HOME: 111,
+        Destination.ABROAD: 30,
+        Destination.BOOTSTRAP: 7,
+        Destination.DIRECTORY: 5,
+        Destination.ELSEWHERE: 2,
     }
-    assert found["sea"].by_place == {Place.ABROAD: 40}
+    assert found["sea"].by_place == {Destination.ABROAD: 40}
     assert [found["eu"].ledgers[peer].is_unchanged for peer in (first, second)] == [True, True]
     assert not found["sea"].ledgers[abroad].is_unchanged
     assert found["eu"].ledgers[first].entries == 5

@@ -8,13 +8,13 @@ import numpy as np
 import pytest
 from rich.console import Console
 
-from peers.demo.commands import Commands, typed
+from peers.demo.commands import Commands, format_options
 from peers.demo.consortium import Consortium
-from peers.demo.members import lay_out
-from peers.demo.own_text import scored_text
-from peers.demo.peer import Peer
+from peers.demo.members import prepare_data
+from peers.demo.own_text import read_scored_text
+from peers.demo.peer import PilotPeer
 from peers.demo.screen import Screen
-from peers.demo.settings import Settings, Terms
+from peers.demo.settings import Settings, TrainingSetup
 from peers.demo.training import PilotError, SharedRounds
 from peers.models.model import build
 from peers.models.reading import read_as
@@ -29,7 +29,7 @@ from tests.unit.peers.demo.test_demo_privacy import texts
 
 def test_options_become_words() -> None:
     options = {"--flag": True, "--no": False, "--none": None, "--zero": 0, "--each": ["a", Path("b")]}
-    assert typed(options) == ["--flag", "--zero", "0", "--each", "a", "--each", "b"]
+    assert format_options(options) == ["--flag", "--zero", "0", "--each", "a", "--each", "b"]
 
 
 def test_a_failure_gives_the_commands_own_cause_and_nothing_starts_after_the_end(tmp_path: Path) -> None:
@@ -45,9 +45,12 @@ def test_a_failure_gives_the_commands_own_cause_and_nothing_starts_after_the_end
 @LONG
 def test_the_charter_masks_across_regions_and_one_tokenizer_serves_all(tmp_path: Path) -> None:
     settings = Settings(rounds=2, out=tmp_path / "out", seed=0, data=texts(tmp_path / "data"))
-    with patch.object(Settings, "terms", PropertyMock(return_value=Terms(vocabulary=300))), Commands() as commands:
-        ground = lay_out(settings, lambda _: None)
-        consortium = Consortium(settings, ground, commands)
+    with (
+        patch.object(Settings, "setup", PropertyMock(return_value=TrainingSetup(vocabulary=300))),
+        Commands() as commands,
+    ):
+        pilot_data = prepare_data(settings, lambda _: None)
+        consortium = Consortium(settings, pilot_data, commands)
     charter = verify_charter(files.read(consortium.charter_path))
     assert isinstance(charter.aggregation, manifest.SecureSum) and charter.aggregation.across_regions
     assert not charter.reduce.single_update_may_cross
@@ -56,10 +59,10 @@ def test_the_charter_masks_across_regions_and_one_tokenizer_serves_all(tmp_path:
     model = build(charter.model.config_json)
     assert model.config.vocab_size == 300
     reading = read_as(charter.model, model.config, str(consortium.tokenizer))
-    for region in ground.regions:
+    for region in pilot_data.regions:
         (language,), size = region.jurisdictions, consortium.bytes_per_token[region.name]
         assert 1.2 < size < 3, "pairs of letters have become tokens"
-        bits = reading.scorer_of(scored_text(ground.corpus.held_out[language]), 64)(model)
+        bits = reading.scorer_of(read_scored_text(pilot_data.corpus.held_out[language]), 64)(model)
         # A model that knows nothing needs as many bits for a token as its vocabulary has.
         assert bits == pytest.approx(np.log2(300) / size, rel=0.05)
 
@@ -94,7 +97,7 @@ def test_a_spent_budget_ends_the_pilot_once_too_few_members_train(tmp_path: Path
     run = SharedRounds(Settings(rounds=25, out=tmp_path, seed=0, privacy="dp"), Mock(), Mock(), Mock())
     eu, _, sea, fresh = run.peers = [peer_of(name, name, tmp_path) for name in ("eu", "asia", "sea", "sea")]
 
-    def spend(peer: Peer, number: int) -> None:
+    def spend(peer: PilotPeer, number: int) -> None:
         peer.seen.append(Mock(event=events.PrivacyBudgetSpent(round=number, epsilon=7.98, budget=8.0)))
 
     spend(eu, 26)  # after the last round

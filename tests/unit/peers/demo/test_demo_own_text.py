@@ -8,8 +8,16 @@ import pytest
 from peers.data.chat import conversations
 from peers.data.formats.remarks import Remarks
 from peers.data.gather import DataFile
-from peers.demo.members import Ground, lay_out
-from peers.demo.own_text import PROMPT_BYTES, beginning, instructions_of, name_of, preferences_of, recipe, scored_text
+from peers.demo.members import PilotData, prepare_data
+from peers.demo.own_text import (
+    PROMPT_BYTES,
+    dataset_name,
+    make_instructions,
+    make_preferences,
+    make_recipe,
+    read_scored_text,
+    truncate_text,
+)
 from peers.demo.settings import HELD_OUT_BYTES, Settings
 from peers.tools.build.examples import read_preferences
 from peers.tools.build.manifest import Base, BuildManifest
@@ -47,28 +55,28 @@ ALL_USES = '"shared-base", "sovereign-build", "evaluation"'
 
 
 @pytest.fixture(scope="module")
-def ground(tmp_path_factory: pytest.TempPathFactory) -> Ground:
+def pilot_data(tmp_path_factory: pytest.TempPathFactory) -> PilotData:
     folder = tmp_path_factory.mktemp("pilot")
     (folder / "out").mkdir()
     settings = Settings(rounds=2, out=folder / "out", seed=0, data=texts(folder / "data", ALL_USES), build=True)
-    return lay_out(settings, lambda _: None)
+    return prepare_data(settings, lambda _: None)
 
 
-def test_no_line_is_both_shared_and_kept_and_none_is_lost(ground: Ground) -> None:
-    for member in ground.members:
+def test_no_line_is_both_shared_and_kept_and_none_is_lost(pilot_data: PilotData) -> None:
+    for member in pilot_data.members:
         assert member.own is not None
         for language in member.region.jurisdictions:
             shared = (member.data / f"{language}.txt").read_text().splitlines()
             kept = (member.own / "private" / f"{language}.txt").read_text().splitlines()
-            held_out = ground.corpus.held_out[language].read_text().splitlines()
+            held_out = pilot_data.corpus.held_out[language].read_text().splitlines()
             assert len(kept) == (len(kept) + len(shared)) // 4 > 0
             assert not set(kept) & set(shared)
             assert not set(held_out) & {*kept, *shared}
             assert len(kept) + len(shared) + len(held_out) == 200
 
 
-def test_every_kept_file_is_private_bound_to_its_member_and_for_builds_alone(ground: Ground) -> None:
-    for member in ground.members:
+def test_every_kept_file_is_private_bound_to_its_member_and_for_builds_alone(pilot_data: PilotData) -> None:
+    for member in pilot_data.members:
         assert member.own is not None
         labelled = label_folder(member.own, read_policy(member.own / "policy.toml"))
         mine = files_for(labelled, Use.SOVEREIGN_BUILD)
@@ -82,14 +90,14 @@ def test_every_kept_file_is_private_bound_to_its_member_and_for_builds_alone(gro
             files_for(labelled, Use.SHARED_BASE)
 
 
-def test_the_build_is_allowed_its_recipe_at_home_and_nowhere_else(ground: Ground, tmp_path: Path) -> None:
+def test_the_build_is_allowed_its_recipe_at_home_and_nowhere_else(pilot_data: PilotData, tmp_path: Path) -> None:
     import tomli_w
 
-    member = ground.members[0]
+    member = pilot_data.members[0]
     assert member.own is not None
     languages = tuple(member.region.jurisdictions)
     path = tmp_path / "recipe.toml"
-    path.write_text(tomli_w.dumps(recipe(languages)))
+    path.write_text(tomli_w.dumps(make_recipe(languages)))
     asked = read_recipe(path)
     assert [stage.name for stage in asked] == ["cpt", "sft", "dpo"]
     assert {stage.method for stage in asked} == {"lora"}
@@ -116,16 +124,16 @@ def test_the_build_is_allowed_its_recipe_at_home_and_nowhere_else(ground: Ground
         assert set(held_out) == {"de", "fr", "ja", "vi"}, "what is trained on, and what is to be remembered"
 
 
-def test_what_is_scored_is_what_the_pilot_scores(ground: Ground) -> None:
-    for member in ground.members:
+def test_what_is_scored_is_what_the_pilot_scores(pilot_data: PilotData) -> None:
+    for member in pilot_data.members:
         assert member.own is not None
-        for language, path in ground.corpus.held_out.items():
+        for language, path in pilot_data.corpus.held_out.items():
             here = (member.own / "held-out" / f"{language}.txt").read_bytes()
             assert here == path.read_bytes()[:HELD_OUT_BYTES]
 
 
-def test_examples_are_what_the_trainers_take_and_real_text(ground: Ground) -> None:
-    member = ground.members[0]
+def test_examples_are_what_the_trainers_take_and_real_text(pilot_data: PilotData) -> None:
+    member = pilot_data.members[0]
     assert member.own is not None
     paragraphs = (member.own / "private" / "de.txt").read_text().splitlines()
     french = (member.own / "private" / "fr.txt").read_text().splitlines()
@@ -146,9 +154,9 @@ def test_with_one_language_the_worse_answer_is_the_real_one_in_disorder() -> Non
     draw = random.Random(0)
     words = " ".join(f"word{number}" for number in range(60))
     letters = "".join(chr(0x3042 + number) for number in range(80))
-    instructions = list(instructions_of([words, letters, "too short"], draw))
+    instructions = list(make_instructions([words, letters, "too short"], draw))
     assert len(instructions) == 2
-    for choice in preferences_of(instructions, [], draw):
+    for choice in make_preferences(instructions, [], draw):
         assert choice["rejected"] != choice["chosen"]
         assert sorted(choice["rejected"].split()) == sorted(choice["chosen"].split()) or sorted(
             choice["rejected"]
@@ -158,7 +166,7 @@ def test_with_one_language_the_worse_answer_is_the_real_one_in_disorder() -> Non
 @pytest.mark.parametrize("text", ["plain words and more of them", "あいうえおかきくけこ", "ein Wort", ""])
 @pytest.mark.parametrize("limit", [5, 11, 16])
 def test_a_beginning_is_whole_characters_within_the_limit(text: str, limit: int) -> None:
-    start = beginning(text, limit)
+    start = truncate_text(text, limit)
     assert text.startswith(start)
     assert len(start.encode()) <= limit
     assert start or not text
@@ -168,31 +176,31 @@ def test_text_that_may_not_be_used_for_a_build_is_refused(tmp_path: Path) -> Non
     data = texts(tmp_path / "data", '"shared-base", "evaluation"')
     settings = Settings(rounds=2, out=tmp_path, seed=0, data=data, build=True)
     with pytest.raises(PolicyError, match="not for sovereign-build"):
-        lay_out(settings, lambda _: None)
+        prepare_data(settings, lambda _: None)
 
 
 def test_held_out_text_that_others_may_not_read_is_refused(tmp_path: Path) -> None:
     data = texts(tmp_path / "data", ALL_USES, label="sovereign")
     settings = Settings(rounds=2, out=tmp_path, seed=0, data=data, build=True)
     with pytest.raises(PolicyError, match="that of eu is sovereign, and bound to DE"):
-        lay_out(settings, lambda _: None)
+        prepare_data(settings, lambda _: None)
 
 
 def test_without_build_nothing_is_kept(tmp_path: Path) -> None:
     data = texts(tmp_path / "data", '"shared-base", "evaluation"')
-    ground = lay_out(Settings(rounds=2, out=tmp_path, seed=0, data=data), lambda _: None)
-    assert all(member.own is None for member in ground.members)
+    pilot_data = prepare_data(Settings(rounds=2, out=tmp_path, seed=0, data=data), lambda _: None)
+    assert all(member.own is None for member in pilot_data.members)
     assert not (tmp_path / "sovereign").exists() and not (tmp_path / "shares").exists()
 
 
-def test_names_of_data_sets_are_those_of_the_policy(ground: Ground) -> None:
-    member = ground.members[0]
+def test_names_of_data_sets_are_those_of_the_policy(pilot_data: PilotData) -> None:
+    member = pilot_data.members[0]
     assert member.own is not None
     known = {dataset.name for dataset in read_policy(member.own / "policy.toml").datasets}
-    assert {name_of("private", "de"), name_of("instructions", "fr"), name_of("held-out", "vi")} <= known
+    assert {dataset_name("private", "de"), dataset_name("instructions", "fr"), dataset_name("held-out", "vi")} <= known
 
 
 def test_scored_text_ends_with_a_whole_character(tmp_path: Path) -> None:
     text = tmp_path / "ja.txt"
     text.write_text("語" * HELD_OUT_BYTES)
-    assert scored_text(text).decode() == "語" * (HELD_OUT_BYTES // 3)
+    assert read_scored_text(text).decode() == "語" * (HELD_OUT_BYTES // 3)

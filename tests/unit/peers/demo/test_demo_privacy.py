@@ -7,8 +7,8 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from peers.demo.members import lay_out
-from peers.demo.peer import masked_wire, peer_privacy
+from peers.demo.members import prepare_data
+from peers.demo.peer import count_masked_frames, summarize_privacy
 from peers.demo.report import write_report
 from peers.demo.result import MaskedWire, PeerPrivacy, PrivacyOfRun, Spending
 from peers.demo.settings import PilotTier, Settings
@@ -55,14 +55,14 @@ def test_every_byte_has_one_member_whose_policy_demands_the_tier(tier: PilotTier
     data = texts(tmp_path / "data")
     settings = Settings(rounds=2, out=tmp_path / "out", seed=0, data=data, privacy=tier)
     settings.out.mkdir()
-    ground = lay_out(settings, lambda _: None)
+    pilot_data = prepare_data(settings, lambda _: None)
     corpus = read_folder(data, tmp_path / "again").corpus
-    assert len(ground.members) == 3 * (3 if tier == "secagg" else 1)
-    for region in ground.regions:
+    assert len(pilot_data.members) == 3 * (3 if tier == "secagg" else 1)
+    for region in pilot_data.regions:
         (language,) = region.jurisdictions
-        shares = [(each.data / f"{language}.txt").read_bytes() for each in ground.members if each.region == region]
+        shares = [(each.data / f"{language}.txt").read_bytes() for each in pilot_data.members if each.region == region]
         assert all(shares) and b"".join(shares) == corpus.train[language].read_bytes()
-    for member in ground.members:
+    for member in pilot_data.members:
         policy = tomllib.loads((member.data / "policy.toml").read_text())
         assert {each["privacy"] for each in policy["dataset"]} == {tier or "licence"}
         assert ("dp" in policy) == (tier == "dp")
@@ -74,7 +74,7 @@ def test_text_that_demands_another_tier_is_refused(tmp_path: Path) -> None:
     policy.write_text(policy.read_text() + f'privacy = "dp"\n{table}')
     settings = Settings(rounds=2, out=tmp_path, seed=0, data=tmp_path / "data", privacy="secagg")
     with pytest.raises(PolicyError, match="region eu needs dp and secagg"):
-        lay_out(settings, lambda _: None)
+        prepare_data(settings, lambda _: None)
 
 
 def test_events_say_what_was_spent_and_when_it_ended() -> None:
@@ -93,10 +93,10 @@ def test_events_say_what_was_spent_and_when_it_ended() -> None:
 
     policy = events.PolicyInForce(policy="ab", label="open", uses=("shared-base",), privacy=("dp",), datasets=1)
     ended = events.PrivacyBudgetSpent(round=7, epsilon=2.345, budget=8.0)
-    found = peer_privacy("eu", [policy, told(1.0, 10), told(2.345, 1250), ended])
+    found = summarize_privacy("eu", [policy, told(1.0, 10), told(2.345, 1250), ended])
     assert found == PeerPrivacy(member="eu", protections=("dp",), spent=SPENT, ended_in_round=7)
     plain = msgspec.structs.replace(policy, privacy=())
-    assert peer_privacy("eu", [plain]) == PeerPrivacy(member="eu", protections=("licence",))
+    assert summarize_privacy("eu", [plain]) == PeerPrivacy(member="eu", protections=("licence",))
 
 
 def test_the_wire_shows_parts_of_another_size_and_parts_abroad(tmp_path: Path) -> None:
@@ -116,7 +116,7 @@ def test_the_wire_shows_parts_of_another_size_and_parts_abroad(tmp_path: Path) -
         file.write(b'{"n":3,"torn')
     circles = {"eu": (1, 1), "asia": (2, 0)}
     ended = events.SecureSumEnded(round=1, attempt=1, code="too_late", reason="", is_spent=False)
-    assert masked_wire(paths, regions, GRID, circles, [ended, ended]) == MaskedWire(
+    assert count_masked_frames(paths, regions, GRID, circles, [ended, ended]) == MaskedWire(
         masked_parts=3,
         masked_bytes=2 * len(masked[0]) + len(masked[1]),
         other_parts=1,
@@ -133,9 +133,9 @@ def test_a_regions_sum_counts_as_a_part_where_all_regions_mask_together(tmp_path
         for element_bytes in (2, 2, 1):
             frame = wire.Sum(0, b"\1", memoryview(bytes(element_bytes * GRID.length(0))))
             ledger.record(ASIA, Kind.SUM, wire.encode(frame), "aggregate/3")
-    across = masked_wire(paths, regions, GRID, {}, (), (Kind.UPDATE, Kind.SUM))
+    across = count_masked_frames(paths, regions, GRID, {}, (), (Kind.UPDATE, Kind.SUM))
     assert (across.masked_parts, across.other_parts, across.parts_abroad) == (2, 1, 3)
-    assert masked_wire(paths, regions, GRID, {}, ()).parts_abroad == 0
+    assert count_masked_frames(paths, regions, GRID, {}, ()).parts_abroad == 0
 
 
 def with_privacy(tier: str, spent: Spending | None, masked: MaskedWire | None = None) -> dict[str, object]:
@@ -205,12 +205,12 @@ def test_the_page_shows_what_masked_sums_put_on_the_wire(tmp_path: Path) -> None
 
 
 def test_text_that_somebody_brought_is_trained_on_as_bytes(tmp_path: Path) -> None:
-    terms = Settings(rounds=2, out=tmp_path, seed=0, data=tmp_path).terms
+    terms = Settings(rounds=2, out=tmp_path, seed=0, data=tmp_path).setup
     assert (terms.batch_size, terms.sequence_length, terms.inner_lr) == (4, 256, 2e-3)
     assert (terms.members_per_region, terms.masks_across_regions, terms.dp) == (1, True, None)
 
 
 @pytest.mark.parametrize("tier", [None, "dp", "secagg"])
 def test_only_open_text_without_a_tier_gives_all_regions_a_vocabulary(tier: PilotTier | None, tmp_path: Path) -> None:
-    assert bool(Settings(rounds=2, out=tmp_path, seed=0, privacy=tier).terms.vocabulary) == (tier is None)
-    assert not Settings(rounds=2, out=tmp_path, seed=0, privacy=tier, data=tmp_path).terms.vocabulary
+    assert bool(Settings(rounds=2, out=tmp_path, seed=0, privacy=tier).setup.vocabulary) == (tier is None)
+    assert not Settings(rounds=2, out=tmp_path, seed=0, privacy=tier, data=tmp_path).setup.vocabulary

@@ -144,7 +144,7 @@ def test_the_page_is_whole_and_self_contained(written: Path) -> None:
 
 def test_the_page_says_what_happened(written: Path) -> None:
     text = readable(written)
-    mean = findings.average(made_up())
+    mean = findings.average_score(made_up())
     assert mean is not None
     assert "The Shared Base beats every region alone" in text
     assert f"{mean.shared:.2f}" in text
@@ -172,7 +172,7 @@ def test_averages_and_headline() -> None:
         "ja": LanguageScore(untrained=8, shared=3, alone={"eu": 6, "asia": 5}),
     }
     result = msgspec.structs.replace(made_up(), bits_per_byte=scores)
-    mean = findings.average(result)
+    mean = findings.average_score(result)
     assert mean is not None
     assert (*findings.best_alone(mean), mean.shared) == ("eu", 4, 3)
     assert headline(result).replace("\N{NO-BREAK SPACE}", " ") == (
