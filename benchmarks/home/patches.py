@@ -87,7 +87,7 @@ def local_work(scale: Scale) -> Generator[None]:
             shared_work(scale.run),
             patch.object(head, "_step_in_place", _OuterSteps(scale)),
             patch.object(announcements, "_verify", lru_cache(_KEPT_ANNOUNCEMENTS)(announcements._verify)),
-            patch.object(Run, "_check", _no_check),
+            patch.object(Run, "_check_chunk", _no_check),
         ):
             yield
     finally:

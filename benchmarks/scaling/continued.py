@@ -31,7 +31,7 @@ from benchmarks.scaling.worth import MAX_RATES, Worth, against_the_better, searc
 from peers.founding.corpora import REPLAY_SHARE
 from peers.founding.options import RunOptions
 from peers.founding.presets import with_home_link_settings
-from peers.machine.device import Choice
+from peers.machine.device import DeviceChoice
 from peers.models.locate import resolve
 from swarm.charter.manifest import Charter
 from swarm.errors import UsageError
@@ -53,7 +53,7 @@ def run(
     languages: Sequence[str],
     *,
     size: str,
-    on: Choice | None,
+    on: DeviceChoice | None,
     say: ProgressLog,
 ) -> report.Document:
     """Measures these numbers of peers. An empty sequence stands for the default.

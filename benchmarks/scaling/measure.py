@@ -40,7 +40,7 @@ from benchmarks.scaling.setting import (
     short_rows,
 )
 from benchmarks.scaling.worth import Search, Tuning, Worth, against_the_better, search_worth, tune
-from peers.machine.device import Choice
+from peers.machine.device import DeviceChoice
 
 # The defaults. The hyperparameters were chosen on German with seed 0, so they are judged on other text and seeds.
 PEERS = (1, 2, 8, 32)
@@ -70,7 +70,7 @@ def run(
     *,
     size: str,
     is_rough: bool,
-    on: Choice | None,
+    on: DeviceChoice | None,
     say: ProgressLog,
 ) -> Document:
     """Measure all rows for these numbers of peers. An empty sequence stands for the default.

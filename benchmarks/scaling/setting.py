@@ -30,7 +30,7 @@ from peers.demo.text.corpus import default_cache, prepare
 from peers.demo.text.store import Corpus
 from peers.founding.hyperparameters import round_to_two_digits, step_seconds
 from peers.founding.presets import transfer_seconds
-from peers.machine.device import Choice, Device, probe
+from peers.machine.device import Device, DeviceChoice, probe
 from swarm.charter.manifest import BLOCK_ELEMENTS, Charter, Mean, Nesterov, Recipe, Reduce, Training
 from swarm.errors import DataError, UsageError
 from swarm.text.escaping import shell_word
@@ -313,7 +313,7 @@ def corpus_with(languages: Sequence[str], say: ProgressLog) -> Corpus:
     return corpus
 
 
-def device_for(size: str, on: Choice | None) -> Device:
+def device_for(size: str, on: DeviceChoice | None) -> Device:
     """Return the device to train on: by default an accelerator for the size "full", and otherwise the processor."""
     default = "auto" if size == "full" else "cpu"
     device = probe(on or default)
@@ -328,7 +328,9 @@ def pool_on(device: Device, say: ProgressLog) -> Pool:
     return Pool(say, cache_folder(), None if device.kind == "cpu" else 1)
 
 
-def options(size: str | None, on: Choice | None, **repeated: tuple[Sequence[object], Sequence[object]]) -> list[str]:
+def options(
+    size: str | None, on: DeviceChoice | None, **repeated: tuple[Sequence[object], Sequence[object]]
+) -> list[str]:
     """Return the command-line options that repeat a measurement.
 
     Each of `repeated` is a repeatable option, given as its values and its default values.

@@ -54,8 +54,9 @@ def with_members(options: RunOptions, countries: Mapping[str, str], regions: Seq
 
     is_secure = options.is_secure or has_small_region(regions, list(countries.values()))
     if is_secure and len(countries) < SECURE_MEMBERS:
+        country_names = " and ".join(map(format_country, codes))
         raise UsageError(
-            f"two members would read each other's updates, in {' and '.join(map(format_country, codes))}. If both accept that, "
+            f"two members would read each other's updates, in {country_names}. If both accept that, "
             f"make them the only region with --region both={','.join(codes)}; or else invite a third"
         )
 

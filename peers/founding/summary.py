@@ -353,9 +353,8 @@ def small_pc_warnings(charter: Charter, gpu_gb: float) -> list[str]:
 
     round_s = wear.min_round_s(charter, needs)
     if wear.is_heavy(needs, round_s):
-        return [
-            f"with {hardware}, {wear.describe_wear(needs, round_s)}: `join` asks its owner; a smaller model needs no files"
-        ]
+        disk_wear = wear.describe_wear(needs, round_s)
+        return [f"with {hardware}, {disk_wear}: `join` asks its owner; a smaller model needs no files"]
     return []
 
 

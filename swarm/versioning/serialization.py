@@ -130,7 +130,7 @@ def _release_needed_by_field(struct: msgspec.Struct, field: msgspec.structs.Fiel
 
 
 def _release_of_literal(kind: type[msgspec.Struct], field: str, value: object) -> str:
-    """Return the first release in which a literal or enum field allows this value. For other fields it is `FIRST_RELEASE`."""
+    """Return the first release in which a literal or enum field allows this value. Other fields allow any value."""
     type_name = _name(kind)
     literal = value.value if isinstance(value, Enum) else value
     is_restricted = False

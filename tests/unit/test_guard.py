@@ -129,7 +129,7 @@ SECRETS = sorted(
     path
     for place in (
         *("swarm/identity", "swarm/reduce/secure", "swarm/vector/masks.py", "swarm/vector/secure_codes.py"),
-        *(f"peers/privacy/{name}.py" for name in ("keystream", "records", "account")),
+        *(f"peers/privacy/{name}.py" for name in ("keystream", "examples", "account")),
         "peers/training/private_loop.py",
     )
     for path in ((ROOT / place).rglob("*.py") if (ROOT / place).is_dir() else [ROOT / place])

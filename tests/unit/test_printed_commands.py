@@ -28,7 +28,7 @@ COMMAND = re.compile(
 PLAIN = {
     *("invite", "visit.invite", "encode(decode_any(options.invite))", "draft.py:text", "members.py:invitation"),
     *("peer_id", "findings.peer_id", "''.join(peers)", "run.id", "short_id", "preview.fields['proposal']", "uuids"),
-    *("code", "codeor'COUNTRY'", "dataset.residency", "codec", "alike", "running_version()"),
+    *("code", "codeor'COUNTRY'", "dataset.residency", "codec", "override", "running_version()"),
     *(
         "rate",
         "safe_rate",
@@ -43,12 +43,12 @@ PLAIN = {
         "os.getuid()",
     ),
     *(
-        "min(hard,65536)",
+        "min(hard,_SUGGESTED_DESCRIPTORS)",
         "setup.peers",
         "setup.outer.lr",
         "day.MAX_DOWNLOADING",
         "hyperparameters.CPU_TFLOPS",
-        "_LARGE",
+        "_LARGE_PARAMETERS",
     ),
     *("_INDEX", "'--dataFOLDER'*(notfigures.has_text)", "output.py:command", "pausing.py:name"),
     *("app.py:name", "app.py:purpose", "max_tflops"),

@@ -88,5 +88,8 @@ class SizedSimulation(Simulation):
             return await compute_successor(run, head, results, peers, step)
 
         # An owner's signature is a third of a chunk here, and a thousandth of a real one.
-        with patch.object(replica, "foresee", slowly), patch.object(MeanChecks, "inspector_of", lambda *_: None):
+        with (
+            patch.object(replica, "compute_successor", slowly),
+            patch.object(MeanChecks, "inspector_of", lambda *_: None),
+        ):
             yield

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from benchmarks.memory_network import run_virtual
 from swarm import events
 from swarm.errors import StateError
-from swarm.node.lifecycle.full_disk import _is_of_full_disk
+from swarm.node.lifecycle.full_disk import _is_caused_by_full_disk
 from swarm.round import round as rounds
 from swarm.storage.placement import IN_FILES, IN_MEMORY, Placement
 from swarm.vector import chunk_store
@@ -111,7 +111,7 @@ def test_a_peer_goes_on_after_a_fault_in_the_middle_of_an_outer_step(
         await until(sim.peers[number].task.done)
         if fault == "full disk":
             error = sim.errors.pop()
-            assert isinstance(error, StateError) and _is_of_full_disk(error)
+            assert isinstance(error, StateError) and _is_caused_by_full_disk(error)
             sim.kill(number)
         assert state_digest(sim.run_info.grid, ctx.head.base_N, ctx.head.outer_VN) == ctx.head.state_digest
         files.clear()

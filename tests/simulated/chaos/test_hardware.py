@@ -36,7 +36,7 @@ def miscompute(monkeypatch: pytest.MonkeyPatch, sim: Simulation, number: int, ti
         is_wrong = head is context(sim, number).head and next(left, None) is not None
         return replace(made, state_digest=bytes(32)) if is_wrong else made
 
-    monkeypatch.setattr("swarm.round.replica.foresee", faulty)
+    monkeypatch.setattr("swarm.round.replica.compute_successor", faulty)
 
 
 @pytest.mark.parametrize("where", ["memory", "processor"])
@@ -90,7 +90,7 @@ def test_followers_take_their_one_outer_step_while_the_leader_takes_its_own(monk
         await sim.until_round(4)
         await end(sim)
 
-    monkeypatch.setattr("swarm.round.replica.foresee", slowly)
+    monkeypatch.setattr("swarm.round.replica.compute_successor", slowly)
     run_virtual(main())
     for times_s in (began_s[1], began_s[2]):
         assert len(times_s) == 3 and max(times_s) - min(times_s) < step_s, times_s

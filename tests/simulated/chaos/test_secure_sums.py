@@ -202,7 +202,7 @@ def watch_spending(monkeypatch: pytest.MonkeyPatch) -> set[tuple[PeerId, bytes]]
         await spend(self, round_number)  # a death before its end is one before the self-mask
         spent.add(last[self])
 
-    monkeypatch.setattr(Masking, "driver", watched)
+    monkeypatch.setattr(Masking, "make_driver", watched)
     monkeypatch.setattr(SecurePeerState, "spend", noted)
     return spent
 

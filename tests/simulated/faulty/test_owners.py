@@ -38,7 +38,7 @@ def test_an_owner_cannot_hide_a_wrong_mean_behind_consistent_figures(kind: str, 
         def is_faulty(inspector: Inspector, *_: Any) -> bool:
             return inspector.identity.peer_id == faulty_id
 
-        scenario.override(Inspector, "with_products", is_faulty, forge_own_product)
+        scenario.override(Inspector, "attach_products", is_faulty, forge_own_product)
         # To own more chunks, it also claims a faster link than the other homes have.
         for number, peer in scenario.sim.peers.items():
             is_fast = number == scenario.faulty or not peer.trains

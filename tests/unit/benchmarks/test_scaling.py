@@ -285,7 +285,7 @@ def test_long_worth_is_in_tokens_of_a_tuned_baseline(monkeypatch: pytest.MonkeyP
         wasted = sum(abs(math.log2(ratio)) for ratio in ratios) + (job.training.recipe.optimizer == "adamw")
         return pool.Trained((20 - math.log2(job.steps * job.replicas) + wasted,), 0)
 
-    monkeypatch.setattr(pool, "_trained", trained)
+    monkeypatch.setattr(pool, "_train", trained)
     document = measure.run([8, 32], (), (), size="long", is_rough=False, on=None, say=print)
     assert [row.worth for row in document.results] == pytest.approx([6] * 5 + [24] * 2)
     assert {(one.replicas, one.rate, one.weight_decay) for one in document.baselines} == {(16, 0.004, 0.05)}
@@ -310,7 +310,7 @@ def test_the_command_measures_and_then_reads_its_cache(tmp_path: Path, monkeypat
     assert {one.optimizer for one in document.baselines} == {"adamw", "muon"}
     assert (document.command, document.cached_trainings) == ("tapestry bench scaling --size short --peers 8", 0)
 
-    monkeypatch.setattr(pool, "_trained", lambda job: pytest.fail(f"{job.label} is trained again"))
+    monkeypatch.setattr(pool, "_train", lambda job: pytest.fail(f"{job.label} is trained again"))
     again = CliRunner().invoke(
         app, ["scaling", "--size", "short", "--peers", "8", "--out", str(tmp_path)], catch_exceptions=False
     )

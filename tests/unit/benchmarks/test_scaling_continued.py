@@ -99,7 +99,7 @@ def test_the_command_continues_a_model_with_the_recipe_of_found(
     assert all(row.seeds[0].new < document.original.new for row in document.results + document.baselines)
     assert {row.optimizer for row in document.baselines} == {"adamw", "muon"}
 
-    monkeypatch.setattr(pool, "_trained", lambda job: pytest.fail(f"{job.label} is trained again"))
+    monkeypatch.setattr(pool, "_train", lambda job: pytest.fail(f"{job.label} is trained again"))
     assert "replay" in command("--peers", "1", "--peers", "2", "--out", str(tmp_path))
     written = msgspec.json.decode((tmp_path / "scaling.json").read_bytes(), type=continued_report.Document)
     assert written.results == document.results

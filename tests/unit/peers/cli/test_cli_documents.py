@@ -316,7 +316,7 @@ def test_every_key_that_an_option_sets_is_one_of_the_charter_and_the_other_way_r
 def test_the_help_of_a_new_charter_begins_with_what_everybody_needs(tmp_path: Path) -> None:
     lines = _tapestry("charter", "new", "--help")[0].splitlines()
     first = next(number for number, line in enumerate(lines) if "Who takes part" in line)
-    assert len(lines) < 170
+    assert len(lines) < 160
     for option in ("--name", "--region", "--founder", "--genesis", "--member", "--config"):
         assert any(option in line for line in lines[:first]), option
 
