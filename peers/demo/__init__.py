@@ -1,5 +1,5 @@
-"""`tapestry demo`: a script over the product's own commands, in which three regions train one model on this machine.
+"""`tapestry demo`: a pilot run in which three regions train one model on this machine.
 
-Read `pilot.py` first. `result.py` is the document that `demo --json` prints, and that document is enough to make the
-report again.
+The pilot is a script that calls Tapestry's own commands. Read `pilot.py` first, which lists its steps. `result.py`
+defines the document that `demo --json` prints, and that document is enough to generate the report again.
 """

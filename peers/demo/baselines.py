@@ -1,9 +1,14 @@
-"""Trains the models that the Shared Base is compared with, and scores all of them on the same held-out text.
+"""Trains the models that the pilot compares the Shared Base with, and scores all of them on the same held-out text.
 
-alone    one model per region makes the inner steps that the region's peers made, on the batches that they drew
-clear    under a privacy tier: the run's rounds once more, with a plain mean that has no masks, clipping or noise
+There are two kinds of baseline:
 
-Steps, sampler and rate are the built-in trainer's. Models train in threads, since torch computes without the GIL.
+    alone    One model per region repeats the inner steps of the region's peers, on the batches that they drew.
+    clear    Under a privacy tier, the run's rounds are repeated with a plain mean, without masks, clipping or noise.
+
+Both use the inner step, the sampler and the learning rate of the built-in trainer, so that the comparison is fair. The
+models train in threads, since torch computes without the GIL.
+
+Shapes: N is the number of parameters, and V the number of state vectors of the outer optimizer.
 """
 
 import threading
@@ -52,52 +57,76 @@ Batches = Iterator[NDArray[np.int64]]
 
 @dataclass(frozen=True)
 class Replay:
-    """Inner steps of a run, made again without a swarm. The methods return the trained model."""
+    """Repeats the inner steps of a finished run in this process, without a swarm."""
 
     charter: Charter
     untrained: Any
-    """State 0."""
+    """The model with the run's initial weights. Only copies of it are trained."""
     options: StepOptions
     steering: Steering | None
+    """The change of the learning rate that a founder made during the run, if any."""
     batches: Mapping[str, Callable[[], Batches]]
-    """By peer, its batches from the first one on."""
+    """For each peer ID, a function that returns the peer's batches, starting at the first."""
     stopped: threading.Event
-    """Ends the work early, since Ctrl+C reaches only the main thread."""
+    """Set this to interrupt the training threads, since Ctrl+C reaches only the main thread."""
 
     def train_alone(self, updates: Sequence[tuple[int, str, int]]) -> Any:
-        """One model makes the steps of all these updates, each given as (round, peer, steps)."""
-        step, batches = self._new_step(), {peer: self.batches[peer]() for peer in {peer for _, peer, _ in updates}}
-        for number, peer, steps in updates:
-            self._train(step, batches[peer], number, steps)
+        """Return one model trained on the steps of all `updates` in turn, each given as (round, peer ID, steps)."""
+        step = self._create_inner_step()
+        peer_ids = {peer_id for _, peer_id, _ in updates}
+        batches = {peer_id: self.batches[peer_id]() for peer_id in peer_ids}
+        for round_number, peer_id, step_count in updates:
+            self._train(step, batches[peer_id], round_number, step_count)
         return step.model
 
     def train_together(self, rounds: Mapping[int, Sequence[str]]) -> Any:
-        """Each round's peers train from the same base, and the charter's outer step takes their mean."""
-        trainers = {peer: (self._new_step(), batches()) for peer, batches in self.batches.items()}
-        base_N, rule = flatten_parameters(self.untrained), outer_rule(self.charter.outer)
+        """Return the model that results from averaging the peers' updates in the clear.
+
+        In each round, the contributors train from the same base, and the charter's outer step applies their mean.
+
+        Args:
+            rounds: The IDs of the contributors, by round number.
+        """
+        steps: dict[str, InnerStep] = {}
+        batches: dict[str, Batches] = {}
+        for peer_id, open_batches in self.batches.items():
+            steps[peer_id] = self._create_inner_step()
+            batches[peer_id] = open_batches()
+
+        base_N = flatten_parameters(self.untrained)
+        rule = outer_rule(self.charter.outer)
         state_VN = rule.zero_state(base_N.size)
-        for number, peers in rounds.items():
-            for step, batches in (trainers[peer] for peer in peers):
-                load_vector(step.model, base_N)
-                self._train(step, batches, number, self.charter.training.inner_steps)
-            mean_N = np.mean([base_N - flatten_parameters(trainers[peer][0].model) for peer in peers], axis=0)
-            rule.step(base_N, state_VN, mean_N, number, peers=len(peers))
+        for round_number, contributors in rounds.items():
+            for peer_id in contributors:
+                load_vector(steps[peer_id].model, base_N)
+                self._train(steps[peer_id], batches[peer_id], round_number, self.charter.training.inner_steps)
+            mean_N = np.mean([base_N - flatten_parameters(steps[peer_id].model) for peer_id in contributors], axis=0)
+            rule.step(base_N, state_VN, mean_N, round_number, peers=len(contributors))
+
         model = deepcopy(self.untrained)
         load_vector(model, base_N)
         return model
 
-    def _new_step(self) -> InnerStep:
+    def _create_inner_step(self) -> InnerStep:
         return InnerStep(deepcopy(self.untrained), self.charter.training, probe("cpu"), self.options)
 
-    def _train(self, step: InnerStep, batches: Batches, number: int, steps: int) -> None:
-        training, steering = self.charter.training, self.steering
-        rate = steering.inner_lr if steering and 0 < (steering.from_round or 0) < number else training.inner_lr
-        for made in range(steps):
+    def _train(self, step: InnerStep, batches: Batches, round_number: int, step_count: int) -> None:
+        """Take `step_count` inner steps at the learning rates of the given round."""
+        rate = self._unscheduled_rate(round_number)
+        for step_index in range(step_count):
             if self.stopped.is_set():
                 raise InterruptedError
             for group in step.inner.param_groups:
-                group["lr"] = rate * share_at(training, self.charter.lr_decay, number, made)
+                group["lr"] = rate * share_at(self.charter.training, self.charter.lr_decay, round_number, step_index)
             step(torch.from_numpy(next(batches)))
+
+    def _unscheduled_rate(self, round_number: int) -> float:
+        """Return the round's learning rate before the schedule scales it."""
+        steering = self.steering
+        # Trainers receive a change with the base of the round that carries it, so it applies from the next round.
+        if steering is not None and steering.from_round is not None and 0 < steering.from_round < round_number:
+            return steering.inner_lr
+        return self.charter.training.inner_lr
 
 
 def score_all(
@@ -105,69 +134,100 @@ def score_all(
     consortium: Consortium,
     run: SharedRounds,
     held_out: Mapping[str, Path],
-    say: Callable[[str], None],
+    log: Callable[[str], None],
 ) -> dict[str, LanguageScore]:
-    """Bits per byte by language: of state 0, of the Shared Base in `settings.out`, and of the baselines."""
+    """Train the baselines, and return the held-out bits per byte of all models by language.
+
+    The models are the untrained one, the Shared Base in `settings.out`, and the baselines.
+    """
     torch.set_num_threads(1)
-    charter, training, peers = consortium.charter, consortium.charter.training, run.peers
-    untrained, state0_N = build(charter.model.config_json), read_initial_weights(consortium.state0_path)
-    assert state0_N is not None, "`charter new` has written it"
-    load_vector(untrained, state0_N)
+    charter = consortium.charter
+    untrained = build(charter.model.config_json)
+    initial_weights_N = read_initial_weights(consortium.initial_weights_path)
+    assert initial_weights_N is not None, "`charter new` has written it"
+    load_vector(untrained, initial_weights_N)
     shared = load_model(settings.out / "shared-base")
     reading = read_as(charter.model, untrained.config, str(consortium.tokenizer or ""))
-    texts = {peer.id: _packed(peer, reading, charter) for peer in peers}
+    replay = _create_replay(charter, untrained, run, reading, settings.seed)
 
-    def batches(peer: str) -> Batches:
-        seed = own_seed(settings.seed, parse_peer_id(peer))
-        return PackedSampler(texts[peer].shards, training.batch_size, training.sequence_length, seed).batches()
-
-    options = StepOptions(boundary=texts[peers[0].id].boundary)
-    drawn = {peer: partial(batches, peer) for peer in texts}
-    replay = Replay(charter, untrained, options, run.steering, drawn, threading.Event())
-    models: dict[str, Callable[[], Any]] = {"untrained": partial(deepcopy, untrained), "shared": lambda: shared}
-    regions = list(dict.fromkeys(peer.region for peer in peers))
+    # The models are given as functions, so that each one is trained in the thread that scores it.
+    model_factories: dict[str, Callable[[], Any]] = {
+        "untrained": partial(deepcopy, untrained),
+        "shared": lambda: shared,
+    }
+    regions = list(dict.fromkeys(peer.region for peer in run.peers))
     for region in regions:
-        ours = [(peer, update) for peer in peers if peer.region == region for update in peer.of(events.UpdateReady)]
-        models[region] = partial(
-            replay.train_alone, sorted((update.round, peer.id, update.steps) for peer, update in ours)
-        )
+        model_factories[region] = partial(replay.train_alone, _list_updates(run.peers, region))
     if settings.privacy is not None:
-        counted = {record.round: record.contributors for record in collect_rounds(peers) if record.contributors}
-        models["clear"] = partial(replay.train_together, counted)
+        records = collect_rounds(run.peers)
+        contributors = {record.round: record.contributors for record in records if record.contributors}
+        model_factories["clear"] = partial(replay.train_together, contributors)
+
     scorers = {
-        each: reading.scorer_of(read_scored_text(held_out[each]), training.sequence_length) for each in sorted(held_out)
+        language: reading.scorer_of(read_scored_text(held_out[language]), charter.training.sequence_length)
+        for language in sorted(held_out)
     }
 
-    def score(name: str) -> dict[str, float]:
-        model = models[name]()
-        scores = {language: scorer(model) for language, scorer in scorers.items()}
-        say(f"scored {name}{' alone' * (name in regions)}: {fmean(scores.values()):.3f} bits per byte")
-        return scores
+    def train_and_score(name: str) -> dict[str, float]:
+        model = model_factories[name]()
+        by_language = {language: scorer(model) for language, scorer in scorers.items()}
+        label = f"{name} alone" if name in regions else name
+        log(f"scored {label}: {fmean(by_language.values()):.3f} bits per byte")
+        return by_language
 
-    with ThreadPoolExecutor(len(models)) as threads:
+    with ThreadPoolExecutor(len(model_factories)) as threads:
         try:
-            found = dict(zip(models, threads.map(score, models), strict=True))
+            scores = dict(zip(model_factories, threads.map(train_and_score, model_factories), strict=True))
         finally:
             replay.stopped.set()
+
     return {
         language: LanguageScore(
-            untrained=found["untrained"][language],
-            shared=found["shared"][language],
-            alone={region: found[region][language] for region in regions},
-            clear=found["clear"][language] if "clear" in found else None,
+            untrained=scores["untrained"][language],
+            shared=scores["shared"][language],
+            alone={region: scores[region][language] for region in regions},
+            clear=scores["clear"][language] if "clear" in scores else None,
         )
         for language in scorers
     }
 
 
-def _packed(peer: PilotPeer, reading: Reading, charter: Charter) -> PackedText:
-    """The token shards that the peer's trainer has made. Under differential privacy it made none, so this does."""
-    data = peer.member.data
-    choice = select_data(data, None)
-    digest = digest_of(data_used(data, choice.trained, peer.state))
-    given = TrainerData(trained=tuple(map(DataFile.of, choice.trained)), rules=choice.rules, digest=digest)
-    place, tokenizer = create_copy_folder(peer.state, data), charter.model.tokenizer_digest
+def _create_replay(charter: Charter, untrained: Any, run: SharedRounds, reading: Reading, seed: int) -> Replay:
+    """Return a `Replay` whose samplers have the same text and seeds as those of the run's peers."""
+    training = charter.training
+    texts = {peer.id: _load_packed_text(peer, reading, charter) for peer in run.peers}
+
+    def open_batches(peer_id: str) -> Batches:
+        peer_seed = own_seed(seed, parse_peer_id(peer_id))
+        return PackedSampler(texts[peer_id].shards, training.batch_size, training.sequence_length, peer_seed).batches()
+
+    options = StepOptions(boundary=texts[run.peers[0].id].boundary)
+    batches = {peer_id: partial(open_batches, peer_id) for peer_id in texts}
+    return Replay(charter, untrained, options, run.steering, batches, threading.Event())
+
+
+def _list_updates(peers: Sequence[PilotPeer], region: str) -> list[tuple[int, str, int]]:
+    """Return (round, peer ID, steps) for every update that the region's peers computed, in order of rounds."""
+    updates: list[tuple[int, str, int]] = []
+    for peer in peers:
+        if peer.region == region:
+            updates.extend((update.round, peer.id, update.steps) for update in peer.find_events(events.UpdateReady))
+    return sorted(updates)
+
+
+def _load_packed_text(peer: PilotPeer, reading: Reading, charter: Charter) -> PackedText:
+    """Return the token shards that the peer trained on.
+
+    Under differential privacy the peer's trainer writes no shards, so they are created here.
+    """
+    data_folder = peer.member.data
+    choice = select_data(data_folder, None)
+    digest = digest_of(data_used(data_folder, choice.trained, peer.state))
+    data = TrainerData(trained=tuple(map(DataFile.of, choice.trained)), rules=choice.rules, digest=digest)
+    copy_folder = create_copy_folder(peer.state, data_folder)
+    tokenizer = charter.model.tokenizer_digest
     try:
-        return PackedText(packed_text(given, place, reading.encoding, tokenizer, lambda _: None, lambda _: None))
-    except DataError as error:  # its remedy names an option of `tapestry peer`
+        return PackedText(packed_text(data, copy_folder, reading.encoding, tokenizer, lambda _: None, lambda _: None))
+    except DataError as error:
+        # Drop the advice after the semicolon, because it names an option of `tapestry peer`.
         raise DataError(str(error).partition("; ")[0]) from None

@@ -1,9 +1,11 @@
-"""`tapestry demo --build`: every region makes its own model, with `build new`, `build run` and `lineage verify`.
+"""Builds each region's own model for `tapestry demo --build`, with `build new`, `build run` and `lineage verify`.
 
-By now every process of the shared rounds has ended, so the builds use only what is left: state folders, key files, and
-the text that members kept. The training command runs in an empty network namespace if this machine lets an ordinary
-user create one; the trainer that it starts is sandboxed anyway. A stage that the gate refuses ends the region's build,
-not the pilot: the region's model is then the last accepted stage.
+Every process of the shared rounds has ended by now, so the builds use only what is on disk: state folders, key files,
+and the text that the members kept back. The training command runs in an empty network namespace if this machine lets an
+ordinary user create one. The trainer that it starts is sandboxed in either case.
+
+A stage that fails the build's quality check ends that region's build, but not the pilot. The region's model is then the
+result of its last accepted stage.
 """
 
 import subprocess
@@ -25,114 +27,152 @@ from peers.tools.build.manifest import BuildManifest, Stage
 from swarm.errors import TapestryError
 from swarm.sovereignty.labels import strictest
 
-_OFFLINE = ("unshare", "--user", "--map-root-user", "--net")
-"""Put before a command, these words start it in an empty network namespace."""
-_AT_ONCE = 2
+_OFFLINE_WRAPPER = ("unshare", "--user", "--map-root-user", "--net")
+"""A command prefix that starts the command in an empty network namespace."""
+_MAX_PARALLEL_BUILDS = 2
 
 
 def has_namespaces() -> bool:
-    """Whether this machine gives a process a network namespace of its own."""
+    """Return whether this machine can give a process a network namespace of its own."""
     try:
-        return subprocess.run([*_OFFLINE, "true"], capture_output=True, check=False).returncode == 0
+        return subprocess.run([*_OFFLINE_WRAPPER, "true"], capture_output=True, check=False).returncode == 0
     except OSError:
         return False
 
 
 def make_models(
-    settings: Settings, peers: Sequence[PilotPeer], state0: Path, say: Callable[[str], None]
+    settings: Settings, peers: Sequence[PilotPeer], initial_weights: Path, log: Callable[[str], None]
 ) -> dict[str, Model]:
-    """Models by region, from the state folders of those `peers` whose members have kept text. Raises TapestryError."""
+    """Build every region's own model, and return the models by region.
+
+    A region's build starts from the state folder of a peer whose member has kept text back.
+
+    Raises:
+        TapestryError: A command of one of the builds failed.
+    """
     builders = {peer.region: peer for peer in peers if peer.member.own is not None}
-    before = _OFFLINE if has_namespaces() else ()
-    # Commands stop first, which frees the threads that wait for them.
-    with ThreadPoolExecutor(_AT_ONCE) as threads, Commands() as commands:
-        work = {
-            threads.submit(_build, settings, peer, state0, commands, before): name for name, peer in builders.items()
+    wrapper = _OFFLINE_WRAPPER if has_namespaces() else ()
+
+    # On exit the commands are stopped first, which frees the threads that wait for them.
+    with ThreadPoolExecutor(_MAX_PARALLEL_BUILDS) as threads, Commands() as commands:
+        region_by_future = {
+            threads.submit(_build_model, settings, peer, initial_weights, commands, wrapper): region
+            for region, peer in builders.items()
         }
-        for done in as_completed(work):
+        for future in as_completed(region_by_future):
+            region = region_by_future[future]
             try:
-                say(f"{work[done]}: {_outcome(done.result())}")
+                log(f"{region}: {_describe_outcome(future.result())}")
             except TapestryError as error:
-                raise TapestryError(f"{work[done]}'s own model: {error}") from None
-    return {region: done.result() for done, region in work.items()}
+                raise TapestryError(f"{region}'s own model: {error}") from None
+    return {region: future.result() for future, region in region_by_future.items()}
 
 
 def collect_own_scores(models: Mapping[str, Model], untrained: Mapping[str, float]) -> dict[str, OwnScore]:
-    """By language, the scores that the builds measured, beside the untrained base's score."""
-    shared = next(iter(models.values())).stages[0].before
-    last = {region: model.accepted[-1].after for region, model in models.items() if model.accepted}
-    return {
-        language: OwnScore(
-            base=base, shared=shared[language], sovereign={region: after[language] for region, after in last.items()}
+    """Return, for each language, the scores that the builds measured together with the untrained model's score."""
+    # Every build starts from the Shared Base, so any build's score before its first stage is that of the Shared Base.
+    any_model = next(iter(models.values()))
+    shared_scores = any_model.stages[0].before
+    final_scores = {region: model.accepted[-1].after for region, model in models.items() if model.accepted}
+
+    scores: dict[str, OwnScore] = {}
+    for language, untrained_score in untrained.items():
+        scores[language] = OwnScore(
+            base=untrained_score,
+            shared=shared_scores[language],
+            sovereign={region: by_language[language] for region, by_language in final_scores.items()},
         )
-        for language, base in untrained.items()
-    }
+    return scores
 
 
 def parse_lineage(shown: Mapping[str, Any], verified: Mapping[str, Any]) -> OwnLineage:
-    """One model's lineage, from the documents of `lineage show` and `lineage verify`."""
-    said, coverage = shown["statement"]["predicate"], verified["coverage"]
-    participants: dict[str, list[Any]] = {}
-    for participant in (participant for span in said["rounds"] for participant in span["roster"]):
-        participants.setdefault(participant["region"], []).append(participant)
-    label = {source["artifact_id"]: source["visibility"] for source in said["data"]}
-    stages = ({**stage, "labels": [label[each] for each in stage["data"]]} for stage in said["stages"])
+    """Return a model's lineage, given the JSON outputs of `lineage show` and `lineage verify`."""
+    predicate = shown["statement"]["predicate"]
+    coverage = verified["coverage"]
+
+    updates_by_region: dict[str, int] = {}
+    members_by_region: dict[str, tuple[str, ...]] = {}
+    for span in predicate["rounds"]:
+        for participant in span["roster"]:
+            region = participant["region"]
+            updates_by_region[region] = updates_by_region.get(region, 0) + participant["rounds"]
+            members = members_by_region.get(region, ())
+            if participant["member"] not in members:
+                members_by_region[region] = (*members, participant["member"])
+
+    label_by_id = {source["artifact_id"]: source["visibility"] for source in predicate["data"]}
+    stages: list[LineageStage] = []
+    for stage in predicate["stages"]:
+        labels = [label_by_id[artifact_id] for artifact_id in stage["data"]]
+        stages.append(msgspec.convert({**stage, "labels": labels}, LineageStage))
+
     return OwnLineage(
         signer=shown["signer"],
         signer_is=verified["signer_is"],
-        run_id=said["base"]["run_id"],
-        round=said["base"]["round"],
-        state=said["base"]["state"],
-        contributed={
-            region: sum(participant["rounds"] for participant in ours) for region, ours in participants.items()
-        },
-        members={
-            region: tuple(dict.fromkeys(participant["member"] for participant in ours))
-            for region, ours in participants.items()
-        },
-        stages=tuple(msgspec.convert(stage, LineageStage) for stage in stages),
+        run_id=predicate["base"]["run_id"],
+        round=predicate["base"]["round"],
+        state=predicate["base"]["state"],
+        contributed=updates_by_region,
+        members=members_by_region,
+        stages=tuple(stages),
         records=coverage["records"],
         means=coverage["means"],
         is_base=coverage["weights"],
     )
 
 
-def _build(settings: Settings, peer: PilotPeer, state0: Path, commands: Commands, before: Sequence[str]) -> Model:
-    member, languages = peer.member, tuple(peer.member.region.jurisdictions)
-    build, recipe_file = (settings.sovereign / peer.region / name for name in ("build", "recipe.toml"))
+def _build_model(
+    settings: Settings, peer: PilotPeer, initial_weights: Path, commands: Commands, wrapper: Sequence[str]
+) -> Model:
+    """Run the commands that create, train, sign and verify the own model of the peer's region."""
+    member = peer.member
+    languages = tuple(member.region.jurisdictions)
+    build_folder = settings.sovereign / peer.region / "build"
+    recipe_file = settings.sovereign / peer.region / "recipe.toml"
     recipe_file.write_text(tomli_w.dumps(make_recipe(languages)), encoding="utf-8")
-    place = {"--base": peer.state, "--data": member.own, "--member": member.name, "--jurisdiction": member.home}
-    commands.run("build", "new", build, *format_options(place))
-    signing = {"--identity": peer.key, "--tier": "consortium"}
-    training = {"--recipe": recipe_file, "--sandbox": settings.sandbox}
-    document = commands.run("build", "run", build, *format_options(training | signing), before=before)
-    fields = {name: document[name] for name in BuildManifest.__struct_encode_fields__ if name in document}
-    record, lineage = msgspec.convert(fields, BuildManifest), None  # the command prints more than its record
-    if record.result is not None:
-        if record.stages != record.accepted:  # a refusal ends the command before it signs
-            commands.run("lineage", "sign", build, *format_options(signing))
-        chain = {"--state": peer.state, "--initial-weights": state0, "--run-id": record.base.run_id}
-        verified = commands.run("lineage", "verify", build, *format_options(chain))
-        lineage = parse_lineage(commands.run("lineage", "show", build), verified)
+
+    new_options = {"--base": peer.state, "--data": member.own, "--member": member.name, "--jurisdiction": member.home}
+    commands.run("build", "new", build_folder, *format_options(new_options))
+
+    sign_options = {"--identity": peer.key, "--tier": "consortium"}
+    run_options = {"--recipe": recipe_file, "--sandbox": settings.sandbox}
+    output = commands.run("build", "run", build_folder, *format_options(run_options | sign_options), wrapper=wrapper)
+    # The command prints more fields than the manifest has.
+    fields = {name: output[name] for name in BuildManifest.__struct_encode_fields__ if name in output}
+    manifest = msgspec.convert(fields, BuildManifest)
+
+    digest = None
+    lineage = None
+    if manifest.result is not None:
+        digest = manifest.result.digest
+        if manifest.stages != manifest.accepted:
+            # A refused stage ends `build run` before it signs the model.
+            commands.run("lineage", "sign", build_folder, *format_options(sign_options))
+        verify_options = {"--state": peer.state, "--initial-weights": initial_weights, "--run-id": manifest.base.run_id}
+        verified = commands.run("lineage", "verify", build_folder, *format_options(verify_options))
+        shown = commands.run("lineage", "show", build_folder)
+        lineage = parse_lineage(shown, verified)
+
     return Model(
         member=member.name,
         jurisdiction=member.home,
-        build=str(build),
+        build=str(build_folder),
         own=languages,
-        digest=record.result and record.result.digest,
-        stages=tuple(map(_stage, record.stages)),
+        digest=digest,
+        stages=tuple(_summarize_stage(stage) for stage in manifest.stages),
         lineage=lineage,
-        has_network=not before,
+        has_network=not wrapper,
     )
 
 
-def _stage(stage: Stage) -> OwnStage:
+def _summarize_stage(stage: Stage) -> OwnStage:
+    """Return what the report shows of a stage in a build's manifest."""
     return OwnStage(
         name=stage.name,
         method=stage.method,
         steps=stage.settings.steps,
-        data=tuple(used.name for used in stage.data),
-        label=strictest(used.label for used in stage.data),
+        data=tuple(dataset.name for dataset in stage.data),
+        label=strictest(dataset.label for dataset in stage.data),
         verdict=stage.verdict,
         reasons=stage.reasons,
         isolation=stage.isolation,
@@ -144,9 +184,11 @@ def _stage(stage: Stage) -> OwnStage:
     )
 
 
-def _outcome(model: Model) -> str:
-    first, last = model.stages[0], model.stages[-1]
-    if last.verdict == "refused":
-        return f"the gate refuses stage {last.name}: {'; '.join(last.reasons)}"
-    change = fmean(last.after[language] - first.before[language] for language in model.own)
+def _describe_outcome(model: Model) -> str:
+    """Return the progress message for a finished build."""
+    first_stage = model.stages[0]
+    last_stage = model.stages[-1]
+    if last_stage.verdict == "refused":
+        return f"the quality check refuses stage {last_stage.name}: {'; '.join(last_stage.reasons)}"
+    change = fmean(last_stage.after[language] - first_stage.before[language] for language in model.own)
     return f"own model made in {len(model.stages)} stages, {change:+.3f} bits per byte in its own languages"

@@ -1,4 +1,4 @@
-"""`tapestry demo`: the three-region pilot on this machine."""
+"""Defines the `tapestry demo` command, which runs the three-region pilot (`pilot.py`) on this machine."""
 
 import signal
 from pathlib import Path
@@ -48,7 +48,9 @@ def demo(
     from peers.demo.screen import Screen, result_tables
     from peers.demo.settings import Settings
 
+    # Treat SIGTERM like Ctrl+C, so that the pilot stops its child processes on the way out.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
+
     console = Console(stderr=as_json)
     settings = Settings(rounds=rounds, out=out.absolute(), seed=seed, data=data, privacy=privacy, build=build)
     with Screen(console, rounds) as screen:

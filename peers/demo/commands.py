@@ -1,4 +1,7 @@
-"""Runs `tapestry` commands as child processes, with the words that a person would type."""
+"""Runs `tapestry` commands as child processes of the pilot.
+
+The pilot uses the same command lines that a person would type, and reads their results from the output of `--json`.
+"""
 
 import json
 import os
@@ -13,94 +16,120 @@ from typing import IO, Any
 from swarm.errors import TapestryError
 from swarm.net.lifeline import tie_to_parent
 
-_STOP_LIMIT_S = 8.0
+_STOP_TIMEOUT_S = 8.0
 
 
 def format_options(options: Mapping[str, object]) -> list[str]:
-    """The words for some options. True is a flag, a list repeats its option, and None or False leaves it out."""
-    words: list[str] = []
+    """Return the command-line arguments for a mapping from options to values.
+
+    True gives a bare flag, a list repeats its option for every item, and None or False omits the option.
+    """
+    argv: list[str] = []
     for option, value in options.items():
-        for each in value if isinstance(value, list) else [value]:
-            if each is not None and each is not False:
-                words += [option] if each is True else [option, str(each)]
-    return words
+        items = value if isinstance(value, list) else [value]
+        for item in items:
+            if item is True:
+                argv.append(option)
+            elif item is not None and item is not False:
+                argv += [option, str(item)]
+    return argv
 
 
 class Command:
-    """A running command. Its output goes to files, so it never waits for a reader."""
+    """A child process. Its output goes to temporary files, so it never blocks on a full pipe."""
 
-    def __init__(self, words: Sequence[str]) -> None:
-        self._out = tempfile.TemporaryFile()  # noqa: SIM115 - lives as long as the process
-        self._err = tempfile.TemporaryFile()  # noqa: SIM115
+    def __init__(self, argv: Sequence[str]) -> None:
+        self._stdout = tempfile.TemporaryFile()  # noqa: SIM115 - lives as long as the process
+        self._stderr = tempfile.TemporaryFile()  # noqa: SIM115
         self.process = subprocess.Popen(
-            words,
+            argv,
             stdin=subprocess.DEVNULL,
-            stdout=self._out,
-            stderr=self._err,
+            stdout=self._stdout,
+            stderr=self._stderr,
             env={**os.environ, "OMP_NUM_THREADS": "1", "PYTHONUNBUFFERED": "1"},
             preexec_fn=tie_to_parent(),
         )
 
     @property
     def is_running(self) -> bool:
+        """Whether the process has not exited yet."""
         return self.process.poll() is None
 
     @property
     def output(self) -> str:
-        return _text_of(self._out)
+        """Everything that the command has written to stdout so far."""
+        return _read_output(self._stdout)
 
     @property
     def cause(self) -> str:
-        """The last line that the command wrote to stderr."""
-        lines = _text_of(self._err).strip().splitlines()
-        return lines[-1].removeprefix("tapestry: ") if lines else f"it ended with code {self.process.returncode}"
+        """The cause of a failure: the last line on stderr, or the exit code if stderr is empty."""
+        lines = _read_output(self._stderr).strip().splitlines()
+        if not lines:
+            return f"it ended with code {self.process.returncode}"
+        return lines[-1].removeprefix("tapestry: ")
 
-    def document(self) -> dict[str, Any]:
-        """Waits for the end, and returns what the command printed. Raises TapestryError if it failed without that."""
+    def wait_for_result(self) -> dict[str, Any]:
+        """Wait until the command exits, and return the JSON document that it printed.
+
+        Raises:
+            TapestryError: The command printed nothing.
+        """
         self.process.wait()
-        if not self.output:  # a build that the gate has stopped exits with 1 too, but prints its record
+        # The exit code does not decide, because a build that fails its quality check exits with 1 and still prints
+        # its manifest.
+        if not self.output:
             raise TapestryError(self.cause)
         return json.loads(self.output)
 
     def close(self) -> None:
-        """Waits for a command that was asked to end, and kills one that takes too long."""
+        """Wait for a command that was asked to stop, kill it if that takes too long, and discard its output."""
         with suppress(subprocess.TimeoutExpired):
-            self.process.wait(_STOP_LIMIT_S)
+            self.process.wait(_STOP_TIMEOUT_S)
         self.process.kill()
         self.process.wait()
-        self._out.close()
-        self._err.close()
+        self._stdout.close()
+        self._stderr.close()
 
 
 class Commands(AbstractContextManager["Commands"]):
-    """Starts commands from any thread. As a context manager, it stops those that still run at the end."""
+    """A context manager that starts commands from any thread, and on exit stops those that are still running."""
 
     def __init__(self) -> None:
         self._started: list[Command] = []
         self._lock = threading.Lock()
-        self._is_over = False
+        self._is_closed = False
 
-    def start(self, *words: object, before: Sequence[str] = ()) -> Command:
-        """Starts `tapestry WORDS --json`. `before` is a program, with its arguments, that runs the command."""
+    def start(self, *args: object, wrapper: Sequence[str] = ()) -> Command:
+        """Start `tapestry ARGS --json`, and return without waiting for it.
+
+        Args:
+            wrapper: A program with its arguments, such as `unshare --net`, that runs the command.
+
+        Raises:
+            TapestryError: The context has already been left.
+        """
         with self._lock:
-            if self._is_over:
+            if self._is_closed:
                 raise TapestryError("the pilot has stopped")
-            self._started.append(Command([*before, sys.executable, "-P", "-m", "peers", *map(str, words), "--json"]))
-            return self._started[-1]
+            command = Command([*wrapper, sys.executable, "-P", "-m", "peers", *map(str, args), "--json"])
+            self._started.append(command)
+            return command
 
-    def run(self, *words: object, before: Sequence[str] = ()) -> dict[str, Any]:
-        """Runs a command to its end. Returns and raises as `Command.document`."""
-        return self.start(*words, before=before).document()
+    def run(self, *args: object, wrapper: Sequence[str] = ()) -> dict[str, Any]:
+        """Run a command to completion, and return its JSON document. See `start` and `Command.wait_for_result`."""
+        return self.start(*args, wrapper=wrapper).wait_for_result()
 
     def __exit__(self, *_: object) -> None:
         with self._lock:
-            self._is_over = True
+            self._is_closed = True
+        # Signal all commands before waiting for any, so that they shut down in parallel.
         for command in self._started:
             command.process.terminate()
         for command in self._started:
             command.close()
 
 
-def _text_of(file: IO[bytes]) -> str:
-    """Reads without moving the file's offset, at which the command writes."""
-    return os.pread(file.fileno(), os.fstat(file.fileno()).st_size, 0).decode(errors="replace")
+def _read_output(file: IO[bytes]) -> str:
+    """Return a file's text without moving its offset, which the child process shares and writes at."""
+    size_bytes = os.fstat(file.fileno()).st_size
+    return os.pread(file.fileno(), size_bytes, 0).decode(errors="replace")

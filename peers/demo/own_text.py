@@ -1,14 +1,16 @@
-"""Writes the folder for a member's own model: text that no shared round sees, examples made from it, and a policy.
+"""Writes the data folder from which a member builds its own model in `tapestry demo --build`.
 
-    FOLDER/private/<language>.txt            for continued pre-training
+The folder holds text that the shared rounds never see, examples made from that text, and a policy:
+
+    FOLDER/private/<language>.txt            text for continued pre-training
     FOLDER/instructions/<language>.jsonl     beginnings of paragraphs, with their continuations
     FOLDER/preferences/<language>.jsonl      the same, with a wrong continuation beside the right one
-    FOLDER/held-out/<language>.txt           in every language of the pilot, to score with
+    FOLDER/held-out/<language>.txt           text to score with, in every language of the pilot
     FOLDER/policy.toml
 
-All but the held-out text is labelled `private`, allowed for a Sovereign Build alone, and bound to the member's
-jurisdiction. The peers of the shared rounds get another folder. The examples are real paragraphs, cut in two; nobody
-wrote them as answers.
+Everything but the held-out text is labelled `private`, allowed only for a Sovereign Build, and bound to the member's
+jurisdiction. The peers of the shared rounds use a different folder. The examples are real paragraphs that were cut in
+two, so nobody wrote them as answers.
 """
 
 import random
@@ -30,130 +32,177 @@ from swarm.sovereignty.policy import DpRules
 from swarm.sovereignty.uses import Use
 
 KEEP_ONE_IN = 4
-"""One line in so many of each language's text is kept for the member's own model."""
-PROMPT_BYTES, ANSWER_BYTES = 64, 160
-"""An example and its end mark fit into a sequence of 256 tokens."""
-_MAX_EXAMPLES = 1000
-"""Limit for each language."""
+"""A member keeps one line in this many of each language's text back for its own model."""
+
+# A prompt, its answer and the end token together fit into a sequence of 256 tokens.
+PROMPT_BYTES = 64
+ANSWER_BYTES = 160
+_MAX_EXAMPLES_PER_LANGUAGE = 1000
+
 _STAGES = (
     ("cpt", "private", {"steps": 60, "batch_size": 8, "learning_rate": 2.5e-4}),
     ("sft", "instructions", {"steps": 30, "batch_size": 8, "learning_rate": 3e-4}),
     ("dpo", "preferences", {"steps": 20, "batch_size": 4, "learning_rate": 1e-4}),
 )
-"""The rates are low because a small model forgets fast. On a base of few rounds, continued pre-training at 7e-4 made
-another language worse than the gate allows, and preferences at 5e-4 undid the gain of the pre-training."""
+"""The stages of the recipe, each as (name, kind of data, hyperparameters).
+
+The learning rates are low because a small model forgets fast. On a base trained for few rounds, continued pre-training
+at 7e-4 made another language worse than the quality check allows, and preferences at 5e-4 undid the first stage's gain.
+"""
 
 Example = dict[str, str]
 
 
 @dataclass(frozen=True)
 class OwnTextRules:
-    """Restrictions on a member's own text, and on the text that it scores with."""
+    """The rules for a member's own text, and for the held-out text that it scores with."""
 
     home: str
-    """The jurisdiction where the member's machines stand."""
-    bound: Mapping[str, Restrictions]
-    """By language, the restrictions on the text that the member's files are made from."""
+    """The jurisdiction in which the member's machines are located."""
+    restrictions: Mapping[str, Restrictions]
+    """For each language, the restrictions on the source text from which the member's files are made."""
     dp: DpRules | None
+    """The `[dp]` table for the folder's policy."""
 
 
-def require_readable_everywhere(bound: Mapping[str, Restrictions]) -> None:
-    """Raises PolicyError if a region's held-out text is bound to a place: all regions score their models on it."""
-    for region, binding in bound.items():
-        if binding.residency is not None:
-            where = ", ".join(sorted(binding.residency)) or "no place"
+def require_readable_everywhere(restrictions_by_region: Mapping[str, Restrictions]) -> None:
+    """Check that every region may read the held-out text of the others, because it scores its model on all of it.
+
+    Raises:
+        PolicyError: A region's text is bound to a jurisdiction.
+    """
+    for region, restrictions in restrictions_by_region.items():
+        if restrictions.residency is not None:
+            jurisdictions = ", ".join(sorted(restrictions.residency)) or "no place"
             raise PolicyError(
                 f"--build scores every region's own model on the held-out text of all of them; that of {region} is "
-                f"{binding.label}, and bound to {where}"
+                f"{restrictions.label}, and bound to {jurisdictions}"
             )
 
 
-def write_own_folder(kept: Corpus, region: PilotRegion, own: OwnTextRules, folder: Path, seed: int) -> None:
-    """Writes the folder of a member's own build. Each file is at least as restricted as the text it is made from."""
-    lines = {language: kept.train[language].read_text("utf-8").splitlines() for language in region.jurisdictions}
+def write_own_folder(kept: Corpus, region: PilotRegion, rules: OwnTextRules, folder: Path, seed: int) -> None:
+    """Write the data folder of a member's own build. Each file is at least as restricted as its source text.
+
+    Args:
+        kept: A corpus whose training text is the part that was kept out of the shared rounds.
+    """
+    paragraphs = {language: kept.train[language].read_text("utf-8").splitlines() for language in region.jurisdictions}
     datasets: list[dict[str, object]] = []
-    for language, text in lines.items():
-        others = [line for other, theirs in lines.items() if other != language for line in theirs]
-        draw = random.Random(f"{seed} {language}")
-        instructions = list(make_instructions(text, draw))
-        _write(folder / "private" / f"{language}.txt", "".join(f"{line}\n" for line in text).encode())
-        preferences = list(make_preferences(instructions, others, draw))
-        for what, examples in (("instructions", instructions), ("preferences", preferences)):
-            _write(folder / what / f"{language}.jsonl", msgspec.json.Encoder().encode_lines(examples))
-        for what, file in (("private", "txt"), ("instructions", "jsonl"), ("preferences", "jsonl")):
-            datasets.append(_dataset(kept, own, language, what, file, Label.PRIVATE, Use.SOVEREIGN_BUILD))
+    for language in paragraphs:
+        _write_training_files(folder, language, paragraphs, seed)
+        for kind, suffix in (("private", "txt"), ("instructions", "jsonl"), ("preferences", "jsonl")):
+            datasets.append(_describe_file(kept, rules, language, kind, suffix, Label.PRIVATE, Use.SOVEREIGN_BUILD))
+
     for language, path in kept.held_out.items():
-        _write(folder / "held-out" / f"{language}.txt", read_scored_text(path))
-        label = own.bound[language].label
-        datasets.append(_dataset(kept, own, language, "held-out", "txt", label, Use.EVALUATION))
-    write_policy(folder, datasets, max((each.isolation for each in own.bound.values()), key=LEVELS.index), own.dp)
+        _write_file(folder / "held-out" / f"{language}.txt", read_scored_text(path))
+        label = rules.restrictions[language].label
+        datasets.append(_describe_file(kept, rules, language, "held-out", "txt", label, Use.EVALUATION))
+
+    isolation_levels = [restrictions.isolation for restrictions in rules.restrictions.values()]
+    strictest_isolation = max(isolation_levels, key=LEVELS.index)
+    write_policy(folder, datasets, strictest_isolation, rules.dp)
 
 
 def make_recipe(languages: Sequence[str]) -> dict[str, Any]:
-    """The content of a member's recipe file: three short stages, each an adapter, so that all can be rebased."""
-    stages = [
-        {"stage": name, "data": [dataset_name(data, language) for language in languages], "method": "lora", **settings}
-        for name, data, settings in _STAGES
-    ]
+    """Return the content of a member's recipe file: three short stages, all adapters so that they can be rebased."""
+    stages: list[dict[str, Any]] = []
+    for name, kind, hyperparameters in _STAGES:
+        datasets = [dataset_name(kind, language) for language in languages]
+        stages.append({"stage": name, "data": datasets, "method": "lora", **hyperparameters})
     return {"version": 1, "stage": stages}
 
 
 def read_scored_text(path: Path) -> bytes:
-    """The beginning of a held-out text, up to a whole character: the part that models are scored on."""
+    """Return the part of a held-out text that models are scored on: its beginning, cut after a whole character."""
     with path.open("rb") as file:
         return file.read(HELD_OUT_BYTES).decode("utf-8", "ignore").encode()
 
 
-def dataset_name(what: str, language: str) -> str:
-    """The name of a data set in the policy."""
-    return f"{what} text, {language}" if what in ("private", "held-out") else f"{what}, {language}"
+def dataset_name(kind: str, language: str) -> str:
+    """Return the name that the policy and the recipe use for the data in the subfolder `kind`."""
+    if kind in ("private", "held-out"):
+        return f"{kind} text, {language}"
+    return f"{kind}, {language}"
 
 
-def make_instructions(paragraphs: Sequence[str], draw: random.Random) -> Iterator[Example]:
-    """Real paragraphs in random order, each cut into a beginning (`prompt`) and its continuation (`completion`)."""
-    chosen = [text for text in paragraphs if len(text.encode()) > 2 * PROMPT_BYTES]
-    draw.shuffle(chosen)
-    for text in chosen[:_MAX_EXAMPLES]:
-        prompt = truncate_text(text, PROMPT_BYTES)
-        answer = truncate_text(text[len(prompt) :], ANSWER_BYTES)
+def make_instructions(paragraphs: Sequence[str], rng: random.Random) -> Iterator[Example]:
+    """Yield paragraphs in random order, each cut into a beginning (`prompt`) and its continuation (`completion`)."""
+    candidates = [paragraph for paragraph in paragraphs if len(paragraph.encode()) > 2 * PROMPT_BYTES]
+    rng.shuffle(candidates)
+    for paragraph in candidates[:_MAX_EXAMPLES_PER_LANGUAGE]:
+        prompt = truncate_text(paragraph, PROMPT_BYTES)
+        answer = truncate_text(paragraph[len(prompt) :], ANSWER_BYTES)
         if prompt and answer.strip():
             yield {"prompt": prompt, "completion": answer}
 
 
-def make_preferences(instructions: Sequence[Example], others: Sequence[str], draw: random.Random) -> Iterator[Example]:
-    """Adds a wrong answer to each example: text in another language, or the right answer's own words in disorder."""
+def make_preferences(
+    instructions: Sequence[Example], foreign_paragraphs: Sequence[str], rng: random.Random
+) -> Iterator[Example]:
+    """Yield the instructions as preference pairs, each with a wrong answer beside the right one.
+
+    The wrong answer is text in another language or, if there is none, the right answer with its words shuffled.
+    """
     for example in instructions:
         answer = example["completion"]
-        wrong = truncate_text(draw.choice(others), len(answer.encode())) if others else _disordered(answer, draw)
-        if wrong.strip() and wrong != answer:
-            yield {"prompt": example["prompt"], "chosen": answer, "rejected": wrong}
+        if foreign_paragraphs:
+            wrong_answer = truncate_text(rng.choice(foreign_paragraphs), len(answer.encode()))
+        else:
+            wrong_answer = _shuffle_words(answer, rng)
+        if wrong_answer.strip() and wrong_answer != answer:
+            yield {"prompt": example["prompt"], "chosen": answer, "rejected": wrong_answer}
 
 
 def truncate_text(text: str, limit_bytes: int) -> str:
-    """The longest beginning of a text that fits, cut at a space if its second half has one."""
+    """Return the longest prefix that fits into `limit_bytes`, cut at a space if its second half contains one."""
     if len(text.encode()) <= limit_bytes:
         return text
-    cut = text.encode()[:limit_bytes].decode("utf-8", "ignore")
-    space = cut.rfind(" ")
-    return cut[:space] if space > len(cut) // 2 else cut
+    prefix = text.encode()[:limit_bytes].decode("utf-8", "ignore")
+    last_space = prefix.rfind(" ")
+    if last_space > len(prefix) // 2:
+        return prefix[:last_space]
+    return prefix
 
 
-def _disordered(text: str, draw: random.Random) -> str:
-    joint = " " if " " in text.strip() else ""
-    parts = text.split() if joint else list(text)
-    draw.shuffle(parts)
-    return joint.join(parts)
+def _write_training_files(folder: Path, language: str, paragraphs: Mapping[str, Sequence[str]], seed: int) -> None:
+    """Write one language's private text, instructions and preferences, given the region's paragraphs by language."""
+    foreign_paragraphs: list[str] = []
+    for other_language in paragraphs:
+        if other_language != language:
+            foreign_paragraphs.extend(paragraphs[other_language])
+
+    rng = random.Random(f"{seed} {language}")
+    instructions = list(make_instructions(paragraphs[language], rng))
+    private_text = "".join(f"{paragraph}\n" for paragraph in paragraphs[language])
+    _write_file(folder / "private" / f"{language}.txt", private_text.encode())
+
+    preferences = list(make_preferences(instructions, foreign_paragraphs, rng))
+    encoder = msgspec.json.Encoder()
+    _write_file(folder / "instructions" / f"{language}.jsonl", encoder.encode_lines(instructions))
+    _write_file(folder / "preferences" / f"{language}.jsonl", encoder.encode_lines(preferences))
 
 
-def _dataset(
-    corpus: Corpus, own: OwnTextRules, language: str, what: str, suffix: str, label: Label, use: Use
+def _shuffle_words(text: str, rng: random.Random) -> str:
+    """Return the text with its words in random order, or its characters if it has no spaces between words."""
+    if " " in text.strip():
+        separator = " "
+        parts = text.split()
+    else:
+        separator = ""
+        parts = list(text)
+    rng.shuffle(parts)
+    return separator.join(parts)
+
+
+def _describe_file(
+    corpus: Corpus, rules: OwnTextRules, language: str, kind: str, suffix: str, label: Label, use: Use
 ) -> dict[str, object]:
-    bound = replace(own.bound[language], label=label, uses=frozenset({use}))
-    return make_dataset_table(
-        corpus, bound, language, dataset_name(what, language), f"{what}/{language}.{suffix}", own.home
-    )
+    """Return the policy's `[[dataset]]` table for the file `<kind>/<language>.<suffix>`."""
+    restrictions = replace(rules.restrictions[language], label=label, uses=frozenset({use}))
+    file = f"{kind}/{language}.{suffix}"
+    return make_dataset_table(corpus, restrictions, language, dataset_name(kind, language), file, rules.home)
 
 
-def _write(path: Path, data: bytes) -> None:
+def _write_file(path: Path, data: bytes) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     path.write_bytes(data)

@@ -1,7 +1,8 @@
-"""A peer of the pilot: its `tapestry peer` process, and what its events and its ledger say.
+"""Observes the pilot's peers from outside, and summarizes their events and ledgers for the report.
 
-A ledger is its owner's own record. Other peers hold signed heads of it, and `summarize_outbound_traffic` audits it against them.
-Functions that read a ledger raise StateError if they cannot.
+Each peer is a `tapestry peer` process that writes an event log and a ledger to its state folder. A ledger is the peer's
+own account of what it sent. Other peers keep signed heads of it, against which `summarize_outbound_traffic` audits it.
+The functions that read a ledger raise `StateError` if they cannot.
 """
 
 import hashlib
@@ -28,21 +29,23 @@ from swarm.sovereignty.permit import Kind
 from swarm.sovereignty.uses import Privacy
 from swarm.vector.grid import Grid
 
-E = TypeVar("E")
-_MASKED_BYTES = 2
-"""Bytes of a masked element. The codec of plain updates takes a little more than half of that."""
+EventT = TypeVar("EventT")
+_MASKED_ELEMENT_BYTES = 2
+"""The size of a masked element. The codec for plain updates needs a little more than half of that."""
 
 
 @dataclass(eq=False)
 class PilotPeer:
-    """A peer and its events so far."""
+    """A peer process that the pilot has started, and the events that it has logged so far."""
 
     id: str
     member: PilotMember
     key: Path
     state: Path
+    """The peer's state folder."""
     command: Command
-    seen: list[events.Stamped] = field(default_factory=list[events.Stamped])
+    history: list[events.Stamped] = field(default_factory=list[events.Stamped])
+    """All events that `read_new_events` has read, oldest first."""
     is_killed: bool = False
 
     def __post_init__(self) -> None:
@@ -51,57 +54,75 @@ class PilotPeer:
         self.round = 0
         """The last round whose record this peer has seen."""
         self.digest = ""
-        """Hex digest of the state that the peer holds."""
+        """The hex digest of the state that the peer holds."""
         self._log = Tail(self.state / LOG_NAME)
 
-    def new_events(self) -> list[events.AnyEvent]:
-        """Reads the events since the last call."""
+    def read_new_events(self) -> list[events.AnyEvent]:
+        """Return the events logged since the last call, and update `history`, `round` and `digest` from them."""
         lines = self._log.lines()
         while self._log.has_more:
             lines += self._log.lines()
-        new = [events.decode_line(line) for line in lines]
-        self.seen += new
-        for stamped in new:
-            match event := stamped.event:
+        stamped_events = [events.decode_line(line) for line in lines]
+        self.history += stamped_events
+
+        new_events = [stamped.event for stamped in stamped_events]
+        for event in new_events:
+            match event:
                 case events.StateReady(digest=digest) | events.RoundCommitted(state_digest=digest):
-                    self.round, self.digest = event.round, digest
+                    self.round = event.round
+                    self.digest = digest
                 case events.RoundEmpty():
                     self.round = event.round
                 case _:
                     pass
-        return [stamped.event for stamped in new]
+        return new_events
 
-    def of(self, kind: type[E]) -> list[E]:
-        return [stamped.event for stamped in self.seen if isinstance(stamped.event, kind)]
+    def find_events(self, event_type: type[EventT]) -> list[EventT]:
+        """Return all events of this type in the history, oldest first."""
+        return [stamped.event for stamped in self.history if isinstance(stamped.event, event_type)]
 
-    def last(self, kind: type[E]) -> E | None:
-        return next((stamped.event for stamped in reversed(self.seen) if isinstance(stamped.event, kind)), None)
+    def find_last_event(self, event_type: type[EventT]) -> EventT | None:
+        """Return the latest event of this type in the history, or None if there is none."""
+        for stamped in reversed(self.history):
+            if isinstance(stamped.event, event_type):
+                return stamped.event
+        return None
 
 
 def collect_rounds(peers: Iterable[PilotPeer]) -> tuple[RoundRecord, ...]:
-    """All rounds with updates. The times of a round are those of the first peer in `peers` that saw its commit."""
+    """Return all committed rounds that had updates, in order.
+
+    The timings of a round are those of the first peer in `peers` that saw its commit.
+    """
     records: dict[int, RoundRecord] = {}
     for peer in peers:
-        forming = {(event.round, event.attempt): event.form_s for event in peer.of(events.RosterReady)}
-        reducing = {(event.round, event.attempt): event.reduce_s for event in peer.of(events.Reduced)}
-        for event in peer.of(events.RoundCommitted):
-            attempt = event.round, event.attempt
-            times = {"form_s": forming.get(attempt, 0.0), "reduce_s": reducing.get(attempt, 0.0)}
-            records.setdefault(event.round, msgspec.convert(msgspec.structs.asdict(event) | times, RoundRecord))
-    return tuple(records[number] for number in sorted(records))
+        form_s = {(event.round, event.attempt): event.form_s for event in peer.find_events(events.RosterReady)}
+        reduce_s = {(event.round, event.attempt): event.reduce_s for event in peer.find_events(events.Reduced)}
+        for event in peer.find_events(events.RoundCommitted):
+            attempt = (event.round, event.attempt)
+            timings = {"form_s": form_s.get(attempt, 0.0), "reduce_s": reduce_s.get(attempt, 0.0)}
+            record = msgspec.convert(msgspec.structs.asdict(event) | timings, RoundRecord)
+            records.setdefault(event.round, record)
+    return tuple(records[round_number] for round_number in sorted(records))
 
 
-def summarize_privacy(member: str, happened: Iterable[events.AnyEvent]) -> PeerPrivacy:
-    """One peer's protections and their cost, from its events."""
-    last: dict[type, Any] = {type(event): event for event in happened}
-    policy, end = last.get(events.PolicyInForce), last.get(events.PrivacyBudgetSpent)
-    protections = policy.privacy if policy and policy.privacy else (Privacy.LICENCE.value,)
-    spent = msgspec.convert(last.get(events.PrivacySpent), Spending | None, from_attributes=True)
-    return PeerPrivacy(member=member, protections=protections, spent=spent, ended_in_round=end and end.round)
+def summarize_privacy(member: str, peer_events: Iterable[events.AnyEvent]) -> PeerPrivacy:
+    """Return the protections that one peer's events report, and the privacy budget that the peer has spent."""
+    latest_by_type: dict[type, Any] = {type(event): event for event in peer_events}
+
+    policy = latest_by_type.get(events.PolicyInForce)
+    protections = (Privacy.LICENCE.value,)
+    if policy is not None and policy.privacy:
+        protections = policy.privacy
+
+    spent = msgspec.convert(latest_by_type.get(events.PrivacySpent), Spending | None, from_attributes=True)
+    exhaustion = latest_by_type.get(events.PrivacyBudgetSpent)
+    ended_in_round = None if exhaustion is None else exhaustion.round
+    return PeerPrivacy(member=member, protections=protections, spent=spent, ended_in_round=ended_in_round)
 
 
 class Destination(StrEnum):
-    """Destination of a frame, seen from the sender's region."""
+    """Where a frame went, as seen from the sender's region. The values are row labels in the report."""
 
     ABROAD = "to other regions"
     HOME = "inside the region"
@@ -114,56 +135,104 @@ def count_masked_frames(
     ledgers: Mapping[str, Path],
     regions: Mapping[str, str],
     grid: Grid,
-    circles: Mapping[str, tuple[int, ...]],
-    ended: Iterable[events.SecureSumEnded],
+    group_sizes: Mapping[str, tuple[int, ...]],
+    failed_sums: Iterable[events.SecureSumEnded],
     kinds: Collection[Kind] = (Kind.UPDATE,),
 ) -> MaskedWire:
-    """Counts the frames that a run of secure sums sent. `ledgers` and `regions` are by peer.
+    """Count the masked and the other frames that the peers' ledgers list for a run with secure sums.
 
-    `kinds` are those that must be masked. Where all regions mask together, a region's sum is one of them.
+    A frame counts as masked if it has exactly the length of a masked chunk.
+
+    Args:
+        ledgers: The ledger file of each peer.
+        regions: The region of each peer.
+        grid: The division of the model into chunks.
+        group_sizes: For each masking group, the number of members in its sum in every round.
+        failed_sums: The events of the secure sums that ended without a result.
+        kinds: The kinds of frames that must be masked. If all regions mask together, these include a region's sum.
     """
-    sizes: set[int] = set()
-    for chunk in range(grid.chunks):
-        content = cast(memoryview, bytes(_MASKED_BYTES * grid.length(chunk)))  # encodes as a memoryview does
-        sizes |= {len(wire.encode(frame)) for frame in (wire.Part(chunk, content), wire.Sum(chunk, b"\0", content))}
-    sent = [(peer, entry) for peer, ledger in ledgers.items() for entry in _sent(ledger)]
-    parts = [(peer, entry) for peer, entry in sent if entry.kind in kinds]
-    masked = [entry.bytes for _, entry in parts if entry.bytes in sizes]
+    masked_sizes = _masked_frame_sizes(grid)
+    masked_parts = 0
+    masked_bytes = 0
+    other_parts = 0
+    parts_abroad = 0
+    self_masks = 0
+    for sender, ledger in ledgers.items():
+        for entry in _read_sent_frames(ledger):
+            if entry.kind == Kind.MASK:
+                self_masks += 1
+            if entry.kind not in kinds:
+                continue
+
+            if entry.bytes in masked_sizes:
+                masked_parts += 1
+                masked_bytes += entry.bytes
+            else:
+                other_parts += 1
+            if regions.get(entry.peer) != regions[sender]:
+                parts_abroad += 1
+
     return MaskedWire(
-        masked_parts=len(masked),
-        masked_bytes=sum(masked),
-        other_parts=len(parts) - len(masked),
-        parts_abroad=sum(regions.get(entry.peer) != regions[peer] for peer, entry in parts),
-        self_masks=sum(entry.kind == Kind.MASK for _, entry in sent),
-        circles=dict(circles),
-        ended=dict(Counter(event.code for event in ended)),
+        masked_parts=masked_parts,
+        masked_bytes=masked_bytes,
+        other_parts=other_parts,
+        parts_abroad=parts_abroad,
+        self_masks=self_masks,
+        circles=dict(group_sizes),
+        ended=dict(Counter(event.code for event in failed_sums)),
     )
 
 
 def ledger_digests(peers: Sequence[PilotPeer]) -> dict[str, str]:
-    """Hex SHA-256 of each peer's ledger file."""
+    """Return the hex SHA-256 of each peer's ledger file, by peer ID."""
     return {peer.id: hashlib.sha256(b"".join(read_lines(peer.ledger))).hexdigest() for peer in peers}
 
 
 def summarize_outbound_traffic(
-    peers: Sequence[PilotPeer], bootstrap_id: str, before: Mapping[str, str]
+    peers: Sequence[PilotPeer], bootstrap_id: str, digests_before: Mapping[str, str]
 ) -> dict[str, Left]:
-    """By region, the bytes that its peers sent, and their ledgers now beside the `ledger_digests` of `before`."""
-    after, found = ledger_digests(peers), dict[str, Left]()
+    """Return, for each region, the bytes that its peers sent and the results of auditing their ledgers.
+
+    Args:
+        digests_before: The `ledger_digests` from before the builds, which the result pairs with the current ones.
+    """
+    digests_after = ledger_digests(peers)
+    traffic_by_region: dict[str, Left] = {}
     for peer in peers:
-        places = {other.id: Destination.HOME if other.region == peer.region else Destination.ABROAD for other in peers}
-        places |= {bootstrap_id: Destination.BOOTSTRAP, DIRECTORY: Destination.DIRECTORY}
-        left = found.setdefault(peer.region, Left(by_kind=Counter(), by_place=Counter(), ledgers={}))
-        for entry in _sent(peer.ledger):
-            left.by_kind[entry.kind] += entry.bytes
-            left.by_place[places.get(entry.peer, Destination.ELSEWHERE)] += entry.bytes
-        seen = audit(peer.ledger, [other.state for other in peers if other is not peer], parse_peer_id(peer.id))
-        left.ledgers[peer.id] = LedgerDuring(
-            entries=seen.entries, root=seen.root, verdict=seen.verdict, before=before[peer.id], after=after[peer.id]
+        destinations: dict[str, Destination] = {}
+        for other in peers:
+            destinations[other.id] = Destination.HOME if other.region == peer.region else Destination.ABROAD
+        destinations[bootstrap_id] = Destination.BOOTSTRAP
+        destinations[DIRECTORY] = Destination.DIRECTORY
+
+        traffic = traffic_by_region.setdefault(peer.region, Left(by_kind=Counter(), by_place=Counter(), ledgers={}))
+        for entry in _read_sent_frames(peer.ledger):
+            traffic.by_kind[entry.kind] += entry.bytes
+            traffic.by_place[destinations.get(entry.peer, Destination.ELSEWHERE)] += entry.bytes
+
+        notary_folders = [other.state for other in peers if other is not peer]
+        report = audit(peer.ledger, notary_folders, parse_peer_id(peer.id))
+        traffic.ledgers[peer.id] = LedgerDuring(
+            entries=report.entries,
+            root=report.root,
+            verdict=report.verdict,
+            before=digests_before[peer.id],
+            after=digests_after[peer.id],
         )
-    return found
+    return traffic_by_region
 
 
-def _sent(ledger: Path) -> Iterator[Entry]:
-    """The entries of frames, without the gate's decisions."""
+def _masked_frame_sizes(grid: Grid) -> set[int]:
+    """Return every length in bytes that a frame with one masked chunk of `grid` can have."""
+    sizes: set[int] = set()
+    for chunk in range(grid.chunks):
+        # The cast is safe, because bytes are encoded in the same way as a memoryview.
+        content = cast(memoryview, bytes(_MASKED_ELEMENT_BYTES * grid.length(chunk)))
+        for frame in (wire.Part(chunk, content), wire.Sum(chunk, b"\0", content)):
+            sizes.add(len(wire.encode(frame)))
+    return sizes
+
+
+def _read_sent_frames(ledger: Path) -> Iterator[Entry]:
+    """Return the ledger's entries for sent frames, without those for the policy gate's decisions."""
     return (entry for entry in read_entries(ledger) if entry.peer != DECIDED_BY)

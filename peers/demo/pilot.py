@@ -1,4 +1,13 @@
-"""The three-region pilot from top to bottom: text, charter, shared rounds, baselines, own models, report."""
+"""Runs the three-region pilot of `tapestry demo` from start to finish.
+
+`run_pilot` takes these steps:
+
+1. Divide the text among the members (`members.py`), and found the run (`consortium.py`).
+2. Train the Shared Base with real peer processes (`training.py`).
+3. Train baselines for comparison, and score all models (`baselines.py`).
+4. With `--build`, let every region build its own model (`builds.py`).
+5. Collect the result document (`result.py`), and write the report (`report.py`).
+"""
 
 import shutil
 from collections.abc import Iterator, Sequence
@@ -24,7 +33,7 @@ from peers.demo.peer import (
     summarize_privacy,
 )
 from peers.demo.report import write_report
-from peers.demo.result import LanguageScore, PrivacyOfRun, Result, RoundRecord, Sovereign
+from peers.demo.result import LanguageScore, PeerPrivacy, PrivacyOfRun, Result, RoundRecord, Sovereign
 from peers.demo.screen import Screen
 from peers.demo.settings import Settings
 from peers.demo.training import PilotError, SharedRounds
@@ -37,37 +46,42 @@ from swarm.sovereignty.ledger import read_totals
 from swarm.sovereignty.permit import Kind
 from swarm.vector.grid import Grid
 
-_MARKER = ".tapestry-demo"
+_MARKER_FILE = ".tapestry-demo"
+"""Identifies an output folder as the pilot's own, which a later run may delete."""
 
 
 def run_pilot(settings: Settings, screen: Screen) -> dict[str, Any]:
-    """Runs everything and writes the report. Returns the document of `demo --json`.
+    """Run the whole pilot, write its report, and return the document that `demo --json` prints.
 
     Raises:
-        TapestryError: text could not be had, a process failed, or the survivors' bases differ.
+        TapestryError: No text is available, a process failed, or the surviving peers hold different bases.
     """
-    began_s = process_s()
+    started_s = process_s()
     if settings.build:
         require_libraries()
-    _clear(settings.out)
-    pilot_data = prepare_data(settings, screen.say)
+    _reset_output_folder(settings.out)
+    pilot_data = prepare_data(settings, screen.log)
+
     with Commands() as commands:
-        screen.say("the members make their keys, and write the charter with `tapestry charter new`")
+        screen.log("the members make their keys, and write the charter with `tapestry charter new`")
         consortium = Consortium(settings, pilot_data, commands)
         run = SharedRounds(settings, consortium, commands, screen)
         run.run()
-    peers, survivors, rounds = run.peers, run.survivors, collect_rounds(run.survivors)
+    peers = run.peers
+    survivors = run.survivors
+    rounds = collect_rounds(survivors)
     shutil.copytree(survivors[0].state / "shared-base", settings.out / "shared-base")
-    lines = [{"at": stamped.at, "peer": peer.id, "event": stamped.event} for peer in peers for stamped in peer.seen]
-    (settings.out / "metrics.jsonl").write_bytes(
-        msgspec.json.Encoder().encode_lines(sorted(lines, key=itemgetter("at", "peer")))
-    )
+    _write_metrics(settings.out / "metrics.jsonl", peers)
 
-    screen.say("training each region alone for comparison, and scoring on held-out text")
-    from peers.demo.baselines import score_all  # imports torch, whose memory the peers needed until now
+    screen.log("training each region alone for comparison, and scoring on held-out text")
+    # This imports torch, so it waits until the peers have exited and no longer need the memory.
+    from peers.demo.baselines import score_all
 
-    scores = score_all(settings, consortium, run, pilot_data.corpus.held_out, screen.say)
-    own = _own_models(settings, consortium, run, scores, screen) if settings.build else None
+    scores = score_all(settings, consortium, run, pilot_data.corpus.held_out, screen.log)
+    sovereign = None
+    if settings.build:
+        sovereign = _build_own_models(settings, consortium, run, scores, screen)
+
     result = Result(
         rounds_committed=max(peer.round for peer in survivors),
         base_digests={peer.id: peer.digest for peer in survivors},
@@ -75,90 +89,113 @@ def run_pilot(settings: Settings, screen: Screen) -> dict[str, Any]:
         bits_per_byte=scores,
         bytes_sent={peer.id: read_totals(peer.ledger) for peer in peers},
         report=str(settings.out / "report.html"),
-        seconds=process_s() - began_s,
+        seconds=process_s() - started_s,
         regions={peer.id: peer.region for peer in peers},
-        notes=(*_notes(settings, peers), *pilot_data.corpus.notes),
-        privacy=_privacy(settings, consortium.charter, peers, rounds),
-        killed=run.killed and run.killed.id,
-        joined=run.joined and run.joined.id,
-        settings=_settings_shown(settings, consortium),
-        loss={peer.id: _losses(peer, consortium.bytes_per_token[peer.region]) for peer in peers},
+        notes=(*_make_notes(settings, peers), *pilot_data.corpus.notes),
+        privacy=_summarize_run_privacy(settings, consortium.charter, peers, rounds),
+        killed=run.killed.id if run.killed else None,
+        joined=run.joined.id if run.joined else None,
+        settings=_summarize_settings(settings, consortium),
+        loss={peer.id: _collect_losses(peer, consortium.bytes_per_token[peer.region]) for peer in peers},
         rounds=rounds,
-        sovereign=own,
+        sovereign=sovereign,
         steering=run.steering,
     )
     document = msgspec.to_builtins(result)
     write_report(document, settings.out)
     for sentence in findings.summary(result):
-        screen.say(sentence)
+        screen.log(sentence)
+
     if len(set(result.base_digests.values())) != 1:
         raise PilotError(f"the surviving peers hold different bases: see {result.report}")
-    if pilot_data.accountings:  # not in the report, which people pass on: names of files are private
-        document["folders"] = {region: each.document for region, each in pilot_data.accountings.items()}
+    if pilot_data.accountings:
+        # File names are private, so they are added only after the report, which people pass on, has been written.
+        document["folders"] = {region: accounting.document for region, accounting in pilot_data.accountings.items()}
     return document
 
 
-def _clear(out: Path) -> None:
-    """Makes an empty folder for this run. Removes only what an earlier run of the pilot left."""
+def _reset_output_folder(out: Path) -> None:
+    """Create an empty folder for this run. An existing folder is cleared only if an earlier pilot wrote it."""
     if out.exists() and any(out.iterdir()):
-        if not (out / _MARKER).exists():
+        if not (out / _MARKER_FILE).exists():
             raise UsageError(f"{out} is not empty and holds no earlier report: choose another --out")
         shutil.rmtree(out)
     out.mkdir(parents=True, exist_ok=True)
-    (out / _MARKER).touch()
+    (out / _MARKER_FILE).touch()
 
 
-def _own_models(
+def _write_metrics(path: Path, peers: Sequence[PilotPeer]) -> None:
+    """Write the events of all peers to one JSON Lines file, in order of time."""
+    rows: list[dict[str, object]] = []
+    for peer in peers:
+        rows.extend({"at": stamped.at, "peer": peer.id, "event": stamped.event} for stamped in peer.history)
+    rows.sort(key=itemgetter("at", "peer"))
+    path.write_bytes(msgspec.json.Encoder().encode_lines(rows))
+
+
+def _build_own_models(
     settings: Settings, consortium: Consortium, run: SharedRounds, scores: dict[str, LanguageScore], screen: Screen
 ) -> Sovereign:
-    """Makes the regions' own models. The ledgers before and after show that nothing was sent meanwhile."""
-    began_s, before = process_s(), ledger_digests(run.peers)
-    screen.say("every region makes its own model from the Shared Base and the text that it has kept")
-    models = builds.make_models(settings, run.survivors, consortium.state0_path, screen.say)
+    """Build the regions' own models, and hash the ledgers before and after to show that nothing was sent meanwhile."""
+    started_s = process_s()
+    digests_before = ledger_digests(run.peers)
+    screen.log("every region makes its own model from the Shared Base and the text that it has kept")
+    models = builds.make_models(settings, run.survivors, consortium.initial_weights_path, screen.log)
+
+    untrained_scores = {language: score.untrained for language, score in scores.items()}
     return Sovereign(
         state_zero=consortium.charter.model.state_digest,
-        bits_per_byte=builds.collect_own_scores(
-            models, {language: score.untrained for language, score in scores.items()}
-        ),
+        bits_per_byte=builds.collect_own_scores(models, untrained_scores),
         models=models,
-        left=summarize_outbound_traffic(run.peers, consortium.bootstrap_id, before),
-        seconds=process_s() - began_s,
+        left=summarize_outbound_traffic(run.peers, consortium.bootstrap_id, digests_before),
+        seconds=process_s() - started_s,
     )
 
 
-def _privacy(
+def _summarize_run_privacy(
     settings: Settings, charter: Charter, peers: Sequence[PilotPeer], rounds: Sequence[RoundRecord]
 ) -> PrivacyOfRun:
-    circles: dict[str, list[PilotPeer]] = {}
+    """Return each peer's protections, and the evidence in the ledgers that updates were masked."""
+    masks_across_regions = settings.setup.masks_across_regions
+    masking_groups: dict[str, list[PilotPeer]] = {}
+    privacy_by_peer: dict[str, PeerPrivacy] = {}
+    failed_sums: list[events.SecureSumEnded] = []
     for peer in peers:
-        circles.setdefault("all regions" if settings.setup.masks_across_regions else peer.region, []).append(peer)
-    members = {
-        name: tuple(len({peer.member.name for peer in circle if peer.id in each.contributors}) for each in rounds)
-        for name, circle in circles.items()
-    }
-    return PrivacyOfRun(
-        tier=settings.setup.privacy.value,
-        peers={
-            peer.id: summarize_privacy(peer.member.name, (stamped.event for stamped in peer.seen)) for peer in peers
-        },
-        masked=count_masked_frames(
-            {peer.id: peer.ledger for peer in peers},
-            {peer.id: peer.region for peer in peers},
-            Grid(charter.model.parameters, charter.reduce.chunk_elements),
-            members,
-            [event for peer in peers for event in peer.of(events.SecureSumEnded)],
-            (Kind.UPDATE, Kind.SUM) if settings.setup.masks_across_regions else (Kind.UPDATE,),
-        ),
+        group_name = "all regions" if masks_across_regions else peer.region
+        masking_groups.setdefault(group_name, []).append(peer)
+        privacy_by_peer[peer.id] = summarize_privacy(peer.member.name, (stamped.event for stamped in peer.history))
+        failed_sums += peer.find_events(events.SecureSumEnded)
+
+    masked_traffic = count_masked_frames(
+        ledgers={peer.id: peer.ledger for peer in peers},
+        regions={peer.id: peer.region for peer in peers},
+        grid=Grid(charter.model.parameters, charter.reduce.chunk_elements),
+        group_sizes={name: _count_contributing_members(group, rounds) for name, group in masking_groups.items()},
+        failed_sums=failed_sums,
+        kinds=(Kind.UPDATE, Kind.SUM) if masks_across_regions else (Kind.UPDATE,),
     )
+    return PrivacyOfRun(tier=settings.setup.privacy.value, peers=privacy_by_peer, masked=masked_traffic)
 
 
-def _losses(peer: PilotPeer, bytes_per_token: float) -> tuple[tuple[int, float], ...]:
-    updates = peer.of(events.UpdateReady)
+def _count_contributing_members(group: Sequence[PilotPeer], rounds: Sequence[RoundRecord]) -> tuple[int, ...]:
+    """Return, for each round, the number of distinct members whose peers in `group` contributed an update."""
+    counts: list[int] = []
+    for record in rounds:
+        members = {peer.member.name for peer in group if peer.id in record.contributors}
+        counts.append(len(members))
+    return tuple(counts)
+
+
+def _collect_losses(peer: PilotPeer, bytes_per_token: float) -> tuple[tuple[int, float], ...]:
+    """Return (round, training loss in nats per byte) for each of the peer's updates that has a finite loss."""
+    updates = peer.find_events(events.UpdateReady)
     return tuple((update.round, update.loss / bytes_per_token) for update in updates if isfinite(update.loss))
 
 
-def _settings_shown(settings: Settings, consortium: Consortium) -> dict[str, Any]:
-    charter, training = consortium.charter, consortium.charter.training
+def _summarize_settings(settings: Settings, consortium: Consortium) -> dict[str, Any]:
+    """Return the rows of the report's table of settings."""
+    charter = consortium.charter
+    training = charter.training
     return {
         "rounds": settings.rounds,
         "inner_steps": training.inner_steps,
@@ -175,7 +212,8 @@ def _settings_shown(settings: Settings, consortium: Consortium) -> dict[str, Any
     }
 
 
-def _notes(settings: Settings, peers: Sequence[PilotPeer]) -> Iterator[str]:
+def _make_notes(settings: Settings, peers: Sequence[PilotPeer]) -> Iterator[str]:
+    """Yield the report's notes on how this run was set up."""
     yield f"In this run {settings.setup.crossing}."
     if settings.setup.vocabulary:
         yield (
@@ -186,8 +224,11 @@ def _notes(settings: Settings, peers: Sequence[PilotPeer]) -> Iterator[str]:
         yield "With fewer than five rounds nobody joins, steers or is killed."
     if settings.build:
         yield (
-            f"One line in {KEEP_ONE_IN} of every language, the last ones, plays the text that a member keeps for its own "
-            "model: no peer of the shared rounds, and no region alone, has seen it."
+            f"One line in {KEEP_ONE_IN} of every language, the last ones, plays the text that a member keeps for its "
+            "own model: no peer of the shared rounds, and no region alone, has seen it."
         )
-    isolation = {event.isolation for peer in peers for event in peer.of(events.TrainerReady)}
-    yield f"Trainer isolation reached: {', '.join(sorted(isolation))}."
+
+    isolation_levels: set[str] = set()
+    for peer in peers:
+        isolation_levels.update(event.isolation for event in peer.find_events(events.TrainerReady))
+    yield f"Trainer isolation reached: {', '.join(sorted(isolation_levels))}."

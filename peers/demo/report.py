@@ -1,6 +1,7 @@
-"""Writes the pilot's report from the result document alone: `report.html`, by the files in `templates/`, and its plots.
+"""Writes the pilot's report, `report.html` and its plots, using nothing but the result document.
 
-The page is one file without scripts, and fetches nothing. Jinja escapes every value that enters it.
+The page is rendered from the Jinja templates in `templates/`, which escape every value. It is a single file that has no
+scripts and fetches nothing, because its plots are embedded.
 """
 
 import base64
@@ -18,20 +19,20 @@ from peers.terminal.figures import format_size
 from swarm.sovereignty.ledger import LEDGER_NAME
 
 
-def _fixed(value: float, digits: int = 2) -> str:
+def _format_fixed(value: float, digits: int = 2) -> str:
     return f"{value:.{digits}f}"
 
 
-def _png(data: bytes) -> str:
-    return f"data:image/png;base64,{base64.b64encode(data).decode()}"
+def _encode_png_url(png: bytes) -> str:
+    return f"data:image/png;base64,{base64.b64encode(png).decode()}"
 
 
 _FILTERS: dict[str, Any] = {
     "size": format_size,
     "mean": fmean,
-    "fixed": _fixed,
+    "fixed": _format_fixed,
     "thousands": "{:,}".format,
-    "png": _png,
+    "png": _encode_png_url,
 }
 _TEMPLATES = Environment(
     loader=PackageLoader("peers.demo"), autoescape=True, undefined=StrictUndefined, trim_blocks=True, lstrip_blocks=True
@@ -40,25 +41,33 @@ _TEMPLATES.filters.update(_FILTERS)
 
 
 def write_report(document: Mapping[str, object], folder: Path) -> Path:
-    """Writes the plots and the page into `folder` and returns the page's path.
+    """Write the plots and the page into `folder`, and return the page's path.
 
     Raises:
-        msgspec.ValidationError: the document is not one of the pilot's.
+        msgspec.ValidationError: The document is not a result of the pilot.
     """
     result = msgspec.convert(document, Result)
     folder.mkdir(parents=True, exist_ok=True)
-    light, dark = plots.draw(result, plots.LIGHT), plots.draw(result, plots.DARK)
-    for name, png in light.items():
+
+    light_plots = plots.draw(result, plots.LIGHT)
+    dark_plots = plots.draw(result, plots.DARK)
+    for name, png in light_plots.items():
         (folder / f"{name}.png").write_bytes(png)
-    ledgers = {peer: f"peers/{peer}/{LEDGER_NAME}" for peer in result.bytes_sent}
+
+    ledger_links: dict[str, str] = {}
+    for peer in result.bytes_sent:
+        link = f"peers/{peer}/{LEDGER_NAME}"
+        if (folder / link).is_file():
+            ledger_links[peer] = link
+
     page = _TEMPLATES.get_template("report.html").render(
         result=result,
         findings=findings,
         names=findings.peer_names(result),
-        light=light,
-        dark=dark,
+        light=light_plots,
+        dark=dark_plots,
         colours=[plots.colours(result, theme) for theme in (plots.LIGHT, plots.DARK)],
-        ledgers={peer: link for peer, link in ledgers.items() if (folder / link).is_file()},
+        ledgers=ledger_links,
     )
     path = folder / "report.html"
     path.write_text(page, encoding="utf-8")

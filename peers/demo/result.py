@@ -1,45 +1,51 @@
-"""The pilot's result document, field by field as `tapestry demo --json` prints it. Data only."""
+"""Defines the pilot's result document, which `tapestry demo --json` prints and the report is rendered from.
+
+`Result`, at the end of the file, is the root. The field names are the document's JSON keys, and the templates in
+`templates/` read them too. A region's "own" or "sovereign" model is the one that it builds from the Shared Base with
+`--build`.
+"""
 
 import msgspec
 
 
 class LanguageScore(msgspec.Struct, frozen=True, kw_only=True):
-    """Held-out bits per byte in one language; lower is better."""
+    """The held-out bits per byte of each model in one language. Lower is better."""
 
     untrained: float
     shared: float
+    """The score of the Shared Base."""
     alone: dict[str, float]
-    """Per region, after as many inner steps alone as the region made in the swarm."""
+    """For each region, the score after training alone for as many inner steps as the region took in the swarm."""
     clear: float | None = None
-    """The same members and rounds with updates averaged in the clear; measured under a privacy tier."""
+    """The score of the same members and rounds with updates averaged in the clear. Only set under a privacy tier."""
 
 
 class RoundRecord(msgspec.Struct, frozen=True, kw_only=True):
-    """One committed round."""
+    """A summary of one committed round."""
 
     round: int
     attempt: int
     contributors: tuple[str, ...]
-    """Peers whose update was averaged."""
+    """The peers whose updates were averaged."""
     peers: tuple[str, ...]
-    """Peers in the roster."""
+    """The peers in the roster."""
     seconds: float
     form_s: float
-    """Part of `seconds` in which the peers found each other and closed the roster."""
+    """The part of `seconds` in which the peers found each other and closed the roster."""
     reduce_s: float
-    """Part of `seconds` that the all-reduce took."""
+    """The part of `seconds` that the all-reduce took."""
     state_digest: str
     crossed: str = ""
-    """How regions' sums crossed borders: the value of `RoundCommitted.crossed`."""
+    """How the regions' sums crossed borders, as in `RoundCommitted.crossed`."""
 
 
 class Spending(msgspec.Struct, frozen=True, kw_only=True):
-    """The cost of differential privacy for one peer's text."""
+    """The differential privacy budget that one peer has spent on its text."""
 
     unit: str
-    """Unit of a record."""
+    """The privacy unit: what counts as one protected example."""
     epsilon: float
-    """Cumulative over all steps, at `delta`."""
+    """The cumulative epsilon of all steps, at `delta`."""
     delta: float
     budget: float
     noise_multiplier: float
@@ -53,58 +59,62 @@ class PeerPrivacy(msgspec.Struct, frozen=True, kw_only=True):
 
     member: str
     protections: tuple[str, ...]
-    """Names of `swarm.sovereignty.uses.Privacy`."""
+    """The protections in force, as values of `swarm.sovereignty.uses.Privacy`."""
     spent: Spending | None = None
     ended_in_round: int | None = None
-    """The round in which the peer's budget was spent. The peer trains no more from then on."""
+    """The round in which the peer's privacy budget ran out, and from which it no longer trains."""
 
 
 class MaskedWire(msgspec.Struct, frozen=True, kw_only=True):
-    """Frames of a run's secure sums, by the ledgers of its peers."""
+    """Counts of the frames that a run's secure sums sent, according to the peers' ledgers."""
 
     masked_parts: int
-    """Frames with a part of an update that have exactly the length of 16-bit elements under masks."""
+    """The number of frames with a part of an update that have exactly the length of masked 16-bit elements."""
     masked_bytes: int
+    """The total size of those frames."""
     other_parts: int
-    """Frames with a part of an update that have any other length."""
+    """The number of frames with a part of an update that have any other length."""
     parts_abroad: int
-    """Frames with a part of an update, of any length, that went to another region."""
+    """The number of frames with a part of an update, of any length, that went to another region."""
     self_masks: int
-    """Frames that reveal a self-mask or pass one on."""
+    """The number of frames that reveal a self-mask or pass one on."""
     circles: dict[str, tuple[int, ...]]
-    """By region, or for "all regions" if they mask together: the members in the sum, for each committed round."""
+    """For each masking group (a region, or "all regions"), the number of members in its sum in each committed round."""
     ended: dict[str, int]
-    """Sums that came to nothing, as the peers saw them, counted by error code."""
+    """The number of sums that ended without a result, by error code, as the peers reported them."""
 
 
 class PrivacyOfRun(msgspec.Struct, frozen=True, kw_only=True):
+    """The privacy tier of the run, and how the peers applied it."""
+
     tier: str
-    """Protection that all members' policies demand; a name of `swarm.sovereignty.uses.Privacy`."""
+    """The protection that all members' policies demand, as a value of `swarm.sovereignty.uses.Privacy`."""
     peers: dict[str, PeerPrivacy]
     masked: MaskedWire | None = None
 
 
 class Steering(msgspec.Struct, frozen=True, kw_only=True):
-    """The command with which a founder changed the learning rate while the run went on."""
+    """The command with which a founder changed the learning rate during the run."""
 
     command: str
     inner_lr: float
     from_round: int | None = None
-    """The round whose record carries the change, which trainers get with its base. None if no record does."""
+    """The round whose record carries the change, or None if none does. Trainers get it with that round's base."""
 
 
 class OwnScore(msgspec.Struct, frozen=True, kw_only=True):
-    """Held-out bits per byte in one language; lower is better."""
+    """The held-out bits per byte in one language, before and after the regions' builds. Lower is better."""
 
     base: float
-    """Score of the untrained base, state 0."""
+    """The score of the initial weights."""
     shared: float
+    """The score of the Shared Base."""
     sovereign: dict[str, float]
-    """Scores of the regions' own models, by region."""
+    """The scores of the regions' own models, by region."""
 
 
 class OwnStage(msgspec.Struct, frozen=True, kw_only=True):
-    """One stage of a build, from the build's record."""
+    """One stage of a region's build, taken from the build's manifest."""
 
     name: str
     method: str
@@ -113,21 +123,23 @@ class OwnStage(msgspec.Struct, frozen=True, kw_only=True):
     label: str
     """The strictest label of the stage's data sets."""
     verdict: str
+    """The outcome of the stage's quality check: "accepted" or "refused"."""
     reasons: tuple[str, ...]
     isolation: str
-    """Isolation level that the trainer reached, as the trainer itself says."""
+    """The isolation level that the trainer reports having reached."""
     loss: float | None
-    """Training loss at the end, in nats per token; for `dpo` the preference loss, which begins at ln 2."""
+    """The final training loss in nats per token. For `dpo` it is the preference loss, which starts at ln 2."""
     exposure_bits: float
-    """Exposure of the canary that the model remembers best."""
+    """The exposure of the canary (a planted secret) that the model remembers best."""
     before: dict[str, float]
-    """Held-out bits per byte by language, of the model that the stage began with."""
+    """The held-out bits per byte, by language, of the model that the stage began with."""
     after: dict[str, float]
+    """The same scores for the model that the stage produced."""
     seconds: float
 
 
 class LineageStage(msgspec.Struct, frozen=True, kw_only=True):
-    """A stage, as the model's statement names it."""
+    """One stage of a build, as the model's signed lineage statement describes it."""
 
     name: str
     method: str
@@ -138,24 +150,25 @@ class LineageStage(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class OwnLineage(msgspec.Struct, frozen=True, kw_only=True):
-    """A model's signed statement, and the coverage of its check."""
+    """What a model's signed lineage statement says, and how much of it `lineage verify` could check."""
 
     signer: str
     signer_is: str
-    """The signer's role in the run, by the run's chain."""
+    """The signer's role in the run, according to the run's chain."""
     run_id: str
     round: int
+    """The round of the Shared Base that the model was built from."""
     state: str
-    """Hex digest of the Shared Base's state."""
+    """The hex digest of that Shared Base's state."""
     contributed: dict[str, int]
-    """By region, the number of updates in the Shared Base, from all peers of the region."""
+    """For each region, the number of updates that its peers contributed to the Shared Base."""
     members: dict[str, tuple[str, ...]]
-    """Members by region."""
+    """The members of each region."""
     stages: tuple[LineageStage, ...]
     records: int
-    """Number of verified commit records, out of `round`."""
+    """The number of verified commit records, out of `round`."""
     means: int
-    """Number of rounds replayed from the committed means."""
+    """The number of rounds that were replayed from the committed means."""
     is_base: bool
     """Whether the build began from exactly the Shared Base, bit for bit."""
 
@@ -170,7 +183,7 @@ class Model(msgspec.Struct, frozen=True, kw_only=True):
     own: tuple[str, ...]
     """Languages that the model was trained on."""
     digest: str | None
-    """Digest of BUILD/model; None if the gate accepted no stage."""
+    """The digest of BUILD/model, or None if no stage passed the quality check."""
     stages: tuple[OwnStage, ...]
     lineage: OwnLineage | None
     has_network: bool
@@ -178,6 +191,7 @@ class Model(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def accepted(self) -> tuple[OwnStage, ...]:
+        """The stages that passed the quality check."""
         return tuple(stage for stage in self.stages if stage.verdict == "accepted")
 
 
@@ -188,36 +202,40 @@ class LedgerDuring(msgspec.Struct, frozen=True, kw_only=True):
     root: str
     """Hex Merkle root after the builds."""
     verdict: str
-    """Verdict of the audit against the heads that the other peers hold."""
+    """The verdict of auditing the ledger against the heads that the other peers keep."""
     before: str
+    """The hex SHA-256 of the ledger file before the builds."""
     after: str
-    """Hex SHA-256 of the ledger file, before the builds and after them."""
+    """The hex SHA-256 of the ledger file after the builds."""
 
     @property
     def is_unchanged(self) -> bool:
+        """Whether the ledger is the same as before the builds, which means that the peer logged nothing new."""
         return self.before == self.after
 
 
 class Left(msgspec.Struct, frozen=True, kw_only=True):
-    """Bytes that left a region, by the ledgers of its peers."""
+    """The outbound traffic of one region's peers, according to their ledgers."""
 
     by_kind: dict[str, int]
+    """The bytes sent, by kind of message."""
     by_place: dict[str, int]
-    """Bytes by destination: a name of `peers.demo.peer.Destination`."""
+    """The bytes sent, by value of `peers.demo.peer.Destination`."""
     ledgers: dict[str, LedgerDuring]
-    """Ledgers by peer."""
+    """The ledgers, by peer ID."""
 
 
 class Sovereign(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of the builds."""
+    """The outcome of building the regions' own models."""
 
     state_zero: str
-    """Hex digest of the state 0 that the charter names."""
+    """The hex digest of the initial weights, as the charter names it."""
     bits_per_byte: dict[str, OwnScore]
+    """The scores, by language."""
     models: dict[str, Model]
-    """Models by region."""
+    """The models, by region."""
     left: dict[str, Left]
-    """Bytes that left, by region."""
+    """The outbound traffic, by region."""
     seconds: float
 
 
@@ -226,25 +244,30 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
 
     rounds_committed: int
     base_digests: dict[str, str]
-    """Surviving peer to hex digest; one value when all hold the same Shared Base."""
+    """The hex digest of each surviving peer's Shared Base. They are all equal in a successful run."""
     corpus: str
+    """The name of the text's source."""
     bits_per_byte: dict[str, LanguageScore]
+    """The scores, by language."""
     bytes_sent: dict[str, dict[str, int]]
-    """Per peer and kind of message, as the peer's own ledger counts them."""
+    """The bytes sent by peer and kind of message, as each peer's own ledger counts them."""
     report: str
+    """The path of `report.html`."""
     seconds: float
     regions: dict[str, str]
-    """Peer to region."""
+    """The region of each peer."""
     notes: tuple[str, ...] = ()
     privacy: PrivacyOfRun | None = None
     killed: str | None = None
+    """The ID of the peer that the pilot killed."""
     joined: str | None = None
+    """The ID of the peer that joined late."""
     settings: dict[str, str | int | float | bool | None] = {}
     loss: dict[str, tuple[tuple[int, float], ...]] = {}
-    """Per peer, (round, mean inner training loss in nats per byte). Losses per token are converted."""
+    """For each peer, pairs of a round and its mean training loss, converted from nats per token to nats per byte."""
     rounds: tuple[RoundRecord, ...] = ()
     held_out_curve: tuple[tuple[int, float], ...] = ()
-    """(round, held-out bits per byte of the Shared Base, averaged over the languages); may be empty."""
+    """Pairs of a round and the Shared Base's held-out bits per byte, averaged over the languages. May be empty."""
     sovereign: Sovereign | None = None
     """The regions' own models, made with `--build`."""
     steering: Steering | None = None

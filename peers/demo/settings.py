@@ -1,8 +1,10 @@
-"""The options of one run of the pilot, and what follows from them: its terms, its schedule and its folders.
+"""Defines the options of a pilot run, and derives its training setup, its schedule and its folders from them.
 
-plain    one member per region; all three mask their updates together, so no single update crosses a border
-dp       tier 2: the same, and each member trains under record-level differential privacy
-secagg   tier 3: three members per region; only the masked sum of all three leaves a region
+The option `--privacy` chooses among three setups:
+
+    (default)   Each region has one member. All three mask their updates together, so no single update crosses a border.
+    dp          Tier 2. As above, and each member also trains under example-level differential privacy.
+    secagg      Tier 3. Each region has three members, and only the masked sum of all three leaves the region.
 """
 
 from collections.abc import Mapping
@@ -17,10 +19,10 @@ from swarm.sovereignty.policy import DpRules
 from swarm.sovereignty.uses import Privacy
 
 PilotTier = Literal["dp", "secagg"]
-"""Values of `tapestry demo --privacy`: names of `Privacy`."""
+"""The values of `tapestry demo --privacy`, which are also values of `Privacy`."""
 
 HELD_OUT_BYTES = 16_384
-"""Bytes of held-out text per language. Every model is scored on the same bytes."""
+"""The amount of held-out text per language. Every model is scored on the same bytes."""
 PILOT_MODEL: dict[str, object] = {
     "model_type": "llama",
     "vocab_size": 256,
@@ -36,52 +38,59 @@ PILOT_MODEL: dict[str, object] = {
     "pad_token_id": None,
 }
 """The pilot's byte-level model, about 0.6 M parameters. Token ids are byte values."""
-_FEWEST_INNER_STEPS = 10
+_MIN_INNER_STEPS = 10
+_MIN_EVENTFUL_ROUNDS = 5
 _INNER_STEPS_AFTER_JOIN = 100
-"""The peer that joins late needs the time of so many steps to start, verify the base and contribute."""
+"""The peer that joins late needs about as long as this many steps to start, verify the base and contribute."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class TrainingSetup:
-    """Settings of the pilot that depend on its text and its privacy tier."""
+    """The model, hyperparameters and membership of the pilot, which depend on its text and its privacy tier."""
 
     privacy: Privacy = Privacy.LICENCE
-    """Protection that every member's policy demands for its text."""
+    """The protection that every member's policy demands for its text."""
     model: Mapping[str, object] = field(default_factory=PILOT_MODEL.copy)
     """A `transformers` config."""
     batch_size: int = 4
     sequence_length: int = 256
     inner_lr: float = 2e-3
     vocabulary: int = 0
-    """Size of the vocabulary of a tokenizer that is trained on the text of all regions; 0: a token is a byte."""
+    """The vocabulary size of a tokenizer that is trained on the text of all regions. With 0, a token is a byte."""
     members_per_region: int = 1
     dp: DpRules | None = None
     """The `[dp]` table for members whose own policy has none."""
 
     @property
     def masks_across_regions(self) -> bool:
+        """Whether all regions share one secure sum, because a single region has too few members for its own."""
         return self.members_per_region < SECURE_MEMBERS
 
     @property
     def crossing(self) -> str:
-        """Says what crosses borders, for the screen and the report."""
+        """A description of what crosses borders, for the screen and the report."""
         if self.masks_across_regions:
             return "no single update crosses a border: the members of all regions mask theirs together"
         return f"only sums of {SECURE_MEMBERS} members or more cross borders"
 
 
 BYTE_LEVEL_SETUP = TrainingSetup()
-"""For text that a user brings with `--data`. A shared vocabulary could reveal text that is bound to its region."""
+"""The setup for `--data`. It has no tokenizer, as a shared vocabulary could reveal text that is bound to a region."""
+
 DEFAULT_SETUP = TrainingSetup(vocabulary=4096, batch_size=2, inner_lr=4e-3)
-"""A token stands for about three bytes, so two sequences of tokens hold more text than four of bytes, in a faster step.
-Ten rounds with 2,048 tokens gave 3.56 bits per byte, and 3.29 with 4,096."""
+"""The setup for the downloaded text, with a shared tokenizer.
+
+A token covers about three bytes, so two sequences of tokens hold more text than four of bytes, and the step is faster.
+Ten rounds gave 3.56 bits per byte with a vocabulary of 2,048 tokens, and 3.29 with 4,096.
+"""
+
 TIER_SETUPS: dict[PilotTier, TrainingSetup] = {
     "secagg": TrainingSetup(privacy=Privacy.SECAGG, members_per_region=SECURE_MEMBERS),
     "dp": TrainingSetup(
         privacy=Privacy.DP,
         # About 0.12 M parameters. More of them mean more noise, but no more signal.
         model={**PILOT_MODEL, "hidden_size": 64, "intermediate_size": 172, "num_hidden_layers": 2},
-        # Noise is added once to the sum of a batch, so a large batch suffers less. Short sequences give more records.
+        # Noise is added once to the sum of a batch, so a large batch suffers less. Short sequences give more examples.
         batch_size=128,
         sequence_length=128,
         # Five rounds gave 5.20 bits per byte, and 4.79 without noise and clipping. Half this rate gave 5.61; with that
@@ -94,61 +103,74 @@ TIER_SETUPS: dict[PilotTier, TrainingSetup] = {
 
 @dataclass(frozen=True)
 class Settings:
-    """The options of `tapestry demo`."""
+    """The options of `tapestry demo`, and the values that follow from them."""
 
     rounds: int
     out: Path
     seed: int
     data: Path | None = None
-    """Folder with a subfolder per region; None for the Debian texts."""
+    """A folder with the user's text in one subfolder per region, or None to use the Debian texts."""
     privacy: PilotTier | None = None
-    """The privacy tier that all policies demand; None: licence gates and audit, as for every peer."""
+    """The privacy tier that all policies demand. With None, only the usual licence checks and the ledger apply."""
     build: bool = False
-    """Whether every region makes its own model from the last Shared Base."""
+    """Whether every region builds its own model from the last Shared Base."""
 
     @property
     def setup(self) -> TrainingSetup:
-        return TIER_SETUPS[self.privacy] if self.privacy else DEFAULT_SETUP if self.data is None else BYTE_LEVEL_SETUP
+        """The training setup that suits the privacy tier and the source of the text."""
+        if self.privacy:
+            return TIER_SETUPS[self.privacy]
+        if self.data is None:
+            return DEFAULT_SETUP
+        return BYTE_LEVEL_SETUP
 
     @property
     def sandbox(self) -> str | None:
-        """For `--sandbox`. The Debian texts only play private ones, so they also train without one, as on macOS."""
-        return levels.NONE if self.data is None and not kernel.is_supported() else None
+        """The value for the commands' `--sandbox` option, or None for their default."""
+        # The Debian texts only stand in for private text, so they may be trained on without a sandbox, as on macOS.
+        if self.data is None and not kernel.is_supported():
+            return levels.NONE
+        return None
 
     @property
     def is_eventful(self) -> bool:
-        """Whether the run is long enough for a peer to join, a founder to steer, and a peer to be killed."""
-        return self.rounds >= 5
+        """Whether the run is long enough for a peer to join, the learning rate to change, and a peer to be killed."""
+        return self.rounds >= _MIN_EVENTFUL_ROUNDS
 
     @property
     def join_after_round(self) -> int:
+        """The round after which a member starts a second peer."""
         return max(1, self.rounds // 8)
 
     @property
     def steer_after_round(self) -> int:
+        """The round after which a founder lowers the learning rate."""
         return self.rounds // 3
 
     @property
     def kill_by_round(self) -> int:
-        """The kill follows the first round that counts the new peer, or this one if that peer is still starting."""
+        """The round after which a peer is killed at the latest, even if the new peer has not contributed yet."""
         return 2 * self.rounds // 3
 
     @property
     def inner_steps(self) -> int:
-        """Inner steps in a round."""
+        """The number of inner steps per round. A short run takes more, to give the late peer time to contribute."""
         if not self.is_eventful:
-            return _FEWEST_INNER_STEPS
-        return max(_FEWEST_INNER_STEPS, ceil(_INNER_STEPS_AFTER_JOIN / (self.rounds - self.join_after_round)))
+            return _MIN_INNER_STEPS
+        rounds_after_join = self.rounds - self.join_after_round
+        return max(_MIN_INNER_STEPS, ceil(_INNER_STEPS_AFTER_JOIN / rounds_after_join))
 
     @property
     def documents(self) -> Path:
+        """The folder for the run's keys, charter and passports."""
         return self.out / "documents"
 
     @property
     def peers(self) -> Path:
+        """The folder that contains the peers' state folders."""
         return self.out / "peers"
 
     @property
     def sovereign(self) -> Path:
-        """Has a folder for each region that makes its own model, with the region's data, recipe and build."""
+        """The folder for the regions' own models, with each region's data, recipe and build in a subfolder."""
         return self.out / "sovereign"

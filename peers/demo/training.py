@@ -1,10 +1,13 @@
-"""The pilot's shared rounds: a bootstrap node and a peer per member, and three things that happen to them.
+"""Runs the pilot's shared rounds, with a bootstrap node and one peer process per member.
 
-1. One member starts a second peer, which has only its folder, its passport and the invite.
+If the run is long enough, the pilot intervenes three times to show how the swarm copes:
+
+1. One member starts a second peer, which has only its data folder, its passport and the invite.
 2. A founder lowers the learning rate with `tapestry run set`.
-3. That member's first peer is killed. A secure sum needs three members, so this waits for the second peer if it can.
+3. The first peer of the member in step 1 is killed. A secure sum needs three members, so the pilot waits until the
+   second peer contributes, if there is time.
 
-The pilot only watches the peers' events: killing it would not change what they agree on.
+Apart from that, the pilot only watches the peers' events. It has no part in what they agree on.
 """
 
 import json
@@ -27,146 +30,196 @@ from swarm.errors import TapestryError
 from swarm.text.escaping import shell_word
 
 _LOOPBACK = "/ip4/127.0.0.1/tcp/0"
-_POLL_S = 0.1
-_BOOTSTRAP_LIMIT_S = 90.0
-_STEERING_LIMIT_S = 10.0
-_STEERED_SHARE = 0.75
-"""Of the charter's learning rate."""
-_ROUND_LIMIT_S = 600.0
-"""Round 1 includes the start of every trainer, nine of them under `--privacy secagg`."""
+_POLL_INTERVAL_S = 0.1
+_BOOTSTRAP_TIMEOUT_S = 90.0
+_STEERING_TIMEOUT_S = 10.0
+_ROUND_TIMEOUT_S = 600.0
+"""This is long because round 1 includes the start of every trainer, and `--privacy secagg` has nine of them."""
+_STEERED_LR_FACTOR = 0.75
+"""The founder lowers the learning rate to this fraction of the charter's."""
 
 
 class PilotError(TapestryError):
-    """The pilot could not be run to its end."""
+    """The pilot could not be completed."""
 
 
 class SharedRounds:
-    """Call `run`. The attributes then tell what happened."""
+    """Starts the pilot's processes and supervises them. After `run` returns, the attributes describe what happened."""
 
     def __init__(self, settings: Settings, consortium: Consortium, commands: Commands, screen: Screen) -> None:
-        self._settings, self._consortium, self._commands, self._screen = settings, consortium, commands, screen
+        self._settings = settings
+        self._consortium = consortium
+        self._commands = commands
+        self._screen = screen
+        self._invite = ""
+        self._steering_command: Command | None = None
+
         self.peers: list[PilotPeer] = []
+        """All peers in the order in which they were started, including the killed one."""
         self.joined: PilotPeer | None = None
+        """The peer that joined late."""
         self.killed: PilotPeer | None = None
         self.steering: Steering | None = None
-        self._invite = ""
-        self._run_set: Command | None = None
+        """The founder's change of the learning rate."""
 
     @property
     def survivors(self) -> list[PilotPeer]:
+        """The peers that were not killed."""
         return [peer for peer in self.peers if not peer.is_killed]
 
     def run(self) -> None:
-        """Returns when the peers have committed the last round. Raises TapestryError if one fails, or rounds stall."""
+        """Start the bootstrap node and the peers, and return when they have committed the last round.
+
+        Raises:
+            TapestryError: A process failed, or the rounds stalled.
+        """
         self._start_bootstrap()
-        self._screen.say(f"in this run {self._settings.setup.crossing}")
+        self._screen.log(f"in this run {self._settings.setup.crossing}")
         for member in self._consortium.members:
             self._start_peer(member, member.name)
-        reached, since_s = 0, process_s()
-        while self._watch():
-            if (front := max(peer.round for peer in self.peers)) > reached:
-                reached, since_s = front, process_s()
+
+        previous_round = 0
+        last_progress_s = process_s()
+        while self._poll_peers():
+            latest_round = max(peer.round for peer in self.peers)
+            if latest_round > previous_round:
+                previous_round = latest_round
+                last_progress_s = process_s()
                 if self._settings.is_eventful:
-                    self._intervene(front)
+                    self._intervene(latest_round)
+
             self._require_budgets()
-            if process_s() - since_s > _ROUND_LIMIT_S:
-                raise PilotError(f"no round was committed in {_ROUND_LIMIT_S:.0f} s; see {self._settings.peers}")
-            pause_s(_POLL_S)
-        self._hear_founder()
+            if process_s() - last_progress_s > _ROUND_TIMEOUT_S:
+                raise PilotError(f"no round was committed in {_ROUND_TIMEOUT_S:.0f} s; see {self._settings.peers}")
+            pause_s(_POLL_INTERVAL_S)
+        self._collect_steering_result()
 
     def _require_budgets(self) -> None:
-        """Raises PilotError if so many privacy budgets are spent that the peers would wait for a sum for ever."""
-        last_round, training, causes = self._settings.rounds, set[str](), list[str]()
+        """Check that enough members have privacy budget left, because the peers would otherwise wait for ever."""
+        training_members: set[str] = set()
+        causes: list[str] = []
         for peer in self.survivors:
-            end = peer.last(events.PrivacyBudgetSpent)
-            if end is None or end.round > last_round:
-                training.add(peer.member.name)
+            name = peer.member.name
+            spent = peer.find_last_event(events.PrivacyBudgetSpent)
+            if spent is None or spent.round > self._settings.rounds:
+                training_members.add(name)
             else:
-                causes.append(f"{peer.member.name} (epsilon {end.epsilon:.3g} of {end.budget:g} in round {end.round})")
-        if len(training) < SECURE_MEMBERS:
+                causes.append(f"{name} (epsilon {spent.epsilon:.3g} of {spent.budget:g} in round {spent.round})")
+
+        if len(training_members) < SECURE_MEMBERS:
             raise PilotError(
                 f"the privacy budget is spent for {' and '.join(causes)}, and a secure sum needs {SECURE_MEMBERS} "
                 "members that train: take fewer --rounds, or give --data with more text or a larger [dp] epsilon"
             )
 
-    def _hear_founder(self) -> None:
-        """Takes the round of the change from the founder's command. In a short run that may have come too late."""
-        if self.steering is None or self._run_set is None:
+    def _collect_steering_result(self) -> None:
+        """Read from the founder's command which round carried the change. A short run may end before any does."""
+        command = self._steering_command
+        if self.steering is None or command is None:
             return
+
         with suppress(TimeoutExpired):
-            self._run_set.process.wait(_STEERING_LIMIT_S)
-        if self._run_set.process.returncode == 0:
-            self.steering = replace(self.steering, from_round=self._run_set.document()["from_round"])
-        elif not self._run_set.is_running:
-            self._screen.say(f"the founder's command failed: {self._run_set.cause}")
+            command.process.wait(_STEERING_TIMEOUT_S)
+        if command.process.returncode == 0:
+            self.steering = replace(self.steering, from_round=command.wait_for_result()["from_round"])
+        elif not command.is_running:
+            self._screen.log(f"the founder's command failed: {command.cause}")
 
-    def _intervene(self, front: int) -> None:
-        """Does what is due after the commit of round `front`."""
-        settings, say, member = self._settings, self._screen.say, self._consortium.members[-1]
-        if self.joined is None and front >= settings.join_after_round:
-            say(f"round {front}: {member.name} starts a second peer, with only its folder, a passport and the invite")
+    def _intervene(self, round_number: int) -> None:
+        """Carry out the interventions that are due now that this round is committed."""
+        member = self._consortium.members[-1]
+        if self.joined is None and round_number >= self._settings.join_after_round:
+            self._screen.log(
+                f"round {round_number}: {member.name} starts a second peer, with only its folder, a passport and the "
+                "invite"
+            )
             self.joined = self._start_peer(member, f"{member.name}-fresh")
-        if self.steering is None and front >= settings.steer_after_round:
-            key = self._consortium.key(f"member-{self._consortium.members[0].name}")
-            rate = round(_STEERED_SHARE * settings.setup.inner_lr, 6)
-            line = f"tapestry run set INVITE --identity {shell_word(key.name)} --inner-lr {rate}"
-            self.steering = Steering(command=line, inner_lr=rate)
-            say(f"round {front}: a founder types `{line}`")
-            self._run_set = self._commands.start("run", "set", self._invite, "--identity", key, "--inner-lr", rate)
-        if self.joined is not None and self.killed is None:
-            is_counted = any(self.joined.id in each.contributors for each in self.peers[0].of(events.RoundCommitted))
-            if is_counted or front >= settings.kill_by_round:
-                self.killed = next(peer for peer in self.peers if peer.member is member)
-                self.killed.command.process.kill()
-                self.killed.is_killed = True
-                then = (
-                    "the others go on" if is_counted else "its sum needs three members, and waits for the second peer"
-                )
-                say(f"round {front}: SIGKILL to the first peer of {member.name}; {then}")
 
-    def _watch(self) -> bool:
-        """Shows new events. Returns whether any peer still runs."""
-        running = [peer for peer in self.survivors if peer.command.is_running]  # first, so that no last event is missed
+        if self.steering is None and round_number >= self._settings.steer_after_round:
+            self._lower_learning_rate(round_number)
+
+        if self.joined is not None and self.killed is None:
+            commits = self.peers[0].find_events(events.RoundCommitted)
+            has_replacement = any(self.joined.id in commit.contributors for commit in commits)
+            if has_replacement or round_number >= self._settings.kill_by_round:
+                self._kill_first_peer(member, round_number, has_replacement=has_replacement)
+
+    def _lower_learning_rate(self, round_number: int) -> None:
+        """Start `tapestry run set` as the first member, without waiting for it."""
+        founder = self._consortium.members[0]
+        key = self._consortium.key(f"member-{founder.name}")
+        rate = round(_STEERED_LR_FACTOR * self._settings.setup.inner_lr, 6)
+
+        shown_command = f"tapestry run set INVITE --identity {shell_word(key.name)} --inner-lr {rate}"
+        self.steering = Steering(command=shown_command, inner_lr=rate)
+        self._screen.log(f"round {round_number}: a founder types `{shown_command}`")
+        self._steering_command = self._commands.start("run", "set", self._invite, "--identity", key, "--inner-lr", rate)
+
+    def _kill_first_peer(self, member: PilotMember, round_number: int, *, has_replacement: bool) -> None:
+        """Send SIGKILL to the member's first peer. `has_replacement` tells whether its second one contributes yet."""
+        self.killed = next(peer for peer in self.peers if peer.member is member)
+        self.killed.command.process.kill()
+        self.killed.is_killed = True
+
+        if has_replacement:
+            consequence = "the others continue"
+        else:
+            consequence = "its sum needs three members, and waits for the second peer"
+        self._screen.log(f"round {round_number}: SIGKILL to the first peer of {member.name}; {consequence}")
+
+    def _poll_peers(self) -> bool:
+        """Show the peers' new events, and return whether any peer is still running."""
+        # Check the processes before reading their logs, so that the last events of an exiting peer are not missed.
+        running = [peer for peer in self.survivors if peer.command.is_running]
         for peer in self.survivors:
-            for event in peer.new_events():
-                self._screen.tell(peer, event, speaks_for_all=peer is self.peers[0])
+            for event in peer.read_new_events():
+                self._screen.log_event(peer, event, include_run_events=peer is self.peers[0])
             if peer not in running and peer.command.process.returncode:
                 raise PilotError(f"the peer of {peer.region} stopped: {peer.command.cause}")
         self._screen.draw(self.peers)
         return bool(running)
 
     def _start_bootstrap(self) -> None:
+        """Start the bootstrap node, and wait until it has printed the run's invite."""
         options = {
             "--charter": self._consortium.charter_path,
             "--identity": self._consortium.key("bootstrap"),
             "--state": self._settings.out / "bootstrap",
             "--listen": _LOOPBACK,
         }
-        node, until_s = self._commands.start("bootstrap", *format_options(options)), process_s() + _BOOTSTRAP_LIMIT_S
+        node = self._commands.start("bootstrap", *format_options(options))
+
+        deadline_s = process_s() + _BOOTSTRAP_TIMEOUT_S
         while "\n" not in node.output:
-            if not node.is_running or process_s() > until_s:
+            if not node.is_running or process_s() > deadline_s:
                 raise PilotError(f"the bootstrap node did not come up: {node.cause}")
-            pause_s(_POLL_S)
+            pause_s(_POLL_INTERVAL_S)
         self._invite = json.loads(node.output)["invite"]
-        self._screen.say(f"the bootstrap node is up, and the INVITE is {self._invite}")
+        self._screen.log(f"the bootstrap node is up, and the INVITE is {self._invite}")
 
     def _start_peer(self, member: PilotMember, name: str) -> PilotPeer:
-        settings, consortium = self._settings, self._consortium
-        peer_id, key = consortium.peer_id(name), consortium.key(name)
-        state = settings.peers / peer_id
-        state.mkdir(parents=True)
+        """Start a peer of `member` with the key of this name, and add it to `peers`."""
+        settings = self._settings
+        consortium = self._consortium
+        peer_id = consortium.peer_id(name)
+        key = consortium.key(name)
+        state_folder = settings.peers / peer_id
+        state_folder.mkdir(parents=True)
+
         options = {
             "--data": member.data,
             "--identity": key,
-            "--passport": consortium.passport(member, name),
-            "--state": state,
+            "--passport": consortium.issue_passport(member, name),
+            "--state": state_folder,
             "--listen": _LOOPBACK,
             "--max-rounds": settings.rounds,
             "--seed": settings.seed,
             "--adopt": consortium.tokenizer,
             "--sandbox": settings.sandbox,
-            "--archive": settings.build,  # for replaying own models' whole lineage
+            # Verifying an own model's whole lineage replays the rounds from the archive.
+            "--archive": settings.build,
         }
         command = self._commands.start("peer", self._invite, *format_options(options))
-        self.peers.append(PilotPeer(peer_id, member, key, state, command))
-        return self.peers[-1]
+        peer = PilotPeer(peer_id, member, key, state_folder, command)
+        self.peers.append(peer)
+        return peer

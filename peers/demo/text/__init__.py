@@ -1,5 +1,6 @@
-"""Real text for the pilot: fetched, cleaned, and laid out in a folder for each region.
+"""Provides real text for the pilot: fetches it, cleans it, and writes a labelled folder for each region.
 
-Call `corpus.prepare`. `debian` and `plone` fetch text, and `folder` reads a user's own. `groff` and `markup` read
-formats. `text` selects paragraphs, `store` keeps the result on disk, and `regions` lists each region's languages.
+Start at `corpus.prepare`. The modules `debian` and `plone` download text, and `folder` reads a user's own. `groff` and
+`markup` extract paragraphs from manual pages and HTML, `cleaning` selects among them, and `store` keeps the result on
+disk. `regions` lists each region's languages.
 """

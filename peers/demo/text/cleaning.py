@@ -1,6 +1,7 @@
-"""Pure functions on paragraphs: clean, judge the language, drop repeats and copies of held-out text.
+"""Cleans and filters the paragraphs of the pilot's corpus.
 
-A paragraph is one line of text in Unicode NFC without surrounding space. This module reads and writes no files.
+These pure functions normalise text, detect untranslated paragraphs, and drop repeats and copies of held-out text. A
+clean paragraph is one line of text in Unicode NFC, without surrounding space.
 """
 
 import hashlib
@@ -19,7 +20,8 @@ _SCRIPT = {"ja": re.compile("[\u3040-\u30ff]"), "ko": re.compile("[\uac00-\ud7a3
 _SCRIPT_SHARE = 0.25
 """Smallest share of a paragraph's letters that must be in the language's own script."""
 
-_TENTH_OF_A_BYTE = 26
+_HELD_OUT_THRESHOLD = 26
+"""A text is held out if the first byte of its hash is below this, which is true for about a tenth of the 256 values."""
 
 _COMMON_WORDS = {
     "en": "the of to and a this that for be with you are it not or if as by on from can will which when",
@@ -28,73 +30,78 @@ _COMMON_WORDS = {
     "vi": "là và của các có không được cho này một những trong để với khi bạn nếu hoặc từ đã sẽ thì",
     "id": "yang dan di untuk dengan ini tidak dari pada atau anda adalah ke dapat akan dalam jika sebuah itu",
 }
-_COMMON = {language: frozenset(words.split()) for language, words in _COMMON_WORDS.items()}
+_COMMON_WORD_SETS = {language: frozenset(words.split()) for language, words in _COMMON_WORDS.items()}
 
 
 def clean(text: str) -> str:
-    """Text as a paragraph: NFC with single spaces, and without spaces inside Japanese text."""
-    spaced = " ".join(unicodedata.normalize("NFC", text).split())
-    return _SPACE_INSIDE_JAPANESE.sub("", spaced)
+    """Return the text as a paragraph: in NFC, with single spaces, and without spaces inside Japanese text."""
+    single_spaced = " ".join(unicodedata.normalize("NFC", text).split())
+    return _SPACE_INSIDE_JAPANESE.sub("", single_spaced)
 
 
 def is_in_language(language: str, paragraph: str) -> bool:
-    """Whether a paragraph is in the language, and not left in English, as in many translated manuals.
+    """Return whether a paragraph is in `language`, rather than left in English as is common in translated manuals.
 
-    Japanese and Korean are recognised by their script, other languages by counting common words against English ones. A
-    paragraph in a language without a word list always counts.
+    Japanese and Korean are recognised by their script. For other languages, the paragraph must contain more of the
+    language's common words than English ones. A language without a word list always passes.
     """
-    if script := _SCRIPT.get(language):
-        letters = sum(map(str.isalpha, paragraph))
-        return letters > 0 and len(script.findall(paragraph)) >= _SCRIPT_SHARE * letters
-    if language not in _COMMON or language == "en":
+    script = _SCRIPT.get(language)
+    if script is not None:
+        letter_count = sum(1 for character in paragraph if character.isalpha())
+        return letter_count > 0 and len(script.findall(paragraph)) >= _SCRIPT_SHARE * letter_count
+
+    if language not in _COMMON_WORD_SETS or language == "en":
         return True
     words = _WORD.findall(paragraph.lower())
-    own = sum(word in _COMMON[language] for word in words)
-    english = sum(word in _COMMON["en"] for word in words)
-    return own > english
+    native_count = sum(1 for word in words if word in _COMMON_WORD_SETS[language])
+    english_count = sum(1 for word in words if word in _COMMON_WORD_SETS["en"])
+    return native_count > english_count
 
 
 def shared_run_chars(language: str) -> int:
-    """The length of a shared run of characters from which a text counts as copied: about a sentence."""
+    """Return how many consecutive characters two texts must share for one to count as a copy: about a sentence."""
     return 25 if language in _SCRIPT else 50
 
 
 def select(raw: Iterable[str], *, min_chars: int) -> list[str]:
-    """Clean paragraphs of at least `min_chars` characters, without repeats, in their original order.
+    """Return the cleaned paragraphs of at least `min_chars` characters, without repeats, in their original order.
 
-    Text that was not UTF-8 is left out: it holds the replacement character.
+    Text that contains the replacement character is left out, because it was not valid UTF-8.
     """
-    once = dict.fromkeys(clean(text) for text in raw if _NOT_UTF8 not in text)
-    return [text for text in once if len(text) >= min_chars]
+    unique = dict.fromkeys(clean(text) for text in raw if _NOT_UTF8 not in text)
+    return [paragraph for paragraph in unique if len(paragraph) >= min_chars]
 
 
 def without_copies(paragraphs: Sequence[str], held_out: Iterable[str], run_chars: int) -> list[str]:
-    """Paragraphs that equal no held-out paragraph, and share no run of `run_chars` characters with one.
+    """Return the paragraphs that equal no held-out paragraph, and share no run of `run_chars` characters with one.
 
-    Every window of `width` characters of the held-out text is compared with every `stride`-th window here. With width +
-    stride <= run_chars + 1 a shared run of that length always covers a compared window. Shorter runs may be caught too.
+    All windows of `width` characters in the held-out text go into a set, in which every `stride`-th window of a
+    paragraph is looked up. Since width + stride <= run_chars + 1, a shared run of `run_chars` characters always covers
+    one of those windows. Shorter runs may be caught too.
     """
     stride = max(1, run_chars // 5)
     width = run_chars + 1 - stride
-    windows: set[str] = set()
+    held_out_windows: set[str] = set()
     for text in held_out:
-        windows.add(text)
-        windows.update(text[at : at + width] for at in range(len(text) - width + 1))
+        held_out_windows.add(text)
+        held_out_windows.update(text[start : start + width] for start in range(len(text) - width + 1))
 
-    def copied(text: str) -> bool:
-        return text in windows or any(
-            text[at : at + width] in windows for at in range(0, len(text) - width + 1, stride)
-        )
+    def is_copy(text: str) -> bool:
+        if text in held_out_windows:
+            return True
+        starts = range(0, len(text) - width + 1, stride)
+        return any(text[start : start + width] in held_out_windows for start in starts)
 
-    return [text for text in paragraphs if not copied(text)]
+    return [paragraph for paragraph in paragraphs if not is_copy(paragraph)]
 
 
 def take_within_limit(paragraphs: Sequence[str], limit_bytes: int) -> list[str]:
-    """The first paragraphs whose lines fit into the limit together, in UTF-8 with their newlines."""
-    ends = list(accumulate(len(text.encode()) + 1 for text in paragraphs))
-    return list(paragraphs[: bisect_right(ends, limit_bytes)])
+    """Return as many leading paragraphs as fit into `limit_bytes`, in UTF-8 and with a newline after each."""
+    end_offsets = list(accumulate(len(paragraph.encode()) + 1 for paragraph in paragraphs))
+    count = bisect_right(end_offsets, limit_bytes)
+    return list(paragraphs[:count])
 
 
 def in_held_out_tenth(key: str) -> bool:
-    """Whether the text with this key is held out, where no separate text is: one in ten, by the key's hash."""
-    return hashlib.sha256(key.encode()).digest()[0] < _TENTH_OF_A_BYTE
+    """Return whether the text with this key is held out, for sources that have no separate held-out text."""
+    return hashlib.sha256(key.encode()).digest()[0] < _HELD_OUT_THRESHOLD

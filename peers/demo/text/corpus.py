@@ -1,4 +1,7 @@
-"""`prepare`: gets the pilot's text from the first source that works, and keeps it in a cache."""
+"""Gets the text for the pilot and for some benchmarks from the first source that works, and keeps it in a cache.
+
+The sources are the modules `debian` and `plone`. Each has a name (`SOURCE`), a `VERSION` and a function `fetch`.
+"""
 
 import tempfile
 from collections.abc import Callable
@@ -18,40 +21,50 @@ _SOURCES = {debian.SOURCE: debian, plone.SOURCE: plone}
 
 
 def default_cache() -> Path:
-    """`$XDG_CACHE_HOME/tapestry`, or `~/.cache/tapestry` where that is unset or relative."""
-    return Unix("tapestry").user_cache_path  # on macOS too, where earlier releases have filled it
+    """Return `$XDG_CACHE_HOME/tapestry`, or `~/.cache/tapestry` if that variable is unset or relative."""
+    # The Unix location is used on macOS too, because earlier releases have filled it there.
+    return Unix("tapestry").user_cache_path
 
 
-def prepare(cache: Path, say: Callable[[str], None], prefer: SourceName | None = None) -> Corpus:
-    """The corpus of the preferred source (by default Debian), or of the other one, with a note about the reason.
+def prepare(cache: Path, log: Callable[[str], None], prefer: SourceName | None = None) -> Corpus:
+    """Return the corpus of the preferred source or, if that fails, of the other one with a note that says why.
 
     Args:
-        cache: folder for fetched text; made when absent. A complete corpus in it is used without any network.
-        say: called with short progress messages.
+        cache: The folder for fetched text, which is created if needed. A complete corpus in it needs no network.
+        log: Receives short progress messages.
+        prefer: The source to try first. The default is Debian.
 
     Raises:
-        DataError: no source works, or the cache cannot be written.
+        DataError: No source works, or the cache cannot be written.
     """
-    names = sorted(_SOURCES, key=lambda name: name != (prefer or debian.SOURCE))
+    preferred = prefer or debian.SOURCE
+    preferred_first = sorted(_SOURCES, key=lambda name: name != preferred)
+
     failures: list[str] = []
-    for name in names:
-        source = _SOURCES[name]
+    for name in preferred_first:
         try:
-            corpus = store.load(cache, name, source.VERSION)
-            if corpus is None:
-                (cache / name).mkdir(parents=True, exist_ok=True)
-                with tempfile.TemporaryDirectory(prefix=".fetch-", dir=cache / name) as scratch:
-                    raw = source.fetch(Path(scratch).resolve(), say)
-                say("Removing repeats and what also stands in the held-out text")
-                corpus = store.save(cache, raw)
+            corpus = _load_or_fetch(cache, name, log)
         except DataError as error:
-            say(f"No text from {name}: {error}")
+            log(f"No text from {name}: {error}")
             failures.append(f"No text from {name}: {error}.")
+            continue
         except OSError as error:
             raise DataError(f"the cache {cache} cannot be used: {error.strerror or error}") from error
-        else:
-            sizes = ", ".join(
-                f"{language} {path.stat().st_size / 1e6:.2f} MB" for language, path in corpus.train.items()
-            )
-            return replace(corpus, notes=(*failures, *corpus.notes, f"Training text: {sizes}."))
+
+        sizes = [f"{language} {path.stat().st_size / 1e6:.2f} MB" for language, path in corpus.train.items()]
+        return replace(corpus, notes=(*failures, *corpus.notes, f"Training text: {', '.join(sizes)}."))
     raise DataError(f"no text for the pilot ({' '.join(failures)} `tapestry demo --data` takes your own text.)")
+
+
+def _load_or_fetch(cache: Path, name: str, log: Callable[[str], None]) -> Corpus:
+    """Return a source's corpus from the cache, after fetching it if the cache has no intact copy."""
+    source = _SOURCES[name]
+    corpus = store.load(cache, name, source.VERSION)
+    if corpus is not None:
+        return corpus
+
+    (cache / name).mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(prefix=".fetch-", dir=cache / name) as scratch:
+        raw = source.fetch(Path(scratch).resolve(), log)
+    log("Removing repeats and what also appears in the held-out text")
+    return store.save(cache, raw)

@@ -1,9 +1,10 @@
-"""Gets the pilot's text from Debian documentation packages, with apt-get and dpkg-deb and without root.
+"""Gets the pilot's text from Debian documentation packages, using apt-get and dpkg-deb without root.
 
-Training text is translated manual pages (de, fr, ja) and LibreOffice's help (ko, vi, id). Held-out text is the
-installation guide, which has the same content in all six languages. Its HTML is read, since its plain text is wrapped
-in the middle of Korean words. Nothing is installed: packages are unpacked into a scratch folder, which is removed
-afterwards.
+The training text consists of translated manual pages (de, fr, ja) and LibreOffice's help (ko, vi, id). The held-out
+text is the installation guide, which has the same content in all six languages. We read the guide's HTML edition,
+because its plain text is wrapped in the middle of Korean words.
+
+Nothing is installed. The packages are unpacked into a scratch folder, which the caller removes afterwards.
 """
 
 import gzip
@@ -19,59 +20,59 @@ from swarm.errors import DataError
 SOURCE = "debian"
 VERSION = "1"
 
-_MANUALS = {"de": "manpages-de", "fr": "manpages-fr", "ja": "manpages-ja"}
-_HELP = {"ko": "libreoffice-help-ko", "vi": "libreoffice-help-vi", "id": "libreoffice-help-id"}
-_GUIDE = "installation-guide-amd64"
-_PACKAGES = (*_MANUALS.values(), *_HELP.values(), _GUIDE)
+_MANUAL_PACKAGES = {"de": "manpages-de", "fr": "manpages-fr", "ja": "manpages-ja"}
+_HELP_PACKAGES = {"ko": "libreoffice-help-ko", "vi": "libreoffice-help-vi", "id": "libreoffice-help-id"}
+_GUIDE_PACKAGE = "installation-guide-amd64"
+_PACKAGES = (*_MANUAL_PACKAGES.values(), *_HELP_PACKAGES.values(), _GUIDE_PACKAGE)
 
-# From the packages' copyright files.
 _LICENCES = {
-    **dict.fromkeys(("de", "fr"), "GPL-3.0-or-later"),
+    "de": "GPL-3.0-or-later",
+    "fr": "GPL-3.0-or-later",
     "ja": "as the original manual pages, all DFSG-free",
-    **dict.fromkeys(_HELP, "MPL-2.0"),
+    "ko": "MPL-2.0",
+    "vi": "MPL-2.0",
+    "id": "MPL-2.0",
 }
+"""The licence of each language's training text, taken from the packages' copyright files."""
 _MIN_CHARS = {"de": 40, "fr": 40, "vi": 40, "id": 40, "ja": 20, "ko": 20}
-"""Shorter paragraphs are labels and tags of lists."""
+"""The minimum length of a paragraph. Shorter ones are labels and list tags."""
 
 _UPDATE_TIMEOUT_S = 180.0
 _DOWNLOAD_TIMEOUT_S = 600.0
 _UNPACK_TIMEOUT_S = 120.0
-_APT = (
+_APT_GET = (
     "apt-get",
     "--quiet",
     *("-o", "Acquire::Retries=2"),
     *("-o", "Acquire::http::Timeout=20"),
-    # Called by root, apt would otherwise switch to a user that may not write into our folders.
+    # When called by root, apt would otherwise switch to a user that may not write to our folders.
     *("-o", "APT::Sandbox::User=root"),
 )
 
 
-def fetch(folder: Path, say: Callable[[str], None]) -> RawText:
-    """Downloads the packages into an empty folder, and reads their text.
+def fetch(folder: Path, log: Callable[[str], None]) -> RawText:
+    """Download the packages into the empty `folder`, and return their text.
 
     Raises:
-        DataError: apt-get or dpkg-deb is absent or fails, or a package lacks the expected text.
+        DataError: apt-get or dpkg-deb is missing or fails, or a package lacks the expected text.
     """
-    say(f"Downloading {len(_PACKAGES)} Debian documentation packages (about 37 MB)")
-    packages = unpack(_PACKAGES, folder, say)
-    share = folder / "unpacked" / "usr" / "share"
+    log(f"Downloading {len(_PACKAGES)} Debian documentation packages (about 37 MB)")
+    package_files = unpack(_PACKAGES, folder, log)
+    usr_share = folder / "unpacked" / "usr" / "share"
+
     train: dict[str, list[str]] = {}
     held_out: dict[str, list[str]] = {}
     for language in sorted(_LICENCES):
-        say(f"Reading {language}")
-        if language in _MANUALS:
-            pages = _in_mixed_order((share / "man" / language).rglob("*.gz"), share)
-            manuals = (gzip.decompress(page.read_bytes()).decode("utf-8", "replace") for page in pages)
-            train[language] = [text for manual in manuals for text in groff.paragraphs(manual)]
-        else:
-            pages = _in_mixed_order((share / "libreoffice" / "help" / language).rglob("*.html"), share)
-            train[language] = _html(pages)
-        chapters = (share / "doc" / _GUIDE / language).glob("*.html")
-        held_out[language] = _html(sorted(chapters, key=_chapter_order))
-        for text, package in ((train[language], "manual or help"), (held_out[language], "installation guide")):
-            if not text:
-                raise DataError(f"the Debian packages hold no {package} text in {language!r}")
-    versions = ", ".join(" ".join(package.name.split("_")[:2]).replace("%3a", ":") for package in packages)
+        log(f"Reading {language}")
+        train[language] = _read_training_text(usr_share, language)
+        chapters = (usr_share / "doc" / _GUIDE_PACKAGE / language).glob("*.html")
+        held_out[language] = _read_html_pages(sorted(chapters, key=_chapter_order))
+        if not train[language]:
+            raise DataError(f"the Debian packages hold no manual or help text in {language!r}")
+        if not held_out[language]:
+            raise DataError(f"the Debian packages hold no installation guide text in {language!r}")
+
+    versions = ", ".join(_describe_package(path) for path in package_files)
     return RawText(
         source=SOURCE,
         version=VERSION,
@@ -88,50 +89,85 @@ def fetch(folder: Path, say: Callable[[str], None]) -> RawText:
     )
 
 
-def unpack(names: Sequence[str], folder: Path, say: Callable[[str], None]) -> list[Path]:
-    """Downloads packages into an empty folder, and unpacks them to `unpacked` in it. Raises DataError."""
-    packages = _download(names, folder, say)
-    for package in packages:
-        say(f"Unpacking {package.name.split('_')[0]}")
-        run_tool(("dpkg-deb", "-x", str(package), str(folder / "unpacked")), folder=folder, timeout_s=_UNPACK_TIMEOUT_S)
-    return packages
+def unpack(names: Sequence[str], folder: Path, log: Callable[[str], None]) -> list[Path]:
+    """Download packages into the empty `folder`, extract them to `folder/unpacked`, and return the .deb files.
+
+    Raises:
+        DataError: apt-get or dpkg-deb is missing or fails.
+    """
+    package_files = _download(names, folder, log)
+    for path in package_files:
+        log(f"Unpacking {path.name.split('_')[0]}")
+        run_tool(("dpkg-deb", "-x", str(path), str(folder / "unpacked")), folder=folder, timeout_s=_UNPACK_TIMEOUT_S)
+    return package_files
 
 
-def _download(names: Sequence[str], folder: Path, say: Callable[[str], None]) -> list[Path]:
-    """Downloads the packages: with the system's package lists if they work, otherwise with lists of our own."""
+def _download(names: Sequence[str], folder: Path, log: Callable[[str], None]) -> list[Path]:
+    """Download the packages, using the system's package lists if they work and freshly fetched lists otherwise."""
     try:
-        return _apt_download(names, folder / "by-system-lists", ())
+        return _run_apt_download(names, folder / "by-system-lists", ())
     except DataError:
-        say("The system's package lists do not serve; fetching lists of our own")
-    lists, archives = folder / "lists", folder / "cache" / "archives"
-    for place in (lists, archives):
-        (place / "partial").mkdir(parents=True)
-    options = ("-o", f"Dir::State::Lists={lists}", "-o", f"Dir::Cache={archives.parent}")
+        log("The system's package lists did not work, so fresh ones are being fetched")
+
+    lists_folder = folder / "lists"
+    cache_folder = folder / "cache"
+    (lists_folder / "partial").mkdir(parents=True)
+    (cache_folder / "archives" / "partial").mkdir(parents=True)
+    options = ("-o", f"Dir::State::Lists={lists_folder}", "-o", f"Dir::Cache={cache_folder}")
     try:
-        run_tool((*_APT, *options, "update"), folder=folder, timeout_s=_UPDATE_TIMEOUT_S)
+        run_tool((*_APT_GET, *options, "update"), folder=folder, timeout_s=_UPDATE_TIMEOUT_S)
     except DataError as error:
-        # One unreachable third-party source fails the whole update. The fetched lists may still be enough.
-        say(f"Fetching package lists was not without fault ({error})")
-    return _apt_download(names, folder / "by-own-lists", options)
+        # One unreachable third-party source fails the whole update, but the other lists may still be enough.
+        log(f"Some package lists could not be fetched ({error})")
+    return _run_apt_download(names, folder / "by-own-lists", options)
 
 
-def _apt_download(names: Sequence[str], folder: Path, options: Sequence[str]) -> list[Path]:
+def _run_apt_download(names: Sequence[str], folder: Path, options: Sequence[str]) -> list[Path]:
     folder.mkdir()
-    run_tool((*_APT, *options, "download", *names), folder=folder, timeout_s=_DOWNLOAD_TIMEOUT_S)
+    run_tool((*_APT_GET, *options, "download", *names), folder=folder, timeout_s=_DOWNLOAD_TIMEOUT_S)
     return sorted(folder.glob("*.deb"))
 
 
-def _in_mixed_order(files: Iterable[Path], root: Path) -> list[Path]:
-    """Files in a fixed order that does not follow their names, so that a size limit takes a fair sample."""
-    real = (path for path in files if not path.is_symlink())
-    return sorted(real, key=lambda path: hashlib.sha256(path.relative_to(root).as_posix().encode()).digest())
+def _describe_package(path: Path) -> str:
+    """Return "NAME VERSION" for a file named NAME_VERSION_ARCH.deb, in which apt writes a colon as %3a."""
+    name_and_version = path.name.split("_")[:2]
+    return " ".join(name_and_version).replace("%3a", ":")
+
+
+def _read_training_text(usr_share: Path, language: str) -> list[str]:
+    """Return the paragraphs of a language's manual pages or, for the other languages, of LibreOffice's help."""
+    if language not in _MANUAL_PACKAGES:
+        help_pages = (usr_share / "libreoffice" / "help" / language).rglob("*.html")
+        return _read_html_pages(_sort_by_hash(help_pages, usr_share))
+
+    manual_pages = (usr_share / "man" / language).rglob("*.gz")
+    paragraphs: list[str] = []
+    for page in _sort_by_hash(manual_pages, usr_share):
+        source = gzip.decompress(page.read_bytes()).decode("utf-8", "replace")
+        paragraphs += groff.paragraphs(source)
+    return paragraphs
+
+
+def _read_html_pages(pages: Iterable[Path]) -> list[str]:
+    paragraphs: list[str] = []
+    for page in pages:
+        paragraphs += markup.paragraphs(page.read_text("utf-8", "replace"))
+    return paragraphs
+
+
+def _sort_by_hash(files: Iterable[Path], root: Path) -> list[Path]:
+    """Return the files that are not symlinks in a fixed pseudo-random order, so that a prefix is a fair sample."""
+
+    def hash_path(path: Path) -> bytes:
+        return hashlib.sha256(path.relative_to(root).as_posix().encode()).digest()
+
+    return sorted((path for path in files if not path.is_symlink()), key=hash_path)
 
 
 def _chapter_order(path: Path) -> tuple[int, str]:
-    """Preface, chapters, appendices, then all other pages, such as the table of contents."""
-    prefixes = ("pr", "ch", "ap")
-    return (prefixes.index(path.name[:2]) if path.name[:2] in prefixes else len(prefixes), path.name)
-
-
-def _html(pages: Iterable[Path]) -> list[str]:
-    return [text for page in pages for text in markup.paragraphs(page.read_text("utf-8", "replace"))]
+    """Return a sort key for the guide: preface, chapters, appendices, and then other pages such as the contents."""
+    known_prefixes = ("pr", "ch", "ap")
+    prefix = path.name[:2]
+    if prefix in known_prefixes:
+        return known_prefixes.index(prefix), path.name
+    return len(known_prefixes), path.name

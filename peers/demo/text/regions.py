@@ -1,4 +1,4 @@
-"""The pilot's three regions, and the labelled folder on which a region's peer trains."""
+"""Defines the pilot's three regions, and writes the data folder, with its policy, that a region's peer trains on."""
 
 import shutil
 from collections.abc import Mapping, Sequence
@@ -17,11 +17,11 @@ from swarm.sovereignty.uses import Privacy, Use
 
 @dataclass(frozen=True)
 class PilotRegion:
-    """A region, with the jurisdiction of each of its languages in the pilot."""
+    """A region of the pilot, with its languages."""
 
     name: str
     jurisdictions: Mapping[str, str]
-    """Language code (ISO 639-1) to jurisdiction (ISO 3166)."""
+    """For each language code (ISO 639-1), the jurisdiction (ISO 3166) that the pilot assigns its text to."""
 
 
 REGIONS = (
@@ -32,55 +32,67 @@ REGIONS = (
 
 
 COMMONS = Restrictions(uses=frozenset({Use.SHARED_BASE, Use.EVALUATION}))
-"""The restrictions on the pilot's own text, besides its licence."""
+"""The restrictions on the text that the pilot downloads, apart from its licence."""
 
 
 def write_region_folder(
-    corpus: Corpus, region: PilotRegion, folder: Path, bound: Restrictions = COMMONS, dp: DpRules | None = None
+    corpus: Corpus, region: PilotRegion, folder: Path, restrictions: Restrictions = COMMONS, dp: DpRules | None = None
 ) -> None:
-    """Writes `<folder>/<language>.txt` for the region's languages, and a `policy.toml` that labels them.
+    """Write `<folder>/<language>.txt` for the region's languages, and a `policy.toml` that labels them.
 
-    The folder is made when absent; files of the same names are replaced. `bound` holds the joined restrictions of the
-    original text, and every data set gets at least those. `dp` is the table that goes with `privacy = "dp"`.
+    The folder is created if needed, and files of the same names are replaced.
+
+    Args:
+        restrictions: The combined restrictions of the source text. Every data set gets at least these.
+        dp: The `[dp]` table that goes with `privacy = "dp"`.
 
     Raises:
-        PolicyError: no policy file can express these restrictions.
+        PolicyError: No policy file can express these restrictions.
     """
-    if bound.residency is not None and len(bound.residency) != 1:
-        raise PolicyError(f"{bound.label} text of several jurisdictions may be used together nowhere: keep it apart")
-    home = next(iter(bound.residency or ()), None)
-    if len(bound.privacy) > 1:
-        both = " and ".join(sorted(bound.privacy))
-        raise PolicyError(f"the text of region {region.name} needs {both}: keep those data sets apart")
+    # A policy gives each data set exactly one residency and one privacy tier.
+    residency = None
+    if restrictions.residency is not None:
+        if len(restrictions.residency) != 1:
+            raise PolicyError(
+                f"{restrictions.label} text of several jurisdictions may be used together nowhere: keep it apart"
+            )
+        (residency,) = restrictions.residency
+    if len(restrictions.privacy) > 1:
+        tiers = " and ".join(sorted(restrictions.privacy))
+        raise PolicyError(f"the text of region {region.name} needs {tiers}: keep those data sets apart")
+
     folder.mkdir(parents=True, exist_ok=True)
-    for language in region.jurisdictions:
-        shutil.copyfile(corpus.train[language], folder / f"{language}.txt")
-    datasets = [
-        make_dataset_table(
-            corpus, bound, language, f"{corpus.source} text, {language}", f"{language}.txt", home or jurisdiction
-        )
-        for language, jurisdiction in region.jurisdictions.items()
-    ]
-    write_policy(folder, datasets, bound.isolation, dp)
+    datasets: list[dict[str, object]] = []
+    for language, jurisdiction in region.jurisdictions.items():
+        file = f"{language}.txt"
+        shutil.copyfile(corpus.train[language], folder / file)
+        name = f"{corpus.source} text, {language}"
+        datasets.append(make_dataset_table(corpus, restrictions, language, name, file, residency or jurisdiction))
+    write_policy(folder, datasets, restrictions.isolation, dp)
 
 
 def make_dataset_table(
-    corpus: Corpus, bound: Restrictions, language: str, name: str, file: str, home: str
+    corpus: Corpus, restrictions: Restrictions, language: str, name: str, file: str, residency: str
 ) -> dict[str, object]:
-    """A policy's table for one file with text of the corpus."""
+    """Return a policy's `[[dataset]]` table for one file with text from the corpus."""
+    licence = " AND ".join(sorted(restrictions.licences))
+    if not licence:
+        licence = corpus.licences[language]
+    privacy = next(iter(restrictions.privacy), Privacy.LICENCE)
     return {
         "name": name,
         "files": [file],
-        "label": bound.label.value,
-        "residency": home,
-        "licence": " AND ".join(sorted(bound.licences)) or corpus.licences[language],
+        "label": restrictions.label.value,
+        "residency": residency,
+        "licence": licence,
         "language": language,
-        "uses": sorted(bound.uses),
-        "privacy": next(iter(bound.privacy), Privacy.LICENCE).value,
+        "uses": sorted(restrictions.uses),
+        "privacy": privacy.value,
     }
 
 
 def write_policy(folder: Path, datasets: Sequence[Mapping[str, object]], isolation: str, dp: DpRules | None) -> None:
+    """Write the folder's `policy.toml`, with the given `[[dataset]]` tables."""
     policy: dict[str, object] = {"version": POLICY_VERSION, "isolation": isolation, "dataset": datasets}
     if dp is not None:
         policy["dp"] = msgspec.to_builtins(dp)

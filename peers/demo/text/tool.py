@@ -1,4 +1,4 @@
-"""Runs a system tool to its end, with a deadline. Only this module of the package starts processes."""
+"""Runs the external tools that download and unpack text. No other module of `peers.demo.text` starts a process."""
 
 import os
 import subprocess
@@ -9,14 +9,14 @@ from swarm.errors import DataError
 
 
 def run_tool(command: Sequence[str], *, folder: Path, timeout_s: float) -> str:
-    """Runs a command in `folder`, in English and without questions. Returns its output.
+    """Run a command in `folder`, in English and without prompts, and return its standard output.
 
     Raises:
-        DataError: the tool is absent, fails or takes longer than `timeout_s`.
+        DataError: The tool is missing, fails, or takes longer than `timeout_s`.
     """
     environment = os.environ | {"LC_ALL": "C", "DEBIAN_FRONTEND": "noninteractive"}
     try:
-        done = subprocess.run(
+        process = subprocess.run(
             command,
             cwd=folder,
             env=environment,
@@ -31,7 +31,9 @@ def run_tool(command: Sequence[str], *, folder: Path, timeout_s: float) -> str:
         raise DataError(f"{command[0]} is not installed") from error
     except subprocess.TimeoutExpired as error:
         raise DataError(f"{command[0]} did not finish within {timeout_s:.0f} s") from error
-    if done.returncode != 0:
-        said = (done.stderr or done.stdout).strip().splitlines()
-        raise DataError(f"{command[0]} failed: {said[-1] if said else f'exit {done.returncode}'}")
-    return done.stdout
+
+    if process.returncode != 0:
+        output_lines = (process.stderr or process.stdout).strip().splitlines()
+        cause = output_lines[-1] if output_lines else f"exit {process.returncode}"
+        raise DataError(f"{command[0]} failed: {cause}")
+    return process.stdout

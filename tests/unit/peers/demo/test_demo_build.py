@@ -157,7 +157,7 @@ def test_the_drawing_has_every_stage_and_every_signature(tmp_path: Path) -> None
     seen = Outline(drawing)
     assert seen.open == []
     assert seen.addresses == []
-    for fact in ("State 0", "Shared Base of round 12", "12 of 12 commit records verified", "9 updates"):
+    for fact in ("Initial weights", "Shared Base of round 12", "12 of 12 commit records verified", "9 updates"):
         assert fact in seen.text
     for name in ("Private CPT", "SFT", "DPO", "Sovereign Model", "verified"):
         assert drawing.count(f">{name}<") == 3
@@ -176,8 +176,8 @@ def test_a_refused_stage_and_a_changed_ledger_are_said(tmp_path: Path) -> None:
     result = with_models(models, sea="bb")
     text = Outline(page(result, tmp_path)).text
     assert "eu's own model needs 4.000 bits per byte in German and French, the Shared Base 3.500: 14.3 % more." in text
-    assert "The gate refused stage sft: ko: forgotten." in text
-    assert "east-asia has no model of its own. The gate refused stage cpt: a canary." in text
+    assert "The quality check refused stage sft: ko: forgotten." in text
+    assert "east-asia has no model of its own. The quality check refused stage cpt: a canary." in text
     assert "LanguageBaseShared Baseeusoutheast-asia" in text
     assert "1 of 4 ledgers changed after the builds had begun." in text
     assert "so the commands had its network" in text

@@ -111,9 +111,9 @@ class Answers:
     def __exit__(self, *_: object) -> None:
         self.stopped.set()
 
-    def run(self, *words: Any, before: Sequence[str] = ()) -> dict[str, Any]:
+    def run(self, *words: Any, wrapper: Sequence[str] = ()) -> dict[str, Any]:
         region = words[2].parent.name
-        self.said.append((region, *words[:2], *(["apart"] if before else [])))
+        self.said.append((region, *words[:2], *(["apart"] if wrapper else [])))
         self.threads.add(threading.get_ident())
         if region == REGIONS[1]:
             self._second_began.set()
@@ -175,7 +175,7 @@ def test_a_refused_stage_leaves_the_model_before_it_which_is_signed(
     answers, said = answered(monkeypatch, east_asia=refused), list[str]()
     models = made(tmp_path, said.append)
     assert answers.of("east-asia") == [*WHOLE[:2], ["lineage", "sign"], *WHOLE[2:]]
-    assert "east-asia: the gate refuses stage sft: too much" in said
+    assert "east-asia: the quality check refuses stage sft: too much" in said
     assert [each.verdict for each in models["east-asia"].stages] == ["accepted", "refused"]
     assert models["east-asia"].digest == "ef"
 

@@ -82,7 +82,7 @@ def test_the_kill_waits_for_the_second_peer_but_not_for_ever(
         commit = events.RoundCommitted(
             round=number, attempt=1, peers=(), contributors=counted, voters=4, state_digest="", seconds=1.0
         )
-        run.peers[0].seen.append(Mock(event=commit))
+        run.peers[0].history.append(Mock(event=commit))
         run._intervene(number)
     joined, steered, killed = shown.getvalue().splitlines()
     assert joined.startswith("round 3: sea starts a second peer")
@@ -98,7 +98,7 @@ def test_a_spent_budget_ends_the_pilot_once_too_few_members_train(tmp_path: Path
     eu, _, sea, fresh = run.peers = [peer_of(name, name, tmp_path) for name in ("eu", "asia", "sea", "sea")]
 
     def spend(peer: PilotPeer, number: int) -> None:
-        peer.seen.append(Mock(event=events.PrivacyBudgetSpent(round=number, epsilon=7.98, budget=8.0)))
+        peer.history.append(Mock(event=events.PrivacyBudgetSpent(round=number, epsilon=7.98, budget=8.0)))
 
     spend(eu, 26)  # after the last round
     spend(sea, 7)  # its member has a second peer
