@@ -1,1 +1,1 @@
-"""`tapestry bench curves`: held-out loss under different codecs, timings and faults. Read `run.py` first."""
+"""`tapestry bench curves`: measures how codecs, pacing and faults affect the held-out loss. Read `run.py` first."""

@@ -1,7 +1,10 @@
 """`tapestry bench curves`: trains small models under different charters, and compares their held-out loss.
 
-Each training takes one processor. Trainings with the same seed are compared in pairs. The text is real, and so is the
-arithmetic of a round. There is no network, since its speed does not change the loss.
+The benchmark has four parts: codecs, the pacing of rounds, faulty peers, and a model of a million parameters.
+`setup.py` lists their cases, `training.py` trains one, and `report.py` compares trainings that have the same seed.
+
+Each training takes one processor. The text and the arithmetic of a round are real. There is no network, because its
+speed does not change the loss.
 """
 
 import tempfile
@@ -37,16 +40,19 @@ PARTS = ("codecs", "pacing", "faults", "million")
 def run(
     codecs: Sequence[CodecName], parts: Sequence[str], setup: Setup, *, seeds: int, rounds: int, say: ProgressLog
 ) -> Document:
-    """Trains every variant of the chosen parts with every seed.
+    """Train every case of the selected parts with every seed.
 
     Raises:
-        DataError: no text can be had.
+        DataError: The training text is not available.
     """
-    machine, numbers = fingerprint(), tuple(range(1, seeds + 1))
+    machine = fingerprint()
+    seed_numbers = tuple(range(1, seeds + 1))
     corpus = prepare(default_cache(), say)
-    chosen = variants(codecs) if "codecs" in parts else ()
+    codec_variants = variants(codecs) if "codecs" in parts else ()
+
+    # Each of the other parts has a setup, its cases and a length, which for pacings is counted in phases.
     phases = max(1, rounds * setup.inner_steps // PHASE_STEPS)
-    others = {
+    other_parts = {
         "pacing": (setup, PACINGS, phases),
         "faults": (setup, FAULTS, rounds),
         "million": (MILLION, MILLION_VARIANTS, rounds),
@@ -54,28 +60,33 @@ def run(
     with tempfile.TemporaryDirectory(prefix="tapestry-curves-") as folder:
         texts = write_texts(corpus, setup, Path(folder))
 
-        def trained(setup: Setup, ways: Sequence[Variant | Pacing], rounds: int) -> list[Curve]:
-            """Every way with every seed, as many at once as there are processors."""
-            jobs = [_Job(setup, texts, way, seed, rounds) for seed in numbers for way in ways]
+        def train_all(setup: Setup, cases: Sequence[Variant | Pacing], rounds: int) -> list[Curve]:
+            """Train every case with every seed, on all processors at once."""
+            jobs = [_Job(setup, texts, case, seed, rounds) for seed in seed_numbers for case in cases]
             with Pool(say) as pool:
                 return list(map(_Job.curve, jobs, pool.results(jobs)))
 
-        curves, rows = trained(setup, chosen, rounds), list[report.Paced]()
-        for its_setup, ways, its_rounds in (others[part] for part in others if part in parts):
-            rows += report.compare_with_baseline(ways, trained(its_setup, ways, its_rounds), len(texts.train))
+        curves = train_all(setup, codec_variants, rounds)
+        rows: list[report.Paced] = []
+        for part, (part_setup, cases, part_rounds) in other_parts.items():
+            if part in parts:
+                part_curves = train_all(part_setup, cases, part_rounds)
+                rows += report.compare_with_baseline(cases, part_curves, len(texts.train))
+
     results = tuple(
-        report.compare_with_float32(variant, curves, report.bytes_per_element(variant)) for variant in chosen
+        report.compare_with_float32(variant, curves, report.bytes_per_element(variant)) for variant in codec_variants
     )
+    float32_losses = list(report.final_losses(curves, REFERENCE).values())
     return Document(
         commit=current_commit(),
         machine=machine,
         command=command(codecs, parts, setup, seeds=seeds, rounds=rounds),
         rounds=rounds,
-        seeds=numbers,
+        seeds=seed_numbers,
         parameters=setup.size.parameters,
         setup=setup,
         corpus=corpus.source,
-        float32_spread_percent=report.spread_percent(list(report.final_losses(curves, REFERENCE).values())),
+        float32_spread_percent=report.spread_percent(float32_losses),
         nudge_percent=report.nudge_percent(results),
         results=results,
         curves=tuple(curves),
@@ -84,30 +95,40 @@ def run(
 
 
 def command(codecs: Sequence[str], parts: Sequence[str], setup: Setup, *, seeds: int, rounds: int) -> str:
-    """The command that gives the same figures. It names no output folder, since that changes none of them."""
-    named = "" if set(codecs) == set(CODECS) else "".join(f" --codec {codec}" for codec in codecs)
-    named += "" if set(parts) == set(PARTS) else "".join(f" --only {part}" for part in parts)
+    """Return the command that reproduces a measurement. It omits the output folder, which changes no figure."""
+    options = ""
+    if set(codecs) != set(CODECS):
+        options += "".join(f" --codec {codec}" for codec in codecs)
+    if set(parts) != set(PARTS):
+        options += "".join(f" --only {part}" for part in parts)
     if setup.peers:
-        named += f" --peers {setup.peers}"
+        options += f" --peers {setup.peers}"
     if setup.outer != Setup().outer:
-        named += f" --outer-lr {setup.outer.lr:g} --outer-momentum {setup.outer.momentum:g}"
-    named += " --full" * (setup.hidden_size == MILLION.hidden_size)
-    return f"tapestry bench curves{named} --seeds {seeds} --rounds {rounds}"
+        options += f" --outer-lr {setup.outer.lr:g} --outer-momentum {setup.outer.momentum:g}"
+    if setup.hidden_size == MILLION.hidden_size:
+        options += " --full"
+    return f"tapestry bench curves{options} --seeds {seeds} --rounds {rounds}"
 
 
 def save(document: Document, folder: Path) -> None:
-    """Writes the JSON and the plot. Results of an earlier run stay if this run has not measured them."""
-    if (before := folder / "curves.json").exists():
-        document = report.merge_documents(msgspec.json.decode(before.read_bytes(), type=Document), document)
+    """Write the JSON file and the plot, keeping an earlier run's results that this run has not measured."""
+    path = folder / "curves.json"
+    if path.exists():
+        earlier = msgspec.json.decode(path.read_bytes(), type=Document)
+        document = report.merge_documents(earlier, document)
     harness.save(folder, "curves", document, report.plot(document))
 
 
 class _Job(msgspec.Struct, frozen=True):
+    """One training, as a job for the pool of processes."""
+
     setup: Setup
     texts: Texts
     way: Variant | Pacing
+    """The case to train."""
     seed: int
     rounds: int
+    """The number of rounds, or of phases for a pacing."""
 
     @property
     def label(self) -> str:
@@ -115,14 +136,18 @@ class _Job(msgspec.Struct, frozen=True):
 
     @property
     def sources(self) -> tuple[str, ...]:
+        """The modules whose code the result depends on."""
         return (*SWARM_SOURCES, "benchmarks.curves")
 
     def run(self) -> tuple[float, ...]:
+        """Train, and return the held-out losses. A pacing is scored only once, at its end."""
         if isinstance(self.way, Pacing):
             return (train_paced(self.setup, self.texts, self.way, seed=self.seed, phases=self.rounds),)
-        return tuple(bits for _, bits in train(self.setup, self.texts, self.way, seed=self.seed, rounds=self.rounds))
+        points = train(self.setup, self.texts, self.way, seed=self.seed, rounds=self.rounds)
+        return tuple(loss for _, loss in points)
 
     def curve(self, trained: Trained) -> Curve:
+        """Pair the losses from `run` with the rounds after which they were measured."""
         rounds = [self.rounds] if isinstance(self.way, Pacing) else self.setup.scored_rounds(self.rounds)
         points = tuple(zip(rounds, trained.scores, strict=True))
         return Curve(variant=self.way.name, seed=self.seed, points=points, cpu_s=trained.cpu_s)

@@ -1,6 +1,7 @@
-"""The trainings of `tapestry bench curves`, on the machinery of `bench scaling`, and their texts.
+"""Runs the trainings of `tapestry bench curves`, and prepares their texts.
 
-The same seed gives every variant the same initial weights and the same batches, so their differences are paired.
+All peers of a training are simulated in one process, with the trainers of `tapestry bench scaling`. The same seed gives
+every variant the same initial weights and the same batches, so their losses can be compared in pairs.
 """
 
 import math
@@ -14,7 +15,7 @@ from typing import Any
 import numpy as np
 from msgspec.structs import replace
 
-from benchmarks.curves.setup import Pacing, Point, Setup, Variant
+from benchmarks.curves.setup import Fault, Pacing, Point, Setup, Variant
 from benchmarks.home.charters import draft
 from benchmarks.scaling.training import Batch, Trainers, replicas_of
 from peers.data.batches import ByteSampler
@@ -27,122 +28,167 @@ from swarm.diloco.algorithm import DiLoCo, Replica
 from swarm.vector.grid import Vector
 
 PHASE_STEPS = 24
-"""Inner steps after which each part of the model is averaged."""
-_AWAY = 2 / 3
-"""Share of the steps between two updates that pass before a result arrives."""
+"""The inner steps in a phase, during which each fragment of the model is averaged once."""
+_DELAY_SHARE = 2 / 3
+"""If trainers do not wait, the share of the steps between two updates that pass before a result arrives."""
 _CHUNKS = 64
 
 
 @dataclass(frozen=True)
 class Texts:
+    """The training and held-out texts, in the order of the setup's languages."""
+
     train: tuple[Path, ...]
-    """One file per peer, in order of the languages."""
+    """One file for each language."""
     held_out: tuple[bytes, ...]
-    """One text per language."""
+    """One text for each language."""
 
 
 def write_texts(corpus: Corpus, setup: Setup, folder: Path) -> Texts:
-    """Divides the corpus, in which every paragraph is one line; the peers' texts go into `folder`.
+    """Split the corpus into held-out texts and training files, and write the files into `folder`.
 
-    Evenly spaced paragraphs of each language are held out, and the peer of that language trains on the others. So no
-    peer sees another's text, and all are scored on all languages.
+    Each line of the corpus is a paragraph. Evenly spaced paragraphs of each language are held out, and the peer of that
+    language trains on the rest. No peer sees another language, but the model is scored on all of them.
     """
-    train: list[Path] = []
+    train_files: list[Path] = []
     held_out: list[bytes] = []
-    every = setup.held_out_every_paragraphs
+    stride = setup.held_out_every_paragraphs
     for language in setup.languages:
         paragraphs = corpus.train[language].read_bytes().splitlines(keepends=True)
-        held_out.append(b"".join(paragraphs[::every])[: setup.held_out_bytes])
-        rest = [paragraph for number, paragraph in enumerate(paragraphs) if number % every]
-        train.append(folder / f"{language}.txt")
-        train[-1].write_bytes(b"".join(rest))
-    return Texts(train=tuple(train), held_out=tuple(held_out))
+        held_out.append(b"".join(paragraphs[::stride])[: setup.held_out_bytes])
+
+        train_paragraphs = [paragraph for index, paragraph in enumerate(paragraphs) if index % stride != 0]
+        path = folder / f"{language}.txt"
+        path.write_bytes(b"".join(train_paragraphs))
+        train_files.append(path)
+    return Texts(train=tuple(train_files), held_out=tuple(held_out))
 
 
 class _Peers:
-    """Equal peers with AdamW inside, and their Shared Base."""
+    """A group of simulated peers of equal speed that train with AdamW, and their Shared Base."""
 
     def __init__(self, setup: Setup, texts: Texts, seed: int, count: int) -> None:
-        self._setup, self._held_out, self._scored = setup, texts.held_out, build(setup.size.config_json)
+        self._setup = setup
+        self._held_out = texts.held_out
+        self._scoring_model = build(setup.size.config_json)
         self._trainers = Trainers(build(setup.size.config_json, seed), setup.training, count)
         self.replicas = replicas_of(self._trainers, [1.0] * count)
         self.base_N = self.replicas[0].weights()
-        sizes, files = (setup.batch_size, setup.sequence_length), cycle(texts.train)
-        self.samplers = [ByteSampler([next(files)], *sizes, seed * count + index) for index in range(count)]
 
-    def of_run(self, batch: Callable[[int, int], Batch], lr: Callable[[int], float], **tables: Any) -> dict[str, Any]:
-        """The arguments of `DiLoCo`, for a charter with these tables. `batch` gets peer and round, `lr` the round."""
+        files = cycle(texts.train)
+        self.samplers = [
+            ByteSampler([next(files)], setup.batch_size, setup.sequence_length, seed * count + index)
+            for index in range(count)
+        ]
 
-        def inner_step(round_number: int, ending: Sequence[Replica]) -> None:
-            peers = [self.replicas.index(replica) for replica in ending]
-            self._trainers.step(peers, [batch(peer, round_number) for peer in peers], lr(round_number))
+    def diloco_arguments(
+        self, next_batch: Callable[[int, int], Batch], lr_at: Callable[[int], float], **tables: Any
+    ) -> dict[str, Any]:
+        """Return the keyword arguments with which `DiLoCo` trains these peers.
+
+        Args:
+            next_batch: Returns the next batch for a peer's index and a round.
+            lr_at: Returns the inner learning rate of a round.
+            tables: The tables to set in the run's charter.
+        """
+
+        def inner_step(round_number: int, replicas: Sequence[Replica]) -> None:
+            indices = [self.replicas.index(replica) for replica in replicas]
+            batches = [next_batch(index, round_number) for index in indices]
+            self._trainers.step(indices, batches, lr_at(round_number))
 
         run = Run(replace(draft(self.base_N.size), **tables))
         return {"run": run, "base_N": self.base_N, "replicas": self.replicas, "inner_step": inner_step}
 
     def bits_per_byte(self) -> float:
-        """The Shared Base's held-out loss, the mean over the languages."""
-        load_vector(self._scored, self.base_N)
-        scores = [bits_per_byte(self._scored, text, self._setup.sequence_length, len(text)) for text in self._held_out]
+        """Return the Shared Base's held-out loss, as the mean over the languages."""
+        load_vector(self._scoring_model, self.base_N)
+        length = self._setup.sequence_length
+        scores = [bits_per_byte(self._scoring_model, text, length, len(text)) for text in self._held_out]
         return sum(scores) / len(scores)
 
 
 def train(setup: Setup, texts: Texts, variant: Variant, *, seed: int, rounds: int) -> tuple[Point, ...]:
-    """The held-out curve of one run."""
+    """Train one variant with one seed, and return its curve of held-out losses."""
     count = variant.peers or setup.peers or len(texts.train)
-    peers, random = _Peers(setup, texts, seed, count), np.random.default_rng(seed)
-    batches = [lru_cache(1)(sampler.batches) for sampler in peers.samplers]  # one iterator for all steps of a round
+    peers = _Peers(setup, texts, seed, count)
+    random = np.random.default_rng(seed)
+    # `batches(round)` returns a new iterator. The cache makes all steps of a round draw from the same one.
+    batches_by_peer = [lru_cache(1)(sampler.batches) for sampler in peers.samplers]
 
-    class Varied(DiLoCo):
+    class VariantDiLoCo(DiLoCo):
+        """DiLoCo in which the peers' updates are altered as the variant prescribes."""
+
         def offer(self, number: int, replica: Replica, indices_F: np.ndarray) -> Vector:
             if not variant.has_feedback:
                 replica.residual_N[:] = 0
-            x_F = super().offer(number, replica, indices_F)
+            update_F = super().offer(number, replica, indices_F)
             if variant.is_nudged and number == 1 and replica is peers.replicas[0]:
-                x_F = np.nextafter(x_F, np.float32(np.inf))
-            match variant.fault if replica is peers.replicas[-1] else "":
-                case "" | "absent":
-                    return x_F
-                case "loud":
-                    return np.float32(100) * x_F
-                case "negated":
-                    return -x_F
-                case "noise":
-                    return random.standard_normal(x_F.size, np.float32) * np.sqrt(np.mean(np.square(x_F)))
+                update_F = np.nextafter(update_F, np.float32(np.inf))
+            if replica is peers.replicas[-1]:
+                return _apply_fault(variant.fault, update_F, random)
+            return update_F
 
-    arguments = peers.of_run(
-        lambda peer, round_number: next(batches[peer](round_number)),
+    arguments = peers.diloco_arguments(
+        lambda peer, round_number: next(batches_by_peer[peer](round_number)),
         partial(setup.inner_lr_at, rounds=rounds),
         training=setup.training,
         outer=setup.outer,
         reduce=variant.reduce(setup.chunk_elements),
         aggregation=Mean(guarded=variant.is_guarded),
     )
-    run, points = Varied(**arguments), [(0, peers.bits_per_byte())]
+    diloco = VariantDiLoCo(**arguments)
+
+    active_count = count - 1 if variant.fault == "absent" else count
+    points = [(0, peers.bits_per_byte())]
     for round_number in range(1, rounds + 1):
-        away = random.permutation(count)[: round(variant.missing_share * count)]
-        here = [peers.replicas[index] for index in range(count - (variant.fault == "absent")) if index not in away]
-        run.round(round_number, here)
+        missing = random.permutation(count)[: round(variant.missing_share * count)]
+        present = [peers.replicas[index] for index in range(active_count) if index not in missing]
+        diloco.round(round_number, present)
         if round_number in setup.scored_rounds(rounds):
             points.append((round_number, peers.bits_per_byte()))
     return tuple(points)
 
 
-def train_paced(setup: Setup, texts: Texts, way: Pacing, *, seed: int, phases: int) -> float:
-    """The held-out loss after so many phases. Every way makes the same inner steps, at the same rates."""
+def _apply_fault(fault: Fault, update_F: Vector, random: np.random.Generator) -> Vector:
+    """Return what a peer with this fault sends instead of its update."""
+    match fault:
+        case "" | "absent":
+            return update_F
+        case "loud":
+            return np.float32(100) * update_F
+        case "negated":
+            return -update_F
+        case "noise":
+            rms = np.sqrt(np.mean(np.square(update_F)))
+            return random.standard_normal(update_F.size, np.float32) * rms
+
+
+def train_paced(setup: Setup, texts: Texts, pacing: Pacing, *, seed: int, phases: int) -> float:
+    """Train with one pacing and one seed, and return the final held-out loss.
+
+    A phase has one round for each fragment. All pacings make the same inner steps at the same learning rates.
+    """
     peers = _Peers(setup, texts, seed, len(texts.train))
-    # One stream for all rounds, since the ways differ in their number.
-    batches = [sampler.batches(1) for sampler in peers.samplers]
-    training = replace(setup.training, inner_steps=PHASE_STEPS, fragments=way.fragments)
-    arguments = peers.of_run(
-        lambda peer, _: next(batches[peer]),
-        lambda round_number: setup.inner_lr_at((round_number - 1) // way.fragments + 1, phases),
+    # Each peer has a single stream for all rounds, because pacings differ in their number of rounds.
+    batches_by_peer = [sampler.batches(1) for sampler in peers.samplers]
+    training = replace(setup.training, inner_steps=PHASE_STEPS, fragments=pacing.fragments)
+
+    def lr_at(round_number: int) -> float:
+        phase = (round_number - 1) // pacing.fragments + 1
+        return setup.inner_lr_at(phase, phases)
+
+    arguments = peers.diloco_arguments(
+        lambda peer, _: next(batches_by_peer[peer]),
+        lr_at,
         training=training,
-        outer=way.outer,
-        reduce=Reduce(codec="float32", chunk_elements=-(-peers.base_N.size // _CHUNKS)),
+        outer=pacing.outer,
+        reduce=Reduce(codec="float32", chunk_elements=math.ceil(peers.base_N.size / _CHUNKS)),
     )
-    run = DiLoCo(**arguments, delay_steps=0 if way.waits else math.ceil(_AWAY * training.round_steps))
-    for round_number in range(1, phases * way.fragments + 1):
-        run.round(round_number, run.replicas)
-    run.outer_step()
+    delay_steps = 0 if pacing.waits else math.ceil(_DELAY_SHARE * training.round_steps)
+    diloco = DiLoCo(**arguments, delay_steps=delay_steps)
+
+    for round_number in range(1, phases * pacing.fragments + 1):
+        diloco.round(round_number, diloco.replicas)
+    diloco.outer_step()
     return peers.bits_per_byte()

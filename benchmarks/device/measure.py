@@ -1,9 +1,13 @@
-"""`tapestry bench device`: measures how well this machine can train for a run, with the trainer's own step.
+"""`tapestry bench device`: measures how well this machine can train a model, using the trainer's own step.
 
-Per mode: speed, memory and losses (`memory_modes.py`). In float32 mode also, for each precision the device has: the
-micro-batch that the trainer finds, and its tokens per second. For each kind of optimizer state: whether it works here,
-its memory, and the seconds of a step. The tokens are random words of the model's vocabulary, in packed documents. If
-something does not run, the result names the cause.
+For each memory mode it measures the speed, the memory and the first losses (`memory_modes.py`). In float32 mode it also
+measures two more things:
+
+- for each precision that the device supports, the micro-batch that the trainer settles on and its tokens per second;
+- for each kind of optimizer state, whether it works here, its size, and the time of an optimizer step.
+
+The input is random tokens from the model's vocabulary, packed as documents. If something cannot run here, the result
+records why.
 """
 
 import json
@@ -39,13 +43,16 @@ from swarm.charter.manifest import Training
 from swarm.errors import CharterError, DeviceError, UsageError
 
 VOCABULARY_SIZE = 49_152
-"""The vocabulary of SmolLM2. With 256 words the loss would cost nothing, and in a small model it costs most."""
+"""The size of SmolLM2's vocabulary. A real vocabulary matters because the loss is the most expensive part of a small
+model, but would cost almost nothing with 256 tokens."""
 MEASURED_S = 2.0
-"""Steps are repeated for so long, after one that warms up."""
+"""How long steps are repeated for, after one warm-up step."""
 _GIB = 2**30
 
 
 class DeviceFacts(msgspec.Struct, frozen=True, kw_only=True):
+    """The device that was measured."""
+
     kind: str
     name: str
     memory_bytes: int
@@ -55,9 +62,11 @@ class DeviceFacts(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ModelFacts(msgspec.Struct, frozen=True, kw_only=True):
+    """The model and the batch that were measured."""
+
     source: str
     name: str = ""
-    """Of the sample model; empty for a charter's."""
+    """The name of the sample model. Empty for a charter's model."""
     parameters: int
     sequence_length: int
     batch_size: int
@@ -65,40 +74,44 @@ class ModelFacts(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Throughput(msgspec.Struct, frozen=True, kw_only=True):
-    """Inner steps in one precision."""
+    """The speed and memory of inner steps in one precision."""
 
     dtype: str
     micro_batch: int
-    """Sequences; 0 if a step with one does not fit."""
+    """The sequences in a micro-batch, or 0 if not even one fits."""
     is_limit: bool
-    """Whether memory set this size; if not, as many sequences as were asked for fit."""
+    """Whether memory limited the micro-batch. Otherwise the requested size did fit."""
     tokens_per_s: float
     peak_bytes: int | None
-    """Memory at the peak, on an accelerator; None on a CPU, whose allocator does not say."""
+    """The peak memory on an accelerator. None on a CPU, whose allocator does not report it."""
     is_checkpointed: bool = False
-    """Whether activations are computed twice."""
+    """Whether activation checkpointing was used."""
     compiling: str = ""
-    """The trainer's report on compiling its step; empty if it did not try."""
+    """The trainer's report on compiling its step. Empty if it did not try."""
 
 
 class OptimiserFacts(msgspec.Struct, frozen=True, kw_only=True):
+    """The size of one optimizer's state and the time of its step."""
+
     name: str
     cause: str
-    """Why it does not run here; empty if it does."""
+    """Why the optimizer does not run here. Empty if it does."""
     state_bytes: int
     step_s: float
 
 
 class Document(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of `tapestry bench device`."""
+
     machine: Machine
     device: DeviceFacts
     model: ModelFacts
     results: tuple[Throughput, ...]
     optimisers: tuple[OptimiserFacts, ...]
-    """Like `results`, they are of the float32 mode, and empty without it."""
+    """Like `results`, these are measured in float32 mode, and are empty if that mode did not run."""
     memory_modes: tuple[MemoryModeFacts, ...] = msgspec.field(default=(), name="rungs")
     link: Link | None = None
-    """None on a CPU."""
+    """The speed of copies between the host and the device. None on a CPU."""
     interrupted: bool = False
     """Whether Ctrl+C ended the benchmark. The document then holds the measurements that had finished."""
 
@@ -110,69 +123,77 @@ def run(
     say: ProgressLog,
     memory_modes: Sequence[MemoryMode] = (),
 ) -> Document:
-    """Measures one device of this machine with the charter's model, or with `sample_model` and both optimizers.
+    """Measure one device of this machine.
 
     Args:
-        largest: the micro-batch to begin with in each precision, if not the trainer's own.
-        memory modes: by default all that the device has.
+        charter: The charter whose model is measured. Without one, `sample_model` is measured with both optimizers.
+        largest: The micro-batch to try first in each precision. The default is the trainer's own.
+        memory_modes: The memory modes to measure. The default is all that the device supports.
 
     Raises:
-        DeviceError: an accelerator does not start, the one asked for is not there, or it has no room for the model.
-        CharterError, ModelError: the charter or its model cannot be used.
-        UsageError: the device does not have such a memory mode.
+        DeviceError: An accelerator does not start, the requested one is missing, or the model does not fit.
+        CharterError, ModelError: The charter or its model cannot be used.
+        UsageError: The device does not support a requested memory mode.
     """
-    chosen = None if charter is None else charter_model(charter)
-    found = find(choice)  # says why a device does not start, and takes none of its memory
-    if found.kind == "cpu" and "streamed" in memory_modes:
+    from_charter = None if charter is None else charter_model(charter)
+    # `find` explains why a device does not start, and takes none of its memory.
+    device = find(choice)
+    if device.kind == "cpu" and "streamed" in memory_modes:
         raise UsageError(
             "the streamed mode needs an accelerator: on a CPU, take --memory-mode float32 or --memory-mode lean"
         )
-    config_json, training, source = chosen or sample_model(found)
-    with weightless():
-        outline: Any = model_for(config_json)
-    model_facts = ModelFacts(
-        source=source,
-        name="" if chosen else _sample_name(found),
-        parameters=sum(parameter.numel() for parameter in outline.parameters()),
-        sequence_length=training.sequence_length,
-        batch_size=training.batch_size,
-        vocabulary=len(outline.get_input_embeddings().weight),
-    )
-    say(f"{found.kind}: {found.name}; {_model_line(model_facts)}")
-    memory_modes = memory_modes or (("float32", "lean") if found.kind == "cpu" else get_args(MemoryMode))
+
+    if from_charter is None:
+        config_json, training, source = sample_model(device)
+        model_facts = _describe_model(config_json, training, source, _sample_name(device))
+    else:
+        config_json, training, source = from_charter
+        model_facts = _describe_model(config_json, training, source, "")
+    say(f"{device.kind}: {device.name}; {_format_model(model_facts)}")
+
+    if not memory_modes:
+        memory_modes = ("float32", "lean") if device.kind == "cpu" else get_args(MemoryMode)
+    trainings = with_each_optimizer(training) if from_charter is None else [training]
     jobs = [
-        Job(kind=found.kind, config_json=config_json, training=each, memory_mode=memory_mode)
-        for each in ((training,) if chosen else with_each_optimizer(training))
+        Job(kind=device.kind, config_json=config_json, training=job_training, memory_mode=memory_mode)
+        for job_training in trainings
         for memory_mode in memory_modes
     ]
 
-    machine, device = fingerprint(), found
+    machine = fingerprint()
     mode_results: list[MemoryModeFacts] = []
-    results: list[Throughput] = []
-    of_optimisers: tuple[OptimiserFacts, ...] = ()
+    throughputs: list[Throughput] = []
+    optimiser_results: tuple[OptimiserFacts, ...] = ()
     link = None
     interrupted = False
     try:
         for number, job in enumerate(jobs, start=1):
             say(f"measurement {number} of {len(jobs)}")
             mode_results.append(measure_in_subprocess(job, say))
-        working = {each.memory_mode for each in mode_results if not each.cause}
-        device = probe(found.kind)  # not earlier, because the driver would take memory from the jobs
+        working_modes = {result.memory_mode for result in mode_results if not result.cause}
+
+        device = probe(device.kind)  # not earlier, because the driver would take memory from the jobs
         limit_memory(device)
-        link = None if device.kind == "cpu" else measure_link(device)
-        if "float32" in (working or memory_modes):
+        if device.kind != "cpu":
+            link = measure_link(device)
+
+        # If no mode has worked, float32 is still tried here, provided that it was requested.
+        usable_modes = working_modes or memory_modes
+        if "float32" in usable_modes:
             model = model_for(config_json)
             for precision in device.precisions:
                 # A trainer on an accelerator compiles at its start, and only its own precision is worth that wait.
                 compiles = device.kind != "cpu" and precision == device.precision
-                say(f"{precision}: {'compiling, which can take minutes, and ' * compiles}timing steps")
-                results.append(measure(model, device, precision, training, largest, compiles=compiles))
+                notice = "compiling, which can take minutes, and " if compiles else ""
+                say(f"{precision}: {notice}timing steps")
+                throughputs.append(measure(model, device, precision, training, largest, compiles=compiles))
             say("timing the optimizers")
-            of_optimisers = measure_optimisers(model, device, training)
+            optimiser_results = measure_optimisers(model, device, training)
     except KeyboardInterrupt:
         if not mode_results:
             raise
         interrupted = True
+
     return Document(
         machine=machine,
         device=DeviceFacts(
@@ -183,21 +204,35 @@ def run(
             chosen_dtype=device.precision,
         ),
         model=model_facts,
-        results=tuple(results),
-        optimisers=of_optimisers,
+        results=tuple(throughputs),
+        optimisers=optimiser_results,
         memory_modes=add_loss_gaps(mode_results),
         link=link,
         interrupted=interrupted,
     )
 
 
+def _describe_model(config_json: str, training: Training, source: str, name: str) -> ModelFacts:
+    """Return a model's sizes without allocating its weights."""
+    with weightless():
+        model: Any = model_for(config_json)
+    return ModelFacts(
+        source=source,
+        name=name,
+        parameters=sum(parameter.numel() for parameter in model.parameters()),
+        sequence_length=training.sequence_length,
+        batch_size=training.batch_size,
+        vocabulary=len(model.get_input_embeddings().weight),
+    )
+
+
 def with_each_optimizer(training: Training) -> list[Training]:
-    return [
-        msgspec.structs.replace(
-            training, recipe=usual_optimizer_settings("diloco", optimizer, training.inner_steps, None)
-        )
-        for optimizer in ("adamw", "muon")
-    ]
+    """Return two copies of the training settings, one with AdamW and one with Muon."""
+    trainings: list[Training] = []
+    for optimizer in ("adamw", "muon"):
+        settings = usual_optimizer_settings("diloco", optimizer, training.inner_steps, None)
+        trainings.append(msgspec.structs.replace(training, recipe=settings))
+    return trainings
 
 
 def measure(
@@ -205,28 +240,34 @@ def measure(
     device: Device,
     precision: Precision,
     training: Training,
-    most: int | None = None,
+    max_micro_batch: int | None = None,
     *,
     compiles: bool = False,
 ) -> Throughput:
-    """The pace of the trainer's step, which halves a micro-batch of `most` sequences until it fits.
+    """Measure the trainer's step in one precision.
+
+    The step starts with a micro-batch of `max_micro_batch` sequences, or with its own default, and halves it until it
+    fits.
 
     Raises:
-        NoMemoryError: the weights alone do not fit.
+        NoMemoryError: The weights alone do not fit.
     """
-    training = msgspec.structs.replace(training, batch_size=max(most or 0, training.batch_size))
+    training = msgspec.structs.replace(training, batch_size=max(max_micro_batch or 0, training.batch_size))
     step = InnerStep(model, training, device, StepOptions(precision=precision, boundary=BOUNDARY))
-    first = step.accumulator.setting = (most or step.accumulator.micro_batch, False)
+    # A setting is the size of a micro-batch, and whether activations are checkpointed.
+    initial_setting = (max_micro_batch or step.accumulator.micro_batch, False)
+    step.accumulator.setting = initial_setting
     tokens_BL = random_documents(model, training.batch_size, training.sequence_length)
+
     try:
         compiling = step.compile() if compiles else ""
         step(tokens_BL)
-        reset_peak(device)  # the attempts that failed have filled the device
+        reset_peak(device)  # attempts that ran out of memory have filled the device
         step_s = measure_seconds(lambda: step(tokens_BL), device, MEASURED_S)
         return Throughput(
             dtype=precision,
             micro_batch=step.accumulator.micro_batch,
-            is_limit=step.accumulator.setting != first,
+            is_limit=step.accumulator.setting != initial_setting,
             tokens_per_s=training.batch_size * training.sequence_length / step_s,
             peak_bytes=peak_bytes(device),
             is_checkpointed=step.accumulator.setting[1],
@@ -241,20 +282,24 @@ def measure(
 
 
 def measure_optimisers(model: Any, device: Device, training: Training) -> tuple[OptimiserFacts, ...]:
-    """The charter's inner optimizer with full states, and with those of `--inner-state 8bit`."""
-    muon = "Muon and " * (training.recipe.optimizer == "muon")
-    return (
-        _optimiser(f"{muon}AdamW", lambda: inner_optimizer(model, training), model, device),
-        _optimiser(f"{muon}AdamW8bit (bitsandbytes)", lambda: inner_optimizer(model, training, "8bit"), model, device),
+    """Measure the inner optimizer with full-precision state, and with that of `--inner-state 8bit`."""
+    prefix = "Muon and " if training.recipe.optimizer == "muon" else ""
+    full = _measure_optimiser(f"{prefix}AdamW", lambda: inner_optimizer(model, training), model, device)
+    eight_bit = _measure_optimiser(
+        f"{prefix}AdamW8bit (bitsandbytes)", lambda: inner_optimizer(model, training, "8bit"), model, device
     )
+    return full, eight_bit
 
 
-def _optimiser(name: str, make: Callable[[], torch.optim.Optimizer], model: Any, device: Device) -> OptimiserFacts:
+def _measure_optimiser(
+    name: str, make_optimiser: Callable[[], torch.optim.Optimizer], model: Any, device: Device
+) -> OptimiserFacts:
+    """Time one optimizer's step, or record why it does not run here."""
     try:
-        # A step needs gradients, but not their activations: those need not fit into memory beside it.
+        # Made-up gradients need no backward pass, so activations do not have to fit beside the optimizer's state.
         for parameter in model.parameters():
             parameter.grad = torch.full_like(parameter, 1e-3)
-        optimiser = make()
+        optimiser = make_optimiser()
         optimiser.step()
         step_s = measure_seconds(optimiser.step, device, MEASURED_S / 2)
     except (DeviceError, RuntimeError, MemoryError) as error:
@@ -267,18 +312,20 @@ def _optimiser(name: str, make: Callable[[], torch.optim.Optimizer], model: Any,
 
 
 def state_bytes(optimiser: torch.optim.Optimizer) -> int:
-    """Bytes of an optimiser's tensors; a tensor that several parameters share (a quantisation map) counts once."""
-    held = {
-        value.data_ptr(): value.numel() * value.element_size()
-        for of_parameter in optimiser.state.values()
-        for value in of_parameter.values()
-        if isinstance(value, torch.Tensor)
-    }
-    return sum(held.values())
+    """Return the size of an optimizer's state. A tensor that parameters share, like a quantisation map, counts once."""
+    bytes_by_address: dict[int, int] = {}
+    for parameter_state in optimiser.state.values():
+        for value in parameter_state.values():
+            if isinstance(value, torch.Tensor):
+                bytes_by_address[value.data_ptr()] = value.numel() * value.element_size()
+    return sum(bytes_by_address.values())
 
 
 def sample_model(device: Device) -> tuple[str, Training, str]:
-    """A model with a real vocabulary: SmolLM2-135M's sizes on an accelerator, and the pilot's layers on a CPU."""
+    """Return the config, the training settings and the source of the model to measure when there is no charter.
+
+    On an accelerator it has the sizes of SmolLM2-135M. On a CPU it is the pilot's model with a real vocabulary.
+    """
     config = PILOT_MODEL | {"vocab_size": VOCABULARY_SIZE}
     training = Training(recipe=usual_optimizer_settings("diloco", "adamw", Training().inner_steps, None))
     if device.kind != "cpu":
@@ -292,34 +339,42 @@ def _sample_name(device: Device) -> str:
 
 
 def charter_model(charter: Path | None) -> tuple[str, Training, str]:
-    """The charter's model, or the pilot's. Raises CharterError."""
+    """Return the config, the training settings and the source of a charter's model, or of the pilot's for None.
+
+    Raises:
+        CharterError: The charter cannot be read, or contains no model.
+    """
     if charter is None:
         return msgspec.json.encode(PILOT_MODEL).decode(), Training(), "the pilot's"
-    found = files.read(charter).charter
-    if not found.model.config_json:
+    content = files.read(charter).charter
+    if not content.model.config_json:
         raise CharterError("the charter's members bring their model themselves: there is none in it to measure")
-    return found.model.config_json, found.training, "the charter's"
+    return content.model.config_json, content.training, "the charter's"
 
 
 def lines(document: Document) -> list[str]:
+    """Format the result for the terminal."""
     device = document.device
-    return [
+    output = [
         f"{device.kind}: {device.name}, {device.memory_bytes / _GIB:.1f} GiB, computes {', '.join(device.dtypes)}",
-        _model_line(document.model),
-        *(_throughput(result, device.chosen_dtype) for result in document.results),
-        *(_optimiser_line(optimiser) for optimiser in document.optimisers),
-        *(() if document.link is None else (_link(document.link),)),
-        *(line for facts in document.memory_modes for line in _format_memory_mode(facts)),
+        _format_model(document.model),
     ]
+    output.extend(_format_throughput(result, device.chosen_dtype) for result in document.results)
+    output.extend(_format_optimiser(optimiser) for optimiser in document.optimisers)
+    if document.link is not None:
+        output.append(_format_link(document.link))
+    for facts in document.memory_modes:
+        output.extend(_format_memory_mode(facts))
+    return output
 
 
-def _model_line(model: ModelFacts) -> str:
+def _format_model(model: ModelFacts) -> str:
     name = model.name or f"{model.source} model"
     batch = f"{model.batch_size} x {model.sequence_length} tokens"
     return f"{name}: {model.parameters:,} parameters, batches of {batch}, {model.vocabulary:,} words"
 
 
-def _link(link: Link) -> str:
+def _format_link(link: Link) -> str:
     pageable = f"{link.pageable.up_gb_s:.1f} GB/s to the device and {link.pageable.down_gb_s:.1f} back"
     if link.pinned is None:
         return f"copies: {pageable}; pinned memory was refused ({link.refusal})"
@@ -330,35 +385,43 @@ def _format_memory_mode(facts: MemoryModeFacts) -> list[str]:
     title = f"{facts.memory_mode} mode, {facts.optimizer}"
     if facts.cause:
         return [f"{title}: does not run here ({facts.cause})"]
-    found = [
+
+    output = [
         f"{title}: {facts.tokens_per_s:,.0f} tokens/s at {facts.micro_batch} sequences, not compiled",
         f"  the optimizer takes {100 * facts.optimizer_s / facts.step_s:.0f} % of a step",
         f"  host: {facts.host_bytes / _GIB:.2f} GiB at the peak, {facts.predicted_host_bytes / _GIB:.2f} predicted",
     ]
     if facts.peak_bytes is not None and facts.least_bytes is not None:
-        least = f"{facts.least_bytes / _GIB:.2f} in the smallest step, {facts.predicted_bytes / _GIB:.2f} predicted"
-        found.append(f"  device: {facts.peak_bytes / _GIB:.2f} GiB at the peak; {least}")
+        smallest = f"{facts.least_bytes / _GIB:.2f} in the smallest step, {facts.predicted_bytes / _GIB:.2f} predicted"
+        output.append(f"  device: {facts.peak_bytes / _GIB:.2f} GiB at the peak; {smallest}")
     if facts.copy_wait_share is not None:
-        found.append(f"  the passes wait for copies in {100 * facts.copy_wait_share:.0f} % of a step")
+        output.append(f"  the passes wait for copies in {100 * facts.copy_wait_share:.0f} % of a step")
     if facts.pinning_refusal:
-        found.append(f"  pinned memory was refused ({facts.pinning_refusal})")
+        output.append(f"  pinned memory was refused ({facts.pinning_refusal})")
     if facts.loss_gap is not None:
-        found.append(f"  losses lie within {100 * facts.loss_gap:.3f} % of those of the highest mode")
-    return found
+        output.append(f"  losses lie within {100 * facts.loss_gap:.3f} % of those of the highest mode")
+    return output
 
 
-def _throughput(result: Throughput, chosen: str) -> str:
+def _format_throughput(result: Throughput, chosen_dtype: str) -> str:
     if result.micro_batch == 0:
         return f"{result.dtype}: not even one sequence fits into memory with its optimiser step"
+
     limit = "the most that fits" if result.is_limit else "more was not asked for"
-    limit += ", with activation checkpointing" * result.is_checkpointed
-    peak = "" if result.peak_bytes is None else f", {result.peak_bytes / _GIB:.2f} GiB at the peak"
-    mark = " (a peer here uses this)" if result.dtype == chosen else ""
-    pace = f"{result.tokens_per_s:,.0f} tokens/s at {result.micro_batch} sequences"
-    return f"{result.dtype}: {pace} ({limit}){peak}{mark}" + (result.compiling and f"; {result.compiling}")
+    if result.is_checkpointed:
+        limit += ", with activation checkpointing"
+
+    line = f"{result.dtype}: {result.tokens_per_s:,.0f} tokens/s at {result.micro_batch} sequences ({limit})"
+    if result.peak_bytes is not None:
+        line += f", {result.peak_bytes / _GIB:.2f} GiB at the peak"
+    if result.dtype == chosen_dtype:
+        line += " (a peer here uses this)"
+    if result.compiling:
+        line += f"; {result.compiling}"
+    return line
 
 
-def _optimiser_line(optimiser: OptimiserFacts) -> str:
+def _format_optimiser(optimiser: OptimiserFacts) -> str:
     if optimiser.cause:
         return f"{optimiser.name}: does not run here ({optimiser.cause})"
     return f"{optimiser.name}: {optimiser.state_bytes / 1e6:.2f} MB of state, {optimiser.step_s * 1e3:.1f} ms a step"

@@ -1,7 +1,10 @@
-"""Measures the trainer's step in one memory mode: speed, memory beside its prediction, and the first losses.
+"""Measures the trainer's step in one memory mode: its speed, its actual and predicted memory, and its first losses.
 
-Each job has a process of its own, whose peak of host memory is that of the job. All jobs of a model begin with the same
-weights, and repeat the same batch. Steps are not compiled, since the streamed mode's cannot be.
+Each job runs in its own process, so that the process's peak memory is the job's. All jobs of a model start from the
+same weights and repeat the same batch, which makes their losses comparable. No step is compiled, because the streamed
+mode's cannot be.
+
+The memory modes are ordered from the "highest", float32, through lean to streamed.
 """
 
 import os
@@ -41,64 +44,69 @@ from swarm.charter.manifest import Charter, Founders, Genesis, RunTable, Trainin
 from swarm.charter.model import Model
 
 MEASURED_S = 1.0
-"""Each timed part of a step is repeated for so long."""
+"""How long each timed part of a step is repeated for."""
 _COMPARED_STEPS = 3
-_WATCH_S = 0.02
+_MEMORY_POLL_S = 0.02
 _PROGRESS_PREFIX = "progress: "
-_REFUSED = "this measurement refuses pinned memory"
+_PINNING_REFUSAL = "this measurement refuses pinned memory"
 
 
 class Job(msgspec.Struct, frozen=True, kw_only=True):
+    """One measurement: a model, its training settings and a memory mode, on one kind of device."""
+
     kind: str
     config_json: str
     training: Training
     memory_mode: MemoryMode
     refuses_pinning: bool = False
-    """As WSL and some containers do."""
+    """Whether to simulate a system that refuses pinned memory, as WSL and some containers do."""
 
 
 class MemoryModeFacts(msgspec.Struct, frozen=True, kw_only=True):
-    """Inner steps in one memory mode, in the precision that a peer would choose."""
+    """The measurements of inner steps in one memory mode, in the precision that a peer would choose."""
 
     memory_mode: str = msgspec.field(name="rung")
     optimizer: str
     cause: str = ""
-    """Why it does not run here; empty if it does."""
+    """Why the mode does not run here. Empty if it does."""
     tokens_per_s: float = 0.0
     micro_batch: int = 0
     step_s: float = 0.0
     optimizer_s: float = 0.0
-    """The part of a step after the passes. In streamed mode it holds the copies of weights and states."""
+    """The part of a step after the forward and backward passes. In streamed mode it includes the copies of weights and
+    optimizer state."""
     copy_wait_share: float | None = None
-    """Of a streamed step: the time by which its passes are longer than the same passes without copies."""
+    """In streamed mode, the time that copies add to the passes, as a share of a whole step."""
     pinning_refusal: str = ""
     peak_bytes: int | None = None
-    """Of the tensors on the device, at this speed; None where torch does not count them."""
+    """The peak size of the tensors on the device during the timed steps. None where torch does not count them."""
     least_bytes: int | None = None
-    """The same in the step that needs least: one sequence, with activation checkpointing."""
+    """The same peak for the smallest possible step: one sequence, with activation checkpointing."""
     predicted_bytes: int = 0
     """The prediction of `least_bytes`."""
     host_bytes: int = 0
     """The peak of the process's anonymous and shared memory."""
     predicted_host_bytes: int = 0
     losses: tuple[float, ...] = ()
-    """Of the first steps."""
+    """The losses of the first steps."""
     loss_gap: float | None = None
-    """Their largest relative distance from those of the highest mode with this optimizer; None for that memory mode."""
+    """The largest relative difference between `losses` and those of the highest working mode with the same optimizer.
+    None for that mode itself."""
 
 
 def measure_in_subprocess(job: Job, say: ProgressLog) -> MemoryModeFacts:
-    """As `measure`, in a new process. If that fails, the result names the cause.
+    """Run `measure` in a new process. If the process fails, the result records why.
 
-    The process prints lines of progress, and then its result as the last line.
+    The process reads the job from standard input, prints lines of progress, and prints its result as the last line.
     """
     say(f"{job.memory_mode} mode, {job.training.recipe.optimizer}: starting")
     command = [sys.executable, "-P", "-m", __name__]
-    with tempfile.TemporaryFile() as job_file, tempfile.TemporaryFile() as errors:
+    with tempfile.TemporaryFile() as job_file, tempfile.TemporaryFile() as error_file:
         job_file.write(msgspec.json.encode(job))
         job_file.seek(0)
+
         last_line = ""
-        with subprocess.Popen(command, stdin=job_file, stdout=subprocess.PIPE, stderr=errors) as process:
+        with subprocess.Popen(command, stdin=job_file, stdout=subprocess.PIPE, stderr=error_file) as process:
             assert process.stdout is not None
             try:
                 for line in process.stdout:
@@ -109,52 +117,74 @@ def measure_in_subprocess(job: Job, say: ProgressLog) -> MemoryModeFacts:
                 process.kill()
                 process.wait()
                 raise
+
         if process.returncode == 0:
             return msgspec.json.decode(last_line, type=MemoryModeFacts)
-        errors.seek(0)
-        said = errors.read().decode(errors="replace").strip().splitlines() if process.returncode > 0 else []
-    return _failed(job, said[-1] if said else f"its process ended with {process.returncode}")
+        if process.returncode > 0:  # a negative code means that a signal killed the process
+            error_file.seek(0)
+            error_lines = error_file.read().decode(errors="replace").strip().splitlines()
+            if error_lines:
+                return _failure(job, error_lines[-1])
+    return _failure(job, f"its process ended with {process.returncode}")
 
 
 def measure(job: Job, device: Device, say: ProgressLog = quiet) -> MemoryModeFacts:
-    needs = _predicted(job, device)
+    """Measure a job in this process. If there is too little memory, the result records that."""
+    needs = _predict_needs(job, device)
     if needs.trainer_bytes > _host_bytes() + available_memory_bytes():
-        return _failed(job, f"it needs about {needs.trainer_bytes / 1e9:.1f} GB of the machine's memory")
-    no_pinning = patch.object(torch.Tensor, "pin_memory", side_effect=RuntimeError(_REFUSED))
+        return _failure(job, f"it needs about {needs.trainer_bytes / 1e9:.1f} GB of the machine's memory")
+
+    refuse_pinning = patch.object(torch.Tensor, "pin_memory", side_effect=RuntimeError(_PINNING_REFUSAL))
+    pinning = refuse_pinning if job.refuses_pinning else nullcontext()
     try:
-        with _watching_host() as seen_bytes, no_pinning if job.refuses_pinning else nullcontext():
-            facts = _steps(job, device, say)
+        with _watch_host_memory() as host_peak, pinning:
+            facts = _measure_steps(job, device, say)
     except NoMemoryError as error:
-        return _failed(job, f"no memory for {error.what}")
+        return _failure(job, f"no memory for {error.what}")
+
     predicted_bytes = max(0, needs.accelerator_bytes - DRIVER_BYTES)
     return replace(
-        facts, host_bytes=max(seen_bytes), predicted_host_bytes=needs.trainer_bytes, predicted_bytes=predicted_bytes
+        facts,
+        host_bytes=host_peak.size_bytes,
+        predicted_host_bytes=needs.trainer_bytes,
+        predicted_bytes=predicted_bytes,
     )
 
 
 def add_loss_gaps(results: Sequence[MemoryModeFacts]) -> tuple[MemoryModeFacts, ...]:
-    """The same results with their `loss_gap`. Higher memory modes must come first."""
-    highest = {each.optimizer: each for each in reversed(results) if not each.cause}
+    """Return the results with their `loss_gap` filled in. Higher memory modes must come first."""
+    reference_by_optimizer: dict[str, MemoryModeFacts] = {}
+    for facts in results:
+        if not facts.cause:
+            reference_by_optimizer.setdefault(facts.optimizer, facts)
 
-    def gap(facts: MemoryModeFacts) -> float | None:
-        if facts.cause or facts is (first := highest[facts.optimizer]):
+    def loss_gap(facts: MemoryModeFacts) -> float | None:
+        if facts.cause:
             return None
-        return max(abs(loss / other - 1) for loss, other in zip(facts.losses, first.losses, strict=True))
+        reference = reference_by_optimizer[facts.optimizer]
+        if facts is reference:
+            return None
+        return max(abs(loss / expected - 1) for loss, expected in zip(facts.losses, reference.losses, strict=True))
 
-    return tuple(replace(each, loss_gap=gap(each)) for each in results)
+    return tuple(replace(facts, loss_gap=loss_gap(facts)) for facts in results)
 
 
-def _steps(job: Job, device: Device, say: ProgressLog) -> MemoryModeFacts:
-    training, model = job.training, model_for(job.config_json, memory_mode=job.memory_mode)
+def _measure_steps(job: Job, device: Device, say: ProgressLog) -> MemoryModeFacts:
+    """Build the job's model, and measure everything but the host's memory."""
+    training = job.training
+    model = model_for(job.config_json, memory_mode=job.memory_mode)
     step = InnerStep(model, training, device, StepOptions(memory_mode=job.memory_mode, boundary=BOUNDARY))
     fill_weights(model, device.kind)
-    accumulator, tokens_BL = step.accumulator, random_documents(model, training.batch_size, training.sequence_length)
+    accumulator = step.accumulator
+    tokens_BL = random_documents(model, training.batch_size, training.sequence_length)
+
     losses: list[float] = []
     for number in range(1, _COMPARED_STEPS + 1):
         say(f"step {number} of {_COMPARED_STEPS}, to compare losses")
         losses.append(float(step(tokens_BL)))
+
     say("timing whole steps")
-    reset_peak(device)  # the attempts that failed have filled the device
+    reset_peak(device)  # attempts that ran out of memory have filled the device
     step_s = measure_seconds(lambda: step(tokens_BL), device, MEASURED_S)
     facts = MemoryModeFacts(
         memory_mode=job.memory_mode,
@@ -165,28 +195,30 @@ def _steps(job: Job, device: Device, say: ProgressLog) -> MemoryModeFacts:
         peak_bytes=peak_bytes(device),
         losses=tuple(losses),
     )
+
     say(f"{facts.tokens_per_s:,.0f} tokens/s; timing the passes without the optimizer")
     passes_s = measure_seconds(lambda: accumulator.backward(tokens_BL), device, MEASURED_S)
     if isinstance(accumulator, StreamedAccumulator):
         with without_copies():
             computing_s = measure_seconds(lambda: accumulator.backward(tokens_BL), device, MEASURED_S)
-        share = max(0.0, passes_s - computing_s) / step_s
-        facts = replace(facts, copy_wait_share=share, pinning_refusal=accumulator.copies.refusal)
+        copy_wait_share = max(0.0, passes_s - computing_s) / step_s
+        facts = replace(facts, copy_wait_share=copy_wait_share, pinning_refusal=accumulator.copies.refusal)
+
     say("measuring the step that needs least memory")
-    accumulator.setting = (1, True)
+    accumulator.setting = (1, True)  # one sequence at a time, with activation checkpointing
     reset_peak(device)
     step(tokens_BL[:1])
     return replace(facts, optimizer_s=max(0.0, step_s - passes_s), least_bytes=peak_bytes(device))
 
 
-def _failed(job: Job, cause: str) -> MemoryModeFacts:
+def _failure(job: Job, cause: str) -> MemoryModeFacts:
     return MemoryModeFacts(memory_mode=job.memory_mode, optimizer=job.training.recipe.optimizer, cause=cause)
 
 
-def _predicted(job: Job, device: Device) -> Needs:
-    """The needs of a trainer that makes such steps, and keeps nothing else for its run."""
+def _predict_needs(job: Job, device: Device) -> Needs:
+    """Predict the memory of a trainer that makes the job's steps and keeps nothing else for its run."""
     with weightless():
-        parameters = sum(each.numel() for each in build(job.config_json).parameters())
+        parameters = sum(parameter.numel() for parameter in build(job.config_json).parameters())
     charter = Charter(
         run=RunTable(name="bench", created=0, expires=1),
         model=Model(parameters=parameters, schema_digest="", state_digest="", config_json=job.config_json),
@@ -196,34 +228,42 @@ def _predicted(job: Job, device: Device) -> Needs:
         founders=Founders(keys=(), threshold=1),
         genesis=Genesis(peers=()),
     )
-    is_apart = device.kind != "cpu" or job.memory_mode == "streamed"
-    return needs_of(
-        charter, TrainerSetup(on_accelerator=is_apart, device_bytes=device.memory_bytes, memory_mode=job.memory_mode)
-    )
+    on_accelerator = device.kind != "cpu" or job.memory_mode == "streamed"
+    setup = TrainerSetup(on_accelerator=on_accelerator, device_bytes=device.memory_bytes, memory_mode=job.memory_mode)
+    return needs_of(charter, setup)
+
+
+class _Peak:
+    """The largest memory use that has been seen so far."""
+
+    def __init__(self, size_bytes: int) -> None:
+        self.size_bytes = size_bytes
 
 
 @contextmanager
-def _watching_host() -> Generator[list[int]]:
-    """Gives a list with the most that `_host_bytes` has been. The kernel keeps no such peak."""
-    seen_bytes, ended = [_host_bytes()], threading.Event()
+def _watch_host_memory() -> Generator[_Peak]:
+    """Track the peak of `_host_bytes` by polling it in a thread, because the kernel keeps no such peak."""
+    peak = _Peak(_host_bytes())
+    ended = threading.Event()
 
     def watch() -> None:
-        while not ended.wait(_WATCH_S):
-            seen_bytes[0] = max(seen_bytes[0], _host_bytes())
+        while not ended.wait(_MEMORY_POLL_S):
+            peak.size_bytes = max(peak.size_bytes, _host_bytes())
 
     threading.Thread(target=watch, daemon=True).start()
     try:
-        yield seen_bytes
+        yield peak
     finally:
         ended.set()
 
 
 def _host_bytes() -> int:
-    """Outside Linux it counts mapped libraries too."""
+    """Return this process's anonymous and shared memory. Outside Linux, the figure includes mapped libraries."""
     return process_group.memory_bytes([os.getpid()]) or psutil.Process().memory_info().rss
 
 
 def main() -> None:
+    """Measure the job on standard input. This is the child process of `measure_in_subprocess`."""
     job = msgspec.json.decode(sys.stdin.buffer.read(), type=Job)
     device = probe(job.kind)
     limit_memory(device)

@@ -1,4 +1,4 @@
-"""`tapestry bench` without a subcommand: how many tokens a second this machine trains, measured within a minute.
+"""`tapestry bench` without a subcommand: measures within a minute how many tokens a second this machine trains.
 
 It times the trainer's own step on random weights and tokens. The device, precision, mode and threads are those that
 `join` would choose for a volunteer, and the batch is the one that `found` plans for this kind of device. Steps are not
@@ -38,7 +38,7 @@ from swarm.text.escaping import shell_word
 MEASURED_S = 8.0
 """Steps are repeated until this time has passed."""
 TYPICAL_GPU = "RTX 3060"
-"""Of the cards in benchmarks/results/rungs/cuda.json, the one whose predicted speed is nearest to `GPU_TFLOPS`."""
+"""The card in benchmarks/results/rungs/cuda.json whose predicted speed is nearest to `GPU_TFLOPS`."""
 _PROGRESS_EVERY_S = 2.0
 
 
@@ -82,7 +82,7 @@ def run(model: str | None, choice: DeviceChoice, threads: int | None, say: Progr
 
     Raises:
         UsageError, ModelError: The model cannot be found or built.
-        DeviceError: The accelerator does not start, or has no room for the model.
+        DeviceError: The accelerator does not start, or the model does not fit on it.
         BenchError: The machine has too little free memory for the model.
     """
     machine = fingerprint()
@@ -90,16 +90,17 @@ def run(model: str | None, choice: DeviceChoice, threads: int | None, say: Progr
     config_json = json.dumps(SMOLLM2) if model is None else read_config(model)
 
     say("looking for a GPU")
-    found = find(choice)
-    os.environ.update(allocator_settings(Path("/")) | os.environ)
-    device = probe(found.kind)
-    threads = threads or (spare_cores() if device.kind == "cpu" else 1)
+    discovered = find(choice)
+    os.environ.update(allocator_settings(Path("/")) | os.environ)  # the user's own settings win
+    device = probe(discovered.kind)
+    if not threads:
+        threads = spare_cores() if device.kind == "cpu" else 1
     torch.set_num_threads(threads)
 
-    say(f"building {name} on the {_device_text(device.kind, device.name, threads)}")
+    say(f"building {name} on the {_format_device(device.kind, device.name, threads)}")
     charter = planned_run(config_json, device)
-    step = _inner_step(name, charter, device)
-    tokens_per_s = _measure(step, say)
+    step = _build_step(name, charter, device)
+    tokens_per_s = _measure_tokens_per_s(step, say)
 
     parameters = charter.model.parameters
     gpu = Gpu(name=TYPICAL_GPU, tflops=GPU_TFLOPS, predicted_tokens_per_s=1 / gpu_seconds(parameters, 1))
@@ -110,7 +111,7 @@ def run(model: str | None, choice: DeviceChoice, threads: int | None, say: Progr
         parameters=parameters,
         device_kind=device.kind,
         device_name=device.name,
-        devices=found.count,
+        devices=discovered.count,
         threads=threads,
         dtype=device.precision,
         memory_mode=step.memory_mode,
@@ -130,25 +131,29 @@ def planned_run(config_json: str, device: Device) -> Charter:
     return with_home_link_settings(draft, RunOptions(tflops=tflops, inner_optimizer="adamw"))
 
 
-def _inner_step(name: str, charter: Charter, device: Device) -> InnerStep:
-    """Build the model on the memory mode that a peer would choose, unless the machine lacks the memory."""
+def _build_step(name: str, charter: Charter, device: Device) -> InnerStep:
+    """Build the model and its step in the memory mode that a peer would choose.
+
+    Raises:
+        BenchError: The machine has too little free memory.
+    """
     free_bytes = available_memory_bytes()
-    choices = TrainerSetup(
+    setup = TrainerSetup(
         on_accelerator=device.kind != "cpu",
         device_bytes=device.memory_bytes,
         device_free_bytes=device.free_bytes or 0,
         has_bf16="bf16" in device.precisions,
         memory_bytes=free_bytes,
     )
-    needed_bytes = needs_of(charter, choices).trainer_bytes
+    needed_bytes = needs_of(charter, setup).trainer_bytes
     if needed_bytes > free_bytes:
         raise BenchError(
-            f"training {name} needs about {format_size(needed_bytes)} of memory, and {format_size(free_bytes)} are free: "
-            "close other programs, or name a smaller model with --model"
+            f"training {name} needs about {format_size(needed_bytes)} of memory, and {format_size(free_bytes)} "
+            "are free: close other programs, or name a smaller model with --model"
         )
 
     limit_memory(device)
-    mode_selector = MemoryModeSelector(charter, choices, device)
+    mode_selector = MemoryModeSelector(charter, setup, device)
     model = model_for(charter.model.config_json, memory_mode=mode_selector.memory_mode)
     is_weightless = mode_selector.memory_mode != "float32"
     options = StepOptions(mode_selector=mode_selector, host_bytes=mode_selector.host_bytes, boundary=BOUNDARY)
@@ -158,8 +163,8 @@ def _inner_step(name: str, charter: Charter, device: Device) -> InnerStep:
     return step
 
 
-def _measure(step: InnerStep, say: ProgressLog) -> float:
-    """Return the tokens a second of whole steps, after a short one that warms up."""
+def _measure_tokens_per_s(step: InnerStep, say: ProgressLog) -> float:
+    """Return the tokens a second of whole steps, after a short step that warms up."""
     training = step.training
     tokens_BL = random_documents(step.model, training.batch_size, training.sequence_length)
     step_tokens = training.batch_size * training.sequence_length
@@ -177,22 +182,23 @@ def _measure(step: InnerStep, say: ProgressLog) -> float:
         nonlocal reported_s
         if process_s() - reported_s >= _PROGRESS_EVERY_S:
             reported_s = process_s()
-            say(f"  step {steps}: {_rate_text(step_tokens / step_s)} tokens/s")
+            say(f"  step {steps}: {_format_rate(step_tokens / step_s)} tokens/s")
 
-    return step_tokens / measure_seconds(lambda: step(tokens_BL), step.device, MEASURED_S, report)
+    mean_step_s = measure_seconds(lambda: step(tokens_BL), step.device, MEASURED_S, report)
+    return step_tokens / mean_step_s
 
 
 def lines(document: Document) -> list[str]:
-    """Return the result for people."""
+    """Format the result for the terminal."""
     gpu = document.gpu
     share = format_percent(document.gpu_share) if document.gpu_share < 1 else f"{document.gpu_share:,.0%}"
-    device = _device_text(document.device_kind, document.device_name, document.threads)
+    device = _format_device(document.device_kind, document.device_name, document.threads)
     details = [
         f"Model:    {document.model}, {format_large_number(document.parameters)} parameters, "
         f"steps of {document.batch_size} x {document.sequence_length:,} tokens",
         f"Device:   {device}, {document.dtype}",
         f"Compared: {gpu.tflops:g} TFLOP/s, roughly an {gpu.name}: "
-        f"{_rate_text(gpu.predicted_tokens_per_s)} tokens/s (predicted, not measured)",
+        f"{_format_rate(gpu.predicted_tokens_per_s)} tokens/s (predicted, not measured)",
     ]
     if document.memory_mode != "float32":
         details.append(f"The model is in the slower {document.memory_mode} mode, which saves memory.")
@@ -201,9 +207,10 @@ def lines(document: Document) -> list[str]:
     if document.devices > 1:
         details.append(f"These figures are for one of this machine's {document.devices} devices. A peer uses all.")
 
-    tflops = f"{max(0.001, float(f'{document.tflops:.2g}')):g}"
+    rounded_tflops = float(f"{document.tflops:.2g}")  # two significant digits
+    tflops = f"{max(0.001, rounded_tflops):g}"
     return [
-        f"This machine trains {document.model} at {_rate_text(document.tokens_per_s)} tokens/s.",
+        f"This machine trains {document.model} at {_format_rate(document.tokens_per_s)} tokens/s.",
         f"That is {share} of the predicted speed of a typical gaming GPU.",
         "",
         *details,
@@ -213,9 +220,9 @@ def lines(document: Document) -> list[str]:
     ]
 
 
-def _device_text(kind: str, name: str, threads: int) -> str:
+def _format_device(kind: str, name: str, threads: int) -> str:
     return f"CPU ({name}) with {format_count(threads, 'thread')}" if kind == "cpu" else name
 
 
-def _rate_text(tokens_per_s: float) -> str:
+def _format_rate(tokens_per_s: float) -> str:
     return f"{tokens_per_s:,.0f}" if tokens_per_s >= 10 else f"{tokens_per_s:.2g}"

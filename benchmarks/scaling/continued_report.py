@@ -1,4 +1,8 @@
-"""The result of `tapestry bench scaling --adopt`, and its form for people."""
+"""The result of `tapestry bench scaling --adopt`, and the table that presents it.
+
+The table shows how each training changed the original model's held-out loss on three texts: the new one, the replayed
+one, and an old one that reveals forgetting. `continued_task.py` describes them.
+"""
 
 import math
 from collections.abc import Iterator, Sequence
@@ -14,7 +18,7 @@ HEADER = ("training", "peers", "inner optimizer", "new text", "replayed text", "
 
 
 class Losses(msgspec.Struct, frozen=True):
-    """On held-out text, in nats a token. None stands for a training that has diverged."""
+    """The held-out loss on each text, in nats per token. None means that the training diverged."""
 
     old: float | None
     replay: float | None
@@ -22,7 +26,7 @@ class Losses(msgspec.Struct, frozen=True):
 
 
 class Result(msgspec.Struct, frozen=True, kw_only=True):
-    """One swarm, or one data-parallel training."""
+    """The result of one swarm or one data-parallel training."""
 
     name: str
     peers: int
@@ -30,30 +34,36 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     rate: float
     seeds: tuple[Losses, ...]
     worth: Worth | None = None
-    """Data-parallel replicas with the better optimizer that learn as much of the new text, and forget no more of the
-    old. From the seeds' mean losses. Only for the defaults, with several peers that have learnt the new text."""
+    """The number of data-parallel replicas, with the better optimizer, that learn as much of the new text and forget no
+    more of the old. It is computed from the seeds' mean losses, and only for swarms of several peers with the default
+    hyperparameters that improved on the new text."""
     worth_against_adamw: Worth | None = None
 
 
 class Document(Common, frozen=True, kw_only=True):
+    """The result of `tapestry bench scaling --adopt`."""
+
     model: str
     vocabulary: int
     language: str
     replay_share: float
     original: Losses
+    """The losses of the model before any training."""
     results: tuple[Result, ...]
     baselines: tuple[Result, ...]
 
 
 def rows(document: Document, results: Sequence[Result]) -> Iterator[tuple[str, ...]]:
-    """The rows under `HEADER`."""
+    """Format results as rows under `HEADER`."""
     for row in results:
-        changes = (_change(document.original, row.seeds, text) for text in ("new", "replay", "old"))
-        yield row.name, str(row.peers), f"{OPTIMIZERS[row.optimizer]}, {row.rate:g}", *changes, str(row.worth or "")
+        optimizer = f"{OPTIMIZERS[row.optimizer]}, {row.rate:g}"
+        changes = [_format_change(document.original, row.seeds, text) for text in ("new", "replay", "old")]
+        worth = "" if row.worth is None else str(row.worth)
+        yield row.name, str(row.peers), optimizer, *changes, worth
 
 
 def setting_text(document: Document) -> str:
-    """The model, the text and the rounds, in three sentences."""
+    """Describe the model, the text and the rounds in three sentences."""
     return (
         f"{document.model.partition('@')[0]}, {document.parameters:,} parameters with {document.vocabulary:,} tokens; "
         f"new text in {document.language}, {100 * document.replay_share:g} % replay; "
@@ -62,18 +72,24 @@ def setting_text(document: Document) -> str:
 
 
 def lines(document: Document) -> list[object]:
-    """The setting, and one table of swarms and baselines."""
-    both = table(
-        HEADER, rows(document, document.results + document.baselines), title="continued pre-training, simulated"
-    )
-    meaning = "Worth: the data-parallel replicas that learn as much of the new text, and forget no more of the old."
-    return [setting_text(document), both, meaning]
+    """Format the result for the terminal: the setting, and one table of swarms and baselines."""
+    all_rows = rows(document, document.results + document.baselines)
+    results_table = table(HEADER, all_rows, title="continued pre-training, simulated")
+    legend = "Worth: the data-parallel replicas that learn as much of the new text, and forget no more of the old."
+    return [setting_text(document), results_table, legend]
 
 
-def _change(original: Losses, seeds: Sequence[Losses], text: str) -> str:
-    """The mean of the seeds, and the greatest distance of one from it."""
-    percents = [100 * ((getattr(one, text) or math.inf) / getattr(original, text) - 1) for one in seeds]
+def _format_change(original: Losses, seeds: Sequence[Losses], text: str) -> str:
+    """Format the change of the loss on one text, as the seeds' mean and their largest distance from it."""
+    percents: list[float] = []
+    for losses in seeds:
+        loss = getattr(losses, text) or math.inf  # None means that the training diverged
+        percents.append(100 * (loss / getattr(original, text) - 1))
+
     mean = sum(percents) / len(percents)
     if math.isinf(mean):
         return "diverged"
-    return f"{mean:+.1f}" + f" ± {max(abs(one - mean) for one in percents):.1f}" * (len(seeds) > 1) + " %"
+    if len(seeds) == 1:
+        return f"{mean:+.1f} %"
+    max_distance = max(abs(percent - mean) for percent in percents)
+    return f"{mean:+.1f} ± {max_distance:.1f} %"

@@ -1,4 +1,8 @@
-"""The result of `tapestry bench scaling`, its bars and its tables."""
+"""The result of `tapestry bench scaling`, the targets that it is judged by, and its tables.
+
+A swarm's "worth" is the number of data-parallel replicas that reach the same loss (`worth.py`). A "bar" is a target
+that the results should meet, such as being no worse than the hyperparameters of release 0.9.
+"""
 
 from collections.abc import Iterator, Sequence
 from statistics import mean
@@ -26,76 +30,87 @@ from peers.founding.hyperparameters import MAX_EPOCHS
 from peers.terminal.figures import format_count
 from swarm.charter.manifest import Outer, Reduce, Training, Weights
 
-_GAINS = {(DEFAULTS, USUAL_PEERS): 1.7, (DEFAULTS, MANY_PEERS): 2.0, (PUBLIC, USUAL_PEERS): 1.5}
-"""The least worth in a long setting, over that of 0.9's recipe. Other rows must only be no worse."""
-_GAIN_OVER_0_8 = 1.5
-_AIMS = {USUAL_PEERS: 6.0, MANY_PEERS: 13.0}
-_LAYOUT_PERCENT = 0.5
-_BAR_SEEDS = 3
+_MIN_GAINS_OVER_0_9 = {(DEFAULTS, USUAL_PEERS): 1.7, (DEFAULTS, MANY_PEERS): 2.0, (PUBLIC, USUAL_PEERS): 1.5}
+"""In a long setting, the factor by which a row's worth must exceed that with the hyperparameters of release 0.9. Other
+rows only have to be no worse."""
+_MIN_GAIN_OVER_0_8 = 1.5
+_TARGET_WORTH_BY_PEERS = {USUAL_PEERS: 6.0, MANY_PEERS: 13.0}
+_MAX_LAYOUT_LOSS_PERCENT = 0.5
+"""How much higher the loss may be with contiguous fragments than with the default layout."""
+_SEEDS_FOR_BARS = 3
 
 
 class OfSeed(msgspec.Struct, frozen=True):
+    """The result of one swarm with one seed."""
+
     seed: int
     bits_per_byte: float
     worth: Worth
-    """The lesser of the two below."""
+    """The smaller of the worth against AdamW and the worth against Muon."""
     adamw: Worth
     muon: Worth
     curve: tuple[float, ...] = ()
-    """Bits per byte after each of the result's `tokens`."""
+    """The bits per byte after each of the token counts in the result's `tokens`."""
 
 
 class Result(msgspec.Struct, frozen=True, kw_only=True):
-    """One swarm. Loss and worth are means of the seeds."""
+    """The result of one swarm. Its loss and worth are means over the seeds."""
 
     name: str
     peers: int
     bits_per_byte: float
-    """Of the last Shared Base, on held-out text."""
+    """The loss of the last Shared Base on held-out text."""
     worth: float
-    """The tokens that data-parallel training needs for this loss, over those of one peer of speed 1."""
+    """The tokens that data-parallel training needs to reach this loss, divided by those of one peer of speed 1."""
     worth_bound: Bound
     worth_against_adamw: float
     adamw_bound: Bound
     total_speed: float
-    """Data-parallel replicas that train on as many tokens."""
+    """The number of data-parallel replicas that train on as many tokens as the swarm."""
     inner_steps: int
     outer_steps: int
-    """Of each fragment."""
+    """The outer steps of each fragment."""
     tokens: tuple[int, ...]
-    """Of all peers, at each point of the curve."""
+    """The tokens of all peers together, at each point of the curve."""
     optimizer: str
     rate: float
     tried: tuple[Tried, ...]
-    """Rates with the first seed; empty if the rate is the charter's."""
+    """The learning rates that were tried with the first seed. Empty if the charter's rate was used."""
     seeds: tuple[OfSeed, ...]
 
 
 class Baseline(msgspec.Struct, frozen=True, kw_only=True):
-    """Data-parallel training with its best hyperparameters."""
+    """The result of data-parallel training with its best hyperparameters."""
 
     optimizer: str
     tokens: int
     replicas: float
-    """Below 1, a share of one replica's batch."""
+    """The batch size in replicas. A value below 1 means a share of one replica's batch."""
     rate: float
     weight_decay: float
     is_bracketed: bool
+    """Whether the search enclosed the best hyperparameters before it reached its limit of trials."""
     tried: tuple[Tried, ...]
-    """With the first seed."""
+    """The hyperparameters that were tried with the first seed."""
     bits_per_byte: dict[int, float]
-    """By seed, for the seeds that needed it."""
+    """The loss for each seed that needed this baseline."""
 
 
 class Bar(msgspec.Struct, frozen=True):
+    """A target, the measured figure, and the verdict."""
+
     text: str
     figure: str
     is_met: bool
-    """By every seed."""
+    """Whether every seed meets the target."""
 
 
 class Common(msgspec.Struct, frozen=True, kw_only=True):
-    """The fields that the document has with and without `--adopt`."""
+    """The fields that the documents with and without `--adopt` share.
+
+    `rounds` and the charter's tables are those of the default charter. In a long setting, each result has its own
+    number of rounds.
+    """
 
     commit: str
     machine: Machine
@@ -104,22 +119,23 @@ class Common(msgspec.Struct, frozen=True, kw_only=True):
     corpus: str
     seeds: tuple[int, ...]
     parameters: int
-    """That are trained."""
+    """The number of trained parameters."""
     rounds: int
     delay_steps: int
     training: Training
     outer: Outer
     reduce: Reduce
-    """The tables are those of the defaults' charter. In a long setting, each result has rounds of its own."""
     cpu_s: float
-    """Of all trainings, also of those that came from the cache."""
+    """The CPU seconds of all trainings, including those whose results came from the cache."""
 
     @property
     def seeds_text(self) -> str:
-        return f"seed{'s' * (len(self.seeds) > 1)} {', '.join(map(str, self.seeds))}"
+        """The seeds as text, such as "seeds 1, 2"."""
+        noun = "seeds" if len(self.seeds) > 1 else "seed"
+        return f"{noun} {', '.join(map(str, self.seeds))}"
 
     def seeds_and_rounds(self, unit: str) -> str:
-        """In words; `unit` is that of a sequence."""
+        """Describe the seeds and the rounds. `unit` is what a sequence consists of, such as "bytes"."""
         training = self.training
         return (
             f"{self.seeds_text}. {self.rounds} rounds of {training.round_steps} steps of {training.batch_size} x "
@@ -129,6 +145,8 @@ class Common(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Document(Common, frozen=True, kw_only=True):
+    """The result of `tapestry bench scaling` for models that are trained from scratch."""
+
     languages: tuple[str, ...]
     text_bytes: int
     size: Size
@@ -141,55 +159,94 @@ class Document(Common, frozen=True, kw_only=True):
 
 
 def bars(results: Sequence[Result], *, is_long: bool) -> tuple[Bar, ...]:
-    """The bars whose rows were measured."""
-    return tuple(_bars({(one.name, one.peers): one for one in results}, is_long))
+    """Judge the results by every bar whose rows were measured."""
+    rows = {(row.name, row.peers): row for row in results}
+    all_bars: list[Bar] = []
+    for row in rows.values():
+        all_bars.extend(_comparison_bars(row, rows, is_long))
+        if row.name == DEFAULTS:
+            all_bars.extend(_default_bars(row, rows, is_long))
+    return tuple(all_bars)
 
 
-def _bars(rows: dict[tuple[str, int], Result], is_long: bool) -> Iterator[Bar]:
-    for (name, peers), row in rows.items():
-        who = format_count(peers, "peer") + f" ({name})" * (name != DEFAULTS)
-        if before := rows.get((with_0_9(name), peers)):
-            if is_long and (gain := _GAINS.get((name, peers))):
-                yield _gain(f"{who}: at least {gain:g} times the worth of 0.9", row, before, gain)
-            else:
-                yield _no_worse(f"{who}: no worse than 0.9", row, before)
-        if name == CONTIGUOUS and (strided := rows.get((DEFAULTS, peers))):
-            text = f"{who}: at most {_LAYOUT_PERCENT:g} % more loss than {DEFAULTS}"
-            yield _no_worse(text, row, strided, _LAYOUT_PERCENT)
-        if name != DEFAULTS:
-            continue
-        if is_long and (aim := _AIMS.get(peers)):
-            is_met = all(one.worth.replicas >= aim and one.worth.bound != "at most" for one in row.seeds)
-            yield Bar(f"{who}: the aim is a worth of {aim:g}", worth_text(row), is_met)
-        if peers == USUAL_PEERS and (before := rows.get((RELEASE_0_8, peers))):
-            yield _gain(f"{who}: at least {_GAIN_OVER_0_8} times the worth of 0.8", row, before, _GAIN_OVER_0_8)
-        if peers == MANY_PEERS and not is_long and (fewer := rows.get((DEFAULTS, USUAL_PEERS))):
-            yield _no_worse(f"{who}: no worse than {USUAL_PEERS}", row, fewer)
-        if peers in SLOW_PEERS and (joined := rows.get((with_slow(peers), peers + SLOW_PEERS[peers]))):
-            yield _no_worse(f"{joined.name}: no worse than {peers}", joined, row)
+def _comparison_bars(row: Result, rows: dict[tuple[str, int], Result], is_long: bool) -> Iterator[Bar]:
+    """Yield the bars that compare a row with release 0.9 and, if it has another layout, with the default layout."""
+    subject = format_count(row.peers, "peer")
+    if row.name != DEFAULTS:
+        subject += f" ({row.name})"
+
+    release_0_9 = rows.get((with_0_9(row.name), row.peers))
+    if release_0_9 is not None:
+        min_gain = _MIN_GAINS_OVER_0_9.get((row.name, row.peers))
+        if is_long and min_gain:
+            yield _gain_bar(f"{subject}: at least {min_gain:g} times the worth of 0.9", row, release_0_9, min_gain)
+        else:
+            yield _no_worse_bar(f"{subject}: no worse than 0.9", row, release_0_9)
+
+    strided = rows.get((DEFAULTS, row.peers))
+    if row.name == CONTIGUOUS and strided is not None:
+        text = f"{subject}: at most {_MAX_LAYOUT_LOSS_PERCENT:g} % more loss than {DEFAULTS}"
+        yield _no_worse_bar(text, row, strided, _MAX_LAYOUT_LOSS_PERCENT)
 
 
-def _gain(text: str, row: Result, before: Result, least: float) -> Bar:
-    pairs = [(ours.worth, theirs.worth) for ours, theirs in zip(row.seeds, before.seeds, strict=True)]
+def _default_bars(row: Result, rows: dict[tuple[str, int], Result], is_long: bool) -> Iterator[Bar]:
+    """Yield the bars that apply only to a row with the default hyperparameters."""
+    peers = row.peers
+    subject = format_count(peers, "peer")
+
+    target = _TARGET_WORTH_BY_PEERS.get(peers)
+    if is_long and target:
+        is_met = all(seed.worth.replicas >= target and seed.worth.bound != "at most" for seed in row.seeds)
+        yield Bar(f"{subject}: the aim is a worth of {target:g}", worth_text(row), is_met)
+
+    release_0_8 = rows.get((RELEASE_0_8, peers))
+    if peers == USUAL_PEERS and release_0_8 is not None:
+        text = f"{subject}: at least {_MIN_GAIN_OVER_0_8} times the worth of 0.8"
+        yield _gain_bar(text, row, release_0_8, _MIN_GAIN_OVER_0_8)
+
+    fewer_peers = rows.get((DEFAULTS, USUAL_PEERS))
+    if peers == MANY_PEERS and not is_long and fewer_peers is not None:
+        yield _no_worse_bar(f"{subject}: no worse than {USUAL_PEERS}", row, fewer_peers)
+
+    if peers in SLOW_PEERS:
+        with_slow_peers = rows.get((with_slow(peers), peers + SLOW_PEERS[peers]))
+        if with_slow_peers is not None:
+            yield _no_worse_bar(f"{with_slow_peers.name}: no worse than {peers}", with_slow_peers, row)
+
+
+def _gain_bar(text: str, row: Result, reference: Result, min_gain: float) -> Bar:
+    """Judge whether every seed's worth is at least `min_gain` times that of the reference."""
+    pairs = [(ours.worth, theirs.worth) for ours, theirs in zip(row.seeds, reference.seeds, strict=True)]
     gains = [ours.replicas / theirs.replicas for ours, theirs in pairs]
-    is_sure = all(ours.bound != "at most" and theirs.bound != "at least" for ours, theirs in pairs)
-    bounded = ", from bounds" * any(one.bound for pair in pairs for one in pair)
-    return Bar(text, f"{_spread(gains, '.2f')} times{bounded}", is_sure and min(gains) >= least)
+    figure = f"{_format_mean_and_range(gains, '.2f')} times"
+    if any(ours.bound or theirs.bound for ours, theirs in pairs):
+        figure += ", from bounds"
+
+    # A ratio proves nothing if our worth may really be lower, or theirs higher.
+    is_certain = all(ours.bound != "at most" and theirs.bound != "at least" for ours, theirs in pairs)
+    return Bar(text, figure, is_certain and min(gains) >= min_gain)
 
 
-def _no_worse(text: str, row: Result, other: Result, most_percent: float = 0.0) -> Bar:
-    changes = changes_percent(*([one.bits_per_byte for one in each.seeds] for each in (row, other)))
-    return Bar(text, f"loss {_spread(changes, '+.2f')} %", max(changes) <= most_percent)
+def _no_worse_bar(text: str, row: Result, reference: Result, max_percent: float = 0.0) -> Bar:
+    """Judge whether every seed's loss is at most `max_percent` above that of the reference."""
+    losses = [seed.bits_per_byte for seed in row.seeds]
+    reference_losses = [seed.bits_per_byte for seed in reference.seeds]
+    changes = changes_percent(losses, reference_losses)
+    return Bar(text, f"loss {_format_mean_and_range(changes, '+.2f')} %", max(changes) <= max_percent)
 
 
-def _spread(values: Sequence[float], form: str) -> str:
-    return f"{mean(values):{form}}" + f" ({min(values):{form}} to {max(values):{form}})" * (len(set(values)) > 1)
+def _format_mean_and_range(values: Sequence[float], spec: str) -> str:
+    """Format the mean of the values, followed by their range unless they are all equal."""
+    text = f"{mean(values):{spec}}"
+    if len(set(values)) > 1:
+        text += f" ({min(values):{spec}} to {max(values):{spec}})"
+    return text
 
 
 def worth_text(row: Result) -> str:
-    """The worth, with its bound and the range of the seeds."""
-    replicas = [one.worth.replicas for one in row.seeds]
-    return f"{row.worth_bound} {_spread(replicas, '.1f')}".strip()
+    """Format a row's worth, with its bound and its range over the seeds."""
+    replicas = [seed.worth.replicas for seed in row.seeds]
+    return f"{row.worth_bound} {_format_mean_and_range(replicas, '.1f')}".strip()
 
 
 HEADER = ("swarm", "peers", "total speed", "steps between syncs", "outer steps", "bits per byte", "worth")
@@ -197,42 +254,64 @@ BASELINE_HEADER = ("optimizer", "tokens", "batch, in peers", "rate", "weight dec
 
 
 def cells(row: Result) -> tuple[str, ...]:
-    """A row under `HEADER`."""
-    shape = str(row.peers), f"{row.total_speed:.3g}", str(row.inner_steps), f"{row.outer_steps:,}"
-    return row.name, *shape, f"{row.bits_per_byte:.3f}", worth_text(row)
+    """Format a swarm as a row under `HEADER`."""
+    return (
+        row.name,
+        str(row.peers),
+        f"{row.total_speed:.3g}",
+        str(row.inner_steps),
+        f"{row.outer_steps:,}",
+        f"{row.bits_per_byte:.3f}",
+        worth_text(row),
+    )
 
 
-def baseline_cells(one: Baseline) -> tuple[str, ...]:
-    """A row under `BASELINE_HEADER`."""
-    tuned = (f"{value:g}" for value in (one.replicas, one.rate, one.weight_decay, len(one.tried)))
-    return OPTIMIZERS[one.optimizer], f"{one.tokens:,}", *tuned, f"{mean(one.bits_per_byte.values()):.3f}"
+def baseline_cells(baseline: Baseline) -> tuple[str, ...]:
+    """Format a baseline as a row under `BASELINE_HEADER`."""
+    return (
+        OPTIMIZERS[baseline.optimizer],
+        f"{baseline.tokens:,}",
+        f"{baseline.replicas:g}",
+        f"{baseline.rate:g}",
+        f"{baseline.weight_decay:g}",
+        f"{len(baseline.tried):g}",
+        f"{mean(baseline.bits_per_byte.values()):.3f}",
+    )
 
 
 def setting_text(document: Document) -> str:
-    """Model, text and rounds, in two sentences."""
-    size, begin = document.size, f"{document.parameters:,} parameters; text in {', '.join(document.languages)}"
+    """Describe the model, the text and the rounds in two sentences."""
+    size = document.size
+    opening = f"{document.parameters:,} parameters; text in {', '.join(document.languages)}"
     if not size.outer_steps:
-        return f"{begin}; {document.seeds_and_rounds('bytes')}"
+        return f"{opening}; {document.seeds_and_rounds('bytes')}"
     return (
-        f"{begin}; {document.seeds_text}. Every swarm makes {size.steps:,} steps of {size.batch_size} x "
+        f"{opening}; {document.seeds_text}. Every swarm makes {size.steps:,} steps of {size.batch_size} x "
         f"{size.sequence_length} bytes in all, with {document.training.fragments} fragments in {document.reduce.codec}."
     )
 
 
 def lines(document: Document) -> list[object]:
-    """The baselines, the swarms, and the bars."""
+    """Format the result for the terminal: the baselines, the swarms and the bars."""
     baselines = table(BASELINE_HEADER, map(baseline_cells, document.baselines), title="data-parallel", box=SIMPLE_HEAD)
     swarms = table(HEADER, map(cells, document.results), title="swarms, simulated", box=SIMPLE_HEAD, padding=0)
     verdicts = [f"{'met   ' if bar.is_met else 'MISSED'} {bar.text}: {bar.figure}" for bar in document.bars]
-    meaning = "Worth: the tokens that data-parallel training needs for the same loss, over the tokens of one peer."
-    return [setting_text(document), baselines, swarms, meaning, *verdicts, *_caveats(document)]
+    legend = "Worth: the tokens that data-parallel training needs for the same loss, over the tokens of one peer."
+    return [setting_text(document), baselines, swarms, legend, *verdicts, *_caveats(document)]
 
 
 def _caveats(document: Document) -> Iterator[str]:
-    if document.bars and len(document.seeds) < _BAR_SEEDS:
-        yield f"The bars are meant for {_BAR_SEEDS} seeds: repeat --seed."
-    if open_ended := sum(not one.is_bracketed for one in document.baselines):
-        yield f"{format_count(open_ended, 'baseline')} reached the limit of trials before the best hyperparameters."
-    read_bytes = max([one.tokens[-1] for one in document.results] + [one.tokens for one in document.baselines])
-    if (epochs := read_bytes / document.text_bytes) > MAX_EPOCHS:
+    """Yield a warning for each reason why the figures may be unreliable."""
+    if document.bars and len(document.seeds) < _SEEDS_FOR_BARS:
+        yield f"The bars are meant for {_SEEDS_FOR_BARS} seeds: repeat --seed."
+
+    untuned = [baseline for baseline in document.baselines if not baseline.is_bracketed]
+    if untuned:
+        yield f"{format_count(len(untuned), 'baseline')} reached the limit of trials before the best hyperparameters."
+
+    # The models read bytes, so a count of tokens is also a count of bytes.
+    swarm_tokens = [row.tokens[-1] for row in document.results]
+    baseline_tokens = [baseline.tokens for baseline in document.baselines]
+    epochs = max(swarm_tokens + baseline_tokens) / document.text_bytes
+    if epochs > MAX_EPOCHS:
         yield f"The largest training reads its text {epochs:.0f} times, which teaches little: repeat --language."

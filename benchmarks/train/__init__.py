@@ -1,1 +1,1 @@
-"""`tapestry bench train`: the built-in trainer beside a bare loop. Read `measure.py` first."""
+"""`tapestry bench train`: compares the built-in trainer's speed with a bare PyTorch loop. Read `measure.py` first."""

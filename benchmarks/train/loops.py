@@ -1,4 +1,9 @@
-"""The two loops of `tapestry bench train`, which take turns on one model, and the time that each spends."""
+"""Runs the built-in trainer and a bare PyTorch loop in turns on one model, and times both for `tapestry bench train`.
+
+The trainer's real inner loop is in control. It takes its tokens from `_TurnScheduler`, which lets the bare loop catch
+up every few steps and charges the elapsed time to the loop that used it. A thread stands in for the trainer's node, so
+no swarm is needed.
+"""
 
 import os
 import socket
@@ -38,157 +43,204 @@ from swarm.vector.grid import Fragments, Grid
 from swarm.vector.stored import StoredVector
 
 _FROM_TRAINER = msgspec.json.Decoder(FromTrainer)
-_MADE_UP_TOKENS = 2**22
-_TURN = 3
-"""Steps of one loop before the other's turn."""
+_RANDOM_TOKENS = 2**22
+_STEPS_PER_TURN = 3
+_EXTRA_ROUNDS = 2
+"""Besides one round for each pair, the trainer runs a warm-up round at the start and a profiled round at the end."""
 
 
 @dataclass
 class Spent:
-    """By one loop in one pair."""
+    """The steps that one loop made in one pair, and the time that they took."""
 
     steps: int = 0
     wall_s: float = 0.0
     cpu_s: float = 0.0
     waited_s: float = 0.0
-    """For tokens."""
+    """The time spent waiting for tokens."""
 
 
 @dataclass(frozen=True)
 class Pair:
+    """One round of the built-in trainer (`ours`), and the same number of steps of the bare loop."""
+
     ours: Spent
     bare: Spent
 
     @property
     def share(self) -> float:
-        """The built-in trainer's pace, divided by the bare loop's."""
+        """The built-in trainer's speed divided by the bare loop's."""
         return (self.ours.steps / self.ours.wall_s) / (self.bare.steps / self.bare.wall_s)
 
     @property
     def share_by_cpu(self) -> float:
+        """The same ratio as `share`, by CPU time."""
         return (self.ours.steps / self.ours.cpu_s) / (self.bare.steps / self.bare.cpu_s)
 
 
 def take_turns(
     step: InnerStep, folder: Path, count: int, pause_s: float, say: ProgressLog
 ) -> tuple[str, list[Pair], dict[str, float]]:
-    """Plays a round to warm up, a round for each of `count` pairs, and one that is watched, all on random tokens.
+    """Run a warm-up round, one round for each pair, and a profiled round, all on random tokens.
 
-    Returns the trainer's report on compiling, the pairs, and the watched round's shares of time.
-    `pause_s` is the least time between two saves of the trainer's inner state.
+    Args:
+        folder: A scratch folder for the tokens and the trainer's inner state.
+        count: The number of pairs.
+        pause_s: The minimum time between two saves of the inner state.
+
+    Returns:
+        The trainer's report on compiling, the pairs, and the share of the profiled round that each kind of work took.
     """
-    model, watched, pairs = step.model, _Watched(step), list[Pair]()
-    shard, vocabulary = folder / "shard", len(model.get_input_embeddings().weight)
-    writer = ShardWriter(shard, token_type(vocabulary))
-    writer.add(np.random.default_rng(0).integers(0, vocabulary, _MADE_UP_TOKENS), ends_document=True)
-    writer.close()
-    sizes = step.training.batch_size, step.training.sequence_length
-    sampler, bare = PackedSampler([shard], *sizes, seed=0), _Bare(step, PackedSampler([shard], *sizes, seed=0))
+    model = step.model
+    profiler = _Profiler(step)
+    pairs: list[Pair] = []
+    last_round = count + _EXTRA_ROUNDS
+
+    shard = folder / "shard"
+    _write_random_shard(shard, vocabulary_size=len(model.get_input_embeddings().weight))
+    batch_shape = (step.training.batch_size, step.training.sequence_length)
+    sampler = PackedSampler([shard], *batch_shape, seed=0)
+    bare_loop = _BareLoop(step, PackedSampler([shard], *batch_shape, seed=0))
+
     say("compiling: a minute or more")
     compiling = step.compile()
-    bare.make_steps(_TURN, Spent())  # compiles that loop
+    bare_loop.run_steps(_STEPS_PER_TURN, Spent())  # its first steps compile it
     say(compiling)
-    held_out = HeldOutText(sampler.held_out(), step)
-    kept = InnerState(folder, model, step.inner, "", pause_s=pause_s)
-    with _stand_in_node(model, count + 2) as (link, shared), Feed(sampler.batches(), step.device) as feed:
-        optimizer = SwarmOptimizer(model, step.inner, link, shared, step.training)
-        turns = _Turns(step, feed, bare)
 
-        def score() -> None:
-            if (nats := optimizer.evaluate_base(held_out.loss_of)) is not None:
-                float(nats)
+    held_out = HeldOutText(sampler.held_out(), step)
+    inner_state = InnerState(folder, model, step.inner, "", pause_s=pause_s)
+    with _stand_in_node(model, last_round) as (link, shared), Feed(sampler.batches(), step.device) as feed:
+        optimizer = SwarmOptimizer(model, step.inner, link, shared, step.training)
+        scheduler = _TurnScheduler(step, feed, bare_loop)
+
+        def score_base() -> None:
+            nats = optimizer.evaluate_base(held_out.loss_of)
+            if nats is not None:
+                float(nats)  # waits for the device
 
         def at_base() -> None:
-            pair = turns.end_pair()
+            """End the previous round's pair and begin the next. The inner loop calls this when a round starts."""
+            pair = scheduler.end_pair()
+            # Round 1 warms up, so the first pair that counts ends when round 3 starts.
             if optimizer.round > 2:
                 pairs.append(pair)
                 shares = f"{pair.share:.1%} of the bare loop, {pair.share_by_cpu:.1%} by CPU time"
                 say(f"pair {len(pairs)} of {count}: {shares}")
-            turns.begin_pair()
-            if optimizer.round < count + 2:
-                score()
+            scheduler.begin_pair()
+            if optimizer.round < last_round:
+                score_base()
                 return
-            turns.are_taken = False
-            watched.begin()
-            step.accumulator.backward = watched.part("gradients", step.accumulator.backward)
-            step.updater.step = watched.part("optimizer", step.updater.step)
-            feed.take = watched.part("tokens", feed.take)
-            watched.part("held-out loss", score)()
 
-        run_inner_loop(optimizer, step, turns, link, kept, at_base)
-        return compiling, pairs, watched.shares()
+            # In the last round the trainer runs alone, and each kind of its work is timed.
+            scheduler.takes_turns = False
+            profiler.begin()
+            step.accumulator.backward = profiler.wrap("gradients", step.accumulator.backward)
+            step.updater.step = profiler.wrap("optimizer", step.updater.step)
+            feed.take = profiler.wrap("tokens", feed.take)
+            timed_score_base = profiler.wrap("held-out loss", score_base)
+            timed_score_base()
+
+        run_inner_loop(optimizer, step, scheduler, link, inner_state, at_base)
+        return compiling, pairs, profiler.shares()
 
 
-class _Bare:
-    """The loop that an engineer would write."""
+def _write_random_shard(path: Path, *, vocabulary_size: int) -> None:
+    writer = ShardWriter(path, token_type(vocabulary_size))
+    writer.add(np.random.default_rng(0).integers(0, vocabulary_size, _RANDOM_TOKENS), ends_document=True)
+    writer.close()
+
+
+class _BareLoop:
+    """A plain compiled PyTorch training loop, with the same model, optimizer and clipping as the trainer."""
 
     def __init__(self, step: InnerStep, sampler: PackedSampler) -> None:
-        self._step, self._batches = step, sampler.batches()
+        self._step = step
+        self._batches = sampler.batches()
         self._loss: Loss = torch.compile(plain_loss(step.model, router=False), dynamic=False)
         self._optimizer = inner_optimizer(step.model, step.training)
         self._scaler = torch.amp.GradScaler(step.device.kind, enabled=step.device.precision == "fp16")
 
-    def make_steps(self, count: int, spent: Spent) -> None:
-        model, device, optimizer, scaler = self._step.model, self._step.device, self._optimizer, self._scaler
-        most_norm = self._step.training.recipe.max_grad_norm or float("inf")
+    def run_steps(self, count: int, spent: Spent) -> None:
+        """Make `count` steps, and add them and their wait for tokens to `spent`."""
+        model = self._step.model
+        device = self._step.device
+        optimizer = self._optimizer
+        scaler = self._scaler
+        max_norm = self._step.training.recipe.max_grad_norm or float("inf")
+
         for _ in range(count):
-            asked_s = process_s()
+            requested_s = process_s()
             tokens_BL = torch.from_numpy(next(self._batches)).to(device.kind)
-            spent.waited_s += process_s() - asked_s
+            spent.waited_s += process_s() - requested_s
+
             with torch.autocast(device.kind, dtype=DTYPES[device.precision], enabled=device.precision != "fp32"):
                 nats = self._loss(model, tokens_BL)
             scaler.scale(nats).backward()
             scaler.unscale_(optimizer)
-            torch.nn.utils.clip_grad_norm_(model.parameters(), most_norm)
+            torch.nn.utils.clip_grad_norm_(model.parameters(), max_norm)
             scaler.step(optimizer)
             scaler.update()
             optimizer.zero_grad(set_to_none=True)
         spent.steps += count
 
 
-class _Turns:
-    """The trainer's source of tokens. Before it gives any, the bare loop may have its turn."""
+class _TurnScheduler:
+    """The trainer's source of tokens, which first gives the bare loop a turn whenever that has fallen behind."""
 
-    def __init__(self, step: InnerStep, feed: Feed, bare: _Bare) -> None:
-        self._step, self._feed, self._bare = step, feed, bare
-        self.are_taken = True
+    def __init__(self, step: InnerStep, feed: Feed, bare_loop: _BareLoop) -> None:
+        self._step = step
+        self._feed = feed
+        self._bare_loop = bare_loop
+        self.takes_turns = True
         self.begin_pair()
 
     def take(self, sequences: int) -> Tensor:
-        if self.are_taken and self._pair.ours.steps - self._pair.bare.steps >= _TURN:
+        """Return the tokens for the trainer's next step."""
+        if self.takes_turns and self._pair.ours.steps - self._pair.bare.steps >= _STEPS_PER_TURN:
             self._let_bare_catch_up()
         self._pair.ours.steps += 1
         return self._feed.take(sequences)
 
     def begin_pair(self) -> None:
+        """Start counting steps and time for a new pair."""
+        # The feed's waiting time is a running total, so subtract it now and add it again in `end_pair`.
         self._pair = Pair(Spent(waited_s=-self._feed.waited_s), Spent())
-        self._since_s = process_s(), process_cpu_s()
+        self._restart_clocks()
 
     def end_pair(self) -> Pair:
+        """Let the bare loop make its remaining steps, and return the finished pair."""
         self._let_bare_catch_up()
         self._pair.ours.waited_s += self._feed.waited_s
         return self._pair
 
     def _let_bare_catch_up(self) -> None:
-        ours, bare = self._pair.ours, self._pair.bare
-        self._step.inner.zero_grad()  # the trainer leaves that to its next step
+        ours = self._pair.ours
+        bare = self._pair.bare
+        self._step.inner.zero_grad()  # the trainer would only do this in its next step
         self._charge(ours)
-        self._bare.make_steps(ours.steps - bare.steps, bare)
+        self._bare_loop.run_steps(ours.steps - bare.steps, bare)
         self._charge(bare)
 
     def _charge(self, spent: Spent) -> None:
+        """Add the time since the current turn began to `spent`, and begin the next turn."""
         wait_for(self._step.device)
-        (wall_s, cpu_s), self._since_s = self._since_s, (process_s(), process_cpu_s())
-        spent.wall_s += self._since_s[0] - wall_s
-        spent.cpu_s += self._since_s[1] - cpu_s
+        began_wall_s = self._turn_began_wall_s
+        began_cpu_s = self._turn_began_cpu_s
+        self._restart_clocks()
+        spent.wall_s += self._turn_began_wall_s - began_wall_s
+        spent.cpu_s += self._turn_began_cpu_s - began_cpu_s
+
+    def _restart_clocks(self) -> None:
+        self._turn_began_wall_s = process_s()
+        self._turn_began_cpu_s = process_cpu_s()
 
 
-class _Watched:
-    """Seconds of each part of the trainer's loop. It waits for the device after each."""
+class _Profiler:
+    """Adds up the time of each kind of work in the trainer's loop, waiting for the device after every call."""
 
     def __init__(self, step: InnerStep) -> None:
         self._device = step.device
-        # On a shared CPU, the time of other programs would count for the part that they interrupt.
+        # On a shared CPU, wall time would charge other programs' work to whichever part they interrupt.
         self._now_s = process_cpu_s if step.device.kind == "cpu" else process_s
         self._seconds: dict[str, float] = {}
         self._began_s = 0.0
@@ -196,58 +248,64 @@ class _Watched:
     def begin(self) -> None:
         self._began_s = self._now_s()
 
-    def part(self, name: str, work: Callable[..., Any]) -> Callable[..., Any]:
-        """The same work, with its seconds counted."""
+    def wrap(self, name: str, work: Callable[..., Any]) -> Callable[..., Any]:
+        """Return a function that calls `work` and counts its time under `name`."""
 
-        def counted(*words: Any, **named: Any) -> Any:
+        def timed(*args: Any, **kwargs: Any) -> Any:
             began_s = self._now_s()
-            result = work(*words, **named)
+            result = work(*args, **kwargs)
             wait_for(self._device)
             self._seconds[name] = self._seconds.get(name, 0.0) + self._now_s() - began_s
             return result
 
-        return counted
+        return timed
 
     def shares(self) -> dict[str, float]:
-        took_s = self._now_s() - self._began_s
-        shares = {name: seconds / took_s for name, seconds in self._seconds.items()}
+        """Return each kind of work's share of the time since `begin`."""
+        total_s = self._now_s() - self._began_s
+        shares = {name: seconds / total_s for name, seconds in self._seconds.items()}
         return shares | {"all else": max(0.0, 1 - sum(shares.values()))}
 
 
 @contextmanager
 def _stand_in_node(model: Any, rounds: int) -> Generator[tuple[TrainerEnd, SharedVectors]]:
-    """A thread that plays a trainer's node without a swarm. It answers every update with the model as it is now."""
-    named, descriptor = shared_parameters(model), make_shared_fd()
-    weights_N = np.empty(elements(schema(named.items())), np.float32)
-    gather(named, weights_N)
+    """Run a thread that acts as the trainer's node without a swarm, and yield the trainer's side of the connection.
+
+    The node answers every update with the model's initial weights as the next base, and stops after `rounds` rounds.
+    """
+    parameters = shared_parameters(model)
+    descriptor = make_shared_fd()
+    weights_N = np.empty(elements(schema(parameters.items())), np.float32)
+    gather(parameters, weights_N)
     shared = SharedVectors.lay_out(descriptor, Fragments(Grid(weights_N.size, Reduce().chunk_elements)))
-    os.close(descriptor)  # it is mapped
+    os.close(descriptor)  # the mapping keeps the memory alive
     base_N = StoredVector.of(shared.grid, weights_N, shared.bases)
     del weights_N
-    ours, theirs = socket.socketpair()
+    node_socket, trainer_socket = socket.socketpair()
 
     def send(message: Base | Stop) -> None:
-        ours.sendall(msgspec.json.encode(msgspec.structs.replace(message, table=base_N.version.table)) + b"\n")
+        with_table = msgspec.structs.replace(message, table=base_N.version.table)
+        node_socket.sendall(msgspec.json.encode(with_table) + b"\n")
 
-    def play() -> None:
-        with ours.makefile("rb") as lines:
+    def serve() -> None:
+        with node_socket.makefile("rb") as lines:
             for line in lines:
                 match _FROM_TRAINER.decode(line):
                     case TrainerHello():
                         send(Base(1))
-                    case UpdateMade() as made if made.round < rounds:
-                        send(Base(made.round + 1, keeps=True))
+                    case UpdateMade() as update if update.round < rounds:
+                        send(Base(update.round + 1, keeps=True))
                     case UpdateMade():
                         send(Stop(rounds, "measured"))
                         return
                     case _:
                         continue
 
-    node = threading.Thread(target=play)
+    node = threading.Thread(target=serve)
     node.start()
-    with ours, theirs:
+    with node_socket, trainer_socket:
         try:
-            yield TrainerEnd(theirs), shared
+            yield TrainerEnd(trainer_socket), shared
         finally:
-            ours.shutdown(socket.SHUT_RD)  # ends the thread's read if the trainer has failed
+            node_socket.shutdown(socket.SHUT_RD)  # ends the thread's read if the trainer has failed
             node.join()

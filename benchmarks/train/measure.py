@@ -1,10 +1,11 @@
-"""`tapestry bench train`: the built-in trainer beside a bare loop over the same model, batches and loss.
+"""`tapestry bench train`: compares the built-in trainer with a bare PyTorch loop on the same model, batches and loss.
 
-Machines are shared, and their speed changes within a second. So the two loops take turns of a few steps, inside the
-trainer's rounds. A pair is one such round, and as many bare steps. All time outside the bare loop is the trainer's.
+The speed of a shared machine changes within a second, so the two loops take turns of a few steps inside the trainer's
+rounds (`loops.py`). A "pair" is one such round plus the same number of bare steps. All time outside the bare loop is
+charged to the trainer.
 
-The trainer runs as in the middle of a long run, and a thread plays its node. Both loops are compiled, and have the same
-optimizer and clipping.
+The trainer runs as it would in the middle of a long run, with a thread acting as its node. Both loops are compiled and
+use the same optimizer and gradient clipping.
 """
 
 import tempfile
@@ -31,24 +32,29 @@ from swarm.charter.manifest import Recipe
 from swarm.clock import process_s
 from swarm.storage import write_budget
 
-_NAMES = {"tapestry": "built-in trainer", "plain": "bare loop"}
-_MATMUL = 2048
+_ENGINE_NAMES = {"tapestry": "built-in trainer", "plain": "bare loop"}
+_MATRIX_SIZE = 2048
+_MATMUL_TRIALS = 5
+_FLOPS_PER_PARAMETER_AND_TOKEN = 6
+_FLOAT32_BYTES = 4
 
 
 class TrainFigures(msgspec.Struct, frozen=True, kw_only=True):
-    """One loop, the median of all pairs."""
+    """The figures of one loop, as medians over all pairs."""
 
     engine: Literal["tapestry", "plain"]
     tokens_per_s: float
     mfu: float
-    """The model's floating-point operations per second, as a share of those of a large matrix product here."""
+    """The model's floating-point operations per second, as a share of what a large matrix product reaches here."""
     waiting_share: float
-    """Share of the time in which the loop waited for tokens."""
+    """The share of the time that the loop spent waiting for tokens."""
     tokens_per_cpu_s: float = 0.0
-    """Of all threads of the process. It says little about an accelerator."""
+    """Tokens per CPU second of all the process's threads. This says little about an accelerator."""
 
 
 class Document(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of `tapestry bench train`."""
+
     machine: Machine
     device: str
     precision: str
@@ -57,61 +63,74 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
     batch_size: int
     sequence_length: int
     steps: int
-    """Inner steps of each loop in a pair."""
+    """The inner steps that each loop makes in one pair."""
     pairs: int
     is_compiled: bool
     """Whether the bare loop is compiled."""
     compiling: str = ""
     """The built-in trainer's report on compiling its steps."""
     peak_flops: float
-    """Floating-point operations per second of a large matrix product."""
+    """The floating-point operations per second of a large matrix product."""
     results: tuple[TrainFigures, ...]
     share_of_plain: float = 0.0
-    """The built-in trainer's pace divided by the bare loop's; median of the pairs, since noise slows both of a pair."""
+    """The built-in trainer's speed divided by the bare loop's. It is the median of the pairs' ratios, because noise
+    slows both halves of a pair alike."""
     time: dict[str, float] = {}
-    """Shares of the built-in trainer's time by kind of work, measured in a round of its own."""
+    """The shares of the built-in trainer's time by kind of work, measured in a separate round."""
     optimizer: str = ""
     share_of_plain_by_cpu: float = 0.0
-    """As `share_of_plain`, by CPU seconds."""
+    """The same ratio as `share_of_plain`, by CPU time."""
     shares: tuple[float, ...] = ()
+    """The ratio in each pair."""
     shares_by_cpu: tuple[float, ...] = ()
-    """Of each pair."""
+    """The ratio in each pair, by CPU time."""
 
 
 def run(charter: Path | None, choice: DeviceChoice, steps: int, count: int, say: ProgressLog) -> Document:
-    """Measures with the charter's model and recipe, or with the pilot's model and the recipe of `tapestry found`.
+    """Measure both loops.
 
-    `count` is the number of pairs.
+    Args:
+        charter: The charter whose model and hyperparameters are used. Without one, the pilot's model is trained with
+            the hyperparameters that `tapestry found` chooses.
+        steps: The inner steps in a round.
+        count: The number of pairs.
 
     Raises:
-        DeviceError: an accelerator does not start, or the model does not fit.
-        CharterError, ModelError: the charter or its model cannot be used.
+        DeviceError: An accelerator does not start, or the model does not fit.
+        CharterError, ModelError: The charter or its model cannot be used.
     """
     config_json, training, source = charter_model(charter)
-    machine, device = fingerprint(), find(choice)
+    machine = fingerprint()
+    device = find(choice)
     model: Any = build(config_json)
     parameters = sum(parameter.numel() for parameter in model.parameters())
+
+    # Where no optimizer settings were chosen, use those of `tapestry found`.
     founded = founded_charter(parameters, RunOptions.link_mbit)
     if training.recipe == Recipe():
         training = founded.training if charter is None else replace(training, recipe=founded.training.recipe)
     training = replace(training, inner_steps=steps, fragments=1, mode="diloco", target_tokens=0, waits=False)
-    step, peak_flops = InnerStep(model, training, device), _peak_flops(device)
-    say(f"{device.kind}: {device.name}, {source} model, {parameters:,} parameters, {steps} steps a round")
-    pause_s = write_budget.pause_s(founded, 4 * parameters)
-    with tempfile.TemporaryDirectory() as folder:
-        compiling, pairs, time = take_turns(step, Path(folder), count, pause_s, say)
 
-    def figures(engine: Literal["tapestry", "plain"], spent: list[Spent]) -> TrainFigures:
+    step = InnerStep(model, training, device)
+    peak_flops = _measure_peak_flops(device)
+    say(f"{device.kind}: {device.name}, {source} model, {parameters:,} parameters, {steps} steps a round")
+    pause_s = write_budget.pause_s(founded, _FLOAT32_BYTES * parameters)
+    with tempfile.TemporaryDirectory() as folder:
+        compiling, pairs, time_shares = take_turns(step, Path(folder), count, pause_s, say)
+
+    def summarise_loop(engine: Literal["tapestry", "plain"], spent_by_pair: list[Spent]) -> TrainFigures:
         step_tokens = training.batch_size * training.sequence_length
-        tokens_per_s = median(each.steps * step_tokens / each.wall_s for each in spent)
+        tokens_per_s = median(spent.steps * step_tokens / spent.wall_s for spent in spent_by_pair)
         return TrainFigures(
             engine=engine,
             tokens_per_s=tokens_per_s,
-            mfu=6 * parameters * tokens_per_s / peak_flops,
-            waiting_share=median(each.waited_s / each.wall_s for each in spent),
-            tokens_per_cpu_s=median(each.steps * step_tokens / each.cpu_s for each in spent),
+            mfu=_FLOPS_PER_PARAMETER_AND_TOKEN * parameters * tokens_per_s / peak_flops,
+            waiting_share=median(spent.waited_s / spent.wall_s for spent in spent_by_pair),
+            tokens_per_cpu_s=median(spent.steps * step_tokens / spent.cpu_s for spent in spent_by_pair),
         )
 
+    trainer_figures = summarise_loop("tapestry", [pair.ours for pair in pairs])
+    bare_figures = summarise_loop("plain", [pair.bare for pair in pairs])
     return Document(
         machine=machine,
         device=device.name,
@@ -125,38 +144,46 @@ def run(charter: Path | None, choice: DeviceChoice, steps: int, count: int, say:
         is_compiled=True,
         compiling=compiling,
         peak_flops=peak_flops,
-        results=(figures("tapestry", [one.ours for one in pairs]), figures("plain", [one.bare for one in pairs])),
-        share_of_plain=median(one.share for one in pairs),
-        time=time,
+        results=(trainer_figures, bare_figures),
+        share_of_plain=median(pair.share for pair in pairs),
+        time=time_shares,
         optimizer=training.recipe.optimizer,
-        share_of_plain_by_cpu=median(one.share_by_cpu for one in pairs),
-        shares=tuple(round(one.share, 4) for one in pairs),
-        shares_by_cpu=tuple(round(one.share_by_cpu, 4) for one in pairs),
+        share_of_plain_by_cpu=median(pair.share_by_cpu for pair in pairs),
+        shares=tuple(round(pair.share, 4) for pair in pairs),
+        shares_by_cpu=tuple(round(pair.share_by_cpu, 4) for pair in pairs),
     )
 
 
-def _peak_flops(device: Device) -> float:
-    """Floating-point operations per second of large matrix products, in the trainer's precision."""
-    left = torch.randn(_MATMUL, _MATMUL, device=device.kind, dtype=DTYPES[device.precision])
+def _measure_peak_flops(device: Device) -> float:
+    """Return the floating-point operations per second of a large matrix product in the trainer's precision."""
+    matrix = torch.randn(_MATRIX_SIZE, _MATRIX_SIZE, device=device.kind, dtype=DTYPES[device.precision])
     best_s = float("inf")
-    for _ in range(5):
+    for _ in range(_MATMUL_TRIALS):
         began_s = process_s()
-        left.mm(left)
+        matrix.mm(matrix)
         wait_for(device)
         best_s = min(best_s, process_s() - began_s)
-    return 2 * _MATMUL**3 / best_s
+    return 2 * _MATRIX_SIZE**3 / best_s
 
 
 def lines(document: Document) -> list[str]:
-    return [
+    """Format the result for the terminal."""
+    setting = (
         f"{document.device}, {document.precision}; {document.model} model: {document.parameters:,} parameters, "
-        f"batches of {document.batch_size} x {document.sequence_length} tokens, {document.optimizer}",
-        *(
-            f"{_NAMES[one.engine]}: {one.tokens_per_s:,.0f} tokens/s, {one.mfu:.0%} of what large matrices "
-            f"reach here, {one.waiting_share:.1%} of the time waiting for tokens"
-            for one in document.results
-        ),
+        f"batches of {document.batch_size} x {document.sequence_length} tokens, {document.optimizer}"
+    )
+    time_shares = ", ".join(f"{name} {share:.1%}" for name, share in document.time.items())
+    return [
+        setting,
+        *map(_format_loop, document.results),
         f"the built-in trainer reaches {with_quartiles(document.shares)} of the compiled bare loop",
         f"by CPU time it reaches {with_quartiles(document.shares_by_cpu)}",
-        "its time goes to " + ", ".join(f"{name} {share:.1%}" for name, share in document.time.items()),
+        f"its time goes to {time_shares}",
     ]
+
+
+def _format_loop(figures: TrainFigures) -> str:
+    return (
+        f"{_ENGINE_NAMES[figures.engine]}: {figures.tokens_per_s:,.0f} tokens/s, {figures.mfu:.0%} of what large "
+        f"matrices reach here, {figures.waiting_share:.1%} of the time waiting for tokens"
+    )

@@ -1,4 +1,7 @@
-"""Runs a command inside a namespace of the lab: `python -m benchmarks.wan.inside NAMESPACE COMMAND ...`."""
+"""Runs a command inside one of the WAN lab's network namespaces.
+
+Usage: `python -m benchmarks.wan.inside NAMESPACE COMMAND ...`, where NAMESPACE is a path from `Lab.namespace_of`.
+"""
 
 import os
 import sys

@@ -1,7 +1,10 @@
-"""Starts a lab from a topology, and ends it in any case. `link_process.py` does the work.
+"""Starts and stops the WAN lab, an emulated network of Linux namespaces, and reads its traffic counters.
 
-Needs Linux, iproute2, nftables where a host is behind NAT, /dev/net/tun, and the right to make network namespaces:
-root, or root of a user namespace (`privilege.py`). An error names a missing one in one line.
+A child process (`link_process.py`) builds the network and delays its packets. The network disappears with that process.
+
+The lab needs Linux, iproute2, /dev/net/tun, and nftables if a host is behind NAT. It also needs the right to create
+network namespaces, which root and the root of a user namespace have (`privilege.py`). If one of these is missing, the
+error names it in one line.
 """
 
 import os
@@ -22,37 +25,45 @@ from benchmarks.workers import control, process_group
 from benchmarks.workers.interface import Plan
 from swarm.clock import process_s
 
-_RECEIVED, _RECEIVE_DROPPED, _SENT, _SEND_DROPPED = 0, 3, 8, 11
+# Columns of /proc/net/dev, counted from the one after the interface's name.
+_RECEIVED_BYTES = 0
+_RECEIVE_DROPS = 3
+_SENT_BYTES = 8
+_SEND_DROPS = 11
+
 _PACKAGES = {"ip": "iproute2", "tc": "iproute2", "nft": "nftables"}
 TOOL_FOLDERS = ("/usr/sbin", "/sbin")
-"""Folders that are not on everybody's PATH."""
+"""Folders that hold the network tools, but are not on every user's PATH."""
 
 
 @dataclass(frozen=True, slots=True)
 class Traffic:
-    """One link, seen from its edge: a host, or a region.
+    """The bytes that a host or a region has sent and received over its link.
 
-    An interface counts a super packet once, with one header: packets on a real wire would carry about 3.7 % more (54
-    bytes of Ethernet, IP and TCP for 1,448 of content). The rates of the lab count every header.
+    An interface counts a super packet (up to 64 KB that the kernel has not yet segmented) with a single header. A real
+    wire would carry about 3.7 % more, because it has 54 bytes of Ethernet, IP and TCP headers for every 1,448 bytes of
+    payload. The lab's rate limits do count every header.
     """
 
     out_bytes: int
     in_bytes: int
 
     def since(self, before: "Traffic") -> "Traffic":
+        """Return the traffic since an earlier reading."""
         return Traffic(self.out_bytes - before.out_bytes, self.in_bytes - before.in_bytes)
 
 
 @dataclass(frozen=True, slots=True)
 class Counters:
-    """The whole lab at one instant."""
+    """The counters of every link in the lab at one instant."""
 
     hosts: tuple[Traffic, ...]
     borders: tuple[Traffic, ...]
     core_drops: int
-    """Packets lost because the link process did not keep up: above zero, the machine was too slow for the lab."""
+    """Packets lost because the link process did not keep up. If there are any, the machine was too slow for the lab."""
 
     def since(self, before: "Counters") -> "Counters":
+        """Return how much each counter has grown since an earlier reading."""
         return Counters(
             tuple(now.since(then) for now, then in zip(self.hosts, before.hosts, strict=True)),
             tuple(now.since(then) for now, then in zip(self.borders, before.borders, strict=True)),
@@ -61,21 +72,25 @@ class Counters:
 
 
 def traffic_from_router(net_dev: str, interface: str) -> Traffic:
-    """The edge's traffic, from the router's end of its link: the edge has sent the bytes that the router received.
+    """Return the traffic of a host or region, as counted at the router's end of its link.
 
-    `net_dev` is the text of /proc/net/dev.
+    Args:
+        net_dev: The text of /proc/net/dev in the router's namespace.
+        interface: The router's interface towards the host or region.
     """
-    fields = _fields(net_dev, interface)
-    return Traffic(out_bytes=fields[_RECEIVED], in_bytes=fields[_SENT])
+    columns = _parse_columns(net_dev, interface)
+    # The directions are swapped, because the router receives what the other end sends.
+    return Traffic(out_bytes=columns[_RECEIVED_BYTES], in_bytes=columns[_SENT_BYTES])
 
 
 def drops(net_dev: str, interface: str) -> int:
-    """Packets that found the interface's queue full."""
-    fields = _fields(net_dev, interface)
-    return fields[_RECEIVE_DROPPED] + fields[_SEND_DROPPED]
+    """Return the number of packets that an interface has dropped because its queue was full."""
+    columns = _parse_columns(net_dev, interface)
+    return columns[_RECEIVE_DROPS] + columns[_SEND_DROPS]
 
 
-def _fields(net_dev: str, interface: str) -> list[int]:
+def _parse_columns(net_dev: str, interface: str) -> list[int]:
+    """Return the numbers in an interface's line of /proc/net/dev."""
     for line in net_dev.splitlines():
         name, colon, numbers = line.partition(":")
         if colon and name.strip() == interface:
@@ -84,7 +99,7 @@ def _fields(net_dev: str, interface: str) -> list[int]:
 
 
 class Lab:
-    """A running network. Namespaces are files that `namespace.enter_path` takes."""
+    """A handle on a running network. It gives each namespace as a path that `namespace.enter_path` accepts."""
 
     def __init__(self, topology: Topology, process: "subprocess.Popen[bytes]", descriptors: dict[str, int]) -> None:
         self.topology = topology
@@ -92,71 +107,81 @@ class Lab:
         self._descriptors = descriptors
 
     def namespace_of(self, host: int) -> Path:
-        """The namespace for the host's processes."""
+        """Return the namespace in which a host's processes run."""
         return self._path(plan.host_name(host))
 
     def nat_of(self, host: int) -> Path:
-        """The namespace of the masquerading router of a host."""
+        """Return the namespace of the NAT router in front of a host."""
         return self._path(plan.nat_name(host))
 
     def check(self) -> None:
-        """Raises BenchError if the link process has ended, since nothing would pass any more."""
+        """Raise BenchError if the link process has ended, because the network then carries no packets."""
         code = self._process.poll()
         if code is not None:
             raise BenchError(f"the lab's link process ended (exit code {code})")
 
     def cpu_s(self) -> float:
-        """CPU seconds the link process has used: the price of the delay."""
+        """Return the CPU seconds that the link process has used, which is the cost of emulating the delay."""
         return process_group.cpu_s([self._process.pid])
 
     def counters(self) -> Counters:
-        """Bytes over every link so far."""
-        hosts, borders = range(len(self.topology.hosts)), range(len(self.topology.borders))
+        """Read how many bytes every link has carried so far."""
+        hosts = range(len(self.topology.hosts))
+        borders = range(len(self.topology.borders))
         routers = (plan.CORE, *map(plan.router_name, borders))
         net_dev = {name: namespace.read_inside(self._path(name), "dev") for name in routers}
-        of_hosts = (traffic_from_router(net_dev[plan.router_of(self.topology, i)], plan.host_link(i)) for i in hosts)
-        of_borders = (traffic_from_router(net_dev[plan.CORE], plan.border_link(i)) for i in borders)
-        return Counters(tuple(of_hosts), tuple(of_borders), drops(net_dev[plan.CORE], plan.TUN))
+
+        host_traffic: list[Traffic] = []
+        for host in hosts:
+            router = plan.router_of(self.topology, host)
+            host_traffic.append(traffic_from_router(net_dev[router], plan.host_link(host)))
+        border_traffic = [traffic_from_router(net_dev[plan.CORE], plan.border_link(border)) for border in borders]
+        return Counters(tuple(host_traffic), tuple(border_traffic), drops(net_dev[plan.CORE], plan.TUN))
 
     def _path(self, name: str) -> Path:
         return Path(f"/proc/{self._process.pid}/fd/{self._descriptors[name]}")
 
 
 class Meter:
-    """Measures the lab and the machine from now on."""
+    """Measures the lab's traffic and the machine's load from the moment it is created."""
 
     def __init__(self, lab: Lab) -> None:
-        self._lab, self._counters, self._link_cpu_s = lab, lab.counters(), lab.cpu_s()
+        self._lab = lab
+        self._initial_counters = lab.counters()
+        self._initial_link_cpu_s = lab.cpu_s()
         self._readings: list[machine_load.Reading] = []
         self.began_s = process_s()
 
     def watch(self) -> None:
-        """Checks the lab and reads the machine's load; to be called while workers are waited for."""
+        """Check that the lab still runs, and sample the machine's load. Call this while waiting for workers."""
         self._lab.check()
         self._readings.append(machine_load.read(process_s()))
 
     def carried(self) -> Counters:
-        return self._lab.counters().since(self._counters)
+        """Return what the links have carried since the start."""
+        return self._lab.counters().since(self._initial_counters)
 
     def link_cpu_s(self) -> float:
-        return self._lab.cpu_s() - self._link_cpu_s
+        """Return the CPU seconds that the link process has used since the start."""
+        return self._lab.cpu_s() - self._initial_link_cpu_s
 
     def busy_share(self, from_s: float, to_s: float) -> float:
-        """Share of all the machine's CPUs in use between these seconds after the start."""
+        """Return the share of the machine's CPUs that was in use between two times, in seconds after the start."""
         return machine_load.busy_share(self._readings, begin_s=self.began_s + from_s, end_s=self.began_s + to_s)
 
 
 @contextmanager
 def start_lab(topology: Topology) -> Generator[Lab]:
-    """Builds the network; it is gone when the block ends, or this process.
+    """Build a network that lasts until the block ends or this process dies.
 
     Raises:
-        BenchError: a tool or a right is missing.
+        BenchError: A tool or a permission is missing.
     """
     path = os.pathsep.join((os.environ.get("PATH", ""), *TOOL_FOLDERS))
     for tool in plan.tools(topology):
         if shutil.which(tool, path=path) is None:
             raise BenchError(f"`{tool}` is not installed: it comes with the package {_PACKAGES[tool]}")
+
     process = subprocess.Popen(
         [sys.executable, "-P", "-m", link_process.__name__],
         stdin=subprocess.PIPE,
@@ -168,8 +193,10 @@ def start_lab(topology: Topology) -> Generator[Lab]:
     try:
         process.stdin.write(msgspec.json.encode(topology) + b"\n")
         process.stdin.flush()
-        if not (line := process.stdout.readline()):
-            raise BenchError("the lab's link process ended before the network stood")
+        line = process.stdout.readline()
+        if not line:
+            raise BenchError("the lab's link process ended before the network was ready")
+        # The answer is either a descriptor for each namespace or an error message.
         answer = msgspec.json.decode(line, type=dict[str, int] | str)
         if isinstance(answer, str):
             raise BenchError(f"no network can be built here: {answer}")
@@ -183,12 +210,12 @@ def start_lab(topology: Topology) -> Generator[Lab]:
 
 
 @contextmanager
-def start_lab_with_workers(topology: Topology, wanted: Plan) -> Generator[tuple[Lab, control.Workers]]:
-    """Builds the network, with a prepared worker on each host. Each site gets its host's address."""
+def start_lab_with_workers(topology: Topology, worker_plan: Plan) -> Generator[tuple[Lab, control.Workers]]:
+    """Build a network and start a worker on each host. Each of the plan's sites listens on its host's address."""
     with start_lab(topology) as lab:
         sites = tuple(
             replace(site, listen=str(host_inner(index, nat=host.nat)), namespace=lab.namespace_of(index))
-            for index, (site, host) in enumerate(zip(wanted.sites, topology.hosts, strict=True))
+            for index, (site, host) in enumerate(zip(worker_plan.sites, topology.hosts, strict=True))
         )
-        with control.start_workers(replace(wanted, sites=sites), lab.check) as workers:
+        with control.start_workers(replace(worker_plan, sites=sites), lab.check) as workers:
             yield lab, workers

@@ -1,11 +1,12 @@
-"""The lab's own process: makes the namespaces, runs the plan, then carries packets until its parent is gone.
+"""The child process that builds the WAN lab's network and then delays its packets. `lab.py` starts it.
 
-The namespaces have no names. This process keeps them through open descriptors, so they vanish with it. Workers inside
-keep theirs a moment longer, and die with the parent, too.
+The namespaces have no names. Only this process's open descriptors keep them alive, so they disappear with it. A worker
+keeps its own namespace a moment longer, but workers also die with the parent. Nothing outside the new namespaces is
+changed.
 
-Standard input brings one line, the topology; its end tells that the parent has ended. Standard output gives one line
-of JSON: this process's descriptor of each namespace, or the text of the system's refusal. Started by `lab.py`; nothing
-outside the new namespaces is touched.
+The parent writes the topology to standard input as one line of JSON, and the end of standard input means that the
+parent has exited. This process answers with one line of JSON on standard output: either its descriptor for each
+namespace, or an error message.
 """
 
 import json
@@ -28,20 +29,23 @@ from swarm.clock import process_s
 
 _NICENESS = -10
 """A late wake-up would lengthen the links, so this process gets priority where the system allows it."""
-_READS_IN_A_ROW = 64
+_MAX_READS_IN_A_ROW = 64
 _COMMANDS = {"ip": ("ip", "-batch", "-"), "tc": ("tc", "-batch", "-"), "nft": ("nft", "-f", "-")}
-_VERSION_AT = HEADER_BYTES
-_SOURCE_AT = HEADER_BYTES + 12
-_TARGET_AT = HEADER_BYTES + 16
-_IPV4_BYTES = 20
-_PREFIX = HOST_NETWORK.network_address.packed[:2]
+
+# A packet from the TUN device starts with a virtio header, and the IPv4 header follows it.
+_VERSION_OFFSET = HEADER_BYTES
+_SOURCE_OFFSET = HEADER_BYTES + 12
+_TARGET_OFFSET = HEADER_BYTES + 16
+_IPV4_HEADER_BYTES = 20
+_HOST_PREFIX = HOST_NETWORK.network_address.packed[:2]
+"""The first two bytes of every host's address. The third byte is the host's index."""
 
 
 class DelayLine:
-    """Holds each packet for its delay, keeps the order, and loses some packets on purpose. No clock and no device.
+    """A queue that holds each packet for the delay between its two hosts, and drops some packets on purpose.
 
-    The delay depends on the pair of hosts, read from the third byte of the IPv4 addresses (see `topology.py`). Packets
-    of one delay leave in the order they came, so one queue for each different delay is enough and nothing is sorted.
+    Packets with the same delay leave in the order in which they arrived, so one FIFO queue for each distinct delay is
+    enough and nothing needs sorting. The class does no I/O, and the caller supplies the time.
     """
 
     def __init__(self, topology: Topology) -> None:
@@ -52,83 +56,105 @@ class DelayLine:
         self._queues = {delay_s: deque[tuple[float, bytes]]() for delay_s in self._delays_s.values()}
 
     def put(self, packet: bytes, now_s: float) -> None:
-        """Takes a packet, virtio header first. Packets that are not between two hosts are dropped."""
-        if len(packet) < HEADER_BYTES + _IPV4_BYTES or packet[_VERSION_AT] >> 4 != 4:
+        """Queue a packet that starts with its virtio header. Anything but IPv4 between two hosts is dropped."""
+        if len(packet) < HEADER_BYTES + _IPV4_HEADER_BYTES or packet[_VERSION_OFFSET] >> 4 != 4:
             return
-        if not packet.startswith(_PREFIX, _SOURCE_AT) or not packet.startswith(_PREFIX, _TARGET_AT):
+        if not packet.startswith(_HOST_PREFIX, _SOURCE_OFFSET) or not packet.startswith(_HOST_PREFIX, _TARGET_OFFSET):
             return
-        delay_s = self._delays_s.get((packet[_SOURCE_AT + 2], packet[_TARGET_AT + 2]))
-        if delay_s is None or (self._loss > 0 and self._random.random() < self._loss):
+
+        source = packet[_SOURCE_OFFSET + 2]
+        target = packet[_TARGET_OFFSET + 2]
+        delay_s = self._delays_s.get((source, target))
+        if delay_s is None:
+            return
+        if self._loss > 0 and self._random.random() < self._loss:
             return
         self._queues[delay_s].append((now_s + delay_s, packet))
 
     def take_due(self, now_s: float) -> Iterator[bytes]:
-        """Hands out every packet whose time has come."""
+        """Remove and yield every packet whose delay has passed."""
         for queue in self._queues.values():
             while queue and queue[0][0] <= now_s:
-                yield queue.popleft()[1]
+                _, packet = queue.popleft()
+                yield packet
 
     def wait_s(self, now_s: float) -> float | None:
-        """Seconds until the next packet is due, None when none waits."""
-        first_s = min((queue[0][0] for queue in self._queues.values() if queue), default=None)
-        return None if first_s is None else max(0.0, first_s - now_s)
+        """Return the seconds until the next packet is due, or None if no packet is queued."""
+        next_due_s = min((queue[0][0] for queue in self._queues.values() if queue), default=None)
+        return None if next_due_s is None else max(0.0, next_due_s - now_s)
 
 
 def main() -> None:
-    """Entry point of the process."""
+    """Build the network, report the outcome to the parent, and forward packets until the parent exits."""
     topology = msgspec.json.decode(sys.stdin.buffer.readline(), type=Topology)
     try:
-        descriptors, tun = _build(topology)
+        descriptors, tun = _build_network(topology)
     except OSError as error:
-        cause = f"{error.strerror}: {error.filename}" if error.filename else error.strerror or str(error)
-        print(json.dumps(cause), flush=True)
+        print(json.dumps(_describe_error(error)), flush=True)
         return
     print(json.dumps(descriptors), flush=True)
+
     with suppress(PermissionError):
         os.setpriority(os.PRIO_PROCESS, 0, _NICENESS)
-    _carry(tun, DelayLine(topology))
+    _forward_packets(tun, DelayLine(topology))
 
 
-def _build(topology: Topology) -> tuple[dict[str, int], int]:
+def _describe_error(error: OSError) -> str:
+    if error.filename:
+        return f"{error.strerror}: {error.filename}"
+    return error.strerror or str(error)
+
+
+def _build_network(topology: Topology) -> tuple[dict[str, int], int]:
+    """Create and configure the namespaces. Return their descriptors by name, and that of the core's TUN device."""
     descriptors = {name: namespace.enter_new() for name in plan.namespaces(topology)}
+
+    def path_of(name: str) -> str:
+        return f"/proc/{os.getpid()}/fd/{descriptors[name]}"
+
     namespace.enter(descriptors[plan.CORE])
     # A lost super packet would be dozens of losses in a row. A lab with loss therefore has no super packets.
     tun = open_tun(plan.TUN, super_packets=topology.loss == 0)
-    for step in plan.steps(topology, lambda name: f"/proc/{os.getpid()}/fd/{descriptors[name]}"):
+
+    for step in plan.steps(topology, path_of):
         namespace.enter(descriptors[step.namespace])
-        _run(step)
+        _run_step(step)
     namespace.enter(descriptors[plan.CORE])
     return descriptors, tun
 
 
-def _run(step: plan.Step) -> None:
+def _run_step(step: plan.Step) -> None:
+    """Run one step of the plan in the current namespace, and raise OSError if it fails."""
     if step.tool == "sysctl":
         for line in step.lines:
-            path, value = line.split("=")
+            name, value = line.split("=")
+            path = Path("/proc/sys") / name
             # A kernel without IPv6 has no switch to turn it off.
-            if (Path("/proc/sys") / path).exists():
-                (Path("/proc/sys") / path).write_text(value)
+            if path.exists():
+                path.write_text(value)
         return
-    text = "\n".join(step.lines) + "\n"
-    done = subprocess.run(_COMMANDS[step.tool], input=text, capture_output=True, text=True, check=False)
-    if done.returncode != 0:
-        said = " ".join(done.stderr.split()) or f"exit code {done.returncode}"
-        raise OSError(f"`{step.tool}` refused to build the lab's {step.namespace}: {said}")
+
+    script = "\n".join(step.lines) + "\n"
+    process = subprocess.run(_COMMANDS[step.tool], input=script, capture_output=True, text=True, check=False)
+    if process.returncode != 0:
+        reason = " ".join(process.stderr.split()) or f"exit code {process.returncode}"
+        raise OSError(f"`{step.tool}` refused to build the lab's {step.namespace}: {reason}")
 
 
-def _carry(tun: int, line: DelayLine) -> None:
-    """Moves packets until standard input ends."""
+def _forward_packets(tun: int, delay_line: DelayLine) -> None:
+    """Pass packets from the TUN device through the delay line and back, until standard input ends."""
     parent = sys.stdin.fileno()
     while True:
-        ready, _, _ = select.select([tun, parent], [], [], line.wait_s(process_s()))
+        ready, _, _ = select.select([tun, parent], [], [], delay_line.wait_s(process_s()))
         if parent in ready:
             return
+
         now_s = process_s()
         if tun in ready:
-            with suppress(BlockingIOError):  # all read
-                for _ in range(_READS_IN_A_ROW):
-                    line.put(os.read(tun, PACKET_BYTES), now_s)
-        for packet in line.take_due(now_s):
+            with suppress(BlockingIOError):  # the device has no more packets
+                for _ in range(_MAX_READS_IN_A_ROW):
+                    delay_line.put(os.read(tun, PACKET_BYTES), now_s)
+        for packet in delay_line.take_due(now_s):
             os.write(tun, packet)
 
 

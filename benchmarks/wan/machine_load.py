@@ -1,4 +1,4 @@
-"""Reads how busy the whole machine is: saturated CPUs cannot fill a link."""
+"""Measures how busy the machine's CPUs are, so that a benchmark can tell whether they or a link limited its speed."""
 
 import os
 from collections.abc import Sequence
@@ -12,7 +12,7 @@ SATURATED = 0.9
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """CPU time of the whole machine since it started, in seconds, and when it was read."""
+    """The busy and total CPU seconds of the whole machine since it booted, and the time of the reading."""
 
     at_s: float
     busy: float
@@ -20,18 +20,27 @@ class Reading:
 
 
 def read(now_s: float) -> Reading:
-    """One reading of this machine.
+    """Read this machine's CPU times.
 
-    Time that a hypervisor gave to others counts as busy, since no program here could use it. Time of low-priority
-    programs (`nice`) does not count, unless this process has a low priority, too.
+    Time that a hypervisor gave to other machines counts as busy, because no program here could use it. The time of
+    low-priority (`nice`) programs counts as busy only if this process has a low priority too.
     """
-    spent = psutil.cpu_times()
-    busy = spent.user + spent.system + spent.irq + spent.softirq + spent.steal
-    return Reading(now_s, busy + (spent.nice if os.nice(0) > 0 else 0), busy + spent.nice + spent.idle + spent.iowait)
+    times = psutil.cpu_times()
+    busy_s = times.user + times.system + times.irq + times.softirq + times.steal
+    total_s = busy_s + times.nice + times.idle + times.iowait
+    if os.nice(0) > 0:
+        busy_s += times.nice
+    return Reading(now_s, busy_s, total_s)
 
 
 def busy_share(readings: Sequence[Reading], *, begin_s: float, end_s: float) -> float:
-    """Mean share of all CPUs in use between two instants, as close as the readings come to them."""
-    first = max((one for one in readings if one.at_s <= begin_s), key=lambda one: one.at_s, default=readings[0])
-    last = min((one for one in readings if one.at_s >= end_s), key=lambda one: one.at_s, default=readings[-1])
-    return (last.busy - first.busy) / (last.total - first.total or 1)
+    """Return the mean share of all CPUs that was in use during an interval, from the closest readings around it."""
+    before = [reading for reading in readings if reading.at_s <= begin_s]
+    after = [reading for reading in readings if reading.at_s >= end_s]
+    first = max(before, key=lambda reading: reading.at_s, default=readings[0])
+    last = min(after, key=lambda reading: reading.at_s, default=readings[-1])
+
+    total_s = last.total - first.total
+    if total_s == 0:
+        total_s = 1
+    return (last.busy - first.busy) / total_s

@@ -1,11 +1,13 @@
-"""Runs the engine on one scenario: a lab, a worker per host inside it, warm-up rounds, counted rounds.
+"""Measures Tapestry's all-reduce on one scenario of the WAN lab, with a worker process on each host.
 
-Per round, from the workers: `form_s`, `data_s`, `commit_s` of the slowest peer. From outside: bytes over every link
-(the whole round), CPU seconds of each worker's process group and of the link process (the same), and how busy the
-machine was in the data phase. Warm-up rounds are not counted: the engine learns in them how fast its links are.
+A round has three phases: forming the group (`form_s`), exchanging the data (`data_s`) and committing (`commit_s`). The
+workers time them, and the slowest peer counts. From outside, the benchmark measures the bytes over every link and the
+CPU seconds of the workers and of the link process during the whole round, and the machine's load during the data phase.
+The first rounds are not counted, because the engine uses them to learn how fast its links are.
 
-Before each round the links rest for `rest_s`, as they do while a swarm trains. That matters with bbr: ten seconds after
-it last saw the round trip without a queue, it stops a connection for 0.2 s. A rest shows it that round trip, too.
+Before each round the links are idle for `rest_s`, as they are while a swarm trains. This matters with BBR congestion
+control, which stops a connection for 0.2 s if it has not seen the round trip of an empty queue for ten seconds. An idle
+link also shows it that round trip.
 """
 
 from collections import Counter
@@ -27,93 +29,111 @@ from swarm.vector.codec import make_codec
 _Result = TypeVar("_Result", bound="ScenarioResult")
 _WARM_UP_ROUNDS = 3
 _WORKER = "benchmarks.engines.tapestry_worker:TapestryWorker"
-_ROUND_FLOOR_S, _ROUND_TIMES_IDEAL = 300.0, 20
-"""How long a round may take before the bench gives up."""
-_SPREAD = ("form_s", "data_s", "commit_s", "cpu_s_per_peer", "cpu_busy", "border_bytes", "sent_abroad_bytes")
+# A round times out after this multiple of its ideal time, but never sooner than the minimum.
+_TIMEOUT_TIMES_IDEAL = 20
+_MIN_TIMEOUT_S = 300.0
+_SPREAD_KEYS = ("form_s", "data_s", "commit_s", "cpu_s_per_peer", "cpu_busy", "border_bytes", "sent_abroad_bytes")
 
 
 class ScenarioResult(msgspec.Struct, frozen=True, kw_only=True):
-    """The first fields of every scenario's result."""
+    """The fields that the results of all kinds of scenario share."""
 
     name: str
     about: str
-    """The hosts and links."""
+    """A description of the hosts and links."""
     peers: int
     mb: int
-    """Float32 input per peer, or the state, in units of 10^6 bytes."""
+    """The size of each peer's float32 vector, or of the state, in units of 10^6 bytes."""
     rounds: int
-    """The counted rounds, or joins."""
+    """The number of rounds, or of joins, that were counted."""
 
 
 class Result(ScenarioResult, frozen=True, kw_only=True):
-    """Medians over the counted rounds; the module's docstring defines every figure."""
+    """The result of an all-reduce scenario. Its figures are medians over the counted rounds."""
 
     rest_s: float
-    """Rest of the links before each round."""
+    """How long the links were idle before each round."""
     seconds: float
-    """Data phase of the slowest peer."""
+    """The duration of the slowest peer's data phase."""
     form_s: float
     commit_s: float
     ideal_s: float
+    """The shortest data phase that the links allow."""
     efficiency: float
-    """ideal_s / seconds; with `saturated`, a property of this machine rather than of the engine."""
+    """`ideal_s / seconds`. If `saturated` is set, this describes the machine rather than the engine."""
     encoded_bytes: int
-    """The mean of a vector's bytes as an update and as a result."""
+    """The mean of the vector's encoded size as an update and as a result."""
     border_bytes: int
-    """Over the border that carried most, in its busier direction, with headers and libp2p's upkeep; 0 without one."""
+    """The bytes over the busiest border in its busier direction, with headers and libp2p's own traffic. 0 if the
+    network has no borders."""
     sent_abroad_bytes: int
-    """Bytes of frames that a region's peers sent to other regions, by their ledgers; the region that sent most."""
+    """The most bytes of frames that any region's peers sent to other regions, according to their ledgers."""
     host_bytes: int
-    """Over the host's link that carried most, in its busier direction."""
+    """The bytes over the busiest host's link in its busier direction."""
     cpu_s_per_peer: float
     link_cpu_s: float
     cpu_busy: float
-    """Share of all the machine's CPUs in use during the data phase."""
+    """The share of the machine's CPUs that was in use during the data phase."""
     saturated: bool
-    """The machine's CPUs had no time left in the data phase."""
+    """Whether the machine's CPUs were fully used during the data phase."""
     core_drops: int
-    """Packets of all counted rounds that the lab lost because it did not keep up; they should be 0."""
+    """The packets that the lab lost in all counted rounds because it did not keep up. This should be 0."""
     rms_error: float
     incomplete_rounds: int
     spread: Spread
-    """Least and greatest value; `data_s` is that of `seconds`."""
+    """The minimum and maximum of the main figures. Those of `seconds` are under `data_s`."""
 
 
 def measure(scenario: Scenario, *, mb: int, rounds: int, rest_s: float, codec: str, say: ProgressLog) -> Result:
-    """Builds the network, runs the rounds, and leaves nothing behind.
+    """Build the scenario's network, measure all-reduces on it, and remove it again.
 
     Raises:
-        BenchError: no network can be built here, a worker failed, or more rounds were incomplete than asked for.
+        BenchError: No network can be built here, a worker failed, or more than `rounds` rounds were incomplete.
     """
     elements = mb * ELEMENTS_PER_MB
-    codecs = (make_codec(name, BLOCK_ELEMENTS.get(name, 1)) for name in (codec, RESULT_CODECS.get(codec, codec)))
-    encoded_bytes = sum(one.encoded_bytes(elements) for one in codecs) // 2
+    encoded_bytes = _mean_encoded_bytes(codec, elements)
     ideal_s = scenario.ideal_s(encoded_bytes)
     say(f"{scenario.name}: {scenario.about}; {mb} MB per peer, ideal {ideal_s:.2f} s")
+
     sites = [
         Site(jurisdiction=host.region, levels=scenario.levels, min_contributors=scenario.min_contributors)
         for host in scenario.topology.hosts
     ]
-    timeout_s = max(_ROUND_FLOOR_S, _ROUND_TIMES_IDEAL * ideal_s)
+    timeout_s = max(_MIN_TIMEOUT_S, _TIMEOUT_TIMES_IDEAL * ideal_s)
     plan = Plan(worker=_WORKER, sites=tuple(sites), codec=codec, elements=elements, timeout_s=timeout_s)
     with start_lab_with_workers(scenario.topology, plan) as (lab, workers):
 
-        def play(index: int) -> Sample | None:
+        def run_round(index: int) -> Sample | None:
             pause_s(rest_s)
-            return _round(lab, workers, index)
+            return _measure_round(lab, workers, index)
 
         progress = PROGRESS + ", machine {cpu_busy:.0%} busy"
-        played = take_turns({scenario.name: play}, progress, rounds=rounds, warm_up=_WARM_UP_ROUNDS, say=say)
-        samples, incomplete = played[scenario.name].samples, played[scenario.name].incomplete
+        outcomes = take_turns({scenario.name: run_round}, progress, rounds=rounds, warm_up=_WARM_UP_ROUNDS, say=say)
+        outcome = outcomes[scenario.name]
         workers.ask("close")
+
     return summarise_rounds(
-        scenario, samples, mb=mb, rest_s=rest_s, encoded_bytes=encoded_bytes, incomplete_rounds=incomplete
+        scenario,
+        outcome.samples,
+        mb=mb,
+        rest_s=rest_s,
+        encoded_bytes=encoded_bytes,
+        incomplete_rounds=outcome.incomplete,
     )
 
 
-def summarise_rounds(scenario: Scenario, samples: Sequence[Sample], *, encoded_bytes: int, **given: float) -> Result:
-    """Reduces the rounds of one scenario to medians and spread."""
-    seconds, ideal_s = median_of(samples, "data_s"), scenario.ideal_s(encoded_bytes)
+def _mean_encoded_bytes(codec: str, elements: int) -> int:
+    """Return the mean of a vector's size as an update and as a result, which may use different codecs."""
+    total_bytes = 0
+    for name in (codec, RESULT_CODECS.get(codec, codec)):
+        total_bytes += make_codec(name, BLOCK_ELEMENTS.get(name, 1)).encoded_bytes(elements)
+    return total_bytes // 2
+
+
+def summarise_rounds(scenario: Scenario, samples: Sequence[Sample], *, encoded_bytes: int, **fields: float) -> Result:
+    """Reduce the rounds of one scenario to medians and their spread. `fields` go into the result unchanged."""
+    seconds = median_of(samples, "data_s")
+    ideal_s = scenario.ideal_s(encoded_bytes)
     return summarise_scenario(
         Result,
         scenario,
@@ -123,41 +143,50 @@ def summarise_rounds(scenario: Scenario, samples: Sequence[Sample], *, encoded_b
         efficiency=ideal_s / seconds,
         encoded_bytes=encoded_bytes,
         core_drops=sum(sample["core_drops"] for sample in samples),
-        spread=spread(samples, *_SPREAD),
-        **given,
+        spread=spread(samples, *_SPREAD_KEYS),
+        **fields,
     )
 
 
 def summarise_scenario(
-    kind: type[_Result], scenario: AnyScenario, samples: Sequence[Sample], **given: object
+    result_type: type[_Result], scenario: AnyScenario, samples: Sequence[Sample], **fields: object
 ) -> _Result:
-    """As `summarise`, with the fields that the results of all scenarios have."""
-    named = {"name": scenario.name, "about": scenario.about, "peers": scenario.peers, "rounds": len(samples)}
-    return summarise(kind, samples, saturated=median_of(samples, "cpu_busy") >= SATURATED, **named, **given)
+    """Build a result with `summarise`, and fill in the fields that all kinds of scenario share."""
+    saturated = median_of(samples, "cpu_busy") >= SATURATED
+    shared_fields = {"name": scenario.name, "about": scenario.about, "peers": scenario.peers, "rounds": len(samples)}
+    return summarise(result_type, samples, saturated=saturated, **shared_fields, **fields)
 
 
-def _round(lab: Lab, workers: Workers, index: int) -> Sample | None:
-    """One round; None when it was incomplete."""
+def _measure_round(lab: Lab, workers: Workers, index: int) -> Sample | None:
+    """Run one round and return its figures, or None if it was incomplete."""
     workers.ask("fill", index)
-    cpu_before_s, meter = workers.cpu_s(), Meter(lab)
+    cpu_before_s = workers.cpu_s()
+    meter = Meter(lab)
+
     figures: list[RoundFigures] = workers.ask("go", index, meter.watch)
-    carried, cpu_s, link_cpu_s = meter.carried(), workers.cpu_s() - cpu_before_s, meter.link_cpu_s()
-    if (phases := workers.check_round(index, figures)) is None:
+    traffic = meter.carried()
+    cpu_s = workers.cpu_s() - cpu_before_s
+    link_cpu_s = meter.link_cpu_s()
+
+    phases = workers.check_round(index, figures)
+    if phases is None:
         return None
-    abroad_bytes = Counter[str]()
-    for host, one in zip(lab.topology.hosts, figures, strict=True):
-        abroad_bytes[host.region] += one.abroad_bytes
+
+    abroad_bytes_by_region = Counter[str]()
+    for host, peer_figures in zip(lab.topology.hosts, figures, strict=True):
+        abroad_bytes_by_region[host.region] += peer_figures.abroad_bytes
     return {
         **phases,
         "cpu_s_per_peer": cpu_s / len(figures),
         "link_cpu_s": link_cpu_s,
         "cpu_busy": meter.busy_share(phases["form_s"], phases["round_s"]),
-        "border_bytes": _busiest_bytes(carried.borders),
-        "sent_abroad_bytes": max(abroad_bytes.values()),
-        "host_bytes": _busiest_bytes(carried.hosts),
-        "core_drops": carried.core_drops,
+        "border_bytes": _busiest_bytes(traffic.borders),
+        "sent_abroad_bytes": max(abroad_bytes_by_region.values()),
+        "host_bytes": _busiest_bytes(traffic.hosts),
+        "core_drops": traffic.core_drops,
     }
 
 
 def _busiest_bytes(links: Sequence[Traffic]) -> int:
+    """Return the most bytes that any of the links carried in one direction."""
     return max((max(link.out_bytes, link.in_bytes) for link in links), default=0)

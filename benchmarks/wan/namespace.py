@@ -1,6 +1,7 @@
-"""Network namespaces and TUN devices, by system calls: Python 3.11 has neither `os.unshare` nor `os.setns`.
+"""Creates and enters Linux network namespaces, and opens TUN devices in them.
 
-Both act on the calling thread only. Threads and processes that it starts later begin in the same namespace.
+It calls libc directly, because Python 3.11 has neither `os.unshare` nor `os.setns`. Both calls move only the calling
+thread. Threads and processes that it starts afterwards inherit its namespace.
 """
 
 import fcntl
@@ -13,27 +14,33 @@ from typing import TypeVar
 
 from swarm.sandbox.kernel import LIBC, check_result
 
-_Found = TypeVar("_Found")
+_Result = TypeVar("_Result")
 _CLONE_NEWNET = 0x4000_0000
 HEADER_BYTES = 10
-"""The kernel's virtio header before each packet of a TUN device (linux/if_tun.h, linux/virtio_net.h). It says how to
-cut a super packet of up to 64 KB, and which checksum is missing. Written back unchanged, it lets one read or write
-carry dozens of packets of the wire's size."""
+"""The size of the virtio header before each packet of a TUN device (linux/if_tun.h, linux/virtio_net.h).
+
+The header says how to segment a super packet of up to 64 KB, and which checksum is missing. If it is written back
+unchanged, a single read or write can carry dozens of wire-sized packets.
+"""
 PACKET_BYTES = HEADER_BYTES + 65_535
-"""Largest read."""
+"""The most bytes that one read from a TUN device returns."""
 
 TUN_DEVICE = Path("/dev/net/tun")
+# Requests and flags from linux/if_tun.h.
 _TUNSETIFF = 0x4004_54CA
 _TUNSETOFFLOAD = 0x4004_54D0
-_IFF_TUN, _IFF_NO_PI, _IFF_VNET_HDR = 0x0001, 0x1000, 0x4000
-_CHECKSUM, _TSO4 = 0x01, 0x02
+_IFF_TUN = 0x0001
+_IFF_NO_PI = 0x1000
+_IFF_VNET_HDR = 0x4000
+_TUN_F_CSUM = 0x01
+_TUN_F_TSO4 = 0x02
 
 
 def enter_new() -> int:
-    """Moves this thread into a new network namespace and returns a descriptor that keeps it alive.
+    """Move this thread into a new network namespace, and return a descriptor that keeps the namespace alive.
 
     Raises:
-        OSError: without the right to make one.
+        OSError: This process may not create network namespaces.
     """
     try:
         check_result(LIBC.unshare(_CLONE_NEWNET), "unshare")
@@ -43,44 +50,48 @@ def enter_new() -> int:
 
 
 def enter(namespace: int) -> None:
-    """Moves this thread into the namespace behind an open descriptor."""
+    """Move this thread into the namespace that an open descriptor refers to."""
     check_result(LIBC.setns(namespace, _CLONE_NEWNET), "setns")
 
 
 def enter_path(path: Path) -> None:
-    """Moves this thread into the namespace that a file stands for."""
+    """Move this thread into the namespace that a file refers to."""
     with path.open("rb", buffering=0) as namespace:
         enter(namespace.fileno())
 
 
-def start_inside(path: Path, work: Callable[[], _Found]) -> Future[_Found]:
-    """Starts `work` in a thread that enters the namespace and ends there, so that the caller stays in its own."""
+def start_inside(path: Path, work: Callable[[], _Result]) -> Future[_Result]:
+    """Start `work` in a new thread inside a namespace, so that the calling thread stays in its own."""
 
-    def entered() -> _Found:
+    def enter_and_work() -> _Result:
         enter_path(path)
         return work()
 
-    thread = ThreadPoolExecutor(1)
-    found = thread.submit(entered)
-    thread.shutdown(wait=False)
-    return found
+    executor = ThreadPoolExecutor(1)
+    future = executor.submit(enter_and_work)
+    executor.shutdown(wait=False)
+    return future
 
 
 def read_inside(path: Path, file: str) -> str:
-    """The text of `file` in /proc/thread-self/net, read inside the namespace."""
+    """Return the text of a file in /proc/thread-self/net, as it appears inside a namespace."""
     return start_inside(path, Path("/proc/thread-self/net", file).read_text).result()
 
 
 def open_tun(name: str, *, super_packets: bool) -> int:
-    """Makes a TUN device in this thread's network namespace; returns a non-blocking descriptor that keeps it.
+    """Create a TUN device in this thread's namespace, and return a non-blocking descriptor that keeps it alive.
 
-    Without `super_packets` the kernel cuts them up before they are read.
+    Args:
+        name: The name of the new interface.
+        super_packets: Whether reads may return up to 64 KB at once. Otherwise the kernel segments packets first.
 
     Raises:
-        OSError: no right to, or no such device file.
+        OSError: Permission is denied, or the device file does not exist.
     """
     descriptor = os.open(TUN_DEVICE, os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
-    request = struct.pack("16sH22x", name.encode(), _IFF_TUN | _IFF_NO_PI | _IFF_VNET_HDR)
+    request = struct.pack("16sH22x", name.encode(), _IFF_TUN | _IFF_NO_PI | _IFF_VNET_HDR)  # a struct ifreq
     fcntl.ioctl(descriptor, _TUNSETIFF, request)
-    fcntl.ioctl(descriptor, _TUNSETOFFLOAD, _CHECKSUM | _TSO4 if super_packets else 0)
+
+    offloads = (_TUN_F_CSUM | _TUN_F_TSO4) if super_packets else 0
+    fcntl.ioctl(descriptor, _TUNSETOFFLOAD, offloads)
     return descriptor

@@ -1,10 +1,10 @@
-"""`tapestry bench wan --links`: measures how fast plain TCP is on each scenario's links, and the CPU time of the lab.
+"""`tapestry bench wan --links`: checks the lab itself, by measuring plain TCP on each scenario's links.
 
-This checks the lab itself. TCP's own headers cost 4.4 % of a rate (1,448 bytes of content in 1,514 of packet), so that
-no transfer can show more than 95.6 %. In the crowd every host sends one stream to the host half a list away, all at
-once. With two regions every stream crosses the border.
+It measures the round trip, a single stream, and a "crowd" of simultaneous streams, in which every host sends to the
+host half-way round the list. With two regions, every such stream crosses the border. Headers take 4.4 % of a link's
+rate (a packet of 1,514 bytes has 1,448 of payload), so no transfer can reach more than 95.6 %.
 
-Threads of this process stand in for hosts: each enters its host's namespace for good. No engine takes part.
+Tapestry's engine takes no part. The hosts are threads of this process, each of which enters its host's namespace.
 """
 
 import socket
@@ -26,71 +26,79 @@ from benchmarks.wan.topology import Topology, host_outer
 from swarm.clock import process_s
 from swarm.errors import NetworkError
 
-_Found = TypeVar("_Found")
-_BITS = 8
-_BLOCK_BYTES = 1 << 20
+_Result = TypeVar("_Result")
+_BITS_PER_BYTE = 8
+_RECEIVE_BUFFER_BYTES = 1 << 20
+_SEND_BLOCK_BYTES = 1 << 16
 _WARM_UP_SHARE = 0.25
-"""Share of a transfer's time, at its start, that is not counted: TCP finds the rate, as with `iperf3 --omit`."""
-_PATIENCE_S = 30.0
-_SECONDS = 6.0
+"""The share of a transfer's time that is not counted, while TCP finds the rate. `iperf3 --omit` does the same."""
+_SOCKET_TIMEOUT_S = 30.0
+_TRANSFER_S = 6.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Transfer:
-    """Several TCP streams at once."""
+    """The measurements of several simultaneous TCP streams."""
 
     bps: float
-    """Content that all of them received per second, headers not counted, after the warm-up."""
+    """The bits of payload that all streams together delivered per second, after the warm-up."""
     seconds: float
     traffic: Counters
     link_cpu_s: float
 
 
 def round_trip_s(lab: Lab, source: int, target: int, *, tries: int = 5) -> float:
-    """Median time that a TCP connection takes to open: one round trip."""
+    """Measure the round trip between two hosts, as the median time that a TCP connection takes to open."""
 
-    def connect_s() -> float:
+    def time_connect() -> float:
         before_s = process_s()
         with _connect(listener, target):
             return process_s() - before_s
 
     with _listen(lab, target) as listener:
-        return median(_at_once(lab, [(source, connect_s)])[0] for _ in range(tries))
+        return median(_run_on_hosts(lab, [(source, time_connect)])[0] for _ in range(tries))
 
 
 def transfer(lab: Lab, pairs: Sequence[tuple[int, int]], *, seconds: float) -> Transfer:
-    """Streams zeros from each source to its target, all pairs at once."""
+    """Stream zeros between all (source, target) pairs of hosts at once, and measure the total rate."""
     with ExitStack() as stack:
         streams = [(source, target, stack.enter_context(_listen(lab, target))) for source, target in pairs]
         receivers = [(target, partial(_receive, listener, seconds)) for _, target, listener in streams]
         senders = [(source, partial(_send, listener, target, seconds)) for source, target, listener in streams]
         meter = Meter(lab)
-        bps = sum(_at_once(lab, receivers + senders))
+        bps = sum(_run_on_hosts(lab, receivers + senders))
     return Transfer(
         bps=bps, seconds=process_s() - meter.began_s, traffic=meter.carried(), link_cpu_s=meter.link_cpu_s()
     )
 
 
 def _receive(listener: socket.socket, seconds: float) -> float:
-    """Returns the bits per second after the warm-up."""
+    """Accept one connection, read it to its end, and return its bits per second after the warm-up."""
     connection, _ = listener.accept()
-    buffer = bytearray(_BLOCK_BYTES)
-    counted_bytes, began_s = 0, process_s()
-    first_s = last_s = began_s + seconds * _WARM_UP_SHARE
+    buffer = bytearray(_RECEIVE_BUFFER_BYTES)
+    counted_bytes = 0
+    counted_from_s = process_s() + seconds * _WARM_UP_SHARE
+    last_read_s = counted_from_s
+
     with connection:
-        connection.settimeout(_PATIENCE_S)
-        while count := connection.recv_into(buffer):
-            last_s = process_s()
+        connection.settimeout(_SOCKET_TIMEOUT_S)
+        while read_bytes := connection.recv_into(buffer):
+            last_read_s = process_s()
             if counted_bytes:
-                counted_bytes += count
-            elif last_s >= first_s:  # the clock starts after this block, which is therefore not counted
-                first_s, counted_bytes = last_s, 1
-    return counted_bytes * _BITS / (last_s - first_s) if last_s > first_s else 0.0
+                counted_bytes += read_bytes
+            elif last_read_s >= counted_from_s:
+                # The clock starts after this block, so its bytes are left out. The 1 marks that counting has begun.
+                counted_from_s = last_read_s
+                counted_bytes = 1
+
+    if last_read_s <= counted_from_s:
+        return 0.0
+    return counted_bytes * _BITS_PER_BYTE / (last_read_s - counted_from_s)
 
 
 def _send(listener: socket.socket, target: int, seconds: float) -> float:
-    """Returns 0, since only receivers count."""
-    block = bytes(_BLOCK_BYTES // 16)
+    """Send zeros to a listener for `seconds`. Return a rate of 0, because only the receivers' rates are added up."""
+    block = bytes(_SEND_BLOCK_BYTES)
     with _connect(listener, target) as connection:
         until_s = process_s() + seconds
         while process_s() < until_s:
@@ -99,38 +107,44 @@ def _send(listener: socket.socket, target: int, seconds: float) -> float:
 
 
 def _listen(lab: Lab, host: int) -> socket.socket:
-    """A listening socket of the host's namespace: a socket stays in the namespace in which it was made."""
-    return _at_once(lab, [(host, lambda: socket.create_server(("0.0.0.0", 0)))])[0]
+    """Open a listening socket on a host. A socket stays in the namespace where it was created, whoever uses it."""
+    return _run_on_hosts(lab, [(host, lambda: socket.create_server(("0.0.0.0", 0)))])[0]
 
 
 def _connect(listener: socket.socket, host: int) -> socket.socket:
-    return socket.create_connection((str(host_outer(host)), listener.getsockname()[1]), timeout=_PATIENCE_S)
+    port = listener.getsockname()[1]
+    return socket.create_connection((str(host_outer(host)), port), timeout=_SOCKET_TIMEOUT_S)
 
 
-def _at_once(lab: Lab, jobs: Sequence[tuple[int, Callable[[], _Found]]]) -> list[_Found]:
-    """Runs each job in its host's namespace, and waits for all. Raises NetworkError if one fails."""
-    running = [namespace.start_inside(lab.namespace_of(host), job) for host, job in jobs]
-    wait(running)
+def _run_on_hosts(lab: Lab, jobs: Sequence[tuple[int, Callable[[], _Result]]]) -> list[_Result]:
+    """Run all jobs at once, each in its host's namespace, and return their results.
+
+    Raises:
+        NetworkError: A job failed with an OSError.
+    """
+    futures = [namespace.start_inside(lab.namespace_of(host), job) for host, job in jobs]
+    wait(futures)
     try:
-        return [job.result() for job in running]
+        return [future.result() for future in futures]
     except OSError as error:
         raise NetworkError(f"the lab does not carry TCP: {error}") from None
 
 
 class Links(msgspec.Struct, frozen=True, kw_only=True):
-    """One scenario's links, as set and as found."""
+    """How one scenario's links performed, compared with their configuration."""
 
     name: str
     set_round_trip_s: float
-    """Between the first host and the last."""
+    """The configured round trip between the first host and the last."""
     round_trip_s: float
+    """The measured one."""
     one_share: float
-    """Rate of one stream from the first host to the last, as a share of the slowest link between them."""
+    """The rate of a single stream from the first host to the last, as a share of the slowest link between them."""
     crowd_bps: float
     crowd_share: float
-    """Rate of all streams together, as a share of the rate that the links allow."""
+    """The total rate of the crowd's streams, as a share of the rate that the links allow."""
     link_cores: float
-    """CPU seconds of the link process per second of the crowd; the kernel uses most of them for forwarding and TCP."""
+    """The cores that the link process used during the crowd, mostly in the kernel for forwarding and TCP."""
     core_drops: int
 
     def __str__(self) -> str:
@@ -142,46 +156,54 @@ class Links(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def measure(scenario: AnyScenario, say: ProgressLog) -> Links:
-    """Builds the network and streams through it.
+    """Build a scenario's network and measure TCP on it.
 
     Raises:
-        BenchError: no network can be built here.
-        NetworkError: the network carries nothing.
+        BenchError: No network can be built here.
+        NetworkError: The network does not carry TCP.
     """
     say(f"{scenario.name}: {scenario.about}")
     topology = scenario.topology
-    last = scenario.peers - 1
-    pairs = [(host, (host + scenario.peers // 2) % scenario.peers) for host in range(scenario.peers)]
-    with start_lab(topology) as built:
-        trip_s = round_trip_s(built, 0, last)
-        one = transfer(built, [(0, last)], seconds=_SECONDS)
-        crowd = transfer(built, pairs, seconds=_SECONDS)
+    last_host = scenario.peers - 1
+    single_pair = [(0, last_host)]
+    crowd_pairs = [(host, (host + scenario.peers // 2) % scenario.peers) for host in range(scenario.peers)]
+
+    with start_lab(topology) as lab:
+        measured_round_trip_s = round_trip_s(lab, 0, last_host)
+        single = transfer(lab, single_pair, seconds=_TRANSFER_S)
+        crowd = transfer(lab, crowd_pairs, seconds=_TRANSFER_S)
+
     return Links(
         name=scenario.name,
-        set_round_trip_s=2 * topology.one_way_s(0, last),
-        round_trip_s=trip_s,
-        one_share=one.bps / allowed_bps(topology, [(0, last)]),
+        set_round_trip_s=2 * topology.one_way_s(0, last_host),
+        round_trip_s=measured_round_trip_s,
+        one_share=single.bps / allowed_bps(topology, single_pair),
         crowd_bps=crowd.bps,
-        crowd_share=crowd.bps / allowed_bps(topology, pairs),
+        crowd_share=crowd.bps / allowed_bps(topology, crowd_pairs),
         link_cores=crowd.link_cpu_s / crowd.seconds,
-        core_drops=one.traffic.core_drops + crowd.traffic.core_drops,
+        core_drops=single.traffic.core_drops + crowd.traffic.core_drops,
     )
 
 
 def allowed_bps(topology: Topology, pairs: Sequence[tuple[int, int]]) -> float:
-    """The highest total rate of flows between these pairs, where each host sends and receives one flow at most.
+    """Return the highest total rate that the links allow for flows between these (source, target) pairs.
 
-    With borders, all hosts have to be behind one.
+    It assumes that each host sends at most one flow and receives at most one, and that either all hosts are behind a
+    border or none is.
     """
-    total_bps = 0.0
-    crossing_bps = [0.0] * len(topology.borders)
+    direct_bps = 0.0
+    demand_bps_by_border = [0.0] * len(topology.borders)
     for source, target in pairs:
         flow_bps = min(topology.hosts[source].rate_bps, topology.hosts[target].rate_bps)
-        home, abroad = topology.border_index(source), topology.border_index(target)
-        if home == abroad or home is None:
-            total_bps += flow_bps
+        source_border = topology.border_index(source)
+        target_border = topology.border_index(target)
+        if source_border == target_border or source_border is None:
+            direct_bps += flow_bps
         else:
-            crossing_bps[home] += flow_bps
-    return total_bps + sum(
-        min(flows_bps, border.rate_bps) for flows_bps, border in zip(crossing_bps, topology.borders, strict=True)
+            demand_bps_by_border[source_border] += flow_bps
+
+    crossing_bps = sum(
+        min(demand_bps, border.rate_bps)
+        for demand_bps, border in zip(demand_bps_by_border, topology.borders, strict=True)
     )
+    return direct_bps + crossing_bps

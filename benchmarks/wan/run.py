@@ -1,4 +1,4 @@
-"""`tapestry bench wan`: measures the scenarios asked for, one after the other, and makes their tables."""
+"""`tapestry bench wan`: measures the selected scenarios one after another, and formats the results as tables."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -14,32 +14,46 @@ from benchmarks.wan.measure import Result, measure
 from benchmarks.wan.scenarios import AnyScenario, Scenario, StateScenario
 from benchmarks.wan.state_measure import StateResult, StateRoundsResult, measure_joins, measure_rounds
 
-_SATURATED = "* the machine's CPUs were saturated: the figure is theirs, not the link's"
-_TIMES = ("ideal s", "of ideal")
-_OF_ROUNDS = ("scenario", "peers", "MB", "form s", "data s", *_TIMES, "border MB", "CPU s/peer", "CPUs")
-_OF_STATES = ("scenario", "MB", "seconds", *_TIMES, "of its link", "ready s", "usual round s", "slower", "CPUs")
+_SATURATED_CAPTION = "* the machine's CPUs were saturated: the figure is theirs, not the link's"
+_IDEAL_COLUMNS = ("ideal s", "of ideal")
+_ALLREDUCE_HEADER = ("scenario", "peers", "MB", "form s", "data s", *_IDEAL_COLUMNS, "border MB", "CPU s/peer", "CPUs")
+_STATE_HEADER = (
+    "scenario",
+    "MB",
+    "seconds",
+    *_IDEAL_COLUMNS,
+    "of its link",
+    "ready s",
+    "usual round s",
+    "slower",
+    "CPUs",
+)
 
 AnyResult = Result | StateResult | StateRoundsResult
 
 
 class Document(msgspec.Struct, frozen=True, kw_only=True):
+    """The results of all measured scenarios."""
+
     machine: Machine
     congestion_control: str
-    """Of the kernel's TCP; namespaces take it over from the system."""
+    """The kernel's TCP congestion control, which the lab's namespaces inherit."""
     scenarios: tuple[AnyResult, ...]
 
 
 def run(
     scenarios: Sequence[AnyScenario], *, mb: int, rounds: int, rest_s: float, codec: str, say: ProgressLog
 ) -> Document:
-    """Measures each scenario; the links rest for `rest_s` before each round. States have no codec.
+    """Measure each scenario.
+
+    `mb`, `codec` and `rest_s` (the idle time before each round) apply only to all-reduce scenarios.
 
     Raises:
-        UsageError: the machine has not the memory.
-        BenchError: no network can be built here, or an engine failed.
+        UsageError: The machine has too little memory.
+        BenchError: No network can be built here, or an engine failed.
     """
 
-    def result(scenario: AnyScenario) -> AnyResult:
+    def measure_scenario(scenario: AnyScenario) -> AnyResult:
         if isinstance(scenario, Scenario):
             return measure(scenario, mb=_size_mb(scenario, mb), rounds=rounds, rest_s=rest_s, codec=codec, say=say)
         say(f"{scenario.name}: {scenario.about}")
@@ -49,40 +63,51 @@ def run(
 
     for scenario in scenarios:
         check_memory(peers=scenario.peers, mb=_size_mb(scenario, mb), available_bytes=available_memory_bytes())
+
     congestion_control = Path("/proc/sys/net/ipv4/tcp_congestion_control").read_text().strip()
-    return Document(
-        machine=fingerprint(), congestion_control=congestion_control, scenarios=tuple(map(result, scenarios))
-    )
+    machine = fingerprint()
+    results = tuple(measure_scenario(scenario) for scenario in scenarios)
+    return Document(machine=machine, congestion_control=congestion_control, scenarios=results)
 
 
-def _size_mb(scenario: AnyScenario, mb: int) -> int:
-    """A state has the size that its scenario names."""
+def _size_mb(scenario: AnyScenario, requested_mb: int) -> int:
+    """Return the size of the vector or state that a scenario transfers."""
     if isinstance(scenario, StateScenario):
         return scenario.mb
-    return mb if scenario.max_mb is None else min(mb, scenario.max_mb)
+    if scenario.max_mb is None:
+        return requested_mb
+    return min(requested_mb, scenario.max_mb)
 
 
 def tables(results: Sequence[AnyResult]) -> list[Table]:
-    """One table for averaging and one for states, each only if it has rows. The figures are medians."""
-    averages = [one for one in results if isinstance(one, Result)]
-    states = [one for one in results if not isinstance(one, Result)]
-    caption = _SATURATED if any(one.saturated for one in averages) else None
-    both = (
-        report.table(_OF_ROUNDS, map(_cells, averages), box=box.SIMPLE_HEAD, padding=(0, 1, 0, 0), caption=caption),
-        report.table(_OF_STATES, map(_cells, states), box=box.SIMPLE_HEAD, padding=(0, 1, 0, 0)),
+    """Return a table of all-reduces and a table of state downloads, leaving out an empty one. Figures are medians."""
+    allreduces = [result for result in results if isinstance(result, Result)]
+    downloads = [result for result in results if not isinstance(result, Result)]
+    caption = _SATURATED_CAPTION if any(result.saturated for result in allreduces) else None
+
+    allreduce_table = report.table(
+        _ALLREDUCE_HEADER, map(_format_row, allreduces), box=box.SIMPLE_HEAD, padding=(0, 1, 0, 0), caption=caption
     )
-    return [table for table in both if table.row_count]
+    state_table = report.table(_STATE_HEADER, map(_format_row, downloads), box=box.SIMPLE_HEAD, padding=(0, 1, 0, 0))
+    return [table for table in (allreduce_table, state_table) if table.row_count]
 
 
-def _cells(one: AnyResult) -> tuple[str, ...]:
-    star, mb, seconds = "*" * one.saturated, str(one.mb), f"{one.seconds:.2f}"
-    if isinstance(one, StateRoundsResult):
-        cells = mb, seconds, "", "", "", "", f"{one.usual_s:.2f}", f"{one.slowdown:.2f}x{star}"
-    else:
-        times = seconds, f"{one.ideal_s:.2f}", f"{one.efficiency:.0%}{star}"
-        if isinstance(one, StateResult):
-            cells = mb, *times, f"{one.link_share:.0%}{star}", f"{one.ready_s:.2f}", "", ""
-        else:
-            border_mb = f"{one.border_bytes / 1e6:.1f}" if one.border_bytes else ""
-            cells = str(one.peers), mb, f"{one.form_s:.2f}", *times, border_mb, f"{one.cpu_s_per_peer:.2f}"
-    return one.name, *cells, f"{one.cpu_busy:.0%}"
+def _format_row(result: AnyResult) -> tuple[str, ...]:
+    """Return a result's cells under the header of its table."""
+    star = "*" if result.saturated else ""
+    mb = str(result.mb)
+    seconds = f"{result.seconds:.2f}"
+    cpu_busy = f"{result.cpu_busy:.0%}"
+
+    if isinstance(result, StateRoundsResult):
+        slowdown = f"{result.slowdown:.2f}x{star}"
+        return (result.name, mb, seconds, "", "", "", "", f"{result.usual_s:.2f}", slowdown, cpu_busy)
+
+    times = (seconds, f"{result.ideal_s:.2f}", f"{result.efficiency:.0%}{star}")
+    if isinstance(result, StateResult):
+        link_share = f"{result.link_share:.0%}{star}"
+        return (result.name, mb, *times, link_share, f"{result.ready_s:.2f}", "", "", cpu_busy)
+
+    border_mb = f"{result.border_bytes / 1e6:.1f}" if result.border_bytes else ""
+    cpu_per_peer = f"{result.cpu_s_per_peer:.2f}"
+    return (result.name, str(result.peers), mb, f"{result.form_s:.2f}", *times, border_mb, cpu_per_peer, cpu_busy)

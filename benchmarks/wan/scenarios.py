@@ -1,8 +1,8 @@
-"""The networks that `tapestry bench wan` measures, by name, and an ideal engine's time on each. Pure.
+"""The named scenarios that `tapestry bench wan` measures, and the time that an ideal engine would take in each.
 
-Ideal times leave out headers, latency and computing. In an all-reduce, peer `i` owns the share w_i of the vector. It
-sends everybody else's shares once, (1 - w_i) N, and its own result to n - 1 others, w_i (n - 1) N: in all N [1 + (n -
-2) w_i]. It receives as much.
+Ideal times ignore headers, latency and computation. In an all-reduce of N bytes among n peers, peer i owns a share w_i
+of the vector. It sends the other shares to their owners, which is (1 - w_i) N bytes, and its own result to the n - 1
+other peers, which is w_i (n - 1) N bytes. In total it sends N [1 + (n - 2) w_i] bytes, and it receives the same amount.
 """
 
 from collections.abc import Sequence
@@ -13,15 +13,18 @@ from benchmarks.wan.topology import Border, Host, Topology
 from swarm.errors import UsageError
 
 STATE_MB = 400
-_MBIT, _BITS = 1_000_000, 8
+_MBIT = 1_000_000
+_BITS_PER_BYTE = 8
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Network:
+    """A named network with one peer on each host."""
+
     name: str
     about: str
     topology: Topology
-    """Regions are named by a jurisdiction in them."""
+    """The network. The name of a region is also the jurisdiction of its peers."""
 
     @property
     def peers(self) -> int:
@@ -30,16 +33,16 @@ class _Network:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Scenario(_Network):
-    """All-reduces on a network."""
+    """A scenario that measures all-reduces."""
 
     levels: Literal[1, 2] = 2
-    """2: regions first, then across borders; 1: every peer reduces with every other."""
+    """With 2, peers reduce within their regions first and then across borders. With 1, all peers reduce together."""
     min_contributors: int = 1
     max_mb: int | None = None
-    """Caps the vector where its size is not the point."""
+    """A cap on the vector's size, for scenarios that do not measure throughput."""
 
     def ideal_s(self, encoded_bytes: int) -> float:
-        """The least data phase these links allow."""
+        """Return the shortest data phase that the links allow."""
         if self.topology.borders:  # an all-reduce between regions, as if each were one peer
             rate_bps = min(border.rate_bps for border in self.topology.borders)
             return even_s(encoded_bytes=encoded_bytes, peers=len(self.topology.borders), rate_bps=rate_bps)
@@ -49,39 +52,41 @@ class Scenario(_Network):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StateScenario(_Network):
-    """A download of the state. The last host is the newcomer, and all others are donors."""
+    """A scenario in which the last host is a newcomer that downloads the state from all others, its source peers."""
 
     liars: int = 0
-    """Donors, from the first one on, that give only wrong pieces."""
+    """How many source peers, starting with the first, serve only wrong pieces."""
     with_rounds: bool = False
-    """Measures rounds during a download, and not the download itself. The donors average without a pause."""
+    """Whether to measure the source peers' back-to-back rounds during the download, instead of the download itself."""
     mb: int = STATE_MB
-    """Size of the state, in units of 10^6 bytes."""
+    """The size of the state, in units of 10^6 bytes."""
 
     def ideal_s(self, state_bytes: int) -> float:
-        """The least time that the honest donors' links and the newcomer's allow, were there no headers."""
-        *donors, newcomer = (host.rate_bps for host in self.topology.hosts)
-        return state_bytes * _BITS / min(newcomer, sum(donors[self.liars :]))
+        """Return the shortest download that the links of the newcomer and the honest source peers allow."""
+        *source_rates_bps, newcomer_bps = (host.rate_bps for host in self.topology.hosts)
+        honest_bps = sum(source_rates_bps[self.liars :])
+        return state_bytes * _BITS_PER_BYTE / min(newcomer_bps, honest_bps)
 
 
 AnyScenario = Scenario | StateScenario
 
 
 def even_s(*, encoded_bytes: int, peers: int, rate_bps: float) -> float:
-    """Equal links, equal shares: 2 (n - 1) / n x N / rate."""
-    return 2 * (peers - 1) / peers * encoded_bytes * _BITS / rate_bps
+    """Return the ideal time of an all-reduce with equal links and equal shares: 2 (n - 1) / n x N / rate."""
+    return 2 * (peers - 1) / peers * encoded_bytes * _BITS_PER_BYTE / rate_bps
 
 
 def best_split_s(*, encoded_bytes: int, rates_bps: Sequence[float]) -> float:
-    """The least time over all ways to share ownership out: min over w of max_i N [1 + (n - 2) w_i] / b_i.
+    """Return the ideal time of an all-reduce over links of rates b_i, with the best possible shares w_i.
 
-    Two bounds hold for every split: nobody sends less than N, and all together send 2 (n - 1) N. The larger one is
-    reached: at that time t every w_i = (t b_i / N - 1) / (n - 2) is at least 0, and they sum to at least 1.
+    This is the minimum over w of max_i N [1 + (n - 2) w_i] / b_i. Two lower bounds hold for all shares: every peer
+    sends at least N, and all peers together send 2 (n - 1) N. The larger bound t can be reached, because the shares
+    w_i = (t b_i / N - 1) / (n - 2) are then all at least 0 and sum to at least 1.
     """
     peers = len(rates_bps)
-    slowest = 1 / min(rates_bps)
-    all_together = 2 * (peers - 1) / sum(rates_bps)
-    return max(slowest, all_together) * encoded_bytes * _BITS
+    slowest_peer_bound = 1 / min(rates_bps)
+    total_traffic_bound = 2 * (peers - 1) / sum(rates_bps)
+    return max(slowest_peer_bound, total_traffic_bound) * encoded_bytes * _BITS_PER_BYTE
 
 
 def _hosts(*rates_mbit: int, region: str = "DE") -> tuple[Host, ...]:
@@ -89,6 +94,7 @@ def _hosts(*rates_mbit: int, region: str = "DE") -> tuple[Host, ...]:
 
 
 def _flat(name: str, rates_mbit: Sequence[int]) -> Scenario:
+    """Return a scenario without borders, whose hosts have these rates and a round trip of 40 ms."""
     *others, last = map(str, rates_mbit)
     rates = last if set(others) == {last} else f"{', '.join(others)} and {last}"
     topology = Topology(hosts=_hosts(*rates_mbit), round_trip_s=0.04)
@@ -100,7 +106,7 @@ _TWO_REGIONS = Topology(
     borders=(Border(region="DE", rate_bps=50 * _MBIT), Border(region="JP", rate_bps=50 * _MBIT)),
     round_trip_s=0.04,
 )
-_DONORS_AND_NEWCOMER = Topology(hosts=_hosts(100, 100, 100, 300), round_trip_s=0.04)
+_SOURCES_AND_NEWCOMER = Topology(hosts=_hosts(100, 100, 100, 300), round_trip_s=0.04)
 ALL = (
     _flat("even-100", [100] * 4),
     _flat("even-50", [50] * 8),
@@ -123,38 +129,40 @@ ALL = (
     StateScenario(
         name="state-3",
         about="a state of 400 MB from 3 donors of 100 Mbit/s to a newcomer of 300 Mbit/s, 40 ms round trip",
-        topology=_DONORS_AND_NEWCOMER,
+        topology=_SOURCES_AND_NEWCOMER,
     ),
     StateScenario(
         name="state-liar",
         about="the same, and every piece that one of the donors gives is wrong",
-        topology=_DONORS_AND_NEWCOMER,
+        topology=_SOURCES_AND_NEWCOMER,
         liars=1,
     ),
     StateScenario(
         name="state-rounds",
         about="the same links: rounds of the 3 donors without a newcomer, and while one downloads from them",
-        topology=_DONORS_AND_NEWCOMER,
+        topology=_SOURCES_AND_NEWCOMER,
         with_rounds=True,
     ),
 )
 
 
 def select_scenarios(names: Sequence[str]) -> tuple[AnyScenario, ...]:
-    """The scenarios of these names in their order, or all.
+    """Return the scenarios with these names in the given order, or all scenarios if there are no names.
 
     Raises:
-        UsageError: no scenario has that name.
+        UsageError: A name is unknown.
     """
-    known = {scenario.name: scenario for scenario in ALL}
-    unknown = [name for name in names if name not in known]
-    if unknown:
-        raise UsageError(f"there is no scenario {unknown[0]!r}; `--list` names them all")
-    return tuple(known[name] for name in names) if names else ALL
+    if not names:
+        return ALL
+    by_name = {scenario.name: scenario for scenario in ALL}
+    for name in names:
+        if name not in by_name:
+            raise UsageError(f"there is no scenario {name!r}; `--list` names them all")
+    return tuple(by_name[name] for name in names)
 
 
 def slower(scenario: AnyScenario, divisor: int) -> AnyScenario:
-    """The scenario with every rate divided, for machines whose processors its own rates would fill."""
+    """Return the scenario with every rate divided, for machines whose CPUs cannot keep up with the full rates."""
     if divisor == 1:
         return scenario
     about = f"{scenario.about}; every rate divided by {divisor}"
@@ -162,5 +170,5 @@ def slower(scenario: AnyScenario, divisor: int) -> AnyScenario:
 
 
 def describe_scenarios(scenarios: Sequence[AnyScenario]) -> list[dict[str, object]]:
-    """The names and descriptions, with the links."""
-    return [{"name": one.name, "about": one.about, "topology": one.topology} for one in scenarios]
+    """Return the name, description and topology of each scenario, for `--list`."""
+    return [{"name": scenario.name, "about": scenario.about, "topology": scenario.topology} for scenario in scenarios]

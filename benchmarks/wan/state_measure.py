@@ -1,7 +1,7 @@
-"""Measures how a newcomer downloads the state from donors, on one state scenario.
+"""Measures how fast a newcomer downloads the state from its source peers, and how much that slows their rounds.
 
-Each download has a lab and workers of its own, so that no connection is warm and the newcomer's disk is empty. The
-effect of a download on rounds is measured in one lab: rounds alone, then rounds during it.
+Each download gets a new lab and new workers, so that no connection is warm and the newcomer's disk is empty. The effect
+on rounds is measured in a single lab, first without the download and then during it.
 """
 
 import itertools
@@ -17,109 +17,122 @@ from benchmarks.workers.control import Workers
 from benchmarks.workers.interface import JoinFigures, Plan, RoundFigures, Site
 from swarm.clock import process_s
 
-_WORKERS = "benchmarks.engines.state_worker"
+_WORKER_MODULE = "benchmarks.engines.state_worker"
 _WARM_UP_ROUNDS = 2
-_FLOOR_S, _TIMES_IDEAL = 300.0, 10
-"""How long a download or a round may take before the bench gives up."""
+# A download or a round times out after this multiple of the download's ideal time, but never sooner than the minimum.
+_TIMEOUT_TIMES_IDEAL = 10
+_MIN_TIMEOUT_S = 300.0
+_FLOAT32_BYTES = 4
 
 
 class StateResult(ScenarioResult, frozen=True, kw_only=True):
-    """Downloads of the state by a newcomer: medians over joins."""
+    """The result of a newcomer's downloads of the state. Its figures are medians over the joins."""
 
     seconds: float
-    """From the newcomer's first question to the last verified piece."""
+    """The time from the newcomer's first request to the last verified piece."""
     ready_s: float
-    """Until the state was on disk as a checkpoint, too."""
+    """The time until the state was also saved as a checkpoint."""
     ideal_s: float
-    """Least time that the links of the honest donors and the newcomer allow."""
+    """The shortest time that the links of the newcomer and the honest source peers allow."""
     efficiency: float
-    """ideal_s / seconds; with `saturated`, a property of this machine rather than of the engine."""
+    """`ideal_s / seconds`. If `saturated` is set, this describes the machine rather than the engine."""
     link_share: float
-    """Content of the state per second, against the newcomer's own link."""
+    """The rate at which the state arrived, as a share of the rate of the newcomer's link."""
     received_bytes: int
     cpu_s: float
-    """CPU seconds of the newcomer, its daemon included."""
+    """The CPU seconds of the newcomer, including its daemon."""
     donor_cpu_s: float
-    """Of each donor, on average."""
+    """The mean CPU seconds of a source peer."""
     link_cpu_s: float
     cpu_busy: float
     saturated: bool
     core_drops: int
     spread: Spread
-    """Least and greatest value; `download_s` is that of `seconds`."""
+    """The minimum and maximum of the times. Those of `seconds` are under `download_s`."""
 
 
 class StateRoundsResult(ScenarioResult, frozen=True, kw_only=True):
-    """Rounds during a download, compared with as many usual rounds: medians."""
+    """A comparison of rounds during a download with the same number of usual rounds. Its figures are medians."""
 
     usual_s: float
-    """A round without a newcomer, from update to new base."""
+    """The duration of a round without a newcomer, from the update to the new base."""
     seconds: float
-    """The same while a newcomer downloads."""
+    """The duration of a round while a newcomer downloads."""
     slowdown: float
-    """seconds / usual_s"""
+    """`seconds / usual_s`."""
     data_slowdown: float
-    """The same of the data phases alone."""
+    """The same ratio for the data phases alone."""
     newcomer_bytes: int
-    """Bytes that the newcomer got in such a round."""
+    """The bytes that the newcomer received during one round."""
     cpu_busy: float
     saturated: bool
     spread: Spread
 
 
 def measure_joins(scenario: StateScenario, *, times: int, say: ProgressLog) -> StateResult:
-    """Measures joins, each in a network of its own.
+    """Measure a newcomer's download several times, each time in a new network.
 
     Raises:
-        BenchError: no network can be built here, a worker failed, or a wrong state was taken.
+        BenchError: No network can be built here, a worker failed, or the newcomer accepted a wrong state.
     """
     samples: list[Sample] = []
     for number in range(1, times + 1):
-        with _standing(scenario) as (lab, workers):
-            samples.append(one := _join(scenario, lab, workers))
-        took = f"{one['download_s']:.2f} s to the last piece, {one['ready_s']:.2f} s in all"
-        say(f"{scenario.name}: {number}/{times}: {took}")
+        with _start_scenario(scenario) as (lab, workers):
+            sample = _measure_join(scenario, lab, workers)
+            samples.append(sample)
+        durations = f"{sample['download_s']:.2f} s to the last piece, {sample['ready_s']:.2f} s in all"
+        say(f"{scenario.name}: {number}/{times}: {durations}")
     return state_result(scenario, samples)
 
 
 def measure_rounds(scenario: StateScenario, *, rounds: int, say: ProgressLog) -> StateRoundsResult:
-    """Rounds without a newcomer, and as many during a download.
+    """Measure rounds without a newcomer, and then the same number during its download.
 
     Raises:
-        BenchError: no network can be built here, a worker failed, or the download ended before the last round began.
+        BenchError: No network can be built here, a worker failed, or the download ended before the last round did.
     """
-    with _standing(scenario) as (lab, workers):
-        donors, newcomer, indices = workers[:-1], workers[-1:], itertools.count(1)
+    with _start_scenario(scenario) as (lab, workers):
+        sources = workers[:-1]
+        newcomer = workers[-1:]
+        round_indices = itertools.count(1)
 
-        def play(title: str, count: int) -> list[Sample]:
-            samples = [_round(lab, donors, next(indices)) for _ in range(count)]
-            each = (f"{one['seconds']:.2f} s ({one['newcomer_bytes'] / 1e6:.0f} MB to the newcomer)" for one in samples)
-            say(f"{scenario.name}: {title}: {', '.join(each)}")
+        def run_rounds(title: str, count: int) -> list[Sample]:
+            samples = [_measure_round(lab, sources, next(round_indices)) for _ in range(count)]
+            say(f"{scenario.name}: {title}: {', '.join(map(_format_round, samples))}")
             return samples
 
-        play("warm-up", _WARM_UP_ROUNDS)
-        usual = play("alone", rounds)
+        run_rounds("warm-up", _WARM_UP_ROUNDS)
+        usual = run_rounds("alone", rounds)
+
         newcomer.tell("go")
-        during = play("during a download", rounds)
+        during = run_rounds("during a download", rounds)
+        # The newcomer answers only when it has finished.
         if newcomer.peers[0].connection.poll():
             raise BenchError(f"{scenario.name}: the download was over before the last round was")
-        donors.ask("close")
+        sources.ask("close")
     return state_rounds_result(scenario, usual, during)
 
 
+def _format_round(sample: Sample) -> str:
+    return f"{sample['seconds']:.2f} s ({sample['newcomer_bytes'] / 1e6:.0f} MB to the newcomer)"
+
+
 def state_result(scenario: StateScenario, samples: Sequence[Sample]) -> StateResult:
-    """Reduces joins to medians and spread."""
-    seconds, state_bytes = median_of(samples, "download_s"), round(samples[0]["state_bytes"])
+    """Reduce the samples of several joins to medians and their spread."""
+    seconds = median_of(samples, "download_s")
+    state_bytes = round(samples[0]["state_bytes"])
+    ideal_s = scenario.ideal_s(state_bytes)
+    newcomer_bps = scenario.topology.hosts[-1].rate_bps
     return summarise_scenario(
         StateResult,
         scenario,
         samples,
         mb=scenario.mb,
         seconds=seconds,
-        ideal_s=scenario.ideal_s(state_bytes),
-        efficiency=scenario.ideal_s(state_bytes) / seconds,
-        link_share=8 * state_bytes / seconds / scenario.topology.hosts[-1].rate_bps,
-        core_drops=sum(one["core_drops"] for one in samples),
+        ideal_s=ideal_s,
+        efficiency=ideal_s / seconds,
+        link_share=8 * state_bytes / seconds / newcomer_bps,
+        core_drops=sum(sample["core_drops"] for sample in samples),
         spread=spread(samples, "download_s", "ready_s"),
     )
 
@@ -127,57 +140,65 @@ def state_result(scenario: StateScenario, samples: Sequence[Sample]) -> StateRes
 def state_rounds_result(
     scenario: StateScenario, usual: Sequence[Sample], during: Sequence[Sample]
 ) -> StateRoundsResult:
-    """Compares two sets of rounds."""
+    """Compare the rounds during a download with the usual rounds."""
+    usual_s = median_of(usual, "seconds")
     return summarise_scenario(
         StateRoundsResult,
         scenario,
         during,
         mb=scenario.mb,
-        usual_s=median_of(usual, "seconds"),
-        slowdown=median_of(during, "seconds") / median_of(usual, "seconds"),
+        usual_s=usual_s,
+        slowdown=median_of(during, "seconds") / usual_s,
         data_slowdown=median_of(during, "data_s") / median_of(usual, "data_s"),
         spread={"usual_s": spread(usual)["seconds"], **spread(during, "seconds")},
     )
 
 
-def _standing(scenario: StateScenario) -> AbstractContextManager[tuple[Lab, Workers]]:
-    """A lab with donors that hold the state, and a newcomer that knows them."""
-    kinds = ["Liar"] * scenario.liars + ["Donor"] * (scenario.peers - scenario.liars - 1) + ["Newcomer"]
-    hosts, elements = scenario.topology.hosts, scenario.mb * ELEMENTS_PER_MB
+def _start_scenario(scenario: StateScenario) -> AbstractContextManager[tuple[Lab, Workers]]:
+    """Start a lab with source peers that hold the state, and a newcomer that knows them."""
+    honest_sources = scenario.peers - scenario.liars - 1
+    worker_classes = ["Liar"] * scenario.liars + ["Donor"] * honest_sources + ["Newcomer"]
     sites = tuple(
-        Site(jurisdiction=host.region, worker=f"{_WORKERS}:{kind}") for host, kind in zip(hosts, kinds, strict=True)
-    )
-    timeout_s = max(_FLOOR_S, _TIMES_IDEAL * scenario.ideal_s(4 * elements))
-    return start_lab_with_workers(
-        scenario.topology, Plan(sites=sites, codec="int8", elements=elements, timeout_s=timeout_s)
+        Site(jurisdiction=host.region, worker=f"{_WORKER_MODULE}:{worker_class}")
+        for host, worker_class in zip(scenario.topology.hosts, worker_classes, strict=True)
     )
 
+    elements = scenario.mb * ELEMENTS_PER_MB
+    timeout_s = max(_MIN_TIMEOUT_S, _TIMEOUT_TIMES_IDEAL * scenario.ideal_s(_FLOAT32_BYTES * elements))
+    plan = Plan(sites=sites, codec="int8", elements=elements, timeout_s=timeout_s)
+    return start_lab_with_workers(scenario.topology, plan)
 
-def _join(scenario: StateScenario, lab: Lab, workers: Workers) -> Sample:
-    donors, newcomer, meter = workers[:-1], workers[-1:], Meter(lab)
-    cpu_s, donor_cpu_s = newcomer.cpu_s(), donors.cpu_s()
+
+def _measure_join(scenario: StateScenario, lab: Lab, workers: Workers) -> Sample:
+    """Let the newcomer download the state once, and return the figures."""
+    sources = workers[:-1]
+    newcomer = workers[-1:]
+    meter = Meter(lab)
+    newcomer_cpu_before_s = newcomer.cpu_s()
+    sources_cpu_before_s = sources.cpu_s()
+
     figures: JoinFigures = newcomer.ask("go", watch=meter.watch)[0]
     if not figures.is_right:
         raise BenchError(f"{scenario.name}: the newcomer took a state that is not the one its donors hold")
     return asdict(figures) | {
-        "cpu_s": newcomer.cpu_s() - cpu_s,
-        "donor_cpu_s": (donors.cpu_s() - donor_cpu_s) / len(donors.peers),
+        "cpu_s": newcomer.cpu_s() - newcomer_cpu_before_s,
+        "donor_cpu_s": (sources.cpu_s() - sources_cpu_before_s) / len(sources.peers),
         "link_cpu_s": meter.link_cpu_s(),
         "cpu_busy": meter.busy_share(0.0, figures.download_s),
         "core_drops": meter.carried().core_drops,
     }
 
 
-def _round(lab: Lab, donors: Workers, index: int) -> Sample:
-    """Seconds are those of the slowest donor."""
-    donors.ask("fill", index)
+def _measure_round(lab: Lab, sources: Workers, index: int) -> Sample:
+    """Run one round among the source peers, and return its figures. The times are those of the slowest peer."""
+    sources.ask("fill", index)
     meter = Meter(lab)
-    figures: list[RoundFigures] = donors.ask("go", index, meter.watch)
-    if min(one.group_size for one in figures) < len(figures):
+    figures: list[RoundFigures] = sources.ask("go", index, meter.watch)
+    if min(peer.group_size for peer in figures) < len(figures):
         raise BenchError("a round without one of its peers")
     return {
-        "data_s": max(one.data_s for one in figures),
-        "seconds": max(one.form_s + one.data_s + one.commit_s for one in figures),
+        "data_s": max(peer.data_s for peer in figures),
+        "seconds": max(peer.form_s + peer.data_s + peer.commit_s for peer in figures),
         "newcomer_bytes": meter.carried().hosts[-1].in_bytes,
         "cpu_busy": meter.busy_share(0.0, process_s() - meter.began_s),
     }

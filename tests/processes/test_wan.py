@@ -98,7 +98,7 @@ def test_a_silent_nat_answers_nobody_and_lets_its_host_dial() -> None:
     with refusal_expected_where_impossible(nat=True), lab.start_lab(Topology(hosts=hosts, round_trip_s=0.01)) as built:
         assert probe.round_trip_s(built, 1, 0) >= 0.01
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(probe, "_PATIENCE_S", 0.5)
+            patch.setattr(probe, "_SOCKET_TIMEOUT_S", 0.5)
             with pytest.raises(NetworkError, match="timed out"):
                 probe.round_trip_s(built, 0, 1)
 
@@ -124,7 +124,7 @@ def test_a_killed_parent_leaves_nothing_behind() -> None:
         "import signal\n"
         "from benchmarks.wan import lab\n"
         "from benchmarks.wan.topology import Host, Topology\n"
-        "with lab.started(Topology(hosts=(Host(rate_bps=1_000_000),))) as built:\n"
+        "with lab.start_lab(Topology(hosts=(Host(rate_bps=1_000_000),))) as built:\n"
         "    print(built.namespace_of(0), flush=True)\n"
         "    signal.pause()\n"
     )

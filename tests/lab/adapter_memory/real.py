@@ -18,7 +18,7 @@ from safetensors.torch import save_file
 from tokenizers import Tokenizer, models
 from transformers import PreTrainedTokenizerFast
 
-from benchmarks.device.measure import BOUNDARY, documents
+from benchmarks.device.stepping import BOUNDARY, random_documents
 from peers.machine.accelerator import cpu
 from peers.models.lora.frozen import map_adapted
 from peers.training.frozen_weights import FrozenWeights
@@ -95,7 +95,7 @@ def _train(checkpoint: Path, case: Case) -> None:
     options = StepOptions(boundary=BOUNDARY, frozen=FrozenWeights(model, case.holding, device))
     step = InnerStep(model, charter.training, device, options)
     (checkpoint / _LOADED).touch()
-    assert step(documents(model, 1, case.length)).isfinite() and step.updater.were_made() == [True]
+    assert step(random_documents(model, 1, case.length)).isfinite() and step.updater.were_made() == [True]
 
 
 if __name__ == "__main__":

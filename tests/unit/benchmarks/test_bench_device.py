@@ -56,7 +56,7 @@ def test_steps_move_the_weights_on_documents_of_the_whole_vocabulary() -> None:
     before = model.get_input_embeddings().weight.detach().clone()
     bench.measure(model, CPU, "fp32", TRAINING)
     assert not torch.equal(before, model.get_input_embeddings().weight)
-    tokens_BL = bench.documents(model, 4, 2048)
+    tokens_BL = bench.random_documents(model, 4, 2048)
     assert tokens_BL.max() > 990 and 4 < (tokens_BL == bench.BOUNDARY).sum() < 40
     for kind in ("cpu", "cuda"):
         assert json.loads(bench.sample_model(Device(kind, "x", 1, ("fp32",)))[0])["vocab_size"] == 49_152
@@ -81,7 +81,7 @@ def test_what_runs_out_of_memory_is_an_entry_and_the_rest_is_measured(monkeypatc
     monkeypatch.setattr(torch.optim.AdamW, "step", no_room)
     none = bench.measure(model, device, "bf16", TRAINING)
     assert (none.micro_batch, none.is_limit) == (0, True)
-    assert "not even one sequence fits" in bench._throughput(none, "bf16")
+    assert "not even one sequence fits" in bench._format_throughput(none, "bf16")
     assert bench.measure_optimisers(model, device, TRAINING)[0].cause == "out of memory"
     assert all(parameter.grad is None for parameter in model.parameters())
 
@@ -97,14 +97,14 @@ def test_a_memory_mode_that_the_machine_has_no_memory_for_is_not_begun(monkeypat
 
 
 def test_ctrl_c_keeps_the_finished_measurements(monkeypatch: pytest.MonkeyPatch) -> None:
-    def measure_apart(job: memory_modes.Job, say: object) -> memory_modes.MemoryModeFacts:
+    def measure_in_subprocess(job: memory_modes.Job, say: object) -> memory_modes.MemoryModeFacts:
         if job.memory_mode == "lean":
             raise KeyboardInterrupt
         return memory_modes.MemoryModeFacts(
             memory_mode=job.memory_mode, optimizer="adamw", tokens_per_s=1234.0, step_s=1.0
         )
 
-    monkeypatch.setattr(bench, "measure_apart", measure_apart)
+    monkeypatch.setattr(bench, "measure_in_subprocess", measure_in_subprocess)
     for_people = CliRunner().invoke(app, ["bench", "device", "--device", "cpu"])
     assert for_people.exit_code == 1 and for_people.stderr.endswith("tapestry: interrupted\n")
     assert "float32 mode, adamw: 1,234 tokens/s" in for_people.stdout
@@ -152,7 +152,7 @@ def test_an_optimiser_that_does_not_run_says_why() -> None:
     def broken() -> torch.optim.Optimizer:
         raise NotImplementedError("no kernel for this device\nmore")
 
-    found = bench._optimiser("Broken", broken, model, CPU)
+    found = bench._measure_optimiser("Broken", broken, model, CPU)
     assert (found.cause, found.state_bytes) == ("no kernel for this device", 0)
     document = bench.Document(
         machine=fingerprint(),
