@@ -98,13 +98,12 @@ class RunOptions:
         Literal["majority", "committee", "available"] | None,
         _quorum(
             "RULE",
-            "majority of the last round; committee of three (one member, --round-seconds); "
-            "available (deprecated): may fork.",
+            "majority; committee (one member, --round-seconds); available (deprecated): may fork.",
         ),
     ] = None
     train_alone: Annotated[
         bool,
-        _quorum(None, "Keep training while cut off from the quorum.", "--train-alone/--no-train-alone"),
+        _quorum(None, "Train without a quorum.", "--train-alone/--no-train-alone"),
     ] = True
 
     mode: Annotated[

@@ -64,6 +64,8 @@ def examples(annotation: Any) -> list[Any]:
     if is_struct(annotation) or dataclasses.is_dataclass(annotation):
         hints = typing.get_type_hints(annotation)
         fields = {name: examples(hint) for name, hint in hints.items() if not name.startswith("__")}
+        if is_struct(annotation):  # a field may be written under another name than its attribute's
+            fields = {field.encode_name: fields[field.name] for field in msgspec.structs.fields(annotation)}
         count = max(map(len, fields.values()))
         columns = [islice(cycle(values), count) for values in fields.values()]
         rows = (zip(fields, row, strict=True) for row in zip(*columns, strict=True))
