@@ -368,11 +368,12 @@ def format_terms(rules: Rules, country: str) -> list[str]:
     All of them come from the charter, so the fingerprint covers them.
     """
     charter = rules.charter
+    voters = rules.voters
     founders = charter.founders
     epsilon = charter.privacy.epsilon
     is_masked = isinstance(charter.aggregation, SecureSum)
 
-    members = format_names(member.name for member in charter.members if member.key in rules.voters)
+    members = format_names(member.name for member in charter.members if member.key in voters)
     if charter.admits_volunteers:
         members += "; anybody may also join as a volunteer"
 
@@ -405,7 +406,7 @@ def format_terms(rules: Rules, country: str) -> list[str]:
         "leaves": f"{sent}, your address, and figures such as speed and loss; never your text or keys",
         "updates": _describe_update_readers(charter, country),
         "the result": result,
-        "changes": f"{rules.threshold} of {len(rules.voters)} members can change {changeable}, "
+        "changes": f"{rules.threshold} of {len(voters)} members can change {changeable}, "
         "the voting, the weights, the rate and the end",
         "rollbacks": f"need {founders.threshold} of the {len(founders.keys)} founding members, even if some have left",
         "fixed": f"{fixed} and your own policy. You can leave at any time, with the model",
