@@ -27,7 +27,7 @@ from swarm.storage.placement import IN_MEMORY
 USUAL_OTHERS = RunPeers(trainers=49, auxiliary=1, dialable=10)
 """The other peers that are assumed when the run itself has not been asked."""
 
-_JSON_KEYS = {"memory_mode": "rung"}
+_JSON_KEYS = {"memory_mode": "rung", "min_link_bps": "least_link_bps"}
 """The released JSON keys of those fields of `Needs` that have another name in the code."""
 
 
