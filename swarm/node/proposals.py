@@ -84,7 +84,8 @@ def _describe_awaited(engine: Engine, ctx: Context, board: Board, announced_memb
     """Return the event that lists the absent members, the open invitations and the open proposals."""
     rules, _ = board.now()
     present = announced_members | {engine.passport.signed().payload.member}
-    voting_members = [member.name for member in rules.charter.members if member.key in rules.voters]
+    voters = rules.voters
+    voting_members = [member.name for member in rules.charter.members if member.key in voters]
     absent = tuple(name for name in voting_members if name not in present)
     return events.MembersAwaited(
         # A sample of the DHT cannot show that a member is absent.
