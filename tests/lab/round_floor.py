@@ -93,7 +93,7 @@ class NativeLoops(Worker):
         for chunk in range(len(self._update_CN)):
             self._reduce(chunk)
         for result, base_N, next_N in zip(self._results, self._base_CN, self._next_CN, strict=True):
-            self._rule.step(base_N, (), self._codec.check_round(result.data, CHUNK), 1, (next_N,), PEERS)
+            self._rule.step(base_N, (), self._codec.parse(result.data, CHUNK), 1, (next_N,), PEERS)
             chunk_digest(chunk_bytes(next_N))
         if self._rank == 0:  # the leader looks for flipped bits
             kernels.checksum(self._base_CN)

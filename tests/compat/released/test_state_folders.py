@@ -208,7 +208,7 @@ def test_others_are_found_where_they_were(stored: Stored, peer: Path) -> None:
     book.open(stored.run)
     own, others = stored.told(peer.name, "NodeStarted"), [*PEERS.keys() - {peer.name}]
     assert f"/tcp/{book.port}/" in own[-1]["address"]
-    known = {str(address) for addresses in book.ways().values() for address in addresses}
+    known = {str(address) for addresses in book.addresses_by_peer().values() for address in addresses}
     assert known == {stored.told(other, "NodeStarted")[-1]["address"] for other in others}
 
 

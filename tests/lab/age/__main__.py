@@ -114,7 +114,7 @@ class Swarm:
             for giver, taker in ((mine, server), (theirs, me)):
                 inbox.note(taker.peer_id, b"frame")
                 (receipt,) = giver.countersign(inbox, taker.peer_id, first.at)
-                giver.taken(taker.peer_id)
+                giver.mark_delivered(taker.peer_id)
             mine.keep(receipt, sys.maxsize)
 
     def visit(self) -> dict[str, float]:

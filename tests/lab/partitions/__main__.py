@@ -59,7 +59,7 @@ def majority(swarm: Swarm, cable: Cable) -> None:
     mended = swarm.front(*EAST)
     began_s = time.monotonic()
     swarm.wait_for_rounds(mended, *WEST)
-    swarm.wait_for_rounds(mended + WITHIN_ROUNDS, *swarm.text.display_names)
+    swarm.wait_for_rounds(mended + WITHIN_ROUNDS, *swarm.names)
     back_s = time.monotonic() - began_s
     behind = max(_first_after(swarm.peers[name], stood) - mended for name in WEST)
     assert behind <= WITHIN_ROUNDS, f"the west side came back only in round +{behind}"
@@ -76,22 +76,20 @@ def nobody(swarm: Swarm, cable: Cable) -> None:
     """No side has a majority, and none goes on. Raises AssertionError if a check fails."""
     cable.cut()
     time.sleep(IN_FLIGHT_S)
-    stood = {name: swarm.front(name) for name in swarm.text.display_names}
-    for name in swarm.text.display_names:
+    stood = {name: swarm.front(name) for name in swarm.names}
+    for name in swarm.names:
         swarm.peers[name].wait_for(events.IslandBegan)
         wait_for(f"advice of {name}", lambda name=name: RESTART_COMMAND in swarm.peers[name].stdout)
     time.sleep(QUIET_S)
-    assert {name: swarm.front(name) for name in swarm.text.display_names} == stood, (
-        "somebody without a majority committed a round"
-    )
+    assert {name: swarm.front(name) for name in swarm.names} == stood, "somebody without a majority committed a round"
     print(f"cut: nobody has a majority, nobody has committed since round {max(stood.values())}, all say what to do")
     cable.mend()
     began_s = time.monotonic()
     mended = max(stood.values())
-    swarm.wait_for_rounds(mended + WITHIN_ROUNDS, *swarm.text.display_names)
+    swarm.wait_for_rounds(mended + WITHIN_ROUNDS, *swarm.names)
     back_s = time.monotonic() - began_s
     whole = swarm.wait_for_all_counted(mended)
-    compared, trained = swarm.check_one_state_a_round(), _trained_on(swarm, *swarm.text.display_names)
+    compared, trained = swarm.check_one_state_a_round(), _trained_on(swarm, *swarm.names)
     print(
         f"mended: {back_s:.1f} s later all four have done {WITHIN_ROUNDS} rounds more; all counted in round "
         f"+{whole - mended}; {compared} rounds, one state each; they trained on {trained} times"
@@ -101,10 +99,10 @@ def nobody(swarm: Swarm, cable: Cable) -> None:
 def available(swarm: Swarm, cable: Cable) -> None:
     """Both sides go on. Raises AssertionError if a check fails."""
     cable.cut()
-    fork = min(swarm.front(name) for name in swarm.text.display_names)
+    fork = min(swarm.front(name) for name in swarm.names)
     for side in (swarm.west, swarm.east):
         swarm.wait_for_rounds(fork + 1 + ROUNDS_APART, *side)
-    apart = swarm.front(*swarm.text.display_names)
+    apart = swarm.front(*swarm.names)
     print(f"cut: both sides have gone on from round {fork}, the west to {swarm.front(*WEST)}, the east to {apart}")
     cable.mend()
     began_s = time.monotonic()
@@ -114,7 +112,7 @@ def available(swarm: Swarm, cable: Cable) -> None:
         swarm.peers[name].wait_for(events.ChainSwitched)
     won = swarm.east if lost == swarm.west else swarm.west
     mended = swarm.front(*won)
-    swarm.wait_for_rounds(mended + WITHIN_ROUNDS, *swarm.text.display_names)
+    swarm.wait_for_rounds(mended + WITHIN_ROUNDS, *swarm.names)
     back_s = time.monotonic() - began_s
     whole = swarm.wait_for_all_counted(mended)
     assert not any(_switches(swarm.peers[name]) for name in won), "both sides went over"
@@ -165,9 +163,9 @@ def play(name: str, folder: Path) -> None:
     with Cable() as cable:
         swarm = Swarm(credentials, cable, folder, WEST, east)
         try:
-            swarm.wait_for_rounds(ROUNDS_BEFORE, *swarm.text.display_names)
-            number = swarm.front(*swarm.text.display_names)
-            print(f"{name}: {len(swarm.text.display_names)} peers are at round {number}; cutting the cable", flush=True)
+            swarm.wait_for_rounds(ROUNDS_BEFORE, *swarm.names)
+            number = swarm.front(*swarm.names)
+            print(f"{name}: {len(swarm.names)} peers are at round {number}; cutting the cable", flush=True)
             then(swarm, cable)
         finally:
             swarm.end()

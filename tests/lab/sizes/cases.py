@@ -34,7 +34,7 @@ class Case:
 
     @property
     def needs(self) -> Needs:
-        return self.planned.on(self.memory_mode).needs(self.charter)
+        return self.planned.with_memory_mode(self.memory_mode).needs(self.charter)
 
     @property
     def device_bytes(self) -> int:

@@ -19,10 +19,10 @@ class StrictStore(ChunkStore):
     def forget(self, table: "array[int]") -> None:
         self.forgotten += 1
 
-    def _give_back(self, table: "array[int]") -> None:
+    def _drop_references(self, table: "array[int]") -> None:
         """A view that outlives its pin then spoils a digest."""
         before = len(self._spare)
-        super()._give_back(table)
+        super()._drop_references(table)
         for slot in self._spare[before:]:
             room = self.slots.write_buffer(slot, min(_SPOILED_BYTES, self.slots.slot_bytes))
             room.fill(0xFF)

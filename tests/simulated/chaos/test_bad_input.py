@@ -97,7 +97,7 @@ async def chunk_that_is_not_there(attempt: Attempt, stream: AuditedStream, chunk
 async def a_sum_for_others(attempt: Attempt, stream: AuditedStream, chunks: Sequence[int]) -> None:
     """Sends a sum in everybody's name: the rogue's own numbers with the weight of all peers."""
     everyone = attempt.roster.bitmap(range(len(attempt.roster.participants)))
-    permit = attempt.permit(attempt.roster.members_in(everyone), stream.remote)
+    permit = attempt.request_permit(attempt.roster.members_in(everyone), stream.remote)
     forged = attempt.inspector.sign(wire.Sum(chunks[0], everyone, memoryview(body(attempt, chunks[0]))))
     await stream.send(forged, permit)  # pyright: ignore
 

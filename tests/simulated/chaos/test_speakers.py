@@ -43,7 +43,7 @@ async def speak_for_all(reduction: Reduction, word: Word) -> None:
         for owner, chunks in lanes.items():
             peer = roster.peers[owner]
             stream = await reduction._caller.open_bulk(peer, wire.OpenReduce(roster.round, roster.ballot), 5.0)
-            permit = attempt.permit(roster.members_in(victims), peer)
+            permit = attempt.request_permit(roster.members_in(victims), peer)
             assert not isinstance(permit, Denied)
             for chunk in chunks:
                 said = word(reduction, chunk, victims)

@@ -134,7 +134,7 @@ class Scenario:
     async def call_to_own_attempt(self) -> None:
         """Let the faulty voter call all peers to the next attempt that it leads."""
         ctx = self.ctx
-        if ctx.me not in ctx.voter_set.leading:
+        if ctx.me not in ctx.voter_set.eligible_leaders:
             return
         for attempt in count(max(ctx.open_round.attempt, ctx.inbox.called_attempt) + 1):
             ballot = ctx.ballot(attempt)

@@ -62,7 +62,7 @@ def test_an_owner_cannot_count_only_its_own_update(kind: str, play: Play) -> Non
         judge = scenario.ctx.aggregator.judge
 
         def leave_others_out(_honest: Any, guarded_sum: GuardedSum, key: Any) -> bool:
-            return key != guarded_sum._own
+            return key != guarded_sum._own_peer
 
         scenario.override(GuardedSum, "_is_left_out", lambda own, _: own._judge is judge, leave_others_out)
         scenario.spoil_update = opposed_updates(2.0)

@@ -42,7 +42,7 @@ def test_a_wrong_mask_costs_at_most_its_share(offset: int, play: Play) -> None:
         shift_Cn = shift_N.reshape(CHUNKS, CHUNK_ELEMENTS)
 
         def is_faulty(parts: MaskedParts, _chunk: int) -> bool:
-            return parts.stage.roster.peers[parts.stage.participant] == scenario.ctx.me
+            return parts.driver.roster.peers[parts.driver.participant] == scenario.ctx.me
 
         def mask_wrongly(honest: Any, parts: MaskedParts, chunk: int) -> Any:
             return honest(parts, chunk) + shift_Cn[chunk]

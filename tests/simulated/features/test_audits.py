@@ -111,7 +111,7 @@ class Town:
         await self.start_server()
         for number, fault in enumerate(faults, 1):
             pc = self.pcs[number] = Pc(self.sim, number, fault)
-            (await self.sim.start(number)).engine.audited = pc
+            (await self.sim.start(number)).engine.checked_trainer = pc
             while number not in self.sim.trainers:  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
             self.sim.trainers[number].made = pc.made

@@ -118,7 +118,7 @@ def test_the_guards_notes_name_a_pc_and_lost_connections_do_not() -> None:
     async def main() -> None:
         conduct = conduct_of_two()
         judge = Judge(lambda text: conduct.add_event(events.Note(text=text)))
-        judge.measured(SOUND, 5, 2)
+        judge.observe_length(SOUND, 5, 2)
         for agreement in (-1, 1, 1):  # it is left out, and then pardoned
             judge.observe_chunk({SOUND: (agreement, 1)}, {})
         conduct.add_event(events.Note(text=warnings.useless_updates(1, [SOUND], 2)))
