@@ -59,7 +59,8 @@ class FaultByFile(Fault):
 @contextmanager
 def faulty_owners(fault: Fault | None = None) -> Generator[Fault]:
     """While this lasts, owners multiply their means by their factors before they encode them."""
-    fault, encode = fault or Fault(), Owner._encode
+    fault = fault or Fault()
+    encode = Owner._encode
 
     def wrong(self: Owner, chunk: int, taken: ClosedSum, codec: Codec) -> Encoded:
         attempt = self._attempt

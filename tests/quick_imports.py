@@ -36,7 +36,8 @@ def _name_callers_directly(module: ModuleType) -> None:
 
 def _list_models_once(module: ModuleType) -> None:
     """Transformers reads the sources of all its models twice in every process, to list their names."""
-    scan, packages = module.create_import_structure_from_path, os.path.dirname(__file__)
+    scan = module.create_import_structure_from_path
+    packages = os.path.dirname(__file__)
 
     def listed(path: str) -> object:
         if str(path).removesuffix("/__init__.py") != f"{packages}/transformers/models":

@@ -88,7 +88,8 @@ class Router:
         if action.endswith('#GetExternalIPAddress"'):
             host = self.outer_host if path == "/WANIPConnection" else "0.0.0.0"
             return 200, f"<Envelope><NewExternalIPAddress>{host}</NewExternalIPAddress></Envelope>"
-        assert fields["Protocol"] == "TCP" and path == "/WANIPConnection"
+        assert fields["Protocol"] == "TCP"
+        assert path == "/WANIPConnection"
         if self.upnp_error and fields.get("LeaseDuration", "0") != "0":
             return 500, f"<Envelope><errorCode>{self.upnp_error}</errorCode></Envelope>"
         adds = action.endswith('#AddPortMapping"')

@@ -16,8 +16,10 @@ from swarm.sandbox import kernel, landlock, seccomp, view
 
 USER = 64123
 """Replaces root. Like many users of containers, it is not in /etc/passwd."""
-_NEW_USER, _NEW_MOUNTS = 0x10000000, 0x00020000
-_BIND_ALL, _PRIVATE_ALL = view._BIND | view._REC, view._PRIVATE | view._REC
+_NEW_USER = 0x10000000
+_NEW_MOUNTS = 0x00020000
+_BIND_ALL = view._BIND | view._REC
+_PRIVATE_ALL = view._PRIVATE | view._REC
 _NVIDIA = ("nvidia0", "nvidiactl", "nvidia-uvm")
 
 
@@ -115,8 +117,11 @@ def _open_ways(folders: set[Path]) -> None:
 
 
 def main() -> None:
-    host, folder, command = sys.argv[1], Path(sys.argv[2]).resolve(), sys.argv[3:]
-    user, group = os.getuid(), os.getgid()
+    host = sys.argv[1]
+    folder = Path(sys.argv[2]).resolve()
+    command = sys.argv[3:]
+    user = os.getuid()
+    group = os.getgid()
     os.umask(0o022)
     kernel.system_call("unshare", _NEW_MOUNTS | (_NEW_USER if user else 0))
     if user:

@@ -14,12 +14,17 @@ from benchmarks.harness import fingerprint
 from benchmarks.home import learning
 from tests.summary import write_summary
 
-SCORES, STEPS, DAY_SCORES, DAMAGED_FROM = 360, 4, 72, 240
-RATE, LENGTH = 2e-3, 32
+SCORES = 360
+STEPS = 4
+DAY_SCORES = 72
+DAMAGED_FROM = 240
+RATE = 2e-3
+LENGTH = 32
 FAULTS = ("negated quarter", "noise", "no work", "tenfold rate", "repeated text")
 TEXT_BL = torch.tensor(learning._TEXT).long().unfold(0, LENGTH + 1, LENGTH)
 TEXT_BL = TEXT_BL[np.random.default_rng(0).permutation(len(TEXT_BL))]
-HELD_OUT_BL, TRAINED_BL = TEXT_BL[:32], TEXT_BL[32:]
+HELD_OUT_BL = TEXT_BL[:32]
+TRAINED_BL = TEXT_BL[32:]
 
 
 def train(weights_N: torch.Tensor, optimizer: torch.optim.Optimizer, kind: str, scores: int) -> list[float]:
@@ -48,7 +53,8 @@ def start() -> tuple[torch.Tensor, torch.optim.Optimizer]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--out", type=Path, help="a file for the result")
-    out, machine = parser.parse_args().out, fingerprint()
+    out = parser.parse_args().out
+    machine = fingerprint()
     torch.set_num_threads(1)
     before = train(*(state := start()), "steady", DAMAGED_FROM)
     after = {kind: train(*deepcopy(state), kind, SCORES - DAMAGED_FROM) for kind in ("steady", *FAULTS)}

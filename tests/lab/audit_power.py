@@ -36,14 +36,17 @@ from tests.lab.languages.updates import MODEL, fortunes
 from tests.processes import credentials
 from tests.summary import write_summary
 
-_LENGTH, _BATCH, _VOCABULARY = 32, 32, 2048
+_LENGTH = 32
+_BATCH = 32
+_VOCABULARY = 2048
 
 
 def measure(
     model: Any, texts: list[list[int]], training: Training, first_steps: int, counts: tuple[int, ...]
 ) -> dict[str, Any]:
     """One audit of as many chunks as an examiner takes. The peers have read `counts` sequences."""
-    random, size = np.random.default_rng(0), model.num_parameters()
+    random = np.random.default_rng(0)
+    size = model.num_parameters()
     run = Run(replace(draft(size), training=training, reduce=Reduce(codec="int2")))
     step = InnerStep(model, training, probe())
 
@@ -57,7 +60,9 @@ def measure(
         gather(named_parameters(model), weights_N := np.empty(size, np.float32))
         return weights_N
 
-    base_N, read, updates = after(drawn([*chain(*texts)], first_steps * _BATCH)), [*map(drawn, texts, counts)], []
+    base_N = after(drawn([*chain(*texts)], first_steps * _BATCH))
+    read = [*map(drawn, texts, counts)]
+    updates = []
     for tokens_SL in read:
         load_vector(model, base_N)
         updates.append(base_N - after(tokens_SL))
@@ -85,14 +90,17 @@ def main() -> None:
     parser.add_argument("--out", type=Path, help="a JSON file for the result")
     given = parser.parse_args()
     given.cache.mkdir(parents=True, exist_ok=True)
-    machine, _ = fingerprint(), current_commit()  # the code may change meanwhile
+    # the code may change meanwhile
+    machine = fingerprint()
+    _ = current_commit()
     torch.manual_seed(0)
     texts = ["\n".join(fortunes(language, given.cache.resolve())) for language in ("zh", "ru", "de")]
     adam = Training(batch_size=_BATCH, sequence_length=_LENGTH, inner_lr=1e-4)
     muon = replace(adam, inner_lr=2e-3, recipe=Recipe(optimizer="muon", muon_momentum=0.8))
     own = ByteLevelBPETokenizer()
     own.train_from_iterator([text[:300_000] for text in texts], _VOCABULARY, show_progress=False)
-    tokens, rows = [own.encode(text).ids for text in texts], []
+    tokens = [own.encode(text).ids for text in texts]
+    rows = []
     for width in (128, 256):
         shape = {
             "vocab_size": _VOCABULARY,
@@ -102,7 +110,8 @@ def main() -> None:
         }
         model = model_for(json.dumps(credentials.MODEL | shape))
         rows.append({"model": "Llama from scratch, Muon", **measure(model, tokens, muon, 60, (128, 1024, 4096))})
-    model, tokenizer = AutoModelForCausalLM.from_pretrained(MODEL).float(), AutoTokenizer.from_pretrained(MODEL)
+    model = AutoModelForCausalLM.from_pretrained(MODEL).float()
+    tokenizer = AutoTokenizer.from_pretrained(MODEL)
     tokens = [tokenizer.encode(text[:1_000_000]) for text in texts]
     rows.append({"model": f"{MODEL}, AdamW", **measure(model, tokens, adam, 5, (32, 128, 512))})
     write_summary(given.out, machine, "python -m tests.lab.audit_power", {"rows": rows})

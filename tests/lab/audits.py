@@ -28,13 +28,16 @@ def main() -> int:
     parser.add_argument("--out", type=Path, help="a JSON file for the result")
     given = parser.parse_args()
     given.cache.mkdir(parents=True, exist_ok=True)
-    machine, _ = fingerprint(), current_commit()  # the code may change meanwhile
+    # the code may change meanwhile
+    machine = fingerprint()
+    _ = current_commit()
     text = "\n".join(one for language in ("de", "ru", "zh") for one in fortunes(language, given.cache.resolve()))
     with tempfile.TemporaryDirectory() as name, ExitStack() as stack:
         server, *pcs = peers = audited_run(folder := Path(name), stack, text)
         for pc in pcs:
             pc.wait_for(events.FirstCounted)
-        before, began_s = server.happened(events.BytesOut)[-1].by_kind, time.monotonic()
+        before = server.happened(events.BytesOut)[-1].by_kind
+        began_s = time.monotonic()
         while time.monotonic() - began_s < 60 * given.minutes:
             server.wait_for_round(server.round + 5)
             audits = server.happened(events.Audited)
@@ -44,10 +47,8 @@ def main() -> int:
         took_s = time.monotonic() - began_s
         done("page", folder / "server", "--out", folder / "page")
         credit = json.loads((folder / "page" / "credit.json").read_text())["credit"]
-        audits, sent = (
-            server.happened(events.Audited),
-            [Counter(one.happened(events.BytesOut)[-1].by_kind) for one in peers],
-        )
+        audits = server.happened(events.Audited)
+        sent = [Counter(one.happened(events.BytesOut)[-1].by_kind) for one in peers]
         spot_check_bytes = sent[0]["audited"] + sent[0]["corpus"] - before["corpus"]
         figures = {
             "rounds": server.round,

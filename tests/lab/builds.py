@@ -32,13 +32,16 @@ from tests.unit.peers.build.wire import Wire, move_there
 from tests.unit.peers.lineage.folders import ME
 from tests.unit.peers.models.checkpoints import make_checkpoint
 
-ANSWERS, CHAT, CHOICES = "answers", "conversations", "choices"
+ANSWERS = "answers"
+CHAT = "conversations"
+CHOICES = "choices"
 _LINES = text("de", 5, words=6000).split()
 SMALL = ("--batch-size", 2, "--sequence-length", 128, "--learning-rate", 0.002)
 
 
 def lora(state: Path, member: Member, folder: Path) -> None:
-    build, recipe = folder / "build", folder / "recipe.toml"
+    build = folder / "build"
+    recipe = folder / "recipe.toml"
     recipe.write_text(_recipe(400, 400, 20))
     ME.save(folder / "me.key")
     run = ("build", "run", build, "--recipe", recipe, "--identity", folder / "me.key")
@@ -59,7 +62,8 @@ def lora(state: Path, member: Member, folder: Path) -> None:
     _say(f"Ctrl+C in the middle of sft: {_steps(build / 'work' / '2-sft')}")
 
     said = _run(*run)
-    assert "cpt: done before" in said and "sft: resuming from the checkpoint of step" in said, said
+    assert "cpt: done before" in said, said
+    assert "sft: resuming from the checkpoint of step" in said, said
     found = _json("build", "show", build)
     assert [stage["verdict"] for stage in found["stages"]] == ["accepted"] * 3, found
     _is_a_model(build / "model")
@@ -68,7 +72,8 @@ def lora(state: Path, member: Member, folder: Path) -> None:
     assert [each["after"] for each in scores] == [each["after"] for each in after]
 
     said = _run("build", "rebase", build, "--base", state, "--out", folder / "moved")
-    assert "de (own)" in said and ("gained" in said or "lost" in said), said
+    assert "de (own)" in said, said
+    assert "gained" in said or "lost" in said, said
     moved = _json("build", "show", folder / "moved")
     assert (moved["base"]["round"], moved["rebased"]["base"]["round"]) == (ROUNDS, ROUNDS - 1)
     assert [stage["result"] for stage in moved["stages"]] == [stage["result"] for stage in found["stages"]]
@@ -87,7 +92,8 @@ def full(state: Path, member: Member, folder: Path) -> None:
     assert len(_json("build", "show", build)["stages"]) == 3
     _is_a_model(build / "model")
     said = _run("build", "rebase", build, "--base", state, "--round", 1, "--out", folder / "moved", code=1)
-    assert "changed all weights: only adapters carry over" in said and not (folder / "moved").exists()
+    assert "changed all weights: only adapters carry over" in said
+    assert not (folder / "moved").exists()
 
 
 def gate(state: Path, member: Member, folder: Path) -> None:
@@ -95,7 +101,9 @@ def gate(state: Path, member: Member, folder: Path) -> None:
     _new(build, state, member)
     cpt = ("build", "cpt", build, "--data", OWN, "--steps", 30, *SMALL)
     said = _run(*cpt, "--retention-factor", 0.5, code=1)
-    assert "is refused" in said and "retention_factor" in said and not (build / "model").exists()
+    assert "is refused" in said
+    assert "retention_factor" in said
+    assert not (build / "model").exists()
     assert "has no model yet" in _run("build", "evaluate", build, code=1)
     said = _run(*cpt, "--retention-factor", 3.0)
     assert "step" not in said.replace("(lora, 30 steps)", ""), said
@@ -105,7 +113,8 @@ def gate(state: Path, member: Member, folder: Path) -> None:
 
 
 def adopted(state: Path, member: Member, folder: Path) -> None:
-    checkpoint, build = make_checkpoint(folder / "checkpoint"), folder / "build"
+    checkpoint = make_checkpoint(folder / "checkpoint")
+    build = folder / "build"
     make_state(folder / "state", 1, checkpoint)
     _new(build, folder / "state", member)
     words = ("--steps", 20, "--batch-size", 2, "--sequence-length", 64)
@@ -194,14 +203,16 @@ def _steps(work: Path) -> list[str]:
 def _has_no_network(pid: int) -> None:
     """Whether a process sees no interface but a loopback of its own that nothing has gone through."""
     interfaces = [line.split() for line in Path(f"/proc/{pid}/net/dev").read_text().splitlines()[2:]]
-    assert [words[0] for words in interfaces] == ["lo:"] and set(interfaces[0][1:]) == {"0"}, interfaces
+    assert [words[0] for words in interfaces] == ["lo:"], interfaces
+    assert set(interfaces[0][1:]) == {"0"}, interfaces
 
 
 def _is_a_model(folder: Path) -> None:
     """Whether `transformers` loads it, tokenizer included, and it writes something; with a card, without a pickle."""
     refuse_pickles(folder)
     transformers_logging.disable_progress_bar()
-    model, tokenizer = AutoModelForCausalLM.from_pretrained(folder), AutoTokenizer.from_pretrained(folder)
+    model = AutoModelForCausalLM.from_pretrained(folder)
+    tokenizer = AutoTokenizer.from_pretrained(folder)
     prompt = tokenizer("Frage 1: ", return_tensors="pt")
     with torch.no_grad():
         written = model.generate(**prompt, max_new_tokens=8, do_sample=False)

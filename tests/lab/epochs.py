@@ -28,7 +28,9 @@ from swarm.sync.upload import unlimited_upload
 from tests.simulation import peer_identity
 from tests.unit.corpora.town import Town
 
-_LENGTH, _SHARD_TOKENS, _ROUNDS_A_DAY = 4, 256, 288
+_LENGTH = 4
+_SHARD_TOKENS = 256
+_ROUNDS_A_DAY = 288
 Swarm = Callable[[int], dict[int, int]]
 """For a round, the sequences of each PC that is on."""
 
@@ -69,11 +71,15 @@ def _corpus(folder: Path, shards: int) -> CorpusFolder:
 async def reads(folder: Path, shards: int, swarm: Swarm) -> np.ndarray:
     """How often each token was read, as [shards, tokens]. A PC that comes back starts its trainer anew."""
     source = _corpus(folder / "source", shards)
-    town, records, reads_T = Town(source), list[Claims](), np.zeros(shards * _SHARD_TOKENS, int)
-    corpus, donor = replace(town.run.charter.data.corpora[0], tokens=len(reads_T)), await town.add(1, source)
+    town = Town(source)
+    records = list[Claims]()
+    reads_T = np.zeros(shards * _SHARD_TOKENS, int)
+    corpus = replace(town.run.charter.data.corpora[0], tokens=len(reads_T))
+    donor = await town.add(1, source)
     head = 0, b""
     node = NodeView(lambda: [corpus], lambda: head, lambda number: records[number - 1], lambda: [donor])
-    supplies, trainers = dict[int, ShardSupply](), {}
+    supplies = dict[int, ShardSupply]()
+    trainers = {}
     for number in count(1):
         on = swarm(number)
         trainers = {pc: trainer for pc, trainer in trainers.items() if pc in on}

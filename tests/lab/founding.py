@@ -44,7 +44,8 @@ _LOOK_EVERY_S = 0.02
 
 def _measured(name: str, folder: Path, *arguments: str) -> dict[str, Any]:
     """The peak of a command's anonymous and shared memory. Pages of files do not count: the kernel can drop them."""
-    before, peak_kib = sum(getrusage(RUSAGE_CHILDREN)[:2]), 0
+    before = sum(getrusage(RUSAGE_CHILDREN)[:2])
+    peak_kib = 0
     command = [Path(sys.executable).with_name("tapestry"), *arguments]
     with subprocess.Popen(command, cwd=folder, stdout=subprocess.DEVNULL) as child:
         while child.poll() is None:
@@ -69,7 +70,8 @@ def _as_checkpoint(run: Path, folder: Path) -> None:
 
 def _as_state(run: Path, state: Path) -> None:
     """The state folder of the run's first peer."""
-    charter, state0 = files.read(run / "charter.toml").charter, run / "charter.state0.safetensors"
+    charter = files.read(run / "charter.toml").charter
+    state0 = run / "charter.state0.safetensors"
     base_N = read_initial_weights(state0)
     assert base_N is not None
     asyncio.run(DiskStore(state).save_snapshot(0, (base_N, *initial_outer_state(Run(charter)))))
@@ -98,7 +100,8 @@ def measure(folder: Path, config: dict[str, Any]) -> dict[str, Any]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--out", type=Path, required=True)
-    options, machine = parser.parse_args(), fingerprint()
+    options = parser.parse_args()
+    machine = fingerprint()
     with tempfile.TemporaryDirectory() as scratch:
         found = measure(Path(scratch), LLAMA_1B)
     options.out.parent.mkdir(parents=True, exist_ok=True)

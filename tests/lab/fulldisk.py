@@ -88,20 +88,26 @@ def play(folder: Path, say: Callable[[str], None]) -> None:
 
 
 def _fill(fleet: Fleet, ballast: Ballast, say: Callable[[str], None]) -> None:
-    small, credentials = fleet[SMALL], fleet.credentials
-    identity, checkpoint_bytes = small.id, 8 * credentials.charter.model.parameters
+    small = fleet[SMALL]
+    credentials = fleet.credentials
+    identity = small.id
+    checkpoint_bytes = 8 * credentials.charter.model.parameters
     ballast.leave(checkpoint_bytes // 2)
     failed = small.wait_for(events.CheckpointFailed)
     assert isinstance(failed, events.CheckpointFailed)
-    assert "No space left on device" in failed.reason and 0 < failed.newest < failed.round, failed
+    assert "No space left on device" in failed.reason, failed
+    assert 0 < failed.newest < failed.round, failed
     small.wait_for_round(failed.round + ROUNDS_ON)
     say(f"no room for a checkpoint: that of round {failed.newest} stays, rounds go on to {small.round}")
 
     ballast.leave(0)
     wait_for("the end of a peer whose disk is full", lambda: not small.is_running)
-    code, said = small.end(), small.stderr.strip().splitlines()
-    assert code == 1 and said[-1].startswith("tapestry: cannot "), (code, said)
-    assert "No space left on device" in said[-1] and not any("Traceback" in line for line in said), said
+    code = small.end()
+    said = small.stderr.strip().splitlines()
+    assert code == 1, (code, said)
+    assert said[-1].startswith("tapestry: cannot "), (code, said)
+    assert "No space left on device" in said[-1], said
+    assert not any("Traceback" in line for line in said), said
     last = max(event.round for event in small.happened(events.RoundCommitted))
     front = max(fleet[name].round for name in OTHERS)
     for name in OTHERS:
@@ -114,7 +120,8 @@ def _fill(fleet: Fleet, ballast: Ballast, say: Callable[[str], None]) -> None:
     again = fleet.start(SMALL)
     ready = again.wait_for(events.StateReady)
     assert isinstance(ready, events.StateReady)
-    assert again.id == identity and ready.round >= last, (ready, last)
+    assert again.id == identity, (ready, last)
+    assert ready.round >= last, (ready, last)
     counted = again.wait_for(events.RoundCommitted, lambda event: identity in event.contributors)
     assert isinstance(counted, events.RoundCommitted)
     say(f"room again: round {on_disk} is on its disk, it stands at {ready.round}, counted again in {counted.round}")
@@ -127,7 +134,8 @@ def play_auxiliary(folder: Path, say: Callable[[str], None]) -> None:
         for name in ("server", "helper"):
             stack.enter_context(_mounted(folder / name))
         run = Founded(folder, stack, "--round-seconds", 0.5)
-        server, ada = run.bootstrap(), run.train("ada")
+        server = run.bootstrap()
+        ada = run.train("ada")
         _fill_auxiliary(server, ada, say)
         helper = run.join("helper", "--no-trainer")
         _fill_auxiliary(helper, ada, say)
@@ -157,7 +165,8 @@ def _fill_auxiliary(peer: Peer, trainer: Peer, say: Callable[[str], None]) -> No
     say(said("room again"))
     peer.wait_for_round(stood + ROUNDS_ON)
     trainer.wait_for(events.RoundCommitted, lambda event: event.round > stood + 1 and peer.id in event.peers)
-    assert peer.is_running and "Traceback" not in peer.stderr, peer.stderr
+    assert peer.is_running, peer.stderr
+    assert "Traceback" not in peer.stderr, peer.stderr
     say(f"the same process has its seat again, in round {peer.round}")
 
 
@@ -183,10 +192,12 @@ def play_on_files(folder: Path, say: Callable[[str], None]) -> None:
             stood = peers[0].round
             peer.wait_for(events.RoundCommitted, lambda event: event.round > stood and peer.id in event.peers)
             say(f"room again: {peer.state.name} has its seat in round {peer.round}")
-            assert peer.end(signal.SIGINT) == 0 and "Traceback" not in peer.stderr, peer.stderr
+            assert peer.end(signal.SIGINT) == 0, peer.stderr
+            assert "Traceback" not in peer.stderr, peer.stderr
 
         bo = on_too_little_room(lambda: run.train("bo", *IN_FILES))
-        assert bo.end() == 1 and _NO_CHUNKS in bo.stderr.splitlines()[-1], bo.stderr
+        assert bo.end() == 1, bo.stderr
+        assert _NO_CHUNKS in bo.stderr.splitlines()[-1], bo.stderr
         say(f"on files: the trainer ends with {bo.stderr.splitlines()[-1]!r}")
         Ballast(bo.state).drop()
         goes_on(run.train("bo", *IN_FILES))

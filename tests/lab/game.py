@@ -33,7 +33,9 @@ CARD = Card(memory_bytes=2**26, precisions=())
 WIDE = MODEL | {"hidden_size": 256, "intermediate_size": 1024, "num_hidden_layers": 2}
 """Its weights, gradients and optimizer state take over half of the card, so an emptied cache would not be enough."""
 TRAINING = Training(inner_steps=1, batch_size=8, sequence_length=64, inner_lr=1e-3)
-BAR_S, PLAYS_S, LIMIT_S = 10.0, 10.0, 600.0
+BAR_S = 10.0
+PLAYS_S = 10.0
+LIMIT_S = 600.0
 
 
 class Game:
@@ -66,7 +68,9 @@ def measure(folder: Path) -> dict[str, Any]:
     credentials.charter = replace(credentials.charter, genesis=alone)
     credentials.run_id = run_id(credentials.charter)
     credentials.sign(credentials.charter, credentials.charter_path)
-    machine, nvml, game = Machine(folder, [CARD]), SimulatedNvml(folder), Game()
+    machine = Machine(folder, [CARD])
+    nvml = SimulatedNvml(folder)
+    game = Game()
     environment = machine.environment | nvml.environment(machine.environment["PYTHONPATH"])
     with ExitStack() as stack:
         bootstrap = Bootstrap(credentials, folder / "bootstrap")
@@ -87,7 +91,8 @@ def measure(folder: Path) -> dict[str, Any]:
         stack.callback(peer.kill)
         _counts_after_s(peer)
         nice = os.getpriority(os.PRIO_PROCESS, peer.child("peers.training.trainer"))
-        memory, busy = _play(peer, game, CARD.memory_bytes // 2, 0), _play(peer, game, 0, 60)
+        memory = _play(peer, game, CARD.memory_bytes // 2, 0)
+        busy = _play(peer, game, 0, 60)
         starts = len(peer.happened(events.NodeStarted))
     return {
         "card_bytes": CARD.memory_bytes,

@@ -51,11 +51,15 @@ def main() -> None:
 
 def left(fleet: Fleet, peer: str, bundle: Path) -> dict[str, Any]:
     """Makes a bundle of a peer at work; returns the command's report."""
-    credentials, state = fleet.credentials.of(peer), fleet[peer].state
+    credentials = fleet.credentials.of(peer)
+    state = fleet[peer].state
     words = ("--out", bundle, "--identity", credentials.identity, "--passport", credentials.passport, "--json")
     found = said(tapestry("exit", state, *words, limit_s=LIMIT_S))
-    assert fleet[peer].is_running and found["records"] == found["round"] and found["ledger_entries"] > 0
-    assert (found["policies"], found["policies_missing"]) == (1, 0) and found["countersigned_frames"] > 0
+    assert fleet[peer].is_running
+    assert found["records"] == found["round"]
+    assert found["ledger_entries"] > 0
+    assert (found["policies"], found["policies_missing"]) == (1, 0)
+    assert found["countersigned_frames"] > 0
     say(f"{peer} left at round {found['round']} with {found['files']} files, {bundle.stat().st_size:,} bytes")
     return found
 
@@ -105,7 +109,8 @@ def goes_on(fleet: Fleet, folder: Path, found: dict[str, Any]) -> None:
     last = max(fleet[name].round for name in ("bo", "cy"))
     ada.wait_for(events.RoundCommitted, lambda event: event.round > last and ada.id in event.contributors)
     ready = ada.happened(events.StateReady)[0]
-    assert ready.round >= found["round"] and ada.round > found["round"]
+    assert ready.round >= found["round"]
+    assert ada.round > found["round"]
     say(f"ada went on from round {found['round']} and is in round {ada.round} with the others")
 
 

@@ -33,7 +33,9 @@ from tests.summary import write_summary
 _SIZES = {"intermediate_size": 512, "num_hidden_layers": 2, "num_attention_heads": 2}
 _MODELS = ({"hidden_size": 16}, 16_384), ({"hidden_size": 128, "vocab_size": 256}, 4096)
 """With the elements of their chunks."""
-_WARMUP_STEPS, _CROWD, _TEXTS = 500, 50, 2000
+_WARMUP_STEPS = 500
+_CROWD = 50
+_TEXTS = 2000
 _MUST_FAIL = "negated", "noise", "halved"
 
 
@@ -59,7 +61,8 @@ class Transformer:
         if number not in self._inners:
             parameters = self._model.parameters()
             self._inners[number] = torch.optim.AdamW(parameters, betas=(0.9, 0.95), weight_decay=0.1, fused=True)
-        inner, text_T = self._inners[number], self._texts[2 if number == FOREIGNER else number % 2]
+        inner = self._inners[number]
+        text_T = self._texts[2 if number == FOREIGNER else number % 2]
         load_vector(self._model, weights_N)
         for rate in rates:
             start = int(torch.randint(len(text_T) - STEP_TOKENS, ()))
@@ -99,7 +102,9 @@ def main() -> int:
     parser.add_argument("--out", type=Path, help="a JSON file for the result")
     given = parser.parse_args()
     given.cache.mkdir(parents=True, exist_ok=True)
-    machine, _ = fingerprint(), current_commit()  # the code may change meanwhile
+    # the code may change meanwhile
+    machine = fingerprint()
+    _ = current_commit()
     models = [measure(Transformer(given.cache.resolve(), sizes), elements) for sizes, elements in _MODELS]
     write_summary(given.out, machine, "python -m tests.lab.lengths", {"models": models})
     print(to_json({"faults": [model["faults"] for model in models]}))

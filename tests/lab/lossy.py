@@ -32,7 +32,9 @@ from swarm.node.lifecycle import preflight
 from swarm.sovereignty.ledger import Ledger
 from tests.summary import write_summary
 
-LINK_BPS, ROUND_TRIP_S, LOSS = 20_000_000, 0.15, 0.01
+LINK_BPS = 20_000_000
+ROUND_TRIP_S = 0.15
+LOSS = 0.01
 BAR_MBIT_S = LINK_BPS / 2e6
 FRAME_BYTES = 400_000
 """About one chunk's result."""
@@ -41,14 +43,16 @@ ROUTES = {"allowed": "congctl cubic", "refused": "congctl lock cubic"}
 
 
 async def give(stream: Stream) -> None:
-    frame, until_s = os.urandom(FRAME_BYTES), time.monotonic() + SEND_S
+    frame = os.urandom(FRAME_BYTES)
+    until_s = time.monotonic() + SEND_S
     while time.monotonic() < until_s:
         await stream.send(frame)
     await stream.send(b"end")
 
 
 async def take(stream: Stream) -> float:
-    began_s, frames = time.monotonic(), 0
+    began_s = time.monotonic()
+    frames = 0
     while len(await stream.receive(FRAME_BYTES)) == FRAME_BYTES:
         frames += 1
     return 8 * frames * FRAME_BYTES / (time.monotonic() - began_s) / 1e6
@@ -120,7 +124,8 @@ def main() -> None:
         uvloop.run(end(*options.end))
         return
     become_root_of_a_user_namespace()
-    machine, seeds = fingerprint(), range(options.seeds)
+    machine = fingerprint()
+    seeds = range(options.seeds)
     rows = [
         {"bbr": bbr, "loss": loss, "way": way, "mbit_s": [mbit_s(bbr, loss, way, seed) for seed in seeds]}
         for loss, way in ((LOSS, "up"), (LOSS, "down"), (LOSS, "trial"))

@@ -40,7 +40,8 @@ from tests.lab.consortium.conversations import write_conversations
 from tests.summary import write_summary
 from tests.unit.peers.export.ground import model_of
 
-MODEL, LORA = "HuggingFaceTB/SmolLM2-135M-Instruct", Lora(16)
+MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
+LORA = Lora(16)
 LLAMA_8B = {
     "model_type": "llama",
     "vocab_size": 128_256,
@@ -50,14 +51,19 @@ LLAMA_8B = {
     "num_key_value_heads": 8,
 }
 LAYERS = (2, 8)
-STEPS, BATCH, HELD_OUT, LONGEST = (4, 40), 2, 24, 128
+STEPS = (4, 40)
+BATCH = 2
+HELD_OUT = 24
+LONGEST = 128
 
 
 def _write_zeros(layers: int, folder: Path) -> Model:
     """A checkpoint in one sparse file."""
     config = json.dumps(LLAMA_8B | {"num_hidden_layers": layers})
     model = Model(config_json=config, parameters=0, schema_digest="", state_digest="", dtype="bfloat16")
-    made, header, end = build_hollow_model(model), dict[str, object](), 0
+    made = build_hollow_model(model)
+    header = dict[str, object]()
+    end = 0
     for name, each in made.state_dict().items():
         header[name] = {"dtype": "BF16", "shape": each.shape, "data_offsets": [end, end := end + 2 * each.numel()]}
     text = json.dumps(header).encode()
@@ -71,7 +77,8 @@ def _write_zeros(layers: int, folder: Path) -> Model:
 
 def _peak(layers: int) -> dict[str, Any]:
     with tempfile.TemporaryDirectory() as scratch:
-        model, began_s = _write_zeros(layers, Path(scratch)), time.process_time()
+        model = _write_zeros(layers, Path(scratch))
+        began_s = time.process_time()
         base_N = np.full(model.parameters, 0.01, np.float32)
         save_merged(model, base_N, Path(scratch), None, Path(scratch, "merged"), "bfloat16")
         cpu_s = time.process_time() - began_s
@@ -105,12 +112,17 @@ def _loss(model: Any, rows: list[torch.Tensor]) -> float:
 
 def _rounding(scratch: Path, text: Path) -> dict[str, Any]:
     frozen = resolve(MODEL).folder
-    found, template = adopt(frozen, Nesterov(momentum=0.0), Reduce(), LORA), ChatTemplate(frozen)
-    model, trained, base_N = model_of(found), found.adapted, found.state.base.copy()
+    found = adopt(frozen, Nesterov(momentum=0.0), Reduce(), LORA)
+    template = ChatTemplate(frozen)
+    model = model_of(found)
+    trained = found.adapted
+    base_N = found.state.base.copy()
     rows = _rows(sorted(text.glob("*/*.jsonl")), template, BATCH * STEPS[-1])
     held = _rows(sorted(text.glob("held-out/*/*.jsonl")), template, HELD_OUT)
     optimizer = torch.optim.AdamW(vector_parameters(trained).values(), lr=peak_learning_rate(model), weight_decay=0)
-    loss, before, points = single_sequence_loss(trained), _loss(trained, held), list[dict[str, Any]]()
+    loss = single_sequence_loss(trained)
+    before = _loss(trained, held)
+    points = list[dict[str, Any]]()
     for step in range(1, STEPS[-1] + 1):
         for row in rows[(step - 1) * BATCH : step * BATCH]:
             (loss(trained.train(), row) / BATCH).backward()
@@ -129,7 +141,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--out", type=Path, required=True)
     parser.add_argument("--text", type=Path, help="conversations that tests.lab.consortium has written")
-    options, machine = parser.parse_args(), fingerprint()
+    options = parser.parse_args()
+    machine = fingerprint()
     with ProcessPoolExecutor(1, get_context("spawn"), max_tasks_per_child=1) as pool:
         peaks = list(pool.map(_peak, LAYERS))
     print(peaks, flush=True)

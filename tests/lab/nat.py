@@ -116,7 +116,8 @@ def play(rounds: int) -> None:
             peer.wait_for(events.StateReady)
         wait_for(f"{rounds} rounds", lambda: len(together(fleet)) >= rounds)
         for peer in fleet.peers.values():
-            reachable, sent = peer.happened(events.Reachable)[-1], peer.happened(events.BytesOut)[-1].by_kind
+            reachable = peer.happened(events.Reachable)[-1]
+            sent = peer.happened(events.BytesOut)[-1].by_kind
             through = (
                 f" through {', '.join(f'…{relay[-8:]}' for relay in reachable.relays)}" if reachable.relays else ""
             )

@@ -38,9 +38,12 @@ class World:
 
     def __init__(self, folder: Path, stack: ExitStack) -> None:
         self.lab = stack.enter_context(lab.start_lab(TOPOLOGY))
-        self._folder, self._stack, self._data = folder, stack, write_data(folder / "data", "ada")
+        self._folder = folder
+        self._stack = stack
+        self._data = write_data(folder / "data", "ada")
         self.peers: list[Peer] = []
-        server, other = self.lab.namespace_of(SERVER), self.lab.namespace_of(IPV6_ONLY)
+        server = self.lab.namespace_of(SERVER)
+        other = self.lab.namespace_of(IPV6_ONLY)
         run_in(server, "nft", _FIREWALL)
         run_in(server, "sh", "-c", f"ip link add six type veth peer name six netns {other}")
         for number, each in enumerate((server, other), 1):
@@ -60,7 +63,8 @@ class World:
         return peer
 
     def count_together(self, *peers: Peer) -> None:
-        ids, after = {peer.id for peer in peers}, self.server.round
+        ids = {peer.id for peer in peers}
+        after = self.server.round
         peers[0].wait_for(events.RoundCommitted, lambda event: event.round > after and ids <= {*event.contributors})
 
     def _start(self, host: int, name: str, command: str, *words: object) -> Peer:
@@ -100,7 +104,8 @@ def behind_nat(world: World, ada: Peer) -> None:
     reports = len(ada.happened(events.Traffic))
     wait_for("the next report of traffic", lambda: len(ada.happened(events.Traffic)) > reports)
     card = namespace.read_inside(world.lab.namespace_of(ADA), "dev").partition("eth0:")[2].split()
-    told, counted = ada.happened(events.Traffic)[-1], int(card[0]) + int(card[8])
+    told = ada.happened(events.Traffic)[-1]
+    counted = int(card[0]) + int(card[8])
     print(*(line for line in ada.stdout.splitlines() if "24 hours" in line))
     print(f"measured {told.bytes_per_day / 24e6:,.0f} MB an hour; {told.bytes:,} bytes of the card's {counted:,}")
     assert 0.7 * counted < told.bytes < 1.1 * counted, "only headers and the trial of the link are missing"
@@ -108,7 +113,8 @@ def behind_nat(world: World, ada: Peer) -> None:
 
 
 def forwarded(world: World, ada: Peer) -> None:
-    nat, port = world.lab.nat_of(BO), reach(world.peers[-1]).port
+    nat = world.lab.nat_of(BO)
+    port = reach(world.peers[-1]).port
 
     def forward() -> None:
         rules = (
@@ -124,7 +130,8 @@ def forwarded(world: World, ada: Peer) -> None:
         for name, answer in (("NAT-PMP", None), ("UPnP", b"")):
             router.nat_pmp_answer = answer
             bo = world.join(BO, "bo", "--forward-port")
-            assert (reach(bo).how, reach(bo).port) == ("direct", port) and name in bo.stdout, bo.stdout
+            assert (reach(bo).how, reach(bo).port) == ("direct", port), bo.stdout
+            assert name in bo.stdout, bo.stdout
             bo.wait_for(events.BytesOut, lambda event: event.by_kind.get("result", 0) > 0)
             world.count_together(ada, bo)
             assert_lanes_to(bo, ada)

@@ -45,7 +45,8 @@ print(json.dumps(versions | {"has_memfd_create": hasattr(os, "memfd_create")}))
 
 def install(version: str, folder: Path) -> Path:
     """Returns the clone, which has the committed code."""
-    python, clone = folder / "python", folder / "clone"
+    python = folder / "python"
+    clone = folder / "clone"
     for command in (
         ("micromamba", "create", "--yes", "--quiet", "--prefix", python, "-c", "conda-forge", f"python={version}"),
         ("git", "clone", "--quiet", ROOT, clone),
@@ -69,7 +70,8 @@ def train(tapestry: Path, folder: Path) -> dict[str, Any]:
         return peer
 
     def together() -> list[events.RoundCommitted]:
-        assert new.is_running and own.is_running, (new.stderr, own.stderr)
+        assert new.is_running, (new.stderr, own.stderr)
+        assert own.is_running, (new.stderr, own.stderr)
         return [event for event in server.happened(events.RoundCommitted) if len(event.contributors) == 2]
 
     folder.mkdir()
@@ -86,7 +88,8 @@ def train(tapestry: Path, folder: Path) -> dict[str, Any]:
         codes = [peer.end(signal.SIGINT) for peer in (new, own)]
         exported = typed("export", invite, "--out", folder / "model")
         codes.append(server.end(signal.SIGINT))
-    digests, updates = digests_of(server, new, own), new.happened(events.UpdateReady)
+    digests = digests_of(server, new, own)
+    updates = new.happened(events.UpdateReady)
     return {
         "rounds_of_both": rounds,
         "forks": sum(len(found) > 1 for found in digests.values()),

@@ -29,7 +29,8 @@ AT_S, LIMIT_S, PAST = 100 * MINUTE_S, 60 * MINUTE_S, 2
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--peers", type=int, default=50)
-    peers, live = parser.parse_args().peers, play._run_machines
+    peers = parser.parse_args().peers
+    live = play._run_machines
     counted_before: set[str] = set()
     again_s: dict[str, float] = {}
     commits_s: list[float] = []
@@ -38,7 +39,8 @@ def main() -> None:
         async def roll_back() -> None:
             await asyncio.sleep(AT_S)
             ctx = machines[0]._engine.ctx
-            record, charter = stored_digest(ctx.replica.store.load_record, PAST).hex(), ctx.run.genesis.charter
+            record = stored_digest(ctx.replica.store.load_record, PAST).hex()
+            charter = ctx.run.genesis.charter
             restart = restarts.new_restart(
                 charter, term=1, round_number=PAST, record=record, voting_peers=[("", ctx.me)], witnesses=()
             )
@@ -50,7 +52,8 @@ def main() -> None:
     def see(number: int, event: events.AnyEvent) -> None:
         if number or not isinstance(event, events.RoundCommitted | events.RoundEmpty):
             return
-        counted, since_s = getattr(event, "contributors", ()), monotonic_s() - AT_S
+        counted = getattr(event, "contributors", ())
+        since_s = monotonic_s() - AT_S
         if since_s < 0:
             counted_before.update(counted)
             return

@@ -39,7 +39,8 @@ from tests.extensions import compile_into
 from tests.processes.test_upgrade import RELEASE_0_9, install
 from tests.summary import write_summary
 
-PEERS, MB = 4, 128
+PEERS = 4
+MB = 128
 NATIVE = "native loops"
 WORKERS = {NATIVE: "tests.lab.round_floor:NativeLoops"}
 WORKERS |= {name: ENGINES[name].worker for name in ("tapestry", "hivemind")}
@@ -69,17 +70,18 @@ class NativeLoops(Worker):
 
     async def prepare(self, participant: WorkerContext) -> None:
         chunks = participant.plan.elements // CHUNK
-        self._rank, self._update_CN = (
-            participant.rank,
-            participant.vector.numpy()[: chunks * CHUNK].reshape(chunks, CHUNK),
-        )
-        self._codec, self._rule = make_codec("int8", Reduce().block_elements), NesterovRule(lr=1.0, momentum=0.0)
+        self._rank = participant.rank
+        self._update_CN = participant.vector.numpy()[: chunks * CHUNK].reshape(chunks, CHUNK)
+        self._codec = make_codec("int8", Reduce().block_elements)
+        self._rule = NesterovRule(lr=1.0, momentum=0.0)
         size = self._codec.encoded_bytes(CHUNK)
         self._base_CN, self._next_CN = np.ones((2, chunks, CHUNK), np.float32)
         self._residuals, self._results = np.zeros((2, chunks, size), np.uint8)
         self._sum_N = np.zeros(CHUNK, np.float32)
-        self._frame, self._sealed = bytearray(size), memoryview(bytearray(size + TAG_BYTES))
-        self._cipher, self._key = AESGCM(bytes(32)), Identity.generate()
+        self._frame = bytearray(size)
+        self._sealed = memoryview(bytearray(size + TAG_BYTES))
+        self._cipher = AESGCM(bytes(32))
+        self._key = Identity.generate()
         self._signature = self._key.sign("mean", b"")
         with socket.create_server(("127.0.0.1", 0)) as server:
             self._out = socket.create_connection(server.getsockname())
@@ -104,7 +106,8 @@ class NativeLoops(Worker):
         self._in.close()
 
     def _reduce(self, chunk: int) -> None:
-        codec, update_N = self._codec, self._update_CN[chunk]
+        codec = self._codec
+        update_N = self._update_CN[chunk]
         if chunk % PEERS == self._rank:
             np.copyto(self._sum_N, update_N)
             for _ in range(PEERS - 1):
@@ -121,7 +124,8 @@ class NativeLoops(Worker):
         self._results[chunk] = np.frombuffer(self._frame, np.uint8)
 
     def _send(self, frame: Buffer) -> None:
-        nonce, rest = bytes(12), self._sealed
+        nonce = bytes(12)
+        rest = self._sealed
         self._cipher.encrypt_into(nonce, frame, b"", rest)
         while rest:
             sent = self._out.send(rest, socket.MSG_DONTWAIT)
@@ -131,7 +135,8 @@ class NativeLoops(Worker):
 
 @contextmanager
 def engine(name: str, chunk_elements: int = CHUNK) -> Generator[Play]:
-    sites, elements = (Site(),) * PEERS, MB * ELEMENTS_PER_MB
+    sites = (Site(),) * PEERS
+    elements = MB * ELEMENTS_PER_MB
     plan = Plan(worker=WORKERS[name], sites=sites, codec="int8", elements=elements, chunk_elements=chunk_elements)
     with start_workers(plan) as workers:
 
@@ -185,7 +190,8 @@ def main() -> None:
     parser.add_argument("--rounds", type=int, default=9)
     parser.add_argument("--out", type=Path, help="a file for the result")
     options = parser.parse_args()
-    machine, seconds = fingerprint(), seconds_by_turns(options.rounds)
+    machine = fingerprint()
+    seconds = seconds_by_turns(options.rounds)
     medians = {name: median(each) for name, each in seconds.items()}
     ratios = {name: medians["hivemind"] / each for name, each in medians.items()}
     figures = {"seconds": seconds, "median_s": medians, "times_hivemind": ratios}

@@ -155,7 +155,8 @@ class Shooting:
         self._watch.look()
         now_s = time.monotonic()
         if self._watch.front > self._front:
-            self._front, self.progress_s = self._watch.front, now_s
+            self._front = self._watch.front
+            self.progress_s = now_s
         assert now_s - self.progress_s < STUCK_S, f"no round within {STUCK_S:.0f} s after round {self._front}"
         for name, died_s in list(self._died_s.items()):
             _, seen_s = self._watch.back.get(name, (0, 0.0))
@@ -184,7 +185,8 @@ class Shooting:
             self._fleet.bootstrap.kill()
             self._fleet.bootstrap.start()
             return
-        name, part = self._random.choice(NAMES), self._random.choice(PARTS)
+        name = self._random.choice(NAMES)
+        part = self._random.choice(PARTS)
         peer = self._fleet[name]
         tree = [peer.pid, *descendants(peer.pid)]
         word = "stand_in.py" if name in self._fleet.stand_ins and "trainer" in part else part
@@ -271,7 +273,8 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=0, help="who is killed, and after which pauses")
     parser.add_argument("--summary", type=Path, help="write what was found to this file, as JSON")
     given = parser.parse_args()
-    machine, command = fingerprint(), f"python -m tests.lab.sigkills --count {given.count} --seed {given.seed}"
+    machine = fingerprint()
+    command = f"python -m tests.lab.sigkills --count {given.count} --seed {given.seed}"
     with tempfile.TemporaryDirectory(prefix="sigkills-") as folder:
         try:
             figures = run(given.count, given.seed, Path(folder))

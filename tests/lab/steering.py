@@ -46,7 +46,8 @@ RATES = (0.039, 0.38)
 
 class Story:
     def __init__(self, stack: ExitStack) -> None:
-        self._stack, self.fault = stack, RealFault(Path("fault").absolute())
+        self._stack = stack
+        self.fault = RealFault(Path("fault").absolute())
         self.server = self.start("server", "bootstrap", "--charter", "run/charter.toml", "--json")
         self.invite: str = entrance_of(self.server)["invite"]
         self.honest = [self.start(name, "join", self.invite) for name in ("first", "second")]
@@ -85,7 +86,8 @@ def score(model: str) -> float:
 
 
 def play(story: Story) -> dict[str, Any]:
-    first, staying = story.honest[0], (story.server, *story.honest)
+    first = story.honest[0]
+    staying = (story.server, *story.honest)
     for peer in (*story.honest, story.faulty):
         wait_for("a counted update", lambda peer=peer: bool(peer.happened(events.FirstCounted)), LIMIT_S)
     wait_for("a sound model", lambda: first.happened(events.HeldOutLoss)[-1].loss < SOUND_LOSS, LIMIT_S)

@@ -18,10 +18,13 @@ from benchmarks.home.links import Direction
 from benchmarks.home.log import Log
 from benchmarks.home.machine import Machine
 
-PCS, AT_S, END_S = 8, HOUR_S, 3 * HOUR_S
+PCS = 8
+AT_S = HOUR_S
+END_S = 3 * HOUR_S
 SLOW_PCS = {"behind NAT": PCS, "an owner": 2, "the leader": 1}
 SLOW_MBIT = (3.6, 100.0), (0.9, 100.0), (0.9, 0.9)
-MIN_SHARE, LONGEST_PAUSE_S = 0.99, 900
+MIN_SHARE = 0.99
+LONGEST_PAUSE_S = 900
 
 
 def measure(slow: int, up_mbit: float, down_mbit: float) -> dict[str, float]:
@@ -31,7 +34,8 @@ def measure(slow: int, up_mbit: float, down_mbit: float) -> dict[str, float]:
         fault = "idle" if number == slow else ""  # outside rough runs this only keeps its tokens out of the log
         link = {"up_bps": 20e6, "down_bps": 100e6, "is_dialable": number <= 3}
         hosts.append(Host(kind="steady", speed=1.0, stays=stays, fault=fault, **link))
-    logs, live = list[Log](), play._run_machines
+    logs = list[Log]()
+    live = play._run_machines
 
     async def with_slow_link(machines: list[Machine], log: Log, end_s: float, say: Callable[[str], None]) -> None:
         async def slow_down() -> None:
@@ -48,7 +52,8 @@ def measure(slow: int, up_mbit: float, down_mbit: float) -> dict[str, float]:
     setup = Setup(peers=PCS, days=END_S / DAY_S, seed=0, nat_share=0.6, night_share=0.0, **links)
     with patch.object(play, "_run_machines", with_slow_link):
         play.play(charters.from_options(None, None, "today", setup), setup, lambda text: None, hosts=hosts)
-    assert not logs[0].forks and not logs[0].errors
+    assert not logs[0].forks
+    assert not logs[0].errors
     pairs = [(a, b) for a, b in pairwise(logs[0].rounds()) if b.at_s > AT_S]
     return {
         "up_mbit": up_mbit,

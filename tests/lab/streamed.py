@@ -35,7 +35,8 @@ def train_on_a_small_card(folder: Path, rounds: int) -> dict[str, Any]:
     weights_bytes = 2 * credentials.charter.model.parameters
     card = Card(memory_bytes=weights_bytes // TIMES)
     peer = _train(credentials, folder / "card", rounds, Machine(folder, [card]).environment)
-    losses, on_cpu = _losses(peer), _losses(_train(credentials, folder / "cpu", rounds, {}))
+    losses = _losses(peer)
+    on_cpu = _losses(_train(credentials, folder / "cpu", rounds, {}))
     set_up = peer.happened(events.TrainerSetUp)[-1]
     return {
         "parameters": credentials.charter.model.parameters,

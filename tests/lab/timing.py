@@ -76,14 +76,17 @@ def test_a_volunteer_is_counted_soon_and_a_pause_frees_its_machine_soon(pilot: F
     counted = peer.wait_for(events.FirstCounted)
     imports_s = counted.imports_s + counted.trainer_imports_s
     assert counted.seconds - imports_s <= BEYOND_IMPORTS_S + round_s(pilot["ada"]), counted
-    trainer, began_s = peer.child("peers.training.trainer"), time.monotonic()
+    trainer = peer.child("peers.training.trainer")
+    began_s = time.monotonic()
     assert tapestry("pause", "--state", peer.state).returncode == 0
-    assert not is_alive(trainer) and time.monotonic() - began_s < STOP_S + COMMAND_S
+    assert not is_alive(trainer)
+    assert time.monotonic() - began_s < STOP_S + COMMAND_S
 
 
 def test_a_killed_peer_is_gone_soon_and_counts_again_within_two_rounds(pilot: Fleet) -> None:
     """Nobody waits until the announcement of its former life expires."""
-    dead, peer = pilot.bootstrap.start(), pilot.muster()["cy"]
+    dead = pilot.bootstrap.start()
+    peer = pilot.muster()["cy"]
     peer.wait_for_round(peer.round + 2)
     family = descendants(peer.pid)
     pilot.bootstrap.kill()
@@ -101,7 +104,8 @@ def test_links_reach_their_rate_and_their_delay() -> None:
     source, fast, slow = one.traffic.hosts
     assert filled(source.out_bytes, hosts[0].rate_bps, one) > 0.5
     assert filled(slow.in_bytes, hosts[2].rate_bps, one) > 0.5
-    assert fast.in_bytes > slow.in_bytes and one.traffic.core_drops == 0
+    assert fast.in_bytes > slow.in_bytes
+    assert one.traffic.core_drops == 0
 
 
 def test_a_border_reaches_its_rate_and_hosts_behind_it_are_near() -> None:
@@ -121,4 +125,5 @@ def test_a_border_reaches_its_rate_and_hosts_behind_it_are_near() -> None:
 def test_every_step_beside_a_round_is_counted() -> None:
     played = ScaledRun(parameters=600_000, step_s=0.05, inner_steps=10, link_bps=10 * MBIT, round_trip_s=0.004)
     found = measure("tiny", played, phases=2, say=print, count=2)
-    assert found.steps_per_round > 0.9 * played.inner_steps and found.counted_share == 1
+    assert found.steps_per_round > 0.9 * played.inner_steps
+    assert found.counted_share == 1

@@ -27,10 +27,12 @@ if TYPE_CHECKING:
     from torch import nn
 
 LOOPBACK = "/ip4/127.0.0.1/tcp/0"
-FAST_STEP_S, SLOWER = 0.05, 10
+FAST_STEP_S = 0.05
+SLOWER = 10
 STEP_TOKENS = 64
 ROUND_S = 15.0
-ROUNDS, WARM_UP = 6, 2
+ROUNDS = 6
+WARM_UP = 2
 FAST = 2
 BAR = 0.05
 

@@ -131,7 +131,8 @@ class Credentials:
     def volunteer(self, name: str) -> PeerCredentials:
         """The same without a passport."""
         identity = self.peers[name]
-        key, data = self.folder / f"{name}.key", self.folder / f"{name}-data"
+        key = self.folder / f"{name}.key"
+        data = self.folder / f"{name}-data"
         if not key.exists():
             identity.save(key)
             write_data(data, name)

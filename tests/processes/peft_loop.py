@@ -19,7 +19,8 @@ from peers.hugging_face import TapestryCallback, frozen_folder, lora_config
 def main(kind: str, address: str, state: str, rounds: str, own: str = "") -> None:
     if kind != "trainer":
         dist.init_process_group("gloo")
-    tokens_L, listen = torch.arange(16), ["/ip4/127.0.0.1/tcp/0"]
+    tokens_L = torch.arange(16)
+    listen = ["/ip4/127.0.0.1/tcp/0"]
     with swarm.join(bootstrap=address, state=state, listen=listen, jurisdiction="DE", max_rounds=int(rounds)) as run:
         base = AutoModelForCausalLM.from_pretrained(own or frozen_folder(run), dtype=torch.bfloat16)
         model = get_peft_model(base, lora_config(run), "mine")

@@ -76,7 +76,8 @@ class Running:
         environment: Mapping[str, str] | None = None,
     ) -> None:
         """With `terminal_fd` it runs in the foreground of that terminal, else with its output in files."""
-        self._out, self._err = make_shared_fd(), make_shared_fd()
+        self._out = make_shared_fd()
+        self._err = make_shared_fd()
         in_terminal = terminal_fd is not None
         self.process = subprocess.Popen(
             [*command, *(str(word) for word in words)],

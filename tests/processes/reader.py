@@ -38,7 +38,9 @@ class Reader(ExitStack):
     ) -> None:
         super().__init__()
         self._unused_text = "\n".join(reference_pages())
-        self._lines, self._folder, self.values = runnable(page, sections), folder, dict(values or {})
+        self._lines = runnable(page, sections)
+        self._folder = folder
+        self.values = dict(values or {})
 
     def __enter__(self) -> Self:
         self.enter_context(chdir(self._folder))

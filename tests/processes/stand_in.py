@@ -28,7 +28,8 @@ _PIECE = 2**21
 
 def train(node: TrainerEnd) -> None:
     charter = files.decode_toml(node.await_charter()).charter
-    training, random = charter.training, np.random.default_rng()
+    training = charter.training
+    random = np.random.default_rng()
     update_F = SharedVectors(int(os.environ[SHARED_VARIABLE]), int(os.environ[FILE_VARIABLE])).update_F
     steps = training.round_steps
     tokens = steps * training.batch_size * training.sequence_length

@@ -18,7 +18,8 @@ def test_a_member_lets_a_waiting_peer_in(shared_fleet: Fleet, tmp_path: Path) ->
     fleet["ada"].wait_for_round(1)
     credentials = fleet.credentials
     invite = encode(Invite(credentials.run_id, (fleet.bootstrap.start(),)))
-    key, other = tmp_path / "ada.key", tmp_path / "other.key"
+    key = tmp_path / "ada.key"
+    other = tmp_path / "other.key"
     credentials.members["ada"].save(key)
     Identity.generate().save(other)
     data = write_data(tmp_path / "data", "newcomer")
@@ -33,11 +34,15 @@ def test_a_member_lets_a_waiting_peer_in(shared_fleet: Fleet, tmp_path: Path) ->
             ([str(other) if word == "KEY" else word for word in words], "is not the key of a member"),
         ):
             refused = tapestry(*typed)
-            assert refused.returncode == 1 and cause in refused.stderr and refused.stderr.count("\n") == 1
+            assert refused.returncode == 1
+            assert cause in refused.stderr
+            assert refused.stderr.count("\n") == 1
         assert newcomer.happened(events.NodeStarted) == []
         admitted = tapestry(*(key if word == "KEY" else word for word in words))
-        assert admitted.returncode == 0 and "DE (Germany)" in admitted.stdout, admitted.stderr
+        assert admitted.returncode == 0, admitted.stderr
+        assert "DE (Germany)" in admitted.stdout, admitted.stderr
         counted = newcomer.wait_for(events.RoundCommitted, lambda event: newcomer.id in event.contributors)
-        assert counted and newcomer.happened(events.NodeStarted)[0].member == "ada"
+        assert counted
+        assert newcomer.happened(events.NodeStarted)[0].member == "ada"
     finally:
         newcomer.kill()

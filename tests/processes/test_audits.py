@@ -31,5 +31,7 @@ def test_a_trainer_audits_the_others_for_the_server(tmp_path: Path) -> None:
         for pc in pcs:
             pc.wait_for(events.FirstCounted)
         audit = server.wait_for(events.Audited, limit_s=600)
-        assert any(audit.t.values()) and audit.seconds > 0 and audit.auditor not in audit.t, audit
+        assert any(audit.t.values()), audit
+        assert audit.seconds > 0, audit
+        assert audit.auditor not in audit.t, audit
         assert all(len(each) == 1 for each in digests_of(server, *pcs).values())

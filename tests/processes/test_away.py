@@ -41,7 +41,8 @@ def test_an_observer_watches_verified_rounds_and_is_nobodys_peer(fleet: Fleet, t
         wait_for("figures of all three and a verified round", has_everything)
         seen = shown.view()
         assert not any(row.apart for row in seen.rounds)
-        assert {row.region for row in seen.peers} == {"eu", "asia"} and len(seen.peers) == 3
+        assert {row.region for row in seen.peers} == {"eu", "asia"}
+        assert len(seen.peers) == 3
         assert any(line["kind"] == "observed" for line in fleet["ada"].ledger())
         assert not any(peer.happened(events.FrameRefused) for peer in (fleet["ada"], fleet["bo"], fleet["cy"]))
     finally:
@@ -69,7 +70,8 @@ def test_a_stopped_node_catches_up_and_the_others_go_on(fleet: Fleet) -> None:
 def test_killed_beside_a_dead_bootstrap_node_a_peer_comes_back_through_those_it_met(fleet: Fleet) -> None:
     """One checkpoint is torn, too. The one before it, and the results since, lead to the same round."""
     dead = fleet.bootstrap.start()
-    peer, identity = fleet["cy"], fleet["cy"].id
+    peer = fleet["cy"]
+    identity = fleet["cy"].id
     peer.wait_for(events.CheckpointSaved, lambda event: event.round > 1)
     wait_for("the addresses of two others", lambda: _remembered(peer) >= {fleet["ada"].id, fleet["bo"].id})
     sockets = _socket_folder(peer)
@@ -98,7 +100,8 @@ def test_killing_the_supervisor_takes_everything_with_it_and_the_same_command_re
     peer = fleet["cy"]
     family = descendants(peer.pid)
     assert all(any(part in command_line(pid) for pid in family) for part in PARTS)
-    before, identity = peer.round, peer.id
+    before = peer.round
+    identity = peer.id
     first_record = peer.state / "records" / f"{1:09d}"
     written_ns = first_record.stat().st_mtime_ns
     peer.process.kill()
@@ -118,7 +121,8 @@ def test_killing_the_supervisor_takes_everything_with_it_and_the_same_command_re
     assert peer.end() == 0, terminal.text
     terminal.close()
     saved = peer.happened(events.NodeStopped)[-1]
-    assert saved.round == peer.round and str(peer.state) in saved.saved
+    assert saved.round == peer.round
+    assert str(peer.state) in saved.saved
     assert f"saved {saved.saved}" in terminal.text
     assert f"Shared Base of round {saved.round}" in terminal.text
     assert "Traceback" not in terminal.text

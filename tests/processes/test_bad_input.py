@@ -23,7 +23,8 @@ from tests.processes.credentials import MODEL, Credentials, write_data
 from tests.processes.processes import ENVIRONMENT, Running, in_process, tapestry, wait_for
 
 NOBODY = "12D3KooWGRUVh6ZEBGRKcqDWYFX2bmMjxDjwCjYyLYRpFvQSm3rR"
-WRONG_USAGE, FAILED = 2, 1
+WRONG_USAGE = 2
+FAILED = 1
 
 
 def contents(folder: Path) -> dict[str, bytes]:
@@ -244,12 +245,14 @@ def test_a_full_disk(peer_words: dict[str, object]) -> None:
             timeout=120,
             check=False,
         )
-        assert done.returncode == FAILED and "Traceback" not in done.stderr, done.stderr
+        assert done.returncode == FAILED, done.stderr
+        assert "Traceback" not in done.stderr, done.stderr
         return done.stderr.splitlines()[-1]
 
     assert " of disk, and this machine has " in said("")
     full = said("--anyway")
-    assert full.startswith("tapestry: cannot write") and "No space left on device" in full
+    assert full.startswith("tapestry: cannot write")
+    assert "No space left on device" in full
 
 
 def test_a_folder_that_cannot_be_written(peer_words: dict[str, object], tmp_path: Path) -> None:

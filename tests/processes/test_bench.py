@@ -50,4 +50,5 @@ def test_bare_bench_trains_the_real_model_beside_a_users_packages(tmp_path: Path
     assert (document["model"], document["parameters"]) == ("SmolLM2-135M", 134_515_008)
     assert round(document["gpu"]["predicted_tokens_per_s"]) == 12_390
     assert 0 < document["gpu_share"] < 1
-    assert done.stderr.startswith("loading PyTorch\n") and "timing steps of 256 tokens" in done.stderr
+    assert done.stderr.startswith("loading PyTorch\n")
+    assert "timing steps of 256 tokens" in done.stderr

@@ -25,7 +25,8 @@ def test_peers_commit_parts_of_the_model_beside_their_steps_and_one_comes_back(t
         *("--min-contributors", 1, "--single-update-may-cross", "--chunk-elements", 256),
         *("--no-wait", "--fragments", FRAGMENTS),
     )
-    assert (made["waits"], made["fragments"]) == (False, FRAGMENTS) and "trainers continue meanwhile" in made["pacing"]
+    assert (made["waits"], made["fragments"]) == (False, FRAGMENTS)
+    assert "trainers continue meanwhile" in made["pacing"]
     done("charter", "sign", charter, "--identity", tmp_path / "ada.key")
     node = Running(
         *("bootstrap", "--json", "--charter", charter, "--identity", tmp_path / "boot.key"),
@@ -44,7 +45,8 @@ def test_peers_commit_parts_of_the_model_beside_their_steps_and_one_comes_back(t
             running.append(peer)
             return peer
 
-        ada, bo = start("ada", *STAND_IN), start("bo")
+        ada = start("ada", *STAND_IN)
+        bo = start("bo")
         first = bo.wait_for(events.FirstCounted).round
         bo.wait_for(
             events.RoundCommitted, lambda event: event.round > first + FRAGMENTS and bo.id in event.contributors
@@ -55,7 +57,8 @@ def test_peers_commit_parts_of_the_model_beside_their_steps_and_one_comes_back(t
         bo.wait_for(events.RoundCommitted, lambda event: bo.id in event.contributors)
         bo.wait_for_round(bo.round + FRAGMENTS)
         assert all(len(each) == 1 for each in digests_of(ada, bo).values())
-        assert ada.end(signal.SIGINT) == 0 and bo.end(signal.SIGINT) == 0
+        assert ada.end(signal.SIGINT) == 0
+        assert bo.end(signal.SIGINT) == 0
     finally:
         for each in running:
             each.kill()

@@ -17,7 +17,8 @@ def test_a_tensor_parallel_job_trains_through_a_gateway(tmp_path: Path) -> None:
     with Reader(PAGE, tmp_path) as reader:
         reader.bootstrap()
         Path("policy/policy.toml").write_text(*blocks(PAGE, "toml"))
-        peer, job = reader.join(), reader.start("torchrun")
+        peer = reader.join()
+        job = reader.start("torchrun")
         first = peer.wait_for(events.HeldOutLoss)
         peer.wait_for(events.HeldOutLoss, lambda event: event.loss < first.loss - 0.1)
         reader.run("tapestry run finish")

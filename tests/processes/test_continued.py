@@ -19,7 +19,9 @@ def test_two_volunteers_teach_an_open_model_german_and_anybody_takes_it_home() -
     done = subprocess.run(command, capture_output=True, text=True, env=ENVIRONMENT | KEEP_FREED, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
     result = json.loads(done.stdout)
-    assert all(result["bars"].values()) and not result["warnings"]
+    assert all(result["bars"].values())
+    assert not result["warnings"]
     peers = result["run"]["peers"]
-    assert peers["has-the-model"]["state_from"] != "download" and peers["has-nothing"]["state_from"] == "download"
+    assert peers["has-the-model"]["state_from"] != "download"
+    assert peers["has-nothing"]["state_from"] == "download"
     assert all(peer["corpora"] == ["english", "german"] for peer in peers.values())

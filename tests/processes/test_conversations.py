@@ -21,14 +21,17 @@ from tests.unit.peers.models.checkpoints import make_checkpoint
 @pytest.mark.parametrize("whose", ["own", "provided"])
 def test_a_peer_trains_on_conversations_and_counts_those_that_do_not_fit(whose: str, tmp_path: Path) -> None:
     """Its own ones train an adapter, and the run's ones all weights."""
-    model, data = with_chat_template(make_checkpoint(tmp_path / "model")), write_data(tmp_path / "data", "ada")
+    model = with_chat_template(make_checkpoint(tmp_path / "model"))
+    data = write_data(tmp_path / "data", "ada")
     write(data / "chat.jsonl", [*numbered(300), turns("no answer"), turns("?" * 200, "!")])
     (data / "policy.toml").write_text((data / "policy.toml").read_text().replace('"*.txt"', '"*.txt", "*.jsonl"'))
     if whose == "own":
-        of_found, of_peer = ("--lora", 4), ("--data", data)
+        of_found = ("--lora", 4)
+        of_peer = ("--data", data)
     else:
         tapestry("corpus", "pack", data, "--out", tmp_path / "corpus", "--tokenizer", model)
-        of_found, of_peer = ("--corpus", tmp_path / "corpus"), ()
+        of_found = ("--corpus", tmp_path / "corpus")
+        of_peer = ()
     small = ("--sequence-length", 64, "--batch-size", 4, "--round-seconds", 1, "--inner-lr", 3e-3)
     said = tapestry("found", tmp_path / "run", "--name", "x", "--open", "--adopt", model, *small, *of_found, "--json")
     assert any("1 of 301" in each for each in json.loads(said)["warnings"]) == (whose == "provided")
@@ -40,8 +43,10 @@ def test_a_peer_trains_on_conversations_and_counts_those_that_do_not_fit(whose: 
         words = ("--join", json.loads(node.stdout)["join"], "--listen", LOOPBACK, "--jurisdiction", "DE")
         peer = Peer(tmp_path / "state", *words, "--max-rounds", 3, *of_peer)
         stack.callback(peer.kill)
-        assert peer.end() == 0 and peer.round == 3, peer.stderr
+        assert peer.end() == 0, peer.stderr
+        assert peer.round == 3, peer.stderr
     notes = "\n".join(note.text for note in peer.happened(events.Note))
-    assert "prompt alone fills the context: 1 of 301" in notes and ("have no answer: 1" in notes) == (whose == "own")
+    assert "prompt alone fills the context: 1 of 301" in notes
+    assert ("have no answer: 1" in notes) == (whose == "own")
     losses = [each.loss for each in peer.happened(events.HeldOutLoss)]
     assert losses[-1] < losses[0]

@@ -46,7 +46,8 @@ def train(stack: ExitStack, invite: str, state: Path, *more: object) -> Peer:
 def test_anybody_takes_the_model_of_an_open_run_home(stack: ExitStack, tmp_path: Path) -> None:
     invite = begin(stack, "--open")
     before = told("export", invite, "--out", "before")
-    assert before["round"] == 0 and not before["warnings"]
+    assert before["round"] == 0
+    assert not before["warnings"]
     for name in ("model.safetensors", "LICENSE", "tokenizer.json"):
         assert Path("before", name).read_bytes() == Path("loom", name).read_bytes()
 
@@ -56,12 +57,14 @@ def test_anybody_takes_the_model_of_an_open_run_home(stack: ExitStack, tmp_path:
         reached = peer.round
         made = told("export", source, "--out", name)
         peer.wait_for_round(made["round"] + 1)
-        assert made["round"] >= reached and digests_of(peer)[made["round"]] == {made["state_digest"]}
+        assert made["round"] >= reached
+        assert digests_of(peer)[made["round"]] == {made["state_digest"]}
     assert told("sample", invite, "The river", "--max-tokens", 4)["tokens"]
     Path("held.txt").write_text(Path("data/text.txt").read_text()[:500])
     scores = told("eval", invite, "--text", "held.txt")
     assert scores["loss"] < scores["round0"]["loss"]
-    assert not peer.happened(events.FrameRefused) and not peer.happened(events.PeerLost)
+    assert not peer.happened(events.FrameRefused)
+    assert not peer.happened(events.PeerLost)
 
     assert peer.end(signal.SIGTERM) == 0, peer.stderr
     assert told("eval", peer.state, "--text", "held.txt")["round0"] == scores["round0"]

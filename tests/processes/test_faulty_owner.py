@@ -22,13 +22,16 @@ def said(peer: Peer) -> str:
 def test_a_faulty_volunteer_is_named_and_barred(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(MODEL, "intermediate_size", 8192)  # four chunks, so that every peer owns one
     with ExitStack() as stack:
-        run, fault = Founded(tmp_path, stack), RealFault(tmp_path / "fault")
-        server, ada = run.bootstrap(), run.train("ada")
+        run = Founded(tmp_path, stack)
+        fault = RealFault(tmp_path / "fault")
+        server = run.bootstrap()
+        ada = run.train("ada")
         fault.set(1000)
         words = (run.invite, "--data", tmp_path / "data", *STAND_IN, "--listen", LOOPBACK)
         faulty = Peer(tmp_path / "faulty", *words, by="join", environment=fault.environment)
         stack.callback(faulty.kill)
-        peer, barred = faulty.wait_for(events.NodeStarted).peer, ada.wait_for(events.OwnerBarred)
+        peer = faulty.wait_for(events.NodeStarted).peer
+        barred = ada.wait_for(events.OwnerBarred)
         for each in (server, ada, faulty):
             each.wait_for_round(barred.round + 2)
             assert {event.peer for event in each.happened(events.OwnerRefused)} == {peer}

@@ -37,7 +37,8 @@ def test_a_founder_and_a_volunteer_improve_a_model(tmp_path: Path, real_model: s
         founder.run("tapestry page")
         assert founder.values["INVITE"] in Path("site/index.html").read_text()
         founder.run("tapestry run finish")
-        assert peer.end(limit_s=3 * LIMIT_S) == 0 and (peer.state / "final-model").is_dir()
+        assert peer.end(limit_s=3 * LIMIT_S) == 0
+        assert (peer.state / "final-model").is_dir()
         scores = json.loads(founder.run("tapestry eval", "--max-tokens=4096", "--json"))
         # `eval` finds round 0 by itself only for a model from the hub.
         before = scores["round0"] if real_model else done("eval", model, "--text=held-out", "--max-tokens=4096")

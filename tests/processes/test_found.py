@@ -24,7 +24,9 @@ class Founded:
     """An open run, and its machines."""
 
     def __init__(self, folder: Path, stack: ExitStack, *more: object) -> None:
-        self.folder, self._stack, self.invite = folder, stack, ""
+        self.folder = folder
+        self._stack = stack
+        self.invite = ""
         (folder / "model.json").write_text(json.dumps(MODEL | {"max_position_embeddings": 256}))
         made = done("found", folder / "run", "--name", "x", "--config", folder / "model.json", "--open", *more)
         _, *self._next = shlex.split(made["next"])
@@ -54,7 +56,9 @@ def run(tmp_path: Path) -> Iterator[Founded]:
 
 
 def three_vote(run: Founded) -> tuple[Peer, Peer, Peer]:
-    server, helper, trainer = run.bootstrap(), run.join("helper", "--no-trainer"), run.train("ada")
+    server = run.bootstrap()
+    helper = run.join("helper", "--no-trainer")
+    trainer = run.train("ada")
     for peer in (server, helper, trainer):
         peer.wait_for(events.VotersChanged, lambda event: len(event.voters) == 3)
     return server, helper, trainer
@@ -66,11 +70,13 @@ def test_a_server_with_the_founders_passport_is_the_members_auxiliary_peer(run: 
     key, passport, founder = (run.folder / name for name in ("second.key", "second.pass", "run-founder.key"))
     named = ("--peer", done("keys", "new", key)["peer_id"], "--jurisdiction", "DE")
     done("passport", "issue", passport, "--charter", run.folder / "run" / "charter.toml", "--identity", founder, *named)
-    first, second = run.bootstrap(), run.join("second", "--no-trainer", "--identity", key, "--passport", passport)
+    first = run.bootstrap()
+    second = run.join("second", "--no-trainer", "--identity", key, "--passport", passport)
     ada = run.train("ada")
     second.wait_for(events.RoundCommitted, lambda committed: len(committed.peers) == 3)
     members = [peer.happened(events.NodeStarted)[0].member for peer in (first, second, ada)]
-    assert members[0] == members[1] != members[2] and second.happened(events.NodeStarted)[0].is_auxiliary
+    assert members[0] == members[1] != members[2]
+    assert second.happened(events.NodeStarted)[0].is_auxiliary
 
 
 def test_volunteers_who_take_turns_train_one_model(run: Founded) -> None:
@@ -80,7 +86,8 @@ def test_volunteers_who_take_turns_train_one_model(run: Founded) -> None:
     for pid in (server.pid, helper.pid, helper.child("swarm.node")):
         assert not any("libtorch" in each.path for each in psutil.Process(pid).memory_maps())
     ada.wait_for(events.FirstCounted)
-    assert ada.end(signal.SIGINT) == 0 and "hands its vote over" in ada.stdout, ada.stderr
+    assert ada.end(signal.SIGINT) == 0, ada.stderr
+    assert "hands its vote over" in ada.stdout, ada.stderr
     assert helper.end(signal.SIGTERM) == 0, helper.stderr
 
     bo = run.train("bo", "--name", "attic <pc>", "--jurisdiction", "Brazil")
@@ -92,26 +99,31 @@ def test_volunteers_who_take_turns_train_one_model(run: Founded) -> None:
     made = done("export", run.invite, "--out", run.folder / "model")
     digests = digests_of(server, helper, ada, bo)
     assert all(len(found) == 1 for found in digests.values())
-    assert made["round"] >= bo.round and {made["state_digest"]} in digests.values()
+    assert made["round"] >= bo.round
+    assert {made["state_digest"]} in digests.values()
     for number, source in enumerate((server.state, run.invite)):
         out = run.folder / f"page-{number}"
         done("page", source, "--out", out, "--state", run.folder / "page-state")
         shown = json.loads((out / "page.json").read_text())
         credit = {each["peer"]: (each["name"], each["country"]) for each in shown["credit"]}
-        assert credit.keys() == {ada.id, bo.id} and credit[bo.id] == ("attic <pc>", "BR")
-        assert shown["invite"] == run.invite and shown["tokens"] > 0
+        assert credit.keys() == {ada.id, bo.id}
+        assert credit[bo.id] == ("attic <pc>", "BR")
+        assert shown["invite"] == run.invite
+        assert shown["tokens"] > 0
     assert server.end(signal.SIGINT) == 0, server.stderr
 
 
 def test_a_plain_node_lets_the_first_peer_begin_and_remembers_its_rounds(run: Founded) -> None:
-    server, ada = run.bootstrap("--plain"), run.train("ada")
+    server = run.bootstrap("--plain")
+    ada = run.train("ada")
     ada.wait_for(events.FirstCounted)
     wait_for("the end of the opening", lambda: not (run.folder / "run" / OPENING_KEY_NAME).exists())
     wait_for("a record", lambda: any((server.state / "records").iterdir()))
     assert not list((server.state / "snapshots").iterdir())
     assert ada.end(signal.SIGTERM) == 0, ada.stderr
     refused = in_process("export", run.invite, "--out", run.folder / "model")
-    assert refused.returncode == 1 and "while one is online" in refused.stderr
+    assert refused.returncode == 1
+    assert "while one is online" in refused.stderr
 
 
 @LAB
@@ -172,7 +184,8 @@ def interrupt_twice(peer: Peer) -> None:
 
 @LAB
 def test_the_only_voter_returns_without_its_state_folder_after_a_recovery(run: Founded) -> None:
-    server, ada = run.bootstrap(), run.train("ada")
+    server = run.bootstrap()
+    ada = run.train("ada")
     ada.wait_for(events.FirstCounted)
     server.kill()
     shutil.rmtree(server.state)

@@ -28,7 +28,9 @@ PAGE = ROOT / "docs/guides/frameworks.md"
 PAGE_MODEL = "EleutherAI/pythia-14m"
 MEMBERS = ("ada", "bo")
 ADAPTER_FILE = "adapter_model.safetensors"
-ROUND_STEPS, BATCH_SIZE, GROUP_SIZE = 10, 4, 8
+ROUND_STEPS = 10
+BATCH_SIZE = 4
+GROUP_SIZE = 8
 SEQUENCE_TOKENS = 8
 """A toy prompt and its answer have this many words."""
 CHAT_TEMPLATE = (
@@ -68,7 +70,8 @@ def test_lightning_peers_resume_and_end_with_the_exported_model(tmp_path: Path) 
         torch.save(checkpoint, "bo/lightning/last.ckpt")
         bo = reader.restart(bo)
         wait_for("an epoch after the restart", lambda: bool(printed_losses(bo)))
-        assert f"starting at step {checkpoint['global_step']}," in bo.stdout and printed_losses(bo)[0] < 0.1
+        assert f"starting at step {checkpoint['global_step']}," in bo.stdout
+        assert printed_losses(bo)[0] < 0.1
 
         reader.run("tapestry run finish")
         for process in (ada, bo, server):
@@ -80,7 +83,8 @@ def test_lightning_peers_resume_and_end_with_the_exported_model(tmp_path: Path) 
         resumed = torch.load("bo/lightning/last.ckpt", weights_only=True)
         assert resumed["optimizer_states"][0]["state"][0]["step"] == resumed["global_step"] > checkpoint["global_step"]
         example = runpy.run_path("lightning_loop.py")
-        model, waves = example["Autoencoder"](), example["draw_waves"](1000)
+        model = example["Autoencoder"]()
+        waves = example["draw_waves"](1000)
         load_model(model, "autoencoder.safetensors")
         assert model.loss(waves) > 0.4
         load_model(model, exported)

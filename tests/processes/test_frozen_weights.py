@@ -28,7 +28,8 @@ Start = Callable[..., Peer]
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[Start]:
     """Founds a run on the folder `model`. Starts its bootstrap node with some options, and a peer with others."""
-    text, model = write_data(tmp_path / "text", "ada"), make_checkpoint(tmp_path / "model")
+    text = write_data(tmp_path / "text", "ada")
+    model = make_checkpoint(tmp_path / "model")
     small = ("--sequence-length", 32, "--batch-size", 2, "--round-seconds", 1)
     tapestry("found", tmp_path / "run", "--name", "x", "--open", "--adopt", model, "--lora", 4, *small)
 
@@ -49,7 +50,8 @@ def start(tmp_path: Path) -> Iterator[Start]:
 @LONG
 def test_a_peer_gets_the_weights_from_the_bootstrap_node_and_trains(start: Start, tmp_path: Path) -> None:
     peer = start(of_peer=("--frozen", "nf4"))
-    assert peer.end() == 0 and peer.round == 2, peer.stderr
+    assert peer.end() == 0, peer.stderr
+    assert peer.round == 2, peer.stderr
     assert peer.happened(events.TrainerSetUp)[0].reason.startswith("frozen weights in NF4;")
     assert "kernels" not in peer.stderr + "".join(each.read_text() for each in peer.state.rglob(OUTPUT))
     assert peer.happened(events.UpdateReady)[0].steps > 0
@@ -63,8 +65,10 @@ def test_a_peer_gets_the_weights_from_the_bootstrap_node_and_trains(start: Start
 def test_adopted_weights_are_linked_and_never_become_state_0(start: Start, tmp_path: Path) -> None:
     moved = (tmp_path / "model").rename(tmp_path / "moved")
     peer = start(("--plain",), ("--adopt", moved))
-    assert peer.end() == 0 and peer.round == 2, peer.stderr
-    assert "taking the first weights" not in peer.stdout + peer.stderr and not (tmp_path / "b/frozen").exists()
+    assert peer.end() == 0, peer.stderr
+    assert peer.round == 2, peer.stderr
+    assert "taking the first weights" not in peer.stdout + peer.stderr
+    assert not (tmp_path / "b/frozen").exists()
     assert not any("come from" in note.text and "frozen" in note.text for note in peer.happened(events.Note))
     assert peer.happened(events.CharterReady)[0].trust == "first use"
 
@@ -74,10 +78,12 @@ def test_other_adopted_weights_end_the_peer_and_the_bootstrap_node(start: Start,
     flip(changed := min(shutil.copytree(tmp_path / "model", tmp_path / "other").glob("*.safetensors")))
     said = f"{changed} has other content than the charter's"
     peer = start((), ("--adopt", changed.parent))
-    assert peer.end() == 1 and said in " ".join(peer.stderr.split())
+    assert peer.end() == 1
+    assert said in " ".join(peer.stderr.split())
     credentials = ("--charter", tmp_path / "run/charter.toml", "--state", tmp_path / "c", "--anyway")
     node = Running("bootstrap", *credentials, "--listen", LOOPBACK, "--adopt", changed.parent)
-    assert node.end() == 1 and said in " ".join(node.stderr.split())
+    assert node.end() == 1
+    assert said in " ".join(node.stderr.split())
 
 
 @LAB
@@ -93,7 +99,8 @@ def test_a_command_gets_the_weights_from_a_plain_node_through_the_invite(
     (kept,) = (tmp_path / "cache/tapestry/frozen").glob("*/config.json")
     kept.unlink()
     tapestry("export", invite, "--out", tmp_path / "merged", "--round", 0)
-    assert kept.exists() and list((tmp_path / "merged").glob("*.safetensors"))
+    assert kept.exists()
+    assert list((tmp_path / "merged").glob("*.safetensors"))
     (tmp_path / "held.txt").write_text("The old river holds a small bright stone.")
     scored = json.loads(tapestry("eval", tmp_path / "merged", "--text", tmp_path / "held.txt", "--json"))
     assert scored["loss"] == pytest.approx(scored["round0"]["loss"], rel=1e-3)

@@ -22,7 +22,8 @@ def test_a_member_is_admitted_and_its_peer_revoked_while_the_run_goes_on(tmp_pat
     credentials = Credentials(tmp_path / "papers")
     bootstrap = Bootstrap(credentials, tmp_path / "bootstrap")
     fleet = Fleet(credentials, bootstrap, tmp_path / "crew", stand_ins=credentials.peers)
-    members, di = list(credentials.members.values()), Identity.generate()
+    members = list(credentials.members.values())
+    di = Identity.generate()
     genesis = Rules.genesis(credentials.charter)
     try:
         fleet.muster()
@@ -34,7 +35,8 @@ def test_a_member_is_admitted_and_its_peer_revoked_while_the_run_goes_on(tmp_pat
         fleet["cy"].wait_for_round(fleet["cy"].round + 1)
 
         # dee learns them through the bootstrap node, which has the founding charter and got the amendment.
-        dee, charter = credentials.peers["dee"].peer_id, apply_document(genesis, admits).charter
+        dee = credentials.peers["dee"].peer_id
+        charter = apply_document(genesis, admits).charter
         of_di = passports.issue(di, charter, dee, "DE", charter.run.expires, unix_s(), run=credentials.run_id)
         path = tmp_path / "di.passport"
         write_document(path, passports.encode(of_di), PassportError)
@@ -50,7 +52,8 @@ def test_a_member_is_admitted_and_its_peer_revoked_while_the_run_goes_on(tmp_pat
         gone = revocation(credentials.run_id, di.peer_id, [di], passport=passports.digest(of_di))
         (fleet["bo"].state / "governance" / "stolen.json").write_bytes(gone)
         assert newcomer.end() == 1
-        assert "no longer admits this peer (revoked)" in newcomer.stderr and newcomer.stderr.count("\n") <= 2
+        assert "no longer admits this peer (revoked)" in newcomer.stderr
+        assert newcomer.stderr.count("\n") <= 2
         front = max(fleet[name].round for name in credentials.members) + 2
         for name in credentials.members:
             fleet[name].wait_for_round(front)

@@ -31,7 +31,8 @@ def close_terminal_after(kind: type[events.Event], state: Path, command: str, *w
         wait_for(kind.__name__, has_happened)
         os.close(controller)
         os.killpg(peer.pid, signal.SIGHUP)  # a shell passes the hang-up on to all processes of its job
-        assert peer.end() == 0 and peer.happened(events.NodeStopped)
+        assert peer.end() == 0
+        assert peer.happened(events.NodeStopped)
     return peer
 
 

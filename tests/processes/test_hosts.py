@@ -88,7 +88,8 @@ def test_the_built_in_trainer_commits_rounds_of_the_runs_text(
     command = (*on(host.name, tmp_path, **machine.environment), *COMMAND)
     peer = commits_rounds(invite, tmp_path, command, host.one if cards == 1 else host.two)
     (told, *_) = peer.happened(events.TrainerSetUp)
-    assert told.device == KIND and told.name.startswith("2 x ") == (cards == 2)
+    assert told.device == KIND
+    assert told.name.startswith("2 x ") == (cards == 2)
 
 
 def test_other_text_loses_the_sandbox_only_by_its_owners_word(invite: str, tmp_path: Path) -> None:
@@ -97,6 +98,8 @@ def test_other_text_loses_the_sandbox_only_by_its_owners_word(invite: str, tmp_p
     command = (*on("docker", tmp_path, CARDS=2), *WITHOUT_TORCH)
     words = ("--data", policy.parent, "--trainer", SCRIPT, "--devices", 2)
     refused = Peer(tmp_path / "state", invite, *words, "--listen", LOOPBACK, command=command, by="join")
-    assert refused.end() == 1 and not (tmp_path / "state/trainer").exists()
-    assert "--devices 1" in refused.stderr and "--sandbox none lets the trainer use the network" in refused.stderr
+    assert refused.end() == 1
+    assert not (tmp_path / "state/trainer").exists()
+    assert "--devices 1" in refused.stderr
+    assert "--sandbox none lets the trainer use the network" in refused.stderr
     commits_rounds(invite, tmp_path, command, levels.NONE, *words, "--sandbox", "None")

@@ -79,7 +79,8 @@ def test_nothing_is_signed_unseen_and_each_side_reads_what_to_do(start: Start) -
     last.kill()
     shows(berlin, "members without a running peer: madrid")
     assert done("charter", "verify", "run/charter.toml")["run_id"].startswith(fingerprint.replace("-", ""))
-    assert node.end(signal.SIGINT) == 0 and json.loads(node.stdout)["draft"]
+    assert node.end(signal.SIGINT) == 0
+    assert json.loads(node.stdout)["draft"]
 
 
 @LAB
@@ -101,7 +102,8 @@ def test_one_option_makes_every_member_train_privately(start: Start) -> None:
 @LAB
 @pytest.mark.parametrize("rule", ["--secure --inner-steps=30", "--region=eu=DE,FR,ES --round-seconds=1"])
 def test_members_train_a_vision_net_of_their_own(start: Start, rule: str) -> None:
-    example, peers = runpy.run_path(VISION), list[Peer]()
+    example = runpy.run_path(VISION)
+    peers = list[Peer]()
     save_model(model := example["make_model"](), "net.safetensors")
     done("found", "run", "--name=r", "--adopt=net.safetensors", "--inner-lr=0.01", *MEMBERS, *rule.split())
     for name, invitation in entrance_of(start(*NODE))["invitations"].items():

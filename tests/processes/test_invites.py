@@ -54,7 +54,8 @@ def test_a_peer_joins_through_the_name_that_another_one_announces(credentials: C
 
     try:
         ada = peer("ada", json.loads(started[0].stdout)["join"], "--announce", "localhost")
-        assert ada.address.startswith("/dns/localhost/tcp/") and ada.address.endswith(ada.id)
+        assert ada.address.startswith("/dns/localhost/tcp/")
+        assert ada.address.endswith(ada.id)
         assert peer("bo", ada.address).wait_for(events.Reachable).how == "direct"
     finally:
         for each in started:

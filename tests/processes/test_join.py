@@ -47,7 +47,8 @@ def test_an_invite_leads_to_a_counted_update(run: Open, tmp_path: Path) -> None:
     try:
         newcomer.wait_for(events.FirstCounted)
         refused = tapestry("join", run.invite, "--data", run.data, "--state", tmp_path / "state")
-        assert refused.returncode == 1 and "takes part in this run already" in refused.stderr
+        assert refused.returncode == 1
+        assert "takes part in this run already" in refused.stderr
         assert newcomer.end(signal.SIGINT) == 0
         assert "country (DE)" in newcomer.stdout
         before = rounds_given(newcomer)
@@ -59,7 +60,8 @@ def test_an_invite_leads_to_a_counted_update(run: Open, tmp_path: Path) -> None:
         newcomer = run.join(tmp_path / "state", *STAND_IN)
         newcomer.wait_for(events.StateReady)  # through the peers that it met in its first life
         stranger = tapestry("join", run.invite, "--data", run.data, "--state", tmp_path / "other", "--listen", LOOPBACK)
-        assert stranger.returncode == 1 and "nobody answers at" in stranger.stderr
+        assert stranger.returncode == 1
+        assert "nobody answers at" in stranger.stderr
     finally:
         newcomer.kill()
         run.bootstrap.start()
@@ -80,7 +82,8 @@ def test_a_paused_peer_frees_the_machine_and_one_that_slept_comes_back(run: Open
         assert paused.returncode == 0, paused.stderr
         assert not is_alive(trainer)
         wait_for("the screen", lambda: "paused: this machine is free" in peer.stdout)
-        assert peer.is_running and tapestry("resume", "--state", state).returncode == 0
+        assert peer.is_running
+        assert tapestry("resume", "--state", state).returncode == 0
         assert tapestry("resume", "--state", state).returncode == 1
         wait_for("its first round", lambda: len(peer.happened(events.FirstCounted)) == 2)
         _sleep_through_rounds(peer, run.fleet["ada"])

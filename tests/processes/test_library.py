@@ -34,7 +34,8 @@ ROUNDS = 4
 
 def _found(place: Path, *more: object, admission: Sequence[object] = ("--open",), genesis: int = 2) -> Path:
     """A run for the example's model."""
-    model, charter = place / "untrained.safetensors", place / "run.toml"
+    model = place / "untrained.safetensors"
+    charter = place / "run.toml"
     with patch("sys.argv", [EXAMPLE, "--save-model", str(model)]):
         runpy.run_path(EXAMPLE, run_name="__main__")
     for name in ("founder", "peer0", "peer1"):
@@ -104,11 +105,13 @@ def test_loops_that_end_by_themselves_share_their_last_steps(tmp_path: Path) -> 
     bootstrap = Running("bootstrap", "--charter", charter, "--state", tmp_path / "bootstrap", "--listen", LOOPBACK)
     try:
         wait_for("the bootstrap node", lambda: "\n" in bootstrap.stdout)
-        address, command = bootstrap.stdout.splitlines()[0], (sys.executable, "-c", SHORT_LOOP)
+        address = bootstrap.stdout.splitlines()[0]
+        command = (sys.executable, "-c", SHORT_LOOP)
         loops = [Running(EXAMPLE, address, tmp_path, number, command=command) for number in range(2)]
         for loop, printed in zip(loops, ("2 [3, 1]", "2 [3, 2]"), strict=True):
             assert loop.end() == 0, loop.stderr
-            assert loop.stdout.strip() == printed and "lacks" not in loop.stderr, loop.stderr
+            assert loop.stdout.strip() == printed, loop.stderr
+            assert "lacks" not in loop.stderr, loop.stderr
     finally:
         bootstrap.process.kill()
         bootstrap.end()
@@ -118,7 +121,8 @@ def test_loops_that_end_by_themselves_share_their_last_steps(tmp_path: Path) -> 
 
 def test_friends_train_a_vision_net_whose_run_is_steered(tmp_path: Path) -> None:
     """The lines of docs/start/own-loop.md, with a rollback and a new rate between them."""
-    example, folder = runpy.run_path(VISION), tmp_path / "out/loop"
+    example = runpy.run_path(VISION)
+    folder = tmp_path / "out/loop"
     with Reader(START / "own-loop.md", tmp_path) as reader:
         reader.run("tapestry found", "--round-seconds", 0.5)
         server = reader.bootstrap()
@@ -131,7 +135,8 @@ def test_friends_train_a_vision_net_whose_run_is_steered(tmp_path: Path) -> None
         ada, bo = (reader.start("python vision.py INVITE", "--listen", LOOPBACK) for _ in range(2))
         server.wait_for(events.RoundCommitted, lambda event: len(event.trained) == 2)
         assert bo.end(signal.SIGINT) == 0, bo.stderr
-        assert "left the run; saved: the Shared Base" in bo.stderr and "Shared Base of round" in bo.stdout
+        assert "left the run; saved: the Shared Base" in bo.stderr
+        assert "Shared Base of round" in bo.stdout
         bo = reader.restart(bo)
 
         assert done("run", "rollback", *founder, "--round", 0)["lost_rounds"] > 0
@@ -145,10 +150,12 @@ def test_friends_train_a_vision_net_whose_run_is_steered(tmp_path: Path) -> None
         for each in (ada, bo, server):
             assert each.end() == 0, each.stderr
 
-    final, model = load_file(server.state / "final-model/model.safetensors"), example["make_model"]()
+    final = load_file(server.state / "final-model/model.safetensors")
+    model = example["make_model"]()
     first, *held = (load_file(folder / f"{name}.safetensors") for name in ("net", "ada", "bo"))
     for name in (name for name in first if first[name].is_floating_point()):
-        assert all(final[name].equal(each[name]) for each in held) and not final[name].equal(first[name]), name
+        assert all(final[name].equal(each[name]) for each in held), name
+        assert not final[name].equal(first[name]), name
     model.load_state_dict(load_file(folder / "model/model.safetensors"))
     model.load_state_dict(final)
     assert example["accuracy"](model) > 0.95
@@ -159,7 +166,8 @@ def test_friends_train_a_vision_net_whose_run_is_steered(tmp_path: Path) -> None
 @LAB
 def test_ctrl_c_leaves_a_model_and_the_next_start_goes_on(tmp_path: Path) -> None:
     charter = _found(tmp_path, genesis=1)
-    state, out = tmp_path / "state", tmp_path / "out.safetensors"
+    state = tmp_path / "state"
+    out = tmp_path / "out.safetensors"
     bootstrap = Running("bootstrap", "--charter", charter, "--state", tmp_path / "bootstrap", "--listen", LOOPBACK)
 
     def loop(rounds: int) -> Running:

@@ -49,10 +49,12 @@ def test_all_of_an_adopted_model_reaches_the_shared_base_and_the_bundle(train: T
     left = json.loads(tapestry("exit", state, "--out", tmp_path / "bundle", "--json"))
     tapestry("exit", "restore", tmp_path / "bundle", "--run-id", left["run_id"], "--out", tmp_path / "back")
     tapestry("export", tmp_path / "back/state", "--out", tmp_path / "export", "--dtype", "float32")
-    original, scalar = load_file(model / "model.safetensors"), "model.layers.0.layer_scalar"
+    original = load_file(model / "model.safetensors")
+    scalar = "model.layers.0.layer_scalar"
     for folder in (state / "shared-base", tmp_path / "back/state/shared-base", tmp_path / "export"):
         tensors = load_file(folder / "model.safetensors")
-        assert tensors[scalar].equal(original[scalar]) and {each.element_size() for each in tensors.values()} == {4}
+        assert tensors[scalar].equal(original[scalar])
+        assert {each.element_size() for each in tensors.values()} == {4}
         for name in ("LICENSE", "generation_config.json", "chat_template.jinja", "tokenizer.json"):
             assert (folder / name).read_bytes() == (model / name).read_bytes()
 
@@ -64,12 +66,15 @@ def test_weights_in_a_snapshot_of_links_are_not_downloaded(train: Train, tmp_pat
         (snapshot / blob.name).symlink_to(Path("..", "blobs", blob.name))
     peer = train(("--adopt", snapshot), ("--adopt", snapshot))
     ready = peer.happened(events.StateReady)[0]
-    assert (ready.source, ready.bytes_received) == ("disk", 0) and not list(peer.state.glob("brought*"))
+    assert (ready.source, ready.bytes_received) == ("disk", 0)
+    assert not list(peer.state.glob("brought*"))
 
 
 def test_a_trainer_waits_for_the_tokenizer_of_the_corpus_that_found_was_given(tmp_path: Path) -> None:
     """The sandbox's overlay would hide, for good, a file that the trainer had looked for too early."""
-    text, packed, charter = write_data(tmp_path / "text", "ada"), tmp_path / "packed", tmp_path / "run/charter.toml"
+    text = write_data(tmp_path / "text", "ada")
+    packed = tmp_path / "packed"
+    charter = tmp_path / "run/charter.toml"
     tapestry("corpus", "pack", text, "--out", packed, "--vocabulary", 300)
     (tmp_path / "model.json").write_text(json.dumps(MODEL))
     model = ("--config", tmp_path / "model.json", "--corpus", packed)
@@ -84,6 +89,7 @@ def test_a_trainer_waits_for_the_tokenizer_of_the_corpus_that_found_was_given(tm
         stack.callback(peer.kill)
         peer.wait_for(events.Note, lambda note: note.is_warning and "nobody gives the model's tokenizer" in note.text)
         away.rename(packed / "tokenizer")
-        assert peer.end() == 0 and peer.round == 1, peer.stderr
+        assert peer.end() == 0, peer.stderr
+        assert peer.round == 1, peer.stderr
     assert (peer.state / "shared-base/tokenizer.json").read_text() == (packed / "tokenizer/tokenizer.json").read_text()
     assert not list(peer.state.rglob("*.tokens.bin")), "it has text of its own"

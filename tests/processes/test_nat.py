@@ -23,7 +23,8 @@ def test_two_peers_behind_two_nats_and_a_public_one_train_together(tmp_path: Pat
             peer.wait_for(events.StateReady)
         wait_for(f"{_ROUNDS} rounds of all three", lambda: len(together(fleet)) >= _ROUNDS)
         how = {host: peer.happened(events.Reachable)[-1] for host, peer in peers.items()}
-        assert how[PUBLIC].how == "direct" and not how[PUBLIC].relays
+        assert how[PUBLIC].how == "direct"
+        assert not how[PUBLIC].relays
         for host in GUESTS:
             assert how[host].how == "behind NAT" and how[host].relays, "refused by its router, and served by a relay"
         last = together(fleet)[_ROUNDS - 1].round

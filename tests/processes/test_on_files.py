@@ -64,7 +64,9 @@ def test_peers_with_both_placements_hold_the_same_state(mixed: Mixed) -> None:
     for peer in (server, ada):
         peer.wait_for_round(both.round + 1)
         mixed.goes_on(peer.state.name, starts=1)
-    assert vector_files(server) and vector_files(ada) and not vector_files(bo)
+    assert vector_files(server)
+    assert vector_files(ada)
+    assert not vector_files(bo)
 
 
 @pytest.mark.parametrize(("name", "fault"), [("ada", "kill"), ("server", "kill"), ("ada", "full")])
@@ -78,7 +80,8 @@ def test_a_peer_that_ends_in_an_outer_step_goes_on_from_its_own_disk(mixed: Mixe
     mixed.start(name)
     mixed.goes_on(name, starts=1)
     again = mixed.peers[name]
-    assert again.happened(events.StateReady)[0].round >= last and not again.happened(events.StateProgress)
+    assert again.happened(events.StateReady)[0].round >= last
+    assert not again.happened(events.StateProgress)
 
 
 def test_an_auxiliary_peer_outlasts_a_full_disk_in_an_outer_step(mixed: Mixed) -> None:
@@ -87,4 +90,5 @@ def test_an_auxiliary_peer_outlasts_a_full_disk_in_an_outer_step(mixed: Mixed) -
     wait_for("a new node", lambda: "the disk has room again" in server.stderr)
     order.unlink()
     mixed.goes_on("server", starts=2)
-    assert server.is_running and not server.happened(events.StateProgress)
+    assert server.is_running
+    assert not server.happened(events.StateProgress)

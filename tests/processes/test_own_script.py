@@ -110,7 +110,8 @@ class Place:
         more: tuple[str, ...] = (),
     ) -> Peer:
         """Starts a peer, with a script that runs `before` first, and `more` options."""
-        state, key = self.folder / name, self.folder / "peer.key"
+        state = self.folder / name
+        key = self.folder / "peer.key"
         (self.folder / "data" / "policy.toml").write_text(POLICY.format(isolation=isolation))
         data = self.folder / "data" / "a.txt"
         text = script.format(before=before, data=str(data), key=str(key), state=str(state), port=join.split("/")[4])
@@ -146,7 +147,8 @@ def test_a_script_trains_in_the_sandbox_and_logs_as_much_as_it_likes(place: Plac
     assert "trained on 23 characters" in (scratch / "output.log").read_text()
     assert (scratch / "output.log").read_text().count("line of a log") == 300_000
     report = json.loads((scratch / "report.json").read_text())
-    assert report.pop("scratch") == "done" and (scratch / "mine").exists()
+    assert report.pop("scratch") == "done"
+    assert (scratch / "mine").exists()
     assert report.pop("connection") in ("PermissionError", "ConnectionRefusedError"), "its own network holds nobody"
     if ready.isolation == levels.CONFINED:
         assert set(report.values()) <= {"PermissionError", "FileNotFoundError"}, report
@@ -157,7 +159,8 @@ def test_a_script_that_sends_its_node_more_than_reports_ends_the_peer(place: Pla
     peer = place.peer("flood", join, levels.NONE, before=flood)
     assert peer.end() == 1
     (cause,) = [line for line in peer.stderr.splitlines() if line.startswith("tapestry: ")]
-    assert "the trainer" in cause and ("more to its node" in cause or "is too long" in cause)
+    assert "the trainer" in cause
+    assert "more to its node" in cause or "is too long" in cause
     assert not peer.happened(events.RoundCommitted)
 
 
@@ -191,7 +194,8 @@ def test_a_compiled_model_learns_from_what_workers_load(place: Place, join: str)
 def test_an_accelerator_that_is_not_there_ends_the_start(place: Place, join: str) -> None:
     peer = place.peer("no-device", join, levels.NONE, more=("--device", "xpu"))
     assert peer.end() == 1
-    assert "shows no device for --device xpu" in peer.stderr and "say cpu" in peer.stderr
+    assert "shows no device for --device xpu" in peer.stderr
+    assert "say cpu" in peer.stderr
     assert not (peer.state / "events.jsonl").exists(), "no node was started"
 
 

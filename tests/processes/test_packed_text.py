@@ -57,10 +57,12 @@ def test_two_peers_train_on_packed_text_and_go_on(tmp_path: Path) -> None:
             drawn = json.loads((tmp_path / f"{name}-state" / "trainer" / "drawn.json").read_text())
             assert drawn["sequences"] >= 4 * 2 * 2  # the second start went on where the first had ended
         told = peers[1].happened(events.HeldOutLoss)
-        assert {each.round for each in told} >= {2, 3} and all(0 < each.loss < 20 for each in told)
+        assert {each.round for each in told} >= {2, 3}
+        assert all(0 < each.loss < 20 for each in told)
         tokenizer = AutoTokenizer.from_pretrained(tmp_path / "ada-state" / "shared-base")
         own = read_manifest(tmp_path / "bo-state.packed" / "text")
-        assert len(tokenizer) == own.vocabulary and own.sources[0].name == "made-up"
+        assert len(tokenizer) == own.vocabulary
+        assert own.sources[0].name == "made-up"
     finally:
         for running in (*peers, node):
             running.kill()

@@ -28,8 +28,10 @@ class Run:
     """An adapter run with its bootstrap node."""
 
     def __init__(self, place: Path, stack: ExitStack) -> None:
-        self._place, self._stack = place, stack
-        self.text, self.model = write_data(place / "text", "ada"), make_checkpoint(place / "model")
+        self._place = place
+        self._stack = stack
+        self.text = write_data(place / "text", "ada")
+        self.model = make_checkpoint(place / "model")
         small = ("--sequence-length", 32, "--batch-size", 2, "--round-seconds", 1)
         tapestry("found", place / "run", "--name", "x", "--open", "--adopt", self.model, "--lora", 4, *small)
         credentials = ("--charter", place / "run/charter.toml", "--state", place / "b")
@@ -57,7 +59,8 @@ def run(tmp_path: Path) -> Iterator[Run]:
 @LONG
 def test_the_example_trains_on_nf4_in_a_sandbox_and_leaves_the_shared_adapter(run: Run) -> None:
     peer = run.example("--max-rounds", 2)
-    assert peer.end() == 0 and peer.round == 2, peer.stderr
+    assert peer.end() == 0, peer.stderr
+    assert peer.round == 2, peer.stderr
     verified = verify_base(peer.state, None)
     assert holds_base(peer.state / "shared-base", verified.run, verified.base_N, peer.state)
     assert (verified.base_N[:] != verify_base(peer.state, 1).base_N[:]).any()
@@ -84,7 +87,8 @@ def test_the_example_and_the_built_in_trainer_share_a_run(run: Run) -> None:
 @pytest.mark.parametrize("kind", ["trainer", "ddp", "fsdp"])
 def test_a_loop_in_its_own_process_ends_with_the_shared_adapter(run: Run, kind: str, tmp_path: Path) -> None:
     """The Trainer brings its own weights, and the ranks get theirs from the bootstrap node."""
-    state, is_alone = tmp_path / "state", kind == "trainer"
+    state = tmp_path / "state"
+    is_alone = kind == "trainer"
     command = (sys.executable,) if is_alone else TORCHRUN
     loop = Running(LOOP, kind, run.address, state, 2, *([run.model] if is_alone else []), command=command)
     try:
@@ -102,4 +106,5 @@ def test_a_peer_shows_why_its_script_s_adapter_is_refused(run: Run, tmp_path: Pa
     other = '__import__("dataclasses").replace(swarm.lora_config(run), r=8)'
     script.write_text(EXAMPLE.read_text().replace("swarm.lora_config(run)", other))
     peer = run.peer("state", "--trainer", f"python {script} --text {run.text}")
-    assert peer.end() == 1 and "has rank 8, and the charter 4: set r=4" in " ".join(peer.stderr.split())
+    assert peer.end() == 1
+    assert "has rank 8, and the charter 4: set r=4" in " ".join(peer.stderr.split())

@@ -32,7 +32,8 @@ from tests.processes.credentials import TRAINING, Credentials
 from tests.processes.processes import LIMIT_S, Running, wait_for
 
 AFFORDED_STEPS = 3 * TRAINING.inner_steps
-NOISE, CHUNK_ELEMENTS = 1.0, 4096
+NOISE = 1.0
+CHUNK_ELEMENTS = 4096
 BO_TIER = ("secagg",)
 
 
@@ -125,11 +126,13 @@ def test_epsilon_is_dp_accountings_for_the_steps_that_were_made(
 
 def test_a_spent_budget_is_said_and_nothing_more_leaves_while_the_others_go_on(mixed: tuple[Fleet, Bootstrap]) -> None:
     fleet, _ = mixed
-    ada, cy = fleet["ada"], fleet["cy"]
+    ada = fleet["ada"]
+    cy = fleet["cy"]
     ended = ada.happened(events.PrivacyBudgetSpent)[-1]
     assert "the privacy budget is spent" in ada.stderr + ada.stdout
     sent_in = {int(line["permit"].partition("/")[2]) for line in ada.ledger() if line["kind"] == "update"}
-    assert sent_in and max(sent_in) < ended.round
+    assert sent_in
+    assert max(sent_in) < ended.round
     after = [event for event in cy.happened(events.RoundCommitted) if event.round >= ended.round]
     assert len(after) >= 2
     assert all(ada.id in event.peers and ada.id not in event.contributors for event in after)
@@ -144,13 +147,15 @@ def test_bases_are_equal_and_no_update_goes_in_the_clear(mixed: tuple[Fleet, Boo
     for peer in peers:
         for event in peer.happened(events.RoundCommitted):
             digests.setdefault(event.round, set()).add(event.state_digest)
-    assert digests and all(len(found) == 1 for found in digests.values())
+    assert digests
+    assert all(len(found) == 1 for found in digests.values())
     ledgers = {peer.id: peer.state / "ledger.jsonl" for peer in peers}
     regions = dict.fromkeys(ledgers, "world")
     seen = count_masked_frames(
         ledgers, regions, Grid(fleet.credentials.charter.model.parameters, CHUNK_ELEMENTS), {}, ()
     )
-    assert seen.masked_parts and seen.self_masks
+    assert seen.masked_parts
+    assert seen.self_masks
     assert (seen.other_parts, seen.parts_abroad) == (0, 0)
     assert not any(read_totals(path).get("sum") for path in ledgers.values()), "one region: nothing but masked parts"
 
@@ -176,7 +181,8 @@ def test_who_watches_sees_what_was_spent(mixed: tuple[Fleet, Bootstrap], tmp_pat
 
 def observer(credentials: Credentials, folder: Path) -> tuple[Path, Path]:
     """Key and passport of an observer."""
-    identity, charter = Identity.generate(), credentials.charter
+    identity = Identity.generate()
+    charter = credentials.charter
     issued = passports.issue(
         credentials.members["cy"], charter, identity.peer_id, "JP", charter.run.expires, unix_s(), "observer"
     )

@@ -23,7 +23,12 @@ from tests.unit.peers.models.chat import with_chat_template
 from tests.unit.peers.models.checkpoints import make_checkpoint, sentences
 
 COUNTRIES = ("DE", "FR", "ES")
-ROUNDS, STEPS, BATCH, LENGTH, DRAWN, ROWS = 3, 2, 2, 64, 8, 100
+ROUNDS = 3
+STEPS = 2
+BATCH = 2
+LENGTH = 64
+DRAWN = 8
+ROWS = 100
 TERMS = "[dp]\nepsilon = 8.0\nnoise_multiplier = 1.0\nmax_grad_norm = 1.0\n"
 
 
@@ -63,12 +68,14 @@ def tells_only_nominal_figures(peer: Peer) -> bool:
 
 @LAB
 def test_three_regions_sum_private_adapters_under_masks(stack: ExitStack, tmp_path: Path) -> None:
-    model, path = with_chat_template(make_checkpoint(tmp_path / "model")), tmp_path / "charter.toml"
+    model = with_chat_template(make_checkpoint(tmp_path / "model"))
+    path = tmp_path / "charter.toml"
     words: list[object] = ["--name", "x", "--adopt", model, "--lora", 4, "--inner-steps", STEPS, "--no-island"]
     words += ["--batch-size", BATCH, "--sequence-length", LENGTH, "--aggregation", "secure_sum"]
     ids: dict[str, str] = {}
     for country in COUNTRIES:
-        member, own = Identity.generate(), Identity.generate()
+        member = Identity.generate()
+        own = Identity.generate()
         member.save(tmp_path / f"{country}.member")
         own.save(tmp_path / f"{country}.key")
         ids[country], name = own.peer_id, country.lower()
@@ -76,7 +83,8 @@ def test_three_regions_sum_private_adapters_under_masks(stack: ExitStack, tmp_pa
     done("charter", "new", path, *words, "--mask-across-regions")
     for country in COUNTRIES:
         done("charter", "sign", path, "--identity", tmp_path / f"{country}.member")
-    joining, peers = entrance(stack, path), list[Peer]()
+    joining = entrance(stack, path)
+    peers = list[Peer]()
     for country in COUNTRIES:
         passport = tmp_path / f"{country}.passport"
         issuer = ("--charter", path, "--identity", tmp_path / f"{country}.member")
@@ -87,17 +95,22 @@ def test_three_regions_sum_private_adapters_under_masks(stack: ExitStack, tmp_pa
         stack.callback(peers[-1].kill)
     assert [peer.end() for peer in peers] == [0, 0, 0], [peer.stderr for peer in peers]
 
-    parameters, digests = files.read(path).charter.model.parameters, digests_of(*peers)
-    assert len(digests) == ROUNDS and all(len(each) == 1 for each in digests.values())
+    parameters = files.read(path).charter.model.parameters
+    digests = digests_of(*peers)
+    assert len(digests) == ROUNDS
+    assert all(len(each) == 1 for each in digests.values())
     for peer in peers:
         assert {(len(each.trained), each.crossed) for each in peer.happened(events.RoundCommitted)} == {(3, "masked")}
         spent = peer.happened(events.PrivacySpent)[-1]
-        assert spent.unit == "conversation" and spent.steps >= ROUNDS * STEPS
+        assert spent.unit == "conversation"
+        assert spent.steps >= ROUNDS * STEPS
         assert spent.epsilon == epsilon_of([Charge(1.0, sample_rate(ROWS, DRAWN), spent.steps)], spent.delta)
         assert tells_only_nominal_figures(peer)
-        on_screen, in_events = peer.stdout + peer.stderr, str(peer.happened(events.Note))
+        on_screen = peer.stdout + peer.stderr
+        in_events = str(peer.happened(events.Note))
         for count in ("they have no answer: 1", f"of {ROWS} conversations"):
-            assert count in on_screen and count not in in_events
+            assert count in on_screen
+            assert count not in in_events
         done("audit", "verify", peer.state, *(f"--notary={other.state}" for other in peers if other is not peer))
         sent = [line["bytes"] for line in peer.ledger() if line["kind"] in ("update", "sum")]
         assert sent and min(sent) > UINT16.itemsize * parameters, "only masked words leave"
@@ -105,7 +118,8 @@ def test_three_regions_sum_private_adapters_under_masks(stack: ExitStack, tmp_pa
 
 @LAB
 def test_a_private_peer_trains_all_weights_on_text_and_counts_nominal_tokens(stack: ExitStack, tmp_path: Path) -> None:
-    model, data = make_checkpoint(tmp_path / "model"), write_data(tmp_path / "data", "ada")
+    model = make_checkpoint(tmp_path / "model")
+    data = write_data(tmp_path / "data", "ada")
     (data / "policy.toml").write_text((data / "policy.toml").read_text() + f'privacy = "dp"\n{TERMS}')
     small = ("--sequence-length", LENGTH, "--batch-size", BATCH, "--round-seconds", 1)
     done("found", tmp_path / "run", "--name", "x", "--open", "--adopt", model, *small)
@@ -113,6 +127,8 @@ def test_a_private_peer_trains_all_weights_on_text_and_counts_nominal_tokens(sta
         tmp_path / "state", *entrance(stack, tmp_path / "run/charter.toml"), "--jurisdiction=DE", "--data", data
     )
     stack.callback(peer.kill)
-    assert peer.end() == 0 and peer.round == ROUNDS, peer.stderr
-    assert tells_only_nominal_figures(peer) and peer.happened(events.PrivacySpent)[-1].unit == "sequence"
+    assert peer.end() == 0, peer.stderr
+    assert peer.round == ROUNDS, peer.stderr
+    assert tells_only_nominal_figures(peer)
+    assert peer.happened(events.PrivacySpent)[-1].unit == "sequence"
     assert any(each.trained for each in peer.happened(events.RoundCommitted))

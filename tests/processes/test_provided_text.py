@@ -52,7 +52,8 @@ def test_peers_without_data_train_on_the_runs_text(charter: Path, tmp_path: Path
             LOOPBACK,
         )
         peers.append(first := Peer(tmp_path / "ada", *words, "--max-rounds", 2))
-        assert first.end() == 0 and first.round == 2, first.stderr
+        assert first.end() == 0, first.stderr
+        assert first.round == 2, first.stderr
         assert first.happened(events.PolicyInForce)[0].label == "open"
 
         # The second start goes on with the shards of the first. An invite is all that a volunteer needs.
@@ -66,7 +67,8 @@ def test_peers_without_data_train_on_the_runs_text(charter: Path, tmp_path: Path
         assert "text that the run brings" in volunteer.stdout
         assert re.search(r"given so far: [1-9]\d* rounds? counted", volunteer.stdout)
         sent = [json.loads(line)["kind"] for line in (tmp_path / "boot" / "ledger.jsonl").read_text().splitlines()]
-        assert "corpus" in sent and "update" not in sent
+        assert "corpus" in sent
+        assert "update" not in sent
         assert done("audit", "verify", tmp_path / "boot")["summary"].startswith("Text has left this machine")
     finally:
         for running in (*peers, node):

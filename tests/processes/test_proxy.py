@@ -40,4 +40,6 @@ def test_a_peer_behind_squid_trains_with_an_owner_that_the_proxy_refuses(tmp_pat
         trainers = [each for each in environments if SHARED_VARIABLE.encode() in each]
         leave(ada)
         files = [file.read_bytes() for file in ada.state.rglob("*") if file.is_file()]
-        assert trainers and files and not any(map(has_password, (*trainers, *files, screen_of(ada).encode())))
+        assert trainers
+        assert files
+        assert not any(map(has_password, (*trainers, *files, screen_of(ada).encode())))

@@ -21,7 +21,8 @@ from tests.processes.test_wan import refusal_expected_where_impossible
 from tests.unit.net.test_stripes import lossy  # noqa: F401
 
 _RATE_BPS = 50_000_000
-OPENER, ANSWERER = 0, 1
+OPENER = 0
+ANSWERER = 1
 NAMES = (PeerId("opener"), PeerId("answerer"))
 LIMIT_S = 0.5
 WORDS = os.urandom(1_000_000)
@@ -135,10 +136,12 @@ def test_a_lane_through_both_routers(silent: bool) -> None:
 def test_a_lane_on_a_lossy_link_punches_stripes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("swarm.net.tcp.lanes._MAX_DIALLED_STRIPES", 3)
     monkeypatch.setattr(punch, "PUNCH_LIMIT_S", 30.0)
-    host, frame = Host(rate_bps=_RATE_BPS, nat=True, silent=True), WORDS[:100_000]
+    host = Host(rate_bps=_RATE_BPS, nat=True, silent=True)
+    frame = WORDS[:100_000]
 
     async def opener(lanes: Lanes, arranging: Arranging) -> None:
-        lane, striped = await open_lane(lanes, arranging.again, str(host_outer(OPENER))), 0
+        lane = await open_lane(lanes, arranging.again, str(host_outer(OPENER)))
+        striped = 0
         async with asyncio.timeout(20):
             while striped < 2:
                 await lane.send(frame)

@@ -11,14 +11,16 @@ from tests.processes.test_found import Founded
 def test_a_founder_goes_on_without_the_server(tmp_path: Path) -> None:
     with ExitStack() as stack:
         run = Founded(tmp_path, stack)
-        server, ada = run.bootstrap(), run.train("ada")
+        server = run.bootstrap()
+        ada = run.train("ada")
         ada.wait_for(events.FirstCounted)
         address = ada.happened(events.NodeStarted)[0].address
         invite = done("invite", "--charter", ada.state / "charter.toml", "--address", address)["invite"]
         recover = ("run", "recover", invite, "--identity")
         assert "is no founder" in in_process(*recover, tmp_path / "run/bootstrap.key").stderr
         refused = in_process(*recover, tmp_path / "run-founder.key")
-        assert refused.returncode == 1 and "still has its quorum" in refused.stderr
+        assert refused.returncode == 1
+        assert "still has its quorum" in refused.stderr
         server.kill()
         stood = ada.round
         said = done(*recover, tmp_path / "run-founder.key")

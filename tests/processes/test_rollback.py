@@ -16,8 +16,11 @@ PAST = 6
 
 def test_a_founder_takes_a_run_back_to_an_old_checkpoint(tmp_path: Path) -> None:
     with ExitStack() as stack:
-        run, key = Founded(tmp_path, stack, "--round-seconds", 0.25), tmp_path / "run-founder.key"
-        server, ada, bo = run.bootstrap("--checkpoint-disk", 0.5), run.train("ada"), run.train("bo")
+        run = Founded(tmp_path, stack, "--round-seconds", 0.25)
+        key = tmp_path / "run-founder.key"
+        server = run.bootstrap("--checkpoint-disk", 0.5)
+        ada = run.train("ada")
+        bo = run.train("bo")
         rollback = ("run", "rollback", run.invite, "--identity")
         for peer in (ada, bo):
             peer.wait_for(events.FirstCounted)
@@ -26,7 +29,8 @@ def test_a_founder_takes_a_run_back_to_an_old_checkpoint(tmp_path: Path) -> None
         assert bo.end(signal.SIGTERM) == 0
         assert "is no founder" in in_process(*rollback, tmp_path / "run/bootstrap.key", "--round", PAST).stderr
         listed = {row["round"]: row for row in done(*rollback, key)["restorable"]}
-        assert listed[0]["tokens"] == 0 < listed[PAST]["tokens"] and listed[PAST]["age_s"] > 0
+        assert listed[0]["tokens"] == 0 < listed[PAST]["tokens"]
+        assert listed[PAST]["age_s"] > 0
         exported = done("export", server.state, "--round", PAST, "--out", tmp_path / "old")
         assert {exported["state_digest"]} == digests_of(server)[PAST]
 
@@ -34,7 +38,9 @@ def test_a_founder_takes_a_run_back_to_an_old_checkpoint(tmp_path: Path) -> None
         optimizer_state.touch()
         said = done(*rollback, key, "--before", PAST + 1)
         assert (said["round"], said["voters"]) == (PAST, [server.id])
-        assert said["committed"] > PAST and said["lost_rounds"] >= 20 - PAST and said["lost_tokens"] > 0
+        assert said["committed"] > PAST
+        assert said["lost_rounds"] >= 20 - PAST
+        assert said["lost_tokens"] > 0
         bo = run.train("bo")
         founder = Identity.load(key).peer_id[-8:]
         for peer in (ada, bo):

@@ -20,7 +20,8 @@ def printed(peer: Peer, pattern: str) -> str:
 
 
 def test_a_second_server_gives_state_text_and_a_rollback_after_the_first_has_died(tmp_path: Path) -> None:
-    text, key = write_data(tmp_path / "text", "ada"), str(tmp_path / "run-founder.key")
+    text = write_data(tmp_path / "text", "ada")
+    key = str(tmp_path / "run-founder.key")
     done("corpus", "pack", text, "--out", tmp_path / "packed")
     (tmp_path / "model.json").write_text(json.dumps(MODEL | {"max_position_embeddings": 256}))
     model = ("--config", tmp_path / "model.json", "--sequence-length", 32, "--round-seconds", 1)

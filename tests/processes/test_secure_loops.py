@@ -67,7 +67,8 @@ def test_a_loop_that_ends_alone_keeps_its_steps_and_says_so(tmp_path: Path, monk
 
         server = start(Running("bootstrap", "--charter", "charter.toml", "--state", "server", "--listen", LOOPBACK))
         wait_for("the bootstrap node", lambda: "\n" in server.stdout)
-        address, command = server.stdout.splitlines()[0], (sys.executable, "-c", LOOP)
+        address = server.stdout.splitlines()[0]
+        command = (sys.executable, "-c", LOOP)
         loops = {name: start(Running(address, LOOPBACK, name, steps, command=command)) for name, steps in STEPS.items()}
         for name, loop in loops.items():
             assert loop.end() == 0, loop.stderr

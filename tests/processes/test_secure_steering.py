@@ -101,7 +101,8 @@ def run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Consortium]
 
 @pytest.mark.timeout(900)
 def test_members_raise_the_rate_roll_back_finish_and_export_one_model(run: Consortium) -> None:
-    trainers, private = [run.peers[name] for name in COUNTRIES], run.peers[PRIVATE]
+    trainers = [run.peers[name] for name in COUNTRIES]
+    private = run.peers[PRIVATE]
     peers = list(run.peers.values())
     past = run.peers[AUXILIARY].wait_for(events.CheckpointSaved, lambda event: event.round > 0).round
 
@@ -112,7 +113,8 @@ def test_members_raise_the_rate_roll_back_finish_and_export_one_model(run: Conso
     given_up = digests_of(*peers)
 
     back = run.agree("rollback", "--round", past)
-    assert back["round"] == past < back["committed"] and back["lost_tokens"] > 0
+    assert back["round"] == past < back["committed"]
+    assert back["lost_tokens"] > 0
     for peer in peers:
         assert peer.wait_for(events.ChainSwitched).fork_round == past
 
@@ -138,4 +140,5 @@ def test_members_raise_the_rate_roll_back_finish_and_export_one_model(run: Conso
     spent = private.happened(events.PrivacySpent)
     assert any(later.round <= earlier.round for earlier, later in pairwise(spent)), "no round was made twice"
     for earlier, later in pairwise(spent):
-        assert later.epsilon > earlier.epsilon and later.steps >= earlier.steps + STEPS
+        assert later.epsilon > earlier.epsilon
+        assert later.steps >= earlier.steps + STEPS

@@ -43,7 +43,8 @@ def test_several_ranks_are_one_peer_that_survives_each_of_them(shared_fleet: Fle
     assert all(len(each) == 1 for each in digests_of(*three).values())
     for name, has in (("ada", "a part"), ("bo", "all")):
         (told, *_) = fleet[name].happened(events.TrainerSetUp)
-        assert f"each of 2 ranks with {has} of the model" in told.reason and told.name.startswith("2 x ")
+        assert f"each of 2 ranks with {has} of the model" in told.reason
+        assert told.name.startswith("2 x ")
 
     os.kill(rank_of(fleet["ada"], 1), signal.SIGKILL)
     assert fleet["ada"].end() == 1

@@ -38,7 +38,8 @@ def test_peers_in_bf16_and_in_fp16_train_one_model_and_outlast_a_game(tmp_path: 
             first = peer.happened(events.UpdateReady)[0].loss
             peer.wait_for(events.UpdateReady, lambda event, first=first: event.loss < first - 0.2)
             assert not peer.happened(events.StepsSkipped)
-        gamer, machine = peers["bf16"], machines["bf16"]
+        gamer = peers["bf16"]
+        machine = machines["bf16"]
         before = gamer.round
         machine.fill(Card().memory_bytes)
         gamer.wait_for(events.Note, lambda note: "the trainer waits" in note.text and "programs hold" in note.text)
@@ -73,7 +74,8 @@ def test_a_peer_whose_driver_breaks_names_the_remedy_and_trains_again_after_it(t
         machine.break_driver()
         assert first.end() == 1
         message = " ".join(first.stderr.split())
-        assert "driver has stopped working" in message and "restart the machine" in message
+        assert "driver has stopped working" in message
+        assert "restart the machine" in message
 
         machine.fill(0)
         last_round = first.round
@@ -123,7 +125,8 @@ def test_peers_on_all_memory_modes_commit_one_base_and_one_restarts_on_another(t
         again = start("cy", "float32")
         await_round_of_all([ada, bo, again], cy.round + 1)
         (set_up,) = again.happened(events.TrainerSetUp)
-        assert set_up.rung == "float32" and "the inner optimizer resumes from round" in set_up.reason
+        assert set_up.rung == "float32"
+        assert "the inner optimizer resumes from round" in set_up.reason
         untrained = min((peer.happened(events.UpdateReady)[0] for peer in peers), key=lambda made: made.round)
         assert again.happened(events.UpdateReady)[-1].loss < untrained.loss
         assert all(len(each) == 1 for each in digests_of(*peers, again).values())

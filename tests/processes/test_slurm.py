@@ -25,7 +25,8 @@ class Cluster:
     """One user's jobs, which share a home folder."""
 
     def __init__(self, folder: Path, stack: ExitStack) -> None:
-        self.home, self._stack = folder / "home", stack
+        self.home = folder / "home"
+        self._stack = stack
         (self.home / "bin").mkdir(parents=True)
         self.has_program("scontrol", 'echo "$@" >> ~/asked')
 
@@ -52,7 +53,9 @@ class Job(Peer):
     """The script chooses command and state folder."""
 
     def __init__(self, state: Path, *words: object, command: tuple[str, ...]) -> None:
-        self.state, self._events, self._seen = state, state / "events.jsonl", []
+        self.state = state
+        self._events = state / "events.jsonl"
+        self._seen = []
         self._from_bytes = self._events.stat().st_size if self._events.exists() else 0
         Running.__init__(self, *words, command=command)
 
@@ -77,24 +80,30 @@ def test_jobs_share_a_home_and_outlast_their_time_limit(cluster: Cluster, stack:
     run = Founded(tmp_path, stack)
     server = run.bootstrap()
     words = (run.invite, "--data", write_data(tmp_path / "text", "ada"), *STAND_IN, "--listen", LOOPBACK)
-    first, other = cluster.start(11, *words), cluster.start(12, run.invite, "--no-trainer", "--listen", LOOPBACK)
+    first = cluster.start(11, *words)
+    other = cluster.start(12, run.invite, "--no-trainer", "--listen", LOOPBACK)
     first.wait_for(events.VotersChanged, lambda event: len(event.voters) == 3)
     first.wait_for(events.FirstCounted)
     other.wait_for(events.NodeStarted)
     assert first.id != other.id
 
     assert first.end(WARNING) == 0, first.stderr
-    assert first.happened(events.HandOverEnded) and first.happened(events.NodeStopped)
+    assert first.happened(events.HandOverEnded)
+    assert first.happened(events.NodeStopped)
     assert cluster.asked == ["requeue 11"]
-    left_id, left_round = first.id, first.round
+    left_id = first.id
+    left_round = first.round
     again = cluster.start(11, *words, "--max-rounds", server.round + 6)
     assert again.end() == 0, again.stderr
-    assert again.id == left_id and again.happened(events.StateReady)[0].round >= left_round
+    assert again.id == left_id
+    assert again.happened(events.StateReady)[0].round >= left_round
     assert any(left_id in event.contributors for event in again.happened(events.RoundCommitted))
 
-    assert other.end(signal.SIGTERM) == 0 and other.happened(events.NodeStopped), other.stderr
+    assert other.end(signal.SIGTERM) == 0, other.stderr
+    assert other.happened(events.NodeStopped), other.stderr
     refused = cluster.start(13, run.invite[:-2])
-    assert refused.end() == 2 and "invite" in refused.stderr
+    assert refused.end() == 2
+    assert "invite" in refused.stderr
     assert cluster.asked == ["requeue 11"], "an ended, a cancelled and a refused job stay out of the queue"
     assert all(len(found) == 1 for found in digests_of(server, other, again).values())
 
@@ -109,29 +118,35 @@ def waiting(cluster: Cluster, on_signal: str, **variables: int) -> Running:
 
 def test_a_goodbye_that_takes_too_long_is_cut_off_in_time_to_requeue(cluster: Cluster) -> None:
     job = waiting(cluster, "trap exit TERM", TAPESTRY_GOODBYE_S=2)
-    assert job.end(WARNING) == 0 and cluster.asked == ["requeue 7"]
+    assert job.end(WARNING) == 0
+    assert cluster.asked == ["requeue 7"]
 
 
 def test_a_task_of_an_array_requeues_only_itself(cluster: Cluster) -> None:
     job = waiting(cluster, "exit 0", SLURM_ARRAY_JOB_ID=7, SLURM_ARRAY_TASK_ID=4)
-    assert job.end(WARNING) == 0 and cluster.asked == ["requeue 7_4"]
+    assert job.end(WARNING) == 0
+    assert cluster.asked == ["requeue 7_4"]
     assert "/tapestry/slurm-c-7_4\n" in job.stdout
 
 
 def test_a_job_that_is_cancelled_during_its_goodbye_is_not_requeued(cluster: Cluster) -> None:
     job = waiting(cluster, "kill $PPID; exit 0")
-    assert job.end(WARNING) == 0 and cluster.asked == []
+    assert job.end(WARNING) == 0
+    assert cluster.asked == []
 
 
 def test_a_time_limit_within_the_warnings_lead_is_refused(cluster: Cluster) -> None:
     job = waiting(cluster, "exit 0", SECONDS=0)
-    assert job.end(WARNING) == 1 and "--time=30" in job.stderr and cluster.asked == []
+    assert job.end(WARNING) == 1
+    assert "--time=30" in job.stderr
+    assert cluster.asked == []
 
 
 def test_a_cluster_that_does_not_requeue_is_said(cluster: Cluster) -> None:
     cluster.has_program("scontrol", "exit 1")
     job = waiting(cluster, "exit 0")
-    assert job.end(WARNING) == 1 and "submit the job again with --state" in job.stderr
+    assert job.end(WARNING) == 1
+    assert "submit the job again with --state" in job.stderr
 
 
 def on_two_hosts(cluster: Cluster, torchrun: str, requeues: str = "true", **variables: int) -> Running:
@@ -139,7 +154,8 @@ def on_two_hosts(cluster: Cluster, torchrun: str, requeues: str = "true", **vari
     cluster.has_program("scontrol", f'[[ $1 = show ]] && exec printf "a\\nb\\n"; echo "$@" >> ~/asked; {requeues}')
     cluster.has_program("srun", 'while [[ $1 = -* ]]; do shift; done; SLURM_NODEID=0 "$@" && SLURM_NODEID=1 "$@"')
     cluster.has_program("torchrun", f'printf "%s|" "$@"; echo; {torchrun}')
-    script, hosts = SCRIPT.with_name("cluster.sbatch"), {"SLURM_JOB_NODELIST": 0, "SLURM_JOB_NUM_NODES": 2}
+    script = SCRIPT.with_name("cluster.sbatch")
+    hosts = {"SLURM_JOB_NODELIST": 0, "SLURM_JOB_NUM_NODES": 2}
     assert f"--signal=B:{WARNING.name[3:]}@" in script.read_text()
     job = cluster.start(7, "job.py", "my folder", script=script, **hosts, **variables)
     wait_for("torchrun", lambda: "job.py" in job.stdout)
@@ -148,19 +164,25 @@ def on_two_hosts(cluster: Cluster, torchrun: str, requeues: str = "true", **vari
 
 def test_each_host_starts_torchrun_with_its_own_rank(cluster: Cluster) -> None:
     job = on_two_hosts(cluster, "exit 0")
-    assert job.end() == 0 and cluster.asked == []
+    assert job.end() == 0
+    assert cluster.asked == []
     rest = "--nnodes=2|--master-addr=a|--master-port=20007|--nproc-per-node=gpu|job.py|my folder|"
     assert job.stdout.splitlines() == [f"--node-rank={rank}|{rest}" for rank in (0, 1)]
 
 
 def test_failing_ranks_get_three_starts(cluster: Cluster) -> None:
     job = on_two_hosts(cluster, "exit 5")
-    assert job.end() == 5 and job.stdout.count("job.py") == 3 and cluster.asked == []
+    assert job.end() == 5
+    assert job.stdout.count("job.py") == 3
+    assert cluster.asked == []
 
 
 def test_a_gateways_job_requeues_itself_only_at_its_time_limit(cluster: Cluster) -> None:
     assert on_two_hosts(cluster, "sleep 60").end(signal.SIGTERM) == 128 + signal.SIGTERM
-    assert on_two_hosts(cluster, "sleep 60", SECONDS=0).end(WARNING) == 1 and cluster.asked == []
-    assert on_two_hosts(cluster, "sleep 60").end(WARNING) == 0 and cluster.asked == ["requeue 7"]
+    assert on_two_hosts(cluster, "sleep 60", SECONDS=0).end(WARNING) == 1
+    assert cluster.asked == []
+    assert on_two_hosts(cluster, "sleep 60").end(WARNING) == 0
+    assert cluster.asked == ["requeue 7"]
     refused = on_two_hosts(cluster, "sleep 60", requeues="false")
-    assert refused.end(WARNING) == 1 and "submit the job again" in refused.stderr
+    assert refused.end(WARNING) == 1
+    assert "submit the job again" in refused.stderr

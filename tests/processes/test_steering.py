@@ -23,21 +23,26 @@ from tests.processes.test_found import Founded
 def test_set_ban_and_finish(tmp_path: Path) -> None:
     with ExitStack() as stack:
         run = Founded(tmp_path, stack)
-        server, ada, bo = run.bootstrap(), run.train("ada"), run.train("bo")
+        server = run.bootstrap()
+        ada = run.train("ada")
+        bo = run.train("bo")
         key = (run.invite, "--identity", tmp_path / "run-founder.key")
         for peer in (ada, bo):
             peer.wait_for(events.FirstCounted)
         wrong = in_process("run", "set", run.invite, "--identity", tmp_path / "run/bootstrap.key", "--days", 1)
-        assert wrong.returncode == 1 and "is no member" in wrong.stderr
+        assert wrong.returncode == 1
+        assert "is no member" in wrong.stderr
 
         said = done("run", "set", *key, "--inner-lr", 0.0005, "--days", 30)
         assert said["changes"]["training.inner_lr"]["new"] == 0.0005
         ada.wait_for(events.RulesInForce, lambda event: event.epoch == 1)
 
         unknown = in_process("run", "ban", *key, "0000")
-        assert unknown.returncode == 2 and bo.id in unknown.stderr
+        assert unknown.returncode == 2
+        assert bo.id in unknown.stderr
         assert done("run", "ban", *key, f"…{bo.id[-8:]}", "--reason", "it sends noise")["banned"] == [bo.id]
-        assert bo.end() == 1 and "banned it: it sends noise" in bo.stderr
+        assert bo.end() == 1
+        assert "banned it: it sends noise" in bo.stderr
 
         last = done("run", "finish", *key, "--rounds", 2)["last_round"]
         server.wait_for(events.RunEnded)
@@ -51,7 +56,8 @@ def test_set_ban_and_finish(tmp_path: Path) -> None:
         again = run.bootstrap()
         assert done("export", run.invite, "--out", tmp_path / "model")["round"] == last
         assert weights == {(tmp_path / "model/model.safetensors").read_bytes()}
-        assert again.end(signal.SIGTERM) == 0 and again.round == last
+        assert again.end(signal.SIGTERM) == 0
+        assert again.round == last
 
 
 @LAB
@@ -73,7 +79,8 @@ def test_a_running_volunteer_trains_on_more_text_at_the_new_rate(tmp_path: Path)
 
         server = start("server", *shlex.split(made["next"])[1:], "--json")
         invite = entrance_of(server)["invite"]
-        key, volunteer = (invite, "--identity", tmp_path / "run-founder.key"), start("volunteer", "join", invite)
+        key = (invite, "--identity", tmp_path / "run-founder.key")
+        volunteer = start("volunteer", "join", invite)
         volunteer.wait_for(events.FirstCounted)
 
         said = done("run", "set", *key, "--corpus", f"{tmp_path / 'bo'}=50%")
@@ -87,7 +94,8 @@ def test_a_running_volunteer_trains_on_more_text_at_the_new_rate(tmp_path: Path)
         first = done("run", "set", *key, "--inner-lr", 1e-30)["from_round"]
         volunteer.wait_for_round(first + 6)
         digests = digests_of(volunteer)
-        assert digests[first - 1] != digests[first - 2] and digests[first + 6] == digests[first + 5]
+        assert digests[first - 1] != digests[first - 2]
+        assert digests[first + 6] == digests[first + 5]
 
         # The last record waits for the only trainer, which is off during the decay.
         assert volunteer.end(signal.SIGINT) == 0
@@ -99,7 +107,8 @@ def test_a_running_volunteer_trains_on_more_text_at_the_new_rate(tmp_path: Path)
         assert [(each.round, each.is_final) for each in server.happened(events.FinalLoss)] == [(last - 1, True)]
         server = start("server", *shlex.split(made["next"])[1:], "--json")
         late_comer = start("late", "join", entrance_of(server)["invite"])
-        assert late_comer.end() == 0 and f"the final model, of round {last}," in late_comer.stdout, late_comer.stderr
+        assert late_comer.end() == 0, late_comer.stderr
+        assert f"the final model, of round {last}," in late_comer.stdout, late_comer.stderr
         assert "is not here" not in server.stderr
 
 
@@ -111,7 +120,8 @@ def test_more_days(is_in_time: bool, tmp_path: Path) -> None:
     with ExitStack() as stack:
         with patch("peers.founding.charter.unix_s", lambda: expires_s - 90 * 86_400):
             run = Founded(tmp_path, stack)
-        server, key = run.bootstrap(), ("--identity", tmp_path / "run-founder.key")
+        server = run.bootstrap()
+        key = ("--identity", tmp_path / "run-founder.key")
         if is_in_time:
             done("run", "set", run.invite, *key, "--days", 1)
         wait_for("the first expiry", lambda: unix_s() > expires_s)
@@ -119,7 +129,8 @@ def test_more_days(is_in_time: bool, tmp_path: Path) -> None:
         server = run.bootstrap()
         if not is_in_time:
             early = run.train("early")
-            assert early.end() == 1 and "ended on" in early.stderr
+            assert early.end() == 1
+            assert "ended on" in early.stderr
             server.wait_for(events.Note, lambda event: "days have run out" in event.text)
             done("export", run.invite, "--out", tmp_path / "model", "--round", 0)
             done("run", "set", run.invite, *key, "--days", 1)

@@ -41,7 +41,8 @@ def test_three_peers_hold_the_same_base_and_every_byte_has_a_permit(fleet: Fleet
     assert all(len(each) == 1 for each in digests.values()), digests
     for peer in three:
         (ready,) = peer.happened(events.TrainerReady)
-        assert ready.isolation in LADDER and ready.detail
+        assert ready.isolation in LADDER
+        assert ready.detail
         assert any("the node process" in note.text and "the data" in note.text for note in peer.happened(events.Note))
         reported = peer.happened(events.BytesOut)[-1].by_kind
         lines = peer.ledger()
@@ -59,8 +60,10 @@ def test_a_peer_says_where_the_time_to_its_first_counted_update_went(fleet: Flee
     counted = fleet["cy"].wait_for(events.FirstCounted)
     names = ("imports_s", "daemon_s", "charter_s", "directory_s", "state_s", "steps_s", "round_s")
     parts_s = [getattr(counted, name) for name in names]
-    assert min(parts_s) >= 0.0 and counted.seconds == pytest.approx(sum(parts_s)), counted
-    assert counted.imports_s > 0.0 and counted.trainer_imports_s > 0.0
+    assert min(parts_s) >= 0.0, counted
+    assert counted.seconds == pytest.approx(sum(parts_s)), counted
+    assert counted.imports_s > 0.0
+    assert counted.trainer_imports_s > 0.0
     said = rf"first contribution counted.*round {counted.round}, {counted.seconds:.1f} s after the start"
     wait_for("the line in the terminal", lambda: re.search(said, fleet["cy"].stdout) is not None)
 
@@ -78,11 +81,14 @@ def test_peers_hold_each_others_ledgers_to_what_was_signed(fleet: Fleet) -> None
 
         wait_for("a head that both others hold", is_witnessed_by_both)
         found = audit(ledger, others, None)
-        assert found.verdict == "witnessed" and found.peer == peer.id and found.witnessed_entries > 0
+        assert found.verdict == "witnessed"
+        assert found.peer == peer.id
+        assert found.witnessed_entries > 0
         assert not peer.happened(events.LedgerForked)
     for one, other in ((three[0], three[1]), (three[2], three[0])):
         found = reconcile(one.state / "ledger.jsonl", other.state / "ledger.jsonl")
-        assert not found.faults and all(each.agreed_frames > 0 for each in found.directions)
+        assert not found.faults
+        assert all(each.agreed_frames > 0 for each in found.directions)
 
 
 @LONG
@@ -102,7 +108,8 @@ def test_without_the_bootstrap_node_a_fresh_peer_joins_through_another(fleet: Fl
     wait_for("its figures", lambda: all(scraped(port).get(name, 0.0) > 0 for name in shown))
     figures = scraped(port)
     assert figures["tapestry_round"] >= front
-    assert figures["tapestry_round_seconds"] > 0 and figures["tapestry_frames_refused_total"] == 0
+    assert figures["tapestry_round_seconds"] > 0
+    assert figures["tapestry_frames_refused_total"] == 0
     assert dee.end(signal.SIGTERM) == 0, dee.stderr
     document = json.loads(dee.stdout)
     last = document["rounds_committed"]
@@ -120,6 +127,7 @@ def test_a_peer_that_loses_a_part_says_so_and_the_others_go_on(fleet: Fleet, par
     last = peer.stderr.splitlines()
     assert len(last) == 1, last
     named = {"swarm.node": "node process", "peers.training.trainer": "trainer process", "p2pd": "p2pd"}[part]
-    assert last[0].startswith("tapestry: ") and named in last[0]
+    assert last[0].startswith("tapestry: ")
+    assert named in last[0]
     wait_for("the end of its other parts", lambda: not any(is_alive(pid) for pid in parts))
     fleet.others_go_on()

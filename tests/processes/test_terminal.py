@@ -15,7 +15,8 @@ import pyte
 from tests.processes.processes import LIMIT_S
 from tests.unit.telemetry.story import spent, story, write_logs
 
-COLUMNS, LINES = 150, 45
+COLUMNS = 150
+LINES = 45
 
 
 def test_a_terminal_shows_it_and_q_leaves(tmp_path: Path) -> None:
@@ -38,7 +39,10 @@ def test_a_terminal_shows_it_and_q_leaves(tmp_path: Path) -> None:
         while not all(words in "\n".join(screen.display) for words in ("round 4", "3 peers", "asia", f"{4:064x}"[:12])):
             stream.feed(os.read(controller, 65_536))
         text = " ".join(" ".join(screen.display).split())  # the folder's length decides where the title wraps
-        assert "ada" in text and "confined" in text and "1 frames refused" in text and "from \\ to" in text
+        assert "ada" in text
+        assert "confined" in text
+        assert "1 frames refused" in text
+        assert "from \\ to" in text
         assert "ε 0.50 spent at most" in text
         os.write(controller, b"q")
         _drain(controller)

@@ -29,5 +29,6 @@ def test_a_newcomer_is_refused_right_after_the_charter(credentials: Credentials,
         peer.kill()
         bootstrap.kill()
     assert "TB of free memory, and this machine has" in peer.stderr.splitlines()[-1]
-    assert peer.happened(events.CharterReady) and not peer.happened(events.StateReady)
+    assert peer.happened(events.CharterReady)
+    assert not peer.happened(events.StateReady)
     assert not list((tmp_path / "ada" / "download").glob("*"))

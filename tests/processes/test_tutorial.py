@@ -24,7 +24,8 @@ def follow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Follow]:
     """Types all lines, with other values for some options. Returns the documents of the last ones."""
 
     def follow(changed: dict[str, object]) -> dict[str, Any]:
-        tutorial, terminals = Tutorial(changed), Terminals(stack)
+        tutorial = Tutorial(changed)
+        terminals = Terminals(stack)
         tutorial.prepare()
         peers = tutorial.train(terminals.start).values()
         (seen,) = {person.finds(r"fingerprint ([0-9a-f-]{49})") for person in terminals.people.values()}
@@ -47,9 +48,12 @@ def follow(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Follow]:
 def test_the_lines_tune_a_tiny_model(follow: Follow, tmp_path: Path) -> None:
     said = follow({"--adopt": make_model("llama", tmp_path / "tiny"), "--rounds": 2, "--max-rounds": 2})
     before = done("eval", tmp_path / "tiny", "--text=text/held-out/berlin", "--jurisdiction=DE", "--max-tokens=4096")
-    assert said["eval"]["loss"] < before["loss"] - 0.05 and said["eval"]["tokens"] == before["tokens"]
-    assert is_german("Es wird angezeigt, was getan wird.") and not is_german("It explains what is being done.")
-    assert said["sample"]["chat"] and said["sample"]["tokens"]
+    assert said["eval"]["loss"] < before["loss"] - 0.05
+    assert said["eval"]["tokens"] == before["tokens"]
+    assert is_german("Es wird angezeigt, was getan wird.")
+    assert not is_german("It explains what is being done.")
+    assert said["sample"]["chat"]
+    assert said["sample"]["tokens"]
     shown = re.findall(r"```toml\n(.*?)```", PAGE.read_text("utf-8"), re.DOTALL)
     assert shown == [Path("text/berlin/policy.toml").read_text()]
 

@@ -35,7 +35,9 @@ from tests.processes.processes import COMMAND, STAND_IN, Peer, descendants, done
 
 ROOT = Path(__file__).parents[2]
 KERNELS = Path("swarm/vector/_kernels.c")
-RELEASE_0_8, RELEASE_0_9, RELEASE_0_10 = "7b796c8", "4de837a", "ba25376"
+RELEASE_0_8 = "7b796c8"
+RELEASE_0_9 = "4de837a"
+RELEASE_0_10 = "ba25376"
 FIRST_STAND_IN = Path(__file__).with_name("first_stand_in.txt")
 """The script has no `.py`, so that refactoring tools leave its imports of the first release's modules alone."""
 NAMES = ("ada", "bo", "cy")
@@ -76,7 +78,8 @@ def test_a_run_without_round_seconds_keeps_one_chain_while_it_is_upgraded(
     first_release = install(FIRST, older)
     old_stand_in = shlex.join(["python", str(shutil.copy(FIRST_STAND_IN, older / "stand_in.py"))])
     ids = {name: credentials.peers[name].peer_id for name in NAMES}
-    bootstrap, peers = Bootstrap(credentials, tmp_path / "bootstrap"), dict[str, Peer]()
+    bootstrap = Bootstrap(credentials, tmp_path / "bootstrap")
+    peers = dict[str, Peer]()
 
     def start(name: str, command: Sequence[str] = COMMAND) -> Peer:
         words = [*credentials.of(name).words(), "--join", bootstrap.start(), "--listen", LOOPBACK]
@@ -129,7 +132,8 @@ def test_a_peer_of_release_0_8_that_returns_long_after_the_upgrade_is_named_and_
     """Meanwhile the others have dropped it as a voter, and have discarded the results that it has missed."""
     release_0_8 = install(RELEASE_0_8, older)
     ids = {name: credentials.peers[name].peer_id for name in NAMES}
-    bootstrap, peers = Bootstrap(credentials, tmp_path / "bootstrap"), dict[str, Peer]()
+    bootstrap = Bootstrap(credentials, tmp_path / "bootstrap")
+    peers = dict[str, Peer]()
 
     def start(name: str, command: Sequence[str] = COMMAND) -> Peer:
         words = [*credentials.of(name).words(), "--join", bootstrap.start(), "--listen", LOOPBACK]
@@ -148,7 +152,8 @@ def test_a_peer_of_release_0_8_that_returns_long_after_the_upgrade_is_named_and_
         upgraded = [start("ada"), start("bo")]
         wait_for("rounds without the old peer", lambda: upgraded[0].round > left + 2 * KEPT_ROUNDS)
 
-        old, warning = start("cy", release_0_8), not_upgraded([ids["cy"]])
+        old = start("cy", release_0_8)
+        warning = not_upgraded([ids["cy"]])
         upgraded[0].wait_for(events.Note, lambda event: event.text == warning and event.is_warning)
         wait_for_updates(upgraded, [ids["ada"], ids["bo"]])
         assert old.round <= left + 1
@@ -165,8 +170,10 @@ def test_peers_of_two_releases_share_the_rounds_of_a_run_with_round_seconds(
     release: str, commit: str, finishes: bool, older: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     stand_in = "tests/processes/stand_in.py"
-    old_command, old_stand_in = install(commit, older, stand_in), shlex.join(["python", str(older / stand_in)])
-    run, peers = StoredRun.unpack(f"{commit}-found", tmp_path), dict[str, Peer]()
+    old_command = install(commit, older, stand_in)
+    old_stand_in = shlex.join(["python", str(older / stand_in)])
+    run = StoredRun.unpack(f"{commit}-found", tmp_path)
+    peers = dict[str, Peer]()
     monkeypatch.chdir(run.folder)
     address = f"/ip4/127.0.0.1/tcp/{free_port()}"
 
@@ -210,7 +217,8 @@ def test_peers_of_two_releases_share_the_rounds_of_a_run_with_round_seconds(
 
 def wait_for_updates(peers: Collection[Peer], trainers: Iterable[str]) -> int:
     """Waits until every peer has committed a new round with the updates of these trainers. Returns the last one."""
-    front, wanted = max(peer.round for peer in peers), set(trainers)
+    front = max(peer.round for peer in peers)
+    wanted = set(trainers)
     return max(
         peer.wait_for(
             events.RoundCommitted, lambda event: event.round > front and wanted <= set(event.contributors)

@@ -115,7 +115,8 @@ def test_the_engine_averages_between_hosts() -> None:
         assert found.rounds == 1
         # Half of the codes and half of the result leave each host, and TCP's repetitions when the machine is busy.
         assert found.encoded_bytes < found.host_bytes < 3 * found.encoded_bytes
-        assert found.seconds > found.ideal_s and 0.001 < found.rms_error < 0.03
+        assert found.seconds > found.ideal_s
+        assert 0.001 < found.rms_error < 0.03
         assert len([line for line in said if line.startswith("pair: round")]) == 1
 
 
@@ -129,7 +130,8 @@ def test_a_killed_parent_leaves_nothing_behind() -> None:
         "    signal.pause()\n"
     )
     with subprocess.Popen([sys.executable, "-c", code], stdout=subprocess.PIPE, stderr=subprocess.PIPE) as parent:
-        assert parent.stdout is not None and parent.stderr is not None
+        assert parent.stdout is not None
+        assert parent.stderr is not None
         line = parent.stdout.readline().decode().strip()
         if not _is_possible():
             assert b"no network can be built here" in parent.stderr.read()

@@ -9,7 +9,8 @@ from benchmarks.wan.topology import Host, Topology
 from tests.long import LAB
 from tests.processes.test_wan import refusal_expected_where_impossible
 
-_MBIT, _MB = 1_000_000, 1_000_000
+_MBIT = 1_000_000
+_MB = 1_000_000
 
 
 @LAB

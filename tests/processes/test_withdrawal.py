@@ -49,7 +49,8 @@ def report(state: Path) -> dict:
 
 def test_a_run_goes_on_without_withdrawn_data_from_the_last_clean_base(tmp_path: Path) -> None:
     charter = found_run(tmp_path)
-    data, state = write_data(tmp_path / "data", "letters"), tmp_path / "state"
+    data = write_data(tmp_path / "data", "letters")
+    state = tmp_path / "state"
     (text,) = data.glob("*.txt")
     for name in ("manuals", "letters"):
         (data / f"{name}.txt").write_bytes(text.read_bytes() + name.encode())
@@ -63,7 +64,8 @@ def test_a_run_goes_on_without_withdrawn_data_from_the_last_clean_base(tmp_path:
         assert Peer(state, *words, "--max-rounds", 3, *STAND_IN).end() == 0
         found = report(state)
         assert (found["rounds"], found["last_clean"]["round"], found["faults"]) == ([1, 2, 3], 0, [])
-        assert str(state / "snapshots" / f"{3:09d}") in found["copies"] and found["restart"]["round"] == 0
+        assert str(state / "snapshots" / f"{3:09d}") in found["copies"]
+        assert found["restart"]["round"] == 0
         new = shlex.split(found["restart"]["command"])[1:]
         new[new.index("restart.json")] = str(tmp_path / "restart.json")
         done(*new)

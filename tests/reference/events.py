@@ -33,7 +33,8 @@ _CODES = {
 def _event(event: type[Event]) -> Blocks:
     yield f"### `{event.__name__}`"
     yield from docstrings.prose(event.__doc__)
-    meanings, rows = docstrings.of_fields(event), []
+    meanings = docstrings.of_fields(event)
+    rows = []
     for field in types.type_info(event).fields:
         kind = described(field.type) + ("" if field.required else ", optional")
         rows.append((f"`{field.encode_name}`", kind, meanings.get(field.name, "")))

@@ -30,7 +30,8 @@ def _parameter(argument: ast.arg, default: ast.expr | None) -> str:
 
 
 def _signature(name: str, function: ast.FunctionDef) -> str:
-    given, returns = function.args, _annotation(function.returns)
+    given = function.args
+    returns = _annotation(function.returns)
     if "property" in map(ast.unparse, function.decorator_list):
         return f"{name}: {returns}"
     positional = [argument for argument in (*given.posonlyargs, *given.args) if argument.arg != "self"]

@@ -38,7 +38,8 @@ def narrow_tree(fan_out: int, few: int = 1) -> Generator[None]:
 
 def context(sim: Simulation, number: int) -> Context:
     engine = sim.peers[number].engine
-    assert engine is not None and engine.ctx is not None
+    assert engine is not None
+    assert engine.ctx is not None
     return engine.ctx
 
 

@@ -39,7 +39,9 @@ from tests.simulation import MEMBER_KEYS, FakeTrainer, Simulation, clocked, make
 
 SERVERS = 3
 """The member's auxiliary peers. They hold all votes, so trainers may come and go at once."""
-FRAGMENTS, STEP_TOKENS, INNER_LR = 4, 32, 1e-3
+FRAGMENTS = 4
+STEP_TOKENS = 32
+INNER_LR = 1e-3
 LAPTOP, GPU, FOREIGNER, CROWD = 3, 4, 5, 6
 """Numbers of peers; the crowd's begin at `CROWD`."""
 
@@ -116,7 +118,8 @@ class Fleet:
             yield
 
     def update(self, number: int, head: Head) -> Update:
-        charter, steps = head.rules.charter, self.steps.get(number, 1)
+        charter = head.rules.charter
+        steps = self.steps.get(number, 1)
         counts = range(self.tokens, self.tokens + steps * STEP_TOKENS, STEP_TOKENS)
         shares = (share_by_tokens(charter.training, charter.lr_decay, head.round + 1, count) for count in counts)
         self.tokens += steps * STEP_TOKENS
@@ -124,7 +127,8 @@ class Fleet:
         peak = charter.training.inner_lr * (head.step.inner_lr_factor if head.step else 1)
         self._learner.train(number, weights_N, [peak * share for share in shares])
         unsent_N = self._unsent[number] = head.base_N[:] - weights_N
-        update_N, fragments = np.zeros_like(unsent_N), self.sim.run_info.fragments
+        update_N = np.zeros_like(unsent_N)
+        fragments = self.sim.run_info.fragments
         for there, here in fragments.chunk_slices(fragments.of_round(head.round + 1)):
             update_N[here], unsent_N[there] = unsent_N[there], 0
         return Update(update_N, steps * STEP_TOKENS, step_s=0.1)
@@ -134,7 +138,8 @@ class Fleet:
         for number in self.steps.keys() - steps.keys():
             self.sim.kill(number)
             self._unsent.pop(number, None)
-        coming, self.steps = sorted(steps.keys() - self.steps.keys()), steps
+        coming = sorted(steps.keys() - self.steps.keys())
+        self.steps = steps
         for number in coming:
             await self.sim.start(number, dialable=number not in behind_nat)
 
@@ -203,11 +208,14 @@ FAULTS: dict[str, Callable[[Vector, Vector], Vector]] = {
 @contextmanager
 def spoilt_copies() -> Generator[dict[str, list[tuple[float, bool]]]]:
     """Beside each result, owners make one with each fault. Yields their agreements, and whether each is refused."""
-    found, random, real = {name: [] for name in FAULTS}, np.random.default_rng(0), Inspector.attach_products
+    found = {name: [] for name in FAULTS}
+    random = np.random.default_rng(0)
+    real = Inspector.attach_products
 
     def with_products(inspector: Inspector, mean: Any, updates: GuardedSum | None) -> Any:
         if (honest := real(inspector, mean, updates)).products and isinstance(mean, wire.ChunkResult):
-            mean_n, codec = updates.sum_n, inspector.run.result_codec
+            mean_n = updates.sum_n
+            codec = inspector.run.result_codec
             noise_n = random.standard_normal(mean_n.size, np.float32) * np.float32(rms_of(mean_n))
             for name, spoil in FAULTS.items():
                 data = memoryview(codec.encode(spoil(mean_n, noise_n)))
@@ -242,11 +250,13 @@ class Story:
         with self.fleet.training(), patch.object(Inspector, "apply_limits", measuring):
             await self._play()
             await self.fleet.sim.finish()
-        assert not self.fleet.sim.errors and not self.fleet.sim.network.errors
+        assert not self.fleet.sim.errors
+        assert not self.fleet.sim.network.errors
         return self.phases
 
     async def _play(self) -> None:
-        fleet, once = self.fleet, FRAGMENTS
+        fleet = self.fleet
+        once = FRAGMENTS
         crowd = dict.fromkeys(range(CROWD, CROWD + self.crowd), 2)
         hidden = [number for number in crowd if number % 5 > 1]
         await fleet.start_servers()
@@ -273,7 +283,8 @@ class Story:
         await self._phase("after a rollback", once, few)
 
     async def _phase(self, name: str, rounds: int, steps: dict[int, int], behind_nat: Collection[int] = ()) -> None:
-        sim, phase = self.fleet.sim, Phase(name, rounds)
+        sim = self.fleet.sim
+        phase = Phase(name, rounds)
         for peer in sim.peers.values():
             peer.seen.clear()
         self._shares.clear()

@@ -20,7 +20,8 @@ from swarm.storage.memory_store import MemoryStore
 from tests.simulated.home import context
 from tests.simulation import CREATED_S, MEMBER_KEYS, Simulation, peer_identity
 
-FOUNDER, OTHER_FOUNDER = 99, 98
+FOUNDER = 99
+OTHER_FOUNDER = 98
 
 
 @dataclass(frozen=True)
@@ -31,7 +32,8 @@ class _InMemory(Entrance):
 
 def entrance_of(sim: Simulation, caller: Caller, through: int = 0) -> Entrance:
     """A visit with an invite to one peer."""
-    ctx, nothing = context(sim, through), cast(Any, None)
+    ctx = context(sim, through)
+    nothing = cast(Any, None)
     return _InMemory(ctx.run.whole, b"", [ctx.me], caller, dict(ctx.peer.announced()), MemoryStore(), nothing, nothing)
 
 
@@ -43,7 +45,8 @@ async def command(
     sim: Simulation, work: Callable[[Visit], Awaitable[Outcome]], *, through: int = 0, member: int = 0, visitor: int = 0
 ) -> Outcome:
     """Runs a command with a member's key and an invite to one peer. Commands at the same time need other visitors."""
-    me, key = visitor_id(member, visitor), MEMBER_KEYS[member]
+    me = visitor_id(member, visitor)
+    key = MEMBER_KEYS[member]
     passport = passports.issue(key, sim.charter, me, "DE", CREATED_S + 10**7, CREATED_S)
     door = request_only_transport(sim.network.transport(me), Ledger(None, lambda: 0.0), min_release(sim.charter))
     entrance = entrance_of(sim, Caller(door, wire.Hello(sim.run_info.id, passports.encode(passport))), through)

@@ -22,7 +22,9 @@ from swarm.storage.head import Head
 from swarm.vector.flatten import named_parameters, tensor_spans, write_spans
 from tests.simulation import ELEMENTS, FakeTrainer, Simulation, base_zero, make_charter
 
-PEERS, ROUNDS, STEPS = 3, 6, 3
+PEERS = 3
+ROUNDS = 6
+STEPS = 3
 SPEEDS = (1, 1, 2)
 BATCH_TOKENS = Training().batch_size * Training().sequence_length
 
@@ -47,7 +49,8 @@ class Learning(FakeTrainer):
     def __init__(self, number: int, run: Run, delay_steps: int) -> None:
         super().__init__(number, lambda: 1.0)
         model, self._inner_step = learner(number)
-        self._fragments, self._delay_steps = run.fragments, delay_steps
+        self._fragments = run.fragments
+        self._delay_steps = delay_steps
         self._speed = SPEEDS[number]
         self._weights = InnerSteps(tensor_spans(named_parameters(model)), base_zero(ELEMENTS), run.fragments)
         self._weights.begin(base_zero(ELEMENTS))

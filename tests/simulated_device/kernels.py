@@ -14,7 +14,8 @@ from .streams import FIRST, Stream, next_kernel
 
 aten: Any = torch.ops.aten
 _C: Any = torch._C
-_CPU, _ON_CPU = torch.device("cpu"), _C.DispatchKeySet(_C.DispatchKey.CPU)
+_CPU = torch.device("cpu")
+_ON_CPU = _C.DispatchKeySet(_C.DispatchKey.CPU)
 _PRODUCTS = (aten.mm, aten.addmm, aten.bmm, aten.baddbmm)
 _TAKE_CPU_INDICES = (aten.index, aten._index_put_impl_)
 _VIEWS = (aten.as_strided, aten.view, aten._reshape_alias, aten.unfold)
@@ -176,7 +177,8 @@ def _note_kernel(tensor: Any) -> None:
 
 def _copy(source: Tensor, target: Tensor, non_blocking: bool = False) -> Tensor:
     read, written = (_host(each) if each.device.type == KIND else each.detach() for each in (source, target))
-    stream, on_card = Stream.current, target if target.device.type == KIND else source
+    stream = Stream.current
+    on_card = target if target.device.type == KIND else source
     if non_blocking and source.device != target.device and source.dtype != target.dtype:
         _Allocation(torch.UntypedStorage(on_card.nbytes))  # CUDA converts on the card then, in a temporary tensor
     if source.device == target.device:

@@ -14,7 +14,8 @@ KIND = "sim"
 SHOWN = "simulated-card-"
 """Each process holds a deleted file of this name, with the number of bytes that it has reserved."""
 _PACKAGE = "simulated_device"
-_CARDS, _TAKEN = "cards.json", "taken"
+_CARDS = "cards.json"
+_TAKEN = "taken"
 _COUNT = struct.Struct("q")
 BROKEN = -1
 """In place of the bytes that other programs hold: the driver has stopped working."""
@@ -41,7 +42,8 @@ class Machine:
             starts_like_cuda: the driver takes CUDA's first steps when it is first used, and fails without them.
         """
         self._packages = folder.absolute() / "site-packages"
-        package, about = self._packages / _PACKAGE, self._packages / f"{_PACKAGE}-1.dist-info"
+        package = self._packages / _PACKAGE
+        about = self._packages / f"{_PACKAGE}-1.dist-info"
         shutil.copytree(Path(__file__).parent, package, ignore=shutil.ignore_patterns("__pycache__"))
         about.mkdir()
         (about / "METADATA").write_text(f"Metadata-Version: 2.1\nName: {_PACKAGE}\nVersion: 1\n")

@@ -13,8 +13,14 @@ from importlib.util import module_from_spec
 from pathlib import Path
 from typing import Any
 
-_SUCCESS, _NOT_SUPPORTED, _NO_PERMISSION, _NOT_FOUND, _INSUFFICIENT_SIZE = 0, 3, 4, 6, 7
-_DESKTOP_PID, _TRAINER_PID, _GAME_PID = 900, 1000, 2000
+_SUCCESS = 0
+_NOT_SUPPORTED = 3
+_NO_PERMISSION = 4
+_NOT_FOUND = 6
+_INSUFFICIENT_SIZE = 7
+_DESKTOP_PID = 900
+_TRAINER_PID = 1000
+_GAME_PID = 2000
 
 
 class Library:

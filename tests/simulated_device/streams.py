@@ -60,7 +60,9 @@ class Event:
     """A place in a stream."""
 
     def __init__(self, *_: object, **__: object) -> None:
-        self._stream, self._issued, self._kernels = FIRST, 0, 0
+        self._stream = FIRST
+        self._issued = 0
+        self._kernels = 0
 
     def record(self, stream: object = None) -> None:
         self._stream = _ours(stream)

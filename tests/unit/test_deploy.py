@@ -43,7 +43,8 @@ def test_a_unit_starts_a_command_that_exists(path: Path) -> None:
     program, *words = service(path)["ExecStart"].split()
     assert program == "/opt/tapestry/bin/tapestry"
     typed = [word for word in words if word.startswith("--")]
-    assert typed and set(typed) <= options(words)
+    assert typed
+    assert set(typed) <= options(words)
     names = set(re.findall(r"\$\{?([A-Z]+)\}?", service(path)["ExecStart"]))
     example = DEPLOY / "systemd" / f"{path.stem.removeprefix('tapestry-').rstrip('@')}.env.example"
     assigned = {line.partition("=")[0] for line in example.read_text().splitlines() if not line.startswith("#")}
@@ -73,7 +74,9 @@ def test_a_unit_is_hardened(path: Path) -> None:
     assert unit["CapabilityBoundingSet"] == unit.get("AmbientCapabilities", "") == allowed
     for name in ("NoNewPrivileges", "PrivateTmp", "RestrictSUIDSGID", "LockPersonality"):
         assert unit[name] == "yes", name
-    assert unit["ProtectSystem"] == "strict" and unit["LimitCORE"] == "0" and unit["UMask"] == "0077"
+    assert unit["ProtectSystem"] == "strict"
+    assert unit["LimitCORE"] == "0"
+    assert unit["UMask"] == "0077"
     assert unit["Restart"] == "on-failure"
 
 
@@ -88,7 +91,8 @@ def test_the_containers_filter_lets_the_trainer_build_its_walls() -> None:
 def test_the_container_is_nobody_special_and_starts_the_command() -> None:
     lines = (DEPLOY / "container" / "Containerfile").read_text().replace("\\\n", " ").splitlines()
     last = {line.split()[0]: line.partition(" ")[2] for line in lines if line.strip()}
-    assert last["USER"] == "31337:31337" and last["STOPSIGNAL"] == "SIGINT"
+    assert last["USER"] == "31337:31337"
+    assert last["STOPSIGNAL"] == "SIGINT"
     assert json.loads(last["ENTRYPOINT"]) == ["tapestry"]
     for line in lines:
         for source in line.split()[1:-1] if line.startswith("COPY") and "--from" not in line else ():
@@ -135,20 +139,27 @@ def claims(pod: dict[str, Any]) -> dict[str, str]:
 
 def test_gateway_and_job_share_their_folder_and_nothing_else() -> None:
     gateway, job = (manifest(kind)["template"]["spec"] for kind in ("StatefulSet", "Job"))
-    words, folder = gateway["containers"][0]["args"], manifest("PersistentVolumeClaim")
+    words = gateway["containers"][0]["args"]
+    folder = manifest("PersistentVolumeClaim")
     assert {word for word in words if word.startswith("--")} <= options(words)
     assert claims(gateway) == {folder["name"]: words[words.index("--cluster") + 1]}
-    assert claims(job)[folder["name"]] == job["containers"][0]["args"][1] and folder["accessModes"] == ["ReadWriteMany"]
+    assert claims(job)[folder["name"]] == job["containers"][0]["args"][1]
+    assert folder["accessModes"] == ["ReadWriteMany"]
     assert gateway["securityContext"]["runAsUser"] == job["securityContext"]["runAsUser"]
 
 
 def test_the_jobs_pods_reach_only_each_other_and_the_resolver() -> None:
     job, policy, names = map(manifest, ("Job", "NetworkPolicy", "Service"))
-    labels, pod = job["template"]["metadata"]["labels"], job["template"]["spec"]
-    assert policy["podSelector"] == {"matchLabels": labels} and set(policy["policyTypes"]) == {"Ingress", "Egress"}
+    labels = job["template"]["metadata"]["labels"]
+    pod = job["template"]["spec"]
+    assert policy["podSelector"] == {"matchLabels": labels}
+    assert set(policy["policyTypes"]) == {"Ingress", "Egress"}
     ranks, resolver = policy["egress"]
-    assert ranks == {"to": [{"podSelector": policy["podSelector"]}]} and not pod.get("hostNetwork")
-    assert {each["port"] for each in resolver["ports"]} == {53} and all("podSelector" in to for to in resolver["to"])
+    assert ranks == {"to": [{"podSelector": policy["podSelector"]}]}
+    assert not pod.get("hostNetwork")
+    assert {each["port"] for each in resolver["ports"]} == {53}
+    assert all("podSelector" in to for to in resolver["to"])
     assert (names["name"], names["selector"], job["completionMode"]) == (pod["subdomain"], labels, "Indexed")
     meeting = {f"--nnodes={job['completions']}", f"--master-addr={job['name']}-0.{names['name']}"}
-    assert meeting <= set(pod["containers"][0]["command"]) and job["parallelism"] == job["completions"]
+    assert meeting <= set(pod["containers"][0]["command"])
+    assert job["parallelism"] == job["completions"]

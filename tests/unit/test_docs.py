@@ -35,7 +35,8 @@ def test_links_and_anchors_exist(page: Path) -> None:
 
 @every_page
 def test_paths_and_modules_exist(page: Path) -> None:
-    text, top = page.read_text(encoding="utf-8"), "(?:swarm|peers|bootstrap|benchmarks|tests|examples|deploy|docs)"
+    text = page.read_text(encoding="utf-8")
+    top = "(?:swarm|peers|bootstrap|benchmarks|tests|examples|deploy|docs)"
     paths = re.findall(rf"(?<![\w/.-]){top}/[\w/.*@-]*[\w*]", text)
     assert [path for path in paths if "NAME" not in path and not any(ROOT.glob(path))] == []
     modules = [ROOT / name.replace(".", "/") for name in re.findall(rf"python -m ({top}[a-z_.]*[a-z])(?![\w.])", text)]
@@ -61,4 +62,5 @@ def test_the_only_marked_table_is_the_headline() -> None:
 def test_every_named_lab_suite_exists() -> None:
     listed = subprocess.run(["make", "-s", "lab"], cwd=ROOT, capture_output=True, text=True, check=True).stdout
     named = {name for page in PAGES for name in re.findall(r"make lab NAME=(\w+)", page.read_text(encoding="utf-8"))}
-    assert named and named <= {line.split()[0] for line in listed.splitlines()}
+    assert named
+    assert named <= {line.split()[0] for line in listed.splitlines()}

@@ -171,7 +171,8 @@ def test_help_is_light() -> None:
 def test_the_public_names_are_these() -> None:
     import swarm
 
-    assert set(swarm.__all__) == PUBLIC and len(swarm.__all__) == len(PUBLIC)
+    assert set(swarm.__all__) == PUBLIC
+    assert len(swarm.__all__) == len(PUBLIC)
     assert all(hasattr(swarm, name) for name in PUBLIC)
     assert all(issubclass(getattr(swarm, name), swarm.TapestryError) for name in PUBLIC if name.endswith("Error"))
 
@@ -182,7 +183,8 @@ def test_no_frame_or_event_can_be_changed_after_it_was_made() -> None:
 
     for module, base in ((wire, wire.Frame), (events, events.Event)):
         kinds = [kind for kind in vars(module).values() if isinstance(kind, type) and issubclass(kind, base)]
-        assert len(kinds) > 20 and all(kind.__struct_config__.frozen for kind in kinds)
+        assert len(kinds) > 20
+        assert all(kind.__struct_config__.frozen for kind in kinds)
 
 
 def test_only_compat_knows_that_runs_had_two_protocols() -> None:

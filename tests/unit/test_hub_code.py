@@ -34,7 +34,8 @@ def test_every_loading_call_refuses_remote_code_and_kernels() -> None:
         for node in ast.walk(ast.parse(source)):
             if not (isinstance(node, ast.Call) and isinstance(node.func, ast.Attribute)):
                 continue
-            owner, method = ast.unparse(node.func.value), node.func.attr
+            owner = ast.unparse(node.func.value)
+            method = node.func.attr
             if method not in ("from_pretrained", "from_config") or owner in LOADS_NO_CODE:
                 continue
             keywords = {keyword.arg: ast.unparse(keyword.value) for keyword in node.keywords}

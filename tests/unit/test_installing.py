@@ -108,11 +108,14 @@ def shadowed(kind: ast.ClassDef) -> set[str]:
         match statement:
             case ast.FunctionDef(name=name) | ast.AsyncFunctionDef(name=name):
                 hints = [each.annotation for each in ast.walk(statement.args) if isinstance(each, ast.arg)]
-                hints, bound = [*hints, statement.returns], {name}
+                hints = [*hints, statement.returns]
+                bound = {name}
             case ast.AnnAssign(target=ast.Name(id=name)):
-                hints, bound = [statement.annotation], {name}
+                hints = [statement.annotation]
+                bound = {name}
             case ast.Assign(targets=targets):
-                hints, bound = [], {each.id for each in targets if isinstance(each, ast.Name)}
+                hints = []
+                bound = {each.id for each in targets if isinstance(each, ast.Name)}
             case _:
                 continue
         used |= {node.id for hint in filter(None, hints) for node in ast.walk(hint) if isinstance(node, ast.Name)}

@@ -37,7 +37,8 @@ def stated(number: int, name: str = "pc", at: int = 1) -> wire.Sealed:
 @pytest.mark.parametrize("name", [*SCRIPTS, *HOSTILE])
 def test_a_name_in_any_script_fits_into_a_statement(name: str) -> None:
     typed = consent.parse_display_name(name)
-    assert typed and read_name(stated(0, typed, 2**40), RUN).name == typed == display_names.normalise_name(name)
+    assert typed
+    assert read_name(stated(0, typed, 2**40), RUN).name == typed == display_names.normalise_name(name)
 
 
 def test_a_typed_name_is_composed_and_gets_single_spaces() -> None:
@@ -58,7 +59,9 @@ def test_a_bad_name_is_refused_when_typed_and_not_shown_when_signed(name: str) -
 
 def test_join_refuses_a_bad_name_before_it_makes_a_folder(tmp_path: Path) -> None:
     refused = in_process("join", "--name", "a\x1b[2J", "--state", tmp_path / "state")
-    assert refused.returncode == 2 and "control character" in refused.stderr and not (tmp_path / "state").exists()
+    assert refused.returncode == 2
+    assert "control character" in refused.stderr
+    assert not (tmp_path / "state").exists()
 
 
 def test_a_name_is_remembered_changed_and_withdrawn(tmp_path: Path) -> None:
@@ -93,7 +96,8 @@ def test_the_newest_statement_of_any_keeper_wins() -> None:
 
 def test_a_full_book_drops_the_peer_with_the_fewest_rounds(tmp_path: Path) -> None:
     (tmp_path / NAMES_FILE).write_bytes(b"damaged")
-    book, ids = NameRegistry(tmp_path, max_names=3), [peer_identity(number).peer_id for number in range(9)]
+    book = NameRegistry(tmp_path, max_names=3)
+    ids = [peer_identity(number).peer_id for number in range(9)]
     for number in range(9):
         book.take(stated(number))
     book.count(ids[:2])

@@ -148,7 +148,8 @@ def test_a_path_survives_every_width_of_the_terminal(
         print_line(Console(file=sys.stdout), one_line(f"{path} is no build: type `{shell_word(path)}`"))
     lines = capfd.readouterr().out.splitlines()
     words = pasted(" ".join(line.split("`")[1] for line in lines))
-    assert list(map(Path, words)) == paths and not any(word[0] in "-~" for word in words)
+    assert list(map(Path, words)) == paths
+    assert not any(word[0] in "-~" for word in words)
     assert any("is no build: type `" not in line for line in lines), "some rows were filled up between words"
 
 

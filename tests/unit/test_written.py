@@ -36,7 +36,8 @@ def test_one_sentence_is_enough_to_tell_its_code_page(encoding: str, sentence: s
     """Many code pages agree on a sentence's letters. The code page that is named must give the sentence back."""
     data = sentence.encode(encoding)
     likely = likely_encoding(data)
-    assert likely and data.decode(likely) == sentence
+    assert likely
+    assert data.decode(likely) == sentence
     with pytest.raises(NotTextError, match=f"line 3: not UTF-8 text, but probably {likely}") as refusal:
         list(decode_chunks([b"one\ntwo\n" + data]))
     assert refusal.value.likely == likely

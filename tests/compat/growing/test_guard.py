@@ -38,7 +38,8 @@ def test_a_field_that_breaks_the_rule_is_named_with_what_to_do(change: dict[str,
     released = {REDUCE: RELEASES["0.1"][REDUCE]}
     fields = {field: said for field, said in (released[REDUCE] | change).items() if said is not None}
     (fault,) = broken(released, {REDUCE: fields})
-    assert fault.startswith(REDUCE) and cause in fault
+    assert fault.startswith(REDUCE)
+    assert cause in fault
 
 
 def test_a_new_field_with_a_default_a_new_word_and_a_new_member_of_a_union_are_fine() -> None:
@@ -53,7 +54,8 @@ def test_a_new_field_with_a_default_a_new_word_and_a_new_member_of_a_union_are_f
 
 def test_a_type_that_is_gone_is_named() -> None:
     (fault,) = broken({REDUCE: {}}, {})
-    assert "is gone" in fault and "releases.json" in fault
+    assert "is gone" in fault
+    assert "releases.json" in fault
 
 
 def test_the_release_is_the_one_that_is_installed() -> None:

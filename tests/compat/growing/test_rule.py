@@ -69,10 +69,8 @@ def test_a_field_more_changes_nothing_that_was_written_before(
     wider = grown(value)
     assert encode(wider) == encode(value)
     assert encode(grown(value, newer=1)) != encode(value)
-    assert (
-        serialization.required_release(wider) == serialization.FIRST_RELEASE
-        and serialization.required_release(grown(value, newer=1)) == serialization.CURRENT_RELEASE
-    )
+    assert serialization.required_release(wider) == serialization.FIRST_RELEASE
+    assert serialization.required_release(grown(value, newer=1)) == serialization.CURRENT_RELEASE
 
 
 @pytest.mark.parametrize("value", [value for value, _ in KINDS], ids=lambda each: type(each).__name__)
@@ -94,7 +92,8 @@ def test_a_field_deep_in_a_charter_leaves_its_run_id_alone() -> None:
 
 
 def test_a_charter_says_which_release_it_needs() -> None:
-    assert with_needs(CHARTER) == CHARTER and CHARTER.needs == ""
+    assert with_needs(CHARTER) == CHARTER
+    assert CHARTER.needs == ""
     newer = msgspec.structs.replace(CHARTER, reduce=grown(CHARTER.reduce, newer=2))
     assert with_needs(newer).needs == serialization.CURRENT_RELEASE
     with pytest.raises(CharterError, match=f'add needs = "{serialization.CURRENT_RELEASE}"'):

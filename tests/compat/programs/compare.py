@@ -66,7 +66,8 @@ def _reads_both(promised: str, now: str) -> bool:
 def _members(owner: str, promised: dict[str, Any], now: dict[str, Any]) -> Iterator[Break]:
     """Functions, classes, attributes and properties of the library or of one class."""
     for name, old in promised.items():
-        place, new = f"{owner}{name}", now.get(name)
+        place = f"{owner}{name}"
+        new = now.get(name)
         if new is None or new["kind"] != old["kind"]:
             yield Break(place, f"a {old['kind']}", "gone" if new is None else f"a {new['kind']}", ALIAS)
         elif old["kind"] == "function":
@@ -161,7 +162,8 @@ def _spellings(name: str, option: dict[str, Any]) -> tuple[str, ...]:
 
 
 def _printed(promised: dict[str, Any], now: dict[str, Any], failed: dict[str, str]) -> Iterator[Break]:
-    old, new = _by_command(promised), _by_command(now)
+    old = _by_command(promised)
+    new = _by_command(now)
     for command, fields in old.items():
         place = f"tapestry {command} --json"
         if command not in new:

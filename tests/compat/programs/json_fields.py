@@ -52,7 +52,8 @@ def json_fields(documents: Iterable[Any]) -> dict[str, str]:
 
 def examples(annotation: Any) -> list[Any]:
     """Documents of a type that show together every kind of value it may have."""
-    origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
+    origin = typing.get_origin(annotation)
+    arguments = typing.get_args(annotation)
     if origin in (typing.Union, types.UnionType):
         return [example for argument in arguments for example in examples(argument)]
     if origin is typing.Literal:

@@ -91,7 +91,8 @@ def _own(targets: list[ast.expr]) -> list[str]:
 def _function(signature: inspect.Signature) -> dict[str, Any]:
     parameters: dict[str, Any] = {}
     for position, parameter in enumerate(signature.parameters.values()):
-        name, slot = parameter.name, {"type": text_of(parameter.annotation)}
+        name = parameter.name
+        slot = {"type": text_of(parameter.annotation)}
         match parameter.kind:
             case inspect.Parameter.VAR_POSITIONAL:
                 name, slot["default"] = f"*{name}", []

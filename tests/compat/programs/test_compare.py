@@ -91,7 +91,8 @@ def broken_by(*changes: tuple[str, Any]) -> list[str]:
 def test_less_or_different_is_a_break_that_says_what_was_promised_what_there_is_and_what_to_do(message: str) -> None:
     (found,) = broken_by(BREAKS[message])
     said, _, remedy = found.partition("; ")
-    assert said.startswith(message) and remedy
+    assert said.startswith(message)
+    assert remedy
 
 
 @pytest.mark.parametrize("addition", ADDITIONS)
@@ -118,10 +119,15 @@ def test_a_command_that_fails_says_how() -> None:
 
 
 def test_types_are_compared_by_the_values_they_hold() -> None:
-    assert takes("float | None", "int") and not takes("int", "float | None")
-    assert takes("tuple['a' | 'b', ...]", "tuple['a', ...]") and not takes("tuple['a', ...]", "tuple['a' | 'b', ...]")
-    assert takes("str", "'a' | 'b'") and not takes("'a' | 'b'", "str")
-    assert gives("'a' | 'b'", "'a' | 'c'") and not gives("'a' | 'b'", "str") and not gives("str", "str | None")
+    assert takes("float | None", "int")
+    assert not takes("int", "float | None")
+    assert takes("tuple['a' | 'b', ...]", "tuple['a', ...]")
+    assert not takes("tuple['a', ...]", "tuple['a' | 'b', ...]")
+    assert takes("str", "'a' | 'b'")
+    assert not takes("'a' | 'b'", "str")
+    assert gives("'a' | 'b'", "'a' | 'c'")
+    assert not gives("'a' | 'b'", "str")
+    assert not gives("str", "str | None")
 
 
 def test_fields_are_those_of_all_documents_together() -> None:

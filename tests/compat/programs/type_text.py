@@ -35,7 +35,8 @@ def text_of(annotation: Any, *, tables: bool = False) -> str:
         return "None"
     if annotation is ...:
         return "..."
-    origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
+    origin = typing.get_origin(annotation)
+    arguments = typing.get_args(annotation)
     if origin in (typing.Union, types.UnionType):
         if all(isinstance(part, type) and issubclass(part, Event) for part in arguments):
             return "Event"  # for any events: each is pinned by itself

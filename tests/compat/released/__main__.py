@@ -163,7 +163,8 @@ def train(run_of: Stored) -> None:
     try:
         fleet.start("state1", "--archive")
         fleet.muster()
-        archive, killed = fleet["state1"], fleet["state3"]
+        archive = fleet["state1"]
+        killed = fleet["state3"]
         for name in ("amendment.json", "revocation.json"):
             shutil.copy(name, archive.state / "governance")
         killed.wait_for(events.RulesInForce)
@@ -172,7 +173,8 @@ def train(run_of: Stored) -> None:
         archive.wait_for_round(archive.round + 3)
         # In this order nobody commits a round that the archive lacks: it votes with the witness alone, then not at all.
         for process in (fleet["state2"], bootstrap.running, archive):
-            assert process is not None and process.end(signal.SIGINT) == 0
+            assert process is not None
+            assert process.end(signal.SIGINT) == 0
     finally:
         fleet.end()
         bootstrap.kill()

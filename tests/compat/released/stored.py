@@ -60,7 +60,8 @@ class Stored:
 
     def of(self, state: str) -> PeerCredentials:
         """The files with which the peer of a state folder is started."""
-        keys, name = self.folder / "keys", PEERS[state]
+        keys = self.folder / "keys"
+        name = PEERS[state]
         data = self.folder / state.replace("state", "data")
         return PeerCredentials(self.peers[state].peer_id, keys / f"{name}.key", keys / f"{name}.pass", data)
 

@@ -30,7 +30,8 @@ def said(*words: object) -> dict[str, Any]:
 
 def test_the_audit_finds_what_it_found(stored: Stored, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(stored.folder)  # the output has paths in it
-    found, expected = said("audit", "verify", "state1/ledger.jsonl", "--witness", "state2"), stored.expected("audit")
+    found = said("audit", "verify", "state1/ledger.jsonl", "--witness", "state2")
+    expected = stored.expected("audit")
     assert expected["verdict"] == "witnessed"
     assert {key: found.get(key) for key in expected} == expected
 
@@ -42,7 +43,8 @@ def test_a_model_comes_from_where_it_came_from(stored: Stored, model: str, kind:
     committed = stored.committed("state1")
     rounds = max(committed)
     coverage = {"records": rounds, "rounds": rounds, "means": rounds, "weights": True}
-    assert found["coverage"].items() >= coverage.items() and found["coverage"]["files"] > 0
+    assert found["coverage"].items() >= coverage.items()
+    assert found["coverage"]["files"] > 0
     assert (found["kind"], found["run_id"]) == (kind, stored.run.id)
     assert (found["round"], found["state_digest"]) == (rounds, committed[rounds])
     assert found["signer"] == stored.peers["state1"].peer_id
@@ -70,13 +72,17 @@ def contains(now: Any, then: Any) -> bool:
 
 
 def test_a_bundle_is_believed_by_its_run_id_and_restores_all_that_was_left_with(stored: Stored, tmp_path: Path) -> None:
-    back, committed = tmp_path / "back", stored.committed("state1")
+    back = tmp_path / "back"
+    committed = stored.committed("state1")
     found = said("exit", "restore", stored.folder / "bundle.tapestry", "--run-id", stored.run.id, "--out", back)
     rounds = max(committed)
     assert (found["peer"], found["round"]) == (stored.peers["state1"].peer_id, rounds)
-    assert found["records"] == found["means"] == rounds and found["state_digest"] == committed[rounds]
-    assert found["ledger_entries"] == stored.expected("audit")["entries"] and found["countersigned_frames"] > 0
-    assert found["models"] == ["state/shared-base", "builds/build/model"] and found["policies_missing"] == 0
+    assert found["records"] == found["means"] == rounds
+    assert found["state_digest"] == committed[rounds]
+    assert found["ledger_entries"] == stored.expected("audit")["entries"]
+    assert found["countersigned_frames"] > 0
+    assert found["models"] == ["state/shared-base", "builds/build/model"]
+    assert found["policies_missing"] == 0
 
     left = {path: data for path, data in contents(stored.folder / "state1").items() if path.parts[0] not in STAYS}
     assert contents(back / "state") == left

@@ -86,13 +86,15 @@ def test_peers_go_on_at_their_rounds_and_on_one_base(fleet: Fleet, stored: Store
         for event in peer.happened(events.RoundCommitted):
             assert event.round > ready.round
             digests.setdefault(event.round, set()).add(event.state_digest)
-        assert not peer.happened(events.FrameRefused) and not peer.happened(events.LedgerForked)
+        assert not peer.happened(events.FrameRefused)
+        assert not peer.happened(events.LedgerForked)
     assert all(len(each) == 1 for each in digests.values()), digests
     assert vector_files(fleet["state3"])
 
 
 def test_the_ledger_goes_on_under_the_heads_of_then(fleet: Fleet, stored: Stored) -> None:
-    state, witness = fleet.folder / "state1", fleet.folder / "state2"
+    state = fleet.folder / "state1"
+    witness = fleet.folder / "state2"
     entries = stored.expected("audit")["entries"]
     wait_for(
         "a newer head at the witness",
@@ -102,9 +104,12 @@ def test_the_ledger_goes_on_under_the_heads_of_then(fleet: Fleet, stored: Stored
         fleet[name].process.send_signal(signal.SIGINT)
     assert all(fleet[name].end() == 0 for name in PEERS)
     done = in_process("audit", "verify", state, "--witness", witness, "--json")
-    found, before = json.loads(done.stdout), stored.expected("audit")
-    assert done.returncode == 0 and found["verdict"] == "witnessed", done.stderr
-    assert found["peer"] == before["peer"] and found["witnessed_entries"] > before["entries"]
+    found = json.loads(done.stdout)
+    before = stored.expected("audit")
+    assert done.returncode == 0, done.stderr
+    assert found["verdict"] == "witnessed", done.stderr
+    assert found["peer"] == before["peer"]
+    assert found["witnessed_entries"] > before["entries"]
 
 
 @pytest.mark.parametrize("stored", lab_after(1, PUBLISHED), indirect=True)
@@ -119,4 +124,5 @@ def test_a_build_is_put_on_the_newer_shared_base(fleet: Fleet, stored: Stored, t
     assert done.returncode == 0, done.stderr
     made = json.loads(done.stdout)
     assert made["base"]["round"] > made["rebased"]["base"]["round"] == max(stored.committed("state1"))
-    assert made["result"] is not None and not made["refused"]
+    assert made["result"] is not None
+    assert not made["refused"]

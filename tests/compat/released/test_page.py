@@ -10,5 +10,7 @@ from tests.processes.processes import done
 def test_a_released_run_gets_its_credit_and_countries(stored: Stored, tmp_path: Path) -> None:
     done("page", stored.folder / next(iter(PEERS)), "--out", tmp_path / "site", "--state", tmp_path / "page")
     shown = json.loads((tmp_path / "site/page.json").read_text())
-    assert shown["round"] > 0 and shown["loss"] is None and len(shown["credit"]) > 1
+    assert shown["round"] > 0
+    assert shown["loss"] is None
+    assert len(shown["credit"]) > 1
     assert all(peer["tokens"] > 0 and peer["country"] != "ZZ" and not peer["name"] for peer in shown["credit"])

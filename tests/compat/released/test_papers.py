@@ -28,7 +28,8 @@ def test_the_charter_is_that_of_the_same_run(stored: Stored) -> None:
     result = CliRunner().invoke(app, ["charter", "verify", str(stored.charter_path), "--json"])
     assert result.exit_code == 0, result.output
     expected = stored.expected("charter")
-    assert expected["valid"] and expected.items() <= json.loads(result.stdout).items()
+    assert expected["valid"]
+    assert expected.items() <= json.loads(result.stdout).items()
     signed = files.read(stored.charter_path)
     assert verify_charter(signed) == stored.run.charter
     assert files.encode_toml(signed) == stored.charter_path.read_text(), "today's code spells it in another way"
@@ -40,11 +41,13 @@ def test_amendment_and_revocation_are_in_force_as_they_were(stored: Stored) -> N
     assert (rules.epoch, len(rules.revoked.entries)) == (told["epoch"], told["revocations"]) == (1, 1)
     digests = {event["digest"] for event in stored.told("state1", "DocumentTaken")}
     assert digests == {digest_of((stored.folder / f"{name}.json").read_bytes()) for name in ("amendment", "revocation")}
-    assert rules.run_id == stored.run.id and rules.charter != stored.run.charter
+    assert rules.run_id == stored.run.id
+    assert rules.charter != stored.run.charter
 
 
 def test_passports_admit_whom_they_admitted(stored: Stored) -> None:
-    genesis, now_s = Rules.genesis(stored.run.charter), stored.run.charter.run.created + DAY_S
+    genesis = Rules.genesis(stored.run.charter)
+    now_s = stored.run.charter.run.created + DAY_S
     read = {path.stem: passport.decode(path.read_bytes()) for path in (stored.folder / "keys").glob("*.pass")}
     assert read.keys() == {*PEERS.values(), "spare"}
     for signed in read.values():

@@ -58,7 +58,8 @@ def test_every_state_folder_opens_at_the_recorded_digest(run: StoredRun, tmp_pat
         assert_same(made, run.expected["export"][state], "round", "state_digest")
         # Rounds in which leaving peers only hand over their votes do not change the model.
         digests = run.committed(state)
-        assert made["round"] >= max(digests) > 0 and made["state_digest"] == digests[max(digests)]
+        assert made["round"] >= max(digests) > 0
+        assert made["state_digest"] == digests[max(digests)]
     (weights,) = (run.folder / "export").glob("*.safetensors")
     np.testing.assert_equal(load_file(tmp_path / "ada" / weights.name), load_file(weights))
 
@@ -106,5 +107,6 @@ def test_the_run_goes_on_for_two_rounds(run: StoredRun, trainer: str) -> None:
         digests.setdefault(number, set()).add(digest)
     assert all(len(each) == 1 for each in digests.values()), digests
     for peer in peers:
-        assert not peer.happened(events.FrameRefused) and not peer.happened(events.LedgerForked)
+        assert not peer.happened(events.FrameRefused)
+        assert not peer.happened(events.LedgerForked)
         assert done("audit", "verify", peer.state)["entries"] > run.expected["audit"][peer.state.name]["entries"]

@@ -95,7 +95,8 @@ def test_records_lead_from_the_charter_to_every_round_that_was_committed(stored:
     assert {mark.round: mark.state_digest.hex() for mark, _ in chain} == stored.committed(state.name)
     assert len(chain) == len(list((state / "records").iterdir()))
     assert chain[-1][0].rules.epoch == 1
-    archive, chunks = Archive(stored.run, store), range(stored.run.grid.chunks)
+    archive = Archive(stored.run, store)
+    chunks = range(stored.run.grid.chunks)
     names = {f"{mark.round:09d}-{decided.digest.hex()[:32]}": decided for mark, decided in chain}
     for path in (state / "results").iterdir():
         if int(path.name.partition("-")[0]) > chain[-1][0].round:
@@ -112,7 +113,8 @@ def test_what_is_written_today_is_what_the_release_reads(state: Path) -> None:
         roster = wire.unseal(value.roster, wire.Roster)
         joins = [wire.unseal(sealed, wire.Join) for sealed in roster.joins]
         votes = [wire.unseal(sealed, wire.Vote) for sealed in record.votes]
-        assert joins and votes
+        assert joins
+        assert votes
         signed = [value.roster.payload, *(sealed.payload for sealed in (*roster.joins, *record.votes))]
         assert [wire.encode(frame) for frame in (roster, *joins, *votes)] == signed
         assert record.value in (wire.encode(value), pack_value(value)), "0.10 introduced the packed form"
@@ -141,15 +143,18 @@ def test_votes_and_promises_hold(stored: Stored, state: Path) -> None:
     store = DiskStore(state)
     acceptor = Acceptor(store)
     decided = {mark.round: mark.digest for mark, _ in walk_stored_chain(stored.run, store.load_record)}
-    last, newest = max(decided), acceptor.state.round
+    last = max(decided)
+    newest = acceptor.state.round
     votes = {number: vote for number in decided if (vote := acceptor.accepted_in(number)) is not None}
-    assert votes and all(blake3.blake3(vote.value).digest() == decided[number] for number, vote in votes.items())
+    assert votes
+    assert all(blake3.blake3(vote.value).digest() == decided[number] for number, vote in votes.items())
     # A peer that hands over its vote before it leaves still learns the record of the round after that.
     last_attended = last if state.name == WITNESS else max(stored.attended(state.name))
     assert last_attended <= newest <= last + 1
     assert newest > last or state.name != "state3", "its peer was killed in the middle of a round"
     promised = acceptor.promised_in(newest)
-    assert promised is not None and promised.attempt > 0
+    assert promised is not None
+    assert promised.attempt > 0
     lower = msgspec.structs.replace(promised, attempt=promised.attempt - 1)
     assert not asyncio.run(acceptor.promise(newest, lower))
     assert asyncio.run(acceptor.promise(newest, promised))
@@ -157,9 +162,11 @@ def test_votes_and_promises_hold(stored: Stored, state: Path) -> None:
 
 @pytest.mark.parametrize("placement", [IN_MEMORY, IN_FILES], ids=["memory", "files"])
 def test_what_was_left_over_of_updates_is_taken_up(stored: Stored, peer: Path, placement: Placement) -> None:
-    head, store = head_of(stored, peer), DiskStore(peer, chunks=ChunkStores(placement, peer))
+    head = head_of(stored, peer)
+    store = DiskStore(peer, chunks=ChunkStores(placement, peer))
     left = asyncio.run(Checkpoints(stored.run, stored.peers[peer.name].peer_id, store, fail).restore_residual(head))
-    assert left.round == head.round and not left.residual.is_empty
+    assert left.round == head.round
+    assert not left.residual.is_empty
 
 
 def test_the_shared_base_is_that_of_the_last_round(stored: Stored, peer: Path) -> None:
@@ -200,13 +207,15 @@ def test_peers_hold_each_others_heads_and_receipts(stored: Stored, tmp_path: Pat
     witness.symlink_to(stored.folder / WITNESS)
     for one, other in combinations((*(stored.folder / name for name in PEERS), witness), 2):
         found = reconcile(one / LEDGER_NAME, other / LEDGER_NAME)
-        assert not found.faults and all(each.agreed_frames for each in found.directions)
+        assert not found.faults
+        assert all(each.agreed_frames for each in found.directions)
 
 
 def test_others_are_found_where_they_were(stored: Stored, peer: Path) -> None:
     book = AddressBook(peer / "addresses", stored.peers[peer.name].peer_id, fail)
     book.open(stored.run)
-    own, others = stored.told(peer.name, "NodeStarted"), [*PEERS.keys() - {peer.name}]
+    own = stored.told(peer.name, "NodeStarted")
+    others = [*PEERS.keys() - {peer.name}]
     assert f"/tcp/{book.port}/" in own[-1]["address"]
     known = {str(address) for addresses in book.addresses_by_peer().values() for address in addresses}
     assert known == {stored.told(other, "NodeStarted")[-1]["address"] for other in others}
@@ -214,13 +223,15 @@ def test_others_are_found_where_they_were(stored: Stored, peer: Path) -> None:
 
 def test_events_say_what_they_said(peer: Path) -> None:
     for line in (peer / "events.jsonl").read_bytes().splitlines():
-        then, now = json.loads(line)["event"], json.loads(msgspec.json.encode(events.decode_line(line).event))
+        then = json.loads(line)["event"]
+        now = json.loads(msgspec.json.encode(events.decode_line(line).event))
         assert {key: now.get(key) for key in then} == then
 
 
 def test_the_folder_belongs_to_its_run(stored: Stored, peer: Path) -> None:
     before = read_stored_run(peer)
-    assert before is not None and before.id == stored.run.id
+    assert before is not None
+    assert before.id == stored.run.id
     assert (peer / "charter.toml").read_bytes() == stored.charter_path.read_bytes()
 
 

@@ -10,10 +10,13 @@ from tests.compat.released.stored import Stored
 
 
 def test_a_newcomer_counts_what_a_peer_counted_round_by_round(stored: Stored) -> None:
-    store, charter, read = DiskStore(stored.folder / "state1"), stored.run.charter, list[int]()
+    store = DiskStore(stored.folder / "state1")
+    charter = stored.run.charter
+    read = list[int]()
     rounds = [Archive(stored.run, store).committed(number) for number in range(1, max(stored.committed("state1")) + 1)]
     along = TokensOnRecord(charter, lambda number: read.append(number) or store.load_record(number))
-    totals, updates = [0], 0
+    totals = [0]
+    updates = 0
     for number, decided in enumerate(rounds, 1):
         given = [
             participant.tokens

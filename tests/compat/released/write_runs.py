@@ -185,7 +185,8 @@ def end(*peers: Peer) -> None:
 
 def kill_after_a_vote(peer: Peer) -> None:
     """Ends a peer by SIGKILL between its vote and the round's record. That is a few milliseconds, so it looks often."""
-    node, until_s = peer.child("swarm.node"), time.monotonic() + LIMIT_S
+    node = peer.child("swarm.node")
+    until_s = time.monotonic() + LIMIT_S
     while True:
         assert time.monotonic() < until_s, "the peer was never seen between a vote and its record"
         if has_an_open_vote(peer.state):

@@ -26,7 +26,8 @@ PROMISED = 0.15
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.lab.adapter_memory", description=__doc__)
     parser.add_argument("--out", type=Path, help="a JSON file for the result")
-    out, machine = parser.parse_args().out, fingerprint()
+    out = parser.parse_args().out
+    machine = fingerprint()
     precision = "bf16" if "bf16" in cpu().precisions else "fp32"
     figures: dict[str, list[dict[str, Any]]] = {"tracked": [], "founder": [], "trainer": []}
     is_right = True

@@ -13,7 +13,8 @@ from swarm.charter.model import Adapter
 from tests.lab.sizes.rows import LENGTH, ROWS, Row
 
 RANK = 16
-GPU_BAR_BYTES, MEMORY_BAR_BYTES = 12 * 10**9, 16 * 10**9
+GPU_BAR_BYTES = 12 * 10**9
+MEMORY_BAR_BYTES = 16 * 10**9
 SMALL, MIDDLE, _, LARGE = ROWS
 _TARGETS = ("down_proj", "gate_proj", "k_proj", "o_proj", "q_proj", "up_proj", "v_proj")
 
@@ -27,7 +28,8 @@ class Case:
 
     @property
     def charter(self) -> Charter:
-        row, charter = self.row, self.row.charter
+        row = self.row
+        charter = self.row.charter
         sides = 7 * row.width + 2 * (row.heads + row.key_heads) * row.head_width + 3 * row.inner_width
         adapter = Adapter(rank=RANK, alpha=2 * RANK, targets=_TARGETS, frozen_parameters=row.parameters)
         model = replace(charter.model, parameters=RANK * row.layers * sides, adapter=adapter, dtype="bfloat16")

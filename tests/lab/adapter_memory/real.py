@@ -71,7 +71,8 @@ def of_trainer(checkpoint: Path, case: Case) -> tuple[Peak, Peak]:
 
 
 def _watch(command: list[object], mark: Path) -> tuple[Peak, Peak]:
-    before, whole = Peak(), Peak()
+    before = Peak()
+    whole = Peak()
     with subprocess.Popen(list(map(str, command)), stdout=subprocess.DEVNULL) as child:
         while child.poll() is None:
             with suppress(OSError, KeyError):  # it is ending
@@ -90,12 +91,14 @@ def _watch(command: list[object], mark: Path) -> tuple[Peak, Peak]:
 
 
 def _train(checkpoint: Path, case: Case) -> None:
-    charter, device = case.charter, cpu()
+    charter = case.charter
+    device = cpu()
     model = map_adapted(checkpoint, charter.model.adapter)
     options = StepOptions(boundary=BOUNDARY, frozen=FrozenWeights(model, case.holding, device))
     step = InnerStep(model, charter.training, device, options)
     (checkpoint / _LOADED).touch()
-    assert step(random_documents(model, 1, case.length)).isfinite() and step.updater.were_made() == [True]
+    assert step(random_documents(model, 1, case.length)).isfinite()
+    assert step.updater.were_made() == [True]
 
 
 if __name__ == "__main__":

@@ -46,7 +46,8 @@ _RESTARTS = 3
 
 def _used(pid: int) -> dict[str, float]:
     """CPU seconds, and the sum of the peaks of memory, of a process and all below it."""
-    cpu_s, peak_bytes = 0.0, 0
+    cpu_s = 0.0
+    peak_bytes = 0
     for each in (pid, *descendants(pid)):
         cpu_s += sum(psutil.Process(each).cpu_times()[:4])
         peak_bytes += 1024 * int(Path(f"/proc/{each}/status").read_text().partition("VmHWM:")[2].split()[0])
@@ -57,14 +58,18 @@ class Swarm:
     """The donors of one chain."""
 
     def __init__(self, old: OldRun, folder: Path, records: Path, rounds: int, stack: ExitStack) -> None:
-        self._old, self._folder, self._stack, self._rounds = old, folder, stack, rounds
+        self._old = old
+        self._folder = folder
+        self._stack = stack
+        self._rounds = rounds
         for number in range(ALWAYS_ON):
             store = DiskStore(folder / f"donor{number}")
             for name in (f"{each:09d}" for each in range(1, rounds + 1)):
                 (store.folder / "records" / name).hardlink_to(records / name)
             asyncio.run(store.save_snapshot(rounds, old.vectors))
             old.keys[number].save(store.folder / "identity.key")
-        charter, passport = folder / "charter.toml", folder / BOOTSTRAP_PASSPORT_NAME
+        charter = folder / "charter.toml"
+        passport = folder / BOOTSTRAP_PASSPORT_NAME
         old.write_charter(charter)
         passport.write_bytes(old.passports[0])
         server, self.server_start = self._start(
@@ -83,7 +88,8 @@ class Swarm:
     def _start(
         self, name: str, until: type[events.Event], *words: object, by: str = "join"
     ) -> tuple[Peer, dict[str, float]]:
-        began_s, peer = time.monotonic(), Peer(self._folder / name, *words, *_LISTEN, by=by)
+        began_s = time.monotonic()
+        peer = Peer(self._folder / name, *words, *_LISTEN, by=by)
         self._stack.callback(peer.kill)
         wait_for(f"{until.__name__} of {name}", lambda: not peer.is_running or bool(peer.happened(until)), _LIMIT_S)
         assert peer.is_running, peer.stderr
@@ -100,16 +106,17 @@ class Swarm:
 
     def add_evidence(self) -> None:
         """Gives the peer and the server what they would have signed in all rounds."""
-        state, run_id, server = self._folder / "peer", self._old.run.id, self._old.keys[0]
-        me, signed = Identity.load(state / "identity.key"), list(statements.read(state / HEADS_NAME))
+        state = self._folder / "peer"
+        run_id = self._old.run.id
+        server = self._old.keys[0]
+        me = Identity.load(state / "identity.key")
+        signed = list(statements.read(state / HEADS_NAME))
         first = TreeHead.read(signed[0])
         older = [TreeHead(run_id, first.size, first.root, number, first.at).sign(me) for number in range(self._rounds)]
         statements.replace(state / HEADS_NAME, [*older, *signed])
-        mine, theirs, inbox = (
-            Receipts(state, me, run_id),
-            Receipts(self._folder / "donor0", server, run_id),
-            FrameInbox(),
-        )
+        mine = Receipts(state, me, run_id)
+        theirs = Receipts(self._folder / "donor0", server, run_id)
+        inbox = FrameInbox()
         for _ in range(self._rounds):
             for giver, taker in ((mine, server), (theirs, me)):
                 inbox.note(taker.peer_id, b"frame")
@@ -119,16 +126,16 @@ class Swarm:
 
     def visit(self) -> dict[str, float]:
         """`tapestry run recover`, which reads the chain and then finds that nothing is wrong."""
-        key, cache = self._folder / "founder.key", {CACHE_VARIABLE: str(self._folder / "cache")}
+        key = self._folder / "founder.key"
+        cache = {CACHE_VARIABLE: str(self._folder / "cache")}
         if not key.exists():
             charters.FOUNDER.save(key)
-        began_s, command = (
-            time.monotonic(),
-            Running("run", "recover", self._invite, "--identity", key, environment=cache),
-        )
+        began_s = time.monotonic()
+        command = Running("run", "recover", self._invite, "--identity", key, environment=cache)
         _, _, used = os.wait4(command.pid, 0)
         assert "still has its quorum" in command.stderr, command.stderr
-        seconds, cpu_s = time.monotonic() - began_s, used.ru_utime + used.ru_stime
+        seconds = time.monotonic() - began_s
+        cpu_s = used.ru_utime + used.ru_stime
         return {"seconds": round(seconds, 2), "cpu_s": round(cpu_s, 2)}
 
 
@@ -148,9 +155,12 @@ def main() -> int:
     parser.add_argument("--out", type=Path, help="a JSON file for the result")
     parser.add_argument("--rounds", type=int, default=26_000, help="of the long chain")
     parser.add_argument("--joins", action="store_true", help="all seats have signed joins, as in members' runs")
-    given, machine, old = parser.parse_args(), fingerprint(), OldRun()
+    given = parser.parse_args()
+    machine = fingerprint()
+    old = OldRun()
     with tempfile.TemporaryDirectory() as place:
-        records, size_bytes = Path(place), 0
+        records = Path(place)
+        size_bytes = 0
         for number, record in enumerate(old.records((SHORT, given.rounds), keeps_joins=given.joins), 1):
             size_bytes += (records / f"{number:09d}").write_bytes(record)
             if number % 2000 == 0:

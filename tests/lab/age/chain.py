@@ -56,7 +56,8 @@ class OldRun:
         self.run = Run(charter)
         self.keys = [charters.identity(number, 0) for number in range(PEERS)]
         server, *volunteers = self.keys
-        code, until_s = charters.JURISDICTION, passports.RUN_END
+        code = charters.JURISDICTION
+        until_s = passports.RUN_END
         signed = [passports.issue(charters.FOUNDER, charter, server.peer_id, code, until_s, now_s)]
         signed += [passports.volunteer(key, charter, code, now_s + VOLUNTEER_S, now_s) for key in volunteers]
         self.passports = [passports.encode(each) for each in signed]
@@ -69,7 +70,8 @@ class OldRun:
 
         With `keeps_joins` all seats have signed joins, as in the runs of several members.
         """
-        run, mark = self.run, ChainPosition.genesis(self.run)
+        run = self.run
+        mark = ChainPosition.genesis(self.run)
         keys = {key.peer_id: key for key in self.keys}
         first = {key.peer_id: self._join(number) for number, key in enumerate(self.keys)}
         joined = [(sealed, read_join(sealed, run)[1]) for sealed in (wire.seal(keys[p], j) for p, j in first.items())]

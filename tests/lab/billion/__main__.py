@@ -59,7 +59,8 @@ R = TypeVar("R", bound=Running)
 def config_of(parameters: float) -> dict[str, object]:
     """A llama with at least so many parameters. At a billion it has TinyLlama's width and vocabulary."""
     width = 2048 if parameters >= 5e8 else 256
-    inner, of_keys = 11 * width // 4, width // 8
+    inner = 11 * width // 4
+    of_keys = width // 8
     layer = 2 * width * (width + of_keys) + 3 * width * inner
     return {
         "model_type": "llama",
@@ -86,7 +87,8 @@ class Lab:
     """Runs the commands in one folder, and measures each."""
 
     def __init__(self, folder: Path, stack: ExitStack) -> None:
-        self._folder, self._stack = folder, stack
+        self._folder = folder
+        self._stack = stack
         self._charter = folder / "run" / "charter.toml"
         self._stage = ""
         self._peers: list[Peer] = []
@@ -169,7 +171,8 @@ class Lab:
 
     @contextmanager
     def _timed(self, stage: str) -> Generator[None]:
-        self._stage, began_s = stage, time.monotonic()
+        self._stage = stage
+        began_s = time.monotonic()
         for watch in self.watches.values():
             watch.stage = stage
         yield
@@ -197,8 +200,10 @@ def measure(folder: Path, parameters: float, round_s: float) -> dict[str, Any]:
         exported, loaded, loss = lab.export(invite)
         digests = digests_of(server, trainer)
     assert all(len(each) == 1 for each in digests.values()), digests
-    assert exported["round"] >= ROUNDS and exported["state_digest"] in digests[max(digests)], (exported, digests)
-    assert loaded == charter.model.parameters >= parameters and math.isfinite(loss), (loaded, loss)
+    assert exported["round"] >= ROUNDS, (exported, digests)
+    assert exported["state_digest"] in digests[max(digests)], (exported, digests)
+    assert loaded == charter.model.parameters >= parameters, (loaded, loss)
+    assert math.isfinite(loss), (loaded, loss)
     commands = {name: msgspec.to_builtins(watch.used) for name, watch in lab.watches.items()}
     for name in BARS_GB:
         commands[name] |= _predicted(charter, name)

@@ -31,7 +31,8 @@ class Watch:
     """Looks at a process and all its descendants, in a thread of its own, until `end`."""
 
     def __init__(self, pid: int, stage: str) -> None:
-        self.used, self.stage = Used(), stage
+        self.used = Used()
+        self.stage = stage
         self._pid = pid
         self._ended = threading.Event()
         self._thread = threading.Thread(target=self._keep_looking, daemon=True)
@@ -47,12 +48,14 @@ class Watch:
                 self._look([self._pid, *descendants(self._pid)])
 
     def _look(self, pids: list[int]) -> None:
-        used, statuses = self.used, {pid: _fields(pid, "status") for pid in pids}
+        used = self.used
+        statuses = {pid: _fields(pid, "status") for pid in pids}
         anonymous = {pid: _bytes(status, "RssAnon") for pid, status in statuses.items()}
         # The pages of a memfd take memory even while no process has them mapped.
         memfds = {inode: size for pid in pids for inode, size in _memfds(pid).items()}
         shared = max(sum(memfds.values()), *(_bytes(status, "RssShmem") for status in statuses.values()))
-        total, stage = sum(anonymous.values()) + shared, self.stage
+        total = sum(anonymous.values()) + shared
+        stage = self.stage
         used.peak_bytes = max(used.peak_bytes, total)
         used.peak_by_stage[stage] = max(used.peak_by_stage.get(stage, 0), total)
         used.shared_bytes = max(used.shared_bytes, shared)

@@ -64,7 +64,8 @@ def nothing_left(fleet: Tapped, canaries: tuple[Canary, ...]) -> None:
     for host in range(1 + len(NAMES)):
         data = fleet.wire(host).read_bytes()
         found = search(data, secrets)
-        assert len(data) > 100_000 and not found, (host, len(data), found)
+        assert len(data) > 100_000, (host, len(data), found)
+        assert not found, (host, len(data), found)
         _say(f"wire of host {host}: nothing in {len(data):,} bytes")
 
 
@@ -94,7 +95,8 @@ def gate(base: Path, file: Path, canaries: tuple[Canary, ...]) -> None:
     _say(passed.stdout.strip())
     overfit(base, [canary.text for canary in canaries])
     failed = tapestry("audit", "extraction", base, *words)
-    assert failed.returncode == 1 and "can be extracted" in failed.stderr, (failed.returncode, failed.stderr)
+    assert failed.returncode == 1, (failed.returncode, failed.stderr)
+    assert "can be extracted" in failed.stderr, (failed.returncode, failed.stderr)
     _say(f"a model trained on the canaries: {failed.stderr.strip()}")
 
 

@@ -76,7 +76,8 @@ def _search(data: bytes, needles: Sequence[tuple[str, str, bytes]], depth: int) 
 def _containers(data: bytes) -> Iterator[tuple[str, int, bytes]]:
     """Packed content in the bytes: its kind, where it begins, and its text as far as it is whole."""
     for match in _STREAMS.finditer(data):
-        magic, at = match[0], match.start()
+        magic = match[0]
+        at = match.start()
         name = "zstd" if magic == _ZSTD else "gzip" if magic.startswith(b"\x1f") else "zlib"
         plain = _unzstd(data[at:]) if name == "zstd" else _inflate(data, at)
         if plain:

@@ -23,7 +23,10 @@ def _install(state: str) -> None:
     from swarm.net.tcp.pipe import Pipe
 
     tap = open(os.path.join(state, "tap.bin"), "ab", buffering=0)  # noqa: SIM115 - as long as the process lives
-    write, write_soon, seal, say = Pipe.write, Pipe.write_soon, Connection._seal, asyncio.StreamWriter.write
+    write = Pipe.write
+    write_soon = Pipe.write_soon
+    seal = Connection._seal
+    say = asyncio.StreamWriter.write
     leak = os.environ.get("TAPESTRY_TEST_LEAK", "").encode()
 
     async def tapped_write(self: Any, *parts: Any) -> None:

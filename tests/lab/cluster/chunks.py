@@ -13,14 +13,20 @@ from benchmarks.workers.control import start_workers
 from benchmarks.workers.interface import Plan, Site
 from tests.summary import write_summary
 
-CHUNKS, ELEMENTS, FRAGMENTS, PEERS, ROUNDS = 56_051, 128, 4, 2, 2
+CHUNKS = 56_051
+ELEMENTS = 128
+FRAGMENTS = 4
+PEERS = 2
+ROUNDS = 2
 STALL_BAR_S = 1.0
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--out", type=Path, help="the result file")
-    typed, machine, rounds = parser.parse_args(), fingerprint(), list[dict[str, float]]()
+    typed = parser.parse_args()
+    machine = fingerprint()
+    rounds = list[dict[str, float]]()
     current_commit()  # the code may change meanwhile
     shape = {"elements": FRAGMENTS * CHUNKS * ELEMENTS, "chunk_elements": ELEMENTS, "fragments": FRAGMENTS}
     plan = Plan(worker=ENGINES["tapestry-disk"].worker, sites=(Site(),) * PEERS, codec="int8", timeout_s=900, **shape)

@@ -38,7 +38,8 @@ COUNTRIES = {"berlin": "DE", "paris": "FR", "madrid": "ES", "rome": "IT"}
 MESHES = {"berlin": (2, 1), "paris": (1, 2), "madrid": (2, 2)}
 """Ranks of FSDP and of tensor parallelism."""
 ROOT = EXAMPLE.parents[1]
-ROUNDS, LIMIT_S = 20, 3600.0
+ROUNDS = 20
+LIMIT_S = 3600.0
 _POLICY = """version = 2
 isolation = "site"
 
@@ -106,7 +107,8 @@ def job_of(member: str, fsdp: int, tp: int, engine: str = "example") -> Iterator
         Path(f"job-{member}-{launcher.pid}.txt").write_text(launcher.stdout + launcher.stderr)
 
     with ExitStack() as stack:
-        hosts, launchers = [f"tapestry-{os.getpid()}-{member}-{number}" for number in (0, 1)], []
+        hosts = [f"tapestry-{os.getpid()}-{member}-{number}" for number in (0, 1)]
+        launchers = []
         for host in hosts:
             ip(f"netns add {host}")
             stack.callback(ip, f"netns delete {host}")
@@ -121,7 +123,8 @@ def job_of(member: str, fsdp: int, tp: int, engine: str = "example") -> Iterator
             script = EXAMPLE
             if engine == "torchtitan":
                 command = *command[:4], str(ROOT / ".cache/titan/bin/python"), *command[5:]
-                script, own = ROOT / "tests/lab/titan/job.py", f"{member}-folder ../{member} --tp {tp}"
+                script = ROOT / "tests/lab/titan/job.py"
+                own = f"{member}-folder ../{member} --tp {tp}"
             environment = {"GLOO_SOCKET_IFNAME": "cable"}
             launchers.append(Running(*ranks.split(), script, *own.split(), command=command, environment=environment))
             stack.callback(kill, launchers[-1])
@@ -132,7 +135,8 @@ def twenty_rounds(name: str, gateways: Collection[str]) -> dict[str, Any]:
     with Run() as run:
         run.begin(name, gateways, "--secure", f"--rounds={ROUNDS}", "--inner-steps=16")
         launchers = [each for member in gateways for each in run.enter_context(job_of(member, *MESHES[member]))]
-        first, traffic = run.peers["berlin"], {}
+        first = run.peers["berlin"]
+        traffic = {}
         for number in range(1, ROUNDS):
             first.wait_for(events.UpdateReady, lambda event, number=number: event.round >= number, LIMIT_S)
             say(f"{name}: round {number}")
@@ -157,7 +161,8 @@ def twenty_rounds(name: str, gateways: Collection[str]) -> dict[str, Any]:
 
 
 def quality() -> dict[str, Any]:
-    clusters, machines = twenty_rounds("clusters", MESHES), twenty_rounds("machines", ())
+    clusters = twenty_rounds("clusters", MESHES)
+    machines = twenty_rounds("machines", ())
     ratio = clusters["unseen_loss"] / machines["unseen_loss"]
     bars = {
         "20 rounds with one digest": clusters["rounds_with_one_digest"] == ROUNDS,
@@ -170,7 +175,10 @@ def quality() -> dict[str, Any]:
 def requeue() -> dict[str, Any]:
     with Run() as run:
         run.begin("requeue", ["berlin"], "--secure")
-        gateway, other, seated, waits = run.peers["berlin"], run.peers["rome"], [], []
+        gateway = run.peers["berlin"]
+        other = run.peers["rome"]
+        seated = []
+        waits = []
 
         def next_round(*, is_counted: bool) -> Any:
             before = other.round
@@ -188,7 +196,8 @@ def requeue() -> dict[str, Any]:
             died = other.round
             for _ in range(4):
                 next_round(is_counted=False)
-            earlier, launchers = jobs(), job.enter_context(job_of("berlin", *mesh))
+            earlier = jobs()
+            launchers = job.enter_context(job_of("berlin", *mesh))
             wait_for("the job", lambda earlier=earlier: bool(jobs() - earlier))
             came = other.round
             waits.append(next_round(is_counted=True).round - came)
@@ -231,7 +240,9 @@ def fragments() -> dict[str, Any]:
         run.agree("finish", "--now")
         run.await_end()
         charter = files.read(first.state / "charter.toml").charter
-        archive, given, counted = Archive(chain.Run(charter), DiskStore(first.state)), 0, 0
+        archive = Archive(chain.Run(charter), DiskStore(first.state))
+        given = 0
+        counted = 0
         for event in first.happened(events.RoundCommitted):
             decided = archive.committed(event.round)
             trained = {
@@ -242,8 +253,11 @@ def fragments() -> dict[str, Any]:
             for bitmap in decided.value.contributors:
                 given += len(trained)
                 counted += len(trained.intersection(decided.roster.contributors(bitmap)))
-        training, losses = charter.training, [each.loss for each in first.happened(events.HeldOutLoss)]
-        assert charter.aggregation.guarded and training.fragment_layout == "contiguous" and training.fragments > 1
+        training = charter.training
+        losses = [each.loss for each in first.happened(events.HeldOutLoss)]
+        assert charter.aggregation.guarded
+        assert training.fragment_layout == "contiguous"
+        assert training.fragments > 1
         bars = {
             "every round has one digest": all(len(each) == 1 for each in digests_of(*run.peers.values()).values()),
             "guards leave out no chunk of an update": counted == given,

@@ -30,7 +30,10 @@ from swarm.charter.manifest import Training
 from swarm.node.training.messages import UpdateMade
 from tests.unit.peers.gateway.site import LIMIT_S, Site, tensors_of
 
-ROWS, COLUMNS, FRAGMENTS, SEED = 15, 16_384, 3, 0
+ROWS = 15
+COLUMNS = 16_384
+FRAGMENTS = 3
+SEED = 0
 MESHES = (Shard(0), Shard(1), Replicate())
 MOMENTS = ("at a random time", "inside a write of tensors", "inside a write of an answer")
 
@@ -38,7 +41,8 @@ MOMENTS = ("at a random time", "inside a write of tensors", "inside a write of a
 def rank_of_job(folder: Path, rank: int, start: int, steps: Any, fatal: Any) -> None:
     """`fatal` holds the index in MOMENTS of the write in which this job dies."""
     dist.init_process_group("gloo", f"file://{folder}/store-{start}", rank=rank, world_size=2)
-    mesh, write = init_device_mesh("cpu", (2,)), job._write
+    mesh = init_device_mesh("cpu", (2,))
+    write = job._write
 
     def sharded(whole: torch.Tensor) -> torch.Tensor:
         return distribute_tensor(whole, mesh, [MESHES[start % len(MESHES)]], src_data_rank=None)
@@ -50,7 +54,8 @@ def rank_of_job(folder: Path, rank: int, start: int, steps: Any, fatal: Any) -> 
         return write(path, content)
 
     job._write = write_or_die
-    model, number = torch.nn.ParameterDict({"w": sharded(torch.randn(ROWS, COLUMNS))}), steps.value
+    model = torch.nn.ParameterDict({"w": sharded(torch.randn(ROWS, COLUMNS))})
+    number = steps.value
     with job.Gateway(folder, job.Engine(model, torch.optim.SGD(model.parameters()))) as gateway, torch.no_grad():
         while gateway.next_step():
             (change := torch.zeros(ROWS, COLUMNS))[:, number] = 1
@@ -61,11 +66,16 @@ def rank_of_job(folder: Path, rank: int, start: int, steps: Any, fatal: Any) -> 
 
 
 def measure(folder: Path, kills: int) -> dict[str, Any]:
-    context, draws = multiprocessing.get_context("forkserver"), random.Random(SEED)
+    context = multiprocessing.get_context("forkserver")
+    draws = random.Random(SEED)
     context.set_forkserver_preload(["benchmarks.harness", "tests.unit.peers.gateway.site"])
-    steps, fatal, moments = context.RawValue("i"), context.RawValue("i"), Counter[str]()
+    steps = context.RawValue("i")
+    fatal = context.RawValue("i")
+    moments = Counter[str]()
     training = Training(inner_steps=2 * FRAGMENTS, fragments=FRAGMENTS, fragment_layout="contiguous", waits=False)
-    counted_RC, torn, is_over = np.zeros((ROWS, COLUMNS)), 0, threading.Event()
+    counted_RC = np.zeros((ROWS, COLUMNS))
+    torn = 0
+    is_over = threading.Event()
 
     def schedule() -> None:
         for start in range(kills + 1):

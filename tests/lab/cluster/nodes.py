@@ -36,7 +36,8 @@ from tests.processes.credentials import write_data
 from tests.processes.processes import STAND_IN, Peer, digests_of, entrance_of, tapestry, wait_for
 from tests.summary import write_summary
 
-WITHIN, LOOP_BAR_NS = 0.2, 3.0
+WITHIN = 0.2
+LOOP_BAR_NS = 3.0
 _LIMIT_S = 1800.0
 _TIMED_ROUNDS = 3
 _WITHOUT_A_MODEL = """
@@ -56,7 +57,8 @@ def found(folder: Path, parameters: float, keys: list[Path]) -> Charter:
     assert made.returncode == 0, made.stderr
     for key in keys:
         Identity.generate().save(key)
-    path, genesis = folder / "run/charter.toml", Genesis(peers=tuple(Identity.load(key).peer_id for key in keys))
+    path = folder / "run/charter.toml"
+    genesis = Genesis(peers=tuple(Identity.load(key).peer_id for key in keys))
     charter = replace(files.read(path).charter, genesis=genesis)
     signed = sign_charter(SignedCharter(charter=charter), Identity.load(folder / "run-founder.key"))
     path.write_text(files.encode_toml(signed))
@@ -72,12 +74,15 @@ def _clocks(peer: Peer) -> tuple[float, float]:
 def measure(folder: Path, parameters: float, count: int) -> dict[str, Any]:
     keys = [folder / f"{number}.key" for number in range(count)]
     charter = found(folder, parameters, keys)
-    fragments, trials = charter.training.fragments, [gateway.measure_slowness()]
+    fragments = charter.training.fragments
+    trials = [gateway.measure_slowness()]
     needs = gateway.compute_needs(charter, RunOptions(peers=count), 2, trials[0])
     say(f"founded; predicted: {needs}")
     in_memory = count if count * needs.memory_bytes < 0.8 * available_memory_bytes() else 1
     words = "--listen", LOOPBACK, "--anyway", *STAND_IN, "--data", write_data(folder / "text", "text")
-    peers, watches, clocks = list[Peer](), list[Watch](), list[list[tuple[float, float]]]()
+    peers = list[Peer]()
+    watches = list[Watch]()
+    clocks = list[list[tuple[float, float]]]()
     with ExitStack() as stack:
         plain = "--charter", folder / "run/charter.toml", "--plain", "--json", "--listen", LOOPBACK
         stack.callback((server := Peer(folder / "server", *plain, by="bootstrap")).kill)
@@ -102,7 +107,8 @@ def measure(folder: Path, parameters: float, count: int) -> dict[str, Any]:
         rounds = whole_rounds()
     assert all(len(each) == 1 for each in digests_of(*peers).values())
     needs = gateway.compute_needs(charter, RunOptions(peers=count), 2, slowness := median(trials))
-    each, beside_bytes = charter.model.parameters / fragments, trainer_memory.gateway_peak(charter).host_bytes
+    each = charter.model.parameters / fragments
+    beside_bytes = trainer_memory.gateway_peak(charter).host_bytes
 
     def of(number: int) -> dict[str, Any]:
         timed = [*pairwise(clock[number] for clock in clocks[fragments - 1 :])]
@@ -137,7 +143,8 @@ def main() -> None:
     parser.add_argument("--parameters", type=float, default=2e9, help="2e9 need 23 GB of memory and 60 GB of disk")
     parser.add_argument("--peers", type=int, default=2)
     parser.add_argument("--out", type=Path, help="the result file")
-    typed, machine = parser.parse_args(), fingerprint()
+    typed = parser.parse_args()
+    machine = fingerprint()
     current_commit()  # the code may change meanwhile
     with tempfile.TemporaryDirectory(prefix="tapestry-nodes-") as name:
         figures = measure(Path(name), typed.parameters, typed.peers)

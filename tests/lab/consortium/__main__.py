@@ -30,11 +30,13 @@ def measure(folder: Path, model: str, rounds: int | None, scored: int, pooled_ba
     os.chdir(folder)
     run = kept(folder / "swarm.json", shared.train, tutorial, model)
     os.chdir(folder / tutorial.folder)
-    charter, texts = files.read(Path("berlin/charter.toml")).charter, fetch_conversations()
+    charter = files.read(Path("berlin/charter.toml")).charter
+    texts = fetch_conversations()
     held_out = {name: each.held_out[:scored] for name, each in texts.items()}
     for member in MEMBERS:  # so that `tapestry eval` scores the same answers
         write_rows(Path("text/held-out", member.name), member, held_out[member.name])
-    tokens, batch = {name: peer["tokens"] for name, peer in run["peers"].items()}, charter.training.batch_size
+    tokens = {name: peer["tokens"] for name, peer in run["peers"].items()}
+    batch = charter.training.batch_size
     pooled = [pair for each in texts.values() for pair in each.train]
     rivals = {f"pooled x {times}": (pooled, sum(tokens.values()), times * batch) for times in pooled_batches}
     rivals |= {f"{name} alone": (each.train, tokens[name], batch) for name, each in texts.items()}
@@ -66,14 +68,20 @@ def measure(folder: Path, model: str, rounds: int | None, scored: int, pooled_ba
 
 def _falls(models: dict[str, Any]) -> dict[str, float]:
     loss = {name: each["loss"]["all"] for name, each in models.items()}
-    first, pooled = loss["open model"], min(each for name, each in loss.items() if name.startswith("pooled"))
+    first = loss["open model"]
+    pooled = min(each for name, each in loss.items() if name.startswith("pooled"))
     return {"pooled_fall": 1 - pooled / first, "share_of_pooled_fall": (first - loss["shared"]) / (first - pooled)}
 
 
 def bars(result: dict[str, Any]) -> dict[str, bool]:
-    models, run, ours = result["models"], result["run"], result["commands"]["eval"]
-    peers, loss, first = run["peers"], models["shared"]["loss"], MEMBERS[0].name
-    frozen_bytes, fourth = result["recipe"]["adapter"].frozen_bytes, result["fourth_member"]
+    models = result["models"]
+    run = result["run"]
+    ours = result["commands"]["eval"]
+    peers = run["peers"]
+    loss = models["shared"]["loss"]
+    first = MEMBERS[0].name
+    frozen_bytes = result["recipe"]["adapter"].frozen_bytes
+    fourth = result["fourth_member"]
     return {
         "the shared adapter beats each member alone": all(
             loss["all"] < models[f"{name} alone"]["loss"]["all"] for name in peers
@@ -110,7 +118,8 @@ def main() -> int:
     options = parser.parse_args()
     become_root_of_a_user_namespace()
     model = str(Path(options.model).absolute()) if Path(options.model).is_dir() else options.model
-    folder, out = options.folder.absolute(), options.out and options.out.absolute()
+    folder = options.folder.absolute()
+    out = options.out and options.out.absolute()
     words = ["--model", options.model, "--scored", str(options.scored)]
     words += ["--rounds", str(options.rounds)] if options.rounds else []
     folder.mkdir(parents=True, exist_ok=True)

@@ -130,7 +130,8 @@ def _pairs(manuals: Path, member: Member) -> Iterator[Pair]:
             continue
         page = path.name.rsplit(".", 2)[0]
         for entry in _ENTRY.finditer(gzip.decompress(path.read_bytes()).decode()):
-            term, answer = _plain(entry[1]), _shortened(_plain(entry[2]))
+            term = _plain(entry[1])
+            answer = _shortened(_plain(entry[2]))
             if len(term) in _TERM_CHARACTERS and len(answer) in _ANSWER_CHARACTERS and "\\" not in term + answer:
                 yield Pair(page, term, member.question.format(term=term, page=page), answer)
 

@@ -49,7 +49,8 @@ class Terminals:
     """Gives each member a terminal. `stack` ends all that was started."""
 
     def __init__(self, stack: ExitStack) -> None:
-        self._stack, self.people = stack, dict[str, Person]()
+        self._stack = stack
+        self.people = dict[str, Person]()
 
     def start(self, name: str, command: str, words: Sequence[str]) -> Peer:
         fd = None
@@ -62,7 +63,8 @@ class Terminals:
 
 
 def add_a_fourth_member(tutorial: Tutorial, terminals: Terminals, round_s: float = LIMIT_S) -> dict[str, Any]:
-    start, people = terminals.start, terminals.people
+    start = terminals.start
+    people = terminals.people
 
     def run(words: list[str], *more: str) -> dict[str, Any]:
         return done(*(invite if word == "INVITE" else word for word in words), *more)
@@ -79,7 +81,8 @@ def add_a_fourth_member(tutorial: Tutorial, terminals: Terminals, round_s: float
     }
     assert [run(words, "--proposal", proposal)["in_force"] for words in signs] == [False, False, True]
     counted = peers[0].wait_for(events.RoundCommitted, lambda event: len(event.trained) == 4, round_s)
-    assert rome.id in counted.trained and counted.crossed == "masked"
+    assert rome.id in counted.trained
+    assert counted.crossed == "masked"
     assert run(leaves)["members"] == 3
     rome.wait_for(events.NodeStopped, limit_s=round_s)
     for peer in peers:
@@ -88,7 +91,8 @@ def add_a_fourth_member(tutorial: Tutorial, terminals: Terminals, round_s: float
         )
     for peer in peers:
         peer.kill()  # or they would fill the cores while Rome writes its model
-    assert rome.end(limit_s=round_s) == 0 and (rome.state / "final-model").is_dir()
+    assert rome.end(limit_s=round_s) == 0
+    assert (rome.state / "final-model").is_dir()
     assert all(len(digests) == 1 for digests in digests_of(rome, *peers).values())
     assert not list(Path().glob("proposal-*")), "no file was needed"
     return {"counted_in_round": counted.round, "left_after_round": rome.round, "last_round": peers[0].round}

@@ -34,7 +34,8 @@ class Institutions:
         self._adopt = ("--adopt", model) if Path(model).is_dir() else ()
         shutil.rmtree(HOMES, ignore_errors=True)
         HOMES.mkdir()
-        self._stack, self._network = stack, Network(HOMES.absolute(), stack, TOPOLOGY, walled=[CAMPUS])
+        self._stack = stack
+        self._network = Network(HOMES.absolute(), stack, TOPOLOGY, walled=[CAMPUS])
 
     def start(self, name: str, command: str, words: Sequence[str]) -> Peer:
         home = (HOMES / name).absolute()

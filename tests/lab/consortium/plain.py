@@ -36,7 +36,9 @@ def tuned(
     name: str, charter: Charter, pairs: Sequence[Pair], tokens: int, batch: int, held_out: Mapping[str, Sequence[Pair]]
 ) -> dict[str, Any]:
     """Trains the charter's adapter on so many tokens, in steps of `batch` sequences, and scores it."""
-    training, recipe, adapter = charter.training, charter.training.recipe, charter.model.adapter
+    training = charter.training
+    recipe = charter.training.recipe
+    adapter = charter.model.adapter
     model, tokenizer = _load(name)
     torch.manual_seed(0)
     config = LoraConfig(r=adapter.rank, lora_alpha=adapter.alpha, target_modules=list(adapter.targets))
@@ -97,7 +99,8 @@ def _batch(sequences: Sequence[Sequence[Example]]) -> dict[str, Tensor]:
 
 @torch.no_grad()
 def _scores(model: Any, tokenizer: Any, held_out: Mapping[str, Sequence[Pair]]) -> dict[str, Any]:
-    nats, counts = dict.fromkeys(held_out, 0.0), dict.fromkeys(held_out, 0)
+    nats = dict.fromkeys(held_out, 0.0)
+    counts = dict.fromkeys(held_out, 0)
     for member, pairs in held_out.items():
         examples = sorted((_example(tokenizer, pair) for pair in pairs), key=lambda each: len(each[0]))
         for first in range(0, len(examples), _SCORED_AT_ONCE):

@@ -35,7 +35,9 @@ class Tutorial:
             next(at for at, line in enumerate(lines) if line.startswith(f"tapestry {command} "))
             for command in ("bootstrap", "export", "audit")
         )
-        self._before, self._training, self._after = lines[:node], lines[node:export], lines[export : audit + 1]
+        self._before = lines[:node]
+        self._training = lines[node:export]
+        self._after = lines[export : audit + 1]
         self.fourth_member = [shlex.split(line)[1:] for line in lines[audit + 1 :]]
         self.invitations: dict[str, str] = {}
 

@@ -42,7 +42,8 @@ def play(model: str, tokens: int, scored: list[str] | None, scored_tokens: int, 
     run = json.loads(subprocess.check_output(command, env=environment)) | {"seconds": round(time.monotonic() - began_s)}
     typed("export", "has-nothing", "--out", "gguf", "--format", "gguf")
     print("scoring the original and the export with transformers", file=sys.stderr)
-    before, after = judged(model, unseen, scored_tokens), judged("model", unseen, scored_tokens)
+    before = judged(model, unseen, scored_tokens)
+    after = judged("model", unseen, scored_tokens)
     (gguf,) = Path("gguf").absolute().glob("*.gguf")
     return {key: found[key] for key in ("origin", "recipe", "warnings")} | {
         "run": run,
@@ -60,7 +61,9 @@ def play(model: str, tokens: int, scored: list[str] | None, scored_tokens: int, 
 
 
 def bars(result: dict[str, Any]) -> dict[str, bool]:
-    change, run, answers = result["change_percent"], result["run"], result["after"]["answers"]
+    change = result["change_percent"]
+    run = result["run"]
+    answers = result["after"]["answers"]
     met = {
         "German loss falls by at least 5 %": change["german"] <= -5,
         "English loss rises by at most 2 %": change["english"] <= 2,

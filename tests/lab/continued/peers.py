@@ -19,7 +19,8 @@ from swarm.charter import files
 from tests.processes.processes import COMMAND, Peer, Running, digests_of, done, wait_for
 
 LIMIT_S = 3600.0
-_SIOCSIFFLAGS, _IFF_UP = 0x8914, 1
+_SIOCSIFFLAGS = 0x8914
+_IFF_UP = 1
 
 
 def typed(*words: object) -> dict[str, Any]:
@@ -60,7 +61,8 @@ def train(tokens: int) -> dict[str, Any]:
 
 def _await_tokens(peers: list[Peer], tokens: int) -> None:
     """Rounds go by the clock, so their number says nothing about the work on a busy machine."""
-    last, fragments = 0, files.read(Path("run/charter.toml")).charter.training.fragments
+    last = 0
+    fragments = files.read(Path("run/charter.toml")).charter.training.fragments
 
     def has_moved() -> bool:
         assert all(peer.is_running for peer in peers), [peer.stderr for peer in peers]

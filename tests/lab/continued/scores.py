@@ -23,10 +23,8 @@ QUESTIONS = {
 def judged(name: str, unseen: Mapping[str, Sequence[str]], tokens: int = TOKENS) -> dict[str, Any]:
     """The loss on so many tokens of each kind of documents, and a chat model's answers."""
     logging.disable_progress_bar()
-    model, tokenizer = (
-        AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32),
-        AutoTokenizer.from_pretrained(name),
-    )
+    model = AutoModelForCausalLM.from_pretrained(name, dtype=torch.float32)
+    tokenizer = AutoTokenizer.from_pretrained(name)
     return {
         "loss": {kind: _loss(model, tokenizer, documents, tokens) for kind, documents in unseen.items()},
         "answers": {text: _answer(model, tokenizer, text) for text in QUESTIONS if tokenizer.chat_template},
@@ -34,7 +32,8 @@ def judged(name: str, unseen: Mapping[str, Sequence[str]], tokens: int = TOKENS)
 
 
 def _loss(model: Any, tokenizer: Any, documents: Sequence[str], tokens: int) -> float:
-    nats, left = 0.0, tokens
+    nats = 0.0
+    left = tokens
     for text in documents:
         ids = tokenizer(text, return_tensors="pt").input_ids[:, : min(left, _LONGEST) + 1]
         nats += model(input_ids=ids, labels=ids).loss.item() * (ids.shape[1] - 1)

@@ -53,7 +53,8 @@ class Meter(TorchDispatchMode):
         self.kernels, self.waits, self.peak_bytes = [], Counter(), self.live_bytes
 
     def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        kwargs, name = kwargs or {}, func.__name__.partition(".")[0]
+        kwargs = kwargs or {}
+        name = func.__name__.partition(".")[0]
         if func.namespace == "prim":
             return func(*args, **kwargs)
         if func.namespace == "tapestry":
@@ -68,7 +69,8 @@ class Meter(TorchDispatchMode):
                 if (output := func.decompose(*args, **kwargs)) is not NotImplemented:
                     return output
         output = func(*args, **kwargs)
-        read, written = _on_card((args, [each for key, each in kwargs.items() if key != "out"])), _on_card(output)
+        read = _on_card((args, [each for key, each in kwargs.items() if key != "out"]))
+        written = _on_card(output)
         for each in written:
             self._track(each.untyped_storage())
         if func.is_view or name in _NO_KERNEL or not (read or written):

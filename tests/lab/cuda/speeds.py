@@ -71,7 +71,8 @@ def settled(run: str, card: Card, memory_mode: MemoryMode) -> Case | None:
 
 def predicted(case: Case, card: Card) -> dict[str, Any]:
     run = RUNS[case.run]
-    tokens, passes = run.training.batch_size * run.training.sequence_length, run.training.batch_size // case.setting[0]
+    tokens = run.training.batch_size * run.training.sequence_length
+    passes = run.training.batch_size // case.setting[0]
 
     def totals(counts: Counts) -> dict[str, float]:
         total: Any = Counter()

@@ -60,10 +60,12 @@ class Counts:
 
 @contextmanager
 def step_of(case: Case) -> Generator[InnerStep]:
-    run, card = RUNS[case.run], Device("cuda", "a fake card", case.memory_bytes, (case.precision,))
+    run = RUNS[case.run]
+    card = Device("cuda", "a fake card", case.memory_bytes, (case.precision,))
     recipe = replace(run.training.recipe, optimizer=case.optimizer or run.training.recipe.optimizer)
     config = json.loads(run.model.config_json) | {"num_hidden_layers": case.layers}
-    model, weights = model_for(json.dumps(config), is_sharded=True), None
+    model = model_for(json.dumps(config), is_sharded=True)
+    weights = None
     if case.frozen:
         frozen.freeze(model)
         add_adapter(model, TRACKED[0].charter.model.adapter)
@@ -79,7 +81,8 @@ def step_of(case: Case) -> Generator[InnerStep]:
 def count(case: Case) -> Counts:
     """Also scores held-out text, which is not counted."""
     gc.collect()
-    others_bytes, marks = METER.live_bytes, list[tuple[int, int]]()
+    others_bytes = METER.live_bytes
+    marks = list[tuple[int, int]]()
 
     def marking(work: Any) -> Any:
         def marked(*arguments: Any) -> Any:
@@ -89,10 +92,8 @@ def count(case: Case) -> Counts:
         return marked
 
     with step_of(case) as step:
-        accumulator, tokens_BL = (
-            step.accumulator,
-            np.ones((2 * case.setting[0], step.training.sequence_length + 1), int),
-        )
+        accumulator = step.accumulator
+        tokens_BL = np.ones((2 * case.setting[0], step.training.sequence_length + 1), int)
         accumulator.setting = case.setting
         step.make_states()
         if case.is_compiled:

@@ -69,7 +69,8 @@ def measure(swarm: Swarm) -> dict[str, dict[str, Any]]:
     after = {host: swarm.read(host) for host in hosts.values()}
     found: dict[str, dict[str, Any]] = {}
     for kind, host in hosts.items():
-        peer, grown = swarm.peers[host], after[host].sizes - before[host].sizes
+        peer = swarm.peers[host]
+        grown = after[host].sizes - before[host].sizes
         growth, written, traffic = sizes_in(_DAY, peer)
         swarm.stop(host)
         stopped_at = peer.happened(events.NodeStopped)[-1].round

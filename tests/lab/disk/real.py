@@ -17,8 +17,10 @@ from swarm import events
 from tests.processes.credentials import MODEL, write_data
 from tests.processes.processes import COMMAND, STAND_IN, Peer, descendants, done, entrance_of
 
-LINK_MBIT, SERVER_MBIT = 20, 1000
-DIALABLE, BEHIND_NAT = 2, 4
+LINK_MBIT = 20
+SERVER_MBIT = 1000
+DIALABLE = 2
+BEHIND_NAT = 4
 TOPOLOGY = Topology(
     hosts=(
         Host(rate_bps=SERVER_MBIT * 10**6),
@@ -49,7 +51,9 @@ class Swarm:
     """The server and the PCs. `stack` ends them."""
 
     def __init__(self, folder: Path, stack: ExitStack) -> None:
-        self._lab, self._folder, self._stack = stack.enter_context(lab.start_lab(TOPOLOGY)), folder, stack
+        self._lab = stack.enter_context(lab.start_lab(TOPOLOGY))
+        self._folder = folder
+        self._stack = stack
         self._data = write_data(folder / "data", "ada")
         (folder / "model.json").write_text(json.dumps(_MODEL))
         found = done("found", folder / "run", "--name", "disk", "--config", folder / "model.json", "--open", *_RULES)
@@ -63,7 +67,8 @@ class Swarm:
         return self._start(host, "join", self._invite, "--verbose", "--data", self._data, *trainer)
 
     def await_seated(self) -> None:
-        seated, after = {peer.wait_for(events.NodeStarted).peer for peer in self.peers.values()}, self.server.round
+        seated = {peer.wait_for(events.NodeStarted).peer for peer in self.peers.values()}
+        after = self.server.round
         self.server.wait_for(events.RoundCommitted, lambda event: event.round > after and seated <= {*event.peers})
 
     def await_round(self, number: int) -> None:
@@ -74,7 +79,8 @@ class Swarm:
         assert self.peers[host].end(signal.SIGTERM) == 0, self.peers[host].stderr
 
     def read(self, host: int) -> Reading:
-        peer, sizes = self.peers[host], Counter[str]()
+        peer = self.peers[host]
+        sizes = Counter[str]()
         for path in peer.state.rglob("*"):
             with suppress(FileNotFoundError):
                 sizes[path.relative_to(peer.state).parts[0]] += 512 * path.lstat().st_blocks

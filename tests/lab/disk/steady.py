@@ -18,7 +18,9 @@ def usual(charter: Charter, *, pcs: int, dialable: int, seconds: float) -> Usual
     setup = day.Setup(peers=pcs, days=seconds / day.DAY_S, seed=0, nat_share=1 - dialable / pcs, night_share=0, **links)
     hosts = [replace(host, stays=(day.Stay(number, math.inf),)) for number, host in enumerate(day.hosts(setup))]
     played = play(charter, setup, lambda _: None, hosts=hosts)
-    assert not played.errors and played.usual is not None and played.usual.company.trainers == pcs, played
+    assert not played.errors, played
+    assert played.usual is not None, played
+    assert played.usual.company.trainers == pcs, played
     return played.usual
 
 

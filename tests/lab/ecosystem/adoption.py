@@ -38,7 +38,8 @@ def test_two_peers_go_on_from_a_checkpoint(tmp_path: Path) -> None:
         assert losses[-1] < 0.8 * losses[0], losses
     exports = [peer.state / "shared-base" for peer in peers.values()]
     first, second = (load_file(export / "model.safetensors") for export in exports)
-    assert first.keys() == second.keys() and all(first[key].equal(second[key]) for key in first)
+    assert first.keys() == second.keys()
+    assert all(first[key].equal(second[key]) for key in first)
 
     words = read_tokenizer(exports[0])
     held_out = "\n".join(sentences(random.Random(3), 40)).encode()
@@ -58,7 +59,9 @@ def test_two_peers_go_on_from_a_checkpoint(tmp_path: Path) -> None:
 
 def is_left_with(pair: Pair, state: Path, checkpoint: Path) -> None:
     """Checks that a peer leaves with the tokenizer that it was given, and that a build begins on its bundle."""
-    bundle, back, digest = pair.folder / "ada.tar", pair.folder / "back", tokenizer_digest_of(checkpoint)
+    bundle = pair.folder / "ada.tar"
+    back = pair.folder / "back"
+    digest = tokenizer_digest_of(checkpoint)
     assert tokenizer_digest_of(state / "tokenizer") == digest
     (pair.folder / "notes").mkdir()
     (pair.folder / "notes" / "notes.txt").write_text("the river holds the stone")

@@ -12,7 +12,9 @@ from tests.processes.credentials import MODEL
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 ROUNDS = 2
-WINDOW, BATCH, STEPS = 32, 2, 3
+WINDOW = 32
+BATCH = 2
+STEPS = 3
 
 
 def test_a_hugging_face_trainer_and_an_accelerate_loop_train_together(tmp_path: Path) -> None:
@@ -40,4 +42,5 @@ def test_a_hugging_face_trainer_and_an_accelerate_loop_train_together(tmp_path: 
         assert f"Shared Base of round {ROUNDS}" in (peer.state / "trainer" / "output.log").read_text()
         bases[name] = load_file(peer.state / "shared-base" / "model.safetensors")
     first, second = bases.values()
-    assert first.keys() == second.keys() and all(first[key].equal(second[key]) for key in first)
+    assert first.keys() == second.keys()
+    assert all(first[key].equal(second[key]) for key in first)

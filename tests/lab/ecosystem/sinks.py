@@ -87,14 +87,17 @@ def test_of_controlled_data_no_loss_is_told_and_nothing_without_the_policy(pair:
         policy = pair.folder / name / "policy.toml"
         policy.write_text(policy.read_text().replace('"open"', '"controlled"'))
     pair.run(1, {name: ["--sink", "trackio:loom"] for name in NAMES})
-    assert len(stand_in.logs()) == 2 and not any("loss" in line["metrics"] for line in stand_in.logs())
+    assert len(stand_in.logs()) == 2
+    assert not any("loss" in line["metrics"] for line in stand_in.logs())
 
     pair.label("ada")
     stand_in.received.clear()
     words = ["--join", f"/ip4/127.0.0.1/tcp/9/p2p/{Identity.load(pair.folder / 'bo.key').peer_id}"]
     words += ["--data", pair.folder / "ada", "--state", pair.folder / "other"]
     refused = tapestry("peer", *words, "--sink", "wandb:loom")
-    assert refused.returncode == 1 and "figures_to" in refused.stderr and "[service_not_named]" in refused.stderr
+    assert refused.returncode == 1
+    assert "figures_to" in refused.stderr
+    assert "[service_not_named]" in refused.stderr
     assert not stand_in.received
 
 
@@ -136,11 +139,13 @@ def test_the_requests_have_the_form_of_those_of_wandb_itself(pair: Pair, stand_i
     assert own_stream.path.split("/")[5:] == stream.path.split("/")[5:] == ["file_stream"]
     assert own_stream.json["files"].keys() <= stream.json["files"].keys()
     history, own_history = (each.json["files"]["wandb-history.jsonl"] for each in (stream, own_stream))
-    assert own_history.keys() == history.keys() and (own_history["offset"], history["offset"]) == (0, 0)
+    assert own_history.keys() == history.keys()
+    assert (own_history["offset"], history["offset"]) == (0, 0)
     lines, own_lines = ([json.loads(line) for line in each["content"]] for each in (history, own_history))
     assert {"_step", "_timestamp"} <= own_lines[0].keys() & lines[0].keys()
     end, own_end = (all_[-1].json if all_[-1].path.endswith("file_stream") else {} for all_ in (theirs, ours))
-    assert own_end["complete"] and own_end["exitcode"] == 0
+    assert own_end["complete"]
+    assert own_end["exitcode"] == 0
     assert end == {} or (end["complete"] and end["exitcode"] == 0)
     assert {each.path for each in theirs if each.path.startswith("/store/")}, "what their library sends beside figures"
     assert not any(each.path.startswith("/store/") for each in ours)

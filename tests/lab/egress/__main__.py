@@ -116,7 +116,8 @@ def _row(name: str, idle_from: Reading, begin: Reading, end: Reading) -> Row:
     unseen = begin.interface[name] - idle_from.interface[name] - (begin.ledger[name] - idle_from.ledger[name])
     idle_per_s = unseen / (begin.at_s - idle_from.at_s)
     interface = end.interface[name] - begin.interface[name]
-    ledger, payload = end.ledger[name] - begin.ledger[name], end.payload[name] - begin.payload[name]
+    ledger = end.ledger[name] - begin.ledger[name]
+    payload = end.payload[name] - begin.payload[name]
     busy = interface - idle_per_s * (end.at_s - begin.at_s)
     return Row(name, interface, ledger, idle_per_s, busy / ledger - 1, busy / payload - 1)
 

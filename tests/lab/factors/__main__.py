@@ -19,7 +19,11 @@ from swarm.charter.model import Adapter, Model
 from tests.lab.consortium.conversations import Pair, fetch_conversations
 from tests.lab.factors.training import Example, Plan, adapted_model, score, train
 
-MODEL, RANK, STEPS, BATCH, HELD_OUT = "EleutherAI/pythia-14m", 16, 100, 4, 100
+MODEL = "EleutherAI/pythia-14m"
+RANK = 16
+STEPS = 100
+BATCH = 4
+HELD_OUT = 100
 MEAN = Nesterov(lr=1.0, momentum=0.0)
 
 
@@ -51,7 +55,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seeds", type=int, default=2)
     parser.add_argument("--out", type=Path, help="a JSON file for the result")
-    given, machine, folder = parser.parse_args(), fingerprint(), resolve(MODEL).folder
+    given = parser.parse_args()
+    machine = fingerprint()
+    folder = resolve(MODEL).folder
     tokenizer = AutoTokenizer.from_pretrained(folder)
 
     def example(pair: Pair) -> Example:
@@ -64,9 +70,11 @@ def main() -> None:
     first = adapted_model(folder, Lora(RANK))
     adapter = Adapter(rank=RANK, frozen_parameters=first.num_parameters())
     rate = peak_learning_rate(Model(parameters=0, schema_digest="", state_digest="", adapter=adapter))
-    before, results = score(first, held_out), []
+    before = score(first, held_out)
+    results = []
     for name, is_pooled, planned in rows(rate):
-        losses, errors = [], []
+        losses = []
+        errors = []
         for seed in range(given.seeds):
             model = adapted_model(folder, Lora(RANK, seed=seed))
             pooled = [each for text in texts for each in text[: min(map(len, texts))]]  # equal shares, as in the swarm

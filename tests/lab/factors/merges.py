@@ -33,7 +33,8 @@ def nearest_to_products(members: list[Factors]) -> Factors:
 
     Many pairs have that product. This one is near the mean of factors, so that AdamW's moments still fit it.
     """
-    mean, wanted_OI = mean_of_factors(members), mean_of_products(members)
+    mean = mean_of_factors(members)
+    wanted_OI = mean_of_products(members)
     rows_RI = torch.linalg.svd(wanted_OI, full_matrices=False).Vh[: len(mean.a_RI)]
     a_RI = mean.a_RI @ rows_RI.T @ rows_RI
     return Factors(a_RI, wanted_OI @ torch.linalg.pinv(a_RI))

@@ -54,11 +54,15 @@ def train(model: Any, texts: Sequence[Sequence[Example]], plan: Plan, seed: int)
     own = [Factors(each.lora_A["default"].weight, each.lora_B["default"].weight) for each in layers]
     for factors in own:
         factors.a_RI.requires_grad_(plan.merge != "frozen_a")
-    trained, recipe = [each for each in model.parameters() if each.requires_grad], plan.training.recipe
-    decay, betas = plan.training.inner_weight_decay, (recipe.beta1, recipe.beta2)
+    trained = [each for each in model.parameters() if each.requires_grad]
+    recipe = plan.training.recipe
+    decay = plan.training.inner_weight_decay
+    betas = (recipe.beta1, recipe.beta2)
     inners = [torch.optim.AdamW(trained, betas=betas, weight_decay=decay, fused=True) for _ in texts]
     draws = [_shuffled(text, seed) for text in texts]
-    base, errors, momentum = _copy(own), [], plan.outer.momentum
+    base = _copy(own)
+    errors = []
+    momentum = plan.outer.momentum
     outer = torch.optim.SGD(_flat(base), plan.outer.lr, momentum, nesterov=momentum > 0)
     for round_number in range(1, plan.rounds + 1):
         ends = []
@@ -72,9 +76,11 @@ def train(model: Any, texts: Sequence[Sequence[Example]], plan: Plan, seed: int)
                 nn.utils.clip_grad_norm_(trained, recipe.max_grad_norm)
                 inner.step()
             ends.append(_copy(own))
-        missed, moved = 0.0, 0.0
+        missed = 0.0
+        moved = 0.0
         for layer, before, members in zip(layers, base, map(list, zip(*ends, strict=True)), strict=True):
-            mean, wanted_OI = mean_of_factors(members), mean_of_products(members)
+            mean = mean_of_factors(members)
+            wanted_OI = mean_of_products(members)
             missed += float((wanted_OI - mean.product_OI).square().sum())
             moved += float((wanted_OI - before.product_OI).square().sum())
             if plan.merge == "exact":

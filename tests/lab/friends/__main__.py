@@ -37,7 +37,8 @@ def measure(of_found: list[str]) -> dict[str, Any]:
 
 
 def bars(result: dict[str, Any]) -> dict[str, bool]:
-    starts, loss = result["starts"], result["unseen_loss"]
+    starts = result["starts"]
+    loss = result["unseen_loss"]
     return {
         "every PC is behind NAT": all(start["reachable"] == "behind NAT" for start in starts),
         "every later start goes on from the others' work": all(start["from_a_trained_base"] for start in starts[1:]),

@@ -32,7 +32,8 @@ class Machines:
     """Starts commands on the machines. `stack` ends them."""
 
     def __init__(self, built: Lab, stack: ExitStack) -> None:
-        self._lab, self._stack = built, stack
+        self._lab = built
+        self._stack = stack
         self.started: list[Peer] = []
         subprocess.run((*self._on("server"), "nft", "-f", "-"), input=_FIREWALL, text=True, check=True)
         self.server = self._start("server", "bootstrap", "--charter", "run/charter.toml", "--json")
@@ -59,6 +60,7 @@ class Machines:
         return peer
 
     def _on(self, name: str) -> tuple[str, ...]:
-        home, namespace = Path("homes", name).absolute(), self._lab.namespace_of(NAMES.index(name))
+        home = Path("homes", name).absolute()
+        namespace = self._lab.namespace_of(NAMES.index(name))
         own = (f"XDG_STATE_HOME={home}", f"HF_HUB_CACHE={home / 'hub'}")
         return (sys.executable, "-m", inside.__name__, str(namespace), "env", *own)

@@ -17,7 +17,8 @@ _TURN_ROUNDS = 3
 
 def play(machines: Machines, round_s: float) -> dict[str, Any]:
     """Ends with all PCs off, and the founder's export in the folder `model`."""
-    server, began_s = machines.server, time.monotonic()
+    server = machines.server
+    began_s = time.monotonic()
     steps: list[dict[str, Any]] = []
 
     def reached(what: str) -> None:
@@ -34,7 +35,8 @@ def play(machines: Machines, round_s: float) -> dict[str, Any]:
     rounds_at_rest = server.round - before
     reached("all have rested")
 
-    ada, bo = machines.join("ada"), machines.join("bo")
+    ada = machines.join("ada")
+    bo = machines.join("bo")
     _await_counted(server, ada, bo)
     reached("ada and bo are back, and have trained together")
     bo.kill()

@@ -93,7 +93,8 @@ def steps(found: Device) -> dict[str, Any]:
     for millions in _sizes(found):
         model = _model(millions, found, training.sequence_length)
         best = measure(model, found, found.precision, training, compiles=found.kind != "cpu")
-        assert best.micro_batch > 0 and best.tokens_per_s > 0, f"no step of {millions} M parameters fits"
+        assert best.micro_batch > 0, f"no step of {millions} M parameters fits"
+        assert best.tokens_per_s > 0, f"no step of {millions} M parameters fits"
         parameters = sum(each.numel() for each in model.parameters())
         results.append(
             {"parameters": parameters, "sequence_length": training.sequence_length} | msgspec.to_builtins(best)
@@ -114,7 +115,8 @@ def memory(found: Device) -> dict[str, Any]:
 
     training = _training(found)
     model = _model(_sizes(found)[-1], found, training.sequence_length)
-    parameters, charter = sum(each.numel() for each in model.parameters()), ROWS[0].charter
+    parameters = sum(each.numel() for each in model.parameters())
+    charter = ROWS[0].charter
     described = replace(charter.model, parameters=parameters, config_json=json.dumps(model.config.to_dict()))
     needs = needs_of(replace(charter, model=described, training=training), TrainerSetup(on_accelerator=True))
     predicted = needs.accelerator_bytes - DRIVER_BYTES
@@ -124,7 +126,8 @@ def memory(found: Device) -> dict[str, Any]:
     step.accumulator.setting = (1, True)
     tokens_BL = random_documents(model, 2, training.sequence_length)
     reset_peak(found)
-    assert step(tokens_BL).isfinite() and HeldOutText(tokens_BL.numpy(), step).loss_of(model) is not None
+    assert step(tokens_BL).isfinite()
+    assert HeldOutText(tokens_BL.numpy(), step).loss_of(model) is not None
     peak = peak_bytes(found)
     assert peak is None or peak < (1 + TOLERANCE) * predicted, f"{peak:,} bytes, and {predicted:,} were predicted"
     return {"parameters": parameters, "peak_bytes": peak, "predicted_bytes": predicted}
@@ -190,7 +193,8 @@ def adapter(found: Device) -> dict[str, Any]:
             reset_peak(found)
             step = InnerStep(model, case.charter.training, found, options)
             step.accumulator.setting = (1, True)
-            loss, peak = float(step(random_documents(model, 2, length))), peak_bytes(found)
+            loss = float(step(random_documents(model, 2, length)))
+            peak = peak_bytes(found)
             results[form] = {"loss": loss, "peak_bytes": peak, "predicted_bytes": case.tensor_bytes}
             assert step.updater.were_made() == [True], results
             assert is_slow or peak is None or peak < (1 + TOLERANCE) * case.tensor_bytes, results
@@ -230,7 +234,8 @@ def out_of_memory(found: Device) -> dict[str, Any]:
     from benchmarks.device.stepping import BOUNDARY, random_documents
     from peers.training.step import InnerStep, StepOptions
 
-    model, most = _model(_sizes(found)[0], found, 64), 8
+    model = _model(_sizes(found)[0], found, 64)
+    most = 8
     tried: list[int] = []
 
     def take_too_much(_: object, inputs: tuple[torch.Tensor, ...]) -> None:
@@ -253,7 +258,8 @@ def rounds(found: Device) -> dict[str, Any]:
     from tests.lab.gpu.papers import LargeRun
     from tests.processes.processes import digests_of
 
-    names, last = ("ada", "bo"), 3
+    names = ("ada", "bo")
+    last = 3
     with tempfile.TemporaryDirectory() as folder:
         count = 1 if found.kind == "cpu" else torch.accelerator.device_count()
         run = LargeRun(Path(folder), names, millions=_sizes(found)[0], more=("--batch-size", str(2 * count)))
@@ -351,7 +357,8 @@ def _driver() -> str:
 
 
 def main() -> None:
-    name, choice = sys.argv[1], sys.argv[2]
+    name = sys.argv[1]
+    choice = sys.argv[2]
     try:
         found = find(choice) if name == CHECKS[0].name else probe(choice)  # the first one says why none starts
     except DeviceError as error:

@@ -8,7 +8,8 @@ OPERATIONS_PER_S = 40e12
 """Assumed of a mid-range card in bf16, over a whole step."""
 COPIED_BYTES_PER_S = 10e9
 """Assumed for both directions together. One thread stages all copies, so PCIe 4.0's 25 GB/s are not the limit."""
-SEQUENCES, IN_A_PASSAGE = 32, 4
+SEQUENCES = 32
+IN_A_PASSAGE = 4
 _PASSAGE_BYTES = 8
 """Of a parameter, in bf16: weights up for each pass, and the sum of gradients up and down."""
 _OPTIMIZER_BYTES = 14
@@ -32,7 +33,8 @@ def resident(row: Row, *, computes_twice: bool) -> Step:
 def streamed(row: Row) -> Step:
     """Copies of the passes run beside the computing. The optimizer has too little to compute to hide its copies."""
     computing = resident(row, computes_twice=True)
-    of_passes, of_optimizer = _PASSAGE_BYTES * SEQUENCES / IN_A_PASSAGE, _OPTIMIZER_BYTES
+    of_passes = _PASSAGE_BYTES * SEQUENCES / IN_A_PASSAGE
+    of_optimizer = _OPTIMIZER_BYTES
     passes_s = max(computing.seconds, of_passes * row.parameters / COPIED_BYTES_PER_S)
     seconds = passes_s + of_optimizer * row.parameters / COPIED_BYTES_PER_S
     return Step(computing.operations, (of_passes + of_optimizer) * row.parameters, seconds)

@@ -22,7 +22,8 @@ def main() -> int:
     parser.add_argument("--out", type=Path, help="a JSON file for the result")
     given = parser.parse_args()
     given.cache.mkdir(parents=True, exist_ok=True)
-    machine, found = fingerprint(), list[Row]()
+    machine = fingerprint()
+    found = list[Row]()
     for training in TRAININGS:
         for row in rows(training, updates(training, given.cache.resolve()), Reduce().chunk_elements):
             print("ok    " if row.holds else "FAILED", row, flush=True)

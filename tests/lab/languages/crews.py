@@ -53,7 +53,8 @@ class Row:
 
 def rows(training: Training, x_RPN: Vector, chunk_elements: int) -> Iterator[Row]:
     """Every crew and fault, in both codecs. A seventh peer is German too, and has AdamW among peers with Muon."""
-    grid, names = Grid(x_RPN.shape[-1], chunk_elements), (*LANGUAGES, "de-adamw")
+    grid = Grid(x_RPN.shape[-1], chunk_elements)
+    names = (*LANGUAGES, "de-adamw")
     noise_N = np.random.default_rng(0).standard_normal(grid.elements, np.float32)
     honest = [crew for crew in HONEST if max(crew) < x_RPN.shape[1]]
     for codec, (crew, fault) in product(("int8", "int2"), (*product(honest, [""]), *product(BROKEN, FAULTS))):
@@ -73,8 +74,12 @@ def _broken(x_N: Vector, fault: str, round_number: int, noise_N: Vector) -> Vect
 
 
 def _add_round(row: Row, grid: Grid, x_PN: Sequence[Vector], judges: Sequence[Judge]) -> None:
-    codec, honest = make_codec(row.codec, BLOCK_ELEMENTS[row.codec]), len(x_PN) - bool(row.fault)
-    without_honest, without_broken, wrong, whole = 0, 0, 0.0, 0.0
+    codec = make_codec(row.codec, BLOCK_ELEMENTS[row.codec])
+    honest = len(x_PN) - bool(row.fault)
+    without_honest = 0
+    without_broken = 0
+    wrong = 0.0
+    whole = 0.0
     for chunk in range(grid.chunks):
         x_Pn = [x_N[grid.bounds(chunk)] for x_N in x_PN]
         owner = (chunk + len(row.error)) % len(x_PN)

@@ -31,7 +31,10 @@ from tests.lab.languages.crews import rows
 from tests.lab.languages.updates import LANGUAGES, Training, fortunes
 from tests.summary import write_summary
 
-ROUNDS, INNER_STEPS, BATCH_SIZE, SEQUENCE_LENGTH = 8, 10, 4, 64
+ROUNDS = 8
+INNER_STEPS = 10
+BATCH_SIZE = 4
+SEQUENCE_LENGTH = 64
 CHUNK_ELEMENTS = 2**15
 """Fewer than a run's, so that every owner has several chunks, as with a large model."""
 
@@ -52,7 +55,8 @@ def _train(training: manifest.Training, cache: Path) -> Vector:
     texts = {each: torch.tensor(list("\n".join(fortunes(each, cache)[:3000]).encode())) for each in set(LANGUAGES)}
     base_N = np.empty(steps[0].model.num_parameters(), np.float32)
     gather(named_parameters(steps[0].model), base_N)
-    x_RPN, random = np.empty((ROUNDS, len(steps), base_N.size), np.float32), torch.Generator().manual_seed(0)
+    x_RPN = np.empty((ROUNDS, len(steps), base_N.size), np.float32)
+    random = torch.Generator().manual_seed(0)
     for x_PN in x_RPN:
         for step, language, x_N in zip(steps, (*LANGUAGES, "de"), x_PN, strict=True):
             load_vector(step.model, base_N)
@@ -72,7 +76,8 @@ def lengths(x_RPN: Vector, reach: float) -> dict[str, float]:
     def of_chunks(x: Vector) -> Vector:
         return np.stack([np.sqrt(np.mean(x[..., grid.bounds(each)] ** 2, -1)) for each in range(grid.chunks)], -1)
 
-    singles, means = of_chunks(x_RPN), of_chunks(x_RPN[:, :-1].mean(axis=1))
+    singles = of_chunks(x_RPN)
+    means = of_chunks(x_RPN[:, :-1].mean(axis=1))
     return {
         "longest_update_in_reaches": float(singles[:, :-1].max() / reach),
         "largest_rise_of_a_mean": float((means[1:] / means[:-1]).max()),
@@ -84,7 +89,8 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--cache", type=Path, default=Path(tempfile.gettempdir(), "languages"), help="keeps updates")
     parser.add_argument("--out", type=Path, help="a JSON file for the result")
-    given, machine = parser.parse_args(), fingerprint()
+    given = parser.parse_args()
+    machine = fingerprint()
     given.cache.mkdir(parents=True, exist_ok=True)
     training = founded_charter(SHAPES[-1].parameters(256), RunOptions.link_mbit).training
     training = replace(training, batch_size=BATCH_SIZE, sequence_length=SEQUENCE_LENGTH)

@@ -21,7 +21,10 @@ from swarm.vector.outer import NesterovRule
 
 MODEL = "EleutherAI/pythia-14m"
 LANGUAGES = ("de", "de", "de", "ru", "zh", "en")
-ROUNDS, INNER_STEPS, BATCH_SIZE, SEQUENCE_LENGTH = 3, 10, 2, 128
+ROUNDS = 3
+INNER_STEPS = 10
+BATCH_SIZE = 2
+SEQUENCE_LENGTH = 128
 _TEXTS = 600
 """Fortunes for each peer."""
 
@@ -49,7 +52,8 @@ def _train(training: Training, cache: Path) -> Vector:
     named = named_parameters(model)
     base_N = np.empty(model.num_parameters(), np.float32)
     gather(named, base_N)
-    outer, momentum_N = NesterovRule(lr=0.7, momentum=0.9), np.zeros_like(base_N)
+    outer = NesterovRule(lr=0.7, momentum=0.9)
+    momentum_N = np.zeros_like(base_N)
     inners = [torch.optim.AdamW(model.parameters(), training.inner_lr, weight_decay=0.1, fused=True) for _ in LANGUAGES]
     tokens_PRSBT = [_tokens(peer, cache) for peer in range(len(LANGUAGES))]
     x_RPN = np.empty((ROUNDS, len(LANGUAGES), base_N.size), np.float32)

@@ -16,7 +16,8 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("kind", choices=("scratch", "adopted", "adapter"))
     parser.add_argument("--out", type=Path, default=Path("out/outer"), help="a folder for KIND.json")
-    given, machine = parser.parse_args(), fingerprint()
+    given = parser.parse_args()
+    machine = fingerprint()
     names, jobs = zip(*getattr(trials, given.kind)(), strict=True)
     jobs = [WatchedJob(**asdict(job)) for job in jobs]
     with Pool(say, cache_folder()) as pool:
@@ -33,7 +34,8 @@ def main() -> None:
             }
             for name, job, trained in zip(names, jobs, pool.results(jobs), strict=True)
         ]
-    task, command = jobs[0].task, f"python -m tests.lab.outer_steps {given.kind}"
+    task = jobs[0].task
+    command = f"python -m tests.lab.outer_steps {given.kind}"
     before = task.score(task.model())
     document = {
         "commit": current_commit(),

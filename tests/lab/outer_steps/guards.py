@@ -9,7 +9,8 @@ from swarm.reduce.guarded_sum import GuardedSum, Merged
 class WatchedJob(SwarmJob, frozen=True, kw_only=True):
     def run(self) -> tuple[float, ...]:
         """The number of guarded means, that of the updates which they left out, and then the losses."""
-        merge, left_out = GuardedSum.merge, list[int]()
+        merge = GuardedSum.merge
+        left_out = list[int]()
 
         def counting(updates: GuardedSum) -> Merged:
             merged = merge(updates)

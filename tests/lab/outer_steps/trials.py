@@ -19,7 +19,10 @@ from peers.models.model import vector_parameters
 from swarm.charter.manifest import Mean, Nesterov, Reduce
 from swarm.charter.model import Adapter
 
-MODEL, LANGUAGE, SEED, LORA = "EleutherAI/pythia-14m", "de", 0, Lora(16)
+MODEL = "EleutherAI/pythia-14m"
+LANGUAGE = "de"
+SEED = 0
+LORA = Lora(16)
 _OPEN_STEPS = 640
 """With eight between syncs, the run is long enough for all the momentum that its peers allow."""
 

@@ -27,8 +27,10 @@ from tests.lab.packing.texts import write_quick_tokenizer, write_text
 from tests.summary import write_summary
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
-QUICK, NEW = "a quick BPE", "new"
-MIN_SPEED, MAX_BYTES = 0.8, 2 * 10**9
+QUICK = "a quick BPE"
+NEW = "new"
+MIN_SPEED = 0.8
+MAX_BYTES = 2 * 10**9
 _METHODS = ("encode_batch", "encode_batch_fast")
 _TAPESTRY = (sys.executable, "-m", "peers", "corpus", "pack")
 # The kernel's peak of a child begins at the size of its parent, so a small process starts the command.
@@ -64,9 +66,11 @@ CASES = (
 
 
 def _packed(text: Path, tokenizer: Path | None) -> dict[str, Any]:
-    out, given = text.with_name("packed"), ("--tokenizer", tokenizer) if tokenizer else ()
+    out = text.with_name("packed")
+    given = ("--tokenizer", tokenizer) if tokenizer else ()
     words = [*_TAPESTRY, text, "--out", out, "--licence", "CC0-1.0", "--json", *given]
-    began_s, sum_bytes = time.perf_counter(), 0
+    began_s = time.perf_counter()
+    sum_bytes = 0
     with psutil.Popen([sys.executable, "-c", _SMALL_PARENT, *words], stdout=subprocess.PIPE, text=True) as parent:
         while parent.poll() is None:
             with suppress(psutil.Error):
@@ -87,7 +91,8 @@ def _library(text: Path, tokenizer: Path, method: str) -> dict[str, float]:
 
 def _measured(case: Case, scale: float) -> dict[str, Any]:
     with tempfile.TemporaryDirectory() as place:
-        text, tokenizer = Path(place, "text"), Path(place)
+        text = Path(place, "text")
+        tokenizer = Path(place)
         if case.tokenizer == QUICK:
             write_quick_tokenizer(tokenizer, has_spaces=case.has_spaces)
         elif case.tokenizer == MODEL:
@@ -121,7 +126,8 @@ def main() -> int:
     parser.add_argument("--out", type=Path, help="a JSON file for the result")
     parser.add_argument("--scale", type=float, default=1.0, help="multiplies all sizes")
     parser.add_argument("--first", type=int, help="measures only so many rows; the first two are those of speed")
-    given, machine = parser.parse_args(), fingerprint()
+    given = parser.parse_args()
+    machine = fingerprint()
     rows: list[dict[str, Any]] = []
     for case in CASES[: given.first]:
         rows.append(_measured(case, given.scale))

@@ -24,13 +24,17 @@ from tests.unit.peers.data.packing import pack
 
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"
 LENGTHS = (128, 256, 512, 2048)
-_SHARDS, _A_SHARD = 4, 250_000
+_SHARDS = 4
+_A_SHARD = 250_000
 
 
 def filling(shards: list[Path], length: int) -> dict[str, Any]:
     """Of one epoch."""
     sampler = PackedSampler(shards, 1, length, seed=1)
-    batches, padding, targets, conversations = sampler.batches(), 0, 0, 0
+    batches = sampler.batches()
+    padding = 0
+    targets = 0
+    conversations = 0
     while not sampler.epoch:
         row_1L = next(batches)
         firsts = np.flatnonzero(begins_document(row_1L))
@@ -49,9 +53,11 @@ def filling(shards: list[Path], length: int) -> dict[str, Any]:
 
 def index(sizes_C: NDArray[np.int64], folder: Path) -> dict[str, Any]:
     """Of a million conversations with lengths like these."""
-    shards, random = [folder / f"made-up-{number}" for number in range(_SHARDS)], np.random.default_rng(0)
+    shards = [folder / f"made-up-{number}" for number in range(_SHARDS)]
+    random = np.random.default_rng(0)
     for path in shards:
-        ends_D, writer = np.cumsum(random.choice(sizes_C, _A_SHARD)), ShardWriter(path, CONVERSATIONS)
+        ends_D = np.cumsum(random.choice(sizes_C, _A_SHARD))
+        writer = ShardWriter(path, CONVERSATIONS)
         writer.extend(np.zeros(ends_D[-1], CONVERSATIONS), ends_D)
         writer.close()
     began_s = time.process_time()
@@ -68,13 +74,16 @@ def index(sizes_C: NDArray[np.int64], folder: Path) -> dict[str, Any]:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--out", type=Path, help="a file for the result")
-    out, machine, model = parser.parse_args().out, fingerprint(), resolve(Path(MODEL), weights=False).folder
+    out = parser.parse_args().out
+    machine = fingerprint()
+    model = resolve(Path(MODEL), weights=False).folder
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         write_conversations(folder)
         began_s = time.process_time()
         packed = pack(folder / MEMBERS[0].name, folder / "packed", "--tokenizer", model)
-        cpu_s, shards = time.process_time() - began_s, [folder / "packed/shard-0-000000"]
+        cpu_s = time.process_time() - began_s
+        shards = [folder / "packed/shard-0-000000"]
         found = {
             "model": MODEL,
             "packing": {"conversations": packed["conversations"], "tokens": packed["tokens"], "cpu_s": cpu_s},

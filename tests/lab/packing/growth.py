@@ -38,7 +38,8 @@ def conversations(folder: Path, count: int) -> None:
 
 def documents(folder: Path, count: int) -> None:
     for number in range(count):
-        lines, ending = _lines(number, 100, 100), ("pdf", "docx", "html", "epub", "eml")[number // 10 % 5]
+        lines = _lines(number, 100, 100)
+        ending = ("pdf", "docx", "html", "epub", "eml")[number // 10 % 5]
         html = "".join(f"<p>{line}</p>" for line in lines)
         match ending:
             case "pdf":
@@ -55,7 +56,9 @@ def documents(folder: Path, count: int) -> None:
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.lab.packing.growth", description=__doc__)
     parser.add_argument("--out", type=Path, help="a JSON file for the result")
-    given, machine, tokenizer = parser.parse_args(), fingerprint(), resolve(MODEL, weights=False).folder
+    given = parser.parse_args()
+    machine = fingerprint()
+    tokenizer = resolve(MODEL, weights=False).folder
     runs: dict[str, list[dict[str, Any]]] = {}
     for write, usual in ((conversations, 2000), (documents, 500)):
         for count in (usual, 10 * usual):

@@ -29,9 +29,12 @@ from tests.lab.partitions.split_swarm import Swarm, members_credentials, volunte
 from tests.processes.credentials import Credentials
 from tests.processes.processes import Peer, wait_for
 
-WEST, EAST = ("ada", "bo"), ("cy", "dee", "eve")
+WEST = ("ada", "bo")
+EAST = ("cy", "dee", "eve")
 EVEN_EAST = ("cy", "dee")
-ROUNDS_BEFORE, ROUNDS_CUT, ROUNDS_APART = 2, 6, 2
+ROUNDS_BEFORE = 2
+ROUNDS_CUT = 6
+ROUNDS_APART = 2
 IN_FLIGHT_S = 1.0
 """Seconds in which frames sent before the cut may still commit a round on either side."""
 QUIET_S = 20.0
@@ -89,7 +92,8 @@ def nobody(swarm: Swarm, cable: Cable) -> None:
     swarm.wait_for_rounds(mended + WITHIN_ROUNDS, *swarm.names)
     back_s = time.monotonic() - began_s
     whole = swarm.wait_for_all_counted(mended)
-    compared, trained = swarm.check_one_state_a_round(), _trained_on(swarm, *swarm.names)
+    compared = swarm.check_one_state_a_round()
+    trained = _trained_on(swarm, *swarm.names)
     print(
         f"mended: {back_s:.1f} s later all four have done {WITHIN_ROUNDS} rounds more; all counted in round "
         f"+{whole - mended}; {compared} rounds, one state each; they trained on {trained} times"

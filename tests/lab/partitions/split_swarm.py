@@ -57,7 +57,8 @@ class Swarm:
     def __init__(
         self, credentials: Credentials, cable: Cable, folder: Path, west: Sequence[str], east: Sequence[str]
     ) -> None:
-        self.west, self.east = tuple(west), tuple(east)
+        self.west = tuple(west)
+        self.east = tuple(east)
         listen = f"/ip4/{HOSTS['east']}/tcp"
         self.bootstrap = Running(
             *("bootstrap", "--json", "--charter", credentials.charter_path, "--identity", credentials.bootstrap_key),

@@ -95,11 +95,13 @@ def check(document: dict[str, Any], folder: Path) -> None:
         assert fmean(saved) > MIN_GAIN, (region, saved)
         lineage = model["lineage"]
         assert lineage["records"] == lineage["means"] == lineage["round"] == ROUNDS, region
-        assert lineage["is_base"] and lineage["state"] in document["base_digests"].values(), region
+        assert lineage["is_base"], region
+        assert lineage["state"] in document["base_digests"].values(), region
         assert (Path(model["build"]) / "model" / "model.safetensors").is_file(), region
         ledgers = own["left"][region]["ledgers"]
         for ledger in ledgers.values():
-            assert ledger["before"] == ledger["after"] and ledger["verdict"] == "witnessed", region
+            assert ledger["before"] == ledger["after"], region
+            assert ledger["verdict"] == "witnessed", region
         sent = sum(sum(document["bytes_sent"][peer].values()) for peer in ledgers)
         assert sum(own["left"][region]["by_place"].values()) == sum(own["left"][region]["by_kind"].values()) == sent
     kept = {line for path in folder.glob("sovereign/*/data/private/*.txt") for line in path.read_bytes().splitlines()}

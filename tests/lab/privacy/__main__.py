@@ -36,7 +36,10 @@ from tests.processes.processes import done
 from tests.summary import write_summary
 from tests.unit.peers.models.chat import with_chat_template
 
-MODEL, RANK, LENGTH, HELD_OUT = "EleutherAI/pythia-14m", 8, 128, 100
+MODEL = "EleutherAI/pythia-14m"
+RANK = 8
+LENGTH = 128
+HELD_OUT = 100
 EPSILONS = (8.0, 3.0, 1.0)
 
 
@@ -69,13 +72,16 @@ def checked(spent: Spent, rate: float) -> dict[str, float]:
 
 
 def measured(folder: Path, given: argparse.Namespace) -> dict[str, Any]:
-    texts, frozen = fetch_conversations(), founded(folder, given)
+    texts = fetch_conversations()
+    frozen = founded(folder, given)
     charter = files.read(folder / "charter.toml").charter
-    model, first_N = load_adapted(frozen, charter.model.adapter).train(), np.empty(charter.model.parameters, np.float32)
+    model = load_adapted(frozen, charter.model.adapter).train()
+    first_N = np.empty(charter.model.parameters, np.float32)
     gather(vector_parameters(model), first_N)
     members = [records_of(frozen, each, texts[each.name].train[: given.most]) for each in MEMBERS]
     held_out = [records_of(frozen, each, texts[each.name].held_out[: min(given.most, HELD_OUT)]) for each in MEMBERS]
-    usual, private = charter.outer, usual_outer(charter, RunOptions(epsilon=EPSILONS[0]), waits=True)
+    usual = charter.outer
+    private = usual_outer(charter, RunOptions(epsilon=EPSILONS[0]), waits=True)
     study = Study(charter, given.rounds, model, first_N, members)
     rows = [{"name": "before"} | study.loss(first_N, held_out)]
     for epsilon, outer in (None, usual), *((each, private) for each in EPSILONS), (EPSILONS[0], usual):
@@ -115,7 +121,8 @@ def main() -> int:
     parser.add_argument("--inner-steps", type=int, default=6)
     parser.add_argument("--batch-size", type=int, default=24, help="conversations that a step draws")
     parser.add_argument("--most", type=int, default=sys.maxsize, help="conversations of a member")
-    given, machine = parser.parse_args(), fingerprint()
+    given = parser.parse_args()
+    machine = fingerprint()
     current_commit()  # that of the start
     with tempfile.TemporaryDirectory() as folder:
         result = measured(Path(folder), given)

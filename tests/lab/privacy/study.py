@@ -64,7 +64,8 @@ class Study:
 
     def budget(self, epsilon: float) -> Budget:
         """With the least noise, in hundredths, that lets every member make all steps."""
-        delta, rate = self.charter.privacy.delta, max(self.rates)
+        delta = self.charter.privacy.delta
+        rate = max(self.rates)
         noises = [hundredths / 100 for hundredths in range(30, 1000)]
         noise = noises[
             bisect_left(noises, -epsilon, key=lambda each: -epsilon_of([Charge(each, rate, self.steps)], delta))
@@ -72,7 +73,8 @@ class Study:
         return Budget("conversation", epsilon, delta, noise, MAX_GRAD_NORM)
 
     def without_privacy(self) -> Tuned:
-        per_sample, training = PerSample(self.model, single_sequence_loss(self.model)), self.charter.training
+        per_sample = PerSample(self.model, single_sequence_loss(self.model))
+        training = self.charter.training
 
         def gradient_of(records: Examples, rate: float) -> Callable[[], None]:
             draw = PoissonSampler(records, rate, Keystream()).draw
@@ -93,7 +95,8 @@ class Study:
     def loss(self, base_N: Vector, held_out: Sequence[Examples]) -> dict[str, Any]:
         """Nats for each token of the answers: of all members together, and of each."""
         load_vector(self.model, base_N)
-        loss, sums_P2 = single_sequence_loss(self.model), np.zeros((len(held_out), 2))
+        loss = single_sequence_loss(self.model)
+        sums_P2 = np.zeros((len(held_out), 2))
         with torch.no_grad():
             for records, sums_2 in zip(held_out, sums_P2, strict=True):
                 for number in range(len(records)):
@@ -103,10 +106,14 @@ class Study:
         return {"loss": round(nats / targets, 4), "by_member": (sums_P2[:, 0] / sums_P2[:, 1]).round(4).tolist()}
 
     def _rounds(self, training: Training, gradients: Sequence[Callable[[], None]]) -> tuple[Vector, list[float]]:
-        rule, outer = self.charter.aggregation, self.charter.outer
-        assert isinstance(rule, SecureSum) and isinstance(outer, Nesterov) and not outer.momentum
+        rule = self.charter.aggregation
+        outer = self.charter.outer
+        assert isinstance(rule, SecureSum)
+        assert isinstance(outer, Nesterov)
+        assert not outer.momentum
         inners = [inner_optimizer(self.model, training) for _ in gradients]
-        means, base_N = SecureMeans(rule), self.first_N.copy()
+        means = SecureMeans(rule)
+        base_N = self.first_N.copy()
         weights_PN = np.empty((len(inners), base_N.size), np.float32)
         for number in range(1, self.rounds + 1):
             for inner, gradient, weights_N in zip(inners, gradients, weights_PN, strict=True):

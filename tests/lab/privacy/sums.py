@@ -27,7 +27,8 @@ class SecureMeans:
         ranges_K = self._ranges_K
         if ranges_K is None:
             ranges_K = np.full(codes.blocks(elements), rule.kappa * rule.initial_rms, np.float32)
-        offers_PN, self._residuals_PN = updates_PN + self._residuals_PN, np.empty_like(updates_PN)
+        offers_PN = updates_PN + self._residuals_PN
+        self._residuals_PN = np.empty_like(updates_PN)
         sum_N = np.zeros(elements, np.uint16)
         for offer_N, lost_N in zip(offers_PN, self._residuals_PN, strict=True):
             sum_N += codes.encode(offer_N, ranges_K, self._random.integers(2**16, size=elements, dtype="u2"), lost_N)

@@ -66,7 +66,9 @@ def refusals(world: World) -> dict[str, str]:
     def join(case: str, expected: str, *variables: str, to: str = world.invite) -> None:
         ended = world.run(world.on(CAMPUS, *variables), "join", to, "--state", world.folder / "refused")
         seen[case] = screen_of(ended).replace(world.server.id, "ID")
-        assert ended.end() == 1 and expected in seen[case] and not has_password(seen[case].encode()), seen[case]
+        assert ended.end() == 1, seen[case]
+        assert expected in seen[case], seen[case]
+        assert not has_password(seen[case].encode()), seen[case]
 
     join("no password", "wants a user and a password (407)", f"HTTPS_PROXY={PROXY_AT}")
     join("wrong password", "refuses the user or password (407)", f"HTTPS_PROXY={USER}:wrong@{PROXY_AT}")
@@ -100,18 +102,22 @@ class Cast:
         self._names = {world.server.id: "server"}
 
     def train(self) -> dict[str, Any]:
-        world, ada = self._world, self.ada
+        world = self._world
+        ada = self.ada
         world.counted(*self.all, owner=self.bo)
         self._names |= {peer.id: peer.state.name for peer in self.all}
         rounds = world.counted(*self.all, owner=self.bo, rounds=_ROUNDS)
         numbers = {event.round for event in rounds}
         how = {peer.state.name: peer.happened(events.Reachable)[-1].how for peer in self.all}
         assert how == {"ada": "through a proxy", "bo": "direct", "cy": "behind NAT", "dee": "through a proxy"}
-        assert "text that the run brings" in screen_of(ada) and sent_bytes(world.server, "corpus", ada)
+        assert "text that the run brings" in screen_of(ada)
+        assert sent_bytes(world.server, "corpus", ada)
         leaders = {self._names[event.leader] for event in ada.happened(events.RosterReady) if event.round in numbers}
         lost = [event for peer in self.all for event in peer.happened(events.PeerLost) if event.round in numbers]
-        assert leaders == {"server", "bo"} and not lost, (leaders, lost)
-        assert sent_bytes(ada, "update", self.bo) and sent_bytes(self.dee, "update", self.bo)
+        assert leaders == {"server", "bo"}, (leaders, lost)
+        assert not lost, (leaders, lost)
+        assert sent_bytes(ada, "update", self.bo)
+        assert sent_bytes(self.dee, "update", self.bo)
         return {
             "with_all_four_and_two_owners": len(rounds),
             "span": max(numbers) - min(numbers) + 1,
@@ -132,7 +138,8 @@ class Cast:
     def visit(self) -> dict[str, Any]:
         """`export`, `doctor` and `watch` from behind the proxy."""
         world = self._world
-        campus, address = world.on(CAMPUS, WITH_LOGIN), f"/dns/{NAME}/tcp/443/p2p/{world.server.id}"
+        campus = world.on(CAMPUS, WITH_LOGIN)
+        address = f"/dns/{NAME}/tcp/443/p2p/{world.server.id}"
         export = world.run(campus, "export", self._by_name, "--out", world.folder / "model", "--json")
         assert export.end() == 0, export.stderr
         exported = json.loads(export.stdout)
@@ -140,9 +147,11 @@ class Cast:
         doctor = screen_of(world.run(campus, "doctor", "--join", address))
         assert f"this machine goes through the proxy {PROXY_AT}" in doctor, doctor
         watch = world.run(campus, "watch", address, "--once")
-        assert watch.end() == 0 and "5 of 5 peers live" in screen_of(watch), screen_of(watch)
+        assert watch.end() == 0, screen_of(watch)
+        assert "5 of 5 peers live" in screen_of(watch), screen_of(watch)
 
-        key, passport = world.folder / "observer.key", world.folder / "observer.pass"
+        key = world.folder / "observer.key"
+        passport = world.folder / "observer.pass"
         signing = ("--charter", world.charter, "--identity", world.folder / "run-founder.key", "--jurisdiction", "DE")
         done("passport", "issue", passport, "--observer", "--peer", done("keys", "new", key)["peer_id"], *signing)
         observer = Running(
@@ -171,7 +180,8 @@ class Cast:
         return {"tunnels_ended": cut, "rounds_with_all": len(rounds), "span": rounds[-1].round - rounds[0].round + 1}
 
     def restart_proxy(self) -> dict[str, Any]:
-        world, ada = self._world, self.ada
+        world = self._world
+        ada = self.ada
         told = len(ada.happened(events.Note))
         world.squid.stop()
         wait_for("the warning", lambda: any("is down" in note.text for note in ada.happened(events.Note)[told:]))
@@ -180,7 +190,8 @@ class Cast:
         began_s = time.monotonic()
         world.counted(*self.all, owner=self.bo, rounds=1)
         said = [note.text for note in ada.happened(events.Note)[told:] if "proxy" in note.text and note.is_warning]
-        assert all(text in screen_of(ada) for text in said) and "is open again" in said[-1], said
+        assert all(text in screen_of(ada) for text in said), said
+        assert "is open again" in said[-1], said
         return {"counted_again_after_s": round(time.monotonic() - began_s), "warnings": said}
 
     def replace_server(self) -> dict[str, Any]:

@@ -57,7 +57,8 @@ class Squid:
 
     def __init__(self, folder: Path, inside: Sequence[str], hosts: str) -> None:
         """`inside` runs a command on the proxy's machine. `hosts` has the only names that it knows, as /etc/hosts."""
-        self.folder, self._inside = folder, inside
+        self.folder = folder
+        self._inside = inside
         self._running: Running | None = None
         folder.mkdir()
         (folder / "hosts").write_text(hosts)
@@ -66,7 +67,9 @@ class Squid:
     def start(self, *more: str, package: str = "squid", port_options: str = "") -> None:
         """Returns once it listens. `more` are further lines of its settings."""
         self.stop()
-        root, settings, log = _unpacked(package), self.folder / "squid.conf", self.folder / "cache.log"
+        root = _unpacked(package)
+        settings = self.folder / "squid.conf"
+        log = self.folder / "cache.log"
         text = _SETTINGS.format(root=root, folder=self.folder, port_line=f"http_port 0.0.0.0:{PORT} {port_options}")
         settings.write_text(text + "\n".join((*more, "")))
         log.write_text("")

@@ -64,7 +64,8 @@ class World(Network):
 
     def __init__(self, folder: Path, stack: ExitStack, hosts: int) -> None:
         super().__init__(folder, stack, topology(hosts), {CAMPUS, SECOND_CAMPUS} & set(range(hosts)))
-        self.folder, self._stack = folder, stack
+        self.folder = folder
+        self._stack = stack
         self.peers: list[Peer] = []
         self.data = write_data(folder / "data", "ada")
         done("corpus", "pack", self.data, "--out", folder / "packed")
@@ -108,7 +109,8 @@ class World(Network):
         """Waits for new rounds that count all these peers, and in which `owner` makes results. Returns them."""
         for peer in peers:
             peer.wait_for(events.StateReady)
-        ids, after = {peer.id for peer in peers}, max(peer.round for peer in (self.server, owner))
+        ids = {peer.id for peer in peers}
+        after = max(peer.round for peer in (self.server, owner))
 
         def found() -> list[events.RoundCommitted]:
             assert all(peer.is_running for peer in peers), [peer.stderr for peer in peers]

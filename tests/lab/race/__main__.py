@@ -35,7 +35,8 @@ def main() -> int:
     parser.add_argument("--out", type=Path, help="a file for the result; the plot goes beside it")
     options = parser.parse_args()
     become_root_of_a_user_namespace()
-    machine, tried = fingerprint(), list(search.read(search.TRIED).values())
+    machine = fingerprint()
+    tried = list(search.read(search.TRIED).values())
     with tempfile.TemporaryDirectory() as scratch:
         folder = (options.folder or Path(scratch)).absolute()
         courses = list(lay_out(folder).values())

@@ -25,9 +25,11 @@ from tests.state0 import write_state0
 PEERS = 4
 LINKS_MBIT = (20, 100)
 """Uplinks at full scale. Downlinks are five times as fast."""
-STEP_S, STEPS = 0.5, 600
+STEP_S = 0.5
+STEPS = 600
 DURATION_S = STEP_S * STEPS
-BATCH, LENGTH = 4, 32
+BATCH = 4
+LENGTH = 32
 _FULL_PARAMETERS = 10**9
 _ROUND_TRIP_S = 0.04
 _BURST_BYTES = 3_100
@@ -87,7 +89,8 @@ def with_scaled_rounds(small: Charter, link_mbit: int) -> Charter:
 
     For the small model itself, `found` writes rounds for loopback, with fewer chunks than there are peers.
     """
-    full, own = founded_charter(_FULL_PARAMETERS, link_mbit), small.training
+    full = founded_charter(_FULL_PARAMETERS, link_mbit)
+    own = small.training
     training = replace(
         full.training,
         batch_size=own.batch_size,
@@ -102,7 +105,8 @@ def with_scaled_rounds(small: Charter, link_mbit: int) -> Charter:
 
 
 def _found(run: Path, link_mbit: int) -> Charter:
-    config, path = run.with_suffix(".json"), run / "charter.toml"
+    config = run.with_suffix(".json")
+    path = run / "charter.toml"
     config.write_text(json.dumps(_CONFIG))
     sizes = "--batch-size", BATCH, "--sequence-length", LENGTH, "--tokens", PEERS * STEPS * BATCH * LENGTH
     found = typed("found", run, "--name", "race", "--open", "--config", config, *sizes)

@@ -58,7 +58,8 @@ def run(entries: Sequence[Entry], folder: Path) -> list[dict[str, Any]]:
 
 class _Heat:
     def __init__(self, course: Course, setting: Setting | None, folder: Path, stack: ExitStack) -> None:
-        self._folder, self._lab = folder, stack.enter_context(lab.start_lab(course.topology))
+        self._folder = folder
+        self._lab = stack.enter_context(lab.start_lab(course.topology))
         self._pipes: list[Connection] = []
         self._pids: list[int] = []
         first = partial(_first, folder / "first")
@@ -152,7 +153,8 @@ def _end(pid: int) -> None:
 
 
 def _figures(course: Course, logs: list[Log]) -> dict[str, Any]:
-    model, curve = build(course.charter.model.config_json), []
+    model = build(course.charter.model.config_json)
+    curve = []
     for at_s, *weights in zip(SCORED_AT_S, *(log.weights for log in logs), strict=True):
         load_vector(model, np.mean(weights, axis=0))
         curve.append((at_s, round(bits_per_byte(model, course.held_out, LENGTH, HELD_OUT_BYTES), 4)))

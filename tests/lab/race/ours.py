@@ -20,8 +20,10 @@ class Ours:
     """The first peer has the founder's node key, so no fifth machine helps."""
 
     def __init__(self, participant: Participant, model: nn.Module) -> None:
-        credentials, listen = participant.course.folder, f"/ip4/{participant.address}/tcp/{_PORT}"
-        key, passport = credentials / "bootstrap.key", credentials / "bootstrap.passport"
+        credentials = participant.course.folder
+        listen = f"/ip4/{participant.address}/tcp/{_PORT}"
+        key = credentials / "bootstrap.key"
+        passport = credentials / "bootstrap.passport"
         own: dict[str, Any] = {"identity": key, "passport": passport}
         if participant.rank:
             own = {"bootstrap": participant.first(""), "jurisdiction": "DE"}

@@ -58,7 +58,8 @@ def train(participant: Participant, model: nn.Module, contestant: Contestant) ->
     text = torch.frombuffer(bytearray(participant.course.train[participant.rank]), dtype=torch.uint8)
     windows = text.unfold(0, LENGTH + 1, LENGTH).long()
     order = torch.randperm(len(windows), generator=torch.Generator().manual_seed(participant.rank))
-    log, start_s = Log(), process_s()
+    log = Log()
+    start_s = process_s()
     began_s = 0.0
 
     def now_s() -> float:

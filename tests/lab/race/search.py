@@ -45,7 +45,8 @@ def main() -> None:
     parser.add_argument("--out", type=Path, default=TRIED, help="the file of tried settings")
     options = parser.parse_args()
     become_root_of_a_user_namespace()
-    machine, settings = fingerprint(), options.settings or list(read(options.out))
+    machine = fingerprint()
+    settings = options.settings or list(read(options.out))
     with tempfile.TemporaryDirectory() as scratch:
         folder = (options.folder or Path(scratch)).absolute()
         courses = lay_out(folder)

@@ -59,7 +59,9 @@ class Setting(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
 class Theirs:
     def __init__(self, setting: Setting, participant: Participant, model: nn.Module) -> None:
         warnings.filterwarnings("ignore", message=".*quantize_per_tensor", category=UserWarning)
-        self._setting, self._charter, self._model = setting, participant.course.charter, model
+        self._setting = setting
+        self._charter = participant.course.charter
+        self._model = model
         recipe = replace(self._charter.training.recipe, muon_momentum=setting.muon_momentum)
         self._training = replace(self._charter.training, recipe=recipe)
         self._groups = _Groups()

@@ -7,7 +7,9 @@ from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from typing import Any
 
-OURS, THEIRS, PATCHED = "Tapestry", "hivemind", "hivemind, patched"
+OURS = "Tapestry"
+THEIRS = "hivemind"
+PATCHED = "hivemind, patched"
 Row = dict[str, Any]
 
 
@@ -34,7 +36,8 @@ def judged(heats: dict[str, Row]) -> Row:
     """The race on one link, from each contestant's figures."""
     target = max(heats[name]["bits_per_byte"] for name in (OURS, THEIRS))
     seconds = {name: seconds_to(target, heat["curve"]) for name, heat in heats.items()}
-    ours_s, theirs_s = seconds[OURS], seconds[THEIRS]
+    ours_s = seconds[OURS]
+    theirs_s = seconds[THEIRS]
     return {
         "target_bits_per_byte": target,
         "is_sooner": ours_s is not None and theirs_s is not None and ours_s < theirs_s,

@@ -28,16 +28,21 @@ _MEMORY_MODES: tuple[Way, ...] = ("lean", "streamed")
 
 
 def _measure(case: Case, memory_modes: tuple[Way, ...]) -> dict[str, Any]:
-    training, is_open = case.training, case.model == OPEN_MODEL
+    training = case.training
+    is_open = case.model == OPEN_MODEL
     idle = dataclasses.replace(case, training=replace(training, inner_lr=0.0, inner_steps=2))
-    before, rows = held_out_loss(case, case.start.base_N), list[dict[str, Any]]()
+    before = held_out_loss(case, case.start.base_N)
+    rows = list[dict[str, Any]]()
     ways: tuple[Way, ...] = ("float32", *memory_modes, CONTROL) if is_open else ("float32", *memory_modes)
-    trained_N, first = case.start.base_N, before
+    trained_N = case.start.base_N
+    first = before
     for way in ways:
-        began_s, bases = time.process_time(), bases_of(case, way)
+        began_s = time.process_time()
+        bases = bases_of(case, way)
         loss = held_out_loss(case, bases[-1])
         if way == "float32":
-            trained_N, first = bases[-1], held_out_loss(case, bases[0])
+            trained_N = bases[-1]
+            first = held_out_loss(case, bases[0])
         reached = rows[0]["loss"] if rows else loss
         row = {"rung": way, "loss": loss, "share": (before - loss) / (before - reached)}
         row["share_after_first_round"] = (first - loss) / (first - reached)
@@ -76,7 +81,8 @@ def main() -> None:
     parser.add_argument("--out", type=Path)
     parser.add_argument("--cases", nargs="+", choices=(*NAMES, "deep", "deep-open"), default=NAMES)
     parser.add_argument("--rungs", nargs="*", choices=(*_MEMORY_MODES, RESIDUAL), default=_MEMORY_MODES)
-    options, machine = parser.parse_args(), fingerprint()
+    options = parser.parse_args()
+    machine = fingerprint()
     torch.set_num_threads(1)
     with tempfile.TemporaryDirectory() as scratch:
         made = cases(fetch_fortunes(Path(scratch), print))

@@ -62,7 +62,8 @@ class Case:
     @cached_property
     def batches_SBL(self) -> Tensor:
         """The same for every memory mode. No token comes twice."""
-        steps, rows = self.rounds * self.training.inner_steps, self.training.batch_size
+        steps = self.rounds * self.training.inner_steps
+        rows = self.training.batch_size
         return self._sequences(self.start.tokens, steps * rows).view(steps, rows, -1)
 
     @cached_property
@@ -109,7 +110,8 @@ def cases(texts: Mapping[str, Sequence[str]]) -> dict[str, Callable[[], Case]]:
 def _from_open_weights(name: str, model: str, documents: Sequence[str], rounds: int) -> Case:
     folder = resolve(model).folder
     tokenizer = Tokenizer.from_file(str(folder / "tokenizer.json"))
-    config_json, base_N = (folder / "config.json").read_text(encoding="utf-8"), flatten_parameters(load_model(folder))
+    config_json = (folder / "config.json").read_text(encoding="utf-8")
+    base_N = flatten_parameters(load_model(folder))
     recipe = replace(_RECIPE, warmup_steps=4)
     return Case(
         name=name,

@@ -31,7 +31,8 @@ _SCORED_TOKENS = 512
 
 def bases_of(case: Case, way: Way) -> list[Vector]:
     """The Shared Base after each round."""
-    rule, bases = outer_rule(case.outer), list[Vector]()
+    rule = outer_rule(case.outer)
+    bases = list[Vector]()
     state_VN = rule.zero_state(case.start.base_N.size)
 
     def outer_step(base_N: Vector, update_N: Vector, round_number: int) -> Vector:
@@ -74,7 +75,8 @@ def _loss(logits_BLV: torch.Tensor, targets_BL: torch.Tensor) -> torch.Tensor:
 
 
 def _train(case: Case, way: Way, play: Callable[[FakeNode], object]) -> None:
-    step, batches = _inner_step(case, way), iter(case.batches_SBL)
+    step = _inner_step(case, way)
+    batches = iter(case.batches_SBL)
     node = FakeNode(case.start.base_N.size)
 
     def script() -> None:
@@ -98,13 +100,16 @@ def _train(case: Case, way: Way, play: Callable[[FakeNode], object]) -> None:
 
 def _inner_step(case: Case, way: Way) -> InnerStep:
     if way == CONTROL:
-        memory_mode, model = "float32", build(case.start.config_json)
+        memory_mode = "float32"
+        model = build(case.start.config_json)
         for parameter in model.parameters():
             parameter.data = parameter.data.bfloat16() if parameter.ndim > 1 else parameter.data
     elif way == RESIDUAL:
-        memory_mode, model = "float32", model_for(case.start.config_json)
+        memory_mode = "float32"
+        model = model_for(case.start.config_json)
     else:
-        memory_mode, model = way, model_for(case.start.config_json, memory_mode=way)
+        memory_mode = way
+        model = model_for(case.start.config_json, memory_mode=way)
     step = InnerStep(model, case.training, _DEVICE, StepOptions(memory_mode=memory_mode, precision="bf16"))
     if way == RESIDUAL:
         model.get_input_embeddings().register_forward_hook(bf16_embeddings)

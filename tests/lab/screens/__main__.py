@@ -90,9 +90,12 @@ def _look(browser: chromium.Browser, url: str, width: int, height: int, *, dark:
     browser.wait_for(READY)
     picture = browser.picture(whole=True)
     for row in browser.read(checks.PEERS):
-        assert row["Isolation"] in levels.LADDER and row["Refused"].isdigit() and "ε" not in row, row
+        assert row["Isolation"] in levels.LADDER, row
+        assert row["Refused"].isdigit(), row
+        assert "ε" not in row, row
     tiles = browser.read(checks.TILES)
-    assert "across borders" in tiles and "ε spent, at most" not in tiles, tiles
+    assert "across borders" in tiles, tiles
+    assert "ε spent, at most" not in tiles, tiles
     wide = browser.read("document.documentElement.scrollWidth")
     assert wide <= width, f"the page is {wide} px wide in a window of {width} px"
     whole = checks.BOXES if width == NARROW else (*checks.BOXES, *checks.WIDE_BOXES)

@@ -60,7 +60,8 @@ class Browser:
         )
         os.close(commands_read)
         os.close(answers_write)
-        self._commands, self._answers = commands_write, answers_read
+        self._commands = commands_write
+        self._answers = answers_read
         self._unread = b""
         self._last_id = 0
         self._loaded = False

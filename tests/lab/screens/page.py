@@ -19,7 +19,8 @@ from tests.lab.screens import checks, chromium
 from tests.lab.screens.page_run import MACHINES, RealRun
 from tests.unit.peers.page.made_up import HOSTILE, figures
 
-WIDE, PHONE = 1100, 360
+WIDE = 1100
+PHONE = 360
 WINDOWS = ((WIDE, False), (WIDE, True), (PHONE, False), (PHONE, True))
 """Widths, and whether the scheme is dark."""
 MAX_BYTES = 80_000
@@ -94,7 +95,8 @@ def check_real_run(executable: str, folder: Path, out: Path, tokens: int) -> Non
             look(browser, run.url, width, dark=dark)
             assert sorted(browser.read(NAMES)) == sorted(name for name, _ in MACHINES)
             install, join = browser.read("[...document.querySelectorAll('#join pre')].map((each) => each.textContent)")
-            assert install.startswith("uv tool install") and join == f"tapestry service install {run.invite}"
+            assert install.startswith("uv tool install")
+            assert join == f"tapestry service install {run.invite}"
             assert browser.read(STATE) == "Training"
             assert browser.read("document.querySelector('path.line').getTotalLength()") > 100
             if (width, dark) == (WIDE, False):

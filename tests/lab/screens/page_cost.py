@@ -21,7 +21,10 @@ from swarm.storage.store import DiskStore
 from tests.simulation import CREATED_S, peer_identity
 from tests.unit.state.test_short_seats import RUN, Table
 
-PARTICIPANTS, PEERS, ROUNDS, RECORDS = 1000, 5000, 26_000, 10
+PARTICIPANTS = 1000
+PEERS = 5000
+ROUNDS = 26_000
+RECORDS = 10
 _COPIES = 11
 
 
@@ -32,7 +35,9 @@ def cpu_s(work: Callable[[], object]) -> float:
 
 
 def measure(folder: Path) -> dict[str, object]:
-    store, mark, records = DiskStore(folder), ChainPosition.genesis(RUN), list[bytes]()
+    store = DiskStore(folder)
+    mark = ChainPosition.genesis(RUN)
+    records = list[bytes]()
     for _ in range(2 * RECORDS):  # more than `read_roster` remembers
         records.append(Table(PARTICIPANTS, mark).record())
         mark = ChainPosition.after(RUN, mark.verify(RUN, records[-1]))
@@ -47,10 +52,8 @@ def measure(folder: Path) -> dict[str, object]:
     sums.points = [Point(number, number * 10**6, 3 + 9 / (number + 1)) for number in range(ROUNDS)]
     sums.copies = [sums.now.copy() for _ in range(_COPIES)]
     sums.save(folder / "sums")
-    heard, pages = (
-        SourceStatus([wire.seal(key, wire.Name(RUN.id, "attic-tower", "DE", 1)) for key in keys]),
-        list[Page](),
-    )
+    heard = SourceStatus([wire.seal(key, wire.Name(RUN.id, "attic-tower", "DE", 1)) for key in keys])
+    pages = list[Page]()
 
     def refresh() -> None:
         if not pages:
@@ -58,7 +61,8 @@ def measure(folder: Path) -> dict[str, object]:
         if (figures := asyncio.run(pages[0].refresh(heard, lambda text: None))) is not None:
             Server().show(render_files(figures))
 
-    start_s, idle_s = cpu_s(refresh), cpu_s(refresh)
+    start_s = cpu_s(refresh)
+    idle_s = cpu_s(refresh)
     asyncio.run(store.save_record(RECORDS + 1, records[RECORDS]))
     return {
         "seats": PARTICIPANTS,

@@ -29,7 +29,9 @@ class RealRun:
     """Three built-in trainers teach a toy model Debian's English fortunes. `stack` ends all processes."""
 
     def __init__(self, folder: Path, stack: ExitStack) -> None:
-        self._folder, self._stack, self._peers = folder, stack, list[Peer]()
+        self._folder = folder
+        self._stack = stack
+        self._peers = list[Peer]()
         folder.mkdir(parents=True)
         write_texts(folder)
         packing = ("--out", folder / "packed", "--licence", LICENCES["english"], "--vocabulary", 512)

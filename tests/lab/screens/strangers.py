@@ -49,7 +49,8 @@ def check(executable: str, url: str) -> None:
         for path in ("", "view"):
             browser.open(rebound + path, 800, 600)
             said = browser.read("document.body.textContent")
-            assert "This dashboard answers as" in said and f"'{NAME}:{port}'" in said, said
+            assert "This dashboard answers as" in said, said
+            assert f"'{NAME}:{port}'" in said, said
         same = browser.read(f"{READ}({rebound!r})")
         assert same == ["403", "refused"], f"a page of {rebound} gets {same}"
 

@@ -40,7 +40,8 @@ def observer_credentials(given: Credentials, folder: Path) -> ObserverCredential
     key = Identity.generate()
     made = ObserverCredentials(folder / "observer.key", folder / "observer.passport")
     key.save(made.identity)
-    member, expires_s = given.members["ada"], given.charter.run.expires
+    member = given.members["ada"]
+    expires_s = given.charter.run.expires
     signed = passports.issue(member, given.charter, key.peer_id, "DE", expires_s, unix_s(), "observer")
     write_document(made.passport, passports.encode(signed), PassportError)
     return made

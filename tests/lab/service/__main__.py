@@ -75,7 +75,9 @@ def volunteer(pc: Container, server: Peer, install: str, line: str) -> dict[str,
         return [each for each in server.happened(events.RoundCommitted) if each.trained]
 
     def counts_after(what: str) -> None:
-        before, began_s = len(counted()), time.monotonic()  # one round may have been under way
+        # one round may have been under way
+        before = len(counted())
+        began_s = time.monotonic()
         wait_for(f"rounds after {what}", lambda: len(counted()) >= before + 2 or time.sleep(1), limit_s=600)
         seconds[what] = round(time.monotonic() - began_s)
         say(f"counts {seconds[what]} s after {what}")
@@ -102,7 +104,8 @@ def volunteer(pc: Container, server: Peer, install: str, line: str) -> dict[str,
 
     commit = "git -c user.name=a -c user.email=a@example.org commit-tree -p HEAD -m next HEAD^{tree}"
     told(pc.typed_online(f"cd /{SOURCE} && git update-ref HEAD $({commit})"))
-    filler, upgrade = pc.fill_disk(), f"{install} --upgrade-package tapestry-swarm"
+    filler = pc.fill_disk()
+    upgrade = f"{install} --upgrade-package tapestry-swarm"
     seen["full_disk"] = {
         "upgrade": told(pc.typed_online(upgrade), fails=True),
         "version": told(pc.typed("tapestry --version")),

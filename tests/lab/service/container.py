@@ -10,7 +10,8 @@ import psutil
 
 from tests.processes.processes import wait_for
 
-USER, UID = "volunteer", 47_113
+USER = "volunteer"
+UID = 47_113
 _PACKAGES = "systemd,dbus,libpam-systemd,polkitd,python3,git,ca-certificates"
 _CERTIFICATES = "/etc/ssl/certs/ca-certificates.crt"
 _DISK_BYTES = 6 * 10**9
@@ -30,7 +31,8 @@ class Container:
     def __init__(self, debian: Path, folder: Path, stack: ExitStack) -> None:
         if not (debian / "usr/bin/git").exists():
             call("debootstrap", "--variant=minbase", f"--include={_PACKAGES}", "bookworm", debian)
-        self.root, self.name = folder / "root", f"tapestry-service-{os.getpid()}"
+        self.root = folder / "root"
+        self.name = f"tapestry-service-{os.getpid()}"
         self.home = self.root / "home" / USER
         call("cp", "-a", debian, self.root)
         call("mount", "-t", "tmpfs", "-o", f"size={_DISK_BYTES},mode=755", "home", self.home.parent)

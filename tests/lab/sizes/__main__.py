@@ -16,7 +16,8 @@ from tests.summary import write_summary
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.lab.sizes", description=__doc__)
     parser.add_argument("--out", type=Path, help="a JSON file for the result")
-    out, machine = parser.parse_args().out, fingerprint()
+    out = parser.parse_args().out
+    machine = fingerprint()
     rows: list[dict[str, object]] = []
     worst = 0.0
     for row in ROWS:

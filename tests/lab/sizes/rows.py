@@ -12,7 +12,9 @@ from peers.machine.trainer_memory import DRIVER_BYTES, TrainerSetup
 from swarm.charter.manifest import BLOCK_ELEMENTS, RESULT_CODECS, Charter, Reduce, Training
 from tests.unit.charter import samples
 
-LENGTH, FRAGMENTS, PEERS = 2048, 4, 8
+LENGTH = 2048
+FRAGMENTS = 4
+PEERS = 8
 TOLERANCE = 0.1
 _SEQUENCES = 32
 """Of a batch, as `tapestry found` chooses for such models."""
@@ -37,7 +39,8 @@ class Row:
     @property
     def parameters(self) -> int:
         of_layer = self.width * (2 * (self.heads + self.key_heads) * self.head_width + 3 * self.inner_width + 2)
-        biases, norms = self.heads + 2 * self.key_heads, self.heads + self.key_heads
+        biases = self.heads + 2 * self.key_heads
+        norms = self.heads + self.key_heads
         of_layer += self.head_width * {"qwen2": biases, "olmo2": norms}.get(self.kind, 0)
         return (1 if self.is_tied else 2) * self.words * self.width + self.layers * of_layer + self.width
 

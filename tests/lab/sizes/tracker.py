@@ -31,7 +31,8 @@ _MICRO_BATCHES = 2
 
 def peak_bytes(row: Row) -> int:
     """One device's peak in a step that needs least, and in the scoring of held-out text after it."""
-    charter, devices = row.charter, row.devices
+    charter = row.charter
+    devices = row.devices
     card = Device("cpu", "a card that is just large enough", row.needs.accelerator_bytes, ("bf16",))
     model = model_for(charter.model.config_json, is_sharded=True)
     assert sum(each.numel() for each in model.parameters()) == charter.model.parameters

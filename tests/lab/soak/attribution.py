@@ -15,7 +15,8 @@ from tests.processes.processes import wait_for
 
 FRAMES = 3
 _SHOWN = 14
-_SNAPSHOT, _MALLOC = "memory-{}", "malloc-{}"
+_SNAPSHOT = "memory-{}"
+_MALLOC = "malloc-{}"
 _FIELDS = ("arena", "ordblks", "smblks", "hblks", "hblkhd", "usmblks", "fsmblks", "uordblks", "fordblks", "keepcost")
 _MIB = 2**20
 
@@ -83,5 +84,7 @@ def _malloc() -> str:
     libc = ctypes.CDLL(None)
     libc.mallinfo2.restype = _Mallinfo
     found = libc.mallinfo2()
-    used, free, mapped = found.uordblks / _MIB, found.fordblks / _MIB, found.hblkhd / _MIB
+    used = found.uordblks / _MIB
+    free = found.fordblks / _MIB
+    mapped = found.hblkhd / _MIB
     return f"{used:.1f} used, {free:.1f} free, {mapped:.1f} mapped"

@@ -39,10 +39,8 @@ class Credentials:
         bootstrap = Identity.generate()
         bootstrap.save(self.bootstrap_key)
         self.witness = bootstrap.peer_id
-        outer, reduce = (
-            manifest.Nesterov(lr=0.7, momentum=0.9),
-            manifest.Reduce(chunk_elements=4096, min_contributors=1, single_update_may_cross=True),
-        )
+        outer = manifest.Nesterov(lr=0.7, momentum=0.9)
+        reduce = manifest.Reduce(chunk_elements=4096, min_contributors=1, single_update_may_cross=True)
         state0 = initial_state(json.dumps(MODEL), 0, outer, reduce)
         created = int(unix_s()) - 10
         self.charter = manifest.Charter(
@@ -114,7 +112,8 @@ class Credentials:
 
     def _write(self, name: str) -> None:
         """Members and jurisdictions take turns, so that every region has peers of several members."""
-        number, identity = list(self._peers).index(name), self._peers[name]
+        number = list(self._peers).index(name)
+        identity = self._peers[name]
         identity.save(self.key_path(name))
         write_data(self._folder / f"{name}-data", name)
         member = self._members[self._member(number)]

@@ -69,8 +69,10 @@ class Fleet:
 
     def start(self, name: str, restart: Path | None = None) -> None:
         """Starts a peer, or starts it again on its state folder; with the founders' restart, if given."""
-        credentials, state = self.credentials, self.folder / name
-        packed, handed = self.folder / f"{name}.packed", self.folder / f"{name}.list"
+        credentials = self.credentials
+        state = self.folder / name
+        packed = self.folder / f"{name}.packed"
+        handed = self.folder / f"{name}.list"
         for folder in (packed, handed):
             folder.mkdir(parents=True, exist_ok=True)
         node = NodeConfig(

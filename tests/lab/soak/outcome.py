@@ -11,7 +11,9 @@ WARM_UP_S = 60.0
 """Start of the churn, in which buffers, caches and routing tables fill."""
 SHORTEST_JUDGED_S = 300.0
 """A shorter churn shows its lines, but is not judged by them: a daemon's heap takes minutes to find its size."""
-MEMORY, DESCRIPTORS, RECORDS = "MiB", "descriptors", "directory records beyond those of peers seen lately"
+MEMORY = "MiB"
+DESCRIPTORS = "descriptors"
+RECORDS = "directory records beyond those of peers seen lately"
 BOUNDS = {MEMORY: Bound(8.0, 0.0), DESCRIPTORS: Bound(8.0, 0.1), RECORDS: Bound(8.0, 0.1)}
 """For memory, open file descriptors and stray directory records. A stray record was announced by no peer that lives or
 lived lately. The number of other records changes with every newcomer, since the peers nearest to a key keep them.
@@ -90,7 +92,8 @@ def growth(samples: Samples, plan: Plan) -> Growth:
 
 def report(outcome: Outcome) -> str:
     """The figures, one line each."""
-    calm, churn = outcome.calm, outcome.churn
+    calm = outcome.calm
+    churn = outcome.churn
     share = churn.tokens_per_s / calm.tokens_per_s if calm.tokens else 0.0
     counted = churn.contributions_per_s / calm.contributions_per_s if calm.contributions else 0.0
     kills = ", ".join(f"{count} {what}" for what, count in sorted(outcome.kills.items()))

@@ -114,7 +114,8 @@ class Soak:
 
     def _churn(self) -> tuple[Goodput, float, str]:
         """Goodput of the whole churn, the outage included; the longest gap outside the outage; how the outage went."""
-        began, total_s = time.time(), 60 * self._plan.minutes
+        began = time.time()
+        total_s = 60 * self._plan.minutes
         warm_up_s = self._plan.warm_up_s
         self._happen_for(warm_up_s)
         self._mark()
@@ -220,7 +221,8 @@ class Soak:
 
     def _until_together(self, limit_s: float) -> float:
         """Waits for a round that every living peer commits from now on; returns the seconds that it took."""
-        since, began_s = self._watch.front, time.monotonic()
+        since = self._watch.front
+        began_s = time.monotonic()
         # A peer may be just starting; no other one comes or goes.
         everybody = self._fleet.alive
         self._until(
@@ -243,7 +245,8 @@ class Soak:
         self._fleet.start(name, restart)
 
     def _stand(self) -> Stand:
-        last, names = self._watch.commits[self._watch.front], self._credentials.names
+        last = self._watch.commits[self._watch.front]
+        names = self._credentials.names
         return Stand(
             alive=set(self._fleet.pids),
             dead=self._fleet.dead,
@@ -287,7 +290,8 @@ class Soak:
         self._due.append((now, float(RECORDS_PER_PEER * lately)))
         now_s = time.monotonic()
         if self._watch.front > self._front:
-            self._front, self._progress = self._watch.front, time.time()
+            self._front = self._watch.front
+            self._progress = time.time()
         if now_s - self._sampled_s >= SAMPLE_EVERY_S:
             self._sampled_s = now_s
             self._sample(time.time())
@@ -315,7 +319,8 @@ class Soak:
             self._samples.setdefault((whose, DESCRIPTORS), []).append((at, float(used.descriptors)))
 
     def _say(self) -> None:
-        kills, alive = sum(self._kills.values()), len(self._fleet.pids)
+        kills = sum(self._kills.values())
+        alive = len(self._fleet.pids)
         print(f"round {self._front}: {alive} alive, {self._joins} new, {self._returns} back, {kills} kills", flush=True)
 
 

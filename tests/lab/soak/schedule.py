@@ -15,7 +15,8 @@ from swarm.chain.vote_weights import assign_vote_weights
 from swarm.identity.peer_id import PeerId
 
 JOIN_SHARE = 0.6
-SHORTEST_PAUSE_S, LONGEST_PAUSE_S = 0.5, 2.0
+SHORTEST_PAUSE_S = 0.5
+LONGEST_PAUSE_S = 2.0
 RETURN_SHARE = 0.5
 """Share of the joins that are returns: a peer with the same identity and the rest of its disk."""
 WHOLE_SHARE = 0.7
@@ -80,7 +81,9 @@ def decide(draw: random.Random, stand: Stand) -> Join | Kill | None:
     """The next thing to happen; None if nobody can join and nobody can be spared."""
     wants_join = draw.random() < JOIN_SHARE
     # Drawn in any case, so that later values of the stream do not depend on what is possible now.
-    who, how, part = draw.random(), draw.random(), draw.choice(PARTS)
+    who = draw.random()
+    how = draw.random()
+    part = draw.choice(PARTS)
     can_join = len(stand.alive) < stand.most
     victims = stand.unneeded - stand.elders
     if can_join and (wants_join or not victims):

@@ -83,15 +83,18 @@ def _case(start: Start, folder: Path, config: dict[str, Any], ranks: int, option
     bar = 1e-2 if "bfloat16" in options else 1e-5 if config["model_type"] == "llama" else 1e-3
 
     gateway.assert_exact_hand_overs(weights)
-    new, loss = _compare(gateway, model, weights), _losses(model, TOKENS).mean()
+    new = _compare(gateway, model, weights)
+    loss = _losses(model, TOKENS).mean()
     assert abs(torch.tensor(gateway.ask("score", tokens=None)["losses"]).mean() - loss) <= bar
     short = torch.tensor(gateway.ask("score", tokens=TOKENS[:20])["losses"])
     assert abs((short - _losses(model, TOKENS[:20])).mean()) <= bar
     assert "--training.seq_len" in gateway.refusal("score", tokens=TOKENS * 2)
 
     # A rate of zero must beat the scheduler's. An expert bias that moved would change the second loss.
-    first, second = gateway.train(0.0), gateway.train(0.0)
-    assert second["tokens"] == 2 * BATCH * LENGTH and second["loss"] == first["loss"], (first, second)
+    first = gateway.train(0.0)
+    second = gateway.train(0.0)
+    assert second["tokens"] == 2 * BATCH * LENGTH, (first, second)
+    assert second["loss"] == first["loss"], (first, second)
     assert abs(first["loss"] - loss) <= bar, (first, loss)
     assert_same_bits(gateway.take(weights), weights)
 
@@ -120,7 +123,8 @@ def _restarts(start: Start, root: Path) -> dict[str, Any]:
     """Each job makes five steps with torchtitan's loader, saves a checkpoint after every second one, and is killed."""
     (text := root / "text").mkdir(parents=True)
     (text / "train.txt").write_text("".join(f"{number:0{LENGTH + 1}}\n" for number in range(1000)))
-    position, trained = [], list[str]()
+    position = []
+    trained = list[str]()
     for name, (ranks, options) in RESTARTS.items():
         AutoConfig.for_model(**LLAMA).save_pretrained((folder := root / name) / "model")
         saving = "--dump_folder", root, "--checkpoint.interval", 2
@@ -138,7 +142,9 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--out", type=Path)
     parser.add_argument("--case", action="append", choices=CASES)
-    options, machine, found = parser.parse_args(), fingerprint(), dict[str, Any]()
+    options = parser.parse_args()
+    machine = fingerprint()
+    found = dict[str, Any]()
     os.environ |= {"HF_HUB_OFFLINE": "1", "HF_DATASETS_OFFLINE": "1"}
     with tempfile.TemporaryDirectory() as scratch, launcher("tests/lab/titan/job.py", str(PYTHON)) as start:
         restarts = _restarts(start, Path(scratch, "restarts"))

@@ -94,7 +94,9 @@ def _own_loader() -> Any:
 
 
 def _spec(hf: dict[str, Any], length: int) -> Any:
-    width, vocabulary, heads = hf["hidden_size"], hf["vocab_size"], hf["num_attention_heads"]
+    width = hf["hidden_size"]
+    vocabulary = hf["vocab_size"]
+    heads = hf["num_attention_heads"]
     theta = hf.get("rope_parameters", hf).get("rope_theta", 10000.0)
     rope = {"dim": hf.get("head_dim", width // heads), "max_seq_len": length, "theta": theta}
     sizes = {"n_layers": hf["num_hidden_layers"], "dim": width, "attn_backend": "flex"}
@@ -127,7 +129,8 @@ def tiny() -> Trainer.Config:
     """The config that `--config` names."""
     about = await_gateway(options.folder)
     spec = _spec(json.loads((options.folder / "model/config.json").read_text()), about["sequence_length"])
-    recipe, loss = about["recipe"], CrossEntropyLoss.Config(global_vocab_size=spec.model.vocab_size)
+    recipe = about["recipe"]
+    loss = CrossEntropyLoss.Config(global_vocab_size=spec.model.vocab_size)
     optimizer = default_adamw(betas=(recipe["beta1"], recipe["beta2"]), weight_decay=recipe["weight_decay"])
     optimizer.implementation = "for-loop"
     return Trainer.Config(

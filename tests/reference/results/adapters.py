@@ -23,7 +23,8 @@ def consortium() -> Rows:
     """
     name = "adapters/consortium.json"
     made = read(name)
-    peers, training = made["run"]["peers"], made["recipe"]["training"]
+    peers = made["run"]["peers"]
+    training = made["recipe"]["training"]
     tokens = sum(peer["tokens"] for peer in peers.values())
     steps = made["run"]["rounds"] * training["inner_steps"]
     ours = {"tokens": tokens, "steps": steps, "batch": f"{len(peers)} x {training['batch_size']}"}
@@ -50,11 +51,13 @@ def factors() -> Rows:
     """
     name = "adapters/factors.json"
     made = read(name)
-    before, rows = made["before"], made["results"]
+    before = made["before"]
+    rows = made["results"]
     best = min(mean(row["losses"]) for row in rows if row["is_pooled"])
     yield "training", "held-out loss, by seed", "share of the best pooled fall", "error of the mean of factors"
     for row in rows:
-        losses, error = ", ".join(f"{loss:.3f}" for loss in row["losses"]), mean(row["errors"])
+        losses = ", ".join(f"{loss:.3f}" for loss in row["losses"])
+        error = mean(row["errors"])
         share = (before - mean(row["losses"])) / (before - best)
         yield row["name"], losses, f"{share:.0%}", f"{error:.1%}" if error > 1e-4 else "none"
     sizes = (
@@ -125,7 +128,8 @@ def adapter_tracked() -> Rows:
         "target: 12 and 16 GB",
     )
     for case, found in zip(adapter_cases.TRACKED, read(name)["tracked"], strict=True):
-        needs, gpu_bytes = case.needs(), found["tracked_bytes"] + DRIVER_BYTES
+        needs = case.needs()
+        gpu_bytes = found["tracked_bytes"] + DRIVER_BYTES
         is_met = gpu_bytes <= adapter_cases.GPU_BAR_BYTES and needs.memory_bytes <= adapter_cases.MEMORY_BAR_BYTES
         sizes = (f"{n / 1e9:.1f} GB" for n in (gpu_bytes, needs.accelerator_bytes, needs.memory_bytes))
         yield _FORMS[case.form], case.precision, *sizes, verdict(is_met) if case.form == "nf4" else "for larger cards"
@@ -139,10 +143,12 @@ def adapter_peaks() -> Rows:
     for memory that the C library retains was fitted to these same cases.
     """
     name = "adapters/memory.json"
-    document, rows = read(name), {row.like: row for row in adapter_cases.MEASURED}
+    document = read(name)
+    rows = {row.like: row for row in adapter_cases.MEASURED}
     yield "like", "process", "until loaded", "peak", "predicted", "file-backed besides"
     for founder in document["founder"]:
-        like, peak = founder["like"], founder["peak"]
+        like = founder["like"]
+        peak = founder["peak"]
         yield like, "`found --lora`", "", f"{peak['own_bytes'] / 1e9:.2f} GB", "", f"{peak['file_bytes'] / 1e9:.2f} GB"
         for found in (each for each in document["trainer"] if each["like"] == like):
             needs = adapter_cases.Case(rows[like], found["form"], found["precision"]).needs(on_accelerator=False)

@@ -9,7 +9,8 @@ from benchmarks.allreduce.run import Result, Speedup, speedup
 from tests.reference.results.table import Rows, Source, matching, read, table, verdict
 
 _HEADLINE = "allreduce/4x128.json"
-_ROUND_BAR, _LOOP_BAR_NS = 5, 3
+_ROUND_BAR = 5
+_LOOP_BAR_NS = 3
 _COMPUTE_BARS = {"1b-100mbit": 0.97, "7b-1gbit": 0.95}
 _STEPS_BAR = 1.5
 
@@ -48,14 +49,16 @@ def whole_round() -> Rows:
     ours, hivemind, gloo, *_ = read(_HEADLINE)["results"]
     assert (ours["engine"], hivemind["engine"], gloo["engine"]) == ("tapestry", "hivemind", "gloo")
     yield "engine", "seconds", "CPU seconds a peer", "MB sent by a peer"
-    cpu_s, sent_mb = ours["cpu_s_per_peer"] + ours["commit_cpu_s_per_peer"], round(ours["wire_bytes_per_peer"] / 1e6)
+    cpu_s = ours["cpu_s_per_peer"] + ours["commit_cpu_s_per_peer"]
+    sent_mb = round(ours["wire_bytes_per_peer"] / 1e6)
     yield "Tapestry, int8: whole round, with vote and outer step", _whole_s(ours), f"{cpu_s:.2f}", sent_mb
     for name, one in (("Tapestry, int8", ours), ("hivemind, int8", hivemind), ("gloo, float32, unencrypted", gloo)):
         sent_mb = round(one["wire_bytes_per_peer"] / 1e6)
         yield f"{name}: all-reduce alone", f"{one['round_s']:.2f}", f"{one['cpu_s_per_peer']:.2f}", sent_mb
     ratio = over_hivemind()
     yield f"{ratio} The target of {_ROUND_BAR} is {verdict(ratio.median >= _ROUND_BAR)}."
-    node_ns, loop_ns = ours["node_ns_per_parameter"], ours["loop_ns_per_parameter"]
+    node_ns = ours["node_ns_per_parameter"]
+    loop_ns = ours["loop_ns_per_parameter"]
     yield (
         f"In a separate run with guards, ledger and disk, a node takes {node_ns:.1f} ns of CPU time per parameter, "
         f"of which its event loop takes {loop_ns:.1f} (target {_LOOP_BAR_NS}: {verdict(loop_ns <= _LOOP_BAR_NS)})."
@@ -157,7 +160,8 @@ def compute_share() -> Rows:
     """
     yield "run", "time computing", "waiting for a CPU", "inner steps a round", "parts counted", "targets"
     for one in read("overlap.json")["results"]:
-        steps, planned = one["steps_per_round"], one["planned_steps"]
+        steps = one["steps_per_round"]
+        planned = one["planned_steps"]
         shares = [f"{100 * one[field]:.1f} %" for field in ("compute_share", "cpu_wait_share", "counted_share")]
         is_busy = one["compute_share"] >= _COMPUTE_BARS[one["name"]]
         judged = verdict(is_busy and steps <= _STEPS_BAR * planned and one["counted_share"] == 1)

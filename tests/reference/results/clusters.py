@@ -14,7 +14,9 @@ def clusters() -> Rows:
     """
     names = [f"cluster/{name}.json" for name in ("quality", "requeue", "fragments", "kills", "titan")]
     quality, requeue, fragments, kills, titan = map(read, names)
-    ours, cases, participants = quality["clusters"], titan["cases"].values(), requeue["seat_and_voters_without_a_job"]
+    ours = quality["clusters"]
+    cases = titan["cases"].values()
+    participants = requeue["seat_and_voters_without_a_job"]
     yield "check", "target", "measured"
     yield "rounds with one digest", 20, ours["rounds_with_one_digest"]
     yield "loss against four built-in trainers, one run", "+1 % at most", f"{100 * (quality['loss_ratio'] - 1):+.1f} %"
@@ -55,7 +57,8 @@ def nodes() -> Rows:
         memory = (f"{one[key] / 1e9:.2f}" for key in ("peak_bytes", "predicted_bytes"))
         times = (f"{one[key]:.1f}" for key in ("round_cpu_s", "predicted_cpu_s", "loop_ns_per_parameter"))
         yield one["vectors_in"], *memory, *times
-    seconds, stall_s = [one["seconds"] for one in large["rounds"]], max(one["stall_s"] for one in many["rounds"])
+    seconds = [one["seconds"] for one in large["rounds"]]
+    stall_s = max(one["stall_s"] for one in many["rounds"])
     yield (
         f"With {large['parameters']:,} parameters in {large['fragments']} fragments, {len(seconds)} rounds each took "
         f"{min(seconds):.0f} to {max(seconds):.0f} s."

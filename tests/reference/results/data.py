@@ -77,7 +77,8 @@ def conversations() -> Rows:
     for row in document["rows"]:
         shares = (row[f"{each}_share"] for each in ("padding", "unpacked_padding", "target"))
         yield f"{row['length']:,}", *(f"{100 * share:.1f} %" for share in shares)
-    packed, index = document["packing"], document["index"]
+    packed = document["packing"]
+    index = document["index"]
     yield (
         f"Packing these {packed['conversations']:,} conversations of {packed['tokens']:,} tokens takes "
         f"{packed['cpu_s']:.1f} CPU seconds."

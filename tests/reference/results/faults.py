@@ -59,7 +59,8 @@ def steering() -> Rows:
     """
     name = "home/steering.json"
     run = read(name)
-    loss, back = run["unseen_loss"], run["rollback"]["round"]
+    loss = run["unseen_loss"]
+    back = run["rollback"]["round"]
     yield "step", "round", "loss on unseen text"
     yield "the rate begins to rise", run["fault_from_round"], ""
     yield (

@@ -88,7 +88,8 @@ def straggler() -> Rows:
     yield "slow PC", "Mbit/s up, down", "rounds in two hours", "longest pause", "the others' tokens"
     for row in (rows := read("home/straggler.json")["rows"]):
         share = row["others_tokens_per_s"] / rows[0]["others_tokens_per_s"]
-        link, pause = f"{row['up_mbit']:g}, {row['down_mbit']:g}", f"{row['longest_pause_s'] / 60:.1f} min"
+        link = f"{row['up_mbit']:g}, {row['down_mbit']:g}"
+        pause = f"{row['longest_pause_s'] / 60:.1f} min"
         yield row["slow_pc"], link, row["rounds"], pause, f"{100 * share:.1f} %"
     yield Source("home/straggler.json")
 
@@ -161,7 +162,8 @@ def friends() -> Rows:
     are off. Rounds are due after a fixed time, so the loss depends on the machine's speed and load.
     """
     run = read(name := "home/friends.json")
-    loss, waits = run["unseen_loss"], [start["first_counted_s"] for start in run["starts"]]
+    loss = run["unseen_loss"]
+    waits = [start["first_counted_s"] for start in run["starts"]]
     rounds = (run[field] for field in ("rounds_with_updates", "forks", "exported_round"))
     yield "rounds", "forks", "exported round", "loss on unseen text", "from a start to a counted update"
     yield *rounds, f"{loss['before']:.2f} to {loss['after']:.2f}", f"{min(waits)} to {max(waits)} s"
@@ -183,7 +185,8 @@ def age() -> Rows:
     for kind, name in runs.items():
         run = read(name)
         for case, told in cases.items():
-            short, long = run["short"][case], run["long"][case]
+            short = run["short"][case]
+            long = run["long"][case]
             units = (("seconds", 1, 1), ("cpu_s", 1, 1), ("peak_bytes", 1e6, 0), ("received_bytes", 1e6, 0))
             cells = (
                 f"{short[of] / unit:.{n}f} / {long[of] / unit:.{n}f}" if of in long else "" for of, unit, n in units
@@ -201,7 +204,8 @@ def page() -> Rows:
     signed records of a large, old run, with invented totals for the earlier rounds.
     """
     document = read("page.json")
-    cpu_s, rounds = document["cpu_s"], document["rounds"]
+    cpu_s = document["cpu_s"]
+    rounds = document["rounds"]
     yield f"{rounds:,} rounds of {document['seats']:,} peers, {document['peers']:,} names", "CPU seconds"
     yield "a start with stored totals", f"{cpu_s['start']:.2f}"
     yield "a refresh with a new round", f"{cpu_s['new_round']:.2f}"

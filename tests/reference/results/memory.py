@@ -34,7 +34,8 @@ def machines() -> Rows:
     """
     yield "GPU", "memory", *get_args(MemoryMode)
     for gpu_gb, memory_gb in _PCS:
-        pc, cells = hypothetical_peer(gpu_gb, memory_gb), dict.fromkeys(get_args(MemoryMode), "")
+        pc = hypothetical_peer(gpu_gb, memory_gb)
+        cells = dict.fromkeys(get_args(MemoryMode), "")
         for memory_mode, run in largest_by_memory_mode(planned_llama_runs(), pc).items():
             assert run is not None
             files = "" if pc.with_memory_mode(memory_mode).needs(run).placement == IN_MEMORY else " with files"
@@ -54,10 +55,8 @@ def servers() -> Rows:
         run = Case(like, 0, 0, "lean").charter
         for memory_bytes in (needs_of(run, TrainerSetup(has_trainer=False)).without_files_bytes, _SMALL_SERVER_BYTES):
             choices = TrainerSetup(has_trainer=False, memory_bytes=memory_bytes)
-            needs, place = (
-                needs_of(run, choices),
-                PeerInRun(charter=run, company=company, is_dialable=True, choices=choices),
-            )
+            needs = needs_of(run, choices)
+            place = PeerInRun(charter=run, company=company, is_dialable=True, choices=choices)
             written_gb = round(place.daily(run.training.round_seconds).written_bytes, -10) // 10**9
             files = "" if needs.placement == IN_MEMORY else " with files"
             sizes = (f"{-(-size // 10**9)} GB" for size in (memory_bytes, needs.disk_bytes))
@@ -78,7 +77,8 @@ def tracked_rungs() -> Rows:
     )
     for case, row in zip(CASES, read("rungs/sizes.json")["rows"], strict=True):
         assert (case.like, case.optimizer, case.memory_mode) == (row["like"], row["optimizer"], row["rung"])
-        needs, gpu_bytes = case.needs, row["device"]["tracked_bytes"] + DRIVER_BYTES
+        needs = case.needs
+        gpu_bytes = row["device"]["tracked_bytes"] + DRIVER_BYTES
         sizes = (gpu_bytes, needs.accelerator_bytes, row["host"]["tracked_bytes"], case.host_bytes, needs.memory_bytes)
         fits = gpu_bytes <= case.gpu_gb * 1e9 and case.planned.fit(case.charter) is not Fit.TOO_SMALL
         yield (
@@ -101,7 +101,8 @@ def sizes() -> Rows:
     name = "sizes.json"
     yield "parameters", "like", "GPU memory", "by the tracker", "memory", "disk", "wire time of all fragments"
     for row, tracked in zip(ROWS, read(name)["rows"], strict=True):
-        needs, cards = row.needs, f"{row.devices} x " * (row.devices > 1)
+        needs = row.needs
+        cards = f"{row.devices} x " * (row.devices > 1)
         gpus = (f"{cards}{n / 1e9:.1f} GB" for n in (needs.accelerator_bytes, tracked["tracked_bytes"] + DRIVER_BYTES))
         others = (f"{n / 1e9:.0f} GB" for n in (needs.memory_bytes, needs.disk_bytes))
         yield f"{row.parameters / 1e9:.1f} billion", row.like, *gpus, *others, f"{FRAGMENTS * needs.round_s(1e8):.0f} s"
@@ -151,7 +152,8 @@ def billion() -> Rows:
             bar = f"{used['bar_bytes'] / 1e9:g} GB: {verdict(used['peak_bytes'] <= used['bar_bytes'])}"
             in_files = ", ".join(vector for vector, medium in used["placement"].items() if medium == "files")
             planned = f"{used['predicted_bytes'] / 1e9:.2f} GB", bar, in_files or "nothing"
-        peak, written = f"{used['peak_bytes'] / 1e9:.2f} GB", f"{used['written_bytes'] / 1e9:.1f} GB"
+        peak = f"{used['peak_bytes'] / 1e9:.2f} GB"
+        written = f"{used['written_bytes'] / 1e9:.1f} GB"
         yield f"`{command}`", peak, *planned, written, f"{used['cpu_s']:.0f}"
     yield (
         f"The model has {document['parameters']:,} parameters, and travels as {document['codec']} in "

@@ -9,7 +9,8 @@ _LOSS_BAR_PERCENT = 1.5
 
 
 def _loss(one: Any) -> tuple[str, ...]:
-    change, spread = f"{one['change_percent']:+.2f} %", f"{one['spread_percent']:.2f} %"
+    change = f"{one['change_percent']:+.2f} %"
+    spread = f"{one['spread_percent']:.2f} %"
     return f"{one['bits_per_byte']:.3f}", *((change, spread) if one["change_percent"] else ("baseline", ""))
 
 
@@ -24,7 +25,8 @@ def codec_losses() -> Rows:
     yield "codec", "loss against float32", "least and greatest seed", "target for every seed"
     for one in read("curves.json")["results"]:
         if one["variant"]["codec"] != "float32":
-            seeds, bar = one["difference_percent"], one["bar_percent"]
+            seeds = one["difference_percent"]
+            bar = one["bar_percent"]
             judged = f"{bar} %: {verdict(max(map(abs, seeds)) <= bar)}" if bar else ""
             ends = f"{min(seeds):+z.2f} to {max(seeds):+z.2f} %"
             yield one["variant"]["name"], f"{one['mean_difference_percent']:+z.2f} %", ends, judged

@@ -27,7 +27,9 @@ def cuda_speeds() -> Rows:
     - Each sequence is one document of 2,048 tokens. Rounds, Python's overhead and fragmentation are left out.
     """
     document = read(name := "rungs/cuda.json")
-    speeds, bars, shares = document["speeds"], document["bars"], ("of_peak", "of_peak_with_cache")
+    speeds = document["speeds"]
+    bars = document["bars"]
+    shares = ("of_peak", "of_peak_with_cache")
 
     def among(rows: Any, like: Any) -> list[Any]:
         return [one for one in rows if (one["run"], one["card"]) == (like["run"], like["card"])]
@@ -74,7 +76,8 @@ def rung_speeds() -> Rows:
         ):
             work = f"{step.operations / 1e15:.2f} x 10¹⁵", f"{step.copied_bytes / 1e9:.0f}", f"{step.seconds:.0f}"
             yield row.like, memory_mode, *work, f"{round(speeds.SEQUENCES * LENGTH / step.seconds, -1):,.0f}"
-    tflops, gb_s = speeds.OPERATIONS_PER_S / 1e12, speeds.COPIED_BYTES_PER_S / 1e9
+    tflops = speeds.OPERATIONS_PER_S / 1e12
+    gb_s = speeds.COPIED_BYTES_PER_S / 1e9
     yield f"The card is assumed to compute {tflops:.0f} TFLOP/s, and to copy {gb_s:.0f} GB/s."
     yield f"A step has {speeds.SEQUENCES} sequences of {LENGTH:,} tokens, and a pass has {speeds.IN_A_PASSAGE}."
 
@@ -170,7 +173,9 @@ def installation() -> Rows:
     a local git URL, runs the README's consortium example at its printed size, and then runs the training tests.
     """
     document = read(name := "systems/install.json")
-    run, tests, versions = document["run"], document["tests"], document["versions"]
+    run = document["run"]
+    tests = document["tests"]
+    versions = document["versions"]
     failed = tests["failures"] + tests["errors"]
     passed = tests["tests"] - tests["skipped"] - failed
     yield "figure", "result"

@@ -48,7 +48,9 @@ def test_policy_file(name: str, bend: Callable[[str], str], code: str, tmp_path:
     assert bend(text) != text
     (data / "policy.toml").write_text(bend(text))
     exit_code, out, cause = tapestry("peer", "--join", JOIN, "--data", data, "--state", tmp_path / "never")
-    assert (exit_code, out) == (1, "") and f"[{code}]" in cause and cause.count("\n") == 1, name
+    assert (exit_code, out) == (1, ""), name
+    assert f"[{code}]" in cause, name
+    assert cause.count("\n") == 1, name
     assert not (tmp_path / "never").exists()
 
 
@@ -74,22 +76,26 @@ def test_ledger(name: str, tmp_path: Path) -> None:
     ada.rewrite(bend(ada.lines))
     exit_code, out, cause = tapestry("audit", "verify", ada.path, "--json")
     found = json.loads(out)
-    assert (exit_code, found["verdict"]) == (1, "refuted") and code in found["codes"]
+    assert (exit_code, found["verdict"]) == (1, "refuted")
+    assert code in found["codes"]
     assert code in cause.rsplit("[", 1)[-1]
 
 
 def test_ledger_rewritten_and_signed_anew(tmp_path: Path) -> None:
     """The new ledger is consistent, but it contradicts the head that an honest peer was shown."""
-    ada, bo = Machine(tmp_path / "ada", ADA), Machine(tmp_path / "bo", BO)
+    ada = Machine(tmp_path / "ada", ADA)
+    bo = Machine(tmp_path / "bo", BO)
     ada.send(BO.peer_id, 8)
     bo.witness(ada.sign())
     (ada.folder / "heads.jsonl").unlink()
     forge(ada, 8, changed=2)
     ada.sign()
     exit_code, out, _ = tapestry("audit", "verify", ada.path)
-    assert exit_code == 0 and out.splitlines()[2].startswith("self-consistent, unwitnessed")
+    assert exit_code == 0
+    assert out.splitlines()[2].startswith("self-consistent, unwitnessed")
     exit_code, out, cause = tapestry("audit", "verify", ada.path, "--notary", bo.folder, "--json")
-    assert (exit_code, json.loads(out)["codes"]) == (1, ["rewritten"]) and cause.endswith("[rewritten]\n")
+    assert (exit_code, json.loads(out)["codes"]) == (1, ["rewritten"])
+    assert cause.endswith("[rewritten]\n")
 
 
 @pytest.mark.parametrize(

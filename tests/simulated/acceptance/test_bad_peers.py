@@ -50,7 +50,8 @@ class Tap:
 
 def context(sim: Simulation, number: int) -> Context:
     engine = sim.peers[number].engine
-    assert engine is not None and engine.ctx is not None
+    assert engine is not None
+    assert engine.ctx is not None
     return engine.ctx
 
 
@@ -105,7 +106,8 @@ def test_revoked_member_as_part_owner() -> None:
         assert not tap.kinds_to(gone.id, since_s=out_s) & FROM_TRAINING
         assert "not admitted: revoked" in causes(sim, range(4))
         last = sim.decided(0, at + 5)
-        assert gone.id not in last.roster.peers and last.value.epoch == 0
+        assert gone.id not in last.roster.peers
+        assert last.value.epoch == 0
         sim.check()
         await sim.finish()
 
@@ -114,10 +116,13 @@ def test_revoked_member_as_part_owner() -> None:
 
 def forged(sim: Simulation) -> dict[str, bytes]:
     """Amendments that let single updates cross borders, none of them as the members in force would sign it."""
-    rules, loose = sim.run_info.rules, {"reduce": {"min_contributors": 1, "single_update_may_cross": True}}
+    rules = sim.run_info.rules
+    loose = {"reduce": {"min_contributors": 1, "single_update_may_cross": True}}
     strangers = [Identity.from_seed(bytes([77, n]) + bytes(30)) for n in range(3)]
-    good, unsigned = decode(amendment(rules, MEMBER_KEYS[:3])), decode(amendment(rules, (), **loose))
-    assert isinstance(good, SignedAmendment) and isinstance(unsigned, SignedAmendment)
+    good = decode(amendment(rules, MEMBER_KEYS[:3]))
+    unsigned = decode(amendment(rules, (), **loose))
+    assert isinstance(good, SignedAmendment)
+    assert isinstance(unsigned, SignedAmendment)
     return {
         "too few": amendment(rules, MEMBER_KEYS[:2], **loose),
         "one member twice": amendment(rules, (MEMBER_KEYS[0], MEMBER_KEYS[0], MEMBER_KEYS[1]), **loose),
@@ -145,7 +150,8 @@ def test_forged_amendment() -> None:
         await sim.until_round(sim.committed(0) + 3)
         for number in (0, 1):
             said = sim.peers[number].of(events.DocumentRefused)
-            assert [event.code for event in said] == ["refused"] * len(said) and len(said) >= 4
+            assert [event.code for event in said] == ["refused"] * len(said)
+            assert len(said) >= 4
         pushed = [(source, target) for _, source, target, kind in tap.seen if kind == "PushDocuments"]
         assert pushed == [(sim.peers[2].id, sim.peers[0].id)]
         for number in range(3):
@@ -158,7 +164,8 @@ def test_forged_amendment() -> None:
 
 def test_equivocating_roster(monkeypatch: pytest.MonkeyPatch) -> None:
     """A leader that signs several rosters of one attempt gets no quorum in it. The next leader's attempt decides."""
-    tell, told = FollowerConnection.send, set[PeerId]()
+    tell = FollowerConnection.send
+    told = set[PeerId]()
 
     async def main() -> None:
         sim = Simulation(make_charter(6, regions=REGIONS[:1]), seed=17, rounds=3)
@@ -182,7 +189,8 @@ def test_equivocating_roster(monkeypatch: pytest.MonkeyPatch) -> None:
         await sim.until_round(3)
         assert len(told) == 3, "the leader of round 2's first attempt has lied to half of the peers"
         ended = [event for peer in sim.peers.values() for event in peer.of(events.RoundCommitted) if event.round == 2]
-        assert len(ended) == 6 and all(event.attempt > 1 for event in ended)
+        assert len(ended) == 6
+        assert all(event.attempt > 1 for event in ended)
         lied_to = [peer.number for peer in sim.peers.values() if peer.id in told]
         for number in lied_to:
             assert "a proposal whose value is another one" in causes(sim, [number])
@@ -218,7 +226,8 @@ def test_wrong_mask_within_the_range_of_a_sum(monkeypatch: pytest.MonkeyPatch) -
         await sim.until_round(3)
         values = [sim.decided(0, number).value for number in (1, 2, 3)]
         assert [value.is_rejected for value in values] == [False, True, False]
-        assert values[1].state_digest == values[0].state_digest and len(values[1].quality) == 6
+        assert values[1].state_digest == values[0].state_digest
+        assert len(values[1].quality) == 6
         for peer in sim.peers.values():
             (said,) = peer.of(events.RoundRejected)
             assert (said.round, said.rejecting) == (2, 6.0)

@@ -48,7 +48,8 @@ def test_allowed_open_data_request(tmp_path: Path, opened: Opener) -> None:
     assert isinstance(permit, Permit)
     stream = Wire(NEAR)
     asyncio.run(send_part(office, stream, permit))
-    assert len(stream.sent) == 1 and office.sent_bytes == len(stream.sent[0])
+    assert len(stream.sent) == 1
+    assert office.sent_bytes == len(stream.sent[0])
     (decision,) = office.decisions()
     digest = read_policy(tmp_path / "data" / "policy.toml").digest
     assert (decision.verdict, decision.round, decision.code, decision.policy) == ("permit", 1, Reason.ALLOWED, digest)
@@ -63,7 +64,8 @@ def test_denied_purpose_mismatch(tmp_path: Path, opened: Opener) -> None:
     assert caught.value.code == Reason.PURPOSE_MISMATCH
     join = f"/ip4/127.0.0.1/tcp/1/p2p/{NEAR}"
     cause = tapestry("peer", "--join", join, "--data", data, "--state", tmp_path / "never", code=1)
-    assert "[purpose_mismatch]" in cause and cause.count("\n") == 1
+    assert "[purpose_mismatch]" in cause
+    assert cause.count("\n") == 1
     assert not (tmp_path / "never").exists()
     office = opened(data, tmp_path / "state")
     assert code_of(check_dispatch(office.policy, WorkRequest(Use.SHARED_BASE, "DE", CHARTER))) == "purpose_mismatch"
@@ -80,7 +82,9 @@ def test_local_only_dispatch(tmp_path: Path, opened: Opener) -> None:
     office = opened(data, tmp_path / "state", min_contributors=1)
     assert check_dispatch(office.policy, WorkRequest(Use.SHARED_BASE, "DE", CHARTER)) is None
     abroad = check_dispatch(office.policy, WorkRequest(Use.SHARED_BASE, "FR", CHARTER))
-    assert code_of(abroad) == "outside_residency" and isinstance(abroad, Denied) and abroad.policy
+    assert code_of(abroad) == "outside_residency"
+    assert isinstance(abroad, Denied)
+    assert abroad.policy
     gradients = msgspec.structs.replace(CHARTER, training=Training(mode="gradient"))
     assert code_of(check_dispatch(office.policy, WorkRequest(Use.SHARED_BASE, "DE", gradients))) == "needs_open_data"
     at_home = office.ask({NEAR: "eu"})
@@ -112,7 +116,8 @@ def test_restriction_preserving_transformation(tmp_path: Path) -> None:
     write_region_folder(corpus, REGIONS[0], tmp_path / "made", join_all(inputs), rules.dp)
     made = read_policy(tmp_path / "made" / "policy.toml")
     outputs = [restrictions_of(file.dataset, made.isolation) for file in label_folder(tmp_path / "made", made)]
-    assert outputs and made.dp == rules.dp
+    assert outputs
+    assert made.dp == rules.dp
     for output in outputs:
         for given in inputs:
             terms = frozenset(term for licence in output.licences for term in licence.split(" AND "))
@@ -148,7 +153,8 @@ def test_visibility_filtered_audit_export(office: Office, tmp_path: Path) -> Non
     shown: dict[Tier, str] = {}
     records: dict[Tier, list[dict[str, object]]] = {}
     for tier in Tier:
-        ledger, artefacts = tmp_path / f"{tier}.jsonl", tmp_path / f"{tier}-artefacts.jsonl"
+        ledger = tmp_path / f"{tier}.jsonl"
+        artefacts = tmp_path / f"{tier}-artefacts.jsonl"
         tapestry("audit", "export", office.state, "--out", ledger, "--tier", tier, "--artefacts", artefacts)
         check = check_export(ledger, peer_identity(0).peer_id)
         assert not check.faults
@@ -164,5 +170,6 @@ def test_visibility_filtered_audit_export(office: Office, tmp_path: Path) -> Non
         for word in words:
             assert [tier for tier in Tier if word in shown[tier]] == list(Tier)[list(Tier).index(least) :], word
     ids = [[artefact["artifact_id"] for artefact in records[tier][0]["artefacts"]] for tier in Tier]  # type: ignore[attr-defined]
-    assert ids[0] == ids[1] == ids[2] and len(set(ids[0])) == 2
+    assert ids[0] == ids[1] == ids[2]
+    assert len(set(ids[0])) == 2
     assert {path.name: path.read_bytes() for path in office.state.iterdir() if path.is_file()} == before

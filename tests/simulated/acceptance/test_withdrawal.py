@@ -31,7 +31,8 @@ from tests.simulation import MEMBER_KEYS, Simulation, make_charter, peer_identit
 POLICY = "ab" * 32
 ME = peer_identity(0).peer_id
 """The peer's id. It also names the state folder, since there is no signed head with that id."""
-CLEAN, LETTERS = "manuals", "letters"
+CLEAN = "manuals"
+LETTERS = "letters"
 
 
 def tapestry(*words: object, code: int = 0) -> str:
@@ -173,7 +174,9 @@ def test_withdrawal_impact_report(tmp_path: Path, monkeypatch: pytest.MonkeyPatc
                 (after / name).write_bytes((member.state / name).read_bytes())
             member.save(after)
             again = report(after)
-            assert not again["rounds"] and not again["affected"] and again["restart"] is None
+            assert not again["rounds"]
+            assert not again["affected"]
+            assert again["restart"] is None
             assert head > found["last_clean"]["round"]
         finally:
             member.close()
@@ -192,12 +195,15 @@ def is_counted(sim: Simulation, number: int) -> bool:
 
 def check_report(found: dict, truth: list[int], head: int, peer: PeerId) -> None:
     first = truth[0]
-    assert len(truth) >= 2 and found["rounds"] == truth
-    assert all(each["peer"] == peer for each in found["contributions"]) and not found["faults"]
+    assert len(truth) >= 2
+    assert found["rounds"] == truth
+    assert all(each["peer"] == peer for each in found["contributions"])
+    assert not found["faults"]
     assert found["last_clean"]["round"] == first - 1 >= 1
     assert [each["round"] for each in found["affected"]] == list(range(first, head + 1))
     assert truth[-1] < head, "withdrawn before the last rounds, whose bases it is in all the same"
-    assert len(found["holders"]) == 3 and len(found["artefacts"]) == 1
+    assert len(found["holders"]) == 3
+    assert len(found["artefacts"]) == 1
     assert found["restart"]["round"] == first - 1
     assert {Path(path).name[:9] for path in found["copies"]} == {f"{number:09d}" for number in range(first, head + 1)}
 
@@ -208,7 +214,8 @@ def check_edited(state: Path) -> None:
     lines = path.read_text().splitlines()
     path.write_text("\n".join([lines[0], lines[2], ""]))
     with_hole = report_text(state)
-    assert "failed check" in with_hole and "is gone" in with_hole
+    assert "failed check" in with_hole
+    assert "is gone" in with_hole
 
 
 def report_text(state: Path) -> str:

@@ -46,7 +46,8 @@ class AnyRulesSchedule(ClockedSchedule):
 
     def draw_shape(self) -> Shape:
         draw = self.random
-        self.due, self.is_secure = self.draw_due(), draw.random() < 0.35
+        self.due = self.draw_due()
+        self.is_secure = draw.random() < 0.35
         self.quorum = "majority" if self.is_secure else self.draw_quorum()
         shape = Shape.draw(draw)
         if self.is_secure:  # circles need three members each
@@ -107,7 +108,8 @@ class AnyRulesSchedule(ClockedSchedule):
 
     async def rollback(self) -> None:
         await asyncio.sleep(self.random.uniform(5.0, 30.0))
-        sim, founder = self.sim, 90 + self.kinds["rollback"]
+        sim = self.sim
+        founder = 90 + self.kinds["rollback"]
         known = [number for number in sim.peers if sim.is_alive(number) and sim.committed(number) > 1]
         if not (known := [number for number in known if number not in self.undialable]):
             return
@@ -142,7 +144,8 @@ class AnyRulesSchedule(ClockedSchedule):
 
     async def recover(self, live: list[int]) -> int:
         """Waits until all peers are on one chain, and its last rounds have counted every trainer that can count."""
-        sim, began = self.sim, {number: len(self.sim.peers[number].seen) for number in live}
+        sim = self.sim
+        began = {number: len(self.sim.peers[number].seen) for number in live}
         while not (_has_rounds(sim, began) and len({_head(sim, number) for number in live}) == 1):  # noqa: ASYNC110
             await asyncio.sleep(0.2)
         return sim.committed(live[0])
@@ -193,20 +196,24 @@ def _check_one_record(sim: Simulation) -> None:
     after: dict[tuple[bytes, int], bytes] = {}
     for data in {data for peer in sim.peers.values() for data in peer.disk.records}:
         record = wire.decode(data, Record)
-        value, term = wire.decode(record.value, Value), wire.unseal(record.votes[0], wire.Vote).ballot.term
+        value = wire.decode(record.value, Value)
+        term = wire.unseal(record.votes[0], wire.Vote).ballot.term
         digest = value_digest(record.value)
         assert after.setdefault((value.previous, term), digest) == digest, f"two records of round {value.round}"
 
 
 @contextmanager
 def _each_mask_once() -> Generator[None]:
-    opened, keys, make = set[bytes](), set[bytes](), Masking.make_driver
+    opened = set[bytes]()
+    keys = set[bytes]()
+    make = Masking.make_driver
 
     def watched(masking: Masking, offer: Offer | None) -> SecureSumDriver:
         stage = make(masking, offer)
         if offer is None or stage.secrets is None:
             return stage
-        secrets, spend = {stage.secrets.mask_key, stage.secrets.seed}, stage.spend
+        secrets = {stage.secrets.mask_key, stage.secrets.seed}
+        spend = stage.spend
         assert keys.isdisjoint(secrets), "a mask is used twice"
         keys.update(secrets)
 

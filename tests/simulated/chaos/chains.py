@@ -8,7 +8,8 @@ from tests.simulation import Simulation, peer_identity
 
 def last_round(sim: Simulation, number: int) -> int:
     """The last round of which a machine's disk has the record."""
-    store, last = sim.peers[number].store, 0
+    store = sim.peers[number].store
+    last = 0
     while store.load_record(last + 1) is not None:
         last += 1
     return last

@@ -92,18 +92,19 @@ def check_records(sim: "Simulation") -> list[Decided]:
 
 def _chain(sim: "Simulation", peer: "SimPeer") -> Iterator[Decided]:
     run = sim.run_info
-    voter_set, previous, number = VoterSet.genesis(run), NO_RECORD, 1
+    voter_set = VoterSet.genesis(run)
+    previous = NO_RECORD
+    number = 1
     base_digest = bytes.fromhex(run.charter.model.state_digest)
     while (data := peer.store.load_record(number)) is not None:
         decided = verify_record(data, run, voter_set, round_number=number, previous=previous, base_digest=base_digest)
         yield decided
         assert decided.rules is not None, "a verified record says under which rules it was made"
         run = run.under(decided.rules)
-        voter_set, previous = (
-            VoterSet.after(run, decided.roster, decided.voters, decided.value.service),
-            decided.digest,
-        )
-        base_digest, number = decided.value.state_digest, number + 1
+        voter_set = VoterSet.after(run, decided.roster, decided.voters, decided.value.service)
+        previous = decided.digest
+        base_digest = decided.value.state_digest
+        number = number + 1
 
 
 def check_replay(sim: "Simulation", chain: list[Decided]) -> None:
@@ -116,7 +117,8 @@ def check_replay(sim: "Simulation", chain: list[Decided]) -> None:
             continue
         results = written.get(decided.digest)
         assert results is not None, f"round {decided.value.round} is committed and its results are on no disk"
-        fragments, number = run.fragments, decided.value.round
+        fragments = run.fragments
+        number = decided.value.round
         chunks = fragments.chunks(fragments.of_round(number))
         for chunk, data, peers in zip(chunks, results, decided.effective_peers, strict=True):
             bounds = run.grid.bounds(chunk)
@@ -146,7 +148,10 @@ def check_promises(sim: "Simulation") -> None:
             if state.accepted is not None:
                 key = (state.round, state.accepted.ballot)
                 if key not in voted:
-                    assert state.promised is not None and state.accepted.ballot >= promised[state.round], (
+                    assert state.promised is not None, (
+                        f"peer {peer.number} voted below its promise in round {state.round}"
+                    )
+                    assert state.accepted.ballot >= promised[state.round], (
                         f"peer {peer.number} voted below its promise in round {state.round}"
                     )
                 once = voted.setdefault(key, state.accepted.value)

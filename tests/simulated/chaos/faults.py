@@ -233,7 +233,9 @@ class Schedule:
         await self._kill_in(self.at_write, "write", self.random.choice((10, 60)))
 
     async def _kill_in(self, traps: list[Trap], what: str, most: int) -> None:
-        number, away_s, again = self.anyone(), self._duration_s(12.0), self.random.randint(1, 3)
+        number = self.anyone()
+        away_s = self._duration_s(12.0)
+        again = self.random.randint(1, 3)
         for _ in range(again):
             caught = asyncio.Event()
             left = self.random.randint(1, most)
@@ -249,7 +251,8 @@ class Schedule:
     async def cancel_at_frame(self) -> None:
         number = self.anyone()
         for _ in range(self.random.randint(1, 3)):
-            caught, frame = asyncio.Event(), self.random.randint(1, self.random.choice((40, 400)))
+            caught = asyncio.Event()
+            frame = self.random.randint(1, self.random.choice((40, 400)))
             self.at_frame.append(Trap(number, frame, caught.set))
             await caught.wait()
             if self.sim.is_alive(number):
@@ -296,7 +299,8 @@ class Schedule:
         self.sim.network.heal()
 
     async def slow_link(self) -> None:
-        number, factor = self.anyone(), self.random.choice((10.0, 100.0))
+        number = self.anyone()
+        factor = self.random.choice((10.0, 100.0))
         await asyncio.sleep(self._duration_s(10.0))
         self.strike("slow link", f"of {number}, {factor:.0f} times")
         self.sim.network.slow(peer_identity(number).peer_id, factor)
@@ -422,7 +426,8 @@ class ClockedSchedule(Schedule):
         """Strikes in a third of the schedules. It draws by itself, so that all seeds keep their other faults."""
         draw = random.Random(f"owner {self.seed}")
         if draw.random() < 1 / 3:
-            number, factor = draw.randrange(self.genesis), draw.choice((1e6, 1e6, 0.0, math.nan))
+            number = draw.randrange(self.genesis)
+            factor = draw.choice((1e6, 1e6, 0.0, math.nan))
             await asyncio.sleep(draw.uniform(0.0, 10.0))
             self.strike("faulty owner", f"{number}, by {factor:g}")
             self.fault.factors[peer_identity(number).peer_id] = factor
@@ -435,7 +440,8 @@ class ClockedSchedule(Schedule):
         return replace(shape.streamed(self.random) if self.random.random() < 0.15 else shape, waits=False)
 
     def charter(self, witnesses: tuple[PeerId, ...]) -> Charter:
-        peers, kind = self.genesis + len(self.newcomers), self.random.choice(("committee",) * 4 + ("majority",))
+        peers = self.genesis + len(self.newcomers)
+        kind = self.random.choice(("committee",) * 4 + ("majority",))
         self.auxiliary = {n for n in range(peers) if n != 1 and self.random.random() < (0.15 if n else 0.7)}
         self.part_time = {n for n in range(peers) if self.random.random() < 0.3}
         self.undialable |= {n for n in range(1, peers) if self.random.random() < 0.2}

@@ -26,7 +26,10 @@ from tests.simulated.chaos.seeds import Outcome, OverdueError, at_most, play_all
 from tests.simulated.chaos.upgraded import UpgradedSchedule
 from tests.summary import write_summary
 
-CLOCKED, ANY_RULES, UPGRADED, ADAPTIVE = 10_000_000, 20_000_000, 30_000_000, 40_000_000
+CLOCKED = 10_000_000
+ANY_RULES = 20_000_000
+UPGRADED = 30_000_000
+ADAPTIVE = 40_000_000
 THREADED = 50_000_000
 _KINDS = (Schedule, ClockedSchedule, AnyRulesSchedule, UpgradedSchedule, AdaptiveSchedule)
 TIME_LIMIT_S = 120.0
@@ -57,7 +60,8 @@ def main() -> int:
     parser.add_argument("--summary", type=Path, help="write what came of them to this file, as JSON")
     parser.add_argument("-v", "--verbose", action="store_true", help="show every fault and event")
     given = parser.parse_args()
-    machine, began_s = fingerprint(), time.monotonic()
+    machine = fingerprint()
+    began_s = time.monotonic()
     seeds = range(given.seed, given.seed + given.count)
     tally = play_all(partial(play, say=print) if given.verbose else play, seeds, given.processes)
     figures = {"first_seed": given.seed, **tally.figures(), "seconds": round(time.monotonic() - began_s)}

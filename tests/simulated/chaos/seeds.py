@@ -113,7 +113,8 @@ class Tally:
 
 def play_all(play: Play, seeds: Sequence[int], processes: int) -> Tally:
     """Plays them in any number of processes; prints in the order of the seeds. Ctrl+C gives those so far."""
-    tally, began_s = Tally(), time.monotonic()
+    tally = Tally()
+    began_s = time.monotonic()
     with suppress(KeyboardInterrupt):
         for seed, outcome in _outcomes(partial(_attempt, play), seeds, processes):
             tally.add(seed, outcome)

@@ -102,7 +102,9 @@ async def a_sum_for_others(attempt: Attempt, stream: AuditedStream, chunks: Sequ
     await stream.send(forged, permit)  # pyright: ignore
 
 
-NAN_BF16, INF_BF16, SCALE_1E38_BF16 = 0x7FC0, 0x7F80, 0x7E96
+NAN_BF16 = 0x7FC0
+INF_BF16 = 0x7F80
+SCALE_1E38_BF16 = 0x7E96
 NOT_FINITE = "not finite or out of range"
 SCALE = "a scale that is negative, not finite or out of range"
 REFUSED: dict[str, tuple[str, Misdeed, str]] = {
@@ -150,7 +152,8 @@ def test_what_may_not_be_sent_is_refused_and_the_round_goes_on_without_it(
         sim = await four(codec)
         await sim.until_round(4, *HONEST, within_s=120)
         refused = [event for number in HONEST for event in sim.peers[number].of(events.FrameRefused)]
-        assert refused and {event.peer for event in refused} == {rogue}
+        assert refused
+        assert {event.peer for event in refused} == {rogue}
         assert all(reason in event.reason for event in refused), {event.reason for event in refused}
         lost = [event for number in HONEST for event in sim.peers[number].of(events.PeerLost)]
         assert any(event.peer == rogue and event.role == "sender" for event in lost)
@@ -173,7 +176,8 @@ async def check_without_rogue(sim: Simulation, *, least: int = 4) -> None:
     led_by_others = 0
     for number in range(1, least + 1):
         decided = sim.decided(0, number)
-        roster, value = decided.roster, decided.value
+        roster = decided.roster
+        value = decided.value
         if roster.ballot.leader == rogue:
             continue  # a rogue leader proposes a result of its own, and others had closed its lanes
         led_by_others += 1
@@ -205,7 +209,10 @@ class Silence:
 
 
 def silence(monkeypatch: pytest.MonkeyPatch, **how: bool) -> Silence:
-    honest, serve, rogue, made = exchanges._send_parts, Reduction.serve, peer_identity(ROGUE).peer_id, Silence(**how)
+    honest = exchanges._send_parts
+    serve = Reduction.serve
+    rogue = peer_identity(ROGUE).peer_id
+    made = Silence(**how)
 
     async def send_parts(attempt: Attempt, stream: AuditedStream, chunks: Sequence[int]) -> None:
         if made.lasts and attempt.roster.peers[attempt.index] == rogue:
@@ -333,7 +340,8 @@ def test_a_peer_that_announces_itself_and_never_comes_costs_a_deadline_and_is_sh
         for number in HONEST:
             await sim.start(number)
         await sim.until_round(5)
-        stop, rogue = asyncio.Event(), Rogue(sim)
+        stop = asyncio.Event()
+        rogue = Rogue(sim)
         absent = peer_identity(5)
 
         async def announce() -> None:
@@ -366,7 +374,8 @@ def test_a_peer_that_announces_itself_and_never_comes_costs_a_deadline_and_is_sh
             assert max(seconds) <= 2 * 0.5 + deadline_s + 2.0, seconds  # two probes a second apart end the wait
             assert not sim.peers[number].of(events.RoundAborted)
         lost = [event for number in HONEST for event in sim.peers[number].of(events.PeerLost)]
-        assert 1 <= len(lost) <= 2 and {(event.peer, event.role) for event in lost} == {(absent.peer_id, "expected")}
+        assert 1 <= len(lost) <= 2
+        assert {(event.peer, event.role) for event in lost} == {(absent.peer_id, "expected")}
         stop.set()
         await announcing
         await sim.finish()
@@ -412,7 +421,8 @@ def test_frames_of_another_round_change_nothing() -> None:
         for number in HONEST:
             await sim.start(number)
         await sim.until_round(3)
-        rogue, ctx = Rogue(sim), ctx_of(sim, 0)
+        rogue = Rogue(sim)
+        ctx = ctx_of(sim, 0)
         await rogue.send(0, wire.OpenReduce(ctx.round + 5, ctx.ballot(1)))
         await until(lambda: bool(sim.peers[0].of(events.FrameRefused)))
         assert "not near" in sim.peers[0].of(events.FrameRefused)[-1].reason
@@ -441,7 +451,8 @@ def test_an_update_that_diverged_stops_at_its_own_gate(
     value: float, code: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its next sound updates are counted, since nothing of the bad ones is carried on."""
-    honest, rogues = FakeTrainer.made, list[FakeTrainer]()
+    honest = FakeTrainer.made
+    rogues = list[FakeTrainer]()
 
     def update(self: FakeTrainer, head: Head) -> Update:
         made = honest(self, head)
@@ -463,10 +474,12 @@ def test_an_update_that_diverged_stops_at_its_own_gate(
         sim = await four()
         await sim.until_round(8, within_s=120)
         denied = sim.peers[ROGUE].of(events.UpdateDenied)
-        assert denied and {event.code for event in denied} == {code}
+        assert denied
+        assert {event.code for event in denied} == {code}
         rogue = peer_identity(ROGUE).peer_id
         counted = {e.round for e in sim.peers[0].of(events.RoundCommitted) if rogue in e.contributors}
-        assert counted and min(counted) > max(event.round for event in denied)
+        assert counted
+        assert min(counted) > max(event.round for event in denied)
         assert not any(sim.peers[number].of(events.FrameRefused) for number in HONEST)
         await sim.finish()
         sim.check()
@@ -498,7 +511,8 @@ def test_a_claim_of_a_thousand_million_tokens_buys_no_more_than_the_cap(
         decided = sim.decided(0, 3)
         mine = decided.roster.index[peer_identity(ROGUE).peer_id]
         claims = [participant.tokens for participant in decided.roster.participants]
-        assert claims[mine] == 10**9 and sum(claims) < 10**9 + 10_000
+        assert claims[mine] == 10**9
+        assert sum(claims) < 10**9 + 10_000
         share = decided.roster.weights[mine] / sum(decided.roster.weights)
         assert share == 0.25 if policy == "uniform" else share <= 0.4
         capped = () if policy == "uniform" else (decided.roster.participants[mine].member,)
@@ -522,7 +536,8 @@ def test_a_silent_peer_takes_nobody_elses_parts_out_with_it(levels: int, monkeyp
         sim = await unequal_links(levels, 20)
         await sim.until_round(6, *HONEST, within_s=1000)
         led = led_by_honest_peers(sim, 6)
-        assert len(led) >= 3 and [missed_in(sim, number) for number in led] == [0] * len(led)
+        assert len(led) >= 3
+        assert [missed_in(sim, number) for number in led] == [0] * len(led)
         await sim.finish()
         sim.check()
 

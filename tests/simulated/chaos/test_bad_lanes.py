@@ -53,7 +53,8 @@ async def a_part_with_a_weight(reduction: Reduction) -> None:
 def test_what_a_sender_may_not_do_is_refused_and_seen(
     misdeed: Callable[[Reduction], Awaitable[None]], reason: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    honest, rogue = Reduction.run, peer_identity(ROGUE).peer_id
+    honest = Reduction.run
+    rogue = peer_identity(ROGUE).peer_id
 
     async def run(self: Reduction) -> None:
         await (misdeed(self) if self.roster.peers[self.index] == rogue else honest(self))
@@ -64,7 +65,8 @@ def test_what_a_sender_may_not_do_is_refused_and_seen(
         sim = await four()
         await sim.until_round(3, *HONEST, within_s=120)
         refused = refused_by(sim)
-        assert refused and all(peer == rogue and reason in why for peer, why in refused), refused
+        assert refused, refused
+        assert all(peer == rogue and reason in why for peer, why in refused), refused
         await sim.finish()
         sim.check()
 
@@ -75,7 +77,8 @@ def test_what_a_sender_may_not_do_is_refused_and_seen(
 def test_an_owner_that_gives_a_bad_result_is_refused_and_its_chunks_are_taken_over(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    honest, rogue = Reduction.send_result, peer_identity(ROGUE).peer_id
+    honest = Reduction.send_result
+    rogue = peer_identity(ROGUE).peer_id
 
     async def send_result(self: Reduction, stream: AuditedStream, result: wire.ChunkResult) -> None:
         if self.roster.peers[self.index] == rogue:
@@ -89,7 +92,8 @@ def test_an_owner_that_gives_a_bad_result_is_refused_and_its_chunks_are_taken_ov
         sim = await four()
         await sim.until_round(4, *HONEST, within_s=120)
         refused = refused_by(sim)
-        assert refused and all(peer == rogue and "its owner has signed" in why for peer, why in refused), refused
+        assert refused, refused
+        assert all(peer == rogue and "its owner has signed" in why for peer, why in refused), refused
         lost = [event for n in HONEST for event in sim.peers[n].of(events.PeerLost)]
         assert any(event.peer == rogue and event.role == "owner" for event in lost)
         await sim.finish()
@@ -113,7 +117,8 @@ def test_a_lane_for_a_past_round_is_late_if_its_peer_was_in_it_and_refused_if_no
         await Rogue(sim).send(0, reduction)
         await until(lambda: bool(refused_by(sim)))
         ((peer, reason),) = refused_by(sim)
-        assert peer == peer_identity(5).peer_id and "took no part" in reason
+        assert peer == peer_identity(5).peer_id
+        assert "took no part" in reason
         await sim.finish()
         sim.check()
 

@@ -158,7 +158,8 @@ def test_two_peers_of_one_member_are_one_member_at_the_border() -> None:
         assert border.crossed["Part"] == border.left["Sum from JP"] == 0
         inside = {sim.peers[number].id for number in (1, 2, 3)}
         for event in sim.peers[1].of(events.RoundCommitted):
-            assert set(event.contributors) == inside and event.crossed == "members"
+            assert set(event.contributors) == inside
+            assert event.crossed == "members"
 
     run_virtual(main())
 
@@ -178,7 +179,8 @@ def test_where_the_charter_lets_smaller_sums_cross_the_report_says_so(codes: tup
         await sim.finish()
         sim.check()
         for event in sim.peers[0].of(events.RoundCommitted):
-            assert len(event.contributors) == len(codes) and event.crossed == crossed
+            assert len(event.contributors) == len(codes)
+            assert event.crossed == crossed
 
     run_virtual(main())
 
@@ -219,7 +221,8 @@ def test_what_a_small_region_could_not_send_waits_and_goes_when_it_has_grown(mon
             assert left[peer] < before / 10
         await sim.finish()
         sim.check()
-        assert border.left["Sum from JP"] > 0 and border.smallest == 3
+        assert border.left["Sum from JP"] > 0
+        assert border.smallest == 3
 
     run_virtual(main())
 

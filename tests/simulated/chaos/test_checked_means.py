@@ -42,18 +42,22 @@ def checked(peers: int = 1, kind: str = "committee") -> Charter:
 def test_a_wrong_mean_is_a_proof_and_never_reaches_the_base(leads: bool, factor: float, fault: Fault) -> None:
     async def step(factor: float) -> np.ndarray:
         sim = await home_run(3, charter=checked())
-        number, before_N = victim(sim, leads=leads), context(sim, 0).head.base_N[:].copy()
+        number = victim(sim, leads=leads)
+        before_N = context(sim, 0).head.base_N[:].copy()
         fault.factors[peer := sim.peers[number].id] = factor
         await sim.until_round(4, within_s=ROUND_S + 3)
         step_N = context(sim, 0).head.base_N[:] - before_N
         await more_rounds(sim, 1)
         if factor != 1:
-            assert barred_owners(sim.decided(0, 5).value.service).keys() == {peer} and owned(sim, number) == 0
-            assert all(named(sim, each) == {peer} for each in sim.peers) and counted(sim, 0) == {1, 2, 3}
+            assert barred_owners(sim.decided(0, 5).value.service).keys() == {peer}
+            assert owned(sim, number) == 0
+            assert all(named(sim, each) == {peer} for each in sim.peers)
+            assert counted(sim, 0) == {1, 2, 3}
         await end(sim)
         return step_N
 
-    sound_N, found_N = run_virtual(step(1.0)), run_virtual(step(factor))
+    sound_N = run_virtual(step(1.0))
+    found_N = run_virtual(step(factor))
     assert np.linalg.norm(found_N - sound_N) < (0.05 if leads else 0.3) * np.linalg.norm(sound_N)
 
 
@@ -102,8 +106,10 @@ def test_a_sender_that_accuses_all_owners_costs_them_nothing_and_no_round_waits(
 
         with patch.object(Inspector, "compare", accuse):
             await sim.until_round(8, within_s=5 * ROUND_S + 3)
-        assert warned(sim, number, DISPUTE) and not any(named(sim, each) for each in sim.peers)
-        assert all(owned(sim, each) for each in sim.peers) and not sim.peers[0].of(events.RoundAborted)
+        assert warned(sim, number, DISPUTE)
+        assert not any(named(sim, each) for each in sim.peers)
+        assert all(owned(sim, each) for each in sim.peers)
+        assert not sim.peers[0].of(events.RoundAborted)
         await end(sim)
 
     run_virtual(main())

@@ -50,7 +50,8 @@ def test_a_sound_swarm_passes() -> None:
 
 
 def test_a_vote_below_a_promise_is_seen() -> None:
-    low, high = wire.Ballot(1, PeerId("a")), wire.Ballot(2, PeerId("b"))
+    low = wire.Ballot(1, PeerId("a"))
+    high = wire.Ballot(2, PeerId("b"))
     states = [AcceptorState(1, high), AcceptorState(1, low, wire.Accepted(low, b"value"))]
     with pytest.raises(AssertionError, match="took a promise back"):
         check_promises(with_promises(states))
@@ -70,7 +71,8 @@ def with_promises(states: list[AcceptorState]) -> Simulation:
 
 
 def test_two_values_in_one_ballot_are_seen() -> None:
-    sim, ballot = swarm(), wire.Ballot(1, PeerId("a"))
+    sim = swarm()
+    ballot = wire.Ballot(1, PeerId("a"))
     for number, value in enumerate((b"one", b"other")):
         state = AcceptorState(1, ballot, wire.Accepted(ballot, value))
         sim._machine(number).disk.promises.append(state)
@@ -129,7 +131,8 @@ def test_a_commit_with_too_few_votes_is_seen() -> None:
 
 def test_results_that_are_not_checked_are_seen() -> None:
     """An owner gives every peer other bytes, and peers apply them without looking at the digest."""
-    honest, put = Reduction.send_result, gathered.ChunkResults.put
+    honest = Reduction.send_result
+    put = gathered.ChunkResults.put
 
     async def lie(self: Reduction, stream: object, result: wire.ChunkResult) -> None:
         scale = bytes([result.data[0] ^ 1]) + bytes(result.data[1:])

@@ -19,7 +19,8 @@ from tests.simulated.chaos.chunks import StrictStores
 from tests.simulated.home import ROUND_S, context, end, flip_bit, more_rounds, until
 from tests.simulation import REGIONS, Simulation, clocked, make_charter
 
-CHUNKS, FRAGMENTS = 8, 4
+CHUNKS = 8
+FRAGMENTS = 4
 
 
 async def swarm(placement: Placement) -> Simulation:
@@ -66,7 +67,8 @@ def test_room_for_one_more_fragment_is_all_that_stays(placement: Placement, monk
 
 
 def test_successors_do_not_pile_up_and_a_released_one_is_computed_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    adopt, grown = rounds.adopt, list[int]()
+    adopt = rounds.adopt
+    grown = list[int]()
 
     async def after_other_values(ctx, outcome) -> None:
         if (results := outcome.successor.results) is not None:
@@ -79,7 +81,8 @@ def test_successors_do_not_pile_up_and_a_released_one_is_computed_again(monkeypa
 
     async def main() -> None:
         sim = await swarm(IN_MEMORY)
-        assert grown and max(grown) <= 0
+        assert grown
+        assert max(grown) <= 0
         await end(sim)
 
     monkeypatch.setattr("swarm.round.round.adopt", after_other_values)
@@ -93,7 +96,9 @@ def test_a_peer_goes_on_after_a_fault_in_the_middle_of_an_outer_step(
 ) -> None:
     async def main() -> None:
         sim = await swarm(IN_FILES)
-        ctx, write_all, writes = context(sim, number), chunk_store.write_all, list[int]()
+        ctx = context(sim, number)
+        write_all = chunk_store.write_all
+        writes = list[int]()
         files = {store.slots._fd for store in stores(sim, number).of_state}
 
         def write(fd: int, data: memoryview, offset: int) -> None:
@@ -111,7 +116,8 @@ def test_a_peer_goes_on_after_a_fault_in_the_middle_of_an_outer_step(
         await until(sim.peers[number].task.done)
         if fault == "full disk":
             error = sim.errors.pop()
-            assert isinstance(error, StateError) and _is_caused_by_full_disk(error)
+            assert isinstance(error, StateError)
+            assert _is_caused_by_full_disk(error)
             sim.kill(number)
         assert state_digest(sim.run_info.grid, ctx.head.base_N, ctx.head.outer_VN) == ctx.head.state_digest
         files.clear()

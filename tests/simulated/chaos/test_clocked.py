@@ -24,13 +24,15 @@ def test_trainers_behind_nat_train_together_by_the_clock_and_a_run_without_them_
         times: list[float] = []
         sim.peers[0].show = lambda event: times.append(monotonic_s()) if isinstance(event, events.RosterReady) else None
         await more_rounds(sim, 4)
-        assert len(times) == 4 and all(ROUND_S <= later - before < ROUND_S + 0.5 for before, later in pairwise(times))
+        assert len(times) == 4
+        assert all(ROUND_S <= later - before < ROUND_S + 0.5 for before, later in pairwise(times))
         assert (counted(sim, 0), voters(sim, 0)) == ({1, 2, 3}, {0})
         assert sorted(sim.decided(0, 5).roster.weights) == [0, 1000, 1000, 1000]
         for number in (1, 2, 3):
             await say_goodbye(sim, number)
         await asyncio.sleep(10 * ROUND_S)
-        assert sim.committed(0) == 5 and not sim.peers[0].of(events.RoundAborted)
+        assert sim.committed(0) == 5
+        assert not sim.peers[0].of(events.RoundAborted)
         await end(sim)
 
     run_virtual(main())
@@ -54,7 +56,8 @@ def test_volunteers_who_take_turns_train_one_model() -> None:
         sim = await home_run(2)
         assert voters(sim, 0) == {0, 1, 2}
         await say_goodbye(sim, 2)
-        assert voters(sim, 0) == {0} and sim.decided(0, 4).value.is_empty
+        assert voters(sim, 0) == {0}
+        assert sim.decided(0, 4).value.is_empty
         await more_rounds(sim, 10)
         await say_goodbye(sim, 1)
         await sim.start(2)
@@ -76,7 +79,8 @@ def test_rounds_go_on_without_the_server_which_votes_again_when_it_is_back(says_
         sim = await home_run(4, behind_nat={3, 4})
         await say_goodbye(sim, 0) if says_goodbye else sim.kill(0)
         await more_rounds(sim, 4)
-        assert counted(sim, 1) == {1, 2, 3, 4} and {1, 2} < voters(sim, 1) <= {1, 2, 3, 4}
+        assert counted(sim, 1) == {1, 2, 3, 4}
+        assert {1, 2} < voters(sim, 1) <= {1, 2, 3, 4}
         await sim.start(0, trains=False)
         await more_rounds(sim, 3)
         assert 0 in voters(sim, 1)
@@ -106,13 +110,15 @@ def test_records_replace_a_dead_voter_and_carry_an_amendment_while_nobody_trains
         sim = await home_run(1)
         await sim.start(2, trains=False)
         await until(lambda: voters(sim, 0) == {0, 1, 2})
-        state, head = context(sim, 0).head.state_digest, sim.committed(0)
+        state = context(sim, 0).head.state_digest
+        head = sim.committed(0)
         sim.kill(1)
         await until(lambda: voters(sim, 0) == {0})
         slower = amendment(sim.run_info.rules, MEMBER_KEYS[:1], from_round=1, training={"round_seconds": 9.0})
         await sim.peers[2].store.save_document("slower.json", slower)
         await asyncio.sleep(60)
-        assert sim.committed(0) == head + 2 and sim.decided(0, head + 2).value.documents == (slower,)
+        assert sim.committed(0) == head + 2
+        assert sim.decided(0, head + 2).value.documents == (slower,)
         assert context(sim, 0).head.state_digest == state
         await end(sim)
 
@@ -126,7 +132,8 @@ def test_a_pc_that_is_cut_off_commits_nothing_and_comes_back() -> None:
         alone = max(voters(sim, 0))
         sim.network.partition([sim.peers[alone].id], [peer.id for peer in sim.peers.values() if peer.number != alone])
         await asyncio.sleep(60)
-        assert sim.committed(alone) == 3 and sim.committed(0) >= 9
+        assert sim.committed(alone) == 3
+        assert sim.committed(0) >= 9
         sim.network.heal()
         await more_rounds(sim, 3)
         assert any(not late.kept for late in sim.peers[alone].of(events.UpdateLate))
@@ -192,7 +199,8 @@ def test_a_clock_that_is_hours_off_is_said_and_changes_no_round() -> None:
         sim = await home_run(1)
         await sim.start(2, skew_s=5 * 3600.0)
         await more_rounds(sim, 8)
-        assert counted(sim, 0) == {1, 2} and not sim.peers[0].of(events.RoundEmpty)
+        assert counted(sim, 0) == {1, 2}
+        assert not sim.peers[0].of(events.RoundEmpty)
         assert any("this machine's clock" in note.text for note in sim.peers[2].of(events.Note))
         await end(sim)
 
@@ -221,7 +229,8 @@ def test_updates_that_break_the_cap_block_no_hand_over() -> None:
             await sim.start(number, trains=number == 0)
         await asyncio.sleep(ROUND_S + 1)
         await say_goodbye(sim, 2)
-        assert voters(sim, 0) == {0, 1} and not counted(sim, 0)
+        assert voters(sim, 0) == {0, 1}
+        assert not counted(sim, 0)
         await end(sim)
 
     run_virtual(main())

@@ -72,7 +72,8 @@ class SteppingTrainer:
             for there, here in self.fragments.chunk_slices(self.fragments.of_round(self._round)):
                 made_N[here] = self._made_N[there]
                 self._made_N[there] = 0
-            coming, self._coming = self._coming, None
+            coming = self._coming
+            self._coming = None
             coming.set_result(Update(made_N, STEP_TOKENS * self._steps))
             self._steps = 0
             if self.waits:
@@ -172,7 +173,8 @@ def test_without_faults_every_step_is_counted(
         for number in range(PEERS):
             counted_N = given.counted(sim, number, rounds)
             last = PLANNED * (rounds - way[1] + 1)  # each fragment had its round since
-            assert (counted_N[:last] == 1).all() and counted_N.max() == 1
+            assert (counted_N[:last] == 1).all()
+            assert counted_N.max() == 1
             assert not sim.peers[number].of(events.UpdateLate)
         await sim.finish()
         sim.check()

@@ -24,7 +24,8 @@ from swarm.round.deadlines import Phase
 from tests.long import LAB
 from tests.simulation import SimPeer, Simulation, make_charter
 
-PEERS, UNDIALABLE = 6, 5
+PEERS = 6
+UNDIALABLE = 5
 WARM_ROUNDS = 5
 """Rounds before the fault, so that the deadlines in force are learnt ones."""
 SLOWER = 2000.0
@@ -98,7 +99,8 @@ class Strike:
     def _cast(self, ctx: Context) -> None:
         """Finds the peer with the role, by the plan of the roster that has just been closed."""
         assert ctx.aggregator.reduction is not None
-        roster, plan = ctx.aggregator.reduction.roster, ctx.aggregator.reduction.plan
+        roster = ctx.aggregator.reduction.roster
+        plan = ctx.aggregator.reduction.plan
         leader = roster.index[roster.ballot.leader]
         participant = participants_of(plan, leader, ctx.run.grid.chunks)[self.role] if self.role != "sender" else None
         number = self._numbers[roster.peers[participant]] if participant is not None else UNDIALABLE
@@ -133,7 +135,8 @@ def participants_of(plan: ReducePlan, leader: int, chunks: int) -> dict[str, int
 
 def context(sim: Simulation, number: int) -> Context:
     engine = sim.peers[number].engine
-    assert engine is not None and engine.ctx is not None
+    assert engine is not None
+    assert engine.ctx is not None
     return engine.ctx
 
 
@@ -188,7 +191,8 @@ async def _strike(fault: str, levels: int, role: str) -> float:
     assert strike.victim is not None
     gone = {strike.dead_before} if fault == "none" else {strike.dead_before, strike.victim}
     survivors = [number for number in sim.peers if number not in gone]
-    undisturbed_s, deadline_s = _undisturbed_s(sim), _deadline_s(sim, survivors, levels)
+    undisturbed_s = _undisturbed_s(sim)
+    deadline_s = _deadline_s(sim, survivors, levels)
     await sim.until_round(opened, *survivors, within_s=60)
     took_s = max(_seconds_of(sim, number, opened) for number in survivors)
     deaths = _deaths(fault) + (strike.dead_before is not None)

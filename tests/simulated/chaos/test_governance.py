@@ -25,7 +25,8 @@ async def drop(sim: Simulation, number: int, *documents: bytes) -> None:
 def in_force(sim: Simulation, number: int) -> Rules:
     """The rules that a peer follows now."""
     engine = sim.peers[number].engine
-    assert engine is not None and engine.ctx is not None
+    assert engine is not None
+    assert engine.ctx is not None
     return engine.ctx.run.rules
 
 
@@ -40,8 +41,10 @@ def test_an_amendment_and_a_revocation_take_effect_between_rounds_and_records_ve
         await drop(sim, 1, changed)
         await sim.until_round(6)
         assert {sim.decided(0, number).value.epoch for number in (1, 2, 3, 4)} == {0}
-        assert sim.decided(0, 5).value.epoch == 1 and sim.decided(3, 6).value.epoch == 1
-        assert sim.decided(0, 5).value.documents == (changed,) and sim.decided(0, 6).value.documents == ()
+        assert sim.decided(0, 5).value.epoch == 1
+        assert sim.decided(3, 6).value.epoch == 1
+        assert sim.decided(0, 5).value.documents == (changed,)
+        assert sim.decided(0, 6).value.documents == ()
         assert [in_force(sim, number).charter.reduce.min_contributors for number in range(5)] == [2] * 5
 
         gone = peer_identity(4).peer_id
@@ -49,7 +52,8 @@ def test_an_amendment_and_a_revocation_take_effect_between_rounds_and_records_ve
         at = sim.committed(0)
         await sim.until_round(at + 4, 0, 1, 2, 3)
         last = sim.decided(0, at + 4)
-        assert gone not in last.roster.peers and len(last.roster.peers) == 4
+        assert gone not in last.roster.peers
+        assert len(last.roster.peers) == 4
         assert all(in_force(sim, number).revoked.entries for number in range(4))
         keeping = sim.peers[4].engine
         assert keeping is not None
@@ -61,7 +65,9 @@ def test_an_amendment_and_a_revocation_take_effect_between_rounds_and_records_ve
 
         # An auditor has the charter and the records, and nothing else.
         mark = last_position(sim.run_info, sim.peers[2].store.load_record)
-        assert mark.round >= at + 4 and mark.rules == in_force(sim, 2) and mark.rules.epoch == 1
+        assert mark.round >= at + 4
+        assert mark.rules == in_force(sim, 2)
+        assert mark.rules.epoch == 1
         # The revoked peer takes along all it has: its own chain verifies without the others.
         assert last_position(sim.run_info, sim.peers[4].store.load_record).round >= at
         sim.check()
@@ -104,7 +110,8 @@ def test_a_second_amendment_of_one_epoch_is_refused_and_its_signers_are_named() 
         await sim.until_round(7)
         assert {in_force(sim, number).charter.deadlines.floor_s for number in range(3)} == {0.5}
         (said,) = sim.peers[2].of(events.MembersEquivocated)
-        assert said.epoch == 1 and set(said.signers) == {key.peer_id for key in MEMBER_KEYS[:3]}
+        assert said.epoch == 1
+        assert set(said.signers) == {key.peer_id for key in MEMBER_KEYS[:3]}
         sim.check()
         await sim.finish()
 
@@ -121,7 +128,8 @@ def test_rules_that_only_one_peer_holds_when_a_round_forms_are_exchanged_and_the
             await sim.start(number)
         await sim.until_round(2)
         engine = sim.peers[first].engine
-        assert engine is not None and engine.ctx is not None
+        assert engine is not None
+        assert engine.ctx is not None
         receive_documents(engine.ctx, [amendment(sim.run_info.rules, MEMBER_KEYS[:3], deadlines={"floor_s": 0.5})])
         await sim.until_round(6, within_s=60)
         assert [in_force(sim, number).epoch for number in range(3)] == [1] * 3

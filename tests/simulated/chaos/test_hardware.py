@@ -93,7 +93,8 @@ def test_followers_take_their_one_outer_step_while_the_leader_takes_its_own(monk
     monkeypatch.setattr("swarm.round.replica.compute_successor", slowly)
     run_virtual(main())
     for times_s in (began_s[1], began_s[2]):
-        assert len(times_s) == 3 and max(times_s) - min(times_s) < step_s, times_s
+        assert len(times_s) == 3, times_s
+        assert max(times_s) - min(times_s) < step_s, times_s
 
 
 def test_a_lone_peer_computes_twice(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -27,7 +27,9 @@ from tests.long import LONG
 from tests.simulation import ELEMENTS, FakeTrainer, Simulation, make_charter
 
 Mode = Literal["node", "client", "aux"]
-NODE, CLIENT, AUX = "node", "client", "aux"
+NODE = "node"
+CLIENT = "client"
+AUX = "aux"
 MBIT = 1_000_000
 
 
@@ -102,11 +104,13 @@ def test_allreduce_protocol(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
         given = np.stack([case.tokens[number] * updates[number].astype(np.float64) for number in givers])
         dense = given.sum(axis=0) / total
         decided = sim.decided(0, 3)
-        roster, run = decided.roster, sim.run_info
+        roster = decided.roster
+        run = sim.run_info
         ids = {sim.peers[number].id for number in givers}
         for chunk, bitmap in enumerate(decided.value.contributors):
             assert {roster.peers[participant] for participant in roster.contributors(bitmap)} == ids
-            store, size = sim.peers[0].store, run.encoded_bytes(chunk)
+            store = sim.peers[0].store
+            size = run.encoded_bytes(chunk)
             data = store.load_result(3, decided.digest, chunk * run.encoded_bytes(0), size)
             assert data is not None
             mean = run.result_codec.decode(data, run.grid.length(chunk))

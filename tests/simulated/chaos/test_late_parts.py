@@ -21,10 +21,13 @@ SLOW = 2
 
 def test_what_a_round_left_out_is_still_whole_when_the_next_update_comes(monkeypatch: pytest.MonkeyPatch) -> None:
     """No part of an update goes out under a permit for the one before it."""
-    send, end, adding = AuditedStream.send, UpdateTracker.end, Residual.add_to
+    send = AuditedStream.send
+    end = UpdateTracker.end
+    adding = Residual.add_to
     slow: set[str] = set()
     carried: dict[Residual, list[Any]] = {}
-    late, compared = 0, 0
+    late = 0
+    compared = 0
 
     async def send_slowly(self: AuditedStream, frame: Frame, permit: Permit | None = None) -> None:
         nonlocal late
@@ -60,7 +63,9 @@ def test_what_a_round_left_out_is_still_whole_when_the_next_update_comes(monkeyp
         slow.add(sim.peers[SLOW].id)
         await sim.until_round(12, within_s=200)
         left_out = [event for event in sim.peers[0].of(events.PeerLost) if event.peer == sim.peers[SLOW].id]
-        assert left_out and late and compared >= 30
+        assert left_out
+        assert late
+        assert compared >= 30
         await sim.finish()
         sim.check()
 
@@ -80,7 +85,8 @@ def test_an_attempt_ends_with_its_round_unless_it_is_the_one_that_was_committed(
         await sim.until_round(3)
         ctx = sim.peers[0].engine.ctx
         here = ctx.aggregator.reduction
-        assert here is not None and here.delivery.is_over
+        assert here is not None
+        assert here.delivery.is_over
         others = sim.decided(0, here.roster.round - 1)
         with monkeypatch.context() as patch:
             patch.setattr(ctx.replica.archive, "committed", lambda _round: others)

@@ -47,7 +47,8 @@ class Rogue:
         self.number = made.genesis.peers.index(self.me)
         self.led = 0
         self._honest = QualityFloor.put_to_members
-        self._asks, self._waits = asks, waits
+        self._asks = asks
+        self._waits = waits
         self._replica: Replica | None = None
         monkeypatch.setattr(QualityFloor, "put_to_members", lambda *given: self._put(*given))
         is_void = joining._is_void
@@ -63,7 +64,8 @@ class Rogue:
     ) -> QualityOutcome:
         if floor._peer.me != self.me:
             return await self._honest(floor, roster, guests, held, scorer)
-        self.led, self._replica = self.led + 1, floor._replica
+        self.led = self.led + 1
+        self._replica = floor._replica
         candidate = held.successor.state_digest
         if self._waits:
             await self._honest(floor, roster, guests, held, scorer)
@@ -108,7 +110,8 @@ def test_a_rejection_that_a_leader_leaves_out_is_a_rejection(way: str, monkeypat
         await sim.finish()
         sim.check()
         assert all(sim.decided(others[0], number).value.is_rejected for number in range(1, ROUNDS + 1))
-        assert rogue.led and any(found.startswith(reason) for found in refusals(sim, *others))
+        assert rogue.led
+        assert any(found.startswith(reason) for found in refusals(sim, *others))
 
     run_virtual(main())
 
@@ -129,7 +132,8 @@ def test_the_silent_peers_of_a_member_hear_the_one_that_rejects(monkeypatch: pyt
         await sim.finish()
         sim.check()
         assert all(sim.decided(others[0], number).value.is_rejected for number in range(1, ROUNDS + 1))
-        assert rogue.led and any(found.startswith(OTHER_ONE) for found in refusals(sim, *others[2:]))
+        assert rogue.led
+        assert any(found.startswith(OTHER_ONE) for found in refusals(sim, *others[2:]))
 
     run_virtual(main())
 
@@ -191,7 +195,8 @@ def test_a_dead_member_costs_a_leader_the_least_deadline_and_no_attempt() -> Non
 def test_a_word_that_is_not_its_authors_is_refused_and_keeps_nobody_from_voting(bad: str) -> None:
     async def main() -> None:
         sim = await three_peers()
-        ctx, author = ctx_of(sim, 0), peer_identity(1)
+        ctx = ctx_of(sim, 0)
+        author = peer_identity(1)
         vote = wire.QualityVote(sim.run_info.id, ctx.round, ctx.head.state_digest, bytes(32), False, None)
         if bad == "another run":
             vote = wire.QualityVote("", ctx.round, ctx.head.state_digest, bytes(32), False, None)
@@ -227,7 +232,8 @@ def test_a_private_members_vote_counts_if_its_policy_lets_it_out_and_says_nothin
         said = {each.author: wire.unseal(each, wire.QualityVote) for each in sim.decided(0, 2).value.quality}
         if votes:
             vote = said[sim.peers[2].id]
-            assert len(said) == 3 and not vote.accepts
+            assert len(said) == 3
+            assert not vote.accepts
             assert (vote.change_percent is None) == (label is Label.PRIVATE)
         else:
             assert set(said) == {sim.peers[0].id, sim.peers[1].id}

@@ -38,7 +38,8 @@ async def end(sim: Simulation, more: int) -> None:
     await sim.until_round(sim.committed(0) + more, 0, LATE, within_s=200)
     joined = sim.peers[LATE].of(events.RoundCommitted)
     assert any(sim.peers[LATE].id in event.contributors for event in joined)
-    assert sim.errors == [] and sim.network.errors == []
+    assert sim.errors == []
+    assert sim.network.errors == []
     await sim.finish()
     sim.check()
 
@@ -63,13 +64,15 @@ def test_a_kill_does_not_lose_an_update_that_a_round_was_committed_without() -> 
         await asyncio.sleep(5)
         before = sim.peers[0].engine.training.updates  # type: ignore[union-attr]
         assert [event.kept for event in sim.peers[0].of(events.UpdateLate)] == [True, True]
-        assert before is not None and before.carried_tokens == 1000
+        assert before is not None
+        assert before.carried_tokens == 1000
         residual_N = await before._residual.values(0)
         sim.kill(0)
         await sim.start(0, training_s=lambda: 10.0)
         await asyncio.sleep(2)
         after = sim.peers[0].engine.training.updates  # type: ignore[union-attr]
-        assert after is not None and after.carried_tokens == 1000
+        assert after is not None
+        assert after.carried_tokens == 1000
         assert np.array_equal(await after._residual.values(0), residual_N)
         assert np.abs(residual_N).max() > 0.01
         await sim.until_round(3)
@@ -146,7 +149,8 @@ def test_one_slow_peer_shortens_nobodys_rounds() -> None:
         given = [set(event.contributors) for event in sim.peers[0].of(events.RoundCommitted)]
         assert all({ids[0], ids[2]} <= peers for peers in given)
         assert sum(ids[1] in peers for peers in given) >= 5
-        assert not sim.peers[0].of(events.UpdateLate) and not sim.peers[2].of(events.UpdateLate)
+        assert not sim.peers[0].of(events.UpdateLate)
+        assert not sim.peers[2].of(events.UpdateLate)
         await sim.finish()
         sim.check()
 
@@ -186,7 +190,8 @@ def test_a_death_among_slow_peers_makes_no_attempt_fail_and_nobody_late() -> Non
         sim.kill(4)
         await sim.until_round(3, 0, 1, 2, 3, within_s=110.0)
         last = sim.peers[0].of(events.RoundCommitted)[-1]
-        assert last.attempt == 1 and len(last.contributors) == 4
+        assert last.attempt == 1
+        assert len(last.contributors) == 4
         for number in range(4):
             assert not sim.peers[number].of(events.QuorumMissing)
         await sim.finish()

@@ -41,8 +41,10 @@ def warned(sim: Simulation, number: int, words: str) -> bool:
 
 
 def result_lengths(sim: Simulation, number: int, round_number: int) -> list[float]:
-    decided, run = sim.decided(number, round_number), sim.run_info.of_round(round_number)
-    archive, chunks = Archive(run, sim.peers[number].store), range(len(decided.value.chunk_digests))
+    decided = sim.decided(number, round_number)
+    run = sim.run_info.of_round(round_number)
+    archive = Archive(run, sim.peers[number].store)
+    chunks = range(len(decided.value.chunk_digests))
     results = [data for chunk in chunks if (data := archive.result(decided.value, decided.digest, chunk))]
     return [rms_of(run.result_codec.decode(data, run.grid.length(chunk))) for chunk, data in enumerate(results)]
 
@@ -84,7 +86,9 @@ def test_a_wrong_result_is_refused_and_its_owner_barred(leads: bool, factor: flo
         peer = sim.peers[number].id
         fault.factors[peer] = factor
         await sim.until_round(5, within_s=2 * ROUND_S + 3)
-        assert fault.struck and is_sound(sim, 0, 4) and counted(sim, 0, 4) == {1, 2, 3}
+        assert fault.struck
+        assert is_sound(sim, 0, 4)
+        assert counted(sim, 0, 4) == {1, 2, 3}
         assert sim.decided(0, 4).roster.ballot.attempt == (2 if leads else 1)
         assert barred_owners(sim.decided(0, 5).value.service) == {peer: BARRED_ROUNDS - 1}
         assert owned(sim, number) == 0
@@ -109,7 +113,8 @@ def test_a_fault_before_the_scaling_is_found_too(fault: Fault) -> None:
 
         with patch.object(GuardedSum, "merge", wrong):
             await more_rounds(sim, 1)
-        assert named(sim, 0) == {sim.peers[3].id} and is_sound(sim, 0, 4)
+        assert named(sim, 0) == {sim.peers[3].id}
+        assert is_sound(sim, 0, 4)
         await end(sim)
 
     run_virtual(main())
@@ -120,14 +125,13 @@ def test_unproven_volunteers_replace_the_only_proven_owner_in_the_first_round(fa
         server = peer_identity(0).peer_id
         fault.factors[server] = 1000.0
         sim = await home_run(2)
-        assert (
-            is_sound(sim, 1, 1)
-            and named(sim, 1) == {server}
-            and server in barred_owners(sim.decided(1, 1).value.service)
-        )
+        assert is_sound(sim, 1, 1)
+        assert named(sim, 1) == {server}
+        assert server in barred_owners(sim.decided(1, 1).value.service)
         await sim.start(3)  # without any history of its own
         await until(lambda: 3 in counted(sim, 0))
-        assert named(sim, 3) == set() and [event.peer for event in sim.peers[3].of(events.OwnerBarred)] == [server]
+        assert named(sim, 3) == set()
+        assert [event.peer for event in sim.peers[3].of(events.OwnerBarred)] == [server]
         await end(sim)
 
     run_virtual(main())
@@ -156,8 +160,10 @@ def test_an_owner_that_hides_its_length_is_refused_but_no_record_bars_it(fault: 
         fault.factors[sim.peers[number].id] = 1000.0
         with hiding():
             await more_rounds(sim, 2)
-        assert is_sound(sim, 0, 4) and named(sim, 0) == {sim.peers[number].id}
-        assert owned(sim, number) == 0 and not barred_owners(sim.decided(0, 5).value.service)
+        assert is_sound(sim, 0, 4)
+        assert named(sim, 0) == {sim.peers[number].id}
+        assert owned(sim, number) == 0
+        assert not barred_owners(sim.decided(0, 5).value.service)
         await end(sim)
 
     run_virtual(main())
@@ -179,7 +185,8 @@ def test_voters_refuse_a_leader_that_proposes_its_own_wrong_result(fault: Fault)
         with hiding(), patch.object(MeanChecks, "summary", unchecked):
             await more_rounds(sim, 1)
         other = (number + 1) % 4
-        assert is_sound(sim, other, 4) and named(sim, other) == {sim.peers[number].id}
+        assert is_sound(sim, other, 4)
+        assert named(sim, other) == {sim.peers[number].id}
         assert any("proposed" in event.reason for event in sim.peers[other].of(events.OwnerRefused))
         await end(sim)
 
@@ -205,10 +212,10 @@ def test_a_wrong_mean_blames_no_owner_above_or_below(layout: str, spoils: str, f
         lost = {
             event.peer for peer in sim.peers.values() for event in peer.of(events.PeerLost) if event.role == "owner"
         }
-        assert lost <= {sim.peers[number].id} and barred_owners(
-            sim.decided(0, first + 1).value.service
-        ).keys() == named(sim, 0)
-        assert max(result_lengths(sim, 0, first)) < 0.2 and is_sound(sim, 0, first + 1)
+        assert lost <= {sim.peers[number].id}
+        assert barred_owners(sim.decided(0, first + 1).value.service).keys() == named(sim, 0)
+        assert max(result_lengths(sim, 0, first)) < 0.2
+        assert is_sound(sim, 0, first + 1)
         await end(sim)
 
     with patch("swarm.reduce.plan.MAX_GROUP_PEERS", 2 if layout == "cohorts" else 64):

@@ -92,11 +92,13 @@ def test_the_side_without_the_quorum_commits_nothing_and_says_what_to_do() -> No
         sim = await started(make_charter(5, ceiling_s=6.0), 5)
         split(sim, (0, 1), (2, 3, 4))
         await asyncio.sleep(40)
-        stood, went = sim.committed(0), sim.committed(2)
+        stood = sim.committed(0)
+        went = sim.committed(2)
         assert went > stood + 3
         began = [sim.peers[number].of(events.IslandBegan) for number in (0, 1)]
         for found in began:
-            assert (found[-1].present, found[-1].needed) == (2, 2.5) and found[-1].trains
+            assert (found[-1].present, found[-1].needed) == (2, 2.5)
+            assert found[-1].trains
             assert set(found[-1].missing) == {IDS[number] for number in (2, 3, 4)}
         assert not any(sim.peers[number].of(events.IslandBegan) for number in (2, 3, 4))
         sim.network.heal()
@@ -125,7 +127,8 @@ def test_who_is_cut_off_with_its_update_in_a_roster_trains_on_beside_it() -> Non
         split(sim, (0,), (1, 2, 3))
         opened = sim.committed(0) + 1
         await asyncio.sleep(60)
-        assert sim.committed(0) == opened - 1 and sim.committed(1) > opened + 3
+        assert sim.committed(0) == opened - 1
+        assert sim.committed(1) > opened + 3
         (began,) = sim.peers[0].of(events.IslandBegan)
         assert began.trains
         sim.network.heal()
@@ -136,7 +139,8 @@ def test_who_is_cut_off_with_its_update_in_a_roster_trains_on_beside_it() -> Non
         late = [(event.round, event.kept, event.reason) for event in sim.peers[0].of(events.UpdateLate)]
         assert IDS[0] in sim.decided(1, opened).roster.peers, "it may have been counted"
         assert late == [(opened, True, PARTITIONED)], "what was made beside it, and nothing twice"
-        assert caught_up.to_round <= healed + 3 and IDS[0] in sim.decided(1, caught_up.to_round + 1).roster.peers
+        assert caught_up.to_round <= healed + 3
+        assert IDS[0] in sim.decided(1, caught_up.to_round + 1).roster.peers
         await sim.finish()
         sim.check()
 
@@ -154,7 +158,8 @@ def test_electors_that_cannot_be_dialled_are_missed_once_they_announce_nothing()
         await asyncio.sleep(60)
         for number in (0, 1):
             said = sim.peers[number].of(events.IslandBegan)
-            assert said and set(said[-1].missing) == {IDS[2], IDS[3], IDS[4]}
+            assert said
+            assert set(said[-1].missing) == {IDS[2], IDS[3], IDS[4]}
         await sim.start(3, dialable=False)
         await sim.until_round(sim.committed(0) + 2, 0, 1, 3)
         sim.check()
@@ -193,12 +198,14 @@ def test_both_sides_go_on_and_the_heavier_chain_wins() -> None:
         before = {number: records_of(sim, number) for number in range(5)}
         sim.network.heal()
         await healed_to_one(sim)
-        heavier, lighter = records_of(sim, 2), before[0]
+        heavier = records_of(sim, 2)
+        lighter = before[0]
         assert all(heavier[number] == digest for number, digest in before[2].items()), "the heavier side keeps its own"
         assert any(heavier.get(number) != digest for number, digest in lighter.items())
         for number in (0, 1):
             (switched,) = sim.peers[number].of(events.ChainSwitched)
-            assert switched.rounds_lost > 0 and 0 < switched.weight_lost < switched.weight_won
+            assert switched.rounds_lost > 0
+            assert 0 < switched.weight_lost < switched.weight_won
         assert not any(sim.peers[number].of(events.ChainSwitched) for number in (2, 3, 4))
         await sim.finish()
         check_bugs(sim)
@@ -264,7 +271,8 @@ def test_volunteers_that_stay_together_outweigh_one_that_is_quicker_alone() -> N
         await healed_to_one(sim)
         assert all(records_of(sim, 0)[number] == digest for number, digest in before.items())
         (switched,) = sim.peers[0].of(events.ChainSwitched)
-        assert switched.weight_lost == switched.rounds_lost and switched.weight_won > switched.weight_lost
+        assert switched.weight_lost == switched.rounds_lost
+        assert switched.weight_won > switched.weight_lost
         assert not any(sim.peers[number].of(events.ChainSwitched) for number in (1, 2, 3))
         await sim.finish()
         check_bugs(sim)
@@ -284,7 +292,8 @@ def test_a_chain_that_lost_long_ago_is_left_too() -> None:
         now = records_of(sim, 0)
         assert all(now[number] == digest for number, digest in before.items())
         apart = sim.peers[0].of(events.ChainsApart)
-        assert apart and "--state" in apart[0].reason
+        assert apart
+        assert "--state" in apart[0].reason
         await sim.finish()
         check_bugs(sim)
 

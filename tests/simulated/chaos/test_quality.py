@@ -54,7 +54,8 @@ def test_a_candidate_that_most_members_find_worse_leaves_the_base_and_takes_its_
         for number in (1, 2, 3):
             decided = mark.verify(sim.run_info, sim.decided(0, number).record)
             value = decided.value
-            assert value.is_rejected and len(value.quality) == 3
+            assert value.is_rejected
+            assert len(value.quality) == 3
             assert value.state_digest == value.base_digest == mark.state_digest != value.candidate
             mark = ChainPosition.after(sim.run_info, decided)
         for peer in sim.peers.values():
@@ -74,9 +75,11 @@ def test_a_candidate_that_is_good_enough_for_half_of_them_is_committed_with_the_
         sim.check()
         for number in (1, 2, 3):
             value = sim.decided(0, number).value
-            assert not value.is_rejected and value.state_digest == value.candidate
+            assert not value.is_rejected
+            assert value.state_digest == value.candidate
             votes = {sealed.author: wire.unseal(sealed, wire.QualityVote) for sealed in value.quality}
-            assert votes[sim.peers[0].id].accepts and not votes[sim.peers[1].id].accepts
+            assert votes[sim.peers[0].id].accepts
+            assert not votes[sim.peers[1].id].accepts
             assert (votes[sim.peers[0].id].change_percent or 0) < 0 < (votes[sim.peers[1].id].change_percent or 0)
 
     run_virtual(main())
@@ -123,7 +126,8 @@ def test_members_are_counted_and_not_their_peers() -> None:
         await sim.finish()
         sim.check()
         said = sim.peers[0].of(events.RoundCommitted)
-        assert said and not sim.decided(0, 1).value.is_rejected
+        assert said
+        assert not sim.decided(0, 1).value.is_rejected
 
     run_virtual(main())
 

@@ -56,7 +56,8 @@ def document(
 
 def head_of(sim: Simulation, number: int) -> tuple[int, bytes]:
     peer = sim.peers[number]
-    assert peer.engine is not None and peer.engine.ctx is not None
+    assert peer.engine is not None
+    assert peer.engine.ctx is not None
     return peer.engine.ctx.head.round, peer.engine.ctx.head.record_digest
 
 
@@ -187,7 +188,8 @@ def test_a_round_that_founders_take_back_is_not_the_next_one_again() -> None:
         found = [sim.decided(number, stood) for number in range(5)]
         marks = [last_position(sim.run_info, sim.peers[number].store.load_record) for number in range(5)]
         assert {mark.voter_set.term for mark in marks} == {1}
-        assert len({decided.digest for decided in found}) == 1 and taken != found[0].digest
+        assert len({decided.digest for decided in found}) == 1
+        assert taken != found[0].digest
         await sim.finish()
 
     run_virtual(main())
@@ -241,7 +243,8 @@ def test_what_is_refused_and_why() -> None:
         sim = Simulation(charter())
         await thinned(sim, (2, 3, 4))
         stood, record = head_of(sim, 0)
-        rules, peer = sim.charter, sim.peers[0]
+        rules = sim.charter
+        peer = sim.peers[0]
         good = document(rules, stood, record, (0, 1))
         for bad, reason in (
             (document(rules, stood, record, (0, 1), signers=1), "2 of 3 founders and has 1"),

@@ -141,7 +141,8 @@ async def poke(sim: Simulation, request: Make) -> tuple[SimPeer, int]:
         await sim.start(number)
     await asyncio.sleep(10)
     target = sim.peers[0]
-    assert target.engine is not None and target.engine.ctx is not None
+    assert target.engine is not None
+    assert target.engine.ctx is not None
     given_bytes = 0
     stream = await sim.network.transport(ROGUE.peer_id).open(target.id)
     await stream.send(wire.encode(HELLO))
@@ -156,11 +157,14 @@ async def poke(sim: Simulation, request: Make) -> tuple[SimPeer, int]:
 
 
 def check_unchanged(target: SimPeer, abandoned: list[FakeTrainer]) -> None:
-    assert target.engine is not None and target.engine.ctx is not None and target.task is not None
+    assert target.engine is not None
+    assert target.engine.ctx is not None
+    assert target.task is not None
     moved = (events.AttemptStarted, events.RoundAborted, events.RoundCommitted, events.CaughtUp, events.UpdateLate)
     assert not any(isinstance(event, moved) for event in target.seen)
     assert target.engine.ctx.replica.acceptor.state == AcceptorState(0)
-    assert abandoned == [] and not target.task.done()
+    assert abandoned == []
+    assert not target.task.done()
 
 
 def refusals(target: SimPeer) -> int:
@@ -202,7 +206,8 @@ def test_rounds_go_on_after_all_of_it() -> None:
         transport = sim.network.transport(ROGUE.peer_id)
         for make in (*REFUSED.values(), *HARMLESS.values()):
             engine = sim.peers[1].engine
-            assert engine is not None and engine.ctx is not None
+            assert engine is not None
+            assert engine.ctx is not None
             stream = await transport.open(sim.peers[1].id)
             await stream.send(wire.encode(HELLO))
             await stream.send(wire.encode(make(engine.ctx)))

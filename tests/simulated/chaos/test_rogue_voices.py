@@ -44,7 +44,8 @@ class Rogue:
 
     def join(self, ctx: Context, ballot: wire.Ballot, **changes: object) -> wire.JoinRound:
         """A newcomer's join that gives nothing, with something changed."""
-        run_id, digest = self._sim.run_info.id, ctx.head.state_digest
+        run_id = self._sim.run_info.id
+        digest = ctx.head.state_digest
         made = wire.Join(
             run_id,
             ctx.round,
@@ -64,7 +65,8 @@ class Rogue:
 
 def ctx_of(sim: Simulation, number: int) -> Context:
     engine = sim.peers[number].engine
-    assert engine is not None and engine.ctx is not None
+    assert engine is not None
+    assert engine.ctx is not None
     return engine.ctx
 
 

@@ -84,8 +84,10 @@ def test_a_voter_that_reports_a_vote_for_a_made_up_value_stops_no_round(monkeypa
 
     async def main() -> None:
         sim = await home_run(2, rounds=2)
-        ctx, proposed = context(sim, 1), dict[int, wire.Accepted]()
-        honest_vote, honest_report = shared_steps.vote, joining._reported_vote
+        ctx = context(sim, 1)
+        proposed = dict[int, wire.Accepted]()
+        honest_vote = shared_steps.vote
+        honest_report = joining._reported_vote
         honest_form = Leader.form
 
         async def vote(own: Context, ballot: wire.Ballot, held: shared_steps.Candidate) -> wire.Sealed | None:
@@ -107,7 +109,8 @@ def test_a_voter_that_reports_a_vote_for_a_made_up_value_stops_no_round(monkeypa
         monkeypatch.setattr(joining, "_reported_vote", report)
         monkeypatch.setattr(Leader, "form", form)
         await more_rounds(sim, 2)
-        assert proposed and counted(sim, 0) == {1, 2}
+        assert proposed
+        assert counted(sim, 0) == {1, 2}
         await end(sim)
 
     run_virtual(main())

@@ -31,7 +31,10 @@ from tests.long import lab_after, long_after
 from tests.simulated.steering import roll_back
 from tests.simulation import FakeTrainer, Simulation, make_charter
 
-FRAGMENTS, BATCHES, CHUNK, MOVE = 3, 64, 256, 2.0**-6
+FRAGMENTS = 3
+BATCHES = 64
+CHUNK = 256
+MOVE = 2.0**-6
 ELEMENTS = 7 * CHUNK
 Layout = Literal["strided", "contiguous"]
 
@@ -41,8 +44,11 @@ class Marking(FakeTrainer):
 
     def __init__(self, swarm: "Swarm", number: int, seconds: Callable[[], float]) -> None:
         super().__init__(number, seconds)
-        self._swarm, self._number, self._round = swarm, number, 0
-        self._fragments, self._z_N = swarm.run_info.fragments, torch.zeros(ELEMENTS)
+        self._swarm = swarm
+        self._number = number
+        self._round = 0
+        self._fragments = swarm.run_info.fragments
+        self._z_N = torch.zeros(ELEMENTS)
         self._weights = InnerSteps(tensor_spans({"z": self._z_N}), swarm.base_zero(), self._fragments)
 
     def begin(
@@ -82,7 +88,8 @@ class Swarm(Simulation):
         self.trainers[number].pause()  # or it would use up another batch
 
     def watch(self, stage: SecureSumDriver, offer: Offer | None) -> SecureSumDriver:
-        spend, roster = stage.spend, stage.roster
+        spend = stage.spend
+        roster = stage.roster
 
         async def noted() -> None:
             assert offer is not None
@@ -157,7 +164,8 @@ def test_a_restarted_loop_that_repeats_its_batch_gives_it_to_no_later_sum(is_bac
             swarm.position[2] = 3
             await swarm.start(2)
             await swarm.until_round(8, within_s=100)
-        assert swarm.decided(0, 4).value.is_empty and min(swarm.batches(7, 2)) > 3
+        assert swarm.decided(0, 4).value.is_empty
+        assert min(swarm.batches(7, 2)) > 3
         swarm.check()
 
     run_virtual(main())
@@ -185,7 +193,8 @@ def test_a_rollback_into_the_middle_of_a_pass_leaves_no_step_on_any_fragment() -
             await swarm.until_round(6)
             await roll_back(swarm, 4)
             await swarm.until_round(10)
-        assert min(swarm.batches(6, 0)) > 5 and len(swarm.batches(10, 0)) == FRAGMENTS
+        assert min(swarm.batches(6, 0)) > 5
+        assert len(swarm.batches(10, 0)) == FRAGMENTS
 
     run_virtual(main())
 
@@ -198,9 +207,12 @@ def test_a_rejected_round_keeps_the_ranges_of_its_fragment_and_a_newcomer_finds_
             await swarm.until_round(6)
             await swarm.start(3)
             await swarm.until_round(9)
-        before, rejected = swarm.decided(0, 3).value, swarm.decided(0, 6).value
-        assert rejected.is_rejected and rejected.ranges == before.ranges
-        assert swarm.batches(9, 0) == [6, 7, 8] and swarm.batches(9, 3)
+        before = swarm.decided(0, 3).value
+        rejected = swarm.decided(0, 6).value
+        assert rejected.is_rejected
+        assert rejected.ranges == before.ranges
+        assert swarm.batches(9, 0) == [6, 7, 8]
+        assert swarm.batches(9, 3)
         swarm.check()
 
     run_virtual(main())
@@ -213,13 +225,15 @@ def test_a_restart_fetches_damaged_ranges_from_before_the_checkpoint_again() -> 
         async with Swarm(3).running() as swarm:
             await swarm.until_round(5)
             swarm.kill(2)
-            peer, decided = swarm.peers[2], swarm.decided(2, 4)
+            peer = swarm.peers[2]
+            decided = swarm.decided(2, 4)
             await peer.store.save_snapshot(5, peer.engine.head.vectors)
             ranges = decided.value.ranges
             await peer.store.save_record(4, decided.record.replace(ranges, bytes([ranges[0] ^ 1]) + ranges[1:]))
             await swarm.start(2)
             await swarm.until_round(7, within_s=60)
-        assert swarm.batches(7, 2) and any("round 4 is damaged" in note.text for note in peer.of(events.Note))
+        assert swarm.batches(7, 2)
+        assert any("round 4 is damaged" in note.text for note in peer.of(events.Note))
         swarm.check()
 
     run_virtual(main())

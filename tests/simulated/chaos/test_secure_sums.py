@@ -32,7 +32,8 @@ from swarm.vector.secure_codes import Uint16Vector
 from tests.long import long_after
 from tests.simulation import SimPeer, Simulation, make_charter
 
-PEERS, WIDE_PEERS = 6, 8
+PEERS = 6
+WIDE_PEERS = 8
 WIDE = pytest.mark.parametrize("across", [False, True], ids=["by region", "across regions"])
 
 
@@ -75,14 +76,16 @@ class Tap:
     def contributors_of(self, source: PeerId, group: bytes) -> set[PeerId]:
         peer = next(peer for peer in self.sim.peers.values() if peer.id == source)
         reduction = context(peer).aggregator.reduction
-        assert reduction is not None and isinstance(reduction.sums, MaskedSums)
+        assert reduction is not None
+        assert isinstance(reduction.sums, MaskedSums)
         masking_groups = reduction.sums.driver.masking_groups
         assert masking_groups.sum_id == group
         return {reduction.roster.peers[participant] for participant in masking_groups.contributors}
 
 
 def context(peer: SimPeer) -> Context:
-    assert peer.engine is not None and peer.engine.ctx is not None
+    assert peer.engine is not None
+    assert peer.engine.ctx is not None
     return peer.engine.ctx
 
 
@@ -135,7 +138,8 @@ def test_the_committed_mean_is_that_of_everybodys_codes_exactly(across: bool) ->
             mean_N = np.concatenate([run.result_codec.decode(data, len(data) // 4) for data in results])
             expected_N = np.mean([given[round_number, number] for number in range(PEERS)], axis=0)
             np.testing.assert_allclose(mean_N, expected_N, atol=2e-4)
-        assert all(len(groups) == 3 for groups in tap.revealed.values()) and len(tap.revealed) == PEERS
+        assert all(len(groups) == 3 for groups in tap.revealed.values())
+        assert len(tap.revealed) == PEERS
         sizes = {len(part.data) for _, part in tap.parts}
         assert sizes == {2 * run.grid.length(0), 2 * run.grid.length(run.grid.chunks - 1)}, "16 bits per element"
         words = np.concatenate([np.frombuffer(part.data, "<u2") for _, part in tap.parts if len(part.data) == 1024])
@@ -188,7 +192,8 @@ def test_a_death_in_any_phase_costs_at_most_an_update(
 def watch_spending(monkeypatch: pytest.MonkeyPatch) -> set[tuple[PeerId, bytes]]:
     """The updates whose self-mask went out, filled as a simulation runs; none of them may enter another sum."""
     spent: set[tuple[PeerId, bytes]] = set()
-    stage, spend = Masking.make_driver, SecurePeerState.spend
+    stage = Masking.make_driver
+    spend = SecurePeerState.spend
     last: dict[SecurePeerState, tuple[PeerId, bytes]] = {}
 
     def watched(self: Masking, offer: Offer | None) -> SecureSumDriver:
@@ -230,7 +235,8 @@ def test_peers_that_die_and_come_back_by_seed(seed: int, monkeypatch: pytest.Mon
 
 def test_a_wrong_mask_ends_the_sum_and_new_updates_make_the_next_one(monkeypatch: pytest.MonkeyPatch) -> None:
     spent = watch_spending(monkeypatch)
-    masked, liars = MaskedParts.masked, set[bytes]()
+    masked = MaskedParts.masked
+    liars = set[bytes]()
 
     async def main() -> None:
         sim = Simulation(charter(False), seed=13, rounds=2)
@@ -249,7 +255,8 @@ def test_a_wrong_mask_ends_the_sum_and_new_updates_make_the_next_one(monkeypatch
         await started(sim)
         await sim.until_round(2)
         ended = [event for peer in sim.peers.values() for event in peer.of(events.SecureSumEnded)]
-        assert "out_of_range" in {event.code for event in ended} and any(event.is_spent for event in ended)
+        assert "out_of_range" in {event.code for event in ended}
+        assert any(event.is_spent for event in ended)
         assert len(spent) >= 2 * PEERS + 3, "those who had revealed made other updates"
         sim.check()
         await sim.finish()
@@ -297,7 +304,8 @@ def test_a_leader_that_signs_two_rosters_gets_no_self_mask(monkeypatch: pytest.M
 
     async def main() -> None:
         sim = Simulation(wide_charter(True), seed=17, rounds=2)
-        tell, lies = FollowerConnection.send, list[int]()
+        tell = FollowerConnection.send
+        lies = list[int]()
 
         def equivocate(self: FollowerConnection, frame: wire.Frame) -> None:
             if isinstance(frame, wire.RosterClosed) and not lies_before(self) and int(self.peer[-1], 36) % 2:
@@ -321,7 +329,8 @@ def test_a_leader_that_signs_two_rosters_gets_no_self_mask(monkeypatch: pytest.M
         await sim.until_round(2)
         assert lies, "the leader of attempt 1 has lied"
         ended = [event for peer in sim.peers.values() for event in peer.of(events.SecureSumEnded)]
-        assert ended and not any(event.is_spent for event in ended)
+        assert ended
+        assert not any(event.is_spent for event in ended)
         assert all(len(groups) == 2 for groups in tap.revealed.values()), "one sum a round was opened, and no other"
         sim.check()
         await sim.finish()
@@ -344,7 +353,8 @@ def test_a_region_with_too_few_members_gives_nothing_and_the_others_go_on() -> N
         }
         assert givers == {sim.peers[number].id for number in range(4)}
         lonely = {sim.peers[4].id, sim.peers[5].id}
-        assert not lonely & {source for source, _ in tap.parts} and not lonely & tap.revealed.keys()
+        assert not lonely & {source for source, _ in tap.parts}
+        assert not lonely & tap.revealed.keys()
         assert {event.code for event in sim.peers[4].of(events.UpdateDenied)} == {"not_masked"}
         sim.check()
         await sim.finish()

@@ -103,7 +103,8 @@ def test_a_peer_that_dies_or_hangs_is_noticed_by_its_silence(fault: str, paramet
 
 async def _noticed_s(sim: SizedSimulation, number: int) -> float:
     """When a peer has given up the victim as an owner."""
-    peer, victim = sim.peers[number], sim.peers[VICTIM].id
+    peer = sim.peers[number]
+    victim = sim.peers[VICTIM].id
     while (victim, "owner") not in {(event.peer, event.role) for event in peer.of(events.PeerLost)}:  # noqa: ASYNC110
         await asyncio.sleep(0.5)
     return asyncio.get_running_loop().time()

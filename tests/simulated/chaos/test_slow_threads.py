@@ -12,7 +12,8 @@ from tests.simulation import Simulation, make_charter
 
 
 def test_an_heir_makes_the_result_from_the_sum_that_it_was_closing(monkeypatch: pytest.MonkeyPatch) -> None:
-    pass_up, struck = Owner._pass_up, list[tuple[Owner, int]]()
+    pass_up = Owner._pass_up
+    struck = list[tuple[Owner, int]]()
 
     def lose_the_owners_above(self: Owner, chunk: int) -> None:
         """Acts like the event loop when the lanes to the other region break."""
@@ -35,7 +36,8 @@ def test_an_heir_makes_the_result_from_the_sum_that_it_was_closing(monkeypatch: 
         await sim.finish()
         sim.check()
 
-    conclude, concluded = Owner._compute_result, list[tuple[Owner, int]]()
+    conclude = Owner._compute_result
+    concluded = list[tuple[Owner, int]]()
     monkeypatch.setattr(Owner, "_pass_up", lose_the_owners_above)
     monkeypatch.setattr(Owner, "_compute_result", lambda *given: (concluded.append(given), conclude(*given)))
     with memoised(), late_threads(0, most_s=0.001):

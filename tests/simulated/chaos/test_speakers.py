@@ -30,7 +30,9 @@ def nothing(reduction: Reduction, chunk: int, victims: bytes) -> wire.GetReduced
 
 async def speak_for_all(reduction: Reduction, word: Word) -> None:
     """Sends such a sum to every owner abroad, for each chunk that another peer owns in this region."""
-    roster, plan, attempt = reduction.roster, reduction.plan, reduction._attempt
+    roster = reduction.roster
+    plan = reduction.plan
+    attempt = reduction._attempt
     home = plan.neighbours(reduction.index)
     (region,) = (group for group in plan.root.children if group.indices == home)
     victims = roster.bitmap(home - {reduction.index})
@@ -52,7 +54,8 @@ async def speak_for_all(reduction: Reduction, word: Word) -> None:
 
 @pytest.mark.parametrize("word", [forged_sum, nothing])
 def test_a_member_that_speaks_first_for_its_region_changes_nothing(word: Word, monkeypatch: pytest.MonkeyPatch) -> None:
-    honest, rogue = Reduction.run, peer_identity(ROGUE).peer_id
+    honest = Reduction.run
+    rogue = peer_identity(ROGUE).peer_id
     spoken: list[int] = []
 
     async def run(self: Reduction) -> None:

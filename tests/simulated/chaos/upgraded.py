@@ -65,7 +65,8 @@ class UpgradedSchedule(AnyRulesSchedule):
         self.auxiliary -= set(range(self.genesis))
 
     async def begin(self) -> None:
-        release, numbers = RELEASES[self.seed % 2], [*range(self.genesis), *([WITNESS] * self.has_witness)]
+        release = RELEASES[self.seed % 2]
+        numbers = [*range(self.genesis), *([WITNESS] * self.has_witness)]
         order = {
             "charter": serialization.to_builtins(self.sim.charter),
             "seed": self.seed,
@@ -73,7 +74,8 @@ class UpgradedSchedule(AnyRulesSchedule):
             "witness": WITNESS,
             "votes": self.random.randint(1, 5 * self.genesis),
         }
-        script, folder = Path(__file__).with_name("old_run.py"), sources_of(release)
+        script = Path(__file__).with_name("old_run.py")
+        folder = sources_of(release)
         command = ["env", f"PYTHONPATH={folder}", sys.executable, "-P", str(script)]
         done = subprocess.run(command, input=msgspec.json.encode(order), capture_output=True, check=False)  # noqa: ASYNC221
         assert done.returncode == 0, done.stderr.decode()

@@ -116,7 +116,9 @@ def test_an_auxiliary_peer_owns_chunks_of_secure_sums_and_gets_masked_parts_only
 
     async def main() -> None:
         sim = await started(secure())
-        helper, tap, received = await sim.start(AUXILIARY, trains=False), Tap(sim), list[bytes]()
+        helper = await sim.start(AUXILIARY, trains=False)
+        tap = Tap(sim)
+        received = list[bytes]()
 
         def on_frame(source: str, target: str, frame: bytes) -> None:
             parts = len(tap.parts)
@@ -126,7 +128,8 @@ def test_an_auxiliary_peer_owns_chunks_of_secure_sums_and_gets_masked_parts_only
 
         sim.network.on_frame = on_frame
         await sim.until_round(4)
-        assert counted(sim, AUXILIARY) == set(MEMBERS) and AUXILIARY in voters(sim, 0)
+        assert counted(sim, AUXILIARY) == set(MEMBERS)
+        assert AUXILIARY in voters(sim, 0)
         assert len(received) >= 3 * len(MEMBERS)
         for words in (np.frombuffer(data, np.uint16) for data in received):
             assert len(set(words.tolist())) > 0.95 * len(words)
@@ -153,7 +156,8 @@ def test_a_member_that_is_ten_times_slower_is_in_every_secure_sum_and_the_wait_n
         assert [counted(sim, 0, number) for number in range(1, 5)] == [set(MEMBERS)] * 4
         assert not any(peer.of(events.RoundAborted) for peer in sim.peers.values())
         waits = {note.text for peer in sim.peers.values() for note in peer.of(events.Note) if note.holds_up}
-        assert waits and all(sim.peers[2].id in text and "inner steps" in text for text in waits)
+        assert waits
+        assert all(sim.peers[2].id in text and "inner steps" in text for text in waits)
         await end(sim)
 
     run_virtual(main())
@@ -174,7 +178,9 @@ def test_the_third_member_dies_after_its_self_mask_and_returns(monkeypatch: pyte
         assert any("3 distinct members" in event.reason for event in sim.peers[0].of(events.RoundAborted))
         await sim.start(2)
         await rounds_of_updates(sim, 2)
-        assert spent and sim.decided(0, 3).value.is_empty and counted(sim, 0, 4) == set(MEMBERS)
+        assert spent
+        assert sim.decided(0, 3).value.is_empty
+        assert counted(sim, 0, 4) == set(MEMBERS)
         await end(sim)
 
     run_virtual(main())
@@ -227,7 +233,8 @@ def test_a_member_is_cut_off_with_the_only_vote_for_a_secure_sum_and_returns(mon
         sim.network.on_frame = None
         sim.network.heal()
         await rounds_of_updates(sim, 2, within_s=600)
-        assert sim.decided(0, 3).value.is_empty and counted(sim, 0) == set(MEMBERS)
+        assert sim.decided(0, 3).value.is_empty
+        assert counted(sim, 0) == set(MEMBERS)
         await end(sim)
 
     run_virtual(main())
@@ -235,7 +242,8 @@ def test_a_member_is_cut_off_with_the_only_vote_for_a_secure_sum_and_returns(mon
 
 def test_an_update_without_tokens_is_not_the_third_of_a_secure_sum(monkeypatch: pytest.MonkeyPatch) -> None:
     """Everybody knows that it is zero, so each of the other two members could subtract its own update."""
-    spent, made = watch_spending(monkeypatch), FakeTrainer.made
+    spent = watch_spending(monkeypatch)
+    made = FakeTrainer.made
 
     async def main() -> None:
         def nothing_at_2(trainer: FakeTrainer, head: Head) -> Update:
@@ -245,7 +253,8 @@ def test_an_update_without_tokens_is_not_the_third_of_a_secure_sum(monkeypatch: 
         monkeypatch.setattr(FakeTrainer, "made", nothing_at_2)
         sim = await started(secure())
         await asyncio.sleep(30)
-        assert not spent and not sim.peers[0].of(events.RoundCommitted)
+        assert not spent
+        assert not sim.peers[0].of(events.RoundCommitted)
         reasons = [event.reason for peer in sim.peers.values() for event in peer.of(events.RoundAborted)]
         assert any("3 distinct members" in reason for reason in reasons)
         await end(sim)
@@ -293,7 +302,8 @@ def test_a_rollback_is_on_its_voters_disk_before_the_voter_confirms_it(wanted: i
         voter = next(peer for peer in sim.peers.values() if peer.id in restart.peers)
         offer = wire.OfferRestart(signed(sim, restart))
         await founder._entrance.caller.ask(voter.id, offer, wire.RestartsAre, wire.MAX_CONTROL_BYTES, 30.0)
-        assert restart.round in voter.store.snapshots() and load_restarts(voter.store) == (offer.document,)
+        assert restart.round in voter.store.snapshots()
+        assert load_restarts(voter.store) == (offer.document,)
         await sim.finish()
 
     run_virtual(main())
@@ -307,9 +317,11 @@ def test_a_voter_that_leaves_during_long_inner_steps_is_replaced_and_costs_no_st
         await sim.until_round(1)
         await asyncio.sleep(50)
         await say_goodbye(sim, 2)
-        assert sim.decided(0, 2).value.is_empty and voters(sim, 0) == {0, 1}
+        assert sim.decided(0, 2).value.is_empty
+        assert voters(sim, 0) == {0, 1}
         await sim.until_round(3, within_s=160)
-        assert counted(sim, 0, 3) == {0, 1} and not sim.peers[0].of(events.UpdateLate)
+        assert counted(sim, 0, 3) == {0, 1}
+        assert not sim.peers[0].of(events.UpdateLate)
         await end(sim)
 
     run_virtual(main())
@@ -319,7 +331,8 @@ def test_a_rollback_waits_until_the_voters_of_an_old_run_are_upgraded() -> None:
     async def main() -> None:
         sim = await started(make_charter(3))
         await sim.until_round(3)
-        rollback, old = await visit(sim, FOUNDER, 0), sim.peers[1].id
+        rollback = await visit(sim, FOUNDER, 0)
+        old = sim.peers[1].id
         rollback._announced = {**rollback._announced, old: replace(rollback._announced[old], release="")}
         with pytest.raises(StateError, match=f"cannot follow a rollback: {old}"):
             await rollback.plan(1, or_earlier=True)
@@ -334,7 +347,8 @@ def test_a_witness_of_an_earlier_release_is_named_and_holds_a_rollback_back() ->
         sim = await started(make_charter(3, witnesses=(witness,)))
         await sim.start_witness(9)
         await sim.until_round(3)
-        rollback, old = await visit(sim, FOUNDER, 0), wire.Status(0, b"", 0, "bootstrap")
+        rollback = await visit(sim, FOUNDER, 0)
+        old = wire.Status(0, b"", 0, "bootstrap")
         assert (await rollback.plan(1, or_earlier=True)).witnesses == (witness,)
         rollback._chain.source_peers[witness] = old
         with pytest.raises(StateError, match=f"cannot follow a rollback: {witness}"):
@@ -370,7 +384,8 @@ def test_a_trainer_that_repeats_its_spent_update_after_a_rejected_round_gives_it
         sim.on_write = lambda number: sim.kill(2) if number == 2 and sim.peers[2].store.load_record(1) else None
         await until(lambda: not sim.is_alive(2))
         repeated = FakeTrainer(2, lambda: 0.0).made(context(sim, 0).head).update_N
-        assert sim.decided(2, 1).value.is_rejected and (sim.peers[2].id, repeated.tobytes()) in spent
+        assert sim.decided(2, 1).value.is_rejected
+        assert (sim.peers[2].id, repeated.tobytes()) in spent
         sim.on_write = None
         await sim.start(2)
         await until(lambda: sum(peer == sim.peers[2].id for peer, _ in spent) > 1)

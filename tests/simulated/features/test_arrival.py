@@ -16,13 +16,15 @@ from swarm.node.chain_sync import CATCH_UP_TRIES, MAX_DONORS, choose_donors
 from tests.simulated.home import context, counted, end, home_run, until
 from tests.simulation import Simulation, clocked, make_charter, peer_identity
 
-CHUNKS, CHUNK_ELEMENTS = 32, 1024
+CHUNKS = 32
+CHUNK_ELEMENTS = 1024
 PIECES = 2 * CHUNKS
 
 
 def lone_run(bytes_per_s: int) -> Charter:
     made = make_charter(1, elements=CHUNKS * CHUNK_ELEMENTS, chunk_elements=CHUNK_ELEMENTS)
-    training, deadlines = replace(made.training, fragments=4), replace(made.deadlines, slowest_bps=6 * bytes_per_s)
+    training = replace(made.training, fragments=4)
+    deadlines = replace(made.deadlines, slowest_bps=6 * bytes_per_s)
     return with_needs(replace(made, training=training, deadlines=deadlines))
 
 
@@ -44,7 +46,8 @@ def test_a_download_over_many_rounds_fetches_the_state_about_once(is_clocked: bo
         await until(lambda: 1 in counted(sim, 0), every_s=0.5)
         assert late.of(events.StateReady)[0].round > 3
         assert PIECES <= frames[True] < 1.3 * PIECES
-        assert first.engine is not None and len(first.engine._donor._pinned) == (0 if is_clocked else 1)
+        assert first.engine is not None
+        assert len(first.engine._donor._pinned) == (0 if is_clocked else 1)
         await end(sim)
 
     with memoised():
@@ -88,7 +91,8 @@ def test_a_peer_waits_for_the_state_of_a_verified_record_and_does_not_train(
             peer = sim.peers[number]
             assert orders == (["pause"] if case == "cut off" else [])
             assert any(note.is_warning and "does not train" in note.text for note in peer.of(events.Note))
-            assert peer.store.load_record(5) is not None and sim.committed(number) < 5
+            assert peer.store.load_record(5) is not None
+            assert sim.committed(number) < 5
         await until(lambda: number in counted(sim, 0))
         assert context(sim, number).head.round >= 5
         await end(sim)
@@ -104,5 +108,7 @@ def test_donors_include_voters_and_auxiliary_peers_and_in_time_everybody() -> No
     known[peers[10]] = replace(entry, phase="auxiliary")
     choices = [set(choose_donors(peers, frozenset(peers[11:14]), known, str(salt))) for salt in range(60)]
     for chosen in choices:
-        assert len(chosen) == MAX_DONORS and chosen >= set(peers[10:14]) and len(chosen & set(peers[:8])) >= 2
+        assert len(chosen) == MAX_DONORS
+        assert chosen >= set(peers[10:14])
+        assert len(chosen & set(peers[:8])) >= 2
     assert set().union(*choices) == set(peers)

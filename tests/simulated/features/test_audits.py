@@ -28,14 +28,20 @@ from swarm.storage.tokens import read_claims
 from tests.long import LONG
 from tests.simulation import REGIONS, Simulation, clocked, make_charter
 
-ELEMENTS, LENGTH, READ, ROUND_S = 3072, 7, 40, 5.0
-CHECKED, UNCHECKED, FAILED = Standing.CHECKED, Standing.UNCHECKED, Standing.FAILED
+ELEMENTS = 3072
+LENGTH = 7
+READ = 40
+ROUND_S = 5.0
+CHECKED = Standing.CHECKED
+UNCHECKED = Standing.UNCHECKED
+FAILED = Standing.FAILED
 
 
 def charter() -> Charter:
     made = clocked(make_charter(1, elements=ELEMENTS, ceiling_s=10.0, regions=REGIONS[:1]), ROUND_S, is_guarded=True)
     made = replace(made, training=replace(made.training, sequence_length=LENGTH), data=Data(corpora=(TEXT,)))
-    weights, quorum = Weights(policy="tokens", audited=True), Quorum(kind="committee", spread=True)
+    weights = Weights(policy="tokens", audited=True)
+    quorum = Quorum(kind="committee", spread=True)
     return with_needs(replace(made, weights=weights, quorum=quorum))
 
 
@@ -59,7 +65,9 @@ class Text:
 
 class Pc:
     def __init__(self, sim: Simulation, number: int, fault: str) -> None:
-        self._sim, self._number, self.fault = sim, number, fault
+        self._sim = sim
+        self._number = number
+        self.fault = fault
         self._answer = wire.Cosines()
 
     def _starts(self, round_number: int) -> list[int]:
@@ -96,7 +104,8 @@ class Town:
     """Peer 0 is the server."""
 
     def __init__(self) -> None:
-        self.sim, self.pcs = Simulation(charter()), dict[int, Pc]()
+        self.sim = Simulation(charter())
+        self.pcs = dict[int, Pc]()
 
     async def start_server(self) -> None:
         engine = (await self.sim.start(0, trains=False)).engine
@@ -152,7 +161,8 @@ def test_weight_and_votes_are_earned_lost_and_earned_again() -> None:
         await town.start("", "", "", "fast", "idle")
         await town.after(2)
         assert town.weights() == [1] * 5
-        assert await town.after(10) == [CHECKED] * 4 + [FAILED] and town.weights() == [1, 1, 1, 2, 0]
+        assert await town.after(10) == [CHECKED] * 4 + [FAILED]
+        assert town.weights() == [1, 1, 1, 2, 0]
         server = town.sim.peers[0]
         assert len(read_claims(charter(), server.engine.load_record, town.roster.round).tokens) == 4
         voter = next(n for n in (1, 2, 3) if town.sim.peers[n].id in server.engine.head.voter_set.voters)
@@ -171,9 +181,12 @@ def test_a_household_of_broken_auditors_fails_nobody_and_delays_no_round(fault: 
         await town.start("", "", "", fault, fault)
         ids = [town.sim.peers[number].id for number in (4, 5)]
         town.sim.network.households = dict.fromkeys(ids, 1)
-        assert FAILED not in (found := await town.after(16)) and found.count(CHECKED) >= 3 and not town.named()
+        assert FAILED not in (found := await town.after(16))
+        assert found.count(CHECKED) >= 3
+        assert not town.named()
         audits = [each for each in town.sim.peers[0].of(events.Audited) if each.auditor in ids]
-        assert bool(audits) == (fault == "slanders") and not any(each.t.keys() & ids for each in audits)
+        assert bool(audits) == (fault == "slanders")
+        assert not any(each.t.keys() & ids for each in audits)
 
     play(story)
 
@@ -183,9 +196,12 @@ def test_false_tokens_and_unknown_text_earn_nothing() -> None:
     async def story(town: Town) -> None:
         await town.start("", "slow", "", "", "boasts")
         *honest, boaster = await town.after(8)
-        assert honest == [CHECKED] * 4 and boaster is not CHECKED and max(town.weights()) == 1
+        assert honest == [CHECKED] * 4
+        assert boaster is not CHECKED
+        assert max(town.weights()) == 1
         town.pcs[4].fault = "own text"
-        assert (await town.after(24))[3] is UNCHECKED and town.named() <= {5}
+        assert (await town.after(24))[3] is UNCHECKED
+        assert town.named() <= {5}
 
     play(story)
 
@@ -209,7 +225,8 @@ def test_audits_keep_to_their_share_and_leave_three_friends_alone(pcs: int, audi
     async def story(town: Town) -> None:
         await town.start("boasts", *[""] * (pcs - 1))
         await town.after(15)
-        assert len(town.sim.peers[0].of(events.Audited)) in audits and (town.weights()[0] == 1) == (pcs > 3)
+        assert len(town.sim.peers[0].of(events.Audited)) in audits
+        assert (town.weights()[0] == 1) == (pcs > 3)
         with pytest.raises((StreamLostError, ProtocolError)):  # a volunteer is no examiner
             await town.sim.peers[2].engine.caller.ask(town.sim.peers[1].id, wire.GetClaim(9), wire.Claim, 2**20, 5)
 

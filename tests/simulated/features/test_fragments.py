@@ -18,7 +18,8 @@ from swarm.storage.stored_chain import Archive
 from tests.simulation import FakeTrainer, Simulation, make_charter
 
 CHUNK = 256
-GUARDED, SECURE = Mean(guarded=True), SecureSum(block_elements=64, floor_rms=1e-9)
+GUARDED = Mean(guarded=True)
+SECURE = SecureSum(block_elements=64, floor_rms=1e-9)
 
 
 def means(

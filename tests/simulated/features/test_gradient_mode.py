@@ -16,7 +16,8 @@ from swarm.vector.grid import Grid
 from tests import simulation
 from tests.simulation import FakeTrainer, Simulation, base_zero, make_charter
 
-ELEMENTS, ROUNDS = 600, 12
+ELEMENTS = 600
+ROUNDS = 12
 OUTER = AdamW(lr=0.01, weight_decay=0.1)
 
 

@@ -49,7 +49,8 @@ def test_rounds_go_on_when_the_household_of_the_oldest_pcs_loses_power(spread: b
 def test_a_large_run_survives_the_loss_of_its_server_and_another_voter() -> None:
     async def main() -> None:
         sim = await home_run(9, behind_nat=range(3, 10), charter=charter())
-        assert len(voters(sim, 2)) == 5 and voters(sim, 2) > {0, 1, 2}
+        assert len(voters(sim, 2)) == 5
+        assert voters(sim, 2) > {0, 1, 2}
         sim.kill(0)
         sim.kill(1)
         await sim.until_round(sim.committed(2) + 2, 2, 9, within_s=10 * ROUND_S)

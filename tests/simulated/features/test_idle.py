@@ -28,7 +28,8 @@ def test_idle_members_vote_and_count_soon_after_their_return(members: int, idle:
         await sim.until_round(2, within_s=60.0)
         await until(lambda: all(not peer.engine.training.offer for peer in peers))
         links = [peer.engine.training for peer in peers[:idle]]
-        trainers, hand_over = [link.updates._trainer for link in links], FakeTrainer._hand_over
+        trainers = [link.updates._trainer for link in links]
+        hand_over = FakeTrainer._hand_over
         for link, trainer in zip(links, trainers, strict=True):
             trainer.is_prompt = True
             link.set_idle(is_idle=True)
@@ -80,7 +81,8 @@ def test_a_job_dies_and_a_slower_one_comes_at_any_time_of_a_round(number: int, a
         peer = [await sim.start(each, training_s=lambda: 3.0) for each in range(4)][number]
         await sim.until_round(5, within_s=60.0)
         await asyncio.sleep(after_s - 0.1)
-        link, trainer = peer.engine.training, peer.engine.training.updates._trainer
+        link = peer.engine.training
+        trainer = peer.engine.training.updates._trainer
         trainer.is_prompt, trainer._hand_over = True, lambda: None
         await asyncio.sleep(SILENT_AFTER_S)
         link.set_idle(is_idle=True)
@@ -91,7 +93,8 @@ def test_a_job_dies_and_a_slower_one_comes_at_any_time_of_a_round(number: int, a
         FakeTrainer._hand_over(trainer)
         await until(lambda: len(peer.of(events.RoundCommitted)[-1].trained) == 4)
         committed = peer.of(events.RoundCommitted)
-        assert committed[-1].round <= 10 and {(len(each.peers), each.voters) for each in committed} == {(4, 4)}
+        assert committed[-1].round <= 10
+        assert {(len(each.peers), each.voters) for each in committed} == {(4, 4)}
         await end(sim)
 
     run_virtual(main())

@@ -25,8 +25,11 @@ from tests.simulated.home import context, counted, end
 from tests.simulated.lengths import FRAGMENTS, INNER_LR, Fleet, Story, Walker
 from tests.simulation import FakeTrainer, Simulation, make_charter
 
-ELEMENTS, CHUNK_ELEMENTS, STEPS = 4096, 256, 8
-HONEST, BROKEN = range(10, 15), range(20, 26)
+ELEMENTS = 4096
+CHUNK_ELEMENTS = 256
+STEPS = 8
+HONEST = range(10, 15)
+BROKEN = range(20, 26)
 BENDS: dict[str, Callable[[Vector], Vector]] = {
     "zeros": lambda moved_N: 0 * moved_N,
     "noise": lambda moved_N: np.random.default_rng(abs(moved_N.view(np.int32)[:4])).permutation(moved_N),
@@ -132,11 +135,13 @@ def test_six_broken_peers_beside_five_leave_one_model_that_learns(kinds: str) ->
             await fleet.rounds(1)
             assert await gain() > usual * (0.5 if kinds == "noise" else 0.9)
             service = context(sim, 0).voter_set.service
-            assert barred_owners(service).keys() == fault.struck and bool(fault.struck) == ("means" in kinds)
+            assert barred_owners(service).keys() == fault.struck
+            assert bool(fault.struck) == ("means" in kinds)
             for number, kind in faults.items():
                 assert warned(sim, number, "changed no weight") == (kind == "zeros")
                 if kind in ("zeros", "huge") or sim.peers[number].id in fault.struck:
-                    assert dict(service).get(sim.peers[number].id, 0) <= 0 and not owned(sim, number)
+                    assert dict(service).get(sim.peers[number].id, 0) <= 0
+                    assert not owned(sim, number)
             for number in (0, *HONEST):
                 assert named(sim, number) == fault.struck
                 # Guards cannot tell a majority of noise, as long as honest updates, from those. It only slows the run.

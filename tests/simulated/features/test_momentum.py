@@ -44,7 +44,9 @@ def test_nothing_in_the_middle_of_the_fade_parts_the_peers_or_makes_the_loss_jum
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The trainers descend a quadratic with noise, at a rate that decays."""
-    made, losses, states = FakeTrainer.made, dict[int, float](), dict[tuple[int, int], object]()
+    made = FakeTrainer.made
+    losses = dict[int, float]()
+    states = dict[tuple[int, int], object]()
 
     def state(head: Head) -> list[bytes]:
         return [vector_N[:].tobytes() for vector_N in head.vectors]
@@ -63,8 +65,10 @@ def test_nothing_in_the_middle_of_the_fade_parts_the_peers_or_makes_the_loss_jum
         sim = await home_run(2, behind_nat={1, 2}, charter=adaptive(usual, RateDecay(tokens=PLANNED_TOKENS)))
         server, sim.draws_anew = context(sim, 0), True
         await more_rounds(sim, 99)
-        paused, before = step_of(sim), state(server.head)
-        assert paused.momentum > 0 and 0.5 < paused.fade < 0.9
+        paused = step_of(sim)
+        before = state(server.head)
+        assert paused.momentum > 0
+        assert 0.5 < paused.fade < 0.9
 
         # A week without trainers, with a record in it.
         sim.kill(1)
@@ -79,7 +83,8 @@ def test_nothing_in_the_middle_of_the_fade_parts_the_peers_or_makes_the_loss_jum
         for number in (1, 2, 3):
             await sim.start(number, dialable=False)
         await more_rounds(sim, 5)
-        assert counted(sim, 0) == {1, 2, 3} and {step_of(sim, number) for number in sim.peers} == {step_of(sim)}
+        assert counted(sim, 0) == {1, 2, 3}
+        assert {step_of(sim, number) for number in sim.peers} == {step_of(sim)}
 
         late = step_of(sim)
         restart = await roll_back(sim, server.head.round - 2, or_earlier=True)
@@ -106,7 +111,8 @@ def test_nothing_in_the_middle_of_the_fade_parts_the_peers_or_makes_the_loss_jum
     with memoised():
         run_virtual(main())
     fading = [loss for number, loss in sorted(losses.items()) if number > 100]
-    assert max(fading) < losses[90] and all(after < 1.2 * before for before, after in pairwise(fading))
+    assert max(fading) < losses[90]
+    assert all(after < 1.2 * before for before, after in pairwise(fading))
 
 
 def test_a_quality_floor_does_not_reject_the_same_momentum_for_ever() -> None:
@@ -117,7 +123,8 @@ def test_a_quality_floor_does_not_reject_the_same_momentum_for_ever() -> None:
         await sim.until_round(14)
         await end(sim)
         rejected = [sim.decided(0, number).value.is_rejected for number in range(1, 15)]
-        assert any(rejected) and (True, True) not in pairwise(rejected)
+        assert any(rejected)
+        assert (True, True) not in pairwise(rejected)
 
     run_virtual(main())
 
@@ -127,7 +134,8 @@ def test_no_step_of_a_leaders_own_choice_is_committed(monkeypatch: pytest.Monkey
         sim = await swarm({}, adaptive(make_charter(3)))
         await sim.until_round(2)
         leader = next(n for n, peer in sim.peers.items() if peer.id == context(sim, 0).replica.ballot(1).leader)
-        honest, wrong = sorted(sim.peers.keys() - {leader}), replace(step_of(sim), momentum=0.999)
+        honest = sorted(sim.peers.keys() - {leader})
+        wrong = replace(step_of(sim), momentum=0.999)
         monkeypatch.setattr(context(sim, leader).replica, "step_for", lambda *_, **__: wrong)
         await sim.until_round(4, *honest)
         assert wrong not in [sim.decided(honest[0], number).value.step for number in (3, 4)]
@@ -144,7 +152,8 @@ def test_a_round_of_updates_can_carry_a_finish() -> None:
         await amend(sim, run={"final_rounds": 4})
         value = sim.decided(0, context(sim, 0).head.rules.finish_from).value
         assert not any("another outer step" in str(event) for peer in sim.peers.values() for event in peer.seen)
-        assert not value.is_empty and value.step.fade < 1
+        assert not value.is_empty
+        assert value.step.fade < 1
         await sim.finish()
 
     run_virtual(main())

@@ -144,12 +144,15 @@ def watching(
 def test_an_observer_sees_verified_records_and_figures() -> None:
     async def script(door: Watched) -> None:
         seen = await door.look(credentials(door.run.charter))
-        assert seen.head == 3 and all(row.verified and not row.apart for row in seen.rounds)
+        assert seen.head == 3
+        assert all(row.verified and not row.apart for row in seen.rounds)
         assert all(row.votes is not None and row.votes >= 2 for row in seen.rounds)
         host = next(row for row in seen.peers if row.peer == HOST.peer_id)
         assert (host.isolation, host.refused) == ("confined", 1)
-        assert host.loss is not None and host.sent_bytes > 0
-        assert seen.links.names and not seen.remarks
+        assert host.loss is not None
+        assert host.sent_bytes > 0
+        assert seen.links.names
+        assert not seen.remarks
         assert door.ledger.totals[Kind.OBSERVED] > 0
         given = {kind for kind in door.ledger.totals if door.ledger.totals[kind]}
         assert given == {Kind.OBSERVED, Kind.CONTROL, Kind.CHARTER}, "amendments and revocations count as the charter"
@@ -168,7 +171,8 @@ def test_an_observer_gets_nothing_that_training_made(request_: wire.Frame, role:
         caller = door.caller(credentials(door.run.charter) if role == "observer" else b"")
         with pytest.raises(ProtocolError, match=r"an observer takes no part|refused"):
             await caller.ask(HOST.peer_id, request_, wire.Missing, 10**6, LIMIT_S)
-        assert not door.dispatched and len(door.refused) == 1
+        assert not door.dispatched
+        assert len(door.refused) == 1
         assert door.ledger.totals[Kind.OBSERVED] == 0
         await simulation.finish()
 
@@ -210,7 +214,8 @@ def test_an_observer_has_no_seat_in_a_round_and_no_place_in_the_directory(role: 
     )
     announced = read_announcement(wire.encode(wire.seal(OBSERVER, entry)), run, NOW_S)
     if role == "peer":
-        assert read_join(wire.seal(OBSERVER, join), run)[1].peer == OBSERVER.peer_id and announced == entry
+        assert read_join(wire.seal(OBSERVER, join), run)[1].peer == OBSERVER.peer_id
+        assert announced == entry
         return
     assert announced is None
     with pytest.raises(ProtocolError, match="an observer, who takes no part"):
@@ -224,10 +229,12 @@ def test_only_an_observer_with_a_passport_is_let_through_to_peers_behind_relays(
         asked = wire.RelayTo(peer_identity(2).peer_id)
         (await door.caller(credentials(door.run.charter)).open(HOST.peer_id, asked, LIMIT_S)).close()
         await asyncio.sleep(1.0)
-        assert door.dispatched == [asked] and not door.refused
+        assert door.dispatched == [asked]
+        assert not door.refused
         with pytest.raises(ProtocolError, match="refused"):
             await door.caller(b"").ask(HOST.peer_id, asked, wire.Missing, 10**6, LIMIT_S)
-        assert door.dispatched == [asked] and len(door.refused) == 1
+        assert door.dispatched == [asked]
+        assert len(door.refused) == 1
 
     watching(script)
 
@@ -249,7 +256,9 @@ def test_a_passport_of_a_peer_is_served_like_one() -> None:
 def test_a_members_run_tells_a_stranger_why_it_sees_little() -> None:
     async def script(door: Watched) -> None:
         seen = await door.look(b"")
-        assert seen.head == 0 and not seen.rounds and not seen.links.names
+        assert seen.head == 0
+        assert not seen.rounds
+        assert not seen.links.names
         assert any("--passport" in remark for remark in seen.remarks)
         assert door.ledger.totals[Kind.OBSERVED] == 0
 
@@ -261,7 +270,8 @@ def test_an_open_run_shows_strangers_all_but_who_sent_to_whom() -> None:
 
     async def script(door: Watched) -> None:
         seen = await door.look(b"")
-        assert seen.head == 3 and seen.totals.sent_bytes > 0
+        assert seen.head == 3
+        assert seen.totals.sent_bytes > 0
         assert not seen.links.names
 
     watching(script, charter=charter)
@@ -271,7 +281,9 @@ def test_the_loss_on_private_data_is_not_published() -> None:
     async def script(door: Watched) -> None:
         seen = await door.look(credentials(door.run.charter))
         host = next(row for row in seen.peers if row.peer == HOST.peer_id)
-        assert host.loss is None and all(not row.loss for row in seen.rounds) and host.tokens_per_s > 0
+        assert host.loss is None
+        assert all(not row.loss for row in seen.rounds)
+        assert host.tokens_per_s > 0
 
     watching(script, label=Label.PRIVATE)
 
@@ -308,7 +320,8 @@ def test_a_record_that_does_not_hold_is_not_taken() -> None:
 
         door.server.observe = answer
         seen = await door.look(shown)
-        assert seen.head == 0 and any("sent something invalid" in remark for remark in seen.remarks)
+        assert seen.head == 0
+        assert any("sent something invalid" in remark for remark in seen.remarks)
 
     watching(script)
 

@@ -94,7 +94,8 @@ def test_amended_rules_are_followed() -> None:
         await sim.until_round(6)
         watching = Watching(Run(sim.charter))
         await watching.until_level(sim, 2)
-        assert watching.chain.position.rules.epoch == 1 and len(watching.seen.rounds) == sim.committed(2)
+        assert watching.chain.position.rules.epoch == 1
+        assert len(watching.seen.rounds) == sim.committed(2)
 
     played(script, make_charter(3))
 
@@ -107,7 +108,8 @@ def test_a_rejected_round_says_so_and_counts_nobody() -> None:
         watching = Watching(Run(sim.charter))
         await watching.until_level(sim, 0)
         for row in watching.seen.rounds:
-            assert row.verified and (row.rejecting, row.accepting, row.counted) == (3.0, 0.0, 0)
+            assert row.verified
+            assert (row.rejecting, row.accepting, row.counted) == (3.0, 0.0, 0)
 
     charter = msgspec.structs.replace(make_charter(3), quality=QualityVotes())
     played(script, charter, dict.fromkeys(range(3), grows))
@@ -141,7 +143,8 @@ def test_a_restart_by_the_founders_is_gone_over_to_whatever_was_seen_before() ->
         await sim.until_round(sim.committed(2) + 2, 0, 1)
         await watching.until_level(sim, 0)
         (parted,) = [each for each in watching.told if isinstance(each, Parted)]
-        assert parted.round == stood and watching.chain.position.voter_set.term == 1
+        assert parted.round == stood
+        assert watching.chain.position.voter_set.term == 1
         new = digests(sim, 0)
         assert new[stood] != old[stood]
         assert [row.state_digest for row in watching.seen.rounds] == new
@@ -157,7 +160,8 @@ def test_a_fork_is_found_further_back_than_one_answer_reaches() -> None:
     async def script(sim: Simulation) -> None:
         await sim.until_round(3)
         sim.network.partition([IDS[0]], [IDS[1], IDS[2]])
-        stood, watching = sim.committed(0), Watching(Run(sim.charter))
+        stood = sim.committed(0)
+        watching = Watching(Run(sim.charter))
         await sim.until_round(stood + 5, 1, 2)  # the look eight rounds back begins with shared records
         await watching.until_level(sim, 1)
         context(sim, 0).replica.receive_restarts((restart(sim, stood, 0, 0),))
@@ -180,7 +184,8 @@ def test_of_two_sides_of_a_partition_the_heavier_one_is_watched() -> None:
         for _ in range(6):
             await watching.ask(sim, 2)
         heavier = digests(sim, 2)
-        assert [row.state_digest for row in watching.seen.rounds] == heavier and heavier[-1] not in lighter
+        assert [row.state_digest for row in watching.seen.rounds] == heavier
+        assert heavier[-1] not in lighter
         for _ in range(6):
             await watching.ask(sim, 0)
         assert [row.state_digest for row in watching.seen.rounds] == heavier
@@ -196,7 +201,8 @@ def test_what_follows_nothing_is_refused_after_looking_back() -> None:
         await watching.until_level(sim, 0)
         good = records_of(sim, 0)
         elsewhere = Watching(Run(msgspec.structs.replace(sim.charter, members=sim.charter.members[:11])))
-        assert await elsewhere.follow(giving(good)) and not elsewhere.told
+        assert await elsewhere.follow(giving(good))
+        assert not elsewhere.told
         last = watching.chain.position.round
         await sim.until_round(last + 1)
         bad = {each: data[:-8] + bytes([data[-8] ^ 1]) + data[-7:] for each, data in records_of(sim, 0).items()}

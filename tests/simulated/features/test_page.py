@@ -49,15 +49,18 @@ class Named:
     """Gives simulated peers their part in names, as the node process does."""
 
     def __init__(self, sim: Simulation, folder: Path) -> None:
-        self.sim, self.folder = sim, folder
+        self.sim = sim
+        self.folder = folder
         self.said: list[str] = []
         self.tasks: dict[int, asyncio.Task[None]] = {}
 
     def start(self, number: int, name: str | None = None) -> None:
-        peer, state = self.sim.peers[number], self.folder / str(number)
+        peer = self.sim.peers[number]
+        state = self.folder / str(number)
         state.mkdir(exist_ok=True)
         remember_name(state, name)
-        engine, now_s = peer.engine, CREATED_S + asyncio.get_running_loop().time()
+        engine = peer.engine
+        now_s = CREATED_S + asyncio.get_running_loop().time()
         assert engine is not None
         if number in self.tasks:
             self.tasks[number].cancel()
@@ -89,9 +92,11 @@ def test_keepers_hold_the_newest_name_of_each_peer_that_has_counted(tmp_path: Pa
         named.start(0)  # the keeper restarts
         named.start(1, "")
         await until(lambda: named.said)
-        assert named.kept(0) == {1: "", 2: "cellar"} and b"attic" not in (tmp_path / "0/names").read_bytes()
+        assert named.kept(0) == {1: "", 2: "cellar"}
+        assert b"attic" not in (tmp_path / "0/names").read_bytes()
 
-        caller, keeper = context(sim, 1).peer.caller, sim.peers[0].id
+        caller = context(sim, 1).peer.caller
+        keeper = sim.peers[0].id
         held = await caller.ask(keeper, wire.GetNames(b""), wire.NamesAre, 10_000, 5.0)
         assert await caller.ask(keeper, wire.GetNames(held.digest), wire.Missing, 10_000, 5.0) == wire.Missing()
         abroad = wire.seal(sim.peers[1].identity, wire.Name(sim.run_info.id, "pc", "JP", 1))
@@ -108,7 +113,8 @@ def test_a_name_bans_only_if_it_fits_one_peer_and_all_keepers_answer(tmp_path: P
     async def main() -> None:
         sim = await home_run(3, rounds=1)
         await sim.start(4, trains=False)
-        named, names = Named(sim, tmp_path), {1: "attic", 2: "Attic", 3: "<b>"}
+        named = Named(sim, tmp_path)
+        names = {1: "attic", 2: "Attic", 3: "<b>"}
         for number in range(4):
             named.start(number, names.get(number))
         await until(lambda: named.kept(0) == names)
@@ -120,7 +126,8 @@ def test_a_name_bans_only_if_it_fits_one_peer_and_all_keepers_answer(tmp_path: P
             await command(sim, partial(ban_peers, ["<b>", "attic"], "why"))
         assert f"{sim.peers[2].id}  open  Attic" in refused.value.__notes__[0]
         said = await command(sim, partial(ban_peers, [" <b> "], "why"))
-        assert said.fields["in_force"] and said.lines[0] == f"ban {sim.peers[3].id}, a volunteer named '<b>'"
+        assert said.fields["in_force"]
+        assert said.lines[0] == f"ban {sim.peers[3].id}, a volunteer named '<b>'"
         named.stop()
         await end(sim)
 
@@ -131,7 +138,9 @@ class Copy:
     """The records of peer 0 in a real folder, and a page of that folder."""
 
     def __init__(self, sim: Simulation, folder: Path) -> None:
-        self.sim, self.store, self.now_s = sim, DiskStore(folder), float(NOW_S)
+        self.sim = sim
+        self.store = DiskStore(folder)
+        self.now_s = float(NOW_S)
         self.page = self.new_page("sums")
 
     def new_page(self, name: str) -> Page:
@@ -161,7 +170,8 @@ class Copy:
 def test_a_finished_run_says_so(tmp_path: Path) -> None:
     async def main() -> None:
         sim = await home_run(1, rounds=1)
-        copy, rules = Copy(sim, tmp_path), sim.run_info.rules
+        copy = Copy(sim, tmp_path)
+        rules = sim.run_info.rules
         await sim.peers[0].store.save_document("end", amendment(rules, MEMBER_KEYS[:1], run={"final_rounds": 2}))
         await until(lambda: context(sim, 0).head.rules.last_round)
         assert (await copy.figures()).state == "training"
@@ -195,13 +205,15 @@ def test_the_page_follows_a_jump_a_rollback_a_ban_and_a_pause(tmp_path: Path) ->
         jumped = await copy.figures(names)
         check_credit(sim, jumped)
         assert (jumped.state, jumped.training, jumped.loss) == ("training", 2, 6.0)
-        assert jumped.alarm is not None and jumped.alarm.before == 4
+        assert jumped.alarm is not None
+        assert jumped.alarm.before == 4
         assert [(each.name, each.peers) for each in jumped.countries] == [("Germany", 2)]
         assert await copy.page.refresh(SourceStatus(names), lambda text: None) is None
 
         for task in scoring:
             task.cancel()
-        electors, record = [("", sim.peers[0].id)], sim.decided(0, 3).digest.hex()
+        electors = [("", sim.peers[0].id)]
+        record = sim.decided(0, 3).digest.hex()
         restart = new_restart(sim.charter, term=1, round_number=3, record=record, voting_peers=electors, witnesses=())
         for number in sim.peers:
             context(sim, number).replica.receive_restarts((signed(sim, restart),))
@@ -209,7 +221,8 @@ def test_the_page_follows_a_jump_a_rollback_a_ban_and_a_pause(tmp_path: Path) ->
         await more_rounds(sim, 2)
         back = await copy.figures(names)
         check_credit(sim, back)
-        assert back.alarm is None and [(each.round, each.lost_rounds) for each in back.rollbacks] == [(3, 4)]
+        assert back.alarm is None
+        assert [(each.round, each.lost_rounds) for each in back.rollbacks] == [(3, 4)]
         assert await copy.new_page("other").refresh(SourceStatus(names), lambda text: None) == back
 
         await copy.store.save_document("ban", revocation(sim.run_info.id, sim.peers[2].id, MEMBER_KEYS[:1]))

@@ -30,7 +30,9 @@ NOTICE = "This page may be out of date"
 
 async def published(sim: Simulation, answering: list[PeerId], folder: Path) -> tuple[dict[str, Any], str]:
     """Updates a mirror from some nodes. Returns the figures and the HTML of its page."""
-    run, caller, unused = sim.run_info, visitor(sim)._caller, cast(Any, None)
+    run = sim.run_info
+    caller = visitor(sim)._caller
+    unused = cast(Any, None)
     mirror = Mirror(Invite(run.id, (f"/ip4/127.0.0.1/tcp/1/p2p/{answering[0]}",)), folder, None, lambda text: None)
     mirror._next_dht_read_s = math.inf  # the in-memory network has no DHT
     entrance = _InMemory(run, b"", answering, caller, {}, MemoryStore(), unused, unused)
@@ -54,13 +56,17 @@ def test_a_page_that_reaches_only_the_bootstrap_node_says_so_and_keeps_its_round
 
         figures, html = await published(sim, [server.id], tmp_path)
         assert (figures["round"], figures["may_be_behind"]) == (0, True)
-        assert NOTICE in html and "State unknown" in html and "Waiting for the first round" not in html
+        assert NOTICE in html
+        assert "State unknown" in html
+        assert "Waiting for the first round" not in html
 
         figures, html = await published(sim, peers, tmp_path)
-        assert (figures["round"], figures["may_be_behind"]) == (2, False) and NOTICE not in html
+        assert (figures["round"], figures["may_be_behind"]) == (2, False)
+        assert NOTICE not in html
 
         figures, html = await published(sim, [server.id], tmp_path)
-        assert (figures["round"], figures["may_be_behind"]) == (2, True) and "end at round 2" in html
+        assert (figures["round"], figures["may_be_behind"]) == (2, True)
+        assert "end at round 2" in html
         await sim.finish()
 
     run_virtual(main())
@@ -74,7 +80,8 @@ def test_a_page_that_reaches_only_a_peer_that_was_off_says_so(tmp_path: Path) ->
         sim.network.partition([late.id, VISITOR], [peer.id for peer in others])
         await sim.until_round(5, 1, 2)
         figures, html = await published(sim, [late.id], tmp_path)
-        assert figures["round"] < 5 and NOTICE in html
+        assert figures["round"] < 5
+        assert NOTICE in html
         await sim.finish()
 
     run_virtual(main())
@@ -86,5 +93,6 @@ def test_the_page_of_a_consortiums_own_folder_says_so(tmp_path: Path, monkeypatc
     files.write(tmp_path / "run/charter.toml", sign_charter(SignedCharter(charter=make_charter(3)), MEMBER_KEYS[0]))
     result = CliRunner().invoke(app, ["page", str(tmp_path / "run"), "--out", str(tmp_path / "site"), "--json"])
     assert result.exit_code == 0, result.output
-    assert json.loads(result.stdout)["may_be_behind"] and "further than round 0" in result.stderr
+    assert json.loads(result.stdout)["may_be_behind"]
+    assert "further than round 0" in result.stderr
     assert NOTICE in (tmp_path / "site" / INDEX).read_text()

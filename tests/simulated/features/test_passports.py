@@ -47,7 +47,8 @@ def test_volunteers_and_the_server_lose_no_round_in_a_run_that_is_extended() -> 
             sim.skipped_s += 10 * DAY_S
         await more_rounds(sim, 1)
         rounds = [n for n in range(first, sim.committed(0) + 1) if not sim.decided(0, n).value.is_empty]
-        assert len(rounds) >= 8 and all(counted(sim, 0, number) == {1, 2, 3} for number in rounds)
+        assert len(rounds) >= 8
+        assert all(counted(sim, 0, number) == {1, 2, 3} for number in rounds)
         assert min(served for _, served in sim.decided(0, rounds[-1]).value.service) >= len(rounds)
         assert context(sim, 0).peer.passport.signed().payload.expires == RUN_END
         assert not any(ended(sim, number) or sim.peers[number].of(events.FrameRefused) for number in range(4))
@@ -71,7 +72,8 @@ def test_a_volunteer_that_slept_past_its_passport_and_the_first_end_of_the_run_i
         await more_rounds(sim, 1, 0, 1, 2)
         sim.network.heal()
         await until(lambda: 3 in counted(sim, 0))
-        assert context(sim, 3).run.rules.epoch == 1 and ended(sim, 3) is None
+        assert context(sim, 3).run.rules.epoch == 1
+        assert ended(sim, 3) is None
         await end(sim)
 
     run_virtual(main())
@@ -113,7 +115,8 @@ def test_all_peers_end_with_the_run_and_say_where_the_model_is() -> None:
         assert not any(ended(sim, number) for number in range(4))
         await until(lambda: all(ended(sim, number) for number in range(4)), 1.0)
         for error in (ended(sim, number) for number in range(4)):
-            assert isinstance(error, CharterError) and "ended on 2025-07-25, when its days" in str(error)
+            assert isinstance(error, CharterError)
+            assert "ended on 2025-07-25, when its days" in str(error)
         await sim.finish()
 
     run_virtual(main())

@@ -63,7 +63,8 @@ async def signs(at: Visit, name: str = "") -> Outcome:
 def test_a_proposal_reaches_every_screen_and_the_last_signature_enacts_it(count: int) -> None:
     async def main() -> None:
         charter = clocked(make_charter(count, members=count), 300 if count > 100 else 20, kind="majority")
-        sim, needed = await started(charter, count, behind_nat=count - 1), 2 * count // 3 + 1
+        sim = await started(charter, count, behind_nat=count - 1)
+        needed = 2 * count // 3 + 1
         await command(sim, partial(set_values, SetOptions(days=5)))
         await until_all_show(sim, f"1 of {needed} signatures; not signed yet: m1,")
         sim.kill(0)

@@ -29,7 +29,8 @@ def small_budget(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_checkpoints_keep_to_the_budget_and_a_crash_is_replayed_from_the_disk() -> None:
     async def main() -> None:
         sim = await home_run(2, behind_nat=[2], rounds=1)
-        server, pc = sim.peers[0], sim.peers[2]
+        server = sim.peers[0]
+        pc = sim.peers[2]
         await until(lambda: pc.store.snapshots()[:1] > [5])
         newest = pc.store.snapshots()[0]
         assert newest - pc.store.snapshots()[1] == EVERY_ROUNDS
@@ -40,7 +41,8 @@ def test_checkpoints_keep_to_the_budget_and_a_crash_is_replayed_from_the_disk() 
         pc.seen.clear()
         await sim.start(2, dialable=False)
         await more_rounds(sim, 3)
-        assert pc.of(events.StateReady)[0].round >= newest + EVERY_ROUNDS - 1 and not pc.of(events.StateProgress)
+        assert pc.of(events.StateReady)[0].round >= newest + EVERY_ROUNDS - 1
+        assert not pc.of(events.StateProgress)
         assert 2 in counted(sim, 0)
         await end(sim)
 
@@ -53,12 +55,14 @@ def test_a_clean_stop_saves_all_and_the_next_start_uses_the_residual_once() -> N
         pc = sim.peers[2]
         await say_goodbye(sim, 2)
         left = await read_saved_residual(pc.store.load_residual, sim.run_info.fragments)
-        assert left is not None and left.round == pc.store.snapshots()[0] == sim.committed(2)
+        assert left is not None
+        assert left.round == pc.store.snapshots()[0] == sim.committed(2)
         residual_N = await left.residual.values(0)
         assert residual_N.any()
         await sim.start(2, dialable=False)
         await until(lambda: pc.store.load_residual(0, 1) is None, every_s=0.01)
-        assert pc.engine is not None and pc.engine.training is not None
+        assert pc.engine is not None
+        assert pc.engine.training is not None
         assert (await pc.engine.training.updates._residual.values(0) == residual_N).all()
         await more_rounds(sim, 2)
         assert pc.store.load_residual(0, 1) is None, "a crash now finds nothing to add again"
@@ -70,14 +74,17 @@ def test_a_clean_stop_saves_all_and_the_next_start_uses_the_residual_once() -> N
 def test_a_node_that_leaves_waits_for_a_slow_disk() -> None:
     async def main() -> None:
         sim = await home_run(3, behind_nat=[3])
-        pc, said = sim.peers[3], list[events.AnyEvent]()
-        assert pc.engine is not None and pc.task is not None
+        pc = sim.peers[3]
+        said = list[events.AnyEvent]()
+        assert pc.engine is not None
+        assert pc.task is not None
         pc.task.cancel()
         await asyncio.wait([pc.task])
         sim.write_s = lambda: 10.0
         await leave(pc.engine, said.append)
         assert [type(event) for event in said] == [events.LastSaveBegan]
-        assert pc.store.load_residual(0, 1) and pc.store.snapshots()[0] == pc.engine.head.round
+        assert pc.store.load_residual(0, 1)
+        assert pc.store.snapshots()[0] == pc.engine.head.round
         sim.write_s = lambda: 0.0
         sim.kill(3)
         await end(sim)

@@ -33,7 +33,8 @@ VISITOR = peer_identity(99)
 
 def naming(sim: Simulation, number: int, term: int = 1) -> Restart:
     """A restart from a peer's head, on which that peer votes."""
-    head, electors = context(sim, number).head, [("", sim.peers[number].id)]
+    head = context(sim, number).head
+    electors = [("", sim.peers[number].id)]
     return restarts.new_restart(
         sim.charter,
         term=term,
@@ -66,7 +67,8 @@ def part(sim: Simulation, *sides: Collection[int]) -> None:
 
 
 async def end_on_one_chain(sim: Simulation, winner: Restart) -> None:
-    term, trainers = ballot_term(sim.run_info, winner), {n for n, peer in sim.peers.items() if peer.trains}
+    term = ballot_term(sim.run_info, winner)
+    trainers = {n for n, peer in sim.peers.items() if peer.trains}
     await until(lambda: all(context(sim, number).voter_set.term == term for number in sim.peers))
     await more_rounds(sim, 1)
     await until(lambda: counted(sim, 0) == trainers)
@@ -187,7 +189,8 @@ def test_of_two_restarts_of_one_term_all_follow_the_same(later_wins: bool) -> No
 def test_a_point_long_after_a_restart_is_read_from_few_records(kind: str, most: int) -> None:
     async def main() -> None:
         sim = Simulation(clocked(make_charter(1), 2.0, kind=kind))
-        store, read = (await sim.start(0)).store, list[int]()
+        store = (await sim.start(0)).store
+        read = list[int]()
         for term in (1, 2):
             await more_rounds(sim, 2)
             context(sim, 0).replica.receive_restarts((signed(sim, naming(sim, 0, term)),))

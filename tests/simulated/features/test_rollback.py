@@ -55,7 +55,8 @@ async def long_run(trainers: int, rounds: int = 20, round_s: float = ROUND_S) ->
 async def all_follow(sim: Simulation, winner: Restart) -> None:
     """Waits until all living trainers count in the winner's term, and checks that one model remains."""
     living = [number for number in sim.peers if sim.is_alive(number)]
-    engines, term = [sim.peers[number].engine for number in living], ballot_term(sim.run_info, winner)
+    engines = [sim.peers[number].engine for number in living]
+    term = ballot_term(sim.run_info, winner)
     every_s = sim.charter.training.round_seconds / 20
     async with asyncio.timeout(40 * sim.charter.training.round_seconds):
         while not all(engine and engine.ctx and engine.ctx.voter_set.term == term for engine in engines):  # noqa: ASYNC110
@@ -82,7 +83,8 @@ def ban(sim: Simulation, number: int) -> None:
 
 @LONG
 def test_a_run_goes_back_while_half_of_its_peers_sleep(monkeypatch: pytest.MonkeyPatch) -> None:
-    fresh, begin = set[FakeTrainer](), FakeTrainer.begin
+    fresh = set[FakeTrainer]()
+    begin = FakeTrainer.begin
 
     def watched(trainer: FakeTrainer, *given: object, keeps: bool = False, is_fresh: bool = False) -> object:
         fresh.update([trainer] if is_fresh and not keeps else [])
@@ -135,14 +137,16 @@ def test_a_peer_that_stopped_while_catching_up_asks_for_no_state_that_was_taken_
             await sim.start(late)
             await all_follow(sim, restart)
         downloaded = {call.args[1] for call in wanted.call_args_list}
-        assert downloaded and not downloaded & lost
+        assert downloaded
+        assert not downloaded & lost
 
     run_virtual(main())
 
 
 def test_nothing_that_was_made_on_a_lost_base_is_counted(monkeypatch: pytest.MonkeyPatch) -> None:
     """After one lost round the head is near enough for late updates to be carried."""
-    made, is_first_time = FakeTrainer.made, [True]
+    made = FakeTrainer.made
+    is_first_time = [True]
 
     def only_from_lost_bases(trainer: FakeTrainer, head: object) -> object:
         update = made(trainer, head)
@@ -223,7 +227,8 @@ def test_bans_and_amendments_outlast_two_rollbacks_and_all_processes() -> None:
         await sim.until_round(18, 0)
         sim.kill(banned)
         in_force = context(sim, 0).head.rules.in_force
-        assert in_force.epoch == 1 and in_force.revocations
+        assert in_force.epoch == 1
+        assert in_force.revocations
         await roll_back(sim, 12)
         assert context(sim, 0).head.rules.in_force == in_force
         with pytest.raises(StateError, match="rollback to round 12 has given up the earlier round 17 for good"):
@@ -247,7 +252,9 @@ def test_a_voter_that_stops_with_the_restart_on_disk_keeps_its_state(
     is_killed: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Only the voter has state 0, and a third checkpoint replaces it: one at a goodbye, or one before a kill."""
-    begin_term, prepare, is_reached = Acceptor.begin_term, Restorer.prepare, asyncio.Event()
+    begin_term = Acceptor.begin_term
+    prepare = Restorer.prepare
+    is_reached = asyncio.Event()
 
     async def held_up(acceptor: Acceptor, *given: int) -> None:
         if not is_reached.is_set():
@@ -332,8 +339,10 @@ def test_two_rollbacks_on_both_sides_of_a_partition_end_in_one_model(deeper_wins
         await sim.until_round(10)
         ids = {number: peer_identity(number).peer_id for number in (*sim.peers, FOUNDER, OTHER_FOUNDER)}
         sim.network.partition([ids[0], ids[1], ids[FOUNDER]], [ids[2], ids[3], ids[OTHER_FOUNDER]])
-        here, there = await visit(sim), await visit(sim, OTHER_FOUNDER, through=3)
-        deep, shallow = await here.plan(0), await there.plan(8)
+        here = await visit(sim)
+        there = await visit(sim, OTHER_FOUNDER, through=3)
+        deep = await here.plan(0)
+        shallow = await there.plan(8)
         while (ballot_term(sim.run_info, deep) > ballot_term(sim.run_info, shallow)) != deeper_wins:
             deep = replace(deep, undoes=deep.undoes + 1)  # another digest
         await asyncio.gather(here.deliver(signed(sim, deep)), there.deliver(signed(sim, shallow)))
@@ -365,7 +374,8 @@ def test_more_peers_than_a_donor_serves_download_the_old_state(trainers: int) ->
 def test_a_full_disk_costs_old_checkpoints_and_no_round() -> None:
     async def main() -> None:
         sim = Simulation(clocked(make_charter(1, ceiling_s=10.0), ROUND_S))
-        store, size_bytes = sim._machine(0).store, sim.run_info.state_bytes
+        store = sim._machine(0).store
+        size_bytes = sim.run_info.state_bytes
         disk = {"states": 100}
 
         def free_bytes() -> int:

@@ -124,7 +124,9 @@ def test_six_peers_of_one_person_are_banned_with_the_quorum_that_they_hold(obeyi
     """The others ignore the ban, and go on committing among themselves."""
 
     async def main() -> None:
-        sim, bad, honest = await home_run(6), range(1, 7), range(7, 12)
+        sim = await home_run(6)
+        bad = range(1, 7)
+        honest = range(7, 12)
         for number in honest:
             await sim.start(number, dialable=number < 9)
         await until(lambda: counted(sim, 0) >= {*honest})
@@ -134,10 +136,12 @@ def test_six_peers_of_one_person_are_banned_with_the_quorum_that_they_hold(obeyi
             context(sim, number).replica.rulebook.document_store.take = lambda rules, documents: []
         short = [f"…{sim.peers[number].id[-8:]}" for number in bad]
         said = await command(sim, partial(ban_peers, short, "they send noise"))
-        assert said.fields["restart"]["voters"] == (sim.peers[0].id,) and "--closed" in said.lines[-1]
+        assert said.fields["restart"]["voters"] == (sim.peers[0].id,)
+        assert "--closed" in said.lines[-1]
         await until(lambda: all("banned it: they send noise" in refusal_of(sim, number) for number in obedient))
         await sim.until_round(sim.committed(0) + 3, 0, *honest)
-        assert counted(sim, 0) == {*honest} and len(voters(sim, 0) - {*bad}) == 3
+        assert counted(sim, 0) == {*honest}
+        assert len(voters(sim, 0) - {*bad}) == 3
         last = min(sim.committed(number) for number in (0, *honest))
         assert len({sim.decided(number, last).digest for number in (0, *honest)}) == 1
         await sim.finish()
@@ -149,7 +153,8 @@ def test_six_peers_of_one_person_are_banned_with_the_quorum_that_they_hold(obeyi
 def test_a_ban_finds_peers_that_are_off_and_reaches_those_that_missed_it() -> None:
     async def main() -> None:
         sim = await home_run(4, behind_nat=[3, 4], rounds=2)
-        asleep, hidden = 4, 3
+        asleep = 4
+        hidden = 3
         sim.kill(asleep)
         await more_rounds(sim, 7)
         with pytest.raises(UsageError, match="no peer online or in recent records") as refused:
@@ -173,7 +178,8 @@ def test_closing_a_run_ends_its_volunteers_and_leaves_a_quorum() -> None:
         sim = await home_run(2, rounds=2)
         assert "restart" in (await command(sim, partial(set_values, SetOptions(closed=True)))).fields
         await until(lambda: all("closed the run" in refusal_of(sim, number) for number in (1, 2)))
-        assert voters(sim, 0) == {0} and not context(sim, 0).head.rules.charter.admits_volunteers
+        assert voters(sim, 0) == {0}
+        assert not context(sim, 0).head.rules.charter.admits_volunteers
         await sim.finish()
 
     run_virtual(main())
@@ -183,7 +189,8 @@ def test_a_finish_promises_no_download_if_the_invite_leads_to_no_server_with_the
     async def main() -> None:
         sim = await home_run(1, rounds=2)
         promise = (await command(sim, partial(finish_run, 4), through=1)).lines[-1]
-        assert "then needs a state folder" in promise and "--stay" not in promise
+        assert "then needs a state folder" in promise
+        assert "--stay" not in promise
         await end(sim)
 
     run_virtual(main())
@@ -195,7 +202,8 @@ def test_a_finish_ends_every_peer_on_one_round_and_a_late_one_gets_that_model() 
         sim.kill(3)
         outcome = await command(sim, partial(finish_run, 4))
         assert "--stay` continues to give the model" in outcome.lines[-1]
-        said, last = outcome.fields, outcome.fields["last_round"]
+        said = outcome.fields
+        last = outcome.fields["last_round"]
         assert last == said["from_round"] + 3
         decay = context(sim, 0).head.rules.lr_decay
         assert (decay.from_round, decay.from_round + decay.rounds) == (said["from_round"], last)
@@ -215,7 +223,8 @@ def test_a_finish_ends_every_peer_on_one_round_and_a_late_one_gets_that_model() 
 
 def test_a_finish_keeps_its_clock_without_trainers_and_can_be_called_off() -> None:
     async def main() -> None:
-        sim, now_s = await home_run(1, rounds=1), asyncio.get_running_loop().time
+        sim = await home_run(1, rounds=1)
+        now_s = asyncio.get_running_loop().time
         sim.kill(1)
         await command(sim, partial(finish_run, 50))
         await command(sim, partial(finish_run, 0))
@@ -243,7 +252,9 @@ def test_a_peer_that_wakes_after_all_have_ended_ends_too() -> None:
             await sim.start(2, dialable=False)
             await until(lambda: has_ended(sim, 2))
         ended = handover.run_ended_event(context(sim, 2))
-        assert ended is not None and not ended.is_final and "no other peer answers" in ended.reason
+        assert ended is not None
+        assert not ended.is_final
+        assert "no other peer answers" in ended.reason
         await sim.finish()
 
     run_virtual(main())
@@ -302,10 +313,12 @@ def test_a_ban_by_several_members_collects_the_founders_restart_too(
         assert own.fields["in_force"], "a member bans its own peer alone"
         said = await command(sim, partial(ban_peers, [sim.peers[1].id, sim.peers[2].id], "noise"))
         said = await signs(sim, 1, said, sign.sign_documents)
-        assert not said.fields["in_force"] and "not signed yet: m0\nsend " in "\n".join(said.lines[-3:])
+        assert not said.fields["in_force"]
+        assert "not signed yet: m0\nsend " in "\n".join(said.lines[-3:])
         assert (await signs(sim, 0, said, sign.sign_restart)).fields["in_force"]
         await sim.until_round(sim.committed(0) + 2, 0)
-        assert voters(sim, 0) == {0} and len(context(sim, 0).head.rules.revoked.entries) == 3
+        assert voters(sim, 0) == {0}
+        assert len(context(sim, 0).head.rules.revoked.entries) == 3
         await until(lambda: all(refusal_of(sim, number) for number in (1, 2, 3)))
         await sim.finish()
 

@@ -10,7 +10,8 @@ from tests.long import LONG
 from tests.simulated.home import context
 from tests.simulation import REGIONS, Simulation, clocked, make_charter, peer_identity
 
-ROUND_S, PEERS = 100.0, 4
+ROUND_S = 100.0
+PEERS = 4
 
 
 @LONG
@@ -58,7 +59,8 @@ def test_a_slow_owner_steps_aside_and_owns_nothing_for_a_while() -> None:
 
         sim.network.limit_link(sim.peers[2].id, 10**6)
         await sim.until_round(10, within_s=10 * ROUND_S)
-        ctx, rosters = context(sim, 0), [sim.decided(0, number).roster for number in (7, 10)]
+        ctx = context(sim, 0)
+        rosters = [sim.decided(0, number).roster for number in (7, 10)]
         owned = [ctx.aggregator.plan_of(ctx.run, each).root.owned[each.index[sim.peers[2].id]] for each in rosters]
         assert owned[0] == 0 < owned[1]
 

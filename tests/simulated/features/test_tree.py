@@ -34,7 +34,9 @@ class Tap:
     """The bytes of rosters, values, records and joins, from now on."""
 
     def __init__(self, sim: Simulation) -> None:
-        self.sent, self.received, self.frames = Counter[PeerId](), Counter[PeerId](), Counter[str]()
+        self.sent = Counter[PeerId]()
+        self.received = Counter[PeerId]()
+        self.frames = Counter[str]()
         sim.network.on_frame = self._on_frame
 
     def _on_frame(self, source: PeerId, target: PeerId, frame: bytes) -> None:
@@ -65,13 +67,15 @@ def test_the_busiest_peers_bytes_grow_no_faster_than_the_peers(kind: str) -> Non
         sim = await crowd(trainers, dialable_every=4, kind=kind)
         tap = Tap(sim)
         await more_rounds(sim, 1)
-        assert len(counted(sim, 0)) == trainers and tap.frames["PassedIs"] >= trainers // 2
+        assert len(counted(sim, 0)) == trainers
+        assert tap.frames["PassedIs"] >= trainers // 2
         await end(sim)
         return max(*tap.sent.values(), *tap.received.values())
 
     # A narrow tree has forwarders with all their children in the smaller run already.
     with memoised(), narrow_tree(2, few=4):
-        few, many = run_virtual(most_bytes(20)), run_virtual(most_bytes(40))
+        few = run_virtual(most_bytes(20))
+        many = run_virtual(most_bytes(40))
     assert many < 2.1 * few
 
 
@@ -93,7 +97,8 @@ def test_a_bad_forwarder_costs_its_children_a_wait_and_no_round(fault: Any) -> N
     async def main() -> None:
         sim = await crowd(12)
         bad = min({3, 6, 9, 12} - voters(sim, 0))
-        before, asked = aborted(sim), []
+        before = aborted(sim)
+        asked = []
 
         async def give(stream: AuditedStream, *_: object) -> None:
             asked.append(stream.remote)
@@ -102,8 +107,10 @@ def test_a_bad_forwarder_costs_its_children_a_wait_and_no_round(fault: Any) -> N
         context(sim, bad).broadcast.cache.serve = give
         began_s = monotonic_s()
         await more_rounds(sim, 1, *(sim.peers.keys() - {bad}))
-        assert asked and counted(sim, 0) >= set(range(1, 13)) - {bad}
-        assert aborted(sim) == before and monotonic_s() - began_s < ROUND_S + 3
+        assert asked
+        assert counted(sim, 0) >= set(range(1, 13)) - {bad}
+        assert aborted(sim) == before
+        assert monotonic_s() - began_s < ROUND_S + 3
         named = {event.peer for peer in sim.peers.values() for event in peer.of(events.FrameRefused)}
         assert named == ({sim.peers[bad].id} if fault is _lies else set())
         await end(sim)
@@ -144,7 +151,8 @@ def test_peers_without_a_seat_get_the_record_from_seats() -> None:
         assert any(
             "at most 7 peers" in event.reason for peer in sim.peers.values() for event in peer.of(events.RoundAborted)
         )
-        assert tap.frames["PassedIs"] >= 5 and not tap.frames["PushRecord"]
+        assert tap.frames["PassedIs"] >= 5
+        assert not tap.frames["PushRecord"]
         await end(sim)
 
     with memoised(), narrow_tree(2, few=2):
@@ -156,7 +164,8 @@ def test_many_voters_report_their_votes_by_digest_and_the_value_is_proposed_agai
     async def main() -> None:
         sim = await crowd(9, dialable_every=2, kind="majority")
         ctx = context(sim, 1)
-        round_number, first = ctx.round, ctx.ballot(1)
+        round_number = ctx.round
+        first = ctx.ballot(1)
         leader = next(number for number, peer in sim.peers.items() if peer.id == first.leader)
         reported: list[bytes] = []
 
@@ -171,7 +180,8 @@ def test_many_voters_report_their_votes_by_digest_and_the_value_is_proposed_agai
         sim.network.on_frame = on_frame
         await sim.until_round(round_number, *(sim.peers.keys() - {leader}))
         decided = sim.decided(1, round_number)
-        assert decided.roster.ballot == first and set(reported) == {decided.digest}
+        assert decided.roster.ballot == first
+        assert set(reported) == {decided.digest}
         await end(sim)
 
     with memoised(), narrow_tree(2, few=4):

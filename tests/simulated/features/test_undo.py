@@ -83,7 +83,8 @@ def test_members_sign_the_lower_rate_and_then_the_rollback(tmp_path: Path, monke
         said = (await command(sim, partial(restart._go_back, 2, or_earlier=False))).fields
         await command(sim, signing(sign.sign_documents, said["rate_next"]), member=1)
         done = await command(sim, signing(sign.sign_restart, said["next"]), member=1)
-        assert done.fields["in_force"] and rate_on_record(sim) == 0.002
+        assert done.fields["in_force"]
+        assert rate_on_record(sim) == 0.002
         await sim.finish()
 
     monkeypatch.chdir(tmp_path)
@@ -112,12 +113,14 @@ def test_the_last_record_waits_for_the_score_of_the_final_model(round_s: float, 
         scores_each_base(sim, 2, 1e6)
         await sim.until_round(5)
         said = await command(sim, partial(finish_run, 1))
-        assert said.fields["better_round"] == 3 and any("round 3 was better" in line for line in said.lines)
+        assert said.fields["better_round"] == 3
+        assert any("round 3 was better" in line for line in said.lines)
         for number in () if trainers_stay else (1, 2):
             sim.kill(number)
         await until(lambda: has_ended(sim, 0))
         (final,), last = sim.peers[0].of(events.FinalLoss), said.fields["last_round"]
-        assert sim.decided(0, last).value.is_empty and final.better == (3, 3.0)
+        assert sim.decided(0, last).value.is_empty
+        assert final.better == (3, 3.0)
         assert final.is_final == (final.round == last - 1) == trainers_stay
         await sim.finish()
         assert not sim.errors
@@ -198,9 +201,11 @@ def test_a_run_that_older_peers_can_join_finishes_as_they_expect() -> None:
 def test_the_founder_hears_of_a_stall_the_decay_a_pause_and_the_expiry() -> None:
     async def main() -> None:
         charter = with_text(clocked(PLAIN, ROUND_S))
-        sim, told = await home_run(1, behind_nat=[1], rounds=2, charter=charter), list[notices.Notice]()
+        sim = await home_run(1, behind_nat=[1], rounds=2, charter=charter)
+        told = list[notices.Notice]()
         scores_each_base(sim, 1, 0)
-        engine, server = sim.peers[0].engine, notices.Notices("spring", told.append)
+        engine = sim.peers[0].engine
+        server = notices.Notices("spring", told.append)
         watching = asyncio.create_task(server.watch(engine))
         tokens = TokensOnRecord(charter, engine.load_record).at(engine.head.round, engine.head.record_digest)
         await command(sim, partial(set_values, SetOptions(tokens=6 * tokens)))
@@ -212,7 +217,9 @@ def test_the_founder_hears_of_a_stall_the_decay_a_pause_and_the_expiry() -> None
         await sim.start(1, dialable=False)
         await until(lambda: told[-1].kind == "resumed")
         assert [each.kind for each in told] == ["started", "decay", "decay", "alarm", "paused", "resumed"]
-        assert " away" in told[1].text and "has begun" in told[2].text and "stopped falling" in told[3].text
+        assert " away" in told[1].text
+        assert "has begun" in told[2].text
+        assert "stopped falling" in told[3].text
         for count, share in enumerate((0.5, 0.1, 0.01)):
             now_s = charter.run.expires - share * (charter.run.expires - charter.run.created)
             engine.membership.wall_clock = partial(int, now_s)

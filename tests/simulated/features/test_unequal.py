@@ -28,7 +28,8 @@ PACE = 1000.0
 SEQUENCE = 100
 TARGET = 100_000
 FIRST_STEPS = 100
-WARM_UP, ROUNDS = 3, 9
+WARM_UP = 3
+ROUNDS = 9
 
 
 @dataclass
@@ -60,9 +61,13 @@ class PacedTrainer:
         self, head: Head, seconds: float | None = None, *, keeps: bool = False, is_fresh: bool = False
     ) -> "asyncio.Future[Update]":
         assert self._task is None or self._task.done()
-        self._head, self._seconds, self._based_s, self._is_wanted = head.pin(), seconds, monotonic_s(), False
+        self._head = head.pin()
+        self._seconds = seconds
+        self._based_s = monotonic_s()
+        self._is_wanted = False
         if not (keeps and self._tokens):
-            self._tokens, self._began_s = 0, monotonic_s()
+            self._tokens = 0
+            self._began_s = monotonic_s()
         coming = self._coming = asyncio.get_running_loop().create_future()
         if seconds == 0.0 or (self._tokens and self._is_due()):
             self._hand_over()
@@ -86,7 +91,8 @@ class PacedTrainer:
         return not another_fits(elapsed_s=elapsed_s, step_s=SEQUENCE / self.pace, planned_s=self._seconds)
 
     def _hand_over(self) -> None:
-        assert self._coming is not None and self._head is not None
+        assert self._coming is not None
+        assert self._head is not None
         self.spans.append(Span(self._head.round + 1, self._began_s, monotonic_s(), self._tokens))
         pace = self._tokens / max(monotonic_s() - self._began_s, 1e-9)
         update_N = self._head.base_N[:] * np.float32(0.1)
@@ -180,7 +186,8 @@ def test_a_peer_ten_times_slower_costs_next_to_nothing_and_nobody_waits(fast: in
     for number in range(1, ROUNDS + 1):
         decided = unequal.sim.decided(0, number)
         assert len(decided.roster.peers) == fast + 1  # and it is counted in every round
-    slow, quick = unequal.trainers[-1].spans, unequal.trainers[0].spans
+    slow = unequal.trainers[-1].spans
+    quick = unequal.trainers[0].spans
     assert all(8 <= q.tokens / s.tokens <= 12 for q, s in zip(quick[WARM_UP:], slow[WARM_UP:], strict=True))
 
 
@@ -242,7 +249,8 @@ def test_steps_longer_than_a_round_are_late_and_go_where_the_charter_says(late: 
         assert not counted
     else:
         kept = [event.round for event in events_late if event.kept]
-        assert kept and set(counted) <= {number + 1 for number in kept}
+        assert kept
+        assert set(counted) <= {number + 1 for number in kept}
         assert len(counted) >= 2
 
 

@@ -53,7 +53,8 @@ def moved_by_rounds(charter: Charter, placement: Placement = IN_MEMORY) -> np.nd
 
 @pytest.mark.parametrize("name", CHARTERS)
 def test_only_the_updates_bfloat16_differs(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    in_memory_N, made = moved_by_rounds(CHARTERS[name]), FakeTrainer.made
+    in_memory_N = moved_by_rounds(CHARTERS[name])
+    made = FakeTrainer.made
 
     def in_a_file(self: FakeTrainer, head: Head) -> Update:
         update = made(self, head)

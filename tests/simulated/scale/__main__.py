@@ -26,12 +26,10 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--summary", type=Path, help="write what was found to this file, as JSON")
     given = parser.parse_args()
-    machine, command = (
-        fingerprint(),
-        replay(
-            f"python -m tests.simulated.scale --peers {given.peers} --rounds {given.rounds} --regions {given.regions} "
-            f"--churn-percent {given.churn_percent:g} --seed {given.seed}"
-        ),
+    machine = fingerprint()
+    command = replay(
+        f"python -m tests.simulated.scale --peers {given.peers} --rounds {given.rounds} --regions {given.regions} "
+        f"--churn-percent {given.churn_percent:g} --seed {given.seed}"
     )
     print(command, file=sys.stderr, flush=True)
 

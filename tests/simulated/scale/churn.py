@@ -60,5 +60,6 @@ class Churn:
         else:
             self.newcomers += 1
             self.swarm.forget(number)
-            number, self._next_number = self._next_number, self._next_number + 1
+            number = self._next_number
+            self._next_number = self._next_number + 1
         await self.swarm.begin(number)

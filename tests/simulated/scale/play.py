@@ -91,9 +91,11 @@ async def _next_commit(measure: Measure, told: int) -> None:
 
 def report(outcome: Outcome) -> str:
     """The distribution over rounds, as text."""
-    measure, churn = outcome.measure, outcome.churn
+    measure = outcome.measure
+    churn = outcome.churn
     rounds = measure.rounds
-    messages, sent = sum(each.messages for each in rounds), sum(each.sent_bytes for each in rounds)
+    messages = sum(each.messages for each in rounds)
+    sent = sum(each.sent_bytes for each in rounds)
     heads = [
         f"{outcome.peers} peers, {len(rounds)} rounds, churn {churn.percent_per_minute:g} % a minute: "
         f"{churn.deaths} killed, {churn.goodbyes} said goodbye, {churn.returns} came back, "
@@ -117,7 +119,8 @@ def report(outcome: Outcome) -> str:
 
 def figures(outcome: Outcome) -> dict[str, object]:
     """The figures of a run, for machines."""
-    measure, churn = outcome.measure, outcome.churn
+    measure = outcome.measure
+    churn = outcome.churn
     rounds = measure.rounds
     return {
         "peers": outcome.peers,

@@ -99,7 +99,8 @@ async def killed_before_forming(sim: Simulation, limits_s: list[float]) -> None:
 def test_a_peer_killed_right_before_forming_costs_at_most_the_learnt_deadline() -> None:
     limits_s: list[float] = []
     sim = play(lambda sim: killed_before_forming(sim, limits_s))
-    before, after = closing_of(undisturbed(), WARM_ROUNDS + 1), closing_of(sim, WARM_ROUNDS + 1)
+    before = closing_of(undisturbed(), WARM_ROUNDS + 1)
+    after = closing_of(sim, WARM_ROUNDS + 1)
     assert len(before.peers) == PEERS
     assert len(after.peers) == PEERS - 1
     assert after.form_s - before.form_s <= limits_s[0] + 0.1  # a leader looks every 0.1 s
@@ -151,7 +152,8 @@ async def boasting(sim: Simulation, rounds: int) -> None:
     while sim.committed(0) < last:
         now_s = asyncio.get_running_loop().time()
         engine = sim.peers[0].engine
-        passport, at = peer.engine.passport.encoded(), CREATED_S + 1000 + now_s
+        passport = peer.engine.passport.encoded()
+        at = CREATED_S + 1000 + now_s
         sealed = announcement(sim, peer.identity, passport, engine.ctx.round, at)
         sim.dht.put(peer.id, sealed, ANNOUNCEMENT_LIFETIME_S)
         await asyncio.sleep(0.2)
@@ -179,9 +181,11 @@ async def boasting_by_turns(sim: Simulation, rounds: int) -> None:
     sim.dht.put = lambda author, *entry: None if author == peer.id else put(author, *entry)
     last = WARM_ROUNDS + rounds
     while sim.committed(0) < last:
-        engine, now_s = sim.peers[0].engine, asyncio.get_running_loop().time()
+        engine = sim.peers[0].engine
+        now_s = asyncio.get_running_loop().time()
         if engine.ctx.round % 10 < 3:
-            passport, at = peer.engine.passport.encoded(), CREATED_S + 1000 + now_s
+            passport = peer.engine.passport.encoded()
+            at = CREATED_S + 1000 + now_s
             put(peer.id, announcement(sim, peer.identity, passport, engine.ctx.round, at), 1.0)
         await asyncio.sleep(0.2)
 

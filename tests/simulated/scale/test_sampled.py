@@ -16,7 +16,8 @@ PCS = WHOLE_ENTRIES + 8
 @LONG
 def test_peers_that_read_samples_find_their_owners_and_keep_the_clock(monkeypatch: pytest.MonkeyPatch) -> None:
     """Volunteers own chunks from round 3 on. The simulated network connects only peers whose entries were read."""
-    read_all, announcements = set[PeerId](), HomeDHT.announcements
+    read_all = set[PeerId]()
+    announcements = HomeDHT.announcements
 
     async def noted(dht: HomeDHT) -> object:
         read_all.add(dht._peer)
@@ -26,8 +27,10 @@ def test_peers_that_read_samples_find_their_owners_and_keep_the_clock(monkeypatc
     monkeypatch.setattr(day, "MAX_DOWNLOADING", WHOLE_ENTRIES)
     found = played(PCS, 20 * 60 / day.DAY_S)
     assert (found.full_rounds, found.forks, found.errors) == (3, 0, [])
-    assert found.counted_share is not None and found.counted_share > 0.99
-    assert found.peak_owner_share == 1 and found.samples[-1].counted == PCS
+    assert found.counted_share is not None
+    assert found.counted_share > 0.99
+    assert found.peak_owner_share == 1
+    assert found.samples[-1].counted == PCS
     assert len(read_all) <= 5, "the server and the voters"
 
 

@@ -37,7 +37,8 @@ def test_nearly_all_who_live_are_in_the_committed_rounds_of_a_swarm_under_churn(
     # An owner that dies between its region's parts and its sum takes one chunk of that region with it, and then nobody
     # there counts in every chunk. This churn is eight times that of judged runs, and 3 of 100 rounds had such a death.
     shares = sorted(each.share for each in rounds)
-    assert shares[1] >= 0.95 and median(shares) >= 0.98, "\n".join(map(str, rounds))
+    assert shares[1] >= 0.95, "\n".join(map(str, rounds))
+    assert median(shares) >= 0.98, "\n".join(map(str, rounds))
     assert sum(each.present for each in rounds) >= 0.9 * PEERS * ROUNDS, "nobody is left out of the measure"
     assert f"counted of those present, all rounds together: {100 * total_share(rounds):.3f} %" in report(outcome)
 

@@ -13,7 +13,8 @@ def test_every_size_is_measured_on_both_vectors(monkeypatch: pytest.MonkeyPatch)
     found = blocks.run(2, lambda line: None)
     small, large = found.gaussian.results
     assert (small.bytes_per_element, large.bytes_per_element) == pytest.approx((1 + 2 / 64, 1 + 2 / 4096), rel=1e-4)
-    assert small.rms_error == pytest.approx(0.00596, rel=0.02) and large.rms_error == pytest.approx(0.00866, rel=0.02)
+    assert small.rms_error == pytest.approx(0.00596, rel=0.02)
+    assert large.rms_error == pytest.approx(0.00866, rel=0.02)
     small_t3, large_t3 = found.student_t3.results
     assert large_t3.rms_error / small_t3.rms_error > 2 * large.rms_error / small.rms_error
     text = io.StringIO()

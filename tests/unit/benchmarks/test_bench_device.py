@@ -57,7 +57,8 @@ def test_steps_move_the_weights_on_documents_of_the_whole_vocabulary() -> None:
     bench.measure(model, CPU, "fp32", TRAINING)
     assert not torch.equal(before, model.get_input_embeddings().weight)
     tokens_BL = bench.random_documents(model, 4, 2048)
-    assert tokens_BL.max() > 990 and 4 < (tokens_BL == bench.BOUNDARY).sum() < 40
+    assert tokens_BL.max() > 990
+    assert 4 < (tokens_BL == bench.BOUNDARY).sum() < 40
     for kind in ("cpu", "cuda"):
         assert json.loads(bench.sample_model(Device(kind, "x", 1, ("fp32",)))[0])["vocab_size"] == 49_152
 
@@ -106,12 +107,14 @@ def test_ctrl_c_keeps_the_finished_measurements(monkeypatch: pytest.MonkeyPatch)
 
     monkeypatch.setattr(bench, "measure_in_subprocess", measure_in_subprocess)
     for_people = CliRunner().invoke(app, ["bench", "device", "--device", "cpu"])
-    assert for_people.exit_code == 1 and for_people.stderr.endswith("tapestry: interrupted\n")
+    assert for_people.exit_code == 1
+    assert for_people.stderr.endswith("tapestry: interrupted\n")
     assert "float32 mode, adamw: 1,234 tokens/s" in for_people.stdout
     assert "the demo's Llama with SmolLM2's vocabulary: 6,885,248 parameters" in for_people.stdout
 
     document = json.loads(CliRunner().invoke(app, ["bench", "device", "--device", "cpu", "--json"]).stdout)
-    assert document["interrupted"] and [each["tokens_per_s"] for each in document["rungs"]] == [1234.0]
+    assert document["interrupted"]
+    assert [each["tokens_per_s"] for each in document["rungs"]] == [1234.0]
 
 
 @LONG
@@ -119,7 +122,8 @@ def test_a_job_in_its_own_process_shows_progress() -> None:
     job = memory_modes.Job(kind="cpu", config_json=json.dumps(PILOT_MODEL), training=TRAINING, memory_mode="float32")
     said: list[str] = []
     facts = memory_modes.measure_in_subprocess(job, said.append)
-    assert facts.cause == "" and len(facts.losses) == 3
+    assert facts.cause == ""
+    assert len(facts.losses) == 3
     assert "  step 2 of 3, to compare losses" in said
     assert any(f"{facts.tokens_per_s:,.0f} tokens/s" in line for line in said)
 
@@ -163,7 +167,8 @@ def test_an_optimiser_that_does_not_run_says_why() -> None:
     )
     read = json.loads(to_json(document))
     assert read["optimisers"][0]["cause"] == "no kernel for this device"
-    assert read["results"][0]["micro_batch"] == 2 and read["device"]["kind"] == "cpu"
+    assert read["results"][0]["micro_batch"] == 2
+    assert read["device"]["kind"] == "cpu"
     text = "\n".join(bench.lines(document))
     assert "Broken: does not run here (no kernel for this device)" in text
     assert "at 2 sequences (more was not asked for) (a peer here uses this)" in text

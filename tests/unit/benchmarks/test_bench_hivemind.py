@@ -14,4 +14,5 @@ def test_an_all_reduce_between_two_polls_still_has_a_duration() -> None:
     worker = HivemindWorker()
     worker._averager = Mock(step=Mock(return_value=control))
     figures = asyncio.run(worker.round())
-    assert figures.data_s > 0 and figures.group_size == 2
+    assert figures.data_s > 0
+    assert figures.group_size == 2

@@ -124,7 +124,8 @@ def test_a_pc_that_is_never_counted_meets_no_bar(counted_s: float | None, end_s:
 
 def test_two_records_after_the_same_one_are_a_fork() -> None:
     async def main() -> None:
-        log, roster = Log({}), SimpleNamespace(participants=(), ballot=SimpleNamespace(leader=OPEN))
+        log = Log({})
+        roster = SimpleNamespace(participants=(), ballot=SimpleNamespace(leader=OPEN))
         for digest, forks in ((b"a", 0), (b"ab", 0), (b"ab", 0), (b"ac", 1), (b"acd", 1)):
             value = SimpleNamespace(previous=digest[:-1], round=len(digest), contributors=())
             log.add_record(SimpleNamespace(digest=digest, value=value, roster=roster), None)
@@ -146,7 +147,8 @@ def test_a_small_run_of_a_founders_charter_meets_the_bars(tmp_path: Path, days: 
     ), found
     assert found["newcomer_s"] > 8 * 4e9 / 100e6, "the state has to pass a downlink"
     assert found["counted_share"] <= 1, "no token counts twice"
-    assert found["longest_pause_s"] >= 400 and found["largest_owner_share"] <= 0.5
+    assert found["longest_pause_s"] >= 400
+    assert found["largest_owner_share"] <= 0.5
     assert 0 < found["leader_bytes_per_round"] < found["disk_bytes_per_day"] < found["written_bytes_per_day"]
     assert 0 < found["other_disk_bytes_per_day"] < found["owner_disk_bytes_per_day"] == found["disk_bytes_per_day"]
     assert found["dht_bytes_per_day"] < 20e6, "peers use the DHT once a minute"
@@ -171,7 +173,8 @@ def test_the_rules_of_0_8_keep_the_first_gpu_waiting() -> None:
     lines = bench("--rules", "0.8", "--days", "0.002").stdout.splitlines()
     assert any("GPUs compute" in line and "missed" in line for line in lines)
     assert any("night PCs" in line and "not judged" in line for line in lines)
-    assert any("PCs on at once" in line for line in lines) and not any("predicted" in line for line in lines)
+    assert any("PCs on at once" in line for line in lines)
+    assert not any("predicted" in line for line in lines)
 
 
 @pytest.mark.parametrize(
@@ -186,4 +189,5 @@ def test_the_rules_of_0_8_keep_the_first_gpu_waiting() -> None:
 )
 def test_bad_options_are_refused_before_the_simulation(words: list[str], said: str) -> None:
     done = bench(*words)
-    assert done.exit_code == 2 and said in " ".join(done.stderr.split())
+    assert done.exit_code == 2
+    assert said in " ".join(done.stderr.split())

@@ -47,7 +47,8 @@ def test_tcp_bytes_are_those_that_were_sent() -> None:
             ours.sendall(bytes(5_000))
             assert len(theirs.recv(5_000, socket.MSG_WAITALL)) == 5_000
             after = process_group.tcp_bytes_sent()
-            inode, other = os.fstat(ours.fileno()).st_ino, os.fstat(theirs.fileno()).st_ino
+            inode = os.fstat(ours.fileno()).st_ino
+            other = os.fstat(theirs.fileno()).st_ino
             assert after[inode] - before.get(inode, 0) == 5_000
             assert after[other] == before.get(other, 0)
             assert {inode, other} <= process_group.socket_inodes([os.getpid()])

@@ -45,7 +45,8 @@ def _document() -> quantise.Document:
 
 def test_figures_follow_from_the_codec() -> None:
     halver, int8 = _document().results
-    assert halver.codec == "halver" and halver.bytes_per_element == 8
+    assert halver.codec == "halver"
+    assert halver.bytes_per_element == 8
     assert halver.rms_error == pytest.approx(0.5, rel=1e-4)
     assert int8.bytes_per_element == pytest.approx(1 + 2 / 128, rel=1e-4)
     assert 0.006 < int8.rms_error < 0.007
@@ -71,7 +72,8 @@ def test_a_missing_competitor_is_named_with_its_cause() -> None:
 def test_the_table_fits_a_terminal() -> None:
     text = io.StringIO()
     Console(file=text, width=80).print(quantise.table(_document()))
-    assert "halver" in text.getvalue() and "50.00" in text.getvalue()
+    assert "halver" in text.getvalue()
+    assert "50.00" in text.getvalue()
     assert "GB/s are of float32 input" in text.getvalue()
     assert all(len(line) <= 80 for line in text.getvalue().splitlines())
 
@@ -105,4 +107,5 @@ def test_all_competitors_run() -> None:
     competitors = document["results"][len(OURS) :]
     assert len(competitors) == 4
     for one in competitors:
-        assert 0.005 < one["rms_error"] < 0.05 and 1 <= one["bytes_per_element"] < 1.1
+        assert 0.005 < one["rms_error"] < 0.05
+        assert 1 <= one["bytes_per_element"] < 1.1

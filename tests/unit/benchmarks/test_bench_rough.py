@@ -31,7 +31,8 @@ from tests.unit.benchmarks.test_swarm_size import STORED
 ROUGH = replace(PUBLIC, rough=True, servers=2)
 PC = day.Host(kind="steady", up_bps=20e6, down_bps=100e6)
 SCALE = Scale(CHARTER, 3, min_elements=learning.PARAMETERS)
-SOUND, BROKEN = "12D3sound-pc", "12D3broken-pc"
+SOUND = "12D3sound-pc"
+BROKEN = "12D3broken-pc"
 
 
 def conduct_of_two() -> Conduct:
@@ -73,7 +74,8 @@ def test_what_slows_two_senders(trouble: dict[str, Any], frame: bytes, seconds: 
         network.latency_s = lambda: 0.03
         for peer in hosts:
             await network.plug_in(peer).serve(listen)
-        streams, began_s = [await network.connect(peer, OPEN) for peer in (HIDDEN, OTHER)], monotonic_s()
+        streams = [await network.connect(peer, OPEN) for peer in (HIDDEN, OTHER)]
+        began_s = monotonic_s()
         await asyncio.gather(*(stream.send(frame) for stream in streams))
         assert monotonic_s() - began_s == pytest.approx(seconds, rel=0.05)
 
@@ -98,7 +100,8 @@ def test_a_new_address_breaks_streams_and_is_found_a_minute_later() -> None:
 @pytest.mark.parametrize("fault", ["", "noise", "repeats", "idle"])
 def test_only_a_sound_update_follows_the_text_that_it_claims(fault: day.Fault) -> None:
     async def main() -> None:
-        conduct, base_N = conduct_of_two(), SCALE.base_N
+        conduct = conduct_of_two()
+        base_N = SCALE.base_N
         learner = learning.Learner(SCALE.run, conduct, 1, changed(PC, fault=fault))
         # These steps claim 32 sequences, as many as an audit compares. With only a few, luck decides the result.
         steps = 64
@@ -109,7 +112,8 @@ def test_only_a_sound_update_follows_the_text_that_it_claims(fault: day.Fault) -
         places = np.r_[tuple(there for there, _ in SCALE.run.fragments.chunk_slices(0))]
         own, *others = (np.corrcoef(each.numpy()[places], update_F)[0, 1] for each in gradients)
         assert (own > np.mean(others) + 4 * np.std(others)) == (not fault) == (not conduct.broken)
-        assert update_F.any() and claimed == (16 * steps if fault == "idle" else steps)
+        assert update_F.any()
+        assert claimed == (16 * steps if fault == "idle" else steps)
 
     run_virtual(main())
 
@@ -150,12 +154,18 @@ def test_a_short_run_judges_the_credit_of_an_idle_pc(monkeypatch: pytest.MonkeyP
     options = "--rough --peers 2 --night-share 0 --down-mbit 1000 --days 0.02 --json"
     found = json.loads(bench(*options.split()).stdout)
     bars = {bar["name"]: bar["met"] for bar in found["bars"]}
-    assert found["setup"]["servers"] == 2 and found["cases"][0]["fault"] == "idle"
-    assert bars["forks"] and bars["errors"] and bars["longest_pause_s"] and bars.keys() <= report.ROUGH_FIGURES.keys()
+    assert found["setup"]["servers"] == 2
+    assert found["cases"][0]["fault"] == "idle"
+    assert bars["forks"]
+    assert bars["errors"]
+    assert bars["longest_pause_s"]
+    assert bars.keys() <= report.ROUGH_FIGURES.keys()
     assert 0.9 < found["counted_share"] <= 1, "its claims are not among the honest tokens"
-    assert 0 < found["unearned_credit_share"] < 1 and bars["unearned_credit_share"] is False
+    assert 0 < found["unearned_credit_share"] < 1
+    assert bars["unearned_credit_share"] is False
 
 
 def test_too_many_pcs_are_refused() -> None:
     done = bench("--rough", "--peers", "101")
-    assert done.exit_code == 2 and "--peers 100" in " ".join(done.stderr.split())
+    assert done.exit_code == 2
+    assert "--peers 100" in " ".join(done.stderr.split())

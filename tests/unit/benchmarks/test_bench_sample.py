@@ -31,7 +31,9 @@ def test_the_average_is_recognised_and_a_lone_vector_is_not(world: int, elements
 
 
 def test_rounds_differ_and_repeat() -> None:
-    first, again, other = _vectors(1, 1_000, 1)[0], _vectors(1, 1_000, 1)[0], _vectors(1, 1_000, 2)[0]
+    first = _vectors(1, 1_000, 1)[0]
+    again = _vectors(1, 1_000, 1)[0]
+    other = _vectors(1, 1_000, 2)[0]
     assert torch.equal(first, again)
     assert not torch.equal(first, other)
 

@@ -52,7 +52,8 @@ def test_the_text_names_the_model_the_prediction_and_the_next_steps(folder: Path
     config = folder / "config.json"
     text = CliRunner().invoke(app, ["bench", "--model", str(config), "--device", "cpu"]).stdout
     assert text.startswith(f"This machine trains {config} at ")
-    assert "RTX 3060" in text and "(predicted, not measured)" in text
+    assert "RTX 3060" in text
+    assert "(predicted, not measured)" in text
     assert "`tapestry found --tflops 0.001`" in text  # the least that `found` accepts
     assert "`tapestry bench --help`" in text
 
@@ -75,8 +76,10 @@ def test_the_named_gpu_is_the_card_nearest_to_the_planned_speed() -> None:
 def test_a_model_that_does_not_fit_is_refused_before_it_is_built(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(speed, "available_memory_bytes", lambda: 500_000_000)
     outcome = CliRunner().invoke(app, ["bench", "--device", "cpu"])
-    assert outcome.exit_code == 1 and outcome.stdout == ""
-    assert "training SmolLM2-135M needs about" in outcome.stderr and "500 MB are free" in outcome.stderr
+    assert outcome.exit_code == 1
+    assert outcome.stdout == ""
+    assert "training SmolLM2-135M needs about" in outcome.stderr
+    assert "500 MB are free" in outcome.stderr
 
 
 @pytest.mark.parametrize(
@@ -90,4 +93,5 @@ def test_a_model_that_does_not_fit_is_refused_before_it_is_built(folder: Path, m
 def test_wrong_usage_is_named(words: list[str], cause: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     outcome = CliRunner().invoke(app, ["bench", *words])
-    assert outcome.exit_code == 2 and cause in outcome.stderr
+    assert outcome.exit_code == 2
+    assert cause in outcome.stderr

@@ -79,7 +79,9 @@ def test_int4_is_near_the_mean_and_leaves_residuals() -> None:
 
 @pytest.mark.parametrize("round_number", [1, 2, 3])
 def test_an_owner_counts_its_own_part_exactly_and_owners_move_on(round_number: int) -> None:
-    peers, lone, grid = 3, 1, Grid(6 * 64, 64)
+    peers = 3
+    lone = 1
+    grid = Grid(6 * 64, 64)
     x_PN = [np.zeros(grid.elements, np.float32) for _ in range(peers)]
     x_PN[lone] = _updates(1, grid.elements, seed=round_number)[0]
     averaged = all_reduce(grid, make_codec("int8", 64), x_PN, round_number)
@@ -217,7 +219,8 @@ def test_what_was_measured_before_stays(tmp_path: Path) -> None:
     run.save(before, tmp_path)
     run.save(replace(before, results=(), curves=(), variants=(replace(row, peers=4),)), tmp_path)
     after = msgspec.json.decode((tmp_path / "curves.json").read_bytes(), type=Document)
-    assert after.results == before.results and [(one.name, one.peers) for one in after.variants] == [("b", 2), ("a", 4)]
+    assert after.results == before.results
+    assert [(one.name, one.peers) for one in after.variants] == [("b", 2), ("a", 4)]
 
 
 def test_the_files_are_written(tmp_path: Path) -> None:
@@ -231,14 +234,16 @@ def test_the_files_are_written(tmp_path: Path) -> None:
 
 def test_the_command_that_is_recorded_is_one_the_command_line_takes() -> None:
     words = run.command(["int8", "int4"], ["codecs"], MILLION, seeds=3, rounds=200).split()
-    assert words[:3] == ["tapestry", "bench", "curves"] and "--full" in words
+    assert words[:3] == ["tapestry", "bench", "curves"]
+    assert "--full" in words
     assert CliRunner().invoke(app, [*words[2:], "--help"]).exit_code == 0
     assert CliRunner().invoke(app, ["curves", "--codec", "int5"]).exit_code == 2
 
 
 def test_the_committed_curves_keep_the_bars() -> None:
     document = msgspec.json.decode(COMMITTED.read_bytes(), type=Document)
-    assert document.rounds == 200 and len(set(document.seeds)) == 3
+    assert document.rounds == 200
+    assert len(set(document.seeds)) == 3
     assert BAR_PERCENT == {"int8": 0.3, "int4": 1.0, "int2": 0.5}
     results = {one.variant.name: one for one in document.results}
     for name, bar_percent in BAR_PERCENT.items():
@@ -251,7 +256,8 @@ def test_the_committed_curves_keep_the_bars() -> None:
 
 
 def test_a_file_without_a_commit_loads_and_its_rows_get_no_newer_one(tmp_path: Path) -> None:
-    old, path = msgspec.to_builtins(_document()), tmp_path / "curves.json"
+    old = msgspec.to_builtins(_document())
+    path = tmp_path / "curves.json"
     del old["commit"]
     path.write_bytes(msgspec.json.encode(old))
     run.save(replace(_document(), commit="aaaaaaa", results=(), curves=()), tmp_path)

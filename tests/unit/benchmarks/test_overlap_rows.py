@@ -69,4 +69,5 @@ def test_json_has_the_names_of_the_contract_and_the_table_fits() -> None:
     assert (parsed["inner_s"], parsed["compute_share"], parsed["steps_per_round"]) == (70.0, 0.7, 50.0)
     text = io.StringIO()
     Console(file=text, width=80).print(measure.table([result, result]))
-    assert "70.0%" in text.getvalue() and "…" not in text.getvalue()
+    assert "70.0%" in text.getvalue()
+    assert "…" not in text.getvalue()

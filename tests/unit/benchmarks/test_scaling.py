@@ -69,14 +69,17 @@ def test_stacked_trainers_step_like_single_ones(optimizer: str) -> None:
     """With a head of its own, which Muon must leave to AdamW. Peers that sit a step out keep weights and moments."""
     config_json = json.dumps(json.loads(TOY.config_json) | {"tie_word_embeddings": False})
     training = replace(TRAINING, recipe=replace(TRAINING.recipe, optimizer=optimizer))
-    trainers, turns = Trainers(build(config_json), training, 3), ([0, 1, 2], [2], [0, 2])
+    trainers = Trainers(build(config_json), training, 3)
+    turns = ([0, 1, 2], [2], [0, 2])
     streams = [_batches(peer) for peer in range(3)]
     gradients = list(trainers.gradients([0, 1, 2], [next(_batches(peer)) for peer in range(3)]))
     for peers in turns:
         trainers.step(peers, [next(streams[peer]) for peer in peers], training.inner_lr)
     for peer in range(3):
-        model, batches = build(config_json), _batches(peer)
-        inner, before_N = inner_optimizer(model, training), _flat(model)
+        model = build(config_json)
+        batches = _batches(peer)
+        inner = inner_optimizer(model, training)
+        before_N = _flat(model)
         for step in range(sum(peer in peers for peers in turns)):
             causal_loss(model, torch.from_numpy(next(batches))).backward()
             if step == 0:
@@ -101,7 +104,8 @@ def test_a_lone_peer_with_plain_rounds_trains_like_one_replica() -> None:
     training = replace(TRAINING, inner_steps=2, recipe=Recipe(warmup_steps=3))
     plain = {"outer": Nesterov(lr=1.0, momentum=0.0), "reduce": Reduce(codec="float32")}
     charter = replace(draft(TOY.parameters), training=training, **plain)
-    peer, replica = build(TOY.config_json), build(TOY.config_json)
+    peer = build(TOY.config_json)
+    replica = build(TOY.config_json)
     train_swarm(peer, charter, Swarm(speeds=(1.0,), rounds=6, delay_steps=1), _batches)
     train_data_parallel(replica, training, 1, 12, _batches)
     torch.testing.assert_close(_flat(peer), _flat(replica))
@@ -127,7 +131,8 @@ def _counting(speeds: Sequence[Fraction], fragments: int = 1) -> DiLoCo:
 
 
 def test_a_slow_peer_weighs_by_its_tokens_and_gives_nothing_without_a_step() -> None:
-    run, moves = _counting([Fraction(1), Fraction(1, 10)]), []
+    run = _counting([Fraction(1), Fraction(1, 10)])
+    moves = []
     for number in range(1, 7):
         before = run.base_N[0]
         run.round(number, run.replicas)
@@ -193,7 +198,8 @@ def test_a_search_comes_back_to_a_value_whose_best_has_moved() -> None:
 
 def test_a_search_without_a_best_rate_ends_and_says_so() -> None:
     found = asyncio.run(tune(lambda one: asyncio.sleep(0, 1 / one.rate), ONES, [["rate"]]))
-    assert len(found.tried) == MAX_RATES and not found.is_bracketed
+    assert len(found.tried) == MAX_RATES
+    assert not found.is_bracketed
 
 
 def _result(name: str, peers: int, *seeds: tuple[float, float]) -> report.Result:
@@ -246,7 +252,8 @@ def toy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_the_setting_is_that_of_the_public_run() -> None:
     small = setting.Setting.of(SIZES["large"], ["fr"], print)
     assert (small.rounds, small.defaults.training.round_steps, small.delay_steps) == (80, 8, 6)
-    assert Run(small.defaults).fragments.count == 4 and 32 <= Run(small.defaults).grid.chunks <= 36
+    assert Run(small.defaults).fragments.count == 4
+    assert 32 <= Run(small.defaults).grid.chunks <= 36
     assert small.defaults.model.parameters == len(_flat(build(SIZES["large"].config_json)))
     old = small.release_0_8
     assert (old.training.recipe.optimizer, old.training.inner_lr, old.weights.policy) == ("adamw", 2e-3, "uniform")
@@ -258,14 +265,17 @@ def test_long_swarms_have_equal_tokens_and_480_outer_steps_and_hold_out_their_ow
     size = SIZES["long"]
     long = setting.Setting.of(size, ["fr"], print)
     for row in (row for peers in measure.PEERS for row in setting.long_rows(long, size, True, peers)):
-        swarm, training = row.swarm, row.charter.training
+        swarm = row.swarm
+        training = row.charter.training
         assert swarm.total_speed * swarm.rounds * training.round_steps == pytest.approx(size.steps, rel=0.002)
         assert swarm.rounds / training.fragments >= 480 or row.name.startswith((setting.PUBLIC, setting.NIGHTS))
         late = 0 if row.name == setting.CEILING else 1 / 2 if row.name.startswith(setting.LATE) else 6 / 32
         assert swarm.delay_steps / training.inner_steps == late
         assert training.batch_size * training.sequence_length == 256
     held_out, train = (Path(path).read_bytes() for path in (*long.task.held_out, *long.task.train))
-    assert held_out and train and held_out + train == (tmp_path / "text").read_bytes()
+    assert held_out
+    assert train
+    assert held_out + train == (tmp_path / "text").read_bytes()
     assert SIZES["long-large"].parameters >= 10 * size.parameters
 
 
@@ -293,7 +303,8 @@ def test_long_worth_is_in_tokens_of_a_tuned_baseline(monkeypatch: pytest.MonkeyP
 
     large = measure.run([8], (), (), size="long-large", is_rough=False, on=None, say=print)
     quarter, *larger = large.baselines[-3:]
-    assert len(quarter.tried) > 1 and [len(one.tried) for one in larger] == [1, 1]
+    assert len(quarter.tried) > 1
+    assert [len(one.tried) for one in larger] == [1, 1]
     assert {(one.replicas, one.rate) for one in larger} == {(quarter.replicas, quarter.rate)}
 
 
@@ -304,7 +315,8 @@ def test_the_command_measures_and_then_reads_its_cache(tmp_path: Path, monkeypat
     first = CliRunner().invoke(app, ["scaling", "--size", "small", "--peers", "8", "--json"], catch_exceptions=False)
     document = msgspec.json.decode(first.stdout, type=report.Document)
     rows = [(row.name, row.peers) for row in document.results]
-    assert rows[:4] == [("defaults", 8), ("0.9", 8), ("0.8", 8), ("0.8, best rate", 8)] and len(rows) == 7
+    assert rows[:4] == [("defaults", 8), ("0.9", 8), ("0.8", 8), ("0.8, best rate", 8)]
+    assert len(rows) == 7
     assert len({row.bits_per_byte for row in document.results[2:]}) == 5
     assert all(0 < row.worth <= row.worth_against_adamw for row in document.results)
     assert {one.optimizer for one in document.baselines} == {"adamw", "muon"}
@@ -314,7 +326,8 @@ def test_the_command_measures_and_then_reads_its_cache(tmp_path: Path, monkeypat
     again = CliRunner().invoke(
         app, ["scaling", "--size", "short", "--peers", "8", "--out", str(tmp_path)], catch_exceptions=False
     )
-    assert all(bar.text in again.stdout for bar in document.bars) and len(document.bars) == 3
+    assert all(bar.text in again.stdout for bar in document.bars)
+    assert len(document.bars) == 3
     assert (
         msgspec.json.decode((tmp_path / "scaling.json").read_bytes(), type=report.Document).results == document.results
     )

@@ -38,8 +38,10 @@ _CONFIG = {
 @pytest.mark.parametrize(("kind", "is_tied"), [("gpt_neox", False), ("llama", True)])
 def test_a_cut_model_reads_rare_tokens_like_the_original(kind: str, *, is_tied: bool) -> None:
     config_json = json.dumps(_CONFIG | {"model_type": kind, "num_attention_heads": 1, "tie_word_embeddings": is_tied})
-    whole, cut = build(config_json), build(config_json)
-    order_W, places_BL = torch.randperm(300), torch.tensor([[3, 299, 0, 100, 99, 150, 7]])
+    whole = build(config_json)
+    cut = build(config_json)
+    order_W = torch.randperm(300)
+    places_BL = torch.tensor([[3, 299, 0, 100, 99, 150, 7]])
     keep_frequent(cut, order_W, 100)
     logits_LW = whole(input_ids=order_W[places_BL]).logits[0, :, order_W[:100]]
     expected = functional.cross_entropy(logits_LW[[1, 3, 5]], torch.tensor([0, 99, 7]))
@@ -95,7 +97,8 @@ def test_the_command_continues_a_model_with_the_recipe_of_found(
         (name, peers, "adamw", rate) for name, rate in (("defaults", 3e-5), ("0.8", 2e-3)) for peers in (1, 2)
     ]
     alone, both = document.results[:2]
-    assert alone.worth is None and 1 <= both.worth.replicas <= both.worth_against_adamw.replicas <= 2
+    assert alone.worth is None
+    assert 1 <= both.worth.replicas <= both.worth_against_adamw.replicas <= 2
     assert all(row.seeds[0].new < document.original.new for row in document.results + document.baselines)
     assert {row.optimizer for row in document.baselines} == {"adamw", "muon"}
 

@@ -29,7 +29,8 @@ def test_a_result_is_read_and_shown_with_and_without_the_swarms_size() -> None:
     newer = replace(older, on=SwarmSize(Level(90, 100), Level(360, 400)), enough=ENOUGH)
     before = report.lines(older)
     (size,) = (line for line in report.lines(newer) if isinstance(line, str) and line not in before)
-    assert "90 on average, 100 at the peak" in size and "360 and 400" in size
+    assert "90 on average, 100 at the peak" in size
+    assert "360 and 400" in size
 
 
 @pytest.mark.parametrize(

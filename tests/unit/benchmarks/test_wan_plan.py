@@ -71,4 +71,5 @@ def test_interfaces_have_names_that_the_kernel_takes() -> None:
         for line in step.lines:
             words = line.split()
             if words[:2] == ["link", "add"]:
-                assert len(words[2]) < 16 and len(words[7]) < 16, line
+                assert len(words[2]) < 16, line
+                assert len(words[7]) < 16, line

@@ -59,10 +59,12 @@ def test_joins_become_medians_and_shares() -> None:
 
 
 def test_rounds_are_compared_by_their_medians() -> None:
-    usual, during = [round_of(10, 0), round_of(11, 0), round_of(30, 0)], [round_of(12, 4), round_of(13, 6)]
+    usual = [round_of(10, 0), round_of(11, 0), round_of(30, 0)]
+    during = [round_of(12, 4), round_of(13, 6)]
     result = state_rounds_result(BY_NAME["state-rounds"], usual, during)
     assert (result.usual_s, result.seconds, result.newcomer_bytes) == (11, 12.5, 5)
-    assert result.slowdown == pytest.approx(12.5 / 11) and result.data_slowdown == pytest.approx(11.5 / 10)
+    assert result.slowdown == pytest.approx(12.5 / 11)
+    assert result.data_slowdown == pytest.approx(11.5 / 10)
     assert result.saturated
 
 
@@ -80,4 +82,6 @@ def test_a_liar_changes_one_bit_of_each_piece_and_nothing_else() -> None:
     for frame in (wire.StateIs((b"leaf",)), wire.Missing(), wire.Status(1, b"", 0, ""), wire.GetState(0, (1,))):
         assert corrupt_frame(wire.encode(frame)) == wire.encode(frame)
     bent = wire.decode(corrupt_frame(wire.encode(wire.StateChunk(3, bytes(9)))), wire.StateChunk)
-    assert bent.index == 3 and sum(byte.bit_count() for byte in bent.data) == 1 and len(bent.data) == 9
+    assert bent.index == 3
+    assert sum(byte.bit_count() for byte in bent.data) == 1
+    assert len(bent.data) == 9

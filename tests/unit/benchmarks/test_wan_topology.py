@@ -7,7 +7,8 @@ from benchmarks.wan.scenarios import ALL, Scenario, StateScenario, select_scenar
 from benchmarks.wan.topology import Border, Distance, Host, Topology, host_inner, host_outer
 from swarm.errors import UsageError
 
-_DE, _JP = Host(rate_bps=1_000_000), Host(rate_bps=1_000_000, region="JP")
+_DE = Host(rate_bps=1_000_000)
+_JP = Host(rate_bps=1_000_000, region="JP")
 
 
 def test_distances_are_exceptions_to_the_round_trip_in_either_direction() -> None:
@@ -76,7 +77,8 @@ def test_slower_links_are_all_slower_alike_and_the_ideal_with_them(scenario: Sce
     assert half.ideal_s(10**6) == pytest.approx(2 * scenario.ideal_s(10**6))
     assert [2 * rate for rate in half.topology.rates_bps] == list(scenario.topology.rates_bps)
     assert half.topology.round_trip_s == scenario.topology.round_trip_s
-    assert "divided by 2" in half.about and slower(scenario, 1) is scenario
+    assert "divided by 2" in half.about
+    assert slower(scenario, 1) is scenario
 
 
 def test_flows_are_held_to_their_slower_end_and_to_the_border_they_share() -> None:

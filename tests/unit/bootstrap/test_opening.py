@@ -23,7 +23,8 @@ from swarm.storage.memory_store import MemoryStore
 from tests.unit.charter import samples
 
 NODE = samples.identity(31)
-FIRST, SECOND = samples.PEERS[0], samples.PEERS[1]
+FIRST = samples.PEERS[0]
+SECOND = samples.PEERS[1]
 
 
 class Place:
@@ -150,10 +151,12 @@ def test_who_waits_for_a_peer_that_has_left_is_told_to_begin(place: Place) -> No
         keeping = asyncio.create_task(place.opening.keep(look, place.tell))
         await asyncio.sleep(POLL_EVERY_S + 1)
         ((peer, documents),) = place.told
-        assert peer == SECOND.peer_id and read_restarts(documents, place.run).peers == (SECOND.peer_id,)
+        assert peer == SECOND.peer_id
+        assert read_restarts(documents, place.run).peers == (SECOND.peer_id,)
         place.shows(SECOND, YOUNG_ROUNDS + 1)
         await asyncio.wait_for(keeping, 2 * POLL_EVERY_S)
-        assert not place.has_key and len(place.told) == 1
+        assert not place.has_key
+        assert len(place.told) == 1
 
     run_virtual(scenario())
 
@@ -166,7 +169,8 @@ def test_a_node_that_was_away_for_long_gives_its_key_up(place: Place) -> None:
     os.utime(key)
     assert place.open() is not None and place.has_key, "it was started again at once"
     os.utime(key, (0, 0))
-    assert place.open() is not None and not place.has_key
+    assert place.open() is not None
+    assert not place.has_key
 
 
 def test_a_key_that_has_done_its_work_does_not_come_back(place: Place) -> None:
@@ -178,7 +182,8 @@ def test_a_key_that_has_done_its_work_does_not_come_back(place: Place) -> None:
         place.opening = opened
         await asyncio.wait_for(opened.keep(_nobody, place.tell), POLL_EVERY_S)
         await asyncio.sleep(2 * ARRIVING_S)
-        assert not place.has_key and await place.begins(SECOND) == (1, FIRST.peer_id)
+        assert not place.has_key
+        assert await place.begins(SECOND) == (1, FIRST.peer_id)
 
     run_virtual(scenario())
 
@@ -192,7 +197,8 @@ def test_other_runs_begin_with_the_peers_that_their_founders_named(tmp_path: Pat
 
 
 def test_the_records_of_an_old_run_are_kept_only_when_it_cannot_begin_anew(place: Place) -> None:
-    old, both = place.opening, sorted([FIRST.peer_id, SECOND.peer_id])
+    old = place.opening
+    both = sorted([FIRST.peer_id, SECOND.peer_id])
     new = Opening(Run(without_older_peers(place.run.charter)), place.store, old.key, old.sink)
     place.shows(FIRST, YOUNG_ROUNDS)
     place.shows(SECOND, YOUNG_ROUNDS + 1)
@@ -208,4 +214,6 @@ def test_a_key_that_cannot_be_removed_is_named_once(place: Place) -> None:
     place.opening.end()
     place.opening.end()
     (note,) = place.notes
-    assert isinstance(note, events.Note) and note.is_warning and str(place.opening.key) in note.text
+    assert isinstance(note, events.Note)
+    assert note.is_warning
+    assert str(place.opening.key) in note.text

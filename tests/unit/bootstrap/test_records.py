@@ -11,7 +11,8 @@ from tests.simulated.home import context, end, home_run, more_rounds
 def test_it_follows_a_peer_and_leaves_a_chain_that_has_lost() -> None:
     async def main() -> None:
         lost = await home_run(1, rounds=2)
-        run, store = Run(lost.charter), MemoryStore()
+        run = Run(lost.charter)
+        store = MemoryStore()
         chain = StoredChain(run, store)
         await follow(chain, context(lost, 1).peer.caller, lost.peers[0].id)
         first = store.load_record(1)
@@ -23,8 +24,10 @@ def test_it_follows_a_peer_and_leaves_a_chain_that_has_lost() -> None:
             await more_rounds(won, 2)
             head = won.committed(0)
             await follow(chain, context(won, 1).peer.caller, won.peers[0].id)
-            assert chain.position.round >= head and chain.position.digest == won.decided(0, chain.position.round).digest
-        assert store.load_record(1) != first and StoredChain(run, store).position == chain.position
+            assert chain.position.round >= head
+            assert chain.position.digest == won.decided(0, chain.position.round).digest
+        assert store.load_record(1) != first
+        assert StoredChain(run, store).position == chain.position
         await end(won)
 
     run_virtual(main())

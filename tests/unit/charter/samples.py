@@ -15,7 +15,9 @@ def identity(number: int) -> Identity:
     return Identity.from_seed(number.to_bytes(32, "big"))
 
 
-ADA, BO, CY = identity(1), identity(2), identity(3)
+ADA = identity(1)
+BO = identity(2)
+CY = identity(3)
 FOUNDERS = (identity(11), identity(12), identity(13))
 PEERS = (identity(21), identity(22), identity(23))
 STRANGER = identity(99)

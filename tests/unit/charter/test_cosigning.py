@@ -14,7 +14,8 @@ from tests.governing import amendment
 from tests.unit.charter import samples
 
 CHARTER = samples.charter()
-ADA, BO = samples.ADA, samples.BO
+ADA = samples.ADA
+BO = samples.BO
 
 
 def test_a_signature_holds_for_its_key_its_domain_and_its_message_only() -> None:

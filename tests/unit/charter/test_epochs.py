@@ -159,7 +159,8 @@ def test_a_member_withdraws_what_it_signed_and_nothing_else() -> None:
         assert verdict(rules, good) == Refused(Reason.REVOKED)
         assert isinstance(verdict(rules, passport(1, 0)), Admitted), "the same peer under another member's passport"
         assert isinstance(verdict(rules, passport(0, 1)), Admitted), "another peer of the member"
-        assert rules.in_force.revocations and rules.epoch == 0
+        assert rules.in_force.revocations
+        assert rules.epoch == 0
     renewed = passport(expires_s=EXPIRES_S - 1)
     assert isinstance(verdict(epochs.apply_document(GENESIS, by_digest), renewed), Admitted)
     assert verdict(epochs.apply_document(GENESIS, by_peer), renewed) == Refused(Reason.REVOKED)
@@ -186,10 +187,13 @@ def test_members_together_revoke_a_member_which_then_signs_nothing_any_more() ->
 
 def test_the_digest_of_a_list_is_of_its_entries_in_no_order() -> None:
     entries = [revocation(GENESIS.run_id, key.peer_id, [key], peer=peer.peer_id) for key in ALL for peer in PEERS]
-    one, other = GENESIS, GENESIS
+    one = GENESIS
+    other = GENESIS
     for data, again in zip(entries, reversed(entries), strict=True):
-        one, other = epochs.apply_document(one, data), epochs.apply_document(other, again)
-    assert one == other and one.in_force.revocations == other.in_force.revocations != b""
+        one = epochs.apply_document(one, data)
+        other = epochs.apply_document(other, again)
+    assert one == other
+    assert one.in_force.revocations == other.in_force.revocations != b""
     assert GENESIS.in_force.revocations == b""
 
 
@@ -231,21 +235,26 @@ def test_what_is_in_force_depends_on_the_set_of_documents_and_not_on_their_order
     ]
     found, used = holdings.in_force_for(GENESIS, [documents[number] for number in order], 1)
     expected, _ = holdings.in_force_for(GENESIS, documents, 1)
-    assert found == expected and found.epoch == 2 and len(found.revoked.entries) == 3
+    assert found == expected
+    assert found.epoch == 2
+    assert len(found.revoked.entries) == 3
     assert epochs.apply_record_documents(GENESIS, used, 1).in_force == found.in_force
 
 
 def test_a_second_amendment_of_an_epoch_is_equivocation_and_a_gap_is_a_gap() -> None:
-    first, second = amendment(GENESIS, ALL), amendment(GENESIS, ALL, reason="another one")
+    first = amendment(GENESIS, ALL)
+    second = amendment(GENESIS, ALL, reason="another one")
     assert holdings.judge(GENESIS, (), first) == holdings.Taken(first)
     assert holdings.judge(GENESIS, (first,), first) == holdings.Known()
     found = holdings.judge(GENESIS, (first,), second)
-    assert isinstance(found, holdings.Equivocation) and found.both == {key.peer_id for key in ALL}
+    assert isinstance(found, holdings.Equivocation)
+    assert found.both == {key.peer_id for key in ALL}
     on_record = epochs.apply_record_documents(GENESIS, (first,), 3)
     assert isinstance(holdings.judge(on_record, (first,), second), holdings.Equivocation)
     two = amendment(epochs.apply_document(GENESIS, first), ALL)
     late = holdings.judge(GENESIS, (), two)
-    assert isinstance(late, holdings.Rejected) and late.code == "gap"
+    assert isinstance(late, holdings.Rejected)
+    assert late.code == "gap"
     forged = holdings.judge(GENESIS, (first,), amendment(GENESIS, [ADA], reason="alone"))
     assert isinstance(forged, holdings.Rejected), "a forgery proves nothing against anybody"
 
@@ -264,7 +273,8 @@ def test_who_signs_its_own_passport_is_admitted_where_volunteers_are(kind: str) 
     if kind == "member":
         assert found == Refused(Reason.SELF_SIGNED)
     else:
-        assert isinstance(found, Admitted) and found.passport.member == "open"
+        assert isinstance(found, Admitted)
+        assert found.passport.member == "open"
 
 
 def test_members_of_a_mixed_run_withdraw_a_volunteer() -> None:

@@ -25,7 +25,8 @@ SPELLED = {
 @pytest.mark.parametrize("name", SPELLED.values(), ids=SPELLED)
 def test_a_name_that_older_peers_refuse_is_valid_and_names_this_release(name: str) -> None:
     plain = samples.charter()
-    assert with_needs(plain).needs == "" and printable(name) == name
+    assert with_needs(plain).needs == ""
+    assert printable(name) == name
     for charter in (
         replace(plain, run=replace(plain.run, name=name)),
         replace(plain, regions=(replace(plain.regions[0], name=name), *plain.regions[1:])),
@@ -44,7 +45,8 @@ def test_an_emoji_is_valid_also_where_python_is_older_than_it() -> None:
 def test_escapes_and_marks_of_direction_are_refused(mark: str) -> None:
     with pytest.raises(CharterError, match="control characters"):
         check_name("name", f"a{mark}b")
-    assert "?" in printable(f"a\u200c{mark}b") and mark not in printable(f"a{mark}b")
+    assert "?" in printable(f"a\u200c{mark}b")
+    assert mark not in printable(f"a{mark}b")
 
 
 @pytest.mark.parametrize("name", ["\u200c", "a\u3000", "\u200b \u200d"])
@@ -54,4 +56,5 @@ def test_a_name_that_cannot_be_seen_or_ends_in_a_space_is_refused(name: str) -> 
 
 
 def test_joiners_make_no_second_name() -> None:
-    assert fold_name("op\u200cen") == "open" and fold_name("a\u3000b") == fold_name("a b")
+    assert fold_name("op\u200cen") == "open"
+    assert fold_name("a\u3000b") == fold_name("a b")

@@ -311,7 +311,8 @@ def test_numbers_of_secure_sums_are_in_range(field: str, value: float) -> None:
 
 @pytest.mark.parametrize(("mode", "lr", "momentum"), [("gradient", 1.0, 0.9), ("diloco", 0.7, 0.9), ("diloco", 1.0, 0)])
 def test_an_adaptive_schedule_needs_something_to_adapt(mode: str, lr: float, momentum: float) -> None:
-    made, outer = charter(), Nesterov(lr=lr, momentum=momentum, schedule="adaptive")
+    made = charter()
+    outer = Nesterov(lr=lr, momentum=momentum, schedule="adaptive")
     _refused(replace(made, training=replace(made.training, mode=mode), outer=outer, needs="0.10"), "outer.schedule")
 
 

@@ -30,7 +30,8 @@ class Download:
     """A node that needs the weights, beside a supervisor that finds none."""
 
     def __init__(self, place: Path, first_bytes: int = 4 * PIECE_BYTES) -> None:
-        self.weights, self.state = make_weights(place / "weights", first_bytes), place / "state"
+        self.weights = make_weights(place / "weights", first_bytes)
+        self.state = place / "state"
         self.model, self.folder = make_state(self.state, self.weights)
         self.town = Town(self.folder)
         self.notes: list[events.Note] = []
@@ -49,13 +50,12 @@ class Download:
         engine = SimpleNamespace(
             run_info=run, corpus_server=SimpleNamespace(offer=id), caller=self.town.caller(), announced=dict
         )
-        config, supervisor = (
-            NodeConfig(join=(), state=str(self.state), needs_frozen=True),
-            asyncio.create_task(leave_turns()),
-        )
+        config = NodeConfig(join=(), state=str(self.state), needs_frozen=True)
+        supervisor = asyncio.create_task(leave_turns())
         await Downloads(config, cast(Engine, engine), donors, self.notes.append).frozen_weights()
         supervisor.cancel()
-        assert files_in(self.folder.path) == files_in(self.weights) and mailbox.has_frozen(self.state / "trainer")
+        assert files_in(self.folder.path) == files_in(self.weights)
+        assert mailbox.has_frozen(self.state / "trainer")
 
     @property
     def warnings(self) -> list[str]:
@@ -64,7 +64,8 @@ class Download:
 
 def test_donors_complete_each_other_and_an_unfinished_file(tmp_path: Path) -> None:
     download = Download(tmp_path)
-    one, two = download.copy("one"), download.copy("two")
+    one = download.copy("one")
+    two = download.copy("two")
     (one.path / FIRST).unlink()
     (two.path / SECOND).unlink()
     begun = (download.weights / FIRST).read_bytes()[: 3 * PIECE_BYTES]
@@ -77,12 +78,14 @@ def test_donors_complete_each_other_and_an_unfinished_file(tmp_path: Path) -> No
 
     run_virtual(scenario())
     assert sorted(index for number, index in read if two.files[number].name == FIRST) == [0, 3]
-    assert "come from other peers" in download.notes[0].text and not download.warnings
+    assert "come from other peers" in download.notes[0].text
+    assert not download.warnings
 
 
 def test_a_lying_donor_is_named_with_the_file_and_the_peer_waits_for_another(tmp_path: Path) -> None:
     download = Download(tmp_path, 100)
-    lying, changed = download.copy("lying"), download.copy("changed")
+    lying = download.copy("lying")
+    changed = download.copy("changed")
     lying.read = lambda number, index: b"other"
     flip(changed.path / FIRST)
 
@@ -98,14 +101,17 @@ def test_a_lying_donor_is_named_with_the_file_and_the_peer_waits_for_another(tmp
     liar = run_virtual(scenario())
     lie, wait = download.warnings
     assert f"{liar} gives other frozen weights than the charter's (dropped as a source of config.json" in lie
-    assert f"nobody gives {FIRST}" in wait and "--adopt FOLDER" in wait
+    assert f"nobody gives {FIRST}" in wait
+    assert "--adopt FOLDER" in wait
     assert f"{changed.path / FIRST} was changed" in download.town.said[0]
 
 
 def test_a_donor_that_checks_a_large_file_for_minutes_reads_it_once(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    download, read, checked = Download(tmp_path, 100), giving.CorpusServer._hash_file, list[int]()
+    download = Download(tmp_path, 100)
+    read = giving.CorpusServer._hash_file
+    checked = list[int]()
 
     async def slowly(self: giving.CorpusServer, folder: CorpusFolder, number: int) -> bytes | None:
         checked.append(number)
@@ -117,7 +123,8 @@ def test_a_donor_that_checks_a_large_file_for_minutes_reads_it_once(
 
     monkeypatch.setattr(giving.CorpusServer, "_hash_file", slowly)
     run_virtual(scenario())
-    assert checked == [0, 1, 2, 3] and not download.warnings
+    assert checked == [0, 1, 2, 3]
+    assert not download.warnings
 
 
 def test_a_resumed_file_is_not_read_into_memory(tmp_path: Path) -> None:
@@ -158,7 +165,8 @@ def test_a_small_disk_is_named_before_any_download(tmp_path: Path, monkeypatch: 
 
 
 def test_a_donor_reads_a_file_once_after_each_change(tmp_path: Path) -> None:
-    download, bad_sources = Download(tmp_path, 100), set[PeerId]()
+    download = Download(tmp_path, 100)
+    bad_sources = set[PeerId]()
     given = download.copy("donor")
 
     def change(at_s: int) -> None:
@@ -173,8 +181,10 @@ def test_a_donor_reads_a_file_once_after_each_change(tmp_path: Path) -> None:
         assert await fetch()
         (download.folder.path / FIRST).unlink()
         change(1)
-        assert not await fetch() and not await fetch()
-        assert not bad_sources and len(download.town.said) == 1
+        assert not await fetch()
+        assert not await fetch()
+        assert not bad_sources
+        assert len(download.town.said) == 1
         change(2)
         assert await fetch()
 

@@ -21,23 +21,27 @@ DIGEST = model_files.digest_over(FILES)
 def test_they_travel_and_damaged_ones_come_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     write_state0(tmp_path / "state0", np.zeros(4, np.float32), FILES)
     assert model_files.unpack(tmp_path / "state0", "0" * 64, tmp_path / "node") is None
-    source, state = model_files.unpack(tmp_path / "state0", DIGEST, tmp_path / "node"), tmp_path / "state"
+    source = model_files.unpack(tmp_path / "state0", DIGEST, tmp_path / "node")
+    state = tmp_path / "state"
     assert source is not None
 
     async def scenario() -> None:
         town = Town(make_folder(tmp_path / "corpus", 10))
         charter = replace(town.run.charter, model=replace(town.run.charter.model, files_digest=DIGEST))
         town.run = Run(charter)
-        donors, caller = [await town.add(1), await town.add(2, source)], town.caller()
+        donors = [await town.add(1), await town.add(2, source)]
+        caller = town.caller()
         assert await model_files.fetch(caller, donors[:1], charter, state, town.report) is None
         for _ in range(2):
             assert model_files.open_verified(state, DIGEST) is None
             folder = await model_files.fetch(caller, donors, charter, state, town.report)
-            assert folder is not None and model_files.open_verified(state, DIGEST) is not None
+            assert folder is not None
+            assert model_files.open_verified(state, DIGEST) is not None
             assert {name: (folder.path / name).read_bytes() for name in FILES} == FILES
             (folder.path / "LICENSE").write_bytes(b"Sell it.")
         sent = town.ledgers[donors[1]].totals
-        assert sent[Kind.MODEL_FILES] > source.contents.bytes and not sent[Kind.CORPUS]
+        assert sent[Kind.MODEL_FILES] > source.contents.bytes
+        assert not sent[Kind.CORPUS]
         monkeypatch.setattr(model_files, "MAX_BYTES", 10**6)
         with pytest.raises(ModelError, match="more than 1 MB"):
             await model_files.fetch(caller, donors, charter, state, town.report)

@@ -26,7 +26,9 @@ def people(first: int, last: int) -> dict[PeerId, int]:
 
 @pytest.mark.parametrize("after", [people(0, 40), people(4, 44), people(0, 44), people(0, 36), people(40, 60)])
 def test_every_token_is_read_once_when_peers_change_in_the_middle(after: dict[PeerId, int]) -> None:
-    queue, reads_ST, places = ShardQueue(RUN, SHARDS), np.zeros((len(SHARDS), SHARD_TOKENS), int), {}
+    queue = ShardQueue(RUN, SHARDS)
+    reads_ST = np.zeros((len(SHARDS), SHARD_TOKENS), int)
+    places = {}
     for number in range(200):
         claims = people(0, 40) if number < 45 else after
         for peer, left in claims.items():
@@ -44,17 +46,21 @@ def test_every_token_is_read_once_when_peers_change_in_the_middle(after: dict[Pe
 @LONG
 def test_real_supplies_and_samplers_leave_little_unread(tmp_path: Path) -> None:
     reads_ST = run_virtual(reads(tmp_path, *SWARMS["3 unequal PCs"]))
-    assert reads_ST.any(axis=1).all() and (reads_ST == 0).mean() < 0.03
+    assert reads_ST.any(axis=1).all()
+    assert (reads_ST == 0).mean() < 0.03
 
 
 def test_real_records_are_followed_up_to_a_missing_one() -> None:
     run = Run(small_charter())
-    chain, queue = make_chain(run, 3), ShardQueue(RUN, dict.fromkeys(SHARDS, 10**6))
+    chain = make_chain(run, 3)
+    queue = ShardQueue(RUN, dict.fromkeys(SHARDS, 10**6))
     records = {1: chain[0].record, 3: chain[2].record}
-    head, claims_of = (3, chain[2].digest), partial(read_claims, run.charter, records.get)
+    head = (3, chain[2].digest)
+    claims_of = partial(read_claims, run.charter, records.get)
     assert not queue.follow(head, claims_of)
     records[2] = chain[1].record
-    assert queue.follow(head, claims_of) and all(map(queue.portions, run.charter.genesis.peers))
+    assert queue.follow(head, claims_of)
+    assert all(map(queue.portions, run.charter.genesis.peers))
 
 
 @pytest.mark.parametrize("rounds", [20, 30, 40])
@@ -62,7 +68,8 @@ def test_after_a_rollback_a_peer_agrees_with_a_newcomer(rounds: int) -> None:
     def record(name: str, peers: int, number: int) -> Claims:
         return Claims(people(0, peers), name.encode() * number, name.encode() * (number - 1))
 
-    old, new = ShardQueue(RUN, SHARDS), ShardQueue(RUN, SHARDS)
+    old = ShardQueue(RUN, SHARDS)
+    new = ShardQueue(RUN, SHARDS)
     assert old.follow((30, b"a" * 30), partial(record, "a", 9))
     for queue in (old, old, new):
         queue.follow((rounds, b"b" * rounds), partial(record, "b", 5))
@@ -70,7 +77,8 @@ def test_after_a_rollback_a_peer_agrees_with_a_newcomer(rounds: int) -> None:
 
 
 def test_a_corpus_is_read_at_the_pace_of_its_share() -> None:
-    queue, peer = ShardQueue(RUN, SHARDS, share=0.25), PeerId("alone")
+    queue = ShardQueue(RUN, SHARDS, share=0.25)
+    peer = PeerId("alone")
     for _ in range(250):
         queue.deal({peer: 800})
     assert {portion.epoch for portion in queue.portions(peer)} == {2}

@@ -116,7 +116,8 @@ def test_the_shard_with_the_held_out_text_stays_if_two_others_fit(
             path = mailbox.read_offer(home.scratch).held_out
             assert Path(path).name == ("shard-0-000000.tokens.bin" if room > 2 else "")
             assert room == 2 or 0 in home.held(source)
-            assert len(home.held(source)) <= room and not home.notes()
+            assert len(home.held(source)) <= room
+            assert not home.notes()
             trained.append(next(number for number in home.offered() if number not in trained))
             mailbox.write_progress(home.scratch, TrainerProgress(done=_ids(source, trained)))
 
@@ -135,7 +136,8 @@ def test_what_was_trained_on_makes_room_for_what_comes_next(source: CorpusFolder
             assert len(now) == 2  # no waiting between two shards
             mailbox.write_progress(home.scratch, TrainerProgress(done=_ids(source, trained), now=_ids(source, now)))
             await home.steps()
-            assert set(now) <= home.held(source) and len(home.held(source)) <= 4
+            assert set(now) <= home.held(source)
+            assert len(home.held(source)) <= 4
             trained += now
         assert sorted(trained) == [*range(SHARDS)]
         mailbox.write_progress(home.scratch, TrainerProgress(done=_ids(source, trained)))
@@ -163,7 +165,8 @@ def test_shards_that_nobody_has_are_said_after_a_minute_and_asked_for_again(
         assert said.startswith("nobody gives corpus laws so far (0 peers known)")
         donors.append(await town.add(1, source))
         await asyncio.sleep(60)
-        assert home.offered() and len(home.notes()) == 1
+        assert home.offered()
+        assert len(home.notes()) == 1
         running.cancel()
 
     run_virtual(scenario())
@@ -183,7 +186,8 @@ def test_a_peer_says_that_it_repeats_text_until_a_server_is_back(
             return [event.cause for event in home.seen if isinstance(event, events.TextSupply)]
 
         await home.steps()
-        server, held = donors.pop(), _ids(source, home.offered())
+        server = donors.pop()
+        held = _ids(source, home.offered())
         running = asyncio.create_task(home.supply.run())
         assert not await causes_after(TrainerProgress(done=held[:-2], now=held[-2:]))
         (cause,) = await causes_after(TrainerProgress(done=held, now=held[-2:]))
@@ -265,7 +269,8 @@ def test_a_corpus_that_members_withdraw_is_deleted(source: CorpusFolder, tmp_pat
         assert (home.folder / source.digest).exists()
         home.corpora.clear()
         await home.supply.step()
-        assert not (home.folder / source.digest).exists() and not home.offered()
+        assert not (home.folder / source.digest).exists()
+        assert not home.offered()
         assert "names no corpus any more" in home.notes()[-1]
 
     run_virtual(scenario())

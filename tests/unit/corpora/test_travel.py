@@ -46,7 +46,8 @@ def test_a_corpus_travels_from_one_peer_to_the_next(source: CorpusFolder, tmp_pa
         for number in range(len(source.files)):
             assert not folder.has(number)
             assert await FileFetch(town.caller(), folder, number, set(), town.report).run([first])
-            assert folder.has(number) and is_same(source, folder, number)
+            assert folder.has(number)
+            assert is_same(source, folder, number)
         second = await town.add(2, folder)
         other = await begun(town, [second], source, tmp_path / "other")
         assert await FileFetch(town.caller(), other, BIG, set(), town.report).run([second])
@@ -54,10 +55,11 @@ def test_a_corpus_travels_from_one_peer_to_the_next(source: CorpusFolder, tmp_pa
         sent = town.ledgers[first].totals
         common_bytes = sum(file.bytes for file in source.contents.common)
         assert 0 < sent[Kind.MODEL_FILES] - common_bytes - len(source.encoded) < 400, "only their framing is added"
-        assert (
-            sent[Kind.CORPUS] > source.contents.bytes - common_bytes and not sent[Kind.STATE] and not sent[Kind.UPDATE]
-        )
-        assert not town.reports and not town.refused
+        assert sent[Kind.CORPUS] > source.contents.bytes - common_bytes
+        assert not sent[Kind.STATE]
+        assert not sent[Kind.UPDATE]
+        assert not town.reports
+        assert not town.refused
 
     run_virtual(scenario())
 
@@ -103,7 +105,8 @@ def test_a_torn_piece_or_a_silent_donor_leaves_the_rest_to_others(
         folder = await begun(town, [good], source, tmp_path / "mine")
         bad_sources = set[PeerId]()
         assert not await FileFetch(town.caller(), folder, BIG, bad_sources, town.report).run([bad])
-        assert cause in town.reports[bad] and (bad in bad_sources) == (bend is torn)
+        assert cause in town.reports[bad]
+        assert (bad in bad_sources) == (bend is torn)
         assert await FileFetch(town.caller(), folder, BIG, set(), town.report).run([bad, good])
         assert is_same(source, folder, BIG)
 
@@ -147,7 +150,8 @@ def test_a_file_that_was_changed_since_it_was_packed_is_given_to_nobody(source: 
         folder = await begun(town, [donor], source, tmp_path / "mine")
         (source.path / source.files[BIG].name).write_bytes(bytes(SIZE))
         fetch = FileFetch(town.caller(), folder, BIG, set(), town.report)
-        assert not await fetch.run([donor]) and fetch.is_refused
+        assert not await fetch.run([donor])
+        assert fetch.is_refused
         assert "was changed since it was packed" in town.said[0]
 
     run_virtual(scenario())
@@ -161,9 +165,12 @@ def test_a_restart_goes_on_with_the_pieces_that_are_right(source: CorpusFolder, 
         for index in (0, 1, 3):
             folder.put(BIG, index, source.read(BIG, index) if index != 1 else bytes(PIECE_BYTES))
         again = CorpusFolder.open(folder.path, source.digest)
-        assert again is not None and not again.has(BIG) and again.held_shards() == [0]
+        assert again is not None
+        assert not again.has(BIG)
+        assert again.held_shards() == [0]
         fetch = FileFetch(town.caller(), again, BIG, set(), town.report)
-        assert await fetch.run([donor]) and is_same(source, again, BIG)
+        assert await fetch.run([donor])
+        assert is_same(source, again, BIG)
         assert fetch.received_bytes == SIZE - 2 * PIECE_BYTES
 
     run_virtual(scenario())
@@ -185,13 +192,15 @@ def test_a_file_is_whole_only_when_the_disk_has_its_last_piece(tmp_path: Path, m
 
     async def scenario() -> None:
         nonlocal folder
-        good, other = await town.add(1, source), await town.add(2, answer=has_nothing)
+        good = await town.add(1, source)
+        other = await town.add(2, answer=has_nothing)
         folder = await begun(town, [good], source, tmp_path / "mine")
         monkeypatch.setattr(asyncio, "to_thread", slow_disk)
         assert await FileFetch(town.caller(), folder, BIG, set(), town.report).run([good, other])
         assert is_same(source, folder, BIG)
 
-    town, folder = Town(source), source
+    town = Town(source)
+    folder = source
     run_virtual(scenario())
 
 

@@ -43,7 +43,8 @@ class Host:
             return True
 
         async def main() -> None:
-            peer, caller = await self.town.add(1, answer=answer), self.town.caller()
+            peer = await self.town.add(1, answer=answer)
+            caller = self.town.caller()
 
             async def send(document: bytes) -> list[int]:
                 progress: list[int] = []
@@ -73,15 +74,19 @@ def test_a_file_that_nobody_has_is_named_and_holds_up_no_other_copy(tmp_path: Pa
         town = Town(source := make_folder(tmp_path / "source", 10, 20, 30))
         giver, (entry,) = CorpusServer(town.gate(), unlimited_upload(), town.said.append), town.run.charter.data.corpora
         hosted = HostedCorpora(tmp_path / "hosted", giver, lambda: town.run.rules, town.said.append)
-        caller, donors, lost = town.caller(), [await town.add(1, source)], source.numbers_of(0)[0]
+        caller = town.caller()
+        donors = [await town.add(1, source)]
+        lost = source.numbers_of(0)[0]
         aside = (path := source.path / source.files[lost].name).rename(tmp_path / "aside")
         for _ in range(2):
             with pytest.raises(DataError, match=path.name):
                 await hosted.copy(entry, caller, donors)
         copy = CorpusFolder.open(tmp_path / "hosted" / entry.digest, entry.digest)
-        assert copy is not None and copy.lacking() == [lost]
+        assert copy is not None
+        assert copy.lacking() == [lost]
         aside.rename(path)
-        assert await hosted.copy(entry, caller, donors) and not copy.lacking()
+        assert await hosted.copy(entry, caller, donors)
+        assert not copy.lacking()
 
     run_virtual(scenario())
 
@@ -109,7 +114,8 @@ def test_a_withdrawn_corpus_is_deleted(tmp_path: Path, monkeypatch: pytest.Monke
     monkeypatch.setattr(asyncio, "to_thread", lambda work, *given, **named: asyncio.sleep(0, work(*given, **named)))
 
     async def work(send: Callable[[bytes], Awaitable[list[int]]]) -> None:
-        keeping, before = asyncio.create_task(host.hosted.keep()), host.rules.charter.data
+        keeping = asyncio.create_task(host.hosted.keep())
+        before = host.rules.charter.data
         host.rules = epochs.apply_document(host.rules, amendment(host.rules, MEMBER_KEYS[:12], data=host.data))
         await send(b"")
         await asyncio.sleep(100)

@@ -83,7 +83,8 @@ class Town:
 
     async def add(self, number: int, *folders: CorpusFolder, answer: Answer | None = None) -> PeerId:
         """Adds one donor with these folders."""
-        identity, gate = peer_identity(number), self.gate()
+        identity = peer_identity(number)
+        gate = self.gate()
         giver = CorpusServer(gate, unlimited_upload(), self.said.append)
         for folder in folders:
             giver.offer(folder)

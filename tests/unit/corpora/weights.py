@@ -10,7 +10,8 @@ from swarm.corpora.contents import PIECE_BYTES
 from swarm.corpora.folder import CorpusFolder
 from tests.unit.peers.models.stand_in_hub import COMMIT, REPO
 
-FIRST, SECOND = "model-1.safetensors", "model-2.safetensors"
+FIRST = "model-1.safetensors"
+SECOND = "model-2.safetensors"
 FIRST_BYTES = 4 * PIECE_BYTES + 7
 
 

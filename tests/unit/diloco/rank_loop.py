@@ -29,7 +29,8 @@ def rows_of(step: int) -> torch.Tensor:
 
 def main(how: str, steps: str = "-1") -> None:
     torch.set_num_threads(1)
-    number, count = int(os.environ.get("RANK", "0")), int(os.environ.get("WORLD_SIZE", "1"))
+    number = int(os.environ.get("RANK", "0"))
+    count = int(os.environ.get("WORLD_SIZE", "1"))
     if count > 1:
         dist.init_process_group("gloo")
     run = swarm.join()

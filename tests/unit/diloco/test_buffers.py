@@ -43,10 +43,13 @@ class Net(nn.Module):
 
     def __init__(self) -> None:
         super().__init__()
-        self.norm, self.router, self.tied = nn.BatchNorm1d(4, momentum=1.0), nn.Linear(4, 4), nn.Linear(4, 4)
+        self.norm = nn.BatchNorm1d(4, momentum=1.0)
+        self.router = nn.Linear(4, 4)
+        self.tied = nn.Linear(4, 4)
         self.tied.weight = self.router.weight
         self.routing_bias: Tensor = nn.Buffer(torch.zeros(4))
-        self.order, self.mask = nn.Buffer(torch.randperm(20)), nn.Buffer(torch.full((3, 3), -torch.inf).triu(1))
+        self.order = nn.Buffer(torch.randperm(20))
+        self.mask = nn.Buffer(torch.full((3, 3), -torch.inf).triu(1))
 
     def forward(self, x: Tensor) -> Tensor:
         self.routing_bias = self.routing_bias + x.mean(0).sign() / 8  # a new tensor in each step
@@ -55,10 +58,12 @@ class Net(nn.Module):
 
 class Founded:
     def __init__(self, place: Path, model: nn.Module) -> None:
-        self.place, self.model = place, model
+        self.place = place
+        self.model = model
         save_model(model, str(place / "net.safetensors"))
         done("found", place / "run", "--name", "net", "--adopt", place / "net.safetensors")
-        self.charter, state0 = files.read(place / "run/charter.toml").charter, place / "run/charter.state0.safetensors"
+        self.charter = files.read(place / "run/charter.toml").charter
+        state0 = place / "run/charter.state0.safetensors"
         model_files.unpack(state0, self.charter.model.files_digest, place)
         self.layout = Layout.read(place / model_files.FOLDER_NAME, self.charter.model)
         self.base_N = load_file(state0)["base"].numpy()
@@ -74,10 +79,12 @@ class Loop:
     """Hands over after every second step, and does not wait."""
 
     def __init__(self, run: Founded, model: nn.Module | None = None, training: Training | None = None) -> None:
-        self.node, self.model = FakeNode(run.base_N.size), model or Net()
+        self.node = FakeNode(run.base_N.size)
+        self.model = model or Net()
         named, buffers = vector_by_layout(self.model, run.layout)
         self.node.give_base(1, run.base_N)
-        inner, training = torch.optim.SGD(self.model.parameters()), training or Training(inner_steps=2, waits=False)
+        inner = torch.optim.SGD(self.model.parameters())
+        training = training or Training(inner_steps=2, waits=False)
         self.optimizer = SwarmOptimizer(
             self.model, inner, self.node.trainer, self.node.shared, training, 8, named=named, buffers=buffers
         )
@@ -113,7 +120,8 @@ def test_buffers_are_averaged_and_exported(run: Founded, loop: Loop, tmp_path: P
     with closing((other := Loop(run)).node):
         updates = loop.update(100, 60), other.update(0, 20)
     assert np.abs(updates).max() < run.charter.reduce.max_rms  # even with the variance of raw pixels
-    assert run.charter.model.statistics == 8 and updates[0][:8].all()
+    assert run.charter.model.statistics == 8
+    assert updates[0][:8].all()
     loop.node.stop(base_N := run.base_N - np.mean(updates, axis=0), 1)
     loop.step(7, 7)
     load_model(exported := Net(), run.exported(base_N, tmp_path / "out"))
@@ -124,7 +132,9 @@ def test_buffers_are_averaged_and_exported(run: Founded, loop: Loop, tmp_path: P
 
 def test_loops_that_balance_a_transformers_moe_export_the_mean_of_their_biases(tmp_path: Path) -> None:
     config = json.dumps({"model_type": "deepseek_v3"} | CONFIGS["deepseek_v3"])
-    run, name, updates = Founded(tmp_path, build(config)), "model.layers.1.mlp.gate.e_score_correction_bias", []
+    run = Founded(tmp_path, build(config))
+    name = "model.layers.1.mlp.gate.e_score_correction_bias"
+    updates = []
     for change in ([1.0, -1, 0, 1], [1.0, 0, -1, -1]):
         with closing((loop := Loop(run, build(config, seed=1))).node):
             for _ in range(2):
@@ -163,7 +173,8 @@ def test_a_late_peer_adds_its_bias_to_the_new_base_but_not_its_statistics(run: F
 
 @pytest.mark.parametrize(("fragment", "statistics"), [(0, 130), (1, 128)])
 def test_statistics_get_no_error_feedback(fragment: int, statistics: int) -> None:
-    residual, x_F = Residual(Fragments(Grid(512, 128), 2)), np.ones(256, np.float32)
+    residual = Residual(Fragments(Grid(512, 128), 2))
+    x_F = np.ones(256, np.float32)
     residual.statistics = 258
     asyncio.run(residual.keep(fragment, x_F))
     asyncio.run(residual.add_to(fragment, x_F, 2.0))
@@ -172,7 +183,8 @@ def test_statistics_get_no_error_feedback(fragment: int, statistics: int) -> Non
 
 @pytest.mark.parametrize("has_statistics", [False, True])
 def test_guards_keep_a_peer_whose_statistics_pull_the_other_way(run: Founded, has_statistics: bool) -> None:
-    codec, pull_n = Run(run.charter).codec, np.random.default_rng(0).standard_normal(256, np.float32)
+    codec = Run(run.charter).codec
+    pull_n = np.random.default_rng(0).standard_normal(256, np.float32)
     guarded = GuardedSum(codec, Judge(), 3, np.empty_like(pull_n))
     for name, times in (("ada", 1), ("bo", 1), ("dark", -2)):
         guarded.add_part(PeerId(name), codec.encode(times * pull_n), 1)
@@ -180,13 +192,16 @@ def test_guards_keep_a_peer_whose_statistics_pull_the_other_way(run: Founded, ha
 
 
 def test_secure_sums_let_one_statistic_go_far() -> None:
-    codes, left_N, ranges_K = SecureCodes(8, 4096), np.zeros(8192, np.float32), np.full(2, 1e-3, np.float32)
+    codes = SecureCodes(8, 4096)
+    left_N = np.zeros(8192, np.float32)
+    ranges_K = np.full(2, 1e-3, np.float32)
     left_N[5] = 1.0
     for _ in range(10):
         mean_N = left_N.clip(-ranges_K[0], ranges_K[0])
         left_N -= mean_N
         ranges_K = codes.next_ranges(mean_N, 8, kappa=8.0, floor_rms=1e-5)
-    assert not left_N.any() and ranges_K[1] < 1e-4
+    assert not left_N.any()
+    assert ranges_K[1] < 1e-4
 
 
 def test_an_export_has_the_dtypes_of_the_adopted_file(tmp_path: Path) -> None:

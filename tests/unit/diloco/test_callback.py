@@ -19,7 +19,10 @@ from swarm.errors import UsageError
 from swarm.node.training.messages import Base, UpdateMade
 from tests.unit.diloco.fake_node import FakeNode, Script, rounds, vector_of
 
-STEPS, BATCH, WINDOW, ROUNDS = 3, 2, 8, 3
+STEPS = 3
+BATCH = 2
+WINDOW = 8
+ROUNDS = 3
 TRAINING = Training(inner_steps=STEPS)
 EXAMPLE = {"input_ids": torch.arange(WINDOW), "labels": torch.arange(WINDOW)}
 pytestmark = pytest.mark.filterwarnings("default")  # warnings of Trainer are not ours
@@ -59,13 +62,15 @@ def train(model, run: Swarm, folder: Path, *others: TrainerCallback, rows=(EXAMP
 
 
 def test_a_callback_takes_a_trainer_through_rounds(model, node: FakeNode, run: Swarm, tmp_path: Path) -> None:
-    base_N, updates = vector_of(model), []
+    base_N = vector_of(model)
+    updates = []
     callback = TapestryCallback(run)
     trainer = Trainer(model=model, args=arguments(tmp_path), train_dataset=[EXAMPLE] * 64, callbacks=[callback])
     with Script(lambda: updates.extend(rounds(node, base_N, ROUNDS, lambda base, update, _: base - update / 2))):
         trainer.train()
     assert trainer.state.global_step == ROUNDS * STEPS, "it stops when the peer is done"
-    assert len(updates) == ROUNDS and all(np.abs(update).max() > 0 for update in updates)
+    assert len(updates) == ROUNDS
+    assert all(np.abs(update).max() > 0 for update in updates)
     expected = base_N.copy()
     for update in updates:
         expected -= update / 2
@@ -84,7 +89,8 @@ def test_a_callback_refuses_what_it_cannot_do(model, node: FakeNode, tmp_path: P
 
 
 def test_an_accelerate_loop_takes_part_in_rounds(model, node: FakeNode, run: Swarm) -> None:
-    base_N, updates = vector_of(model), []
+    base_N = vector_of(model)
+    updates = []
     accelerator = Accelerator(cpu=True)
     prepared = accelerator.prepare(model)
     with Script(lambda: updates.extend(rounds(node, base_N, ROUNDS, lambda base, update, _: base - update))):
@@ -100,7 +106,8 @@ def test_an_accelerate_loop_takes_part_in_rounds(model, node: FakeNode, run: Swa
             steps += 1
             if swarm_optimizer.is_finished:
                 break
-    assert steps == ROUNDS * STEPS and len(updates) == ROUNDS
+    assert steps == ROUNDS * STEPS
+    assert len(updates) == ROUNDS
     assert all(np.abs(update).max() > 0 for update in updates)
     assert swarm_optimizer.final_round == ROUNDS
 
@@ -121,12 +128,14 @@ COUNTING = EPOCHS | {"include_num_input_tokens_seen": "all"}
 def test_a_trainer_that_ends_first_shares_its_last_step_and_holds_the_base(
     model, node: FakeNode, run: Swarm, tmp_path: Path, caplog: pytest.LogCaptureFixture, options: dict
 ) -> None:
-    bases, first_N = [], vector_of(model)
+    bases = []
+    first_N = vector_of(model)
     with Script(lambda: bases.extend(node.serve(first_N))):
         train(model, run, tmp_path, StopsEarly(), rows=[EXAMPLE] * 2 * BATCH, **options)
     assert node.tokens == [STEPS * BATCH * WINDOW, BATCH * WINDOW]
     np.testing.assert_array_equal(vector_of(model), bases[2])
-    assert run.round == 2 and "lacks" not in caplog.text
+    assert run.round == 2
+    assert "lacks" not in caplog.text
     assert ("load_best_model_at_end is overruled" in caplog.text) == (options is BEST)
 
 
@@ -154,7 +163,9 @@ def test_a_trainer_recovers_from_a_nan(model, node: FakeNode, run: Swarm, tmp_pa
     node.put(vector_of(model))
     with Script(script):
         train(model, run, tmp_path, BadBatch())
-    assert np.isnan(updates[0]).any() and np.isfinite(updates[1]).all() and updates[1].any()
+    assert np.isnan(updates[0]).any()
+    assert np.isfinite(updates[1]).all()
+    assert updates[1].any()
 
 
 def test_a_trainers_rate_follows_warm_up_amendment_and_decay(model, node: FakeNode, tmp_path: Path) -> None:
@@ -184,7 +195,9 @@ def test_a_trainers_rate_follows_warm_up_amendment_and_decay(model, node: FakeNo
 @pytest.mark.parametrize("order", ["random", "sequential"])
 def test_a_restart_repeats_no_batch_under_secure_aggregation(model, tmp_path: Path, order: str) -> None:
     rows = [{"input_ids": ids, "labels": ids} for ids in torch.randint(64, (512, WINDOW))]
-    first_N, seen, trained = vector_of(model), [], []
+    first_N = vector_of(model)
+    seen = []
+    trained = []
     model.register_forward_pre_hook(lambda _, args, kwargs: seen.append(kwargs["input_ids"]), with_kwargs=True)
 
     class Watch(TrainerCallback):
@@ -203,8 +216,10 @@ def test_a_restart_repeats_no_batch_under_secure_aggregation(model, tmp_path: Pa
 
 
 def test_ids_count_one_each_and_images_one_an_example(model) -> None:
-    ids_BL, images = torch.ones(BATCH, WINDOW, dtype=torch.long), nn.Conv2d(3, 1, 3)
-    of_text, of_images = TokenCounter(model), TokenCounter(images)
+    ids_BL = torch.ones(BATCH, WINDOW, dtype=torch.long)
+    images = nn.Conv2d(3, 1, 3)
+    of_text = TokenCounter(model)
+    of_images = TokenCounter(images)
     model(input_ids=ids_BL)
     with torch.no_grad():
         model(input_ids=ids_BL)

@@ -43,8 +43,11 @@ def move(model: nn.Linear, step_N: Vector) -> None:
 def train(fragments: Fragments, rate: float, *, waits: bool, corrects_in: int = 0) -> tuple[Vector, Vector]:
     """A swarm of one. Returns the sum of all steps, and that of all updates, once the last steps are handed over."""
     random = np.random.default_rng(0)
-    model, base_N = nn.Linear(60, 50), random.normal(0, 0.02, ELEMENTS).astype(np.float32)
-    first_N, made_N, update_F = base_N.copy(), np.zeros_like(base_N), np.empty_like(base_N)
+    model = nn.Linear(60, 50)
+    base_N = random.normal(0, 0.02, ELEMENTS).astype(np.float32)
+    first_N = base_N.copy()
+    made_N = np.zeros_like(base_N)
+    update_F = np.empty_like(base_N)
     steps = InnerSteps(tensor_spans(named_parameters(model if corrects_in else correct(model))), base_N, fragments)
     steps.begin(StoredVector.of(GRID, base_N))
 
@@ -87,7 +90,8 @@ def test_a_base_is_scored_without_a_trace_in_the_weights(has_gradients: bool) ->
     model.weight.grad = torch.ones_like(model.weight) if has_gradients else None
     before_N = vector_of(model)
     with temporarily_load(model, tensor_spans(named_parameters(model)), np.full(ELEMENTS, 0.5, np.float32)):
-        assert (model.weight == 0.5).all() and (model.bias == 0.5).all()
+        assert (model.weight == 0.5).all()
+        assert (model.bias == 0.5).all()
     assert np.array_equal(vector_of(model), before_N)
 
 
@@ -108,11 +112,14 @@ class OneAfterTheOther(Ranks):
 
 def test_replicas_have_the_same_corrections_after_a_base_under_their_steps() -> None:
     first_N, second_N = np.random.default_rng(0).normal(0, 0.02, (2, ELEMENTS)).astype(np.float32)
-    sent, held = list[torch.Tensor](), list[Vector]()
+    sent = list[torch.Tensor]()
+    held = list[Vector]()
     for number in range(2):
-        model, node = correct(nn.Linear(60, 50)), FakeNode(ELEMENTS)
+        model = correct(nn.Linear(60, 50))
+        node = FakeNode(ELEMENTS)
         node.give_base(1, first_N)
-        inner, ranks = torch.optim.SGD(model.parameters()), OneAfterTheOther(number, sent)
+        inner = torch.optim.SGD(model.parameters())
+        ranks = OneAfterTheOther(number, sent)
         optimizer = SwarmOptimizer(model, inner, node.trainer, node.shared, Training(inner_steps=9), ranks=ranks)
         move(model, np.full(ELEMENTS, RATE, np.float32))
         node.put(second_N)

@@ -34,7 +34,9 @@ class Founded:
     def __init__(self, folder: Path) -> None:
         charter = make_charter(1)
         found = adopt(folder, charter.outer, charter.reduce, Lora(2))
-        self.folder, self.model, self.sketch = folder, model_of(found), found.files[SKETCH_NAME]
+        self.folder = folder
+        self.model = model_of(found)
+        self.sketch = found.files[SKETCH_NAME]
 
     def base(self, *, nf4: bool = False) -> Any:
         quantised = BitsAndBytesConfig(load_in_4bit=True, bnb_4bit_quant_type="nf4") if nf4 else None
@@ -105,7 +107,9 @@ def test_another_adapter_is_refused_by_name(run: Founded) -> None:
 
 
 def test_other_frozen_weights_are_refused_by_name(run: Founded) -> None:
-    tuned, swapped, resized = run.base(nf4=True), run.base(nf4=True), run.base()
+    tuned = run.base(nf4=True)
+    swapped = run.base(nf4=True)
+    resized = run.base()
     tuned.model.embed_tokens.weight.data *= 1.02
     mlp = swapped.model.layers[1].mlp
     mlp.up_proj, mlp.gate_proj = mlp.gate_proj, mlp.up_proj

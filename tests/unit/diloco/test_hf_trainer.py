@@ -36,5 +36,6 @@ def test_a_trainer_takes_part_in_rounds(tmp_path: Path) -> None:
         )
         Trainer(model=model, args=arguments, train_dataset=[example] * 32, optimizers=(optimizer, scheduler)).train()
     node.close()
-    assert len(updates) == 4 and all(abs(update).max() > 0 for update in updates)
+    assert len(updates) == 4
+    assert all(abs(update).max() > 0 for update in updates)
     assert optimizer.is_finished

@@ -80,7 +80,8 @@ def test_diloco_gives_base_minus_weights_and_goes_on_from_the_new_base(model: nn
         np.testing.assert_array_equal(vector_of(model), base_N)
         assert optimizer.round == 1
         train(model, optimizer, 6)
-    assert optimizer.is_finished and optimizer.final_round == 2
+    assert optimizer.is_finished
+    assert optimizer.final_round == 2
 
     oracle = adamw(alone)  # one AdamW that is moved twice: its moments live on
     for number in range(2):
@@ -139,7 +140,8 @@ def test_a_round_that_ends_at_any_moment_leads_to_the_next_base(
     """Inner steps that are kept stay on top of the next base, and no step is in two updates."""
     old_N, new_N = np.full((2, node.elements), [[0.125], [0.25]], np.float32)
     updates: list[np.ndarray] = []
-    is_so_far, is_sent = threading.Event(), threading.Event()
+    is_so_far = threading.Event()
+    is_sent = threading.Event()
 
     def script() -> None:
         node.hear()
@@ -191,7 +193,8 @@ def test_every_part_of_a_model_is_averaged_in_its_turn(model: nn.Module, node: F
         node.give_base(1, base_N)
         for number in range(1, 10):
             made = node.hear()
-            assert isinstance(made, UpdateMade) and made.round == number
+            assert isinstance(made, UpdateMade)
+            assert made.round == number
             fragment = fragments.of_round(number)
             updates.append((fragment, made.steps, node.shared.update_F[: fragments.grid(fragment).elements].copy()))
             for there, _ in fragments.chunk_slices(fragment):
@@ -247,7 +250,8 @@ def test_who_does_not_wait_has_every_step_in_one_update_whatever_bases_come(
         while not optimizer.is_finished:
             for parameter in model.parameters():
                 parameter.grad = torch.full_like(parameter, 2.0**-5)
-            before, round_number = float(vector_of(model)[0]), optimizer.round
+            before = float(vector_of(model)[0])
+            round_number = optimizer.round
             optimizer.step()
             number += 1
             if optimizer.round == round_number and not optimizer.is_finished:
@@ -256,7 +260,8 @@ def test_who_does_not_wait_has_every_step_in_one_update_whatever_bases_come(
                 go_on.release()
     assert len(beside) > 4 and set(beside) == {2.0**-5}, "no step waits, and none is undone"
     steps = [message.steps for message in node.heard if isinstance(message, UpdateMade)]
-    assert len(steps) == 4 and all(made >= 2 for made in steps)
+    assert len(steps) == 4
+    assert all(made >= 2 for made in steps)
     for made, update_N in zip(steps, updates, strict=True):
         np.testing.assert_array_equal(update_N, np.full_like(update_N, made * 2.0**-5))
 
@@ -273,7 +278,8 @@ def test_a_fragment_that_is_asked_for_again_has_only_new_steps(model: nn.Module,
         node.stop(np.zeros(node.elements, np.float32), 2)
 
     with Script(script):
-        inner, training = torch.optim.SGD(model.parameters(), lr=1.0), Training(inner_steps=2, fragments=2)
+        inner = torch.optim.SGD(model.parameters(), lr=1.0)
+        training = Training(inner_steps=2, fragments=2)
         optimizer = SwarmOptimizer(model, inner, node.trainer, node.shared, training, 4)
         while not optimizer.is_finished:
             for parameter in model.parameters():
@@ -371,7 +377,8 @@ def test_a_state_dict_goes_there_and_back(model: nn.Module, node: FakeNode) -> N
         assert saved["state"][0]["step"] == 2
         saved["param_groups"][0]["lr"] = 0.01
         optimizer.load_state_dict(saved)
-        assert optimizer.param_groups is inner.param_groups and optimizer.state is inner.state
+        assert optimizer.param_groups is inner.param_groups
+        assert optimizer.state is inner.state
         assert inner.param_groups[0]["lr"] == 0.01
         loss_of(model, 2).backward()
         optimizer.step()
@@ -408,7 +415,8 @@ def test_zero_grad_and_parameters_that_got_no_gradient(model: nn.Module, node: F
             optimizer.zero_grad()
             assert all(parameter.grad is None for parameter in model.parameters())
     first = sum(parameter.numel() for parameter in model[0].parameters())
-    assert (updates[0][:first] == 0).all() and (updates[0][first:] != 0).all()
+    assert (updates[0][:first] == 0).all()
+    assert (updates[0][first:] != 0).all()
 
 
 def test_reports_are_what_the_update_says(model: nn.Module, node: FakeNode) -> None:
@@ -512,7 +520,8 @@ def test_what_there_is_is_handed_over_when_the_node_asks(model: nn.Module, node:
         while not optimizer.is_finished:
             train(model, optimizer, 1)
     update = node.heard[-1]
-    assert isinstance(update, UpdateMade) and update.steps >= 1
+    assert isinstance(update, UpdateMade)
+    assert update.steps >= 1
     assert optimizer.is_finished
 
 
@@ -537,7 +546,8 @@ def test_a_private_loop_makes_a_step_even_if_it_gets_no_time(
         while not optimizer.is_finished:
             train(model, optimizer, 1)
     update = node.heard[-1]
-    assert isinstance(update, UpdateMade) and (update.round, update.steps) == (2, int(is_private))
+    assert isinstance(update, UpdateMade)
+    assert (update.round, update.steps) == (2, int(is_private))
 
 
 def test_a_waiting_trainer_scores_a_base_and_keeps_its_own_weights(model: nn.Module, node: FakeNode) -> None:
@@ -616,8 +626,10 @@ def test_who_is_sent_on_makes_steps_for_the_next_round_and_scores_between_them(
     assert scored == [Scored(1, 0.25)]
     assert updates[0].tobytes() == updates[1].tobytes()
     heard = [message for message in node.heard if isinstance(message, UpdateMade)]
-    assert heard[0].steps == training.inner_steps and heard[1].steps > 2 * training.inner_steps
-    assert heard[0].tokens == heard[0].steps and heard[1].tokens == heard[1].steps
+    assert heard[0].steps == training.inner_steps
+    assert heard[1].steps > 2 * training.inner_steps
+    assert heard[0].tokens == heard[0].steps
+    assert heard[1].tokens == heard[1].steps
     assert updates[2].any()
     if training.mode == "diloco":
         offered_N = stepped[training.inner_steps - 1]
@@ -649,7 +661,8 @@ def test_scoring_needs_no_room_for_the_model_twice(
     model: nn.Module, node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     base_N = np.full(node.elements, 0.1, np.float32)
-    to, kept = torch.Tensor.to, []
+    to = torch.Tensor.to
+    kept = []
 
     def watched(tensor: torch.Tensor, *args: object, **options: object) -> torch.Tensor:
         if options.get("copy"):
@@ -677,7 +690,8 @@ def test_scoring_needs_no_room_for_the_model_twice(
         optimizer = node.wrap(model, torch.optim.SGD(model.parameters(), lr=0.0), DILOCO)
         optimizer.score_with = score
         train(model, optimizer, 3)
-    assert kept and set(kept) == {("cpu",)}
+    assert kept
+    assert set(kept) == {("cpu",)}
 
 
 def test_a_trainer_without_held_out_data_says_so(model: nn.Module, node: FakeNode) -> None:
@@ -705,8 +719,10 @@ def test_who_sits_out_makes_no_step_and_follows(model: nn.Module, node: FakeNode
         optimizer.sit_out()
         assert optimizer.is_finished
     _, first, second = node.heard
-    assert isinstance(first, UpdateMade) and (first.steps, first.receipt) == (3, Receipt(SPENT, 3))
-    assert isinstance(second, UpdateMade) and (second.steps, second.receipt) == (0, Receipt(SPENT, 0))
+    assert isinstance(first, UpdateMade)
+    assert (first.steps, first.receipt) == (3, Receipt(SPENT, 3))
+    assert isinstance(second, UpdateMade)
+    assert (second.steps, second.receipt) == (0, Receipt(SPENT, 0))
     np.testing.assert_array_equal(vector_of(model), base_N + 2)
 
 
@@ -773,14 +789,16 @@ def test_by_the_clock_a_base_that_waited_for_a_step_has_less_time_left(
         clock[0] += 4.0
         optimizer.report(tokens=40, loss=1.0)
         train(model, optimizer, 1)
-    assert optimizer.steps == 0 and optimizer.tokens_of_run == 120 + 3 * 80
+    assert optimizer.steps == 0
+    assert optimizer.tokens_of_run == 120 + 3 * 80
     updates = [message for _ in range(3) if isinstance(message := node.hear(), UpdateMade)]
     assert [(each.round, each.steps, round(each.step_s)) for each in updates] == [(1, 1, 4), (2, 2, 4)]
 
 
 def test_no_update_leaves_before_the_loop_has_saved_its_position(model: nn.Module, node: FakeNode) -> None:
     order: list[str] = []
-    base_N, send = vector_of(model), node.trainer.send
+    base_N = vector_of(model)
+    send = node.trainer.send
     with Script(lambda: rounds(node, base_N, 2, halve)):
         optimizer = node.wrap(model, adamw(model), DILOCO)
         optimizer.before_update = lambda: order.append("saved")
@@ -816,7 +834,8 @@ def test_a_slow_trainer_scores_each_pass_and_the_final_model(
 def test_a_trainer_that_starts_at_the_final_model_can_score_before_its_update(model: nn.Module, node: FakeNode) -> None:
     node.put(9)
     node.send(Base(9, 0.0, is_final=True))
-    training, order = Training(inner_steps=6, waits=False, round_seconds=1.0), list[str]()
+    training = Training(inner_steps=6, waits=False, round_seconds=1.0)
+    order = list[str]()
     optimizer = SwarmOptimizer(model, adamw(model), node.trainer, node.shared, training, chunk_elements=8)
     optimizer.before_update = lambda: order.append("update")
     optimizer.evaluate_base(lambda _: order.append("score"))

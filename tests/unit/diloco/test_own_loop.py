@@ -75,16 +75,19 @@ def two_optimizers(model: nn.Sequential) -> list[torch.optim.Optimizer]:
 def test_a_loop_that_ends_shares_every_step_once_and_holds_the_base(
     model: nn.Module, node: FakeNode, tmp_path: Path, caplog: Log, steps: int, waits: bool
 ) -> None:
-    bases, first_N = [], vector_of(model)
+    bases = []
+    first_N = vector_of(model)
     with (
         Script(lambda: bases.extend(node.serve(first_N))),
         node.join(Training(inner_steps=5, waits=waits), tmp_path) as run,
     ):
         optimizer = run.wrap(model, BareDescent(model))
         train(model, optimizer, steps)
-    assert sum(node.tokens) == steps and all(node.tokens)
+    assert sum(node.tokens) == steps
+    assert all(node.tokens)
     np.testing.assert_array_equal(vector_of(model), bases[-1])
-    assert optimizer.final_round == len(node.tokens) and not caplog.text
+    assert optimizer.final_round == len(node.tokens)
+    assert not caplog.text
 
 
 def test_each_fragment_gets_its_last_update(model: nn.Module, node: FakeNode, tmp_path: Path, caplog: Log) -> None:
@@ -97,7 +100,8 @@ def test_each_fragment_gets_its_last_update(model: nn.Module, node: FakeNode, tm
 
     with Script(script), node.join(Training(inner_steps=20, fragments=2), tmp_path, chunk_elements=8) as run:
         train(model, run.wrap(model, BareDescent(model)), 6)
-    assert node.tokens == [3, 3] and not caplog.text
+    assert node.tokens == [3, 3]
+    assert not caplog.text
 
 
 @pytest.mark.parametrize("carried", [2, 0])
@@ -125,7 +129,8 @@ def test_a_late_last_update_goes_into_the_next_round_or_is_reported(
 def test_a_round_that_never_comes_leaves_the_last_base_and_a_warning(
     model: nn.Module, node: FakeNode, tmp_path: Path, caplog: Log, cause: str
 ) -> None:
-    base_N, run = vector_of(model), node.join(Training(round_seconds=600.0), tmp_path)
+    base_N = vector_of(model)
+    run = node.join(Training(round_seconds=600.0), tmp_path)
     node.send(Base(4, 600.0, account=Account(0, 0, 0.0 if "within" in cause else 600.0)))
     with run:
         optimizer = run.wrap(model, BareDescent(model))
@@ -135,7 +140,8 @@ def test_a_round_that_never_comes_leaves_the_last_base_and_a_warning(
         elif "node" in cause:
             optimizer.handed_over = node.die
     np.testing.assert_array_equal(vector_of(model), base_N)
-    assert "Shared Base of round 3, which lacks this loop's last steps" in caplog.text and cause in caplog.text
+    assert "Shared Base of round 3, which lacks this loop's last steps" in caplog.text
+    assert cause in caplog.text
 
 
 def test_running_out_of_batches_is_an_ordinary_end(model: nn.Module, node: FakeNode, run: swarm.Swarm) -> None:
@@ -224,7 +230,8 @@ def test_a_checkpoint_loaded_after_the_last_step_is_not_sent(
     with Script(lambda: node.serve(first_N)), run:
         train(model, run.wrap(model, BareDescent(model)), 2)
         model.load_state_dict({name: each + 1 for name, each in model.state_dict().items()})
-    assert node.tokens == [] and "weights were replaced" in caplog.text
+    assert node.tokens == []
+    assert "weights were replaced" in caplog.text
     np.testing.assert_array_equal(vector_of(model), first_N)
 
 
@@ -287,7 +294,8 @@ def test_a_hook_may_clip_all_weights(model: nn.Module, node: FakeNode, run: swar
         for parameter in model.parameters():
             parameter.data.clamp_(-0.01, 0.01)
 
-    first_N, inner = vector_of(model), BareDescent(model)
+    first_N = vector_of(model)
+    inner = BareDescent(model)
     inner.register_step_post_hook(clip)
     with Script(lambda: node.serve(first_N)), run:
         optimizer = run.wrap(model, inner)
@@ -309,8 +317,11 @@ def test_two_optimizers_make_one_update(model: nn.Sequential, node: FakeNode, ru
         net.zero_grad()
         net(INPUTS).square().mean().backward()
 
-    alone, first_N, bases = copy.deepcopy(model), vector_of(model), []
-    parts, parts_alone = two_optimizers(model), two_optimizers(alone)
+    alone = copy.deepcopy(model)
+    first_N = vector_of(model)
+    bases = []
+    parts = two_optimizers(model)
+    parts_alone = two_optimizers(alone)
     with Script(lambda: bases.extend(node.serve(first_N))), run:
         optimizer = run.wrap(model, parts)
         for _ in range(3):
@@ -357,7 +368,8 @@ def test_the_runs_rate_keeps_the_ratios(model: nn.Sequential, node: FakeNode, ru
 def test_the_runs_limits_apply_to_what_a_schedule_sets(model: nn.Module, node: FakeNode, run: swarm.Swarm) -> None:
     step = OuterStep(weight_decay_share=0.5, most_inner_lag=1.0)
     node.send(Base(1, outer_step=step))
-    inner, used = torch.optim.AdamW(model.parameters()), []
+    inner = torch.optim.AdamW(model.parameters())
+    used = []
     (group,) = inner.param_groups
     inner.register_step_post_hook(lambda *_: used.append((group["weight_decay"], group["betas"][0])))
     optimizer = run.wrap(model, inner)

@@ -64,9 +64,11 @@ def converse(node: FakeNode, training: Training) -> list[np.ndarray]:
 
 def play(how: str, count: int, training: Training, steps: int = -1) -> Played:
     """Plays some rounds with a loop of so many ranks. With `steps`, the loop ends by itself."""
-    node, port = FakeNode(ELEMENTS), free_port()
+    node = FakeNode(ELEMENTS)
+    port = free_port()
     node.send(Begin(charter_text(training)))
-    control_fd, shared_fd = node._trainer_socket.fileno(), node._shared_fd
+    control_fd = node._trainer_socket.fileno()
+    shared_fd = node._shared_fd
     ranks = [
         subprocess.Popen(
             [sys.executable, "-m", "tests.unit.diloco.rank_loop", how, str(steps)],

@@ -33,7 +33,8 @@ dist.destroy_process_group()
 def test_all_ranks_refuse_another_host_though_the_launcher_does_not_name_it(tmp_path: Path) -> None:
     """As under plain `srun`, which sets no LOCAL_WORLD_SIZE."""
     (tmp_path / "boot_id").write_text("of another host")
-    command, shared = [sys.executable, "-c", RANK, tmp_path], {"WORLD_SIZE": "2", "GLOO_SOCKET_IFNAME": "lo"}
+    command = [sys.executable, "-c", RANK, tmp_path]
+    shared = {"WORLD_SIZE": "2", "GLOO_SOCKET_IFNAME": "lo"}
     ranks = [
         subprocess.Popen(command, env=os.environ | shared | {"RANK": number}, stdout=subprocess.PIPE, text=True)
         for number in "01"

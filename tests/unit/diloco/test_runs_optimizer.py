@@ -31,7 +31,8 @@ def train(model: nn.Module, optimizer: torch.optim.Optimizer, *, reloads: bool) 
 def test_muon_steps_reloads_and_follows_a_scheduler_as_it_does_unwrapped() -> None:
     torch.manual_seed(0)
     model = nn.Sequential(nn.Embedding(12, 8), nn.Linear(8, 16), nn.Tanh(), nn.Linear(16, 12))
-    alone, first_N = copy.deepcopy(model), vector_of(model)
+    alone = copy.deepcopy(model)
+    first_N = vector_of(model)
     with (
         closing(FakeNode(first_N.size)) as node,
         Script(lambda: rounds(node, first_N, 2, lambda base_N, update_N, _: base_N - update_N)),
@@ -39,7 +40,8 @@ def test_muon_steps_reloads_and_follows_a_scheduler_as_it_does_unwrapped() -> No
         optimizer = node.wrap(model, inner_optimizer(model, TRAINING), TRAINING)
         train(model, optimizer, reloads=True)
     assert optimizer.final_round == 2
-    assert "momentum_buffer" in optimizer.state[model[1].weight] and "exp_avg" in optimizer.state[model[3].weight]
+    assert "momentum_buffer" in optimizer.state[model[1].weight]
+    assert "exp_avg" in optimizer.state[model[3].weight]
     assert {group["lr"] for group in optimizer.param_groups} == {0.01 * 0.5**6}
 
     train(alone, inner_optimizer(alone, TRAINING), reloads=False)

@@ -35,7 +35,8 @@ def step_of(peers: int, before: OuterStep | None = None, run: Run = ENDLESS) -> 
 
 def moved(run: Run, step: OuterStep | None, peers: float, mean_N: np.ndarray = MEAN_N) -> np.ndarray:
     """A step's change of the base, after an earlier one has left momentum."""
-    base_N, state_VN = np.zeros_like(mean_N), run.rule.zero_state(mean_N.size)
+    base_N = np.zeros_like(mean_N)
+    state_VN = run.rule.zero_state(mean_N.size)
     run.rule.step(base_N.copy(), state_VN, np.ones_like(mean_N), 1)
     run.rule.step(base_N, state_VN, mean_N, 2, peers=peers, scheduled=step)
     return base_N
@@ -57,7 +58,8 @@ def test_a_longer_run_gets_the_same_gain_from_a_longer_memory(outer_steps: int, 
 
 def test_a_lone_peer_gets_its_own_update_even_after_a_crowd() -> None:
     step = step_of(1, step_of(50))
-    assert np.array_equal(moved(ENDLESS, step, 1), -MEAN_N) and step.weight_decay_share == step.inner_lr_factor == 1
+    assert np.array_equal(moved(ENDLESS, step, 1), -MEAN_N)
+    assert step.weight_decay_share == step.inner_lr_factor == 1
 
 
 @pytest.mark.parametrize("decay", [RateDecay(tokens=2400), RateDecay(from_round=2)])
@@ -68,7 +70,8 @@ def test_a_very_short_run_takes_the_step_without_momentum(decay: RateDecay, in_c
 
 
 def test_the_fade_is_the_inner_rates_decay_without_its_warm_up() -> None:
-    training, decay = Training(recipe=Recipe(warmup_steps=100)), RateDecay(tokens=10**6)
+    training = Training(recipe=Recipe(warmup_steps=100))
+    decay = RateDecay(tokens=10**6)
     run = Run(replace(CHARTER, training=training, lr_decay=decay))
     late = step_of(8, OuterStep(tokens=899_200), run)
     assert step_of(8, run=run).fade == 1
@@ -82,7 +85,8 @@ def test_the_base_does_not_coast_without_contributors_or_tokens() -> None:
     assert moved(ENDLESS, busy, 8, 0 * MEAN_N).all()
     assert not moved(ENDLESS, busy, effective_peers([]), 0 * MEAN_N).any()
     assert not moved(ENDLESS, idle, 8, 0 * MEAN_N).any()
-    assert idle.weight_decay_share == busy.weight_decay_share and step_of(8, idle) == step_of(8, busy)
+    assert idle.weight_decay_share == busy.weight_decay_share
+    assert step_of(8, idle) == step_of(8, busy)
 
 
 def test_a_rejection_drops_the_momentum_of_every_fragment_once() -> None:
@@ -93,7 +97,8 @@ def test_a_rejection_drops_the_momentum_of_every_fragment_once() -> None:
 
 def test_from_one_peer_to_fifty_and_back_the_loss_does_not_jump_and_guards_leave_out_nobody() -> None:
     """On a quadratic with noise. Curvatures range from flat to nearly one that a round's steps descend whole."""
-    random, curvature_N = np.random.default_rng(0), np.geomspace(0.01, 0.7, 1024, dtype=np.float32)
+    random = np.random.default_rng(0)
+    curvature_N = np.geomspace(0.01, 0.7, 1024, dtype=np.float32)
     random.shuffle(curvature_N)
     replicas = [Replica(str(number), torch.zeros(1024)) for number in range(50)]
 
@@ -103,13 +108,15 @@ def test_from_one_peer_to_fifty_and_back_the_loss_does_not_jump_and_guards_leave
 
     run = Run(replace(CHARTER, training=Training(inner_steps=1)))
     diloco = DiLoCo(run=run, base_N=np.zeros(1024, np.float32), replicas=replicas, inner_step=inner_step)
-    losses, decays = list[float](), list[float]()
+    losses = list[float]()
+    decays = list[float]()
     for number, peers in enumerate([1] * 60 + [50] * 15 + [1] * 15, 1):
         diloco.round(number, replicas[:peers])
         losses.append(float(curvature_N @ diloco.base_N**2))
         decays.append(diloco.step.weight_decay_share)
         assert not any(one.judge.leaves_out(other.name) for one in replicas[:peers] for other in replicas[:peers])
-    assert max(losses[60:]) < 1.1 * max(losses[40:60]) and losses[74] < losses[59] / 2
+    assert max(losses[60:]) < 1.1 * max(losses[40:60])
+    assert losses[74] < losses[59] / 2
     assert decays[74] < decays[59] == decays[-1] == 1
 
 
@@ -131,7 +138,8 @@ def growth(step: OuterStep, steps: int, delay: int, momentum: float, *, is_neste
         if made == delay:
             outer = step.momentum * outer + mean
             base = base - step.lr * (mean + step.momentum_weight * outer)
-            weights, start = base + weights - start, base
+            weights = base + weights - start
+            start = base
     return abs(np.linalg.eigvals(np.stack([base, outer, start - weights, weights, inner], 1))).max()
 
 
@@ -141,8 +149,10 @@ def test_inner_and_outer_momentum_are_stable_together(fragments: int, peers: int
     """Results come a whole round late. AdamW's usual 0.9 would diverge with few steps."""
     run = Run(replace(CHARTER, training=Training(fragments=fragments, waits=False, batch_size=1, sequence_length=1)))
     for round_steps in (1, 2, 3, 4, 8, 30):
-        step, steps = next_step(run, None, 1, peers, [round_steps] * peers), round_steps * fragments
-        adamw, muon = {"betas": (0.9, 0.95)}, {"momentum": 0.8}
+        step = next_step(run, None, 1, peers, [round_steps] * peers)
+        steps = round_steps * fragments
+        adamw = {"betas": (0.9, 0.95)}
+        muon = {"momentum": 0.8}
         follow_outer_step([adamw, muon], step)
         assert growth(step, steps, round_steps, adamw["betas"][0], is_nesterov=False) < 1, round_steps
         assert growth(step, steps, round_steps, muon["momentum"], is_nesterov=True) < 1, round_steps
@@ -156,7 +166,8 @@ def test_inner_and_outer_momentum_are_stable_together(fragments: int, peers: int
 def test_one_thin_round_leaves_most_momentum_to_the_other_fragments() -> None:
     run = Run(replace(CHARTER, training=Training(fragments=4)))
     thin = step_of(1, step_of(50, run=run), run)
-    assert thin.momentum == 0 and step_of(50, thin, run).momentum > 0.85
+    assert thin.momentum == 0
+    assert step_of(50, thin, run).momentum > 0.85
 
 
 def test_neither_a_huge_claim_nor_unreported_tokens_move_the_limit_on_inner_momentum() -> None:

@@ -71,7 +71,9 @@ def edited(content: bytes, chance: random.Random) -> bytes:
 def test_a_file_is_refused_or_read_as_by_the_library(
     tmp_path: Path, damage: Callable[[bytes, random.Random], bytes]
 ) -> None:
-    path, refusals, seeds = tmp_path / "file", list[str](), range(example_count(400))
+    path = tmp_path / "file"
+    refusals = list[str]()
+    seeds = range(example_count(400))
     for chance in map(random.Random, seeds):
         path.write_bytes(content := sound_file(chance))
         assert bits(load(path)) == bits(library.load(content)), content
@@ -82,7 +84,8 @@ def test_a_file_is_refused_or_read_as_by_the_library(
             refusals.append(str(error))
         else:
             assert found == bits(library.load(content)), content
-    assert len(refusals) > len(seeds) / 2 and all(each.startswith(f"{path} is damaged: ") for each in refusals)
+    assert len(refusals) > len(seeds) / 2
+    assert all(each.startswith(f"{path} is damaged: ") for each in refusals)
 
 
 CAUSES = {

@@ -66,7 +66,8 @@ def test_joins(join: wire.Join) -> None:
         _, participant = read_join(sealed, RUN)
     except ProtocolError:
         return
-    assert participant.peer == ROGUE.peer_id and 0 <= participant.tokens <= wire.MAX_ROUND
+    assert participant.peer == ROGUE.peer_id
+    assert 0 <= participant.tokens <= wire.MAX_ROUND
 
 
 @quick
@@ -81,7 +82,8 @@ def test_rosters(roster: wire.Roster, joins: list[wire.Join]) -> None:
             read = read_roster(wire.seal(ROGUE, one), RUN, HEAD.state_digest)
         except ProtocolError:
             continue
-        assert len(read.weights) == len(read.participants) == len(set(read.peers)) and min(read.weights) >= 1
+        assert len(read.weights) == len(read.participants) == len(set(read.peers))
+        assert min(read.weights) >= 1
 
 
 @quick
@@ -133,8 +135,10 @@ def test_announcements(entry: wire.Announcement, at: float, now_s: float) -> Non
     entry = msgspec.structs.replace(entry, at=at)
     read = read_announcement(wire.encode_sealed(wire.seal(ROGUE, entry)), RUN, now_s)
     if read is not None:
-        assert abs(now_s - read.at) <= MAX_CLOCK_SKEW_S and 0 <= read.round <= wire.MAX_ROUND
-        assert read.peer == ROGUE.peer_id and read.run_id == RUN.id
+        assert abs(now_s - read.at) <= MAX_CLOCK_SKEW_S
+        assert 0 <= read.round <= wire.MAX_ROUND
+        assert read.peer == ROGUE.peer_id
+        assert read.run_id == RUN.id
 
 
 def test_a_good_announcement_is_read_and_one_under_another_name_is_not() -> None:
@@ -156,7 +160,8 @@ def _entry_with(field: str, value: object) -> wire.Announcement | None:
 
 
 def test_numbers_in_an_announcement_that_cannot_be_are_refused() -> None:
-    nan, infinity = float("nan"), float("inf")
+    nan = float("nan")
+    infinity = float("inf")
     bent = [("at", nan), ("at", infinity), ("at", -1.0), ("round", -1), ("round", 2**62), ("tokens", -1)]
     bent += [("tokens", 2**62), ("tokens_per_s", nan), ("tokens_per_s", infinity), ("tokens_per_s", -1.0)]
     assert [one for one in bent if _entry_with(*one) is not None] == []

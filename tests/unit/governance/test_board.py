@@ -47,7 +47,9 @@ def test_a_proposal_outlasts_a_restart_until_it_expires_or_is_outdated(tmp_path:
     post(board, change(2), 0)
     assert [len(each.signers) for each in board_at(path=path).proposals()] == [3, 1]
     line = describe_proposal(board.proposals()[1], RULES)
-    assert "run.expires" in line and "harmless" not in line and "1 of 3 signatures; not signed yet: m1, m2" in line
+    assert "run.expires" in line
+    assert "harmless" not in line
+    assert "1 of 3 signatures; not signed yet: m1, m2" in line
     amended = epochs.apply_document(RULES, proposal.encode(*board.with_signatures([change()])))
     assert not board_at(amended, path=path).proposals()
     assert not board_at(now_s=CREATED_S + VALID_S, path=path).proposals()
@@ -69,7 +71,8 @@ def test_a_member_fills_only_its_own_share_and_a_stranger_none() -> None:
     board.take(
         [wire.seal(FIRST, wire.Proposed(data, CREATED_S + 2 * VALID_S)), wire.seal(FIRST, replace(INVITED, run_id=""))]
     )
-    assert not board.proposals() and not board.invitations()
+    assert not board.proposals()
+    assert not board.invitations()
     for days in range(1, MAX_OPEN_PER_MEMBER + 3):
         post(board, change(days), 0)
     post(board, change(99), 1)

@@ -36,7 +36,9 @@ class Node:
     """A bootstrap node, whose members are called m0, m1 and so on."""
 
     def __init__(self, folder: Path, count: int = 3) -> None:
-        self.path, self.now_s, self.shown = folder / "charter.toml", float(CREATED_S), ""
+        self.path = folder / "charter.toml"
+        self.now_s = float(CREATED_S)
+        self.shown = ""
         keys = {f"m{n}": (peer_identity(2 * n).peer_id, peer_identity(2 * n + 1).peer_id) for n in range(count)}
         members, founders, genesis = membership_tables(keys)
         charter = make_charter(1, aggregation=SecureSum(across_regions=True, block_elements=512))
@@ -86,7 +88,8 @@ class Node:
 
     def sign(self, *members: Applicant) -> None:
         for member, rules in zip(members, self.visit(*members), strict=True):
-            assert rules is not None and not member.is_member
+            assert rules is not None
+            assert not member.is_member
             member.agree(rules)
         self.visit(*members)
 
@@ -97,22 +100,26 @@ def test_all_members_read_one_short_summary_and_sign(count: int, tmp_path: Path)
     node.sign(*node.members)
     signed = files.read(node.path)
     assert all(member.is_member and member.founding == signed for member in node.members)
-    assert valid_signers(signed) == {member.member.peer_id for member in node.members} and not is_draft(node.path)
+    assert valid_signers(signed) == {member.member.peer_id for member in node.members}
+    assert not is_draft(node.path)
     summary = format_terms(Rules.genesis(signed.charter), "DE")
-    assert len(summary) <= 12 and max(map(len, summary)) <= 120
+    assert len(summary) <= 12
+    assert max(map(len, summary)) <= 120
     assert f"{2 * count // 3 + 1} of {count} members can change" in "".join(summary)
 
 
 def test_screens_name_who_is_missing_and_restarts_lose_nothing(tmp_path: Path) -> None:
     node = Node(tmp_path)
     first, second, third = node.members
-    assert node.visit(first, second) == [None, None] and node.shown == "not here yet: m2"
+    assert node.visit(first, second) == [None, None]
+    assert node.shown == "not here yet: m2"
     node.restart()
     run_virtual(third.decline(node.ask))
     node.sign(first)
     node.restart()
     again = Applicant(first.invitation, first.member, first.peer)
-    assert node.visit(again) == [None] and node.shown == "declined: m2; not signed yet: m1"
+    assert node.visit(again) == [None]
+    assert node.shown == "declined: m2; not signed yet: m1"
     node.sign(second, third)
     node.visit(again)
     assert again.is_member
@@ -164,9 +171,12 @@ def test_two_charters_have_two_fingerprints_and_make_no_run(tmp_path: Path) -> N
     node.sign(*honest)
     node.forge = lambda charter: replace(charter, training=replace(charter.training, inner_steps=1))
     (other,) = node.visit(victim)
-    assert real and other and format_terms(real, "DE")[-1] != format_terms(other, "DE")[-1]
+    assert real
+    assert other
+    assert format_terms(real, "DE")[-1] != format_terms(other, "DE")[-1]
     node.sign(victim)
-    assert not node.draft.is_signed and not victim.is_member
+    assert not node.draft.is_signed
+    assert not victim.is_member
 
 
 @pytest.mark.parametrize(
@@ -215,7 +225,8 @@ def test_being_named_in_an_amendment_is_not_consent() -> None:
     shown = run_virtual(member.wait(ask, print))
     assert not member.is_member
     member.agree(shown)
-    assert run_virtual(member.wait(ask, print)) == shown and member.is_member
+    assert run_virtual(member.wait(ask, print)) == shown
+    assert member.is_member
 
 
 def test_a_reply_cannot_be_moved_to_another_key(tmp_path: Path) -> None:

@@ -17,8 +17,10 @@ from tests.unit.governance.test_draft import ANYWHERE, STRANGER, Node
 
 
 def test_invitations_survive_an_editor_but_no_country_outside_the_charter(tmp_path: Path) -> None:
-    node, listed = Node(tmp_path), tmp_path / "invitations.json"
-    before, text = node.draft.invitees, listed.read_text()
+    node = Node(tmp_path)
+    listed = tmp_path / "invitations.json"
+    before = node.draft.invitees
+    text = listed.read_text()
     listed.write_text(text, "utf-16")
     node.restart()
     assert node.draft.invitees == before

@@ -15,19 +15,23 @@ from tests.long import LONG
 
 def test_each_precision_computes_the_same_product() -> None:
     found = checks.precisions(cpu())["precisions"]
-    assert set(found) == set(cpu().precisions) and all(each["tflops"] > 0 for each in found.values())
+    assert set(found) == set(cpu().precisions)
+    assert all(each["tflops"] > 0 for each in found.values())
 
 
 def test_an_update_and_a_base_pass_unchanged() -> None:
     found = checks.hand_over(cpu())
-    assert found["parameters"] > 500_000 and found["update_s"] > 0 and found["base_s"] > 0
+    assert found["parameters"] > 500_000
+    assert found["update_s"] > 0
+    assert found["base_s"] > 0
 
 
 def test_the_steps_have_a_real_vocabulary(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("benchmarks.device.measure.MEASURED_S", 0.0)
     monkeypatch.setattr(checks, "ON_CPU", (1,))
     (step,) = checks.steps(cpu())["steps"]
-    assert step["parameters"] > 49_152 * 256 and step["tokens_per_s"] > 0
+    assert step["parameters"] > 49_152 * 256
+    assert step["tokens_per_s"] > 0
 
 
 @pytest.fixture
@@ -47,7 +51,9 @@ def test_every_memory_mode_learns_like_float32_with_both_optimizers() -> None:
         (memory_mode, name) for memory_mode in ("float32", "lean", "streamed") for name in ("adamw", "muon")
     }
     for each in found["rungs"]:
-        assert each["tokens_per_s"] > 0 and each["host_bytes"] > 0 and each["predicted_host_bytes"] > 0
+        assert each["tokens_per_s"] > 0
+        assert each["host_bytes"] > 0
+        assert each["predicted_host_bytes"] > 0
         assert (each["loss_gap"] is None) == (each["rung"] == "float32")
         assert (each["copy_wait_share"] is None) == (each["rung"] != "streamed")
 
@@ -59,7 +65,9 @@ def test_a_memory_mode_that_learns_otherwise_fails_and_keeps_its_figures(monkeyp
 
     monkeypatch.setattr("benchmarks.device.memory_modes.measure_in_subprocess", given)
     found = checks.rungs(cpu())
-    assert not found["passed"] and "lean with muon" in found["cause"] and "streamed" not in found["cause"]
+    assert not found["passed"]
+    assert "lean with muon" in found["cause"]
+    assert "streamed" not in found["cause"]
     assert found["rungs"][1]["loss_gap"] == pytest.approx(0.1)
 
 
@@ -82,6 +90,8 @@ def test_without_an_accelerator_the_remedy_is_said(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-m", "tests.lab.gpu", "--out", out], capture_output=True, text=True, check=False
     )
-    assert done.returncode == 1 and "--device cpu" in done.stdout
+    assert done.returncode == 1
+    assert "--device cpu" in done.stdout
     document = json.loads(out.read_text())
-    assert not document["passed"] and list(document["checks"]) == ["device"]
+    assert not document["passed"]
+    assert list(document["checks"]) == ["device"]

@@ -20,7 +20,8 @@ def test_a_target_is_reached_at_the_first_crossing() -> None:
 
 def test_the_target_is_the_worse_final_loss_and_a_tie_is_no_win() -> None:
     won = judged({OURS: heat(4.0, 2.0), THEIRS: heat(4.0, 3.0), PATCHED: heat(4.0, 3.5)})
-    assert won["is_sooner"] and [one["seconds_to_target"] for one in won["contestants"]] == [15.0, 20.0, None]
+    assert won["is_sooner"]
+    assert [one["seconds_to_target"] for one in won["contestants"]] == [15.0, 20.0, None]
     assert not judged({OURS: heat(4.0, 3.0), THEIRS: heat(4.0, 2.0)})["is_sooner"]
     assert not judged({OURS: heat(4.0, 3.0), THEIRS: heat(4.0, 3.0)})["is_sooner"]
 
@@ -36,7 +37,8 @@ def test_hivemind_races_with_the_best_settings_of_each_link() -> None:
 
 
 def test_a_link_carries_as_many_bits_for_each_parameter_and_step_as_at_home() -> None:
-    full, topology = founded_charter(10**9, 20), scaled_links(20, 250_000)
+    full = founded_charter(10**9, 20)
+    topology = scaled_links(20, 250_000)
     up_bps = topology.hosts[0].rate_bps
     assert up_bps * STEP_S / 250_000 == pytest.approx(20e6 * step_seconds(full) / 10**9, rel=1e-4)
     shaped = {(step.namespace, step.lines[0]) for step in plan.steps(topology, str) if step.tool == "tc"}
@@ -46,7 +48,8 @@ def test_a_link_carries_as_many_bits_for_each_parameter_and_step_as_at_home() ->
 
 
 def test_a_round_holds_as_many_steps_as_at_home() -> None:
-    full, small = founded_charter(10**9, 20), with_scaled_rounds(founded_charter(250_000, 20), 20)
+    full = founded_charter(10**9, 20)
+    small = with_scaled_rounds(founded_charter(250_000, 20), 20)
     steps = full.training.round_seconds / step_seconds(full)
     assert small.training.round_seconds / STEP_S == pytest.approx(steps, rel=0.01)
     assert (small.outer, small.reduce.codec) == (full.outer, full.reduce.codec)

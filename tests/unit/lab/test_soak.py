@@ -59,7 +59,9 @@ def test_a_majority_is_as_many_as_leave_no_quorum() -> None:
     stand = _stand(NAMES, NAMES[:7])
     doomed = majority(random.Random(1), stand)
     # Seven electors and a witness: four votes are one too few.
-    assert doomed is not None and not ELDERS & set(doomed) and len(doomed) == 4
+    assert doomed is not None
+    assert not ELDERS & set(doomed)
+    assert len(doomed) == 4
     assert majority(random.Random(1), _stand(NAMES[:3], NAMES[:3])) is None
 
 

@@ -10,7 +10,8 @@ from swarm.net.addresses import parse_join_address, parse_listen_address, peer_o
 from tests.long import example_count
 from tests.simulation import peer_identity
 
-PEER, RELAY = peer_identity(1).peer_id, peer_identity(2).peer_id
+PEER = peer_identity(1).peer_id
+RELAY = peer_identity(2).peer_id
 PLAIN = f"/ip4/203.0.113.7/tcp/31337/p2p/{PEER}"
 RELAYED = f"/ip4/203.0.113.7/tcp/31337/p2p/{RELAY}/p2p-circuit/p2p/{PEER}"
 WORDS = (

@@ -14,7 +14,8 @@ def test_a_refused_and_a_cancelled_call_close_their_connections(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     Identity.generate().save(tmp_path / "key")
-    connect, writers = asyncio.open_unix_connection, list[asyncio.StreamWriter]()
+    connect = asyncio.open_unix_connection
+    writers = list[asyncio.StreamWriter]()
 
     async def noting(path: str) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         reader, writer = await connect(path)

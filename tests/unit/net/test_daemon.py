@@ -186,4 +186,6 @@ def test_a_daemon_relays_nothing_for_strangers(tmp_path: Path) -> None:
 
 def test_a_long_complaint_ends_with_its_cause() -> None:
     told = _one_line(OSError("failed to dial: " + "address and error\n" * 50 + "connection refused"))
-    assert told.startswith("...") and told.endswith("connection refused") and len(told) < 250
+    assert told.startswith("...")
+    assert told.endswith("connection refused")
+    assert len(told) < 250

@@ -18,13 +18,15 @@ def test_who_is_known_stays_and_renews_while_a_flood_is_refused() -> None:
     assert not room.try_reserve(PeerId("fay"), 100, 1200.0)
     assert room.try_reserve(PeerId("ada"), 100, 1150.0), "an older entry shortens nothing"
     now_s[0] = 1250.0
-    assert room.try_reserve(PeerId("fay"), 100, 1300.0) and room.try_reserve(PeerId("gil"), 100, 1300.0)
+    assert room.try_reserve(PeerId("fay"), 100, 1300.0)
+    assert room.try_reserve(PeerId("gil"), 100, 1300.0)
     assert not room.try_reserve(PeerId("hal"), 100, 1300.0)
 
 
 def test_a_known_entry_may_grow_a_little_and_a_new_one_must_fit() -> None:
     room = EntryQuota(1024, lambda: 1000.0)
-    assert room.try_reserve(PeerId("ada"), 128, 1030.0) and room.try_reserve(PeerId("bo"), 600, 1030.0)
+    assert room.try_reserve(PeerId("ada"), 128, 1030.0)
+    assert room.try_reserve(PeerId("bo"), 600, 1030.0)
     assert not room.try_reserve(PeerId("cy"), 1, 1030.0), "full"
     assert room.try_reserve(PeerId("ada"), 192, 1030.0)
     assert not room.try_reserve(PeerId("ada"), 193, 1030.0)

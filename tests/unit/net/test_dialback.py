@@ -23,8 +23,10 @@ from swarm.net.tcp.lanes import Lanes, Ticket
 from swarm.net.tcp.port import LIBP2P_GREETING, Port
 
 HOST = "127.0.0.1"
-ASKER, ASKED = PeerId("asker"), PeerId("asked")
-NEAR, FAR = "192.168.1.2", "198.51.100.7"
+ASKER = PeerId("asker")
+ASKED = PeerId("asked")
+NEAR = "192.168.1.2"
+FAR = "198.51.100.7"
 
 
 def test_nobody_asked_is_no_verdict() -> None:
@@ -43,7 +45,8 @@ def test_another_node_at_the_same_port_does_not_make_one_dialable() -> None:
 
 
 def test_the_internet_overrules_neighbours_and_ipv4_overrules_ipv6() -> None:
-    public, ipv6 = "11.0.0.1", DialledBack("2a00::1", True, True)
+    public = "11.0.0.1"
+    ipv6 = DialledBack("2a00::1", True, True)
     for others in (DialledBack(NEAR, True, True), ipv6):
         assert judge_reachability([others, others, DialledBack(public, False, False)]) == DialBackVerdict(
             False, public, 1
@@ -62,7 +65,8 @@ def test_an_answer_must_name_an_ip_address(host: str) -> None:
 def test_most_of_those_asked_decide_in_any_order(found: list[tuple[bool, bool]]) -> None:
     answers = [DialledBack(FAR, libp2p, lane) for libp2p, lane in found]
     told = judge_reachability(answers)
-    assert told is not None and told == judge_reachability(answers[::-1])
+    assert told is not None
+    assert told == judge_reachability(answers[::-1])
     assert told.is_dialable == (sum(lane for _, lane in found) > len(found) / 2)
 
 
@@ -88,12 +92,16 @@ def test_only_a_libp2p_node_counts_as_one() -> None:
 
 def test_only_the_peer_that_gave_the_ticket_proves_its_lanes() -> None:
     async def scenario() -> None:
-        asker, stranger, asked = Lanes(), Lanes(), Lanes()
-        own, strange = Port([tcp_address(HOST, 0)]), Port([tcp_address(HOST, 0)])
+        asker = Lanes()
+        stranger = Lanes()
+        asked = Lanes()
+        own = Port([tcp_address(HOST, 0)])
+        strange = Port([tcp_address(HOST, 0)])
         try:
             await own.serve(asker.accept)
             await strange.serve(stranger.accept)
-            ticket, other = asker.ticket_for(ASKED, own.addresses()), stranger.ticket_for(ASKED, strange.addresses())
+            ticket = asker.ticket_for(ASKED, own.addresses())
+            other = stranger.ticket_for(ASKED, strange.addresses())
             assert await asked.answers(ASKER, ticket, HOST), "before anybody serves, too"
             elsewhere = msgspec.structs.replace(ticket, addresses=(("203.0.113.1", ticket.addresses[0][1]),))
             assert await asked.answers(ASKER, elsewhere, HOST), "the host comes from who is asked"

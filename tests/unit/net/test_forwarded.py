@@ -50,14 +50,17 @@ def test_frames_arrive_unread_and_are_in_every_ledger() -> None:
             passed: list[bytes] = []
             fleet.network.on_frame = lambda source, target, data: passed.append(data)
             stream = await fleet.bo.hello(DEE.peer_id)
-            assert await echoes(stream, SECRET) and dee.served == [BO.peer_id]
-            assert passed and not any(SECRET[:30] in data for data in passed)
+            assert await echoes(stream, SECRET)
+            assert dee.served == [BO.peer_id]
+            assert passed
+            assert not any(SECRET[:30] in data for data in passed)
             assert fleet.hub.ledger.totals[Kind.RELAYED] > 2 * len(SECRET)
             for end in (fleet.bo, dee):
                 assert end.ledger.totals[Kind.CHARTER] > len(SECRET) < end.ledger.totals[Kind.RELAYED]
             stream.close()
             await asyncio.sleep(1.0)
-            assert not fleet.hub.relay._forwarded and not dee.server._open
+            assert not fleet.hub.relay._forwarded
+            assert not dee.server._open
 
     run(scenario)
 
@@ -82,7 +85,8 @@ def test_a_caller_that_gives_up_leaves_no_stream_behind(patience_s: float) -> No
             with suppress(TimeoutError):
                 (await asyncio.wait_for(fleet.bo.relayed.open(DEE.peer_id), patience_s)).close()
             await asyncio.sleep(2.0)
-            assert not fleet.hub.relay._forwarded and not dee.server._open
+            assert not fleet.hub.relay._forwarded
+            assert not dee.server._open
 
     run(scenario)
 
@@ -156,6 +160,7 @@ def test_a_forwarded_stream_is_good_for_no_other_name_no_second_relay_and_no_dia
             punching = await fleet.bo.relayed._open_through([HUB.peer_id], request, punches=True)
             with pytest.raises(StreamLostError):
                 await punching.receive(PLENTY)
-            assert not dee.served and not hasattr(dee.below, "arranged")
+            assert not dee.served
+            assert not hasattr(dee.below, "arranged")
 
     run(scenario)

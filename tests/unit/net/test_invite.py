@@ -11,7 +11,8 @@ from tests.long import example_count
 from tests.simulation import peer_identity
 
 RUN = "a5" * 32
-PEER, OTHER = peer_identity(1).peer_id, peer_identity(2).peer_id
+PEER = peer_identity(1).peer_id
+OTHER = peer_identity(2).peer_id
 ADDRESSES = (
     f"/ip4/203.0.113.7/tcp/31337/p2p/{PEER}",
     f"/dns4/tapestry.example.org/tcp/443/p2p/{PEER}",

@@ -99,19 +99,23 @@ def test_everybody_sees_everybody_and_a_look_asks_one_node(calls: Counter[str]) 
 @LONG
 def test_a_node_keeps_a_thousand_entries_and_gives_a_sample_or_named_ones_like_the_simulated_dht() -> None:
     def entry(number: int) -> tuple[PeerId, bytes]:
-        peer, phase = PeerId(f"peer {number}"), "auxiliary" if number < 6 else "training"
+        peer = PeerId(f"peer {number}")
+        phase = "auxiliary" if number < 6 else "training"
         said = wire.Announcement("run", peer, "", bytes(1000), (), 1, 0, 0.0, phase, 0.0, number < 200, ())
         return peer, wire.encode_sealed(wire.seal(Identity.from_seed(bytes(32)), said))
 
     async def look() -> None:
-        entries, simulated = dict(map(entry, range(1000))), MemoryDHT()
+        entries = dict(map(entry, range(1000)))
+        simulated = MemoryDHT()
         async with directories(2, lambda peer, _: math.inf if peer in entries else None) as ((_, node), (_, reader)):
             for peer, sealed in entries.items():
                 await node._node.store(node._node.me, peer, sealed, unix_s() + LIFETIME_S)
                 simulated.put(peer, sealed, LIFETIME_S)
-            view, wanted = simulated.of(reader._node.me), [PeerId("peer 777"), PeerId("peer 150")]
+            view = simulated.of(reader._node.me)
+            wanted = [PeerId("peer 777"), PeerId("peer 150")]
             sample = await reader.sample()
-            assert sample == await view.sample() and (len(sample.entries), sample.total) == (14, 1000)
+            assert sample == await view.sample()
+            assert (len(sample.entries), sample.total) == (14, 1000)
             assert {entries[PeerId(f"peer {number}")] for number in range(6)} < set(sample.entries)
             named = await reader.sample(wanted)
             assert named == await view.sample(wanted)

@@ -19,7 +19,8 @@ from swarm.net.transport import Stream, StreamLostError
 from tests.long import LONG
 
 HOST = "127.0.0.1"
-HERE, THERE = PeerId("dialler"), PeerId("listener")
+HERE = PeerId("dialler")
+THERE = PeerId("listener")
 LIMIT_S = 20.0
 
 
@@ -98,7 +99,8 @@ def run(scenario: Callable[[Door, Lanes], Awaitable[None]]) -> None:
     """Runs a scenario between a door and a caller outside it, on a real loop."""
 
     async def main() -> None:
-        door, outside = Door(), Lanes()
+        door = Door()
+        outside = Lanes()
         await door.open()
         try:
             async with asyncio.timeout(LIMIT_S):
@@ -341,7 +343,8 @@ def test_the_next_stream_goes_over_the_same_connection() -> None:
             lane.close()
             await lane.done
             await asyncio.sleep(0)
-        assert len(ports) == 1 and door.served == [HERE] * 5
+        assert len(ports) == 1
+        assert door.served == [HERE] * 5
 
     run(scenario)
 

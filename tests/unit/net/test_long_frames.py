@@ -19,7 +19,8 @@ async def lane_to(door: Door, outside: Lanes) -> Stream:
 
 def test_long_and_short_frames_of_several_tasks_keep_their_order() -> None:
     async def scenario(door: Door, outside: Lanes) -> None:
-        stream, frames = await lane_to(door, outside), [LONG, b"a", LONG[: 2**20], LONG[1:], b"b", LONG[2:]]
+        stream = await lane_to(door, outside)
+        frames = [LONG, b"a", LONG[: 2**20], LONG[1:], b"b", LONG[2:]]
         sending = asyncio.gather(*map(stream.send, frames))
         assert [await stream.receive(len(LONG)) == frame for frame in frames] == [True] * len(frames)
         await sending
@@ -43,7 +44,8 @@ def test_nothing_follows_a_frame_that_was_cut_off(after_s: float, is_cancelled: 
             await stream.send(b"after it")
         stream.close()
         other = await lane_to(door, outside)
-        assert await said(other, b"anew") == b"anew" and not door.refused
+        assert await said(other, b"anew") == b"anew"
+        assert not door.refused
         other.close()
 
     run(scenario)

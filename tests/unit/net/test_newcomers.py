@@ -50,7 +50,8 @@ def test_a_trial_says_what_a_link_carries_and_ends_soon(mbit_s: float) -> None:
         loop = asyncio.get_running_loop()
         began_s = loop.time()
         carried = await try_link(stranger(door), HOST.peer_id)
-        assert carried is not None and loop.time() - began_s < 10
+        assert carried is not None
+        assert loop.time() - began_s < 10
         for rate_bps in (carried.up_bps, carried.down_bps):
             assert 0.5 * mbit_s <= rate_bps / 1e6 <= 1.6 * mbit_s
 

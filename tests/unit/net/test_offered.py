@@ -40,7 +40,8 @@ def test_an_address_that_leads_others_nowhere_stays_out_while_there_is_a_better_
 ) -> None:
     found = offer_addresses(known, bridged={"172.17.0.1"})
     assert (found.addresses, found.scope) == (tuple(given_out), reaches)
-    assert said in found.limits and bool(said) == bool(found.limits)
+    assert said in found.limits
+    assert bool(said) == bool(found.limits)
 
 
 @pytest.mark.parametrize(
@@ -101,4 +102,5 @@ def test_whatever_is_typed_is_a_host_or_a_usage_error(text: str) -> None:
         (found,) = parse_announced([text])
     except UsageError:
         return
-    assert isinstance(found, Multiaddr) and parse_join_address(announced_addresses([found], 1, PEER)[0])
+    assert isinstance(found, Multiaddr)
+    assert parse_join_address(announced_addresses([found], 1, PEER)[0])

@@ -36,7 +36,8 @@ def test_streams_and_lanes_share_a_port_and_the_true_host_is_known(tmp_path: Pat
 
     async def scenario() -> None:
         async with open_network(key(tmp_path / "a"), BOTH) as a, open_network(key(tmp_path / "b"), BOTH) as b:
-            server, client = a.transport, b.transport
+            server = a.transport
+            client = b.transport
             assert server.port.addresses() == [(each, server.port.number) for each in HOSTS]
             await server.serve(echo)
             await client.connect([(await server.addresses())[HOSTS.index(host)]])
@@ -64,7 +65,8 @@ def test_a_peer_has_the_same_port_at_every_start_or_says_why_not(tmp_path: Path)
     first = asyncio.run(start())
     with socket.create_server(("::1", first), family=socket.AF_INET6):
         other = asyncio.run(start(first))
-    assert other != first and f"usual port {first}" in said[-1]
+    assert other != first
+    assert f"usual port {first}" in said[-1]
     assert asyncio.run(start()) == first
     assert asyncio.run(start(other)) == other
 
@@ -80,7 +82,8 @@ def test_an_ordinary_user_learns_how_to_get_port_443(monkeypatch: pytest.MonkeyP
 
 def test_silent_connections_of_one_host_keep_no_other_host_out(monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
-        port, taken = Port(BOTH), asyncio.Queue[asyncio.StreamWriter]()
+        port = Port(BOTH)
+        taken = asyncio.Queue[asyncio.StreamWriter]()
         await port.serve(lambda reader, writer, first: taken.put_nowait(writer))
         silent, refused, other = [await asyncio.open_connection(host, port.number) for host in (HOSTS[0], *HOSTS)]
         other[1].write(bytes(32))

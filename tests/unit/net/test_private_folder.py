@@ -36,7 +36,8 @@ def test_a_killed_process_leaves_nothing_for_long_and_a_living_one_keeps_its_fol
         text=True,
         env={**os.environ, "TMPDIR": str(temporary)},
     )
-    assert process.stdout is not None and process.stdin is not None
+    assert process.stdout is not None
+    assert process.stdin is not None
     theirs = Path(process.stdout.readline().strip())
     mine = PrivateFolder()
     assert (theirs / "control.sock").exists(), "its process lives"

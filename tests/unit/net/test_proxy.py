@@ -27,7 +27,8 @@ LOGIN = "ada:s3cret%2F"
 def test_which_proxy(variables: dict[str, str], expected: Proxy | None, monkeypatch: pytest.MonkeyPatch) -> None:
     for name, value in variables.items():
         monkeypatch.setenv(name, value)
-    assert Proxy.from_environment() == expected and "ada" not in f"{expected} {expected!r}"
+    assert Proxy.from_environment() == expected
+    assert "ada" not in f"{expected} {expected!r}"
 
 
 @pytest.mark.parametrize("form", ["socks5://{}@a:1080", "https://{}@a", "{}@a:0", "{}@a:99999", "{}@", "{}", "{}@[a"])
@@ -109,7 +110,8 @@ def test_the_tunnel_begins_after_the_answers_last_header(head: bytes) -> None:
 def test_a_refusal_names_cause_and_remedy(answer: bytes, port: int, login: str, message: str) -> None:
     with pytest.raises(ProxyError, match=message) as error:
         asked(answer, Target(RUN.host, port), login)
-    assert "s3cret" not in str(error.value) and str(error.value).isprintable()
+    assert "s3cret" not in str(error.value)
+    assert str(error.value).isprintable()
 
 
 def test_a_silent_proxy_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:

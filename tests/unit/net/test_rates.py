@@ -164,7 +164,8 @@ def test_what_a_busy_processor_carried_is_a_rate_only_where_it_is_slow(per_tenth
 
 def test_a_quiet_moment_in_a_busy_round_is_no_rate() -> None:
     async def main() -> None:
-        meter, flow = LinkMeter(), [(5_000_000, 5_000_000)] * 15 + [(1_500_000, 1_500_000)] * 6
+        meter = LinkMeter()
+        flow = [(5_000_000, 5_000_000)] * 15 + [(1_500_000, 1_500_000)] * 6
         await measure(meter, flow, watched(meter), busy=1.0, busy_for_s=1.5)
         assert meter.rates_bps == (0, 0)
 
@@ -187,7 +188,8 @@ def test_a_rate_is_forgotten_when_a_busy_round_has_carried_more(per_tenth: int, 
 def test_a_connection_that_is_gone_neither_counts_nor_takes_away(how: str) -> None:
     async def main() -> None:
         meter = LinkMeter()
-        gone, there = watched(meter), watched(meter)
+        gone = watched(meter)
+        there = watched(meter)
         gone.acked = gone.received = 10**9
         if how == "closed":
             gone.is_open = False
@@ -201,7 +203,8 @@ def test_a_connection_that_is_gone_neither_counts_nor_takes_away(how: str) -> No
 
 def test_bytes_of_closed_connections_are_told_once() -> None:
     meter = LinkMeter()
-    first, second = watched(meter), watched(meter)
+    first = watched(meter)
+    second = watched(meter)
     first.sent, second.sent = 700, 50
     meter.leave(first)  # pyright: ignore[reportArgumentType]
     assert meter.take_closed_bytes() == 700

@@ -177,7 +177,8 @@ def test_frames_of_any_length_arrive_and_the_relay_reads_none() -> None:
                 assert (await stream.receive(wire.CharterIs, PLENTY)).charter == words
             assert fleet.cy.served == [BO.peer_id], "as the one that it proved to be"
             stream.close()
-        assert passed and not any(SECRET[:30] in data for data in passed)
+        assert passed
+        assert not any(SECRET[:30] in data for data in passed)
         relayed = fleet.hub.ledger.totals[Kind.RELAYED]
         assert relayed > 2 * len(SECRET), "the relay has on record what passed, both ways"
         assert fleet.bo.ledger.totals[Kind.CHARTER] > len(SECRET) < fleet.bo.ledger.totals[Kind.RELAYED]
@@ -188,7 +189,8 @@ def test_frames_of_any_length_arrive_and_the_relay_reads_none() -> None:
 def test_a_peer_whose_way_is_not_known_below_is_dialled_as_it_announces_itself() -> None:
     async def scenario() -> None:
         async with Fleet() as fleet:
-            below, dialled = fleet.bo.below, list[PeerId]()
+            below = fleet.bo.below
+            dialled = list[PeerId]()
             below.unknown = {HUB.peer_id}
 
             async def dial(peer: PeerId) -> bool:
@@ -234,7 +236,8 @@ def test_streams_that_end_together_leave_the_peer_reachable() -> None:
             for stream in streams:
                 stream.close()
             await asyncio.sleep(10.0)
-            assert list(fleet.hub.relay._parked) == [CY.peer_id] and not fleet.hub.relay._joined
+            assert list(fleet.hub.relay._parked) == [CY.peer_id]
+            assert not fleet.hub.relay._joined
             last = await fleet.bo.hello(CY.peer_id)
             await last.send(wire.CharterIs(b"still here"))
             assert (await last.receive(wire.CharterIs, PLENTY)).charter == b"still here"
@@ -330,7 +333,8 @@ def test_a_frame_that_the_relay_alters_ends_the_stream() -> None:
             with pytest.raises(StreamLostError):
                 await stream.send(wire.CharterIs(b"x"))
                 await stream.receive(wire.CharterIs, PLENTY)
-            assert relay.frames >= 3 and not fleet.cy.served
+            assert relay.frames >= 3
+            assert not fleet.cy.served
 
     run(scenario)
 
@@ -387,7 +391,8 @@ def test_an_observer_is_let_through_to_the_door_and_gets_nothing_there_but_what_
             assert answer == wire.CharterIs(b"")
             with pytest.raises(ProtocolError, match="an observer takes no part"):
                 await caller.ask(CY.peer_id, wire.GetStatus(), wire.Status, PLENTY, 5.0)
-            assert not fleet.cy.served and fleet.cy.server.refused == 1
+            assert not fleet.cy.served
+            assert fleet.cy.server.refused == 1
             fleet.hub.relay._observing = MAX_JOINED_OBSERVERS
             with pytest.raises(StreamLostError, match="too many streams"):
                 await watching.open(CY.peer_id)
@@ -440,8 +445,11 @@ def test_a_single_update_goes_through_no_relay_abroad() -> None:
         )
         small = gate.check_aggregate(members=2, recipient=CY.peer_id, recipient_region="eu")
         enough = gate.check_aggregate(members=3, recipient=CY.peer_id, recipient_region="eu")
-        assert isinstance(permit, Permit) and isinstance(small, Permit) and isinstance(enough, Permit)
-        part, result = wire.Part(0, memoryview(b"x")), wire.ChunkResult(0, b"1", memoryview(b"x"))
+        assert isinstance(permit, Permit)
+        assert isinstance(small, Permit)
+        assert isinstance(enough, Permit)
+        part = wire.Part(0, memoryview(b"x"))
+        result = wire.ChunkResult(0, b"1", memoryview(b"x"))
         for region, may in (("eu", True), ("asia", False), ("", False)):
             fleet = Fleet()
             entries = dict(ENTRIES)

@@ -12,7 +12,8 @@ from swarm.net.router.gateway import PortMapping, RouterError, default_router
 from swarm.net.router.upnp import MAX_ANSWER_BYTES
 from tests.stand_in_router import SWITCHED_OFF, Router
 
-OUTER, PORT = "203.0.113.7", 24_000
+OUTER = "203.0.113.7"
+PORT = 24_000
 
 
 @pytest.fixture
@@ -33,7 +34,8 @@ def test_a_mapping_lasts_as_long_as_the_node(router: Router, name: str, upnp_err
     said: list[str] = []
     router.nat_pmp_answer, router.upnp_error = SWITCHED_OFF if name == "UPnP" else None, upnp_error
     asyncio.run(scenario())
-    assert not router.mappings and name in said[-1]
+    assert not router.mappings
+    assert name in said[-1]
 
 
 def test_a_router_that_has_forgotten_is_asked_again(router: Router, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -64,7 +66,8 @@ def test_a_refusal_or_a_bad_answer_is_said(router: Router, field: str, value: ob
     router.nat_pmp_answer, router.upnp_error = SWITCHED_OFF, 606
     setattr(router, field, value)
     said = asyncio.run(_refused(router))
-    assert cause in said and f"forward TCP port {PORT}" in said
+    assert cause in said
+    assert f"forward TCP port {PORT}" in said
 
 
 def test_requests_go_to_the_routers_address_only(router: Router) -> None:
@@ -97,5 +100,6 @@ def test_a_mac_asks_its_route_command(tmp_path: Path, monkeypatch: pytest.Monkey
 async def _refused(router: Router) -> str:
     said: list[str] = []
     async with Forwarding(PORT, lambda: router.gateway, said.append) as kept:
-        assert kept.mapping is None and not router.mappings
+        assert kept.mapping is None
+        assert not router.mappings
     return said[-1]

@@ -20,7 +20,9 @@ from swarm.sovereignty.permit import Kind, Permit
 from swarm.vector.grid import Grid
 from tests.unit.fuzz.frames import FRAMES
 
-HERE, THERE, ELSEWHERE = PeerId("here"), PeerId("there"), PeerId("elsewhere")
+HERE = PeerId("here")
+THERE = PeerId("there")
+ELSEWHERE = PeerId("elsewhere")
 GATE = Gate(region="eu", label=Label.OPEN, min_contributors=1)
 
 
@@ -112,7 +114,8 @@ def test_with_a_ledger_that_cannot_be_written_nothing_leaves() -> None:
 
     with pytest.raises(StateError):
         asyncio.run(AuditedDHT(Board(), ledger, GATE.protocol_permit).announce(b"sealed", 1.0))
-    assert history == [] and not ledger.totals
+    assert history == []
+    assert not ledger.totals
 
 
 def test_every_frame_that_travels_has_a_kind() -> None:

@@ -160,7 +160,8 @@ def test_a_slow_hello_ends_at_its_deadline(sent: int) -> None:
         began_s = monotonic_s()
         assert await ended(stream) == []
         assert HELLO_LIMIT_S <= monotonic_s() - began_s < HELLO_LIMIT_S + 0.1
-        assert len(door.refusals()) == 1 and "within 10 s" in door.refusals()[0][1]
+        assert len(door.refusals()) == 1
+        assert "within 10 s" in door.refusals()[0][1]
 
     at_the_door(script)
 
@@ -201,8 +202,10 @@ def test_who_is_not_admitted_gets_the_charter_and_nothing_else(shown: wire.Hello
             await stream.send(wire.encode(request))
             (answer,) = await ended(stream)
             refusal = wire.decode(answer, wire.Refusal)
-            assert refusal.code == "not_admitted" and reason in refusal.reason
-        assert len(door.refusals()) == 3 and door.served == []
+            assert refusal.code == "not_admitted"
+            assert reason in refusal.reason
+        assert len(door.refusals()) == 3
+        assert door.served == []
 
     at_the_door(script)
 

@@ -19,7 +19,8 @@ pytestmark = pytest.mark.usefixtures("lossy")
 
 @pytest.fixture
 def lossy(monkeypatch: pytest.MonkeyPatch) -> None:
-    writable, is_full = stripes._writable, dict[socket.socket, bool]()
+    writable = stripes._writable
+    is_full = dict[socket.socket, bool]()
 
     def every_other_time(sockets: dict[int, socket.socket]) -> list[int]:
         first = next(iter(sockets.values()))

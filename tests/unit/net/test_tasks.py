@@ -45,7 +45,8 @@ def test_first_of_ends_the_others() -> None:
                 ended.append("slow")
 
         await first_of(slow(), asyncio.sleep(1))
-        assert ended == ["slow"] and asyncio.get_running_loop().time() < 2
+        assert ended == ["slow"]
+        assert asyncio.get_running_loop().time() < 2
 
     run_virtual(main())
 

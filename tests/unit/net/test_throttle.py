@@ -14,7 +14,8 @@ MBIT = 1_000_000
 @pytest.mark.parametrize("streams", [1, 5])
 def test_all_streams_keep_the_limit_together(streams: int) -> None:
     async def main() -> None:
-        throttle, began_s = Throttle(8 * MBIT), monotonic_s()
+        throttle = Throttle(8 * MBIT)
+        began_s = monotonic_s()
 
         async def send() -> None:
             for _ in range(20 // streams):
@@ -28,7 +29,8 @@ def test_all_streams_keep_the_limit_together(streams: int) -> None:
 
 def test_a_vote_goes_at_once_and_is_paid_for_by_what_follows() -> None:
     async def main() -> None:
-        throttle, began_s = Throttle(8 * MBIT), monotonic_s()
+        throttle = Throttle(8 * MBIT)
+        began_s = monotonic_s()
         bulk = asyncio.create_task(throttle.turn(10 * MBIT))
         await asyncio.sleep(0)
         for _ in range(100):

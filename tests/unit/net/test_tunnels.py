@@ -86,20 +86,25 @@ async def walled_in(folder: Path, patch: pytest.MonkeyPatch) -> AsyncGenerator[t
 def test_streams_and_lanes_pass_and_a_cut_tunnel_opens_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario() -> None:
         async with walled_in(tmp_path, monkeypatch) as (peer, proxy):
-            node, warnings = proxy.node.peer_id, asyncio.Queue[str]()
+            node = proxy.node.peer_id
+            warnings = asyncio.Queue[str]()
             peer.tunnels.warn = warnings.put_nowait
             proxy.inspects = True
             with pytest.raises(StreamLostError, match=r"may inspect TLS.*exempt run\.test:443"):
                 await peer.connect(proxy.address())
             with pytest.raises(StreamLostError, match="refuses port 31337"):
                 await peer.connect(proxy.address(31337, NOBODY))
-            assert "may inspect TLS" in peer.obstacle(proxy.address(31337, NOBODY) + proxy.address()) and not peer.proxy
+            assert "may inspect TLS" in peer.obstacle(proxy.address(31337, NOBODY) + proxy.address())
+            assert not peer.proxy
 
             proxy.inspects = False
             await peer.connect(proxy.address())
-            assert peer.proxy.startswith(LOOPBACK) and await peer.connected() == {node: True}
+            assert peer.proxy.startswith(LOOPBACK)
+            assert await peer.connected() == {node: True}
             lane = await peer.open_bulk(node)
-            assert isinstance(lane, Lane) and await echoes(lane) and await echoes(await peer.open(node))
+            assert isinstance(lane, Lane)
+            assert await echoes(lane)
+            assert await echoes(await peer.open(node))
             with pytest.raises(StreamLostError):  # it would dial its own loopback, and say no
                 await proxy.node.ask_dial_back(peer.peer_id)
 
@@ -114,7 +119,8 @@ def test_streams_and_lanes_pass_and_a_cut_tunnel_opens_again(tmp_path: Path, mon
             assert "ask the proxy's administrator to keep idle tunnels" in await warnings.get()
             while await peer.is_connected(node):  # noqa: ASYNC110 - the daemon sets no event
                 await asyncio.sleep(0.01)
-            assert await echoes(await peer.open_bulk(node)) and "is open again" in await warnings.get()
+            assert await echoes(await peer.open_bulk(node))
+            assert "is open again" in await warnings.get()
 
     asyncio.run(scenario())
 
@@ -150,7 +156,9 @@ def test_the_daemon_dials_where_no_proxy_is_needed(
         addresses = [Multiaddr(f"{host}/tcp/443/p2p/{NOBODY}") for host in hosts]
         for address in addresses:
             await way.connect([address])
-        assert daemon.dialled == addresses and not way.proxy and bool(way.obstacle([NOBODY])) == ("socks" in named)
+        assert daemon.dialled == addresses
+        assert not way.proxy
+        assert bool(way.obstacle([NOBODY])) == ("socks" in named)
 
     monkeypatch.setattr(tunnels, "_find_direct_address", answering)
     monkeypatch.setattr(tunnels.Proxy, "tunnel", None)

@@ -138,7 +138,8 @@ def test_a_silent_server_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def self_signed(path: Path) -> ssl.SSLContext:
-    key, name = Ed25519PrivateKey.generate(), x509.Name.from_rfc4514_string("CN=test")
+    key = Ed25519PrivateKey.generate()
+    name = x509.Name.from_rfc4514_string("CN=test")
     made = x509.CertificateBuilder(name, name, key.public_key(), 1, datetime(2020, 1, 1), datetime(2120, 1, 1))
     made = made.add_extension(x509.SubjectAlternativeName([x509.IPAddress(ip_address("127.0.0.1"))]), False)
     secret = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
@@ -151,7 +152,9 @@ def self_signed(path: Path) -> ssl.SSLContext:
 def test_only_a_trusted_server_hears_a_request_and_it_hears_what_is_on_record(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    post, heard, tls = Post("/a%20b?c=d", b"{}"), bytearray(), self_signed(tmp_path / "pem")
+    post = Post("/a%20b?c=d", b"{}")
+    heard = bytearray()
+    tls = self_signed(tmp_path / "pem")
 
     async def talk(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         heard.extend(await reader.readuntil(b"{}"))

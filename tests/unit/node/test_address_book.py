@@ -129,7 +129,8 @@ def test_the_book_is_bounded_and_the_long_gone_make_room(tmp_path: Path) -> None
     book.learn([announced(late, at=NOW_S + 30)], RUN, NOW_S)
     assert peer_identity(late).peer_id not in book.addresses_by_peer(), "all others were heard of half a minute ago"
     book.learn([announced(late, at=NOW_S + 100)], RUN, NOW_S)
-    assert peer_identity(late).peer_id in book.addresses_by_peer() and len(book.addresses_by_peer()) == MAX_REMEMBERED
+    assert peer_identity(late).peer_id in book.addresses_by_peer()
+    assert len(book.addresses_by_peer()) == MAX_REMEMBERED
     saved(book)
     assert (tmp_path / "addresses").stat().st_size < MAX_REMEMBERED * wire.MAX_ANNOUNCEMENT_BYTES
 
@@ -142,7 +143,9 @@ def test_a_damaged_file_is_said_and_written_anew(tmp_path: Path) -> None:
     path.write_bytes(path.read_bytes()[:-20])
     said: list[str] = []
     book = book_at(path, said)
-    assert book.addresses_by_peer() == {} and len(said) == 1 and "addresses" in said[0]
+    assert book.addresses_by_peer() == {}
+    assert len(said) == 1
+    assert "addresses" in said[0]
     book.learn([announced(1)], RUN, NOW_S)
     saved(book)
     assert len(book_at(path).addresses_by_peer()) == 1

@@ -24,7 +24,8 @@ from tests.unit.state.samples import small_charter, zero_head
 def test_the_rules_of_the_head_count_and_not_those_of_the_first_charter(decay: RateDecay) -> None:
     async def heard() -> object:
         ours, theirs = socket.socketpair()
-        trainer, head = TrainerEnd(theirs), zero_head(Run(small_charter()))
+        trainer = TrainerEnd(theirs)
+        head = zero_head(Run(small_charter()))
         charter = msgspec.structs.replace(head.rules.charter, lr_decay=decay)
         shared = SharedVectors.lay_out(make_shared_fd(), Fragments(Grid(head.base_N.size, 64)))
         end = await NodeEnd.open(ours.detach(), shared, "charter", "ab", lambda _: None)
@@ -44,7 +45,8 @@ def test_the_trainer_gets_an_amended_rate_and_the_end_of_the_plan_is_reported() 
 
     async def heard() -> object:
         ours, theirs = socket.socketpair()
-        trainer, head = TrainerEnd(theirs), zero_head(Run(small_charter()))
+        trainer = TrainerEnd(theirs)
+        head = zero_head(Run(small_charter()))
         charter = changed(head.rules.charter, training={"inner_lr": 0.5}, lr_decay={"tokens": 60})
         shared = SharedVectors.lay_out(make_shared_fd(), Fragments(Grid(head.base_N.size, 64)))
         end = await NodeEnd.open(ours.detach(), shared, "charter", "ab", said.append)
@@ -56,4 +58,5 @@ def test_the_trainer_gets_an_amended_rate_and_the_end_of_the_plan_is_reported() 
 
     assert asyncio.run(heard()) == Base(1, None, RateDecay(tokens=60), tokens=70, inner_lr=0.5)
     (warned,) = said
-    assert isinstance(warned, Warned) and "has reached its planned tokens" in warned.text
+    assert isinstance(warned, Warned)
+    assert "has reached its planned tokens" in warned.text

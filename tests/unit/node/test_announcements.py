@@ -52,7 +52,8 @@ def test_a_remembered_entry_ends_with_its_passport() -> None:
 
 
 def test_a_remembered_entry_ends_when_its_passport_is_withdrawn() -> None:
-    data, key = sealed(), MEMBER_KEYS[0]
+    data = sealed()
+    key = MEMBER_KEYS[0]
     assert read_announcement(data, RUN, ENTRY.at) == ENTRY
     for document in (
         revocation(RUN.id, key.peer_id, [key], peer=AUTHOR.peer_id),

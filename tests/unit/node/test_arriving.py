@@ -59,7 +59,8 @@ class Alone(Simulation):
     async def arrive(self, number: int) -> SimPeer:
         self.dht = MemoryDHT()
         peer = await self.start(number)
-        assert peer.task is not None and peer.engine is not None
+        assert peer.task is not None
+        assert peer.engine is not None
         peer.task.cancel()
         await peer.engine.start((), self.contacts.reconnect)
         return peer
@@ -75,7 +76,8 @@ def test_any_peer_met_before_that_comes_up_while_it_waits_gives_the_state() -> N
         sim.contacts = contacts_of(wire, others)
         newcomer = await sim.arrive(1)
         assert wire.entered[:1] == [sim.peers[0].id], "the directory too is entered through it"
-        assert newcomer.engine is not None and newcomer.engine.head.round >= 1
+        assert newcomer.engine is not None
+        assert newcomer.engine.head.round >= 1
         assert UP_AFTER_S < asyncio.get_running_loop().time() < CATCH_UP_TRIES
         await sim.finish()
 

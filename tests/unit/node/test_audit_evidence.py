@@ -20,7 +20,8 @@ from swarm.node.spot_checks.verdicts import KEPT_FINDINGS, Finding, decide_stand
 def test_without_training_t_is_standard_normal_whatever_all_updates_share() -> None:
     random = np.random.default_rng(0)
     found = [t_statistics(random.normal(size=(256, 4)) + random.normal(5, 3, (256, 1)), [64] * 4) for _ in range(500)]
-    assert abs(np.mean(found)) < 0.1 and 0.95 < np.std(found) < 1.1
+    assert abs(np.mean(found)) < 0.1
+    assert 0.95 < np.std(found) < 1.1
 
 
 @pytest.mark.parametrize("value", [0.0, 1.0, 1e-300])
@@ -49,7 +50,8 @@ def test_no_household_decides_alone(found: list[tuple[str, float, float]], stand
 @pytest.mark.parametrize("slowest_t", [1.0, 3.0, 6.0, 12.0])
 @pytest.mark.parametrize("tokens", [[10, 1, 2, 5], [4] * 4])
 def test_an_honest_peer_does_not_fail_in_weeks_of_weak_or_strong_audits(slowest_t: float, tokens: list[int]) -> None:
-    random, found = Random(0), list[Finding]()
+    random = Random(0)
+    found = list[Finding]()
     for _ in range(2000):
         statistics = [random.gauss(slowest_t / math.sqrt(each)) for each in tokens]
         found = [*found, make_findings(frozenset(random.choice("abcdefgh")), statistics, tokens)[0]][-KEPT_FINDINGS:]
@@ -99,7 +101,8 @@ def test_any_bytes_are_verdicts_or_refused(data: bytes) -> None:
 
 
 def test_an_old_or_torn_claim_is_none(tmp_path: Path) -> None:
-    files, claim = SpotCheckFiles(tmp_path), wire.Claim((wire.Sequences("a", 0, 2, (5, 70_000)),), True)
+    files = SpotCheckFiles(tmp_path)
+    claim = wire.Claim((wire.Sequences("a", 0, 2, (5, 70_000)),), True)
     files.keep_claim(1, claim)
     assert (files.claim(1), files.claim(17)) == (claim, wire.Claim())
     whole = (path := next(tmp_path.iterdir())).read_bytes()

@@ -32,7 +32,8 @@ class Asked:
     served: tuple[Charter | None, ...]
 
     def charter(self, run_id: str | None) -> tuple[Charter, list[str]]:
-        network, said = MemoryNetwork(0), list[str]()
+        network = MemoryNetwork(0)
+        said = list[str]()
         peers = [peer_identity(50 + number) for number in range(len(self.served))]
 
         async def main() -> Charter:
@@ -49,7 +50,9 @@ class Asked:
 def test_a_pinned_run_is_found_behind_a_peer_that_serves_another() -> None:
     found, said = Asked((OTHER, None, OURS)).charter(Run(OURS).id)
     assert found == OURS
-    assert len(said) == 2 and "not the" in said[0] and "did not give its charter" in said[1]
+    assert len(said) == 2
+    assert "not the" in said[0]
+    assert "did not give its charter" in said[1]
 
 
 def test_without_a_pin_the_first_charter_counts() -> None:
@@ -64,7 +67,8 @@ def test_where_nobody_has_the_run_the_cause_is_named() -> None:
 
 
 def test_a_peer_that_is_busy_at_first_is_asked_again() -> None:
-    network, identity = MemoryNetwork(0), peer_identity(50)
+    network = MemoryNetwork(0)
+    identity = peer_identity(50)
     door = Door(network, identity, OURS)
 
     async def main() -> Charter:

@@ -110,9 +110,11 @@ def test_whoever_has_the_wrong_clock_says_so(mine_s: float, theirs_s: list[float
         return
     (event,) = said
     assert isinstance(event, events.ClockWrong)
-    assert event.ahead_s == pytest.approx(wrong_s, abs=2.0) and event.peers == len(theirs_s)
+    assert event.ahead_s == pytest.approx(wrong_s, abs=2.0)
+    assert event.peers == len(theirs_s)
     ((text, _),) = describe_event(event)
-    assert "5.0 minutes " + ("ahead of" if wrong_s > 0 else "behind") in text and "timedatectl" in text
+    assert "5.0 minutes " + ("ahead of" if wrong_s > 0 else "behind") in text
+    assert "timedatectl" in text
 
 
 def test_it_is_said_once_until_it_changes() -> None:
@@ -128,9 +130,12 @@ def test_it_is_said_once_until_it_changes() -> None:
         return world
 
     first, second, third = run_virtual(main()).said
-    assert isinstance(first, events.ClockWrong) and first.ahead_s == pytest.approx(MINUTES_5, abs=2.0)
-    assert isinstance(second, events.ClockWrong) and second.ahead_s == pytest.approx(2 * MINUTES_5, abs=2.0)
-    assert isinstance(third, events.Note) and "agrees" in third.text
+    assert isinstance(first, events.ClockWrong)
+    assert first.ahead_s == pytest.approx(MINUTES_5, abs=2.0)
+    assert isinstance(second, events.ClockWrong)
+    assert second.ahead_s == pytest.approx(2 * MINUTES_5, abs=2.0)
+    assert isinstance(third, events.Note)
+    assert "agrees" in third.text
 
 
 @pytest.mark.parametrize(("ahead_s", "is_named"), [(7200.0, True), (0.0, False)])

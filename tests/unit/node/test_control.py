@@ -71,7 +71,8 @@ def test_what_the_trainer_has_not_read_yet_waits() -> None:
         control.write(text[:1000])
         control.write(text[1000:])
         trainer.setblocking(False)
-        loop, got = asyncio.get_running_loop(), bytearray()
+        loop = asyncio.get_running_loop()
+        got = bytearray()
         while len(got) < len(text):
             got += await loop.sock_recv(trainer, 65_536)
         assert bytes(got) == text
@@ -121,13 +122,17 @@ def test_a_message_longer_than_any_is_refused() -> None:
 def test_the_budget_fills_with_time_and_rounds_and_never_beyond_its_size() -> None:
     clock = ManualClock()
     budget = ByteBudget(clock)
-    assert budget.spend(BUDGET_BYTES) and not budget.spend(1)
+    assert budget.spend(BUDGET_BYTES)
+    assert not budget.spend(1)
     clock.now_s += 2.0
-    assert not budget.spend(2 * BUDGET_BYTES_PER_S + 1) and budget.spend(2 * BUDGET_BYTES_PER_S)
+    assert not budget.spend(2 * BUDGET_BYTES_PER_S + 1)
+    assert budget.spend(2 * BUDGET_BYTES_PER_S)
     budget.grant(BUDGET_BYTES_PER_BASE)
-    assert budget.spend(BUDGET_BYTES_PER_BASE) and not budget.spend(1)
+    assert budget.spend(BUDGET_BYTES_PER_BASE)
+    assert not budget.spend(1)
     clock.now_s += 1e9
-    assert not budget.spend(BUDGET_BYTES + 1) and budget.spend(BUDGET_BYTES)
+    assert not budget.spend(BUDGET_BYTES + 1)
+    assert budget.spend(BUDGET_BYTES)
 
 
 def listen(*lines: bytes) -> tuple[list[Any], str]:
@@ -153,7 +158,8 @@ def listen(*lines: bytes) -> tuple[list[Any], str]:
 
 def test_only_the_first_message_says_how_the_trainer_is_confined() -> None:
     confined = Confined(levels.CONFINED, "all of it")
-    first, hello = msgspec.json.encode(confined), msgspec.json.encode(TrainerHello("digest"))
+    first = msgspec.json.encode(confined)
+    hello = msgspec.json.encode(TrainerHello("digest"))
     assert listen(first, hello) == ([confined, TrainerHello("digest")], "")
     assert "only its launcher may do" in listen(first, first)[1]
     assert "only its launcher may do" in listen(hello, first)[1]

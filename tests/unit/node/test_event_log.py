@@ -67,7 +67,9 @@ def test_a_long_log_is_rotated_and_its_readers_get_each_event_once(
         admission="open",
     )
     sent = [started, *(events.Note(text=str(number)) for number in range(200))]
-    sink, along, late = EventLog(tmp_path, lambda *_: None), list[Seen](), list[Seen]()
+    sink = EventLog(tmp_path, lambda *_: None)
+    along = list[Seen]()
+    late = list[Seen]()
 
     def read(logs: Logs) -> None:
         while asyncio.run(logs.read()):
@@ -83,5 +85,6 @@ def test_a_long_log_is_rotated_and_its_readers_get_each_event_once(
     assert sorted(path.name for path in tmp_path.iterdir()) == ["events.jsonl", "events.jsonl.1"]
     assert all(path.stat().st_size < 2100 for path in tmp_path.iterdir())
     read(Logs(tmp_path, late.append))
-    assert len(lines(tmp_path)) < len(late) < 100 and {seen.peer for seen in late} == {"me"}
+    assert len(lines(tmp_path)) < len(late) < 100
+    assert {seen.peer for seen in late} == {"me"}
     assert [seen.event for seen in late] == [started, *sent[1 - len(late) :]]

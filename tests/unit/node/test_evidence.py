@@ -38,7 +38,8 @@ class Peer:
     """A door, a ledger and evidence, in one folder."""
 
     def __init__(self, network: MemoryNetwork, folder: Path, identity: Identity) -> None:
-        self.identity, self.folder = identity, folder
+        self.identity = identity
+        self.folder = folder
         self.ledger_path = folder / "ledger.jsonl"
         folder.mkdir(parents=True, exist_ok=True)
         self.seen: list[events.AnyEvent] = []
@@ -102,7 +103,8 @@ def play(folder: Path, scene: Scene) -> None:
 
     async def run() -> None:
         network = MemoryNetwork(1)
-        ada, bo = Peer(network, folder / "ada", ADA), Peer(network, folder / "bo", BO)
+        ada = Peer(network, folder / "ada", ADA)
+        bo = Peer(network, folder / "bo", BO)
         for peer in (ada, bo):
             await peer.transport.serve(peer.server.handle)
         try:
@@ -129,9 +131,13 @@ def test_heads_of_a_growing_ledger_are_kept_each_proven_from_the_one_before(tmp_
             await ada.show(round_number, BO)
             await settled(bo, lambda: len(bo.heads(ADA)) == round_number)  # noqa: B023
         sizes = bo.heads(ADA)
-        assert sizes == sorted(sizes) and not bo.forks and not bo.refusals
+        assert sizes == sorted(sizes)
+        assert not bo.forks
+        assert not bo.refusals
         found = audit(ada.ledger_path, [bo.folder], None)
-        assert found.verdict == "witnessed" and found.witnessed_entries == sizes[-1] and not found.faults
+        assert found.verdict == "witnessed"
+        assert found.witnessed_entries == sizes[-1]
+        assert not found.faults
         assert found.unwitnessed_entries == found.entries - sizes[-1] > 0
 
     play(tmp_path, scene)
@@ -149,7 +155,8 @@ def test_both_ends_countersign_and_reconcile(tmp_path: Path) -> None:
         found = reconcile(ada.ledger_path, bo.ledger_path)
         assert not found.faults
         for direction in found.directions:
-            assert direction.agreed_frames >= 6 and direction.receipts >= 2
+            assert direction.agreed_frames >= 6
+            assert direction.receipts >= 2
             # No peer has countersigned the frames after the last receipt: they are control frames of the exchange.
             assert set(direction.sent_only_by_kind) <= {"evidence", "hello"}
         got = ada.folder / "receipts" / "got" / f"{BO.peer_id}.jsonl"
@@ -174,7 +181,8 @@ def test_a_rewritten_ledger_is_a_fork_and_both_heads_are_kept(tmp_path: Path) ->
         (fork,) = bo.forks
         assert (fork.peer, fork.known_entries, fork.shown_entries) == (ADA.peer_id, 6, 9)
         assert "no proof that its first 6 of 9 entries" in fork.reason
-        assert bo.heads(ADA) == [6] and bo.heads(ADA, ".fork")[:2] == [6, 9]
+        assert bo.heads(ADA) == [6]
+        assert bo.heads(ADA, ".fork")[:2] == [6, 9]
         for path in (ada.ledger_path, twin.ledger_path):
             assert audit(path, [bo.folder], ADA.peer_id).verdict == "refuted"
         twin.ledger.close()
@@ -208,7 +216,9 @@ def test_who_does_not_stay_to_prove_a_head_leaves_it_as_evidence(tmp_path: Path)
         asked = await stream.receive(wire.ProveHead, 10**6)
         stream.close()
         await settled(bo, lambda: bo.heads(ADA, ".unproven") == [50])
-        assert asked.size == 3 and not bo.forks and bo.heads(ADA) == [3]
+        assert asked.size == 3
+        assert not bo.forks
+        assert bo.heads(ADA) == [3]
 
     play(tmp_path, scene)
 
@@ -216,7 +226,8 @@ def test_who_does_not_stay_to_prove_a_head_leaves_it_as_evidence(tmp_path: Path)
 def test_evidence_of_others_and_of_other_runs_is_refused(tmp_path: Path) -> None:
     async def scene(network: MemoryNetwork, ada: Peer, bo: Peer) -> None:
         ada.record(3)
-        size, root = 3, bytes(32)
+        size = 3
+        root = bytes(32)
         good = TreeHead(RUN.id, size, root, 1, 0.0)
         foreign = Receipt(RUN.id, BO.peer_id, 1, 0, bytes(32), 0.0)
         for request, cause in (
@@ -246,7 +257,8 @@ def test_a_peer_that_cannot_be_reached_gets_its_receipts_later(tmp_path: Path) -
         network.kill(ADA.peer_id)
         await bo.show(1, ADA)
         given = list(statements.read(bo.folder / "receipts" / "given" / f"{ADA.peer_id}.jsonl"))
-        assert len(given) == 1 and len(Receipt.read(given[0]).frames) == 2
+        assert len(given) == 1
+        assert len(Receipt.read(given[0]).frames) == 2
         network.transport(ADA.peer_id)
         again = Peer(network, ada.folder, ADA)
         await again.transport.serve(again.server.handle)
@@ -266,7 +278,8 @@ def test_witness_files_are_bounded_and_outlive_the_process(tmp_path: Path) -> No
     lines = list(statements.read(tmp_path / "witness" / f"{ADA.peer_id}.jsonl"))
     assert KEPT_HEADS <= len(lines) <= 2 * KEPT_HEADS
     known = Notary(tmp_path).known(ADA.peer_id)
-    assert known is not None and known.size == 3 * KEPT_HEADS - 1
+    assert known is not None
+    assert known.size == 3 * KEPT_HEADS - 1
 
 
 def test_a_damaged_head_is_passed_over(tmp_path: Path) -> None:
@@ -278,7 +291,8 @@ def test_a_damaged_head_is_passed_over(tmp_path: Path) -> None:
     first, last = statements.read(path)
     statements.replace(path, [first, msgspec.structs.replace(last, signature=bytes(len(last.signature)))])
     known = Notary(tmp_path).known(ADA.peer_id)
-    assert known is not None and known.size == 3
+    assert known is not None
+    assert known.size == 3
 
 
 def test_a_head_over_nothing_is_not_read() -> None:

@@ -24,7 +24,8 @@ class Shared:
 
 def test_both_machines_say_that_their_key_is_in_use_twice_and_say_it_once() -> None:
     async def scenario() -> None:
-        shared, said = Shared(), {"first": list[str](), "copy": list[str]()}
+        shared = Shared()
+        said = {"first": list[str](), "copy": list[str]()}
         peers = {
             name: WatchedDHT(shared, AUTHOR.peer_id, lambda: ENTRY.at, texts.append, list)
             for name, texts in said.items()
@@ -36,7 +37,8 @@ def test_both_machines_say_that_their_key_is_in_use_twice_and_say_it_once() -> N
                 for each in peers.values():
                     await each.announcements()
         assert [len(texts) for texts in said.values()] == [1, 1]
-        assert "in use twice" in said["first"][0] and "/dns/copy/tcp/1" in said["first"][0]
+        assert "in use twice" in said["first"][0]
+        assert "/dns/copy/tcp/1" in said["first"][0]
         assert "/dns/first/tcp/1" in said["copy"][0]
 
     asyncio.run(scenario())
@@ -44,7 +46,8 @@ def test_both_machines_say_that_their_key_is_in_use_twice_and_say_it_once() -> N
 
 def test_what_a_peer_announced_before_it_was_started_anew_is_its_own() -> None:
     async def scenario() -> None:
-        shared, said = Shared(), list[str]()
+        shared = Shared()
+        said = list[str]()
         await shared.announce(sealed(), 30.0)
         anew = WatchedDHT(shared, AUTHOR.peer_id, lambda: ENTRY.at + 5.0, said.append, list)
         assert await anew.announcements() == (sealed(),)

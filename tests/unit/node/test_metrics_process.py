@@ -98,7 +98,8 @@ def test_figures_arrive_and_the_node_has_them_on_record(
     path = tmp_path / "ledger.jsonl"
     with Ledger(path, lambda: 0.0) as ledger:
         node = play(lambda: Node(stand_in.address, tmp_path, ledger), story)
-    assert [line["round"] for line in stand_in.history()] == [1, 2] and stand_in.received[-1].json["complete"]
+    assert [line["round"] for line in stand_in.history()] == [1, 2]
+    assert stand_in.received[-1].json["complete"]
     assert all(each.headers["Authorization"].startswith("Basic ") for each in stand_in.received)
     entries = [json.loads(line) for line in path.read_text().splitlines()]
     expected = [(blake3.blake3(each.on_record).hexdigest(), len(each.on_record)) for each in stand_in.received]
@@ -107,7 +108,8 @@ def test_figures_arrive_and_the_node_has_them_on_record(
     assert {(entry["peer"], entry["kind"], entry["permit"]) for entry in entries} == {
         (stand_in.address, Kind.FIGURES, permit)
     }
-    assert KEY not in path.read_text() and node.said == []
+    assert KEY not in path.read_text()
+    assert node.said == []
 
 
 @LONG
@@ -148,7 +150,8 @@ def test_no_process_is_started_without_a_permit(tmp_path: Path) -> None:
 
     there = "https://metrics.example"
     node = play(lambda: Node(there, tmp_path, Ledger(None, lambda: 0.0), named="https://other.example"), story)
-    assert len(node.said) == 1 and there in node.said[0]
+    assert len(node.said) == 1
+    assert there in node.said[0]
 
 
 def test_rounds_go_on_without_the_process_and_one_note_says_so(stand_in: StandIn, tmp_path: Path) -> None:
@@ -196,7 +199,8 @@ def test_a_process_that_says_something_else(
     monkeypatch.setattr(services.sys, "executable", str(program))
     ledger = Ledger(None, lambda: 0.0)
     node = play(lambda: Node("https://metrics.example", tmp_path, ledger), lambda node: until(lambda: bool(node.said)))
-    assert node.said == said and not ledger.totals
+    assert node.said == said
+    assert not ledger.totals
 
 
 _TRY = """

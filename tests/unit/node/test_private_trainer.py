@@ -51,8 +51,11 @@ def test_the_mark_outlives_restarts_and_refuses_an_account_that_was_put_back(tmp
     assert confirm(receipt(10)) == receipt(10)
     assert confirm(receipt(10, 0)) == receipt(10, 0)
     assert confirm(receipt(15)) == receipt(15)  # a killed trainer had charged two more
-    assert confirm(None) is None and not said
-    assert confirm(receipt(17)) is None and "older copy" in said[0]  # at least 18 were made
+    assert confirm(None) is None
+    assert not said
+    # at least 18 were made
+    assert confirm(receipt(17)) is None
+    assert "older copy" in said[0]
     assert confirm(receipt(20)) is None, "more steps on a wrong account do not make it right"
     assert confirm(receipt(24)) == receipt(24)
     (tmp_path / WATERMARK_FILE).write_bytes(b"{")
@@ -62,7 +65,8 @@ def test_the_mark_outlives_restarts_and_refuses_an_account_that_was_put_back(tmp
 
 def test_an_older_copy_of_the_whole_state_folder_is_held_to_what_is_on_record(tmp_path: Path) -> None:
     """The account and the mark both say step 4; the records that other peers hold say step 40."""
-    run, me = Run(small_charter()), peer_identity(1)
+    run = Run(small_charter())
+    me = peer_identity(1)
     chain = make_chain(run, 3)
     records = {made.value.round: made.record for made in chain}
     records[2] = stating(chain[1], me, receipt(40).spent)
@@ -160,13 +164,16 @@ def test_spending_is_published_and_its_end_is_said_once(tmp_path: Path) -> None:
         training.report_spending(UpdateMade(number, 0, None, 0, receipt=given))
     assert [type(event) for event in said] == [events.PrivacySpent, events.PrivacySpent, events.PrivacyBudgetSpent]
     first, _, end = said
-    assert isinstance(first, events.PrivacySpent) and (first.epsilon, first.budget, first.steps) == (1.0, 1.4, 10)
-    assert isinstance(end, events.PrivacyBudgetSpent) and (end.round, end.epsilon) == (3, 1.3)
+    assert isinstance(first, events.PrivacySpent)
+    assert (first.epsilon, first.budget, first.steps) == (1.0, 1.4, 10)
+    assert isinstance(end, events.PrivacyBudgetSpent)
+    assert (end.round, end.epsilon) == (3, 1.3)
 
 
 @pytest.mark.parametrize("epsilon", [2.5, float("nan"), -1.0])
 def test_a_join_publishes_what_was_spent_and_no_nonsense(epsilon: float) -> None:
-    run, ada = Run(small_charter()), peer_identity(0)
+    run = Run(small_charter())
+    ada = peer_identity(0)
     spent = msgspec.structs.replace(receipt(10).spent, epsilon=epsilon)
     made = msgspec.structs.replace(join_of(run, zero_head(run), ada, ballot_led_by(ada)), privacy=spent)
     if epsilon == 2.5:

@@ -40,7 +40,8 @@ def test_the_charter_labels_the_runs_text_and_the_policy_is_kept(tmp_path: Path)
     assert check_dispatch(in_force, WorkRequest(Use.SHARED_BASE, "DE", charter)) is None
     stricter = replace(charter, data=replace(charter.data, licences=("CC0-1.0", "MIT")))
     denied = check_dispatch(in_force, WorkRequest(Use.SHARED_BASE, "DE", stricter))
-    assert denied is not None and "GPL-2.0" in denied.reason
+    assert denied is not None
+    assert "GPL-2.0" in denied.reason
 
 
 def test_a_run_without_text_says_what_is_missing(tmp_path: Path) -> None:

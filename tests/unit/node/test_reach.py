@@ -64,7 +64,8 @@ def test_a_first_peer_with_nobody_to_ask_counts_as_dialable_until_somebody_answe
     async def scenario() -> None:
         world = World()
         assert await world.reaching.ask([ME]) == Reach(True, (OWN,), ())
-        assert world.asked == [] and world.told == ["unknown"]
+        assert world.asked == []
+        assert world.told == ["unknown"]
         world.says(NO)
         assert not (await world.reaching.ask(OTHERS[:1])).is_dialable
         assert world.told == ["unknown", "behind NAT"]
@@ -80,7 +81,8 @@ def test_a_peer_behind_a_proxy_asks_nobody_and_keeps_its_relays_while_the_proxy_
         for world.tunnelled in (OTHERS[:1], ()):
             assert await world.reaching.ask(OTHERS) == Reach(False, (), (OTHERS[0],), is_proxied=True)
         world.proxy = ""
-        assert world.asked == [] and (await world.reaching.ask(OTHERS)).is_dialable
+        assert world.asked == []
+        assert (await world.reaching.ask(OTHERS)).is_dialable
         assert world.told == ["through a proxy", "direct"]
 
     run_virtual(scenario())
@@ -111,20 +113,24 @@ def test_a_forwarded_port_is_announced_where_others_see_it() -> None:
 def test_a_host_of_ones_choice_comes_first_and_its_port_is_asked_about() -> None:
     async def scenario() -> None:
         world = World("example.org:443", "/ip4/198.51.100.9")
-        name, address = f"/dns/example.org/tcp/443/p2p/{ME}", f"/ip4/198.51.100.9/tcp/31337/p2p/{ME}"
+        name = f"/dns/example.org/tcp/443/p2p/{ME}"
+        address = f"/ip4/198.51.100.9/tcp/31337/p2p/{ME}"
         world.says(YES)
         reach = await world.reaching.ask(OTHERS[:2])
-        assert reach.addresses == (name, address, OWN) and reach.shown_address == name
+        assert reach.addresses == (name, address, OWN)
+        assert reach.shown_address == name
         assert world.ports == [443]
         world.says(NO)
         reach = await world.reaching.ask(OTHERS[:2])
-        assert not reach.is_dialable and reach.addresses == ()
+        assert not reach.is_dialable
+        assert reach.addresses == ()
 
     run_virtual(scenario())
 
 
 def test_people_are_shown_the_address_where_others_see_this_peer() -> None:
-    bridge, card = OWN.replace("192.168.1.2", "172.17.0.1"), OWN.replace("192.168.1.2", OUTSIDE)
+    bridge = OWN.replace("192.168.1.2", "172.17.0.1")
+    card = OWN.replace("192.168.1.2", OUTSIDE)
     assert Reach(True, (bridge, card), (), OUTSIDE).shown_address == card
     loopback = OWN.replace("ip4/192.168.1.2", "ip6/::1")
     assert Reach(True, (loopback, OWN), ()).shown_address == OWN
@@ -140,12 +146,15 @@ def test_silence_changes_nothing_and_a_change_is_told_once() -> None:
         async with _Running(world.reaching.keep(lambda: OTHERS, changes.append)):
             world.answers = {}
             await asyncio.sleep(RECHECK_S + 1)
-            assert changes == [] and world.reaching.reach.relays == (OTHERS[0],)
+            assert changes == []
+            assert world.reaching.reach.relays == (OTHERS[0],)
             world.says(YES)  # the port is forwarded now; after silence, the peer asks again soon
             await asyncio.sleep(RECHECK_SOON_S + 1)
-            assert [reach.is_dialable for reach in changes] == [True] and changes[0].relays == ()
+            assert [reach.is_dialable for reach in changes] == [True]
+            assert changes[0].relays == ()
             await asyncio.sleep(5 * RECHECK_S)
-            assert len(changes) == 1 and world.told == ["behind NAT", "direct"]
+            assert len(changes) == 1
+            assert world.told == ["behind NAT", "direct"]
 
     run_virtual(scenario())
 
@@ -162,7 +171,9 @@ def test_a_relay_whose_parked_stream_was_lost_is_replaced_soon_and_doubts_do_not
             for _ in range(3):
                 world.reaching.doubt()
             await asyncio.sleep(RECHECK_SOON_S + 1)
-            assert len(changes) == 1 and OTHERS[0] not in changes[0].relays and changes[0].relays
+            assert len(changes) == 1
+            assert OTHERS[0] not in changes[0].relays
+            assert changes[0].relays
             asked = len(world.asked)
             await asyncio.sleep(RECHECK_S - 1)
             assert len(world.asked) == asked, "the next time is in a minute again"
@@ -182,7 +193,9 @@ def test_relays_that_are_all_gone_at_once_are_replaced_by_others() -> None:
                 del world.answers[relay]
             world.reaching.doubt()
             await asyncio.sleep(6 * RECHECK_SOON_S)
-            assert changes and changes[0].relays and not {*changes[0].relays} & {*gone.relays}
+            assert changes
+            assert changes[0].relays
+            assert not {*changes[0].relays} & {*gone.relays}
 
     run_virtual(scenario())
 

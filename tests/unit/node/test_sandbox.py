@@ -61,10 +61,13 @@ def attempts(settings: NodeConfig, tmp_path: Path, ruleset: int | None) -> list[
 def test_the_data_cannot_be_opened_and_its_own_can(settings: NodeConfig, tmp_path: Path) -> None:
     built = sandbox.build(settings, tmp_path / "temporary", [tmp_path / "data"])
     if landlock.abi() < landlock.MIN_ABI:
-        assert not built.hide_data and "no Landlock" in built.sentence
+        assert not built.hide_data
+        assert "no Landlock" in built.sentence
         return
-    assert built.hide_data and "cannot open the data" in built.sentence
-    no, yes = "PermissionError", "done"
+    assert built.hide_data
+    assert "cannot open the data" in built.sentence
+    no = "PermissionError"
+    yes = "done"
     assert attempts(settings, tmp_path, built.ruleset) == [no, no, no, "1", yes, no, yes, yes, yes, yes]
 
 
@@ -134,7 +137,8 @@ def test_a_kernel_without_landlock_is_said(
 ) -> None:
     monkeypatch.setattr(landlock, "abi", lambda: 0)
     built = sandbox.build(settings, tmp_path / "temporary", [tmp_path / "data"])
-    assert (built.ruleset, built.hide_data) == (None, False) and "5.19" in built.sentence
+    assert (built.ruleset, built.hide_data) == (None, False)
+    assert "5.19" in built.sentence
     with pytest.raises(PolicyError, match="has no Landlock"):
         NodeProcess(settings, [tmp_path / "data"], levels.CONFINED)
 
@@ -142,12 +146,14 @@ def test_a_kernel_without_landlock_is_said(
 def test_a_folder_that_somebody_else_put_there_is_not_used(short_folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("tempfile.tempdir", str(short_folder))
     mine = sandbox.temporary_folder()
-    assert mine == sandbox.temporary_folder() and mine.stat().st_mode & 0o077 == 0
+    assert mine == sandbox.temporary_folder()
+    assert mine.stat().st_mode & 0o077 == 0
     mine.rmdir()
     (short_folder / "elsewhere").mkdir()
     mine.symlink_to(short_folder / "elsewhere")
     other = sandbox.temporary_folder()
-    assert other not in (mine, short_folder / "elsewhere") and other.parent == short_folder
+    assert other not in (mine, short_folder / "elsewhere")
+    assert other.parent == short_folder
 
 
 def test_names_are_looked_up_where_the_systems_link_points(tmp_path: Path) -> None:

@@ -37,7 +37,9 @@ class Trainer:
     """The other end of a node's link: sends the messages that a test chooses."""
 
     def __init__(self, control: socket.socket, end: NodeEnd, shared: SharedVectors) -> None:
-        self.control, self.end, self.shared = control, end, shared
+        self.control = control
+        self.end = end
+        self.shared = shared
         self._lines: list[bytes] = []
 
     def say(self, message: Message) -> None:
@@ -78,7 +80,8 @@ def test_a_trainer_at_work_scores_between_two_steps_and_its_update_is_still_want
         assert isinstance(given, Base)
         scoring = asks(trainer)
         asked = await trainer.hears()
-        assert isinstance(asked, Score) and asked.table != given.table
+        assert isinstance(asked, Score)
+        assert asked.table != given.table
         assert np.array_equal(trainer.shared.base(asked.table)[:], CANDIDATE_N)
         assert np.array_equal(trainer.shared.base(given.table)[:], HEAD.base_N[:]), "the trainer still reads it"
         trainer.say(UpdateMade(1, 7, None, 2))  # it was on its way

@@ -50,7 +50,8 @@ def test_a_folder_without_a_file_is_named(tmp_path: Path) -> None:
 def test_a_trainer_that_makes_no_step_holds_only_the_newest_base() -> None:
     async def main() -> None:
         ours, theirs = socket.socketpair()
-        trainer, head = TrainerEnd(theirs), zero_head(Run(small_charter()))
+        trainer = TrainerEnd(theirs)
+        head = zero_head(Run(small_charter()))
         shared = SharedVectors.lay_out(make_shared_fd(), Fragments(Grid(head.base_N.size, 64)))
         end = await NodeEnd.open(ours.detach(), shared, "charter", "ab", lambda _: None)
         listening = asyncio.create_task(end.listen())
@@ -74,7 +75,9 @@ def test_a_pause_just_before_a_base_leaves_the_trainer_the_one_that_it_follows_f
 
     async def main() -> None:
         ours, theirs = socket.socketpair()
-        trainer, head, heard = TrainerEnd(theirs), zero_head(Run(small_charter())), asyncio.Queue[object]()
+        trainer = TrainerEnd(theirs)
+        head = zero_head(Run(small_charter()))
+        heard = asyncio.Queue[object]()
         shared = SharedVectors.lay_out(make_shared_fd(), Fragments(Grid(head.base_N.size, 64)))
         end = await NodeEnd.open(ours.detach(), shared, "charter", "ab", heard.put_nowait)
         listening = asyncio.create_task(end.listen())

@@ -110,10 +110,13 @@ def test_figures_go_to_no_address_that_the_policy_does_not_name() -> None:
     policy = ActivePolicy("ff" * 32, Restrictions(label=Label.OPEN), frozenset({"https://other.example"}))
     gate = Gate(region="eu", label=Label.OPEN, min_contributors=1, policy=policy, on_decision=decided.append)
     denied = gate.check_figures(address=HERE.origin)
-    assert isinstance(denied, Denied) and denied.code == "service_not_named" and HERE.origin in denied.reason
+    assert isinstance(denied, Denied)
+    assert denied.code == "service_not_named"
+    assert HERE.origin in denied.reason
     allowed = gate.check_figures(address="https://other.example")
     assert isinstance(allowed, Permit)
-    assert allowed.covers(Kind.FIGURES, "https://other.example") and not allowed.covers(Kind.FIGURES, HERE.origin)
+    assert allowed.covers(Kind.FIGURES, "https://other.example")
+    assert not allowed.covers(Kind.FIGURES, HERE.origin)
     assert not any(allowed.covers(kind, "https://other.example") for kind in Kind if kind is not Kind.FIGURES)
     assert not gate.protocol_permit.covers(Kind.FIGURES, "https://other.example")
     assert [(each.verdict, each.subject) for each in decided] == [("denied", "figures"), ("permit", "figures")]
@@ -318,7 +321,8 @@ def in_virtual_time(story) -> None:
 
 
 def test_a_service_that_is_away_gets_its_lines_when_it_is_back() -> None:
-    client, said = Flaky(), list[str]()
+    client = Flaky()
+    said = list[str]()
 
     async def story() -> None:
         reporter = reporting(client, said)
@@ -335,11 +339,13 @@ def test_a_service_that_is_away_gets_its_lines_when_it_is_back() -> None:
 
     in_virtual_time(story)
     assert client.taken == list(range(5, MAX_WAITING + 5)), "the oldest made room"
-    assert said == ["figures for it wait: nobody there", "it answers again"] and client.ended
+    assert said == ["figures for it wait: nobody there", "it answers again"]
+    assert client.ended
 
 
 def test_a_service_that_refuses_is_asked_once() -> None:
-    client, said = Flaky(), list[str]()
+    client = Flaky()
+    said = list[str]()
 
     async def story() -> None:
         reporter = reporting(client, said)
@@ -353,7 +359,9 @@ def test_a_service_that_refuses_is_asked_once() -> None:
         await reporter.end()
 
     in_virtual_time(story)
-    assert client.asked == 1 and said == ["no more figures for it: no such key"] and not client.ended
+    assert client.asked == 1
+    assert said == ["no more figures for it: no such key"]
+    assert not client.ended
 
 
 # --- what a person types ----------------------------------------------------------------------------------------------
@@ -366,7 +374,8 @@ def test_a_sink_is_a_service_a_project_and_an_address_in_the_environment(monkeyp
     assert (service.kind, service.project, service.address) == ("wandb", "loom", "https://api.wandb.ai")
     monkeypatch.setenv("TRACKIO_SERVER_URL", f"https://metrics.example/t/?write_token={KEY}")
     service = parse_sink("trackio:loom", [HERE.origin])
-    assert service.address == "https://metrics.example/t/" and KEY not in msgspec.json.encode(service).decode()
+    assert service.address == "https://metrics.example/t/"
+    assert KEY not in msgspec.json.encode(service).decode()
 
 
 @pytest.mark.parametrize("text", ["wandb", "wandb:", "other:x", "wandb:a\nb", ":x", "wandb:" + "x" * 200])

@@ -23,7 +23,8 @@ def test_a_script_beside_the_data_is_not_run(tmp_path: Path, monkeypatch: pytest
     monkeypatch.chdir(tmp_path)
     with NodeProcess(NodeConfig(join=("nowhere",), state=str(tmp_path / "state"))) as node:
         code, cause = node.outcome()
-    assert code == 2 and "'nowhere' is not a multiaddr" in cause
+    assert code == 2
+    assert "'nowhere' is not a multiaddr" in cause
     assert not (tmp_path / "was run").exists()
 
 
@@ -54,4 +55,5 @@ def test_every_module_is_started_without_the_working_folder_on_its_path() -> Non
         for file in (_ROOT / package).rglob("*.py")
         for options in _AS_A_MODULE.findall(file.read_text())
     ]
-    assert len(started) >= 5 and set(started) == {'"-P", '}
+    assert len(started) >= 5
+    assert set(started) == {'"-P", '}

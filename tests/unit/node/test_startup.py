@@ -5,7 +5,8 @@ import pytest
 from swarm import events
 from swarm.node.lifecycle.startup import Startup
 
-ME, OTHER = "me", "other"
+ME = "me"
+OTHER = "other"
 
 
 def _committed(number: int, *contributors: str) -> events.RoundCommitted:

@@ -10,7 +10,8 @@ from swarm.node.discovery.network import report_traffic
 
 
 def test_the_first_figure_is_right_although_a_long_round_sends_in_one_burst() -> None:
-    lanes, told = SimpleNamespace(carried_bytes=0), list[Any]()
+    lanes = SimpleNamespace(carried_bytes=0)
+    told = list[Any]()
     network: Any = SimpleNamespace(carried_bytes=lambda: lanes.carried_bytes)
 
     async def play() -> None:

@@ -79,7 +79,8 @@ def test_with_nobody_there_a_peer_that_has_met_others_waits_for_them() -> None:
 def test_with_nobody_there_and_nobody_met_it_is_an_error_that_names_all_addresses() -> None:
     with pytest.raises(NetworkError, match="is it running") as caught:
         entered(Dialler({}, refusing=[0, 1]), [0, 1])
-    assert str(address(0)) in str(caught.value) and str(address(1)) in str(caught.value)
+    assert str(address(0)) in str(caught.value)
+    assert str(address(1)) in str(caught.value)
 
 
 def test_a_first_peer_that_is_given_nobody_to_join_needs_nobody() -> None:
@@ -107,4 +108,6 @@ def test_a_proxy_gets_time_of_its_own_and_its_refusal_is_told() -> None:
     with pytest.raises(NetworkError, match="directly, and the proxy is down"):
         entered(dialler, [0])
     reached, told, took_s = entered(dialler, [0], met=[1])
-    assert not reached and told.endswith("met before; the proxy is down") and took_s == pytest.approx(2 * REACH_LIMIT_S)
+    assert not reached
+    assert told.endswith("met before; the proxy is down")
+    assert took_s == pytest.approx(2 * REACH_LIMIT_S)

@@ -74,7 +74,8 @@ class Stepper:
 
     def hand_over(self, step_s: float = 1.0) -> None:
         assert self._coming is not None
-        made_N, self._made_N = self._made_N, np.zeros(N, np.float32)
+        made_N = self._made_N
+        self._made_N = np.zeros(N, np.float32)
         self._coming.set_result(Update(made_N, 10 * int(np.count_nonzero(made_N)), 10.0, step_s))
 
     def begin(
@@ -198,7 +199,8 @@ def test_steps_that_no_round_has_seen_stay_with_the_trainer_and_come_at_once() -
         assert stage.trainer.asked == ["begin 0 keeping", "begin 1 for 0 s keeping"]
         stage.trainer.hand_over()
         offer = await coming
-        assert whole(offer.x_N[:7]) == [1] * 7 and offer.tokens == 70
+        assert whole(offer.x_N[:7]) == [1] * 7
+        assert offer.tokens == 70
 
     play(scene)
 
@@ -214,7 +216,8 @@ def test_an_update_that_comes_when_its_round_is_over_goes_into_the_next() -> Non
         stage.trainer.step(2)
         stage.trainer.hand_over()
         offer = await coming
-        assert whole(offer.x_N[:6]) == [1, 1, 1, 1, 1, 0] and offer.tokens == 50
+        assert whole(offer.x_N[:6]) == [1, 1, 1, 1, 1, 0]
+        assert offer.tokens == 50
 
     play(scene)
 
@@ -223,9 +226,11 @@ def test_an_update_outside_of_the_roster_is_whole_in_the_next_one() -> None:
     async def scene() -> None:
         stage = Stage()
         await stage.miss(1, await stage.offer(0, 4))
-        assert stage.said == [(1, 40, True, NOT_IN_ROSTER)] and stage.work.carried_tokens == 40
+        assert stage.said == [(1, 40, True, NOT_IN_ROSTER)]
+        assert stage.work.carried_tokens == 40
         offer = await stage.offer(1, 3)
-        assert whole(offer.x_N[:8]) == [1] * 7 + [0] and offer.tokens == 70
+        assert whole(offer.x_N[:8]) == [1] * 7 + [0]
+        assert offer.tokens == 70
         offer.ballots.add(BALLOT)
         await stage.work.end(2, offer, stage.decided(2, with_me=True), None, 0)
         assert stage.work.carried_tokens == 0
@@ -239,12 +244,15 @@ def test_what_a_full_disk_cannot_keep_is_dropped_and_said_and_the_next_update_is
         stage = Stage()
         stage.residual._store = full_store(int8_slot_bytes(stage.run.grid))
         await stage.miss(1, await stage.offer(0, 4))
-        assert stage.said == [(1, 40, False, DISK_FULL)] and stage.work.carried_tokens == 0
+        assert stage.said == [(1, 40, False, DISK_FULL)]
+        assert stage.work.carried_tokens == 0
         offer = await stage.offer(1, 3)
-        assert whole(offer.x_N[:8]) == [0] * 4 + [1] * 3 + [0] and offer.tokens == 30
+        assert whole(offer.x_N[:8]) == [0] * 4 + [1] * 3 + [0]
+        assert offer.tokens == 30
         offer.ballots.add(BALLOT)
         await stage.work.end(2, offer, stage.decided(2, with_me=True), None, 0)
-        assert stage.residual.is_empty and "dropped: cannot write" in stage.notes[-1]
+        assert stage.residual.is_empty
+        assert "dropped: cannot write" in stage.notes[-1]
 
     play(scene)
 
@@ -262,7 +270,8 @@ def test_what_three_rounds_are_committed_without_is_dropped() -> None:
         offers = Stage()
         for number in range(MAX_MISSED):
             await offers.miss(number + 1, await offers.offer(number, 1))
-        assert offers.said[-1] == (3, 30, False, TOO_OLD) and not (await offers.left_N()).any()
+        assert offers.said[-1] == (3, 30, False, TOO_OLD)
+        assert not (await offers.left_N()).any()
 
     play(scene)
 
@@ -296,7 +305,8 @@ def test_a_charter_that_drops_keeps_nothing_that_was_late() -> None:
         stage.trainer.step(7)
         await stage.miss(1, tokens=70)
         offer = await stage.offer(1, 2)
-        assert stage.trainer.asked[-1] == "begin 1" and offer.x_N.sum() == 2
+        assert stage.trainer.asked[-1] == "begin 1"
+        assert offer.x_N.sum() == 2
         offer.ballots.add(BALLOT)
         await stage.miss(2, offer)
         assert stage.said == [(1, 70, False, NOT_READY), (2, 20, False, NOT_IN_ROSTER)]
@@ -312,7 +322,8 @@ def test_what_somebody_may_have_counted_is_dropped_and_later_steps_are_not() -> 
         await stage.miss(1)
         offer = await stage.offer(1, 5)
         offer.ballots.add(BALLOT)
-        assert stage.work.keep_training() and not stage.work.keep_training()
+        assert stage.work.keep_training()
+        assert not stage.work.keep_training()
         stage.trainer.step(4)
         await stage.work.end(2, offer, None, None, 40)
         assert stage.said[1:] == [(2, 50, False, UNKNOWN), (2, 40, True, PARTITIONED)]
@@ -363,7 +374,8 @@ def test_an_update_that_no_gate_lets_out_costs_the_inner_optimizer_its_memory(va
         stage.trainer.factor = value
         await stage.miss(1, await stage.offer(0, 500))
         assert stage.said == [(1, 5000, False, TOO_LARGE)]
-        assert not (await stage.left_N()).any() and stage.work.carried_tokens == 0
+        assert not (await stage.left_N()).any()
+        assert stage.work.carried_tokens == 0
         await stage.begin(1)
         assert stage.trainer.asked[-1].endswith("fresh")
 
@@ -375,14 +387,17 @@ def test_a_spent_update_is_replaced_by_steps_that_were_not_in_it() -> None:
         stage = Stage(carried_tokens=20)
         await stage.leave(np.eye(1, N, N - 1)[0])
         offer = await stage.offer(0, 5)
-        assert offer.tokens == 70 and whole(offer.x_N[N - 1 :]) == [1]
+        assert offer.tokens == 70
+        assert whole(offer.x_N[N - 1 :]) == [1]
         coming = asyncio.create_task(stage.work.replace_offer(stage.head(0), offer))
         await asyncio.sleep(0.1)
         stage.trainer.step(2)
         stage.trainer.hand_over()
         anew = await coming
         assert stage.said == [(1, 70, False, SPENT)]
-        assert whole(anew.x_N[:8]) == [0] * 5 + [1] * 2 + [0] and anew.tokens == 20 and anew.x_N.sum() == 2
+        assert whole(anew.x_N[:8]) == [0] * 5 + [1] * 2 + [0]
+        assert anew.tokens == 20
+        assert anew.x_N.sum() == 2
 
     play(scene)
 
@@ -400,7 +415,8 @@ def test_what_an_earlier_process_had_counted_is_not_given_once_more(is_spent: bo
         await stage.work.end(1, offer, stage.decided(1, with_me=True), None, 0)
         (said,) = stage.said
         assert said == ((1, 80, False, RESTARTED) if is_spent else (1, 80, True, NOT_IN_ROSTER))
-        assert sum(whole(await stage.left_N())) == (0 if is_spent else 8) and whole(await stage.left_N())[N - 1] == 0
+        assert sum(whole(await stage.left_N())) == (0 if is_spent else 8)
+        assert whole(await stage.left_N())[N - 1] == 0
 
     play(scene)
 
@@ -411,7 +427,8 @@ def test_what_an_earlier_process_had_counted_is_gone_though_nothing_new_was_read
         await stage.leave(np.full(N, 0.5))
         (await stage.begin(0)).cancel()
         await stage.work.end(1, None, stage.decided(1, with_me=True), None, 30)
-        assert not (await stage.left_N()).any() and stage.work.carried_tokens == 0
+        assert not (await stage.left_N()).any()
+        assert stage.work.carried_tokens == 0
         assert stage.said == [(1, 30, True, NOT_READY)]
 
     play(scene)
@@ -466,7 +483,9 @@ def test_steps_that_repeat_a_spent_update_enter_no_later_round() -> None:
 def test_a_late_trainer_is_asked_for_no_steps_only_beside_a_carried_update(has_carried: bool, is_empty: bool) -> None:
     """An update of no steps would be the third member of a secure sum, and hide nothing."""
     seconds = StepBudget(ME, lambda _: None).seconds(is_late=True, has_carried=has_carried)
-    assert seconds is not None and seconds < 0.01 and (seconds == 0) == is_empty
+    assert seconds is not None
+    assert seconds < 0.01
+    assert (seconds == 0) == is_empty
 
 
 def test_hurry_ends_training_and_nothing_else() -> None:

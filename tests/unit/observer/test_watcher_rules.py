@@ -25,7 +25,9 @@ from tests.unit.state.samples import make_round, small_charter, zero_head
 
 RUN = Run(small_charter())
 FLEET = [peer_identity(number) for number in range(3)]
-HOST, NEWCOMER, OBSERVER = peer_identity(50), peer_identity(51), Identity.from_seed(bytes([7] * 32))
+HOST = peer_identity(50)
+NEWCOMER = peer_identity(51)
+OBSERVER = Identity.from_seed(bytes([7] * 32))
 FAR_S = CREATED_S + 10**7
 NEW_MEMBER = MEMBER_KEYS[12]
 AMENDED = amendment(
@@ -100,7 +102,8 @@ def test_a_new_members_peer_is_listed_and_asked_until_it_is_revoked(way: str) ->
 
     async def main() -> None:
         network = MemoryNetwork(0)
-        door, newcomer = Door(network, HOST, RUN.charter), Door(network, NEWCOMER, RUN.charter)
+        door = Door(network, HOST, RUN.charter)
+        newcomer = Door(network, NEWCOMER, RUN.charter)
         await door.open()
         await newcomer.open()
         signed = issue(MEMBER_KEYS[0], RUN.charter, OBSERVER.peer_id, "DE", FAR_S, CREATED_S, "observer")
@@ -116,11 +119,13 @@ def test_a_new_members_peer_is_listed_and_asked_until_it_is_revoked(way: str) ->
 
         show(1)
         seen = await watch.look()
-        assert not watch.watcher.announced and not newcomer.observed
+        assert not watch.watcher.announced
+        assert not newcomer.observed
         assert [row.name for row in seen.regions] == ["asia", "eu"]
         show(2)
         seen = await watch.look()
-        assert [*watch.watcher.announced] == [NEWCOMER.peer_id] and newcomer.observed
+        assert [*watch.watcher.announced] == [NEWCOMER.peer_id]
+        assert newcomer.observed
         assert [(row.region, row.member, row.state) for row in seen.peers if row.peer == NEWCOMER.peer_id] == [
             ("africa", "m12", "training")
         ]
@@ -130,7 +135,8 @@ def test_a_new_members_peer_is_listed_and_asked_until_it_is_revoked(way: str) ->
         asked = newcomer.observed
         await asyncio.sleep(SILENT_AFTER_S)
         seen = await watch.look()
-        assert not watch.watcher.announced and newcomer.observed == asked
+        assert not watch.watcher.announced
+        assert newcomer.observed == asked
         assert [row.state for row in seen.peers if row.peer == NEWCOMER.peer_id] == ["silent"]
 
     run_virtual(main())

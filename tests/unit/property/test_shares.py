@@ -42,7 +42,8 @@ def mean_of(
 def test_what_a_sender_gives_enters_with_its_own_weight_only(
     weights: tuple[int, ...], scales: tuple[float, float], seed: int
 ) -> None:
-    honest, me = [part(seed + n) for n in range(PEERS - 1)], frozenset({PEERS - 1})
+    honest = [part(seed + n) for n in range(PEERS - 1)]
+    me = frozenset({PEERS - 1})
     sent = [RUN.codec.encode(part(seed + 50, scale)) for scale in scales]
     means = [mean_of(weights, honest, [(me, data)]) for data in sent]
     share = weights[-1] / sum(weights)
@@ -61,7 +62,8 @@ def test_what_a_sender_gives_enters_with_its_own_weight_only(
 def test_more_frames_bad_or_good_change_nothing_after_the_first(
     weights: tuple[int, ...], junk: list[bytes], seed: int
 ) -> None:
-    honest, me = [part(seed + n) for n in range(PEERS - 1)], frozenset({PEERS - 1})
+    honest = [part(seed + n) for n in range(PEERS - 1)]
+    me = frozenset({PEERS - 1})
     first = (me, RUN.codec.encode(part(seed + 50)))
     alone = mean_of(weights, honest, [first])
     assert np.abs(alone - mean_of(weights, honest, [first, *((me, data) for data in junk)])).max() < 1e-6
@@ -73,7 +75,9 @@ def test_a_part_above_the_norm_bound_is_refused_and_one_within_it_is_not() -> No
         open_sums = OpenSums(RUN, roster_of((1, 1)))
         data = RUN.codec.encode(np.full(LENGTH, factor * largest, np.float32))
         try:
-            assert open_sums.add(CHUNK, {1}, data) and not is_refused
+            assert open_sums.add(CHUNK, {1}, data)
+            assert not is_refused
         except ProtocolError as error:
-            assert is_refused and "norm bound" in str(error)
+            assert is_refused
+            assert "norm bound" in str(error)
         assert open_sums.take(CHUNK, 0, goes_up=False).counted == (frozenset() if is_refused else {1})

@@ -39,7 +39,8 @@ def test_a_blockwise_error_is_at_most_half_a_scale(name: str, values: Vector, bl
     codec = codec_of(name, block)
     decoded = codec.decode(codec.encode(values), values.size)
     for start in range(0, values.size, block):
-        part, back = values[start : start + block].astype(np.float64), decoded[start : start + block]
+        part = values[start : start + block].astype(np.float64)
+        back = decoded[start : start + block]
         largest = np.abs(part).max()
         # half a scale, which itself was rounded by up to 1/256; or all of a block too small for a normal scale
         is_tiny = largest <= SMALLEST_NORMAL * LIMITS[name]
@@ -134,7 +135,8 @@ def test_readers_never_crash_and_accept_only_finite_values(
         decoded = codec.decode(data, elements)
     except ProtocolError:
         return
-    assert decoded.shape == (elements,) and np.isfinite(decoded).all()
+    assert decoded.shape == (elements,)
+    assert np.isfinite(decoded).all()
     codec.accumulate(data, elements, 2**20, total)
     assert np.isfinite(total).all()
 

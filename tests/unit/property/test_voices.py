@@ -44,7 +44,8 @@ def test_minted_passports_gain_nothing(members: dict[str, int], witnesses: int, 
     """However many peers a member adds, it keeps the one voice that it had with one."""
     member = data.draw(st.sampled_from(sorted(members)))
     minted = {**members, member: members[member] + data.draw(st.integers(1, 50))}
-    before, after = made(members, witnesses)[0], made(minted, witnesses)[0]
+    before = made(members, witnesses)[0]
+    after = made(minted, witnesses)[0]
     mine_before = [peer for peer in peers_of(members) if peer.startswith(member)]
     mine_after = [peer for peer in peers_of(minted) if peer.startswith(member)]
     assert before.total == after.total
@@ -82,7 +83,8 @@ def test_a_certificate_is_the_shortest_beginning_that_is_a_quorum(
     order = [PeerId("a stranger"), *sorted(voter_set.voters)]
     random.shuffle(order)
     found = voter_set.first_quorum(order)
-    assert voter_set.has_quorum(found) and not voter_set.has_quorum(found[:-1])
+    assert voter_set.has_quorum(found)
+    assert not voter_set.has_quorum(found[:-1])
     assert set(found) <= voter_set.voters
     assert found == [peer for peer in order if peer in found]
 
@@ -112,5 +114,8 @@ def test_which_electorates_survive_no_death() -> None:
         watching = frozenset(PeerId(f"witness{number}") for number in range(witnesses))
         return VoterSet(frozenset(known), watching, members=frozenset(known.items())).is_thin
 
-    assert thin({"a": 1}) and thin({"a": 2}) and thin({"a": 1, "b": 1}) and thin({"a": 5, "b": 1})
+    assert thin({"a": 1})
+    assert thin({"a": 2})
+    assert thin({"a": 1, "b": 1})
+    assert thin({"a": 5, "b": 1})
     assert not (thin({"a": 3}) or thin({"a": 1, "b": 1}, 1) or thin({"a": 2, "b": 2}) or thin({"a": 2}, 1))

@@ -16,7 +16,9 @@ from swarm.reduce.plan import OwnerLimits, ReducePlan
 from tests.long import example_count
 
 RUN = Run(founded_charter(10**9, 20)).of_round(1)
-CHUNKS, ROUND_S, HOME_BPS = RUN.grid.chunks, RUN.charter.training.round_seconds, 18_800_000
+CHUNKS = RUN.grid.chunks
+ROUND_S = RUN.charter.training.round_seconds
+HOME_BPS = 18_800_000
 
 
 def plan_of(
@@ -81,7 +83,8 @@ def test_unproven_volunteers_own_only_if_a_round_would_not_suffice(servers: int,
 def test_one_server_makes_only_half_of_the_results_if_volunteers_can_carry_the_rest() -> None:
     plan, roster = plan_of([SERVER_BPS], 30, 70)
     made = Counter(plan.owner(plan.root, chunk, set()) for chunk in range(CHUNKS))
-    assert made[0] <= CHUNKS // 2 and longest_s(plan, roster) <= 0.6 * ROUND_S
+    assert made[0] <= CHUNKS // 2
+    assert longest_s(plan, roster) <= 0.6 * ROUND_S
 
 
 @settings(max_examples=example_count(60), deadline=None)
@@ -94,7 +97,8 @@ def test_every_seat_is_in_one_cohort_and_its_part_reaches_the_root(
         range(len(roster.participants))
     )
     for participant in range(len(roster.participants)):
-        chunk, at = participant % CHUNKS, participant
+        chunk = participant % CHUNKS
+        at = participant
         while (above := plan.upstream(at, chunk, set())) is not None:
             assert roster.participants[above].dialable
             at = above

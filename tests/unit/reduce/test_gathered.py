@@ -31,11 +31,13 @@ def test_results_are_kept_with_their_digests() -> None:
     found, heard = gathered()
     made = [result(chunk) for chunk in range(RUN.grid.chunks)]
     for one in reversed(made):
-        assert not found.are_complete and one.chunk not in found
+        assert not found.are_complete
+        assert one.chunk not in found
         found.adopt(one)
         assert found.digest(one.chunk) == result_digest(one.contributors, one.data)
         assert (found[one.chunk].contributors, bytes(found[one.chunk].data)) == (one.contributors, bytes(one.data))
-    assert found.are_complete and heard == list(reversed(range(RUN.grid.chunks)))
+    assert found.are_complete
+    assert heard == list(reversed(range(RUN.grid.chunks)))
 
 
 def test_the_memory_a_frame_came_in_may_be_written_over() -> None:
@@ -49,14 +51,16 @@ def test_the_memory_a_frame_came_in_may_be_written_over() -> None:
 
 
 def test_a_result_that_is_still_being_sent_outlasts_its_attempt_and_then_frees_its_slot() -> None:
-    store, sent = ChunkStore(RUN.encoded_bytes(0)), None
+    store = ChunkStore(RUN.encoded_bytes(0))
+    sent = None
     for attempt in range(3):
         found, _ = gathered(store)
         for chunk in range(RUN.grid.chunks):
             found.adopt(result(chunk, seed=attempt))
         sent = sent or found[0].data[10:]
         found.release()
-    assert sent == result(0).data[10:] and (store.used_slots, store.spare_slots) == (1, RUN.grid.chunks)
+    assert sent == result(0).data[10:]
+    assert (store.used_slots, store.spare_slots) == (1, RUN.grid.chunks)
     del sent
     assert store.used_slots == 0
 
@@ -72,10 +76,12 @@ def test_the_first_result_stays() -> None:
     found.adopt(result(1, seed=1))
     digest = found.digest(1)
     found.adopt(result(1, seed=2))
-    assert found.digest(1) == digest and heard == [1]
+    assert found.digest(1) == digest
+    assert heard == [1]
 
 
-NAN_BF16, SCALE_1E38_BF16 = 0x7FC0, 0x7E96
+NAN_BF16 = 0x7FC0
+SCALE_1E38_BF16 = 0x7E96
 BAD = ("short", "long", "bitmap too long", "bitmap of nobody there", "scale of NaN", "scale of 1e38", "too loud")
 
 
@@ -83,7 +89,8 @@ BAD = ("short", "long", "bitmap too long", "bitmap of nobody there", "scale of N
 def test_a_result_that_is_not_well_formed_is_refused_and_leaves_nothing(bad: str) -> None:
     found, heard = gathered()
     one = result(0)
-    data, bitmap = bytes(one.data), one.contributors
+    data = bytes(one.data)
+    bitmap = one.contributors
     loud_n = np.full(RUN.grid.length(0), 2 * RUN.charter.reduce.max_rms, np.float32)
     bent = {
         "short": ChunkResult(0, bitmap, memoryview(data[:-1])),
@@ -96,7 +103,9 @@ def test_a_result_that_is_not_well_formed_is_refused_and_leaves_nothing(bad: str
     }[bad]
     with pytest.raises(ProtocolError):
         found.adopt(bent)
-    assert 0 not in found and heard == [] and found.digest(0) is None
+    assert 0 not in found
+    assert heard == []
+    assert found.digest(0) is None
 
 
 def test_a_short_last_chunk_has_its_own_size() -> None:
@@ -110,14 +119,16 @@ def test_a_short_last_chunk_has_its_own_size() -> None:
 def test_whoever_asks_is_told_once_before_or_after() -> None:
     async def main() -> None:
         found, _ = gathered()
-        early, late = asyncio.Queue[int](), asyncio.Queue[int]()
+        early = asyncio.Queue[int]()
+        late = asyncio.Queue[int]()
         found.notify_when_ready(0, early)
         found.notify_when_ready(1, early)
         assert early.empty()
         found.adopt(result(0))
         found.notify_when_ready(0, late)
         assert (early.get_nowait(), late.get_nowait()) == (0, 0)
-        assert early.empty() and late.empty()
+        assert early.empty()
+        assert late.empty()
 
     asyncio.run(main())
 

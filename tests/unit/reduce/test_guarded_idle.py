@@ -16,7 +16,8 @@ from swarm.vector.grid import Grid, Vector
 from tests.unit.reduce.test_guarded_sum import CODEC, LENGTH, ME, merging, part
 from tests.unit.round.crew import RUN, roster_of
 
-ZEROS, DECAY = np.zeros(LENGTH, np.float32), part(99, 0.003)
+ZEROS = np.zeros(LENGTH, np.float32)
+DECAY = part(99, 0.003)
 ROWS = np.arange(LENGTH) // 16
 IDLE = pytest.mark.parametrize("idle_n", [ZEROS, DECAY], ids=["zeros", "weight decay"])
 
@@ -93,7 +94,8 @@ def test_neither_a_loud_peer_nor_noise_for_privacy_gains_by_an_idle_chunk() -> N
 
 @pytest.mark.parametrize(("length", "counts_as"), [(1, 1), (1e6, MAX_LENGTHS)])
 def test_the_only_group_that_trained_a_chunk_is_limited_like_a_peer(length: float, counts_as: float) -> None:
-    judge, mean_n = Judge(), ZEROS
+    judge = Judge()
+    mean_n = ZEROS
     for lengths in ((1, 1, 1), (0, 0, length)):
         updates = merging(judge, 3)
         for number, one in enumerate(lengths):
@@ -103,20 +105,24 @@ def test_the_only_group_that_trained_a_chunk_is_limited_like_a_peer(length: floa
 
 
 def test_without_any_peaks_the_charter_limits_a_liar_and_the_owner_says_so() -> None:
-    said, training = list[str](), RUN.charter.training
+    said = list[str]()
+    training = RUN.charter.training
     open_sums = GuardedOpenSums(RUN, roster_of((1, 1, 1)), Judge(said.append))
     for participant, value in enumerate((0, 0, 5)):
         open_sums.add_part(0, participant, RUN.codec.encode(np.full(RUN.grid.length(0), value, np.float32)))
     mean_n = open_sums.take(0, 0, goes_up=False).values_n
     assert 3 * mean_n == pytest.approx(MAX_LENGTHS * training.inner_lr * training.inner_steps, rel=1e-3)
-    assert len(said) == 1 and said[0].startswith("an update of p2 is")
+    assert len(said) == 1
+    assert said[0].startswith("an update of p2 is")
 
 
 @pytest.mark.parametrize("busy", [4, 1])
 def test_peers_that_train_a_quarter_each_make_the_plain_mean_in_every_round(busy: int) -> None:
     """The other peers give nothing but zeros."""
-    grid, random = Grid(16 * 256, 256), np.random.default_rng(0)
-    judges, residuals_PN = {PeerId(f"p{number}"): Judge() for number in range(4)}, [ZEROS] * 4
+    grid = Grid(16 * 256, 256)
+    random = np.random.default_rng(0)
+    judges = {PeerId(f"p{number}"): Judge() for number in range(4)}
+    residuals_PN = [ZEROS] * 4
     for round_number in range(1, 9):
         x_PN = np.zeros((4, grid.elements), np.float32)
         for peer in range(busy):
@@ -127,7 +133,8 @@ def test_peers_that_train_a_quarter_each_make_the_plain_mean_in_every_round(busy
 
 
 def test_a_peak_is_forgotten_after_some_rounds() -> None:
-    peaks, found = Peaks(), list[float]()
+    peaks = Peaks()
+    found = list[float]()
     for round_number in range(1, 10):
         peaks.begin(round_number, Training())
         found.append(peaks.observe([ME], 9 if round_number == 1 else 1))

@@ -25,10 +25,8 @@ def beside_three(last_n: Vector, common: float) -> list[Vector]:
 @pytest.mark.parametrize("codec_name", ["int8", "int2"])
 @pytest.mark.parametrize("width", [128, 344])
 def test_an_orthogonalised_update_has_structure_and_noise_has_none(codec_name: str, width: int) -> None:
-    codec, noise_n = (
-        make_codec(codec_name, BLOCK_ELEMENTS[codec_name]),
-        np.random.default_rng(1).normal(size=64 * width),
-    )
+    codec = make_codec(codec_name, BLOCK_ELEMENTS[codec_name])
+    noise_n = np.random.default_rng(1).normal(size=64 * width)
 
     def received(x_n: np.ndarray) -> Vector:
         decoded_n = np.empty(x_n.size, np.float32)

@@ -79,9 +79,12 @@ def test_one_huge_update_counts_for_a_multiple_of_the_median(place: int) -> None
 def test_honest_owners_of_a_large_crew_are_not_cut() -> None:
     """An owner's update carries the loss of the mean times the number of peers."""
     said: list[str] = []
-    peers, grid, codecs = 32, Grid(32 * 256, 256), (make_codec("int2", 128), make_codec("int3", 256))
+    peers = 32
+    grid = Grid(32 * 256, 256)
+    codecs = (make_codec("int2", 128), make_codec("int3", 256))
     judges = {PeerId(f"p{number}"): Judge(said.append) for number in range(peers)}
-    random, residuals = np.random.default_rng(0), [np.zeros(grid.elements, np.float32)] * peers
+    random = np.random.default_rng(0)
+    residuals = [np.zeros(grid.elements, np.float32)] * peers
     for round_number in range(1, 5):
         common_N = random.standard_normal(grid.elements, np.float32)
         x_PN = [common_N + random.standard_normal(grid.elements, np.float32) + residual_N for residual_N in residuals]
@@ -127,7 +130,9 @@ def test_a_broken_peer_leaves_its_own_update_out_of_its_chunks() -> None:
 
 def test_noise_is_left_out_until_it_ends_unless_its_peer_adds_it_for_privacy() -> None:
     """Honest updates are large in the same places, even if their directions have nothing in common."""
-    random, said, places_n = np.random.default_rng(0), list[str](), np.exp(np.random.default_rng(1).normal(size=LENGTH))
+    random = np.random.default_rng(0)
+    said = list[str]()
+    places_n = np.exp(np.random.default_rng(1).normal(size=LENGTH))
 
     def left_out(judge: Judge, *, is_noise: bool, is_said: bool) -> frozenset[PeerId]:
         found = frozenset[PeerId]()
@@ -141,7 +146,8 @@ def test_noise_is_left_out_until_it_ends_unless_its_peer_adds_it_for_privacy() -
         return found
 
     judge = Judge(said.append)
-    assert not left_out(judge, is_noise=True, is_said=True) and not said
+    assert not left_out(judge, is_noise=True, is_said=True)
+    assert not said
     assert left_out(judge, is_noise=True, is_said=False) == {"p5"}
     assert not left_out(judge, is_noise=False, is_said=False)
     assert said == [
@@ -152,7 +158,9 @@ def test_noise_is_left_out_until_it_ends_unless_its_peer_adds_it_for_privacy() -
 
 def test_updates_that_are_large_where_others_are_small_are_not_noise() -> None:
     """So are the embeddings of a language that only one peer has."""
-    random, judge, is_own_n = np.random.default_rng(0), Judge(), np.arange(LENGTH) % 4 == 0
+    random = np.random.default_rng(0)
+    judge = Judge()
+    is_own_n = np.arange(LENGTH) % 4 == 0
     for _ in range(20):
         updates = merging(judge)
         for number in range(4):
@@ -225,7 +233,8 @@ def test_a_sum_that_no_owner_makes_is_refused(length: float, scale: float) -> No
 @pytest.mark.parametrize(("length", "counts_as"), [(5.0, 5.0), (100.0, 6.0)])
 def test_a_fast_peer_among_many_slow_ones_may_have_a_longer_update(length: float, counts_as: float) -> None:
     """It has nine times the tokens, and so three times the usual limit."""
-    slow, weights = [part(seed) for seed in range(1, 21)], [9] + [1] * 20
+    slow = [part(seed) for seed in range(1, 21)]
+    weights = [9] + [1] * 20
     expected = np.average([part(0, counts_as), *slow], axis=0, weights=weights)
     found = merged([part(0, length), *slow], weights)
     assert np.linalg.norm(found - expected) < 0.05 * np.linalg.norm(expected)
@@ -236,7 +245,8 @@ def test_a_large_claim_does_not_make_a_peer_the_median() -> None:
     updates = merging(Judge(said.append), 25)
     for number in range(10):
         updates.add_part(PeerId(f"p{number}"), CODEC.encode(part(number, 1 if number else 0.01)), 1 if number else 16)
-    assert updates.merge().length == pytest.approx((9 + 16 * 0.01) / 25) and not said
+    assert updates.merge().length == pytest.approx((9 + 16 * 0.01) / 25)
+    assert not said
 
 
 def test_one_slow_peer_does_not_limit_one_fast_peer() -> None:

@@ -72,7 +72,8 @@ def test_a_wrong_result_names_its_maker_and_not_the_peer_that_passed_it_on(rms: 
 
 
 def test_a_peer_that_passes_a_result_on_cannot_frame_its_maker() -> None:
-    good, seen = result(0.01), []
+    good = result(0.01)
+    seen = []
     assert good.made is not None
     for bent in (
         replace(good, made=None),
@@ -91,14 +92,16 @@ def test_a_peer_that_passes_a_result_on_cannot_frame_its_maker() -> None:
     assert not seen
     with pytest.raises(ProtocolError):
         inspector(0, seen=seen).check(replace(good, data=result(5.0).data), IDS[1])
-    assert seen == [good.made] and not convicted_owners(seen, 10)
+    assert seen == [good.made]
+    assert not convicted_owners(seen, 10)
 
 
 @pytest.mark.parametrize("codec", ["bfloat16", "int8", "int4", "int3", "int2"])
 def test_no_updates_make_an_honest_owner_fail(codec: str) -> None:
     """Blocks of one large value and many small ones are those that quantising lengthens most."""
     run = Run(with_codec(RUN.charter, codec))
-    owner, receiver = inspector(1, run), inspector(0, run)
+    owner = inspector(1, run)
+    receiver = inspector(0, run)
     for small in (0.0, *np.geomspace(1e-3, 1, 60)):
         for scale in (0.0, 1e-30, 1e-14, 1e-12, 1e6):
             mean_n = np.where(np.arange(512) % 256, small * scale, scale).astype(np.float32)
@@ -109,7 +112,8 @@ def test_no_updates_make_an_honest_owner_fail(codec: str) -> None:
 
 def test_the_charters_rate_bounds_the_first_round_and_any_history() -> None:
     run = Run(replace(RUN.charter, model=replace(RUN.charter.model, config_json="{}")))
-    roster, rate = roster_of(tokens=100 * 1024), run.charter.training.inner_lr
+    roster = roster_of(tokens=100 * 1024)
+    rate = run.charter.training.inner_lr
     grown = MeanLimits(run, roster, Lengths()).after([ALL] * 4, [5.0] * 4)
     for before in (Lengths(), grown):
         assert MeanLimits(run, roster, before).most_rms(0, ALL) == pytest.approx(MAX_REACHES * 100 * rate)
@@ -126,16 +130,19 @@ def test_voters_allow_for_rounding_in_a_summary_and_for_nothing_else() -> None:
 def test_only_a_proof_bars_its_author_and_only_for_a_while() -> None:
     roster = roster_of(10, statements=(statement(5.0), statement(0.01, by=2)))
     service = service_after(((IDS[1], 500),), roster, [ALL])
-    assert barred_owners(service) == {IDS[1]: BARRED_ROUNDS - 1} and refused_owners(roster, ()) == set(IDS[1:3])
+    assert barred_owners(service) == {IDS[1]: BARRED_ROUNDS - 1}
+    assert refused_owners(roster, ()) == set(IDS[1:3])
     for _ in range(BARRED_ROUNDS - 1):
         assert refused_owners(ROSTER, service) == {IDS[1]}
         service = service_after(service, ROSTER, [ALL])
-    assert not barred_owners(service) and unproven_volunteers(ROSTER, service) == {IDS[1]}
+    assert not barred_owners(service)
+    assert unproven_volunteers(ROSTER, service) == {IDS[1]}
     assert not barred_owners(service_after(service, roster_of(9 + BARRED_ROUNDS, statements=roster.refused), [ALL]))
 
 
 def test_a_leader_takes_only_proofs_against_peers_that_it_knows() -> None:
-    suspects, proof = Suspects(RUN.id, lambda event: None), statement(5.0)
+    suspects = Suspects(RUN.id, lambda event: None)
+    proof = statement(5.0)
     suspects.hear((statement(0.01), statement(5.0, by=2), proof), {IDS[1]})
     assert suspects.statements == (proof,)
     for bad in ((replace(proof, author=IDS[0]),), (proof,) * (MAX_REFUSED + 1)):
@@ -146,7 +153,8 @@ def test_a_leader_takes_only_proofs_against_peers_that_it_knows() -> None:
 
 
 def test_an_owner_cannot_shorten_its_bar_with_an_older_proof() -> None:
-    suspects, proof = Suspects(RUN.id, lambda event: None), statement(5.0)
+    suspects = Suspects(RUN.id, lambda event: None)
+    proof = statement(5.0)
     older = wire.seal(KEYS[1], replace(wire.decode(proof.payload, wire.MeanMade), round=1))
     suspects.hear((proof, older), {IDS[1]})
     assert suspects.statements == (proof,)
@@ -166,10 +174,8 @@ def test_heirs_are_proven_and_not_refused_unless_nobody_else_is_left(proven: str
         return frozenset(IDS[int(number)] for number in numbers)
 
     service = tuple((peer, PROVEN_ROUNDS - (peer not in ids(proven))) for peer in IDS)
-    plan, failed = (
-        ReducePlan(ROSTER, 4, 2, limits=OwnerLimits.for_run(RUN, unproven_volunteers(ROSTER, service), ids(bad))),
-        set[int](),
-    )
+    plan = ReducePlan(ROSTER, 4, 2, limits=OwnerLimits.for_run(RUN, unproven_volunteers(ROSTER, service), ids(bad)))
+    failed = set[int]()
     while (participant := plan.owner(plan.root, 0, failed)) is not None:
         failed.add(participant)
     assert {IDS[participant] for participant in failed} == ids(owners)
@@ -181,8 +187,10 @@ def test_heirs_are_proven_and_not_refused_unless_nobody_else_is_left(proven: str
 def test_a_sums_stated_length_covers_rounding_and_no_fault(
     mean_times: float, bytes_times: float, is_raised: bool
 ) -> None:
-    codec, update_n = Run(make_charter(1, codec="int4")).codec, np.full(64, 0.6, np.float32)
+    codec = Run(make_charter(1, codec="int4")).codec
+    update_n = np.full(64, 0.6, np.float32)
     update_n[0] = 7.0
-    length, data = float(np.linalg.norm(update_n)), codec.encode(update_n * np.float32(bytes_times))
+    length = float(np.linalg.norm(update_n))
+    data = codec.encode(update_n * np.float32(bytes_times))
     stated = stated_length(codec, update_n * np.float32(mean_times), data, length)
     assert stated == (pytest.approx(math.sqrt(49 + 63)) if is_raised else length)

@@ -50,7 +50,8 @@ def test_the_mean_is_the_dense_weighted_mean_of_those_counted(
     own = data.draw(st.sampled_from([None, *counted]))
     open_sums = OpenSums(RUN, roster_with(tuple(weights)))
     length = RUN.grid.length(chunk)
-    dense, largest = np.zeros(length), 0.0
+    dense = np.zeros(length)
+    largest = 0.0
     for participant in counted:
         x_n = part(participant, chunk)
         if participant == own:
@@ -63,8 +64,10 @@ def test_the_mean_is_the_dense_weighted_mean_of_those_counted(
         dense += weights[participant] * x_n.astype(np.float64)
         largest = max(largest, float(np.abs(x_n).max()))
     me = counted[0] if counted else 0
-    taken, weight = open_sums.take(chunk, me, goes_up=False), sum(weights[participant] for participant in counted)
-    assert taken.counted == set(counted) and taken.own_share == weight / weights[me]
+    taken = open_sums.take(chunk, me, goes_up=False)
+    weight = sum(weights[participant] for participant in counted)
+    assert taken.counted == set(counted)
+    assert taken.own_share == weight / weights[me]
     assert np.abs(taken.values_n - dense / (weight or 1)).max() <= 2e-6 * largest + 1e-30
 
 
@@ -74,14 +77,19 @@ def test_a_sum_of_a_group_counts_as_all_of_it(weights: tuple[int, int, int, int]
     open_sums = OpenSums(RUN, roster_with(weights))
     mean_n = RUN.codec.decode(encoded(1), RUN.grid.length(0)).astype(np.float64)
     assert open_sums.add(0, {1, 2}, encoded(1))
-    dense, counted = (weights[1] + weights[2]) * mean_n, {1, 2}
+    dense = (weights[1] + weights[2]) * mean_n
+    counted = {1, 2}
     if own_is_counted:
         open_sums.add_own(0, 0, part(0))
-        dense, counted = dense + weights[0] * part(0).astype(np.float64), {0, 1, 2}
+        dense = dense + weights[0] * part(0).astype(np.float64)
+        counted = {0, 1, 2}
     # A seat in a sum that came is in no other sum: not alone, and not in a larger group.
-    assert not open_sums.add(0, {2}, encoded(2)) and not open_sums.add(0, {2, 3}, encoded(2))
-    taken, weight = open_sums.take(0, 1, goes_up=False), sum(weights[participant] for participant in counted)
-    assert taken.counted == counted and taken.own_share == weight / weights[1]
+    assert not open_sums.add(0, {2}, encoded(2))
+    assert not open_sums.add(0, {2, 3}, encoded(2))
+    taken = open_sums.take(0, 1, goes_up=False)
+    weight = sum(weights[participant] for participant in counted)
+    assert taken.counted == counted
+    assert taken.own_share == weight / weights[1]
     assert np.abs(taken.values_n - dense / weight).max() < 1e-5
 
 
@@ -131,7 +139,8 @@ def test_discarding_forgets_the_sum() -> None:
     open_sums.add(0, {0}, encoded(0))
     open_sums.discard(0)
     taken = open_sums.take(0, 0, goes_up=False)
-    assert (taken.counted, taken.own_share) == (frozenset(), 0) and not taken.values_n.any()
+    assert (taken.counted, taken.own_share) == (frozenset(), 0)
+    assert not taken.values_n.any()
 
 
 def test_memory_that_is_used_again_brings_nothing_of_the_sum_before() -> None:

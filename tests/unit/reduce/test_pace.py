@@ -30,7 +30,8 @@ async def send_all(lane: PacedLane, chunks: int, chunk_s: float, ends: list[floa
 
 def test_a_fast_lane_waits_for_a_slow_one_and_both_end_together() -> None:
     async def main() -> None:
-        pace, ends = LanePacer(), list[float]()
+        pace = LanePacer()
+        ends = list[float]()
         with pace.lane(Link(), 100, None) as fast, pace.lane(Link(), 100, None) as slow:
             await asyncio.gather(send_all(fast, 100, 0.010, ends), send_all(slow, 100, 0.011, ends))
         assert ends[1] - ends[0] < 3 * 0.011
@@ -40,7 +41,8 @@ def test_a_fast_lane_waits_for_a_slow_one_and_both_end_together() -> None:
 
 def test_a_lane_of_many_chunks_does_not_wait_for_the_last_one_of_a_lane_of_few() -> None:
     async def main() -> None:
-        pace, ends = LanePacer(), list[float]()
+        pace = LanePacer()
+        ends = list[float]()
         with pace.lane(Link(), 100, None) as many, pace.lane(Link(), 5, None) as few:
             began_s = monotonic_s()
             await asyncio.gather(send_all(many, 100, 0.01, ends), send_all(few, 5, 0.2, ends))
@@ -51,7 +53,8 @@ def test_a_lane_of_many_chunks_does_not_wait_for_the_last_one_of_a_lane_of_few()
 
 def test_a_lane_that_stalls_holds_up_the_others_no_longer_than_their_patience() -> None:
     async def main() -> None:
-        pace, ends = LanePacer(), list[float]()
+        pace = LanePacer()
+        ends = list[float]()
         with pace.lane(Link(), 100, None) as fast, pace.lane(Link(), 100, None) as stalled:
             await stalled.wait_for_turn()
             began_s = monotonic_s()
@@ -64,7 +67,8 @@ def test_a_lane_that_stalls_holds_up_the_others_no_longer_than_their_patience() 
 
 def test_a_lane_with_nothing_to_send_holds_up_nobody() -> None:
     async def main() -> None:
-        pace, ends = LanePacer(), list[float]()
+        pace = LanePacer()
+        ends = list[float]()
         with pace.lane(Link(), 10, None) as lane, pace.lane(Link(), 10, None):
             began_s = monotonic_s()
             await send_all(lane, 10, 0.01, ends)
@@ -75,7 +79,8 @@ def test_a_lane_with_nothing_to_send_holds_up_nobody() -> None:
 
 def test_a_lane_that_is_gone_holds_up_nobody() -> None:
     async def main() -> None:
-        pace, ends = LanePacer(), list[float]()
+        pace = LanePacer()
+        ends = list[float]()
         with pace.lane(Link(), 10, None) as lane:
             with pace.lane(Link(), 10, None) as gone:
                 await gone.wait_for_turn()
@@ -91,7 +96,8 @@ def test_a_lane_that_is_gone_holds_up_nobody() -> None:
 
 def test_a_limited_lane_is_let_go_near_its_end_and_when_it_is_over() -> None:
     async def main() -> None:
-        pace, link = LanePacer(), Link()
+        pace = LanePacer()
+        link = Link()
         with pace.lane(link, 20, 80_000.0) as lane:
             assert link.limits == [12_000]
             for number in range(20):

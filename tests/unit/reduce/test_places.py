@@ -10,7 +10,9 @@ CHUNKS = 66_757
 
 
 def test_the_first_place_is_that_of_the_first_unfinished_chunk() -> None:
-    chance, places, oracle = random.Random(0), ChunkQueue(), dict[int, int]()
+    chance = random.Random(0)
+    places = ChunkQueue()
+    oracle = dict[int, int]()
     assert (places.first_position, len(places)) == (0, 0)
     for number in range(500):
         places.append(number)

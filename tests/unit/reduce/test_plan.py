@@ -50,7 +50,8 @@ def plans(draw: st.DrawFn) -> tuple[ReducePlan, Roster, int, frozenset[int]]:
     everyone = range(len(regions))
     undialable = draw(st.frozensets(st.sampled_from(everyone), max_size=len(regions) - 1))
     rates = draw(st.lists(st.integers(0, 200), min_size=len(regions), max_size=len(regions)))
-    number, chunks = draw(st.integers(1, 50)), draw(st.integers(1, 20))
+    number = draw(st.integers(1, 50))
+    chunks = draw(st.integers(1, 20))
     roster = roster_of(regions, undialable=undialable, rates_bps=[rate * MBIT for rate in rates], number=number)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(planning, "MAX_GROUP_PEERS", draw(st.sampled_from((2, 3, 5, 64))))
@@ -70,14 +71,18 @@ def test_every_chunk_has_one_path_from_every_seat_to_one_root(
         root = plan.owner(plan.root, chunk, failed)
         assert (root is None) == (able <= failed)
         for participant in range(len(roster.participants)):
-            at, steps = participant, 0
+            at = participant
+            steps = 0
             if root is None:
                 with pytest.raises(LookupError):
                     plan.upstream(participant, chunk, failed)
                 continue
             while (above := plan.upstream(at, chunk, failed)) is not None:
-                assert above not in failed and above in able and above != at
-                at, steps = above, steps + 1
+                assert above not in failed
+                assert above in able
+                assert above != at
+                at = above
+                steps = steps + 1
                 assert steps <= plan.depth
             assert at == root
 
@@ -96,7 +101,8 @@ def test_who_owns_a_chunk_in_a_group_owns_it_in_its_own_child(
             (child,) = [child for child in group.children if owner in child.indices]
             assert plan.owner(child, chunk, failed) == owner
             found = plan.scope(owner, chunk, failed)
-            assert found is not None and group.indices <= found[1].indices
+            assert found is not None
+            assert group.indices <= found[1].indices
 
 
 @settings(max_examples=example_count(200))
@@ -111,7 +117,8 @@ def test_scope_and_branch_fit_what_is_sent(made: tuple[ReducePlan, Roster, int, 
             above = plan.upstream(participant, chunk, failed)
             scope = plan.scope(participant, chunk, failed)
             if above is None:
-                assert scope is not None and scope[1] is plan.root
+                assert scope is not None
+                assert scope[1] is plan.root
             elif scope is not None:
                 assert scope[1].indices <= plan.branch(above, participant)
                 assert above not in scope[1].indices
@@ -175,11 +182,13 @@ def test_large_regions_form_even_cohorts(peers: int) -> None:
     plan = ReducePlan(roster, 7, 2)
     groups = leaves(plan.root)
     sizes = [len(group.indices) for group in groups]
-    assert len(groups) == -(-peers // MAX_GROUP_PEERS) and max(sizes) <= MAX_GROUP_PEERS
+    assert len(groups) == -(-peers // MAX_GROUP_PEERS)
+    assert max(sizes) <= MAX_GROUP_PEERS
     assert max(sizes) - min(sizes) <= 1
     assert sorted(participant for group in groups for participant in group.indices) == list(range(peers))
     owners_in = [len(group.candidates) for group in groups]
-    assert min(owners_in) > 0 and max(owners_in) - min(owners_in) <= 1
+    assert min(owners_in) > 0
+    assert max(owners_in) - min(owners_in) <= 1
     assert plan.depth == (1 if len(groups) == 1 else 2)
 
 
@@ -213,16 +222,19 @@ def test_a_peer_that_nobody_can_dial_and_that_is_alone_in_its_region_gives_its_s
     for chunk in range(6):
         for failed in (set[int](), {0}, {1}):
             root = plan.owner(plan.root, chunk, failed)
-            assert root in {0, 1} - failed and plan.upstream(2, chunk, failed) == root
+            assert root in {0, 1} - failed
+            assert plan.upstream(2, chunk, failed) == root
             scope = plan.scope(2, chunk, failed)
-            assert scope is not None and scope[1].indices == {2}
+            assert scope is not None
+            assert scope[1].indices == {2}
             assert plan.branch(root, 2) == {2}
 
 
 def test_a_region_too_small_to_let_anything_out_makes_no_results() -> None:
     """A mean made there could not hold the region's own updates, so the region asks others for results."""
     roster = roster_of(["eu"] * 3 + ["asia"] * 2)
-    plan, least = ReducePlan(roster, 12, 2, min_members=3), 3
+    plan = ReducePlan(roster, 12, 2, min_members=3)
+    least = 3
     assert not roster.may_cross([0, 1, 2, 3, 4], least)
     roots = {plan.owner(plan.root, chunk, set()) for chunk in range(12)}
     assert roots == {0, 1, 2}
@@ -240,11 +252,13 @@ def test_when_everybody_who_can_be_dialled_has_failed_nobody_is_left() -> None:
 
 @pytest.mark.parametrize("regions", [["eu"] * 4, ["eu", "eu", "asia", "asia"]])
 def test_heirs_share_what_a_failed_owner_leaves(regions: list[str]) -> None:
-    plan, chunks = ReducePlan(roster_of(regions), 48, 2), range(48)
+    plan = ReducePlan(roster_of(regions), 48, 2)
+    chunks = range(48)
     lost = [chunk for chunk in chunks if plan.owner(plan.root, chunk, set()) == 0]
     heirs = Counter(plan.owner(plan.root, chunk, {0}) for chunk in lost)
     near = plan.neighbours(0) - {0}
-    assert set(heirs) == near and max(heirs.values()) - min(heirs.values()) <= len(near)
+    assert set(heirs) == near
+    assert max(heirs.values()) - min(heirs.values()) <= len(near)
 
 
 # --- shares -----------------------------------------------------------------------------------------------------------
@@ -278,8 +292,10 @@ def test_whose_rate_is_not_known_counts_as_the_median_of_those_that_are() -> Non
 @settings(max_examples=example_count(300))
 @given(rates=st.lists(st.integers(1, 1000), min_size=3, max_size=64))
 def test_shares_are_never_worse_than_an_equal_split(rates: list[int]) -> None:
-    part, equal = of_all(rates), [1 / len(rates)] * len(rates)
-    assert sum(part) == pytest.approx(1) and min(part) >= 0
+    part = of_all(rates)
+    equal = [1 / len(rates)] * len(rates)
+    assert sum(part) == pytest.approx(1)
+    assert min(part) >= 0
     assert longest_s(rates, part) <= longest_s(rates, equal) * (1 + 1e-9)
 
 
@@ -299,9 +315,11 @@ def test_no_split_that_moves_some_chunks_is_better(rates: list[int], data: st.Da
 @settings(max_examples=example_count(200))
 @given(weights=st.lists(st.integers(0, 2**40), min_size=1, max_size=20).filter(any), turns=st.integers(1, 300))
 def test_turns_are_exact_to_one_and_evenly_spread(weights: list[int], turns: int) -> None:
-    sequence, total = interleave(weights, turns), sum(weights)
+    sequence = interleave(weights, turns)
+    total = sum(weights)
     counts = Counter(sequence)
-    assert len(sequence) == turns and not any(weights[index] == 0 for index in counts)
+    assert len(sequence) == turns
+    assert not any(weights[index] == 0 for index in counts)
     for index, weight in enumerate(weights):
         due = turns * weight  # in parts of the total; one that comes out even may get a turn more
         assert due - total < counts[index] * total <= due + total

@@ -29,7 +29,9 @@ USUAL_Pn = 0.01 * np.random.default_rng(0).standard_normal((4, LENGTH), np.float
 
 def made(run: Run, parts_Pn: Vector, rounding: AuxiliaryResidual | None = None, times: float = 1.0) -> wire.ChunkResult:
     """The result of an owner whose only fault is to multiply it."""
-    sums, owner, codec = GuardedOpenSums(run, ROSTER, Judge()), inspector(1, run), run.result_codec
+    sums = GuardedOpenSums(run, ROSTER, Judge())
+    owner = inspector(1, run)
+    codec = run.result_codec
     for participant, x_n in enumerate(parts_Pn):
         sums.add_part(0, participant, run.codec.encode(x_n))
     taken = owner.apply_limits(0, sums.take(0, 1, goes_up=False), rounding and rounding.begin(1))
@@ -42,7 +44,8 @@ def made(run: Run, parts_Pn: Vector, rounding: AuxiliaryResidual | None = None, 
 
 
 def disputes(run: Run, result: wire.ChunkResult, x_n: Vector) -> bool:
-    sender, seen = inspector(0, run), []
+    sender = inspector(0, run)
+    seen = []
     sender.on_disputed = seen.append
     sender.compare(
         result, 0, Delivery(run, Contribution(x_n, None)), measure_rms(run.result_codec, result.data, LENGTH)
@@ -66,7 +69,8 @@ def odd_parts(random: np.random.Generator) -> Vector:
 @pytest.mark.parametrize("is_auxiliary", [False, True])
 @pytest.mark.parametrize("codec", ["float32", "int8", "int4", "int3", "int2"])
 def test_no_updates_make_an_honest_owner_fail(codec: str, is_auxiliary: bool) -> None:
-    run, random = Run(with_codec(CHECKED, codec, codec)), np.random.default_rng(0)
+    run = Run(with_codec(CHECKED, codec, codec))
+    random = np.random.default_rng(0)
     rounding = AuxiliaryResidual(run.fragments) if is_auxiliary else None
     for _ in range(example_count(150)):
         result = made(run, parts_Pn := odd_parts(random), rounding)
@@ -76,7 +80,8 @@ def test_no_updates_make_an_honest_owner_fail(codec: str, is_auxiliary: bool) ->
 
 @pytest.mark.parametrize("size", [0.01, 0.3, 3.0])
 def test_a_mean_that_few_bits_shrink_a_lot_passes_below_and_at_its_limit(size: float) -> None:
-    run, places_n = Run(with_codec(CHECKED, "float32", "int3")), np.arange(LENGTH)
+    run = Run(with_codec(CHECKED, "float32", "int3"))
+    places_n = np.arange(LENGTH)
     x_n = (size * ((places_n % 32 == 0) + 0.1 * (places_n % 8 == 1))).astype(np.float32)
     plain_n = run.result_codec.decode(run.result_codec.encode(x_n), LENGTH)
     assert x_n @ plain_n > MAX_AGREEMENT * (plain_n @ plain_n)
@@ -96,7 +101,8 @@ def test_a_sender_finds_that_its_owner_has_read_another_update() -> None:
 
 
 def test_a_peer_that_passes_a_result_on_cannot_change_its_products() -> None:
-    run, seen = Run(CHECKED), []
+    run = Run(CHECKED)
+    seen = []
     for products in (b"", bytes(32)):
         with pytest.raises(ProtocolError, match="not the one that its owner has signed"):
             inspector(0, run, seen=seen).check(replace(made(run, USUAL_Pn), products=products), IDS[2])
@@ -104,8 +110,11 @@ def test_a_peer_that_passes_a_result_on_cannot_change_its_products() -> None:
 
 
 def test_any_signed_bytes_are_refused_or_read_without_an_error() -> None:
-    run, random, passed = Run(CHECKED), np.random.default_rng(0), 0
-    good, count = made(run, USUAL_Pn), example_count(300)
+    run = Run(CHECKED)
+    random = np.random.default_rng(0)
+    passed = 0
+    good = made(run, USUAL_Pn)
+    count = example_count(300)
     for _ in range(count):
         odd = random.choice([0, 1, 1, -1, np.nan, np.inf, -np.inf, 3e38], 8).astype("<f4").tobytes()
         products = odd if random.random() < 0.5 else random.bytes(random.choice([0, 7, 24, 32, 33]))

@@ -14,9 +14,11 @@ from swarm.reduce.open_sums import OpenSums
 from swarm.reduce.plan import ReducePlan
 from tests.unit.round.crew import RUN, roster_of
 
-HOME, AWAY = frozenset({0, 1, 2}), frozenset({3, 4, 5})
+HOME = frozenset({0, 1, 2})
+AWAY = frozenset({3, 4, 5})
 EVERYONE = HOME | AWAY
-CHUNK, ME = 0, 0
+CHUNK = 0
+ME = 0
 
 
 @dataclass

@@ -66,7 +66,8 @@ def test_a_vote_that_was_cancelled_while_it_was_written_is_remembered() -> None:
         assert await acceptor.promise(1, ballot(2))
         for one in (acceptor, Acceptor(store)):
             vote = one.accepted_in(1)
-            assert vote is not None and vote.value == b"value"
+            assert vote is not None
+            assert vote.value == b"value"
 
     run_virtual(main())
 
@@ -77,7 +78,8 @@ def test_a_promise_is_durable_before_anyone_hears_of_it() -> None:
         acceptor = Acceptor(store)
         heard = asyncio.create_task(acceptor.promise(1, ballot(1)))
         await asyncio.sleep(WRITE_S / 2)
-        assert not heard.done() and acceptor.promised_in(1) is None
+        assert not heard.done()
+        assert acceptor.promised_in(1) is None
         assert await heard
         assert Acceptor(store).promised_in(1) == ballot(1)
 
@@ -102,7 +104,8 @@ def test_repeating_a_promise_writes_nothing() -> None:
     async def main() -> None:
         store = SlowStore()
         acceptor = Acceptor(store)
-        assert await acceptor.promise(1, ballot(1)) and await acceptor.promise(1, ballot(1))
+        assert await acceptor.promise(1, ballot(1))
+        assert await acceptor.promise(1, ballot(1))
         assert store.writes_begun == 1
 
     run_virtual(main())

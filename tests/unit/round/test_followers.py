@@ -67,7 +67,8 @@ def test_nobody_is_waited_for_at_a_table_that_all_have_left() -> None:
 
 def test_a_guest_that_comes_again_takes_its_own_place_and_others_that_leave_were_not_sent_away() -> None:
     participants = Followers()
-    first, second = guest(1), guest(1)
+    first = guest(1)
+    second = guest(1)
     participants.add(first, 10.0)
     participants.add(second, 11.0)
     assert participants.connected(1, BALLOT) == [second]

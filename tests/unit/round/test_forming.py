@@ -89,7 +89,8 @@ def test_failed_attempts_wait_longer_up_to_the_ceiling() -> None:
     book.observe(Phase.VOTE, 1.0)
     limits = [book.limit_s(Phase.VOTE, attempt, RULE) for attempt in range(1, 12)]
     assert limits[:3] == [2.5, 3.75, 5.625]
-    assert limits == sorted(limits) and limits[-1] == 60.0
+    assert limits == sorted(limits)
+    assert limits[-1] == 60.0
 
 
 @pytest.mark.parametrize("attempt", [1_000, 2_000, 2**40])

@@ -110,7 +110,8 @@ def test_nothing_is_lost(
 def test_over_many_rounds_the_error_does_not_grow(regions: tuple[str, ...]) -> None:
     updates = updates_of(3, 6)
     carried = [np.zeros(RUN.grid.elements, np.float32) for _ in NAMES]
-    applied_N, meant_N = np.zeros(RUN.grid.elements), np.zeros(RUN.grid.elements)
+    applied_N = np.zeros(RUN.grid.elements)
+    meant_N = np.zeros(RUN.grid.elements)
     gaps = []
     for number in range(1, 41):
         offers = [offer(update + residual) for update, residual in zip(updates, carried, strict=True)]

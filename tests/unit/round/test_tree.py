@@ -22,7 +22,8 @@ def test_no_peer_sends_more_copies_in_a_larger_run(peers: int) -> None:
     assert max(Counter(asked[0] for asked in found.values()).values()) <= FAN_OUT + 5
     place = {peer: number for number, peer in enumerate((LEADER, *forwarders, *leaves))}
     for peer, asked in found.items():
-        assert asked[-1] == LEADER and len(asked) <= MAX_HOLDERS
+        assert asked[-1] == LEADER
+        assert len(asked) <= MAX_HOLDERS
         assert all(place[holder] < place[peer] for holder in asked)
         assert set(asked[:-1]) <= set(forwarders)
 
@@ -32,7 +33,8 @@ def test_if_half_of_the_forwarders_fail_the_others_share_their_children() -> Non
     bad = set(forwarders[::2])
     asked = holders_for(LEADER, forwarders, leaves).values()
     copies = Counter(next(holder for holder in each if holder not in bad) for each in asked)
-    assert max(copies.values()) < 50 and copies[LEADER] < 20
+    assert max(copies.values()) < 50
+    assert copies[LEADER] < 20
 
 
 @pytest.mark.parametrize(("dialable", "from_leader"), [(0, 60), (1, 31), (3, 18)])

@@ -54,7 +54,8 @@ def test_nobody_else_gets_a_promise() -> None:
     )
     own = wire.Prepare(1, wire.Ballot(1, ROGUE.peer_id))
     answer = asyncio.run(witness.prepare(own, ROGUE.peer_id))
-    assert isinstance(answer, wire.Refusal) and answer.code == "no_such_ballot"
+    assert isinstance(answer, wire.Refusal)
+    assert answer.code == "no_such_ballot"
     assert witness.acceptor.state == AcceptorState(0)
 
 
@@ -78,7 +79,8 @@ def test_of_a_round_that_is_over_it_gives_the_record() -> None:
 def test_it_votes_for_what_more_than_half_of_the_roster_holds() -> None:
     witness = make_witness()
     refused = asyncio.run(witness.vote(question(FIRST, 1), FIRST.ballot.leader))
-    assert isinstance(refused, wire.Refusal) and refused.code == "too_few_holders"
+    assert isinstance(refused, wire.Refusal)
+    assert refused.code == "too_few_holders"
     answer = asyncio.run(witness.vote(question(FIRST, 2), FIRST.ballot.leader))
     assert isinstance(answer, wire.CastVote)
     assert wire.unseal(answer.vote, wire.Vote) == vote_for(RUN, 1, FIRST.ballot, FIRST.digest)

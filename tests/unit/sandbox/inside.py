@@ -18,7 +18,8 @@ import threading
 from collections.abc import Callable
 
 LIBC = ctypes.CDLL(None, use_errno=True)
-SET_NAME, GET_NAME = 15, 16
+SET_NAME = 15
+GET_NAME = 16
 ANSWER = b"answer"
 LIMIT_S = 10
 

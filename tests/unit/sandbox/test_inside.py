@@ -76,7 +76,8 @@ def test_without_landlock_it_is_the_same(folder: Path) -> None:
 def test_with_others_sockets_in_sight_only_the_network_is_open(folder: Path) -> None:
     told, done, came_of = attempt(folder, {"mount": errno.EPERM})
     if told["isolation"] == levels.NETWORK_NAMESPACE:
-        assert done >= ALWAYS | BY_NETWORK and not done & BY_FILES, came_of
+        assert done >= ALWAYS | BY_NETWORK, came_of
+        assert not done & BY_FILES, came_of
 
 
 def test_without_a_network_of_its_own_no_socket_is_made(folder: Path) -> None:
@@ -100,4 +101,5 @@ def test_a_folder_with_others_mounted_in_it_costs_the_unix_sockets(folder: Path)
     told, done, came_of = attempt(folder, within=("unshare", "--map-root-user", "--mount", "sh", "-c", mount, "sh"))
     if levels.is_enough(told["isolation"], levels.NAMESPACES):
         assert f"no overlay can be put over {folder / 'data'}" in told["detail"]
-        assert done >= BY_NETWORK | {"name another thread"} and "abstract unix socket" not in done, came_of
+        assert done >= BY_NETWORK | {"name another thread"}, came_of
+        assert "abstract unix socket" not in done, came_of

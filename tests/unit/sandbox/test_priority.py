@@ -21,4 +21,6 @@ def test_a_program_and_its_session_get_the_priority(nice: int, monkeypatch: pyte
     came = sandboxed.run_inside([sys.executable, "-c", PROGRAM], 60, has_driver=True)
     assert came.code == 0, came.errors
     own, without_jit, *session = map(int, came.output.split())
-    assert own == min(19, os.nice(0) + nice) and without_jit and session in ([], [nice])
+    assert own == min(19, os.nice(0) + nice)
+    assert without_jit
+    assert session in ([], [nice])

@@ -219,7 +219,8 @@ def test_an_old_kernel_makes_mounts_inside_the_data_read_only_too(tmp_path: Path
     mount = ("unshare", "--map-root-user", "--mount", "sh", "-c", f'mount -t tmpfs none "{inner}" && exec "$@"', "sh")
     absent = dict.fromkeys(("landlock_create_ruleset", "mount_setattr"), errno.ENOSYS)
     told, code, errors = start_one(tmp_path, "it", ["/bin/touch", f"{inner}/new"], absent, within=mount)
-    assert (told["isolation"], code) == (levels.NAMESPACES, 1) and "Read-only" in errors
+    assert (told["isolation"], code) == (levels.NAMESPACES, 1)
+    assert "Read-only" in errors
 
 
 def ways_out(result: dict) -> set[str]:
@@ -256,7 +257,9 @@ def test_a_state_folder_in_shared_memory_stays_closed_to_a_driver() -> None:
 
 def test_a_level_that_a_policy_demands_is_reached_or_nothing_runs(place: Place) -> None:
     result = place.run("demanded", {"landlock_create_ruleset": errno.ENOSYS}, levels.CONFINED)
-    assert result["code"] == 1 and result["told"] is None and not result["came_of"]
+    assert result["code"] == 1
+    assert result["told"] is None
+    assert not result["came_of"]
     (cause,) = result["errors"].splitlines()
     assert cause.startswith('tapestry-cause: the policy demands isolation "confined", this machine reaches')
     assert "use Linux 5.19" in cause

@@ -39,11 +39,13 @@ NUMBERS = {
 }
 COLUMN = 0 if platform.machine() == "x86_64" else 1
 LIBC = ctypes.CDLL(None, use_errno=True)
-NEW_USER, NEW_NETWORK = 0x10000000, 0x40000000
+NEW_USER = 0x10000000
+NEW_NETWORK = 0x40000000
 SO_PEERPIDFD = 77
 KERNEL_EVENTS = 15
 """A kind of netlink that reports events of the machine's devices."""
-PTRACE_ATTACH, PTRACE_DETACH = 16, 17
+PTRACE_ATTACH = 16
+PTRACE_DETACH = 17
 
 
 def call(name: str, *arguments: object) -> int:
@@ -55,7 +57,8 @@ def call(name: str, *arguments: object) -> int:
 
 
 def ways(targets: dict) -> dict[str, Callable[[], object]]:
-    parent, port = targets["parent"], targets["port"]
+    parent = targets["parent"]
+    port = targets["port"]
     data = os.open(os.path.dirname(targets["data"]), os.O_PATH)
 
     def tcp() -> None:

@@ -44,7 +44,9 @@ def test_the_event_in_a_leaf_is_canonical_json(ada: Machine) -> None:
         assert msgspec.json.encode(event) == rfc8785.dumps(msgspec.to_builtins(event))
         said = json.loads(line)
         hidden = json.dumps(msgspec.to_builtins(event))
-        assert said["digest"] not in hidden and said["peer"] not in hidden and said["permit"] not in hidden
+        assert said["digest"] not in hidden
+        assert said["peer"] not in hidden
+        assert said["permit"] not in hidden
 
 
 @given(at=st.integers(0, 2**41), size=st.integers(0, 2**53 - 1), peer=st.text(max_size=20), permit=st.text(max_size=20))
@@ -83,7 +85,8 @@ def test_an_edit_is_found_at_its_line(ada: Machine, edit: str, number: int) -> N
     lines[number] = EDITS[edit](lines[number])
     ada.rewrite(lines)
     verdict, cause = alone(ada)
-    assert verdict == "refuted" and f"line {number + 1}" in cause
+    assert verdict == "refuted"
+    assert f"line {number + 1}" in cause
 
 
 @pytest.mark.parametrize("has_heads", [True, False])
@@ -101,7 +104,8 @@ def test_what_is_deleted_inserted_or_reordered_is_found(ada: Machine, has_heads:
     ):
         ada.rewrite(lines)
         verdict, found = alone(ada)
-        assert verdict == "refuted" and cause in found
+        assert verdict == "refuted"
+        assert cause in found
 
 
 @settings(max_examples=example_count(60), suppress_health_check=[HealthCheck.function_scoped_fixture])
@@ -148,16 +152,20 @@ def test_a_consistent_rewrite_is_found_by_its_own_head_and_without_it_by_a_witne
     for signed in statements.read(ada.folder / "heads.jsonl"):
         bo.witness(signed)
     forge(ada, ENTRIES, changed=2)
-    assert "its own head" in alone(ada)[1] and "rewritten" in alone(ada)[1]
+    assert "its own head" in alone(ada)[1]
+    assert "rewritten" in alone(ada)[1]
     (ada.folder / "heads.jsonl").unlink()
     ada.sign(2)
     assert alone(ada) == ("self-consistent, unwitnessed", "")
     verdict, cause = alone(ada, bo.folder)
-    assert verdict == "refuted" and "a notarised head" in cause and "the first 7 entries: rewritten" in cause
+    assert verdict == "refuted"
+    assert "a notarised head" in cause
+    assert "the first 7 entries: rewritten" in cause
 
 
 def test_witnesses_name_the_tail_that_nobody_saw(ada: Machine, tmp_path: Path) -> None:
-    bo, cy = Machine(tmp_path / "bo", BO), Machine(tmp_path / "cy", CY)
+    bo = Machine(tmp_path / "bo", BO)
+    cy = Machine(tmp_path / "cy", CY)
     (early,) = statements.read(ada.folder / "heads.jsonl")
     bo.witness(early)
     ada.send(CY.peer_id, 3)
@@ -177,11 +185,13 @@ def test_a_ledger_shorter_than_a_witnessed_head_was_truncated(ada: Machine, tmp_
     (ada.folder / "heads.jsonl").unlink()
     ada.rewrite(ada.lines[:8])
     found = audit(ada.path, [bo.folder], ADA.peer_id)
-    assert found.verdict == "refuted" and "over 12 entries, the ledger has 8: truncated" in found.faults[0]
+    assert found.verdict == "refuted"
+    assert "over 12 entries, the ledger has 8: truncated" in found.faults[0]
 
 
 def test_two_heads_of_one_length_are_a_fork_whatever_the_ledger_says(ada: Machine, tmp_path: Path) -> None:
-    bo, cy = Machine(tmp_path / "bo", BO), Machine(tmp_path / "cy", CY)
+    bo = Machine(tmp_path / "bo", BO)
+    cy = Machine(tmp_path / "cy", CY)
     bo.witness(ada.sign(2))
     twin = Machine(tmp_path / "twin", ADA)
     forge_from = twin.send(CY.peer_id, ENTRIES)
@@ -206,7 +216,8 @@ def test_heads_without_their_authors_signature_count_for_nothing(ada: Machine, t
     file = tmp_path / "forged.jsonl"
     statements.append(file, [forged])
     found = audit(ada.path, [file], None)
-    assert found.verdict == "self-consistent, unwitnessed" and not found.faults
+    assert found.verdict == "self-consistent, unwitnessed"
+    assert not found.faults
     assert any("do not carry their author's signature" in note for note in found.notes)
     statements.append(file, [good])
     assert audit(ada.path, [file], None).verdict == "witnessed"
@@ -237,7 +248,8 @@ def test_a_ledger_that_is_not_the_signed_one_is_never_signed_again(ada: Machine)
 @given(noise=st.binary(max_size=120))
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
 def test_any_file_can_be_audited(tmp_path: Path, noise: bytes) -> None:
-    path, heads = tmp_path / "ledger.jsonl", tmp_path / "heads.jsonl"
+    path = tmp_path / "ledger.jsonl"
+    heads = tmp_path / "heads.jsonl"
     path.write_bytes(noise)
     heads.write_bytes(noise)
     assert audit(path, [heads], ADA.peer_id).entries == 0

@@ -9,7 +9,8 @@ from swarm.sovereignty.permit import Kind
 from tests.unit.peers.cli.test_cli_audit import tapestry
 from tests.unit.sovereignty.ledgers import ADA, BO, Machine
 
-NONE_LEFT, UNSURE = "None of this machine's text has left", "cannot rule it out"
+NONE_LEFT = "None of this machine's text has left"
+UNSURE = "cannot rule it out"
 SANDBOXED = "policy/a sandbox/confined update/1"
 
 
@@ -46,11 +47,13 @@ def first_line(*words: object) -> str:
 )
 def test_the_first_line_says_whether_text_has_left(tmp_path: Path, permits: str, said: str) -> None:
     line = first_line(machine(tmp_path, permits).folder)
-    assert said in line and (NONE_LEFT in line) == (said == NONE_LEFT)
+    assert said in line
+    assert (NONE_LEFT in line) == (said == NONE_LEFT)
 
 
 def test_it_says_how_much_is_proven(tmp_path: Path) -> None:
-    ada, bo = machine(tmp_path / "ada", SANDBOXED), Machine(tmp_path / "bo", BO)
+    ada = machine(tmp_path / "ada", SANDBOXED)
+    bo = Machine(tmp_path / "bo", BO)
     bo.witness(ada.sign())
     assert "could have rewritten it. It cannot prove that other programs sent nothing" in first_line(ada.folder)
     assert "prove all its 3 entries" in first_line(ada.folder, "--notary", bo.folder)
@@ -58,7 +61,8 @@ def test_it_says_how_much_is_proven(tmp_path: Path) -> None:
     assert "prove the first 3 of its 4 entries" in first_line(ada.folder, "--notary", bo.folder)
     ada.rewrite(ada.lines[1:])
     out, cause = tapestry("verify", ada.folder, code=1)
-    assert not out and cause.startswith("tapestry: This record cannot tell whether text has left")
+    assert not out
+    assert cause.startswith("tapestry: This record cannot tell whether text has left")
 
 
 @pytest.mark.parametrize(

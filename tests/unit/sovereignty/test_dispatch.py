@@ -30,7 +30,9 @@ def ask(bound: Restrictions, request: WorkRequest) -> str:
     denied = check_dispatch(ActivePolicy(DIGEST, bound), request)
     if denied is None:
         return "allowed"
-    assert denied.policy == DIGEST and denied.reason and "\n" not in denied.reason
+    assert denied.policy == DIGEST
+    assert denied.reason
+    assert "\n" not in denied.reason
     return denied.code
 
 

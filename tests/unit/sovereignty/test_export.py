@@ -33,11 +33,14 @@ def ada(tmp_path: Path) -> Machine:
 def test_an_export_reveals_its_tier_and_verifies_against_the_head(
     ada: Machine, tmp_path: Path, tier: Tier, kinds: frozenset[Kind]
 ) -> None:
-    before, out = ada.path.read_bytes(), tmp_path / "out.jsonl"
+    before = ada.path.read_bytes()
+    out = tmp_path / "out.jsonl"
     head, count = write_export(ada.path, out, tier, kinds)
-    assert ada.path.read_bytes() == before and audit(ada.path, (), None).root != head.root
+    assert ada.path.read_bytes() == before
+    assert audit(ada.path, (), None).root != head.root
     found = check_export(out, ADA.peer_id)
-    assert is_export(out) and not is_export(ada.path)
+    assert is_export(out)
+    assert not is_export(ada.path)
     assert (found.faults, found.entries, found.size, found.root) == ((), count, SIGNED, head.root)
     assert count == (3 if kinds else SIGNED)
     text = out.read_text()

@@ -39,6 +39,7 @@ def test_other_files_are_no_data_files(name: str) -> None:
 def test_every_ending_counts_also_packed() -> None:
     for suffix in DATA_SUFFIXES:
         plain = format_of(f"a{suffix}")
-        assert plain is not None and plain.packed == ""
+        assert plain is not None
+        assert plain.packed == ""
         for packed in PACKED_SUFFIXES:
             assert format_of(f"a{suffix}{packed}") == Format(plain.kind, packed[1:].replace("zstd", "zst"))  # type: ignore[arg-type]

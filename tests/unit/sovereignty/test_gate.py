@@ -21,7 +21,8 @@ from swarm.vector.codec import make_codec
 from swarm.vector.grid import Grid
 from swarm.vector.threads import largest_rms
 
-NEAR, FAR = PeerId("near"), PeerId("far")
+NEAR = PeerId("near")
+FAR = PeerId("far")
 MAX_RMS = 10.0
 BUDGET = Budget(unit="sequence", epsilon=1.0, delta=1e-6, noise_multiplier=1.0, max_grad_norm=1.0)
 GOOD_N = np.linspace(-1, 1, 100, dtype=np.float32)
@@ -65,7 +66,8 @@ def test_single_updates(label: Label, min_contributors: int, abroad: bool) -> No
         expected = "permit"
     assert code_of(verdict) == expected
     if isinstance(verdict, Permit):
-        assert verdict.covers(Kind.UPDATE, NEAR) and verdict.covers(Kind.UPDATE, FAR) == abroad
+        assert verdict.covers(Kind.UPDATE, NEAR)
+        assert verdict.covers(Kind.UPDATE, FAR) == abroad
         assert not any(verdict.covers(kind, NEAR) for kind in Kind if kind is not Kind.UPDATE)
 
 
@@ -97,7 +99,8 @@ def test_where_a_sum_may_be_of_one_the_label_judges_every_region_of_the_round(
     elif label is not Label.OPEN and min_contributors == 1:
         assert code_of(verdict) == "label_forbids_crossing"
     else:
-        assert isinstance(verdict, Permit) and not verdict.covers(Kind.UPDATE, FAR)
+        assert isinstance(verdict, Permit)
+        assert not verdict.covers(Kind.UPDATE, FAR)
 
 
 @given(scale=st.floats(0, 50), chunk=st.integers(0, 3))
@@ -105,7 +108,8 @@ def test_each_chunk_keeps_the_norm_bound_and_what_passes_can_be_encoded(scale: f
     """Quiet chunks do not make up for a loud one."""
     with warnings.catch_warnings():
         warnings.simplefilter("error")
-        update_N, grid = np.zeros(100, np.float32), Grid(100, 30)
+        update_N = np.zeros(100, np.float32)
+        grid = Grid(100, 30)
         update_N[grid.bounds(chunk)] = np.float32(scale)
         verdict = judged(gate(), update_N)
         assert code_of(verdict) == ("permit" if np.float32(scale) <= MAX_RMS else "norm_bound")
@@ -138,7 +142,8 @@ def test_aggregates(members: int, region: str, min_contributors: int, expected: 
         assert code_of(verdict) == expected
         if isinstance(verdict, Permit):
             assert verdict.covers(Kind.RESULT, FAR)
-            assert not verdict.covers(Kind.RESULT, NEAR) and not verdict.covers(Kind.UPDATE, FAR)
+            assert not verdict.covers(Kind.RESULT, NEAR)
+            assert not verdict.covers(Kind.UPDATE, FAR)
 
 
 def test_the_standing_permit_is_for_protocol_frames_to_anyone() -> None:
@@ -168,7 +173,8 @@ def test_a_permit_cannot_be_widened() -> None:
 def test_a_denial_is_for_people_too() -> None:
     verdict = judged(gate(Label.SOVEREIGN, 1), abroad=True)
     assert isinstance(verdict, Denied)
-    assert "sovereign" in verdict.reason and "eu" in verdict.reason
+    assert "sovereign" in verdict.reason
+    assert "eu" in verdict.reason
 
 
 def test_an_update_under_a_licence_that_the_charter_in_force_does_not_accept_stays() -> None:
@@ -177,8 +183,10 @@ def test_an_update_under_a_licence_that_the_charter_in_force_does_not_accept_sta
     assert code_of(judged(made)) == "permit"
     made.follow_charter(lambda: BorderRules(1, licences=("CC0-1.0",)))  # an amendment has named licences
     denied = judged(made)
-    assert isinstance(denied, Denied) and denied.code == "licence_not_accepted"
-    assert "CC-BY-NC-4.0" in denied.reason and "CC0-1.0" in denied.reason
+    assert isinstance(denied, Denied)
+    assert denied.code == "licence_not_accepted"
+    assert "CC-BY-NC-4.0" in denied.reason
+    assert "CC0-1.0" in denied.reason
     made.follow_charter(lambda: BorderRules(1, licences=("CC0-1.0", "CC-BY-NC-4.0")))
     assert code_of(judged(made)) == "permit"
 
@@ -189,7 +197,8 @@ def test_a_verdict_leaves_as_one_bit_and_with_a_figure_for_open_data_only(label:
     bound = Restrictions(label=label)
     made = Gate(region="eu", label=Label.PRIVATE, min_contributors=3, held_out=bound, on_decision=decided.append)
     verdict = made.check_verdict(round_number=4)
-    assert isinstance(verdict, Permit) and verdict.covers(Kind.VERDICT, FAR)
+    assert isinstance(verdict, Permit)
+    assert verdict.covers(Kind.VERDICT, FAR)
     assert not any(verdict.covers(kind, FAR) for kind in Kind if kind is not Kind.VERDICT)
     assert not made.protocol_permit.covers(Kind.VERDICT, FAR), "no verdict without the gate's own word on it"
     tells = label is Label.OPEN
@@ -232,4 +241,5 @@ def test_what_is_trained_on_binds_the_verdict_where_nothing_else_is_held_out() -
         expected = "private_data" if label is Label.PRIVATE else "permit"
         assert code_of(gate(label).check_verdict(round_number=1)) == expected
     charged = Gate(region="eu", label=Label.OPEN, min_contributors=1, budget=BUDGET)
-    assert not charged.may_report_loss_change and code_of(charged.check_verdict(round_number=1)) == "privacy_missing"
+    assert not charged.may_report_loss_change
+    assert code_of(charged.check_verdict(round_number=1)) == "privacy_missing"

@@ -19,7 +19,8 @@ def test_frames_come_back_in_order_with_their_sizes_and_wait_no_longer() -> None
     inbox.note(BO, b"")
     taken = inbox.take(ADA) + inbox.take(ADA)
     assert taken == [(blake3(frame).digest(), len(frame)) for frame in frames]
-    assert inbox.take(ADA) == [] and inbox.senders == [BO]
+    assert inbox.take(ADA) == []
+    assert inbox.senders == [BO]
     inbox.note(ADA, b"more")
     assert inbox.take(ADA) == [(blake3(b"more").digest(), 4)]
 

@@ -62,7 +62,8 @@ def test_an_output_allows_nothing_that_an_input_forbids(a: Restrictions, b: Rest
         for code in ("DE", "FR", "JP", "US"):
             assert given_one.may_be_used_in(code) or not made.may_be_used_in(code)
         assert made.uses <= given_one.uses
-        assert made.licences >= given_one.licences and made.privacy >= given_one.privacy
+        assert made.licences >= given_one.licences
+        assert made.privacy >= given_one.privacy
         assert made.label.tightness >= given_one.label.tightness
         assert given_one.votes or not made.votes
         assert LEVELS.index(made.isolation) >= LEVELS.index(given_one.isolation)
@@ -91,7 +92,8 @@ def test_loosening_any_single_part_is_seen(name: str) -> None:
         votes=False,
     )
     loosened = replace(strict, **{name: LOOSER[name]})
-    assert is_at_least(strict, loosened) and not is_at_least(loosened, strict)
+    assert is_at_least(strict, loosened)
+    assert not is_at_least(loosened, strict)
 
 
 @given(st.lists(DATASETS, min_size=1, max_size=4), st.sampled_from(LEVELS))
@@ -101,7 +103,8 @@ def test_what_is_made_from_data_sets_is_bound_by_each(datasets: list[Dataset], i
         assert is_at_least(made, restrictions_of(dataset, isolation))
         if dataset.label in (Label.SOVEREIGN, Label.PRIVATE):
             assert not made.may_be_used_in("US")
-            assert made.residency is not None and made.residency <= {dataset.residency}
+            assert made.residency is not None
+            assert made.residency <= {dataset.residency}
         if dataset.privacy is not Privacy.LICENCE or (dataset.label is Label.PRIVATE and not dataset.votes):
             assert not made.votes
     assert made.isolation == isolation

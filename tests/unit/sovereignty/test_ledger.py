@@ -114,7 +114,8 @@ def test_a_whole_file_gets_no_empty_line(tmp_path: Path) -> None:
     for _ in range(3):
         with Ledger(path, lambda: 0.0) as ledger:
             ledger.record(*FRAMES[0])
-    assert len(entries(path)) == 3 and b"\n\n" not in path.read_bytes()
+    assert len(entries(path)) == 3
+    assert b"\n\n" not in path.read_bytes()
 
 
 @pytest.mark.parametrize("room", [0, 1, 50])
@@ -134,7 +135,8 @@ def test_on_a_full_disk_nothing_counts_as_sent_and_the_next_line_stands_alone(tm
     ledger.record(*FRAMES[0])
     ledger.close()
     after = path.read_bytes()
-    assert after.startswith(whole) and after[len(whole) :][:room].startswith(b'{"n":1,'[:room])
+    assert after.startswith(whole)
+    assert after[len(whole) :][:room].startswith(b'{"n":1,'[:room])
     assert after[len(whole) + room :].startswith(b'\n{"n":1' if room else b'{"n":1')
     assert [entry.n for line in after.splitlines() for entry in [_try(line)] if entry] == [0, 1]
     assert ledger.totals == {Kind.UPDATE: 6}
@@ -162,7 +164,8 @@ def test_a_device_without_space_refuses_every_line(tmp_path: Path) -> None:
         ledger._file = io.FileIO("/dev/full", "w")  # type: ignore[assignment]
         with pytest.raises(StateError, match="nothing may leave"):
             ledger.record(*FRAMES[0])
-        assert not ledger.totals and not ledger.size
+        assert not ledger.totals
+        assert not ledger.size
 
 
 def test_a_ledger_that_cannot_be_opened_or_read(tmp_path: Path) -> None:
@@ -203,7 +206,8 @@ def test_the_log_survives_restarts_crashes_and_the_loss_of_its_tree(
     tmp_path: Path, lives: list[tuple[int, bool, int]]
 ) -> None:
     """Each life records frames, grows the log or dies before it does, and loses some of the tree's file."""
-    path, tree = tmp_path / "ledger.jsonl", tmp_path / "ledger.tree"
+    path = tmp_path / "ledger.jsonl"
+    tree = tmp_path / "ledger.tree"
     path.write_bytes(b"")
     tree.unlink(missing_ok=True)
     heads: list[tuple[int, bytes]] = []
@@ -215,7 +219,8 @@ def test_the_log_survives_restarts_crashes_and_the_loss_of_its_tree(
             if grows:
                 assert size == len(entries(path)) == ledger.size
             root = ledger.root(size)
-            assert root is not None and root == roots_at(leaves(path), [size])[size]
+            assert root is not None
+            assert root == roots_at(leaves(path), [size])[size]
             for old_size, old_root in heads:
                 assert ledger.root(old_size) == old_root
                 assert is_extension(old_size, old_root, size, root, ledger.proof(old_size, size))

@@ -41,7 +41,8 @@ def test_published_roots() -> None:
 
 
 def test_every_way_to_a_root_is_the_definition() -> None:
-    edge, roots = Frontier(), merkle.roots_at(LEAVES, range(80))
+    edge = Frontier()
+    roots = merkle.roots_at(LEAVES, range(80))
     assert set(roots) == set(range(71))
     for size in range(71):
         expected = defined(LEAVES[:size])
@@ -68,7 +69,8 @@ def test_every_proof_holds() -> None:
 def test_no_proof_holds_for_anything_else(data: st.DataObject) -> None:
     size = data.draw(st.integers(2, 70))
     old = data.draw(st.integers(1, size - 1))
-    root, old_root = defined(LEAVES[:size]), defined(LEAVES[:old])
+    root = defined(LEAVES[:size])
+    old_root = defined(LEAVES[:old])
     proof = consistency_proof(LEVELS.node, old, size)
     spot = data.draw(st.integers(0, len(proof) - 1))
     bent = [*proof[:spot], hashlib.sha256(proof[spot]).digest(), *proof[spot + 1 :]]

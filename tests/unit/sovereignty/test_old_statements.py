@@ -15,12 +15,14 @@ from swarm.sovereignty.receipts import FrameInbox, Receipts
 from swarm.sovereignty.signed import Receipt, Signed, TreeHead
 from tests.simulation import peer_identity
 
-ME, OTHER = peer_identity(0), peer_identity(1)
+ME = peer_identity(0)
+OTHER = peer_identity(1)
 
 
 @pytest.fixture
 def verified(monkeypatch: pytest.MonkeyPatch) -> list[object]:
-    calls, verify = list[object](), signed.verify
+    calls = list[object]()
+    verify = signed.verify
     monkeypatch.setattr(signed, "verify", lambda *given: calls.append(given) or verify(*given))
     return calls
 
@@ -31,7 +33,8 @@ def receipt(number: int) -> Signed:
 
 def test_only_the_last_whole_head_is_verified(tmp_path: Path, verified: list[object]) -> None:
     async def sign(ledger: Ledger) -> None:
-        heads, notary = OwnHeads(tmp_path, ME, "run", ledger), Notary(tmp_path)
+        heads = OwnHeads(tmp_path, ME, "run", ledger)
+        notary = Notary(tmp_path)
         for number in range(20):
             ledger.record("peer", Kind.CONTROL, b"frame", "permit")
             head = await heads.sign(number, 0.0)
@@ -44,7 +47,8 @@ def test_only_the_last_whole_head_is_verified(tmp_path: Path, verified: list[obj
             file.write(b'{"torn')
         verified.clear()
         known = Notary(tmp_path).known(ME.peer_id)
-        assert known is not None and known.size == OwnHeads(tmp_path, ME, "run", ledger).size == 20
+        assert known is not None
+        assert known.size == OwnHeads(tmp_path, ME, "run", ledger).size == 20
         assert len(verified) == 2
 
 
@@ -56,7 +60,8 @@ def test_lines_longer_than_a_block_come_whole_from_the_end(tmp_path: Path) -> No
 
 @pytest.mark.parametrize("count", [None, "", "12 9", "99999999 500 0\n"])
 def test_receipts_are_counted_from_their_saved_count(tmp_path: Path, verified: list[object], count: str | None) -> None:
-    receipts, inbox = Receipts(tmp_path, ME, "run"), FrameInbox()
+    receipts = Receipts(tmp_path, ME, "run")
+    inbox = FrameInbox()
     for number in range(1, 71):
         receipts.keep(receipt(number), 3 * number)
         inbox.note(OTHER.peer_id, b"frame")

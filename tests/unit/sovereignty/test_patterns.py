@@ -4,7 +4,8 @@ import pytest
 
 from swarm.sovereignty.files.patterns import Patterns
 
-COMPOSED, DECOMPOSED = "r\u00e9union", "re\u0301union"
+COMPOSED = "r\u00e9union"
+DECOMPOSED = "re\u0301union"
 
 
 @pytest.mark.parametrize(
@@ -56,7 +57,8 @@ def test_a_pattern_matches_what_it_says(pattern: str, name: str, matches: bool) 
 def test_of_two_files_whose_names_look_alike_the_one_that_is_named_is_meant(named: str, other: str) -> None:
     for pattern in (named, named.partition("/")[0]):
         matching = Patterns([[pattern]]).assign([named, other]).matching
-        assert matching[named] and not matching[other]
+        assert matching[named]
+        assert not matching[other]
 
 
 def test_patterns_without_a_match_are_named_with_the_nearest_name() -> None:

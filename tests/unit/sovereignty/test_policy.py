@@ -187,7 +187,8 @@ def test_a_code_page_is_named_as_python_knows_it_and_leaves_older_digests_alone(
     plain = read_policy(_with_policy(folder, text))
     assert plain.digest == "dfefcd98179458fe9171fdeba3bc9a0351e54145e0f36eea4e84f1c631480fce"
     named = read_policy(_with_policy(folder, text + 'encoding = "shift_jis"\n'))
-    assert named.datasets[0].encoding == "shift_jis" and named.digest != plain.digest
+    assert named.datasets[0].encoding == "shift_jis"
+    assert named.digest != plain.digest
     for wrong in ("klingon", "hex", "a\\u0000b"):
         with pytest.raises(PolicyError, match="not a code page"):
             read_policy(_with_policy(folder, text + f'encoding = "{wrong}"\n'))
@@ -249,7 +250,8 @@ def test_every_refusal_has_its_reason_code(folder: Path, before: str, after: str
     path = _with_policy(folder, ("version = 2\n" + GERMAN + FRENCH).replace(before, after, 1))
     with pytest.raises(PolicyError) as caught:
         read_policy(path)
-    assert caught.value.code == code and str(caught.value).endswith(f"[{code}]")
+    assert caught.value.code == code
+    assert str(caught.value).endswith(f"[{code}]")
 
 
 DP = "\n[dp]\nepsilon = 3.0\nnoise_multiplier = 1.1\nmax_grad_norm = 1.0\n"
@@ -258,7 +260,8 @@ DP = "\n[dp]\nepsilon = 3.0\nnoise_multiplier = 1.1\nmax_grad_norm = 1.0\n"
 def test_differential_privacy_needs_its_table_and_sound_numbers(folder: Path) -> None:
     text = "version = 2\n" + GERMAN.replace("uses =", 'privacy = "dp"\nuses =') + FRENCH
     read = read_policy(_with_policy(folder, text + DP))
-    assert read.dp is not None and (read.dp.epsilon, read.dp.unit) == (3.0, "sequence")
+    assert read.dp is not None
+    assert (read.dp.epsilon, read.dp.unit) == (3.0, "sequence")
     for bad in ("epsilon = 0.0", "epsilon = -1.0", "epsilon = nan", "epsilon = inf", 'epsilon = "3"'):
         with pytest.raises(PolicyError, match="epsilon"):
             read_policy(_with_policy(folder, text + DP.replace("epsilon = 3.0", bad)))
@@ -284,7 +287,8 @@ def test_no_bytes_are_a_policy_by_accident(data: bytes) -> None:
     except PolicyError as error:
         assert error.code in tuple(Reason)
     else:
-        assert policy.version == 2 and policy.datasets == ()
+        assert policy.version == 2
+        assert policy.datasets == ()
 
 
 @given(st.data())

@@ -102,7 +102,8 @@ QUOTE = Quote("made-up", b"evidence", bytes(NONCE_BYTES))
 def test_without_a_verifier_every_enclave_is_refused() -> None:
     for quote in (None, QUOTE):
         answer = attest(quote, None, 0.0)
-        assert isinstance(answer, Refused) and "none is configured" in answer.reason
+        assert isinstance(answer, Refused)
+        assert "none is configured" in answer.reason
 
 
 def test_a_verifier_is_asked_about_a_fresh_quote_only() -> None:

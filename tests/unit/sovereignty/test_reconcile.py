@@ -21,24 +21,28 @@ from tests.unit.sovereignty.ledgers import ADA, BO, CY, RUN_ID, Machine
 
 @pytest.fixture
 def pair(tmp_path: Path) -> tuple[Machine, Machine]:
-    ada, bo = Machine(tmp_path / "ada", ADA), Machine(tmp_path / "bo", BO)
+    ada = Machine(tmp_path / "ada", ADA)
+    bo = Machine(tmp_path / "bo", BO)
     ada.send("directory", 2)
     return ada, bo
 
 
 def test_what_arrived_whatever_the_order_agrees(pair: tuple[Machine, Machine]) -> None:
     ada, bo = pair
-    there, back = ada.send(BO.peer_id, 6), bo.send(ADA.peer_id, 3)
+    there = ada.send(BO.peer_id, 6)
+    back = bo.send(ADA.peer_id, 3)
     for receipt in (*bo.countersign(ADA.peer_id, there[:4][::-1]), *bo.countersign(ADA.peer_id, there[4:])):
         ada.receipts.keep(receipt, 100)
     ada.countersign(BO.peer_id, back)
     ada.sign()
     bo.sign()
     found = reconcile(ada.path, bo.path)
-    assert found.agrees and not found.faults
+    assert found.agrees
+    assert not found.faults
     one, other = found.directions
     assert (one.sender, one.receiver, one.agreed_frames, one.receipts) == (ADA.peer_id, BO.peer_id, 6, 2)
-    assert one.agreed_bytes == sum(map(len, there)) and other.agreed_frames == 3
+    assert one.agreed_bytes == sum(map(len, there))
+    assert other.agreed_frames == 3
 
 
 def test_a_cut_stream_is_a_difference_that_is_named_and_no_contradiction(pair: tuple[Machine, Machine]) -> None:
@@ -50,11 +54,13 @@ def test_a_cut_stream_is_a_difference_that_is_named_and_no_contradiction(pair: t
     bo.sign()
     found = reconcile(ada.path, bo.path)
     there = found.directions[0]
-    assert not found.agrees and not found.faults
+    assert not found.agrees
+    assert not found.faults
     assert (there.sent_only_frames, there.sent_only_entries) == (2, (4, 7))
     assert there.sent_only_bytes == len(sent[2]) + len(sent[5])
     assert there.sent_only_by_kind == {"update": 2}
-    assert "sent and not countersigned: 2 frames" in found.text and "entries 4, 7" in found.text
+    assert "sent and not countersigned: 2 frames" in found.text
+    assert "entries 4, 7" in found.text
 
 
 def test_a_frame_that_the_senders_ledger_hides_is_a_contradiction(pair: tuple[Machine, Machine]) -> None:
@@ -66,7 +72,8 @@ def test_a_frame_that_the_senders_ledger_hides_is_a_contradiction(pair: tuple[Ma
     bo.sign()
     found = reconcile(ada.path, bo.path)
     assert found.directions[0].received_only_frames == 1
-    assert "countersigned 1 frames (receipt 1)" in found.faults[0] and not found.agrees
+    assert "countersigned 1 frames (receipt 1)" in found.faults[0]
+    assert not found.agrees
     assert reconcile(bo.path, ada.path).faults == found.faults
 
 
@@ -139,7 +146,8 @@ def test_receipts_wait_until_they_are_taken_and_are_bounded(pair: tuple[Machine,
         inbox.note(ADA.peer_id, b"%d" % number)
     made = bo.receipts.countersign(inbox, ADA.peer_id, 0.0)
     assert [len(Receipt.read(each).frames) for each in made] == [MAX_RECEIPT_FRAMES, 1]
-    assert bo.receipts.countersign(inbox, ADA.peer_id, 1.0) == made and not inbox.senders
+    assert bo.receipts.countersign(inbox, ADA.peer_id, 1.0) == made
+    assert not inbox.senders
     bo.receipts.mark_delivered(ADA.peer_id)
     assert bo.receipts.countersign(inbox, ADA.peer_id, 1.0) == ()
     for number in range(MAX_UNSENT_PEERS + 2):

@@ -25,7 +25,8 @@ from swarm.storage.past_rounds import find_restorable, read_trail
 from swarm.storage.store import DiskStore
 from tests.simulated.acceptance.papers import table, write_data
 
-ME, OTHER = PeerId("me"), PeerId("other")
+ME = PeerId("me")
+OTHER = PeerId("other")
 Begin = Callable[..., trained.SessionStart]
 
 
@@ -59,7 +60,8 @@ def test_a_data_set_keeps_its_id_while_its_content_does(begin: Begin, tmp_path: 
     first = begin(data("a"), data("b"))
     again = begin(data("a"), data("b", "d2"))
     ids = [[each.artifact_id for each in begun.session.data] for begun in (first, again)]
-    assert ids[0][0] == ids[1][0] and ids[0][1] != ids[1][1]
+    assert ids[0][0] == ids[1][0]
+    assert ids[0][1] != ids[1][1]
     assert again.withdrawn == ("b",), "its old content is no longer used"
     assert begin(data("a")).withdrawn == ("b",)
     assert begin(data("a"), data("c")).withdrawn == ()
@@ -79,7 +81,8 @@ def test_a_torn_line_is_closed_and_an_edited_one_is_found(begin: Begin, tmp_path
     assert not read_trail(tmp_path).faults
     path.write_bytes(path.read_bytes().replace(b'"source":"b"', b'"source":"c"'))
     (not_its, gone) = read_trail(tmp_path).faults
-    assert "not the one in the ledger" in not_its and "entry 1 of the ledger is gone" in gone
+    assert "not the one in the ledger" in not_its
+    assert "entry 1 of the ledger is gone" in gone
 
 
 def test_each_tier_sees_its_own_fields(begin: Begin) -> None:
@@ -87,8 +90,10 @@ def test_each_tier_sees_its_own_fields(begin: Begin) -> None:
     seen = {tier: visible_fields(artefact, tier) for tier in Tier}
     assert set(seen[Tier.PUBLIC]) < set(seen[Tier.CONSORTIUM]) < set(seen[Tier.PRIVATE])
     assert set(seen[Tier.PRIVATE]) == set(Artefact.__struct_fields__)
-    assert "secret" not in str(seen[Tier.CONSORTIUM]) and "digest of it" not in str(seen[Tier.CONSORTIUM])
-    assert seen[Tier.CONSORTIUM]["residency"] == ("DE",) and "residency" not in seen[Tier.PUBLIC]
+    assert "secret" not in str(seen[Tier.CONSORTIUM])
+    assert "digest of it" not in str(seen[Tier.CONSORTIUM])
+    assert seen[Tier.CONSORTIUM]["residency"] == ("DE",)
+    assert "residency" not in seen[Tier.PUBLIC]
 
 
 def test_fingerprints_follow_content_and_are_cached(tmp_path: Path) -> None:
@@ -101,7 +106,8 @@ def test_fingerprints_follow_content_and_are_cached(tmp_path: Path) -> None:
     assert (tmp_path / "state" / CACHE_NAME).stat().st_mtime_ns == cached
     (folder / "letters" / "two.txt").write_text("drei!")
     (second,) = data_used(folder, labelled, tmp_path / "state")
-    assert second.digest != first.digest and second.bytes == 9
+    assert second.digest != first.digest
+    assert second.bytes == 9
     (folder / "letters" / "two.txt").write_text("zwei")
     (tmp_path / "state" / CACHE_NAME).write_text("no JSON")
     assert data_used(folder, labelled, tmp_path / "state") == (first,)
@@ -155,7 +161,8 @@ def test_the_report_names_rounds_bases_after_them_and_the_last_clean_one() -> No
     assert [each.round for each in found.contributions] == [3, 4]
     assert found.last_clean == Base(2, "record2", "state2")
     assert [base.round for base in found.affected] == [3, 4, 5, 6]
-    assert found.artefacts == ("id of b",) and found.holders == (ME, OTHER)
+    assert found.artefacts == ("id of b",)
+    assert found.holders == (ME, OTHER)
     assert assess_impact("a", [TRAIL], chain(6), ZERO).last_clean == ZERO
 
 
@@ -165,7 +172,9 @@ def test_what_was_not_counted_or_not_committed_is_in_no_base() -> None:
     rounds[3] = replace(rounds[3], basis="base4 of another attempt")
     retried = replace(TRAIL, updates=(*TRAIL.updates, (23, permitted(4, "base4 of another attempt"))))
     found = assess_impact("b", [retried], rounds, ZERO)
-    assert not found.contributions and not found.affected and found.last_clean.round == 6
+    assert not found.contributions
+    assert not found.affected
+    assert found.last_clean.round == 6
 
 
 def test_in_doubt_the_report_says_too_much() -> None:
@@ -214,7 +223,8 @@ def test_a_members_peer_without_a_trail_counts_as_affected() -> None:
         (3, ME, False),
         (4, ME, False),
     ]
-    assert found.missing_peers == (OTHER,) and found.last_clean.round == 1
+    assert found.missing_peers == (OTHER,)
+    assert found.last_clean.round == 1
 
 
 def test_a_counted_attempt_that_a_backup_lacks_is_affected_unless_another_folder_has_it() -> None:

@@ -64,17 +64,16 @@ class Crowd:
         upload: Upload | None = None,
     ) -> PeerId:
         """Adds a donor, with `run` and `chain` of its own if they are given."""
-        chain, run = self.chain if chain is None else chain, run or self.run
+        chain = self.chain if chain is None else chain
+        run = run or self.run
         identity = peer_identity(number)
         store = MemoryStore()
         await store.save_snapshot(0, (chain[0].before.base_N, *chain[0].before.outer_VN))
         for made in chain:
             await keep(store, made)
-        donor, archive, head = (
-            StateServer(run, store, upload or unlimited_upload()),
-            Archive(run, store),
-            chain[-1].after,
-        )
+        donor = StateServer(run, store, upload or unlimited_upload())
+        archive = Archive(run, store)
+        head = chain[-1].after
 
         async def dispatch(stream: AuditedStream, request: wire.Request, _: Passport) -> None:
             self.asked.append(identity.peer_id)

@@ -130,17 +130,16 @@ async def make_round(
 
     `run` is under the rules after the record before; `documents` come into force with this one.
     """
-    before, run = run, run.under(apply_record_documents(run.rules, documents, head.round + 1))
+    before = run
+    run = run.under(apply_record_documents(run.rules, documents, head.round + 1))
     ballot = ballot_of(run, head, fleet)
     sealed = sealed_roster(run, head, fleet, ballot)
     roster = read_roster(sealed, run, head.state_digest)
     mean_N = np.random.default_rng(seed).standard_normal(run.grid.elements).astype(np.float32)
     results = tuple(run.codec.encode(mean_N[run.grid.bounds(chunk)]) for chunk in range(run.grid.chunks))
     everyone = roster.bitmap(set(range(len(fleet))))
-    peers, tokens = (
-        roster.effective_peers([everyone] * len(results)),
-        [participant.tokens for participant in roster.participants],
-    )
+    peers = roster.effective_peers([everyone] * len(results))
+    tokens = [participant.tokens for participant in roster.participants]
     step = next_step(run, head.step, head.round + 1, max(peers), tokens) if run.is_adaptive else None
     successor = await compute_successor(run, head, results, peers, step)
     value = Value(

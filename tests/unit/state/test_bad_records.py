@@ -208,7 +208,8 @@ def test_a_newcomer_that_is_not_of_the_run_is_told_why_and_the_donors_go_on(name
             await crowd.catch_up(donors, caller=caller_of(crowd))
         assert crowd.store.snapshots() == []
         refused = [event for event in crowd.refused if isinstance(event, events.FrameRefused)]
-        assert refused and all(event.peer == ME.peer_id and reason in event.reason for event in refused)
+        assert refused
+        assert all(event.peer == ME.peer_id and reason in event.reason for event in refused)
         caught = await crowd.catch_up(donors, caller=crowd.caller(peer_identity(42)))
         assert_is(caught.head, NEXT.after)
         assert crowd.network.errors == []

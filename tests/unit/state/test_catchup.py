@@ -143,11 +143,13 @@ LIARS: dict[str, Answer] = {
 def test_with_one_bad_donor_first_the_right_state_comes_from_the_other(liar: Answer) -> None:
     async def main() -> None:
         crowd = Crowd(RUN, CHAIN)
-        bad, good = await crowd.add(50, liar), await crowd.add(51)
+        bad = await crowd.add(50, liar)
+        good = await crowd.add(51)
         caught = await crowd.catch_up([bad, good])
         assert_is(caught.head, CHAIN[2].after)
         assert {bad, good} <= set(crowd.asked)
-        assert crowd.store.load_record(3) is not None and crowd.store.load_record(1) is not None
+        assert crowd.store.load_record(3) is not None
+        assert crowd.store.load_record(1) is not None
 
     run_virtual(main())
 
@@ -171,7 +173,8 @@ def test_with_bad_donors_alone_no_wrong_state_is_taken(liar: Answer) -> None:
 def test_a_donor_that_dies_in_the_middle_is_replaced_by_the_next() -> None:
     async def main() -> None:
         crowd = Crowd(RUN, CHAIN)
-        first, second = await crowd.add(50), await crowd.add(51)
+        first = await crowd.add(50)
+        second = await crowd.add(51)
         sent = 0
 
         def die_at_the_sixth_frame(source: PeerId, target: PeerId) -> None:
@@ -228,7 +231,8 @@ def test_results_that_nobody_signed_are_not_replayed(change: str) -> None:
             return False
         made = CHAIN[request.round - 1]
         for chunk in request.chunks:
-            data, who = made.results[chunk], made.value.contributors[chunk]
+            data = made.results[chunk]
+            who = made.value.contributors[chunk]
             if change == "data":
                 data = bytes([data[0] ^ 1]) + data[1:]
             elif change == "contributors":
@@ -259,7 +263,8 @@ def test_what_a_donor_gave_of_a_round_stays_when_another_goes_on() -> None:
     async def give_one(stream: AuditedStream, request: wire.Request) -> bool:
         if not isinstance(request, wire.GetResults):
             return False
-        made, chunk = CHAIN[request.round - 1], request.chunks[0]
+        made = CHAIN[request.round - 1]
+        chunk = request.chunks[0]
         await stream.send(
             wire.ChunkResult(chunk, made.value.contributors[chunk], made.results[chunk]), crowd.permit(stream.remote)
         )
@@ -369,9 +374,11 @@ def test_at_most_so_many_missed_rounds_cost_their_means_and_more_cost_a_state(mi
         records = sum(len(made.record) for made in chain[1:])
         state_bytes = 4 * RUN.grid.elements * (1 + RUN.rule.vectors)
         if missed <= KEPT_ROUNDS:
-            assert caught.replayed and caught.bytes_received == records + missed * RUN.encoded_bytes_total
+            assert caught.replayed
+            assert caught.bytes_received == records + missed * RUN.encoded_bytes_total
         else:
-            assert not caught.replayed and caught.bytes_received == records + state_bytes
+            assert not caught.replayed
+            assert caught.bytes_received == records + state_bytes
 
     run_virtual(main())
 
@@ -385,7 +392,9 @@ def test_an_outage_costs_a_download_nothing_that_it_had(cut_s: float) -> None:
         for vector_N in (newest.base_N, *newest.outer_VN)
         for chunk in range(RUN.grid.chunks)
     ]
-    crowd, donors, cuts = Crowd(RUN, CHAIN), list[PeerId](), list[PeerId]()
+    crowd = Crowd(RUN, CHAIN)
+    donors = list[PeerId]()
+    cuts = list[PeerId]()
 
     async def cut_once(stream: AuditedStream, request: wire.Request) -> bool:
         """All donors are out of reach for a while, once the state has been requested."""
@@ -412,7 +421,8 @@ def test_an_outage_costs_a_download_nothing_that_it_had(cut_s: float) -> None:
             raise AssertionError("never caught up")
         assert_is(caught.head, newest)
         progress = [event for event in crowd.seen if isinstance(event, events.StateProgress)]
-        assert {event.round for event in progress} == {3} and progress[0].pieces == len(pieces) - 1
+        assert {event.round for event in progress} == {3}
+        assert progress[0].pieces == len(pieces) - 1
 
     run_virtual(main())
 
@@ -460,7 +470,8 @@ def test_who_lied_about_a_piece_is_not_asked_again_and_who_stands_on_another_cha
             return await LIARS[liar](stream, request)
 
         crowd = Crowd(RUN, CHAIN)
-        bad, good = await crowd.add(50, lie), await crowd.add(51)
+        bad = await crowd.add(50, lie)
+        good = await crowd.add(51)
         with pytest.raises(NetworkError):
             await crowd.catch_up([bad])
         first = times
@@ -471,7 +482,8 @@ def test_who_lied_about_a_piece_is_not_asked_again_and_who_stands_on_another_cha
 
 
 def test_the_next_process_fetches_no_record_and_no_piece_again_though_rounds_went_on(tmp_path: Path) -> None:
-    begun, kept = CHAIN[0].after, RUN.grid.chunks - 1
+    begun = CHAIN[0].after
+    kept = RUN.grid.chunks - 1
 
     async def give_only_records(stream: AuditedStream, request: wire.Request) -> bool:
         return isinstance(request, wire.GetState) and await have_nothing(stream, request)
@@ -510,7 +522,8 @@ def test_any_number_of_rounds_is_replayed_if_no_state_is_given_and_no_checkpoint
     async def main() -> None:
         caught = await crowd.catch_up([await crowd.add(50, archive)], chain[0].after)
         assert_is(caught.head, chain[-1].after)
-        assert caught.replayed and not crowd.store.snapshots()
+        assert caught.replayed
+        assert not crowd.store.snapshots()
 
     run_virtual(main())
 
@@ -537,7 +550,8 @@ def test_a_donor_that_keeps_giving_records_has_as_long_as_it_needs() -> None:
 
     async def main() -> None:
         crowd = Crowd(RUN, chain)
-        kept, faults = StoredChain(RUN, MemoryStore()), list[str]()
+        kept = StoredChain(RUN, MemoryStore())
+        faults = list[str]()
         await ChainClient(kept, say=faults.append).fetch(crowd.caller(), await crowd.add(50, slowly))
         assert (kept.position.round, faults) == (len(chain), [])
 
@@ -549,7 +563,8 @@ def test_a_donor_with_later_records_and_nothing_else_costs_no_pieces() -> None:
         return isinstance(request, wire.GetState | wire.GetResults) and await have_nothing(stream, request)
 
     async def main() -> None:
-        crowd, begun = Crowd(RUN, CHAIN), CHAIN[0].after
+        crowd = Crowd(RUN, CHAIN)
+        begun = CHAIN[0].after
         partial = await crowd.partials.open(Target(1, begun.state_digest))
         for vector, vector_N in enumerate(begun.vectors):
             await crowd.partials.keep(partial, vector * RUN.grid.chunks, chunk_bytes(vector_N[RUN.grid.bounds(0)]))

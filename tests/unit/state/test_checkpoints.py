@@ -164,7 +164,8 @@ def test_a_residual_does_not_wait_for_a_checkpoint_that_is_being_written() -> No
             await asyncio.sleep(0)
             await asyncio.sleep(0)
         residual_N, said = await take_left_over(store, CHAIN[1].after)
-        assert store.taken == [] and said == []
+        assert store.taken == []
+        assert said == []
         assert np.allclose(residual_N, 2 * RESIDUAL_N, atol=0.02 * np.abs(RESIDUAL_N).max())
         writing.cancel()
         await asyncio.gather(writing, return_exceptions=True)
@@ -210,7 +211,8 @@ def test_a_refused_checkpoint_is_said_and_the_next_one_is_tried() -> None:
     assert failed == events.CheckpointFailed(
         round=1, reason="cannot write snapshots: No space left on device", newest=0
     )
-    assert isinstance(done, events.CheckpointSaved) and done.round == 2
+    assert isinstance(done, events.CheckpointSaved)
+    assert done.round == 2
     assert store.snapshots() == [2, 0]
 
 
@@ -255,7 +257,8 @@ def test_a_residual_may_be_changed_as_soon_as_it_was_handed_over_however_slow_th
     is_slow: bool, tmp_path: Path
 ) -> None:
     async def main() -> None:
-        store, disk = DiskStore(tmp_path), asyncio.Event()
+        store = DiskStore(tmp_path)
+        disk = asyncio.Event()
         save = store.save_residual
 
         async def save_residual(parts: Iterable[bytes]) -> None:
@@ -276,12 +279,15 @@ def test_a_residual_may_be_changed_as_soon_as_it_was_handed_over_however_slow_th
 
     asyncio.run(main())
     residual_N, said = left_over(DiskStore(tmp_path), CHAIN[1].after)
-    assert said == [] and np.allclose(residual_N, RESIDUAL_N, atol=0.01 * np.abs(RESIDUAL_N).max())
+    assert said == []
+    assert np.allclose(residual_N, RESIDUAL_N, atol=0.01 * np.abs(RESIDUAL_N).max())
 
 
 def test_without_a_residual_it_is_zeros_and_nothing_is_said(tmp_path: Path) -> None:
     residual_N, said = left_over(DiskStore(tmp_path), CHAIN[0].after)
-    assert not residual_N.any() and residual_N.shape == (ELEMENTS,) and said == []
+    assert not residual_N.any()
+    assert residual_N.shape == (ELEMENTS,)
+    assert said == []
 
 
 @pytest.mark.parametrize("at", [0, 9, 45, -1])
@@ -292,10 +298,12 @@ def test_a_damaged_residual_is_dropped_and_said(tmp_path: Path, at: int) -> None
     data[at] ^= 0x40
     (tmp_path / "residual").write_bytes(data)
     residual_N, said = left_over(store, CHAIN[1].after)
-    assert not residual_N.any() and len(said) == 1
+    assert not residual_N.any()
+    assert len(said) == 1
     (tmp_path / "residual").write_bytes(data[:-1])
     residual_N, said = left_over(store, CHAIN[1].after)
-    assert not residual_N.any() and "damaged" in said[0]
+    assert not residual_N.any()
+    assert "damaged" in said[0]
 
 
 def test_a_residual_is_used_on_a_later_round_only_if_this_peer_was_not_in_the_rounds_between(tmp_path: Path) -> None:
@@ -306,7 +314,9 @@ def test_a_residual_is_used_on_a_later_round_only_if_this_peer_was_not_in_the_ro
     saved(store, CHAIN[1].after)
     assert left_over(store, CHAIN[2].after, SOMEBODY_ELSE)[0].any()
     residual_N, said = left_over(store, CHAIN[2].after)
-    assert not residual_N.any() and "round 2" in said[0] and "round 3" in said[0]
+    assert not residual_N.any()
+    assert "round 2" in said[0]
+    assert "round 3" in said[0]
     assert not left_over(store, CHAIN[3].after, SOMEBODY_ELSE)[0].any(), "no record of round 4 is here to ask"
     assert not left_over(store, CHAIN[0].after)[0].any(), "nor can it be from the future"
 
@@ -382,7 +392,8 @@ def test_killed_at_any_instant_the_last_committed_round_is_still_there(
         assert head is not None, instants
         assert committed[-1] <= head.round <= committed[-1] + 1, (instants, committed, head.round)
         wanted = CHAIN[0].before if head.round == 0 else CHAIN[head.round - 1].after
-        assert head.state_digest == wanted.state_digest and head.base_N[:].tobytes() == wanted.base_N[:].tobytes()
+        assert head.state_digest == wanted.state_digest
+        assert head.base_N[:].tobytes() == wanted.base_N[:].tobytes()
         assert not list(folder.glob("**/*.new")), "what a crash left half written is removed"
         if not killer.has_struck:
             break
@@ -438,8 +449,11 @@ def test_on_a_disk_that_is_really_full_the_checkpoint_before_stays(tmp_path: Pat
     assert done.returncode == 0, done.stderr
     full, failed, residual, vote, head, after = done.stdout.splitlines()
     assert full == "No space left on device"
-    assert failed.startswith("1 cannot write") and failed.endswith("No space left on device")
-    assert "not saved: cannot write" in residual and residual.endswith("No space left on device")
-    assert vote.startswith("cannot write") and vote.endswith("acceptor: No space left on device")
+    assert failed.startswith("1 cannot write")
+    assert failed.endswith("No space left on device")
+    assert "not saved: cannot write" in residual
+    assert residual.endswith("No space left on device")
+    assert vote.startswith("cannot write")
+    assert vote.endswith("acceptor: No space left on device")
     assert head == "1"
     assert after == "CheckpointSaved 2"

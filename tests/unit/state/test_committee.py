@@ -69,17 +69,20 @@ def test_service_grows_with_counted_rounds_and_fades_without_them() -> None:
 def test_a_server_owns_half_if_proven_pcs_can_carry_the_rest(behind_nat: int, new: str, owned: int) -> None:
     roster = roster_of("member auxiliary", "", "", *["nat"] * behind_nat)
     plan = ReducePlan(roster, 95, 2, limits=OwnerLimits(frozenset(map(PeerId, new)), 3_500_000, 10**7, 5_250_000))
-    assert plan.root.owned[0] == owned and plan.root.owned.total() == 95
+    assert plan.root.owned[0] == owned
+    assert plan.root.owned.total() == 95
 
 
 def test_a_straggler_owns_no_chunks_and_does_not_limit_the_lanes_of_others() -> None:
     roster = roster_of("member auxiliary", "", "", "slow")
     plan = ReducePlan(roster, 95, 2, limits=OwnerLimits(frozenset(), 3_500_000, 10**7, 5_250_000))
-    assert not plan.root.owned[3] and plan.lane_rate_bps(1, 95) == 10**7
+    assert not plan.root.owned[3]
+    assert plan.lane_rate_bps(1, 95) == 10**7
 
 
 def test_an_auxiliary_peers_rounding_of_sums_and_results_counts_by_their_weight() -> None:
-    codec, rounding = make_codec("int2", 256), AuxiliaryResidual(Fragments(Grid(512, 512)))
+    codec = make_codec("int2", 256)
+    rounding = AuxiliaryResidual(Fragments(Grid(512, 512)))
     mean_n = np.random.default_rng(0).standard_normal(512).astype(np.float32)
     error_n = np.zeros_like(mean_n)
     for number, share in enumerate((0.2, 0.15, 1.0, 0.25) * 20, 1):
@@ -93,7 +96,8 @@ def test_an_auxiliary_peers_rounding_of_sums_and_results_counts_by_their_weight(
 
 
 def test_an_auxiliary_peers_rounding_does_not_add_up() -> None:
-    codec, rounding = make_codec("int3", 256), AuxiliaryResidual(Fragments(Grid(512, 512)))
+    codec = make_codec("int3", 256)
+    rounding = AuxiliaryResidual(Fragments(Grid(512, 512)))
     mean_n = np.random.default_rng(0).standard_normal(512).astype(np.float32)
     total_n = np.zeros_like(mean_n)
     for number in range(1, 41):

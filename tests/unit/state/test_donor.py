@@ -45,7 +45,8 @@ class Booth:
     errors: list[str] = field(default_factory=list[str])
 
     async def open(self) -> "Booth":
-        donor, host = StateServer(RUN, self.store, self.upload), peer_identity(0).peer_id
+        donor = StateServer(RUN, self.store, self.upload)
+        host = peer_identity(0).peer_id
         gate = Gate(region="eu", label=Label.OPEN, min_contributors=1)
         transport = AuditedTransport(self.network.transport(host), Ledger(None, lambda: 0.0), gate.protocol_permit)
 
@@ -116,7 +117,8 @@ def test_a_wrong_request_ends_the_stream_whether_it_is_the_first_or_a_later_one(
         await stream.send(wire.encode(wire.GetState(0, wanted)))
         with pytest.raises(StreamLostError):
             await answer(stream)
-        assert len(booth.errors) == 2 and all(reason in error for error in booth.errors)
+        assert len(booth.errors) == 2
+        assert all(reason in error for error in booth.errors)
 
     run_virtual(main())
 
@@ -171,12 +173,14 @@ def test_a_stream_is_of_one_state() -> None:
 def test_a_held_state_takes_room_of_its_own_only_until_it_is_let_go() -> None:
     async def main() -> None:
         vectors = tuple(StoredVector.of(RUN.grid, vector_N) for vector_N in HEADS[1].vectors)
-        booth, store = await Booth(head=replace(HEADS[1], vectors=vectors)).open(), vectors[0].version.store
+        booth = await Booth(head=replace(HEADS[1], vectors=vectors)).open()
+        store = vectors[0].version.store
         stream = await booth.ask(1, 1)
         await leaves_of(stream)
         booth.head.release()  # as the next commit does
         await stream.send(wire.encode(wire.GetState(1, (0,))))
-        assert await pieces_of(stream, 1) == [0] and store.used_slots == RUN.grid.chunks
+        assert await pieces_of(stream, 1) == [0]
+        assert store.used_slots == RUN.grid.chunks
         await asyncio.sleep(IDLE_LIMIT_S + HELD_S + 1)  # the guest says nothing more
         assert store.used_slots == 0
 
@@ -206,14 +210,16 @@ def test_a_state_that_somebody_downloads_is_kept_however_far_the_head_moves() ->
 
 def test_only_so_many_states_are_held_and_one_that_is_in_use_stays() -> None:
     async def main() -> None:
-        booth, streams = await Booth().open(), list[Stream]()
+        booth = await Booth().open()
+        streams = list[Stream]()
         for number in range(HELD_STATES):
             await booth.move_to(number)
             streams.append(await booth.ask(10 + number, number))
             assert await leaves_of(streams[-1]) == HEADS[number].state_digest
         await booth.move_to(4)
         refused = await answer(await booth.ask(1, 4))
-        assert isinstance(refused, wire.Refusal) and refused.code == BUSY
+        assert isinstance(refused, wire.Refusal)
+        assert refused.code == BUSY
         streams[0].close()
         await asyncio.sleep(1.0)
         assert await leaves_of(await booth.ask(1, 4)) == HEADS[4].state_digest
@@ -229,7 +235,8 @@ def test_newcomers_beyond_the_limit_are_told_to_come_again() -> None:
         for stream in streams:
             await leaves_of(stream)
         refused = await answer(await booth.ask(50, 0))
-        assert isinstance(refused, wire.Refusal) and refused.code == BUSY
+        assert isinstance(refused, wire.Refusal)
+        assert refused.code == BUSY
         # A newcomer that begins anew takes its own place, not another one.
         assert await leaves_of(await booth.ask(1, 0)) == HEADS[0].state_digest
         with pytest.raises(StreamLostError):

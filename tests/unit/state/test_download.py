@@ -26,7 +26,8 @@ from tests.simulation import make_charter, peer_identity
 from tests.unit.state.crowd import ME, Answer, Crowd
 from tests.unit.state.samples import make_chain
 
-CHUNKS, CHUNK_ELEMENTS = 64, 256
+CHUNKS = 64
+CHUNK_ELEMENTS = 256
 RUN = Run(make_charter(3, elements=CHUNKS * CHUNK_ELEMENTS, chunk_elements=CHUNK_ELEMENTS))
 CHAIN = make_chain(RUN, 1)
 HEAD = CHAIN[0].after
@@ -195,12 +196,14 @@ def test_the_rates_of_all_donors_add_up() -> None:
 def test_work_goes_from_the_slow_to_the_fast() -> None:
     async def main() -> None:
         crowd = PacedCrowd()
-        slow, fast = await crowd.add_paced(50, per_s=0.5), await crowd.add_paced(51)
+        slow = await crowd.add_paced(50, per_s=0.5)
+        fast = await crowd.add_paced(51)
         count = Count(crowd)
         asker = Asker(crowd)
         assert await asker.run([slow, fast])
         assert asker.seconds < 1.1 * PIECES / 10
-        assert count.of[fast] > 0.9 * PIECES and count.of[slow] > 0
+        assert count.of[fast] > 0.9 * PIECES
+        assert count.of[slow] > 0
 
     run_virtual(main())
 
@@ -225,7 +228,8 @@ def test_a_donor_that_corrupts_every_piece_costs_one_piece_and_never_a_wrong_byt
 def test_a_donor_that_lies_now_and_then_is_found_out_and_its_good_pieces_count() -> None:
     async def main() -> None:
         crowd = PacedCrowd()
-        bad, good = await crowd.add(50, bending(every=40)), await crowd.add_paced(51)
+        bad = await crowd.add(50, bending(every=40))
+        good = await crowd.add_paced(51)
         asker = Asker(crowd)
         assert await asker.run([bad, good])
         assert asker.bad_sources <= {bad}
@@ -236,7 +240,8 @@ def test_a_donor_that_lies_now_and_then_is_found_out_and_its_good_pieces_count()
 def test_a_silent_donor_does_not_hold_up_the_others() -> None:
     async def main() -> None:
         crowd = PacedCrowd()
-        silent, good = await crowd.add(50, stop_after_the_leaves), await crowd.add_paced(51)
+        silent = await crowd.add(50, stop_after_the_leaves)
+        good = await crowd.add_paced(51)
         asker = Asker(crowd)
         assert await asker.run([silent, good])
         assert asker.seconds < 1.1 * PIECES / 10
@@ -263,10 +268,12 @@ def test_what_a_donor_may_not_send_drops_it_and_the_state_comes_from_others(name
 
     async def main() -> None:
         crowd = PacedCrowd()
-        bad, good = await crowd.add(50, answer), await crowd.add_paced(51)
+        bad = await crowd.add(50, answer)
+        good = await crowd.add_paced(51)
         asker = Asker(crowd)
         assert await asker.run([bad, good])
-        assert asker.bad_sources == {bad} and reason in crowd.lost()[bad]
+        assert asker.bad_sources == {bad}
+        assert reason in crowd.lost()[bad]
         assert asker.received < PIECES + 110
         lonely = Asker(crowd, DownloadStore(RUN, None, crowd.said.append))
         assert not await lonely.run([bad])
@@ -295,7 +302,8 @@ def test_who_is_busy_is_asked_again() -> None:
 def test_a_donor_that_was_lost_for_a_moment_gives_again() -> None:
     async def main() -> None:
         crowd = PacedCrowd()
-        count, donor = Count(crowd), await crowd.add_paced(50)
+        count = Count(crowd)
+        donor = await crowd.add_paced(50)
         asker = Asker(crowd)
         running = asyncio.create_task(asker.run([donor]))
         await count.reaches(donor, 30)
@@ -313,7 +321,8 @@ def test_an_interrupted_download_goes_on_where_it_was(tmp_path: Path) -> None:
 
     async def first() -> int:
         crowd = Crowd(RUN, CHAIN)
-        count, donor = Count(crowd), await crowd.add(50)
+        count = Count(crowd)
+        donor = await crowd.add(50)
         partials = DownloadStore(RUN, tmp_path, print)
         running = asyncio.create_task(Asker(crowd, partials).run([donor]))
         await count.reaches(donor, 70)
@@ -323,7 +332,8 @@ def test_an_interrupted_download_goes_on_where_it_was(tmp_path: Path) -> None:
 
     async def second() -> tuple[int, int]:
         crowd = Crowd(RUN, CHAIN)
-        liar, donor = await crowd.add(51, bending()), await crowd.add(50)
+        liar = await crowd.add(51, bending())
+        donor = await crowd.add(50)
         partials = DownloadStore(RUN, tmp_path, print)
         assert partials.target() == TARGET
         asker = Asker(crowd, partials)
@@ -352,7 +362,8 @@ def test_progress_is_told_now_and_then() -> None:
         assert 8 <= len(progress) <= 20
         assert (progress[-1].pieces, progress[-1].bytes_total) == (PIECES, PIECES * PIECE_BYTES)
         middle = progress[len(progress) // 2]
-        assert middle.donors == 2 and middle.bytes_per_s == pytest.approx(20 * PIECE_BYTES, rel=0.3)
+        assert middle.donors == 2
+        assert middle.bytes_per_s == pytest.approx(20 * PIECE_BYTES, rel=0.3)
 
     run_virtual(main())
 
@@ -377,10 +388,12 @@ def test_a_donor_that_is_only_capped_is_not_taken_for_one_that_stalls() -> None:
         crowd = Crowd(FEW, FEW_CHAIN)
         began_s = monotonic_s()
         head = FEW_CHAIN[0].after
-        target, bad_sources = Target(1, head.state_digest), set[PeerId]()
+        target = Target(1, head.state_digest)
+        bad_sources = set[PeerId]()
         download = Download(FEW, crowd.caller(), crowd.partials, target, bad_sources, crowd.seen.append)
         vectors = await download.run([await crowd.add(50, upload=capped(1 / 40))])
-        assert vectors is not None and vectors[0][:].tobytes() == head.base_N[:].tobytes()
+        assert vectors is not None
+        assert vectors[0][:].tobytes() == head.base_N[:].tobytes()
         assert monotonic_s() - began_s == pytest.approx(2 * FEW.grid.chunks * 40, rel=0.05)
         assert crowd.lost() == {}
 
@@ -393,15 +406,18 @@ def test_four_newcomers_of_slow_donors_all_come_to_their_state() -> None:
     async def main() -> None:
         crowd = Crowd(FEW, FEW_CHAIN)
         donor = await crowd.add(50, upload=capped(per_s=4 / 33.6))
-        target, done = Target(1, FEW_CHAIN[0].after.state_digest), list[bool]()
+        target = Target(1, FEW_CHAIN[0].after.state_digest)
+        done = list[bool]()
 
         async def come(number: int) -> None:
-            caller, partials = crowd.caller(peer_identity(number)), DownloadStore(FEW, None, crowd.said.append)
+            caller = crowd.caller(peer_identity(number))
+            partials = DownloadStore(FEW, None, crowd.said.append)
             download = Download(FEW, caller, partials, target, set(), crowd.seen.append)
             done.append(await download.run([donor]) is not None)
 
         await asyncio.gather(*(come(60 + number) for number in range(MAX_NEWCOMERS)))
-        assert done == [True] * MAX_NEWCOMERS and crowd.lost() == {}
+        assert done == [True] * MAX_NEWCOMERS
+        assert crowd.lost() == {}
 
     run_virtual(main())
 
@@ -428,13 +444,15 @@ async def wait_without_a_pause(stream: AuditedStream, request: wire.Request) -> 
 def test_who_only_ever_says_that_it_waits_is_left_and_holds_up_nobody(answer: Answer) -> None:
     async def main() -> None:
         crowd = PacedCrowd()
-        bad, good = await crowd.add(50, answer), await crowd.add_paced(51)
+        bad = await crowd.add(50, answer)
+        good = await crowd.add_paced(51)
         asker = Asker(crowd)
         assert await asker.run([bad, good])
         assert asker.seconds < 1.1 * PIECES / 10
         lonely = Asker(crowd, DownloadStore(RUN, None, crowd.said.append))
         assert not await lonely.run([bad])
-        assert lonely.seconds < 700 and "gave no piece" in crowd.lost()[bad]
+        assert lonely.seconds < 700
+        assert "gave no piece" in crowd.lost()[bad]
 
     run_virtual(main())
 

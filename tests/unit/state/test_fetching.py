@@ -40,10 +40,12 @@ def test_fetched_results_lie_in_a_file_if_the_state_does(tmp_path: Path) -> None
     async def main() -> None:
         store = MemoryStore()
         store.chunks = ChunkStores(IN_FILES, tmp_path)
-        archive, holders = Archive(RUN, store), [await CROWD.add(49)]
+        archive = Archive(RUN, store)
+        holders = [await CROWD.add(49)]
         found = await fetch_results(RUN, CROWD.caller(), holders, MADE.value, MADE.digest, [0, 1], hold=archive.hold)
         assert found == {chunk: MADE.results[chunk] for chunk in (0, 1)}
-        assert archive.slots.slots.is_on_disk and archive.slots.used_slots == 2
+        assert archive.slots.slots.is_on_disk
+        assert archive.slots.used_slots == 2
 
     run_virtual(main())
 
@@ -128,7 +130,8 @@ def test_a_large_model_is_asked_for_in_several_requests(monkeypatch: pytest.Monk
 def test_the_uplinks_of_several_holders_add_up() -> None:
     run = Run(make_charter(3, elements=96 * 256, chunk_elements=256))
     (made,) = make_chain(run, 1)
-    crowd, sent = Crowd(run, [made]), list[int]()
+    crowd = Crowd(run, [made])
+    sent = list[int]()
 
     async def one_a_second(stream: AuditedStream, request: wire.Request) -> bool:
         assert isinstance(request, wire.GetResults)
@@ -143,6 +146,7 @@ def test_the_uplinks_of_several_holders_add_up() -> None:
         holders = [await crowd.add(50 + number, one_a_second) for number in range(4)]
         found = await fetch_results(run, crowd.caller(), holders, made.value, made.digest, range(96))
         assert found == dict(enumerate(made.results))
-        assert asyncio.get_running_loop().time() < 1.2 * 96 / 4 and len(sent) < 1.15 * 96
+        assert asyncio.get_running_loop().time() < 1.2 * 96 / 4
+        assert len(sent) < 1.15 * 96
 
     run_virtual(main())

@@ -71,7 +71,8 @@ def test_a_restart_replays_from_a_snapshot_that_torch_can_read(tmp_path: Path, p
         await keep(store, FIRST)
         await keep(store, SECOND, snapshot=False)
         head = await resume(RUN, store, pytest.fail)
-        assert head is not None and head.state_digest == SECOND.after.state_digest
+        assert head is not None
+        assert head.state_digest == SECOND.after.state_digest
         assert [each.version.store.slots.slot_bytes for each in head.vectors] == [4 * 256, 2 * 256]
         assert await has_checksums(RUN, head, range(3))
         head.outer_VN[0].chunk(2)[-1] ^= 1
@@ -79,12 +80,14 @@ def test_a_restart_replays_from_a_snapshot_that_torch_can_read(tmp_path: Path, p
 
     asyncio.run(main())
     (m_N,) = (each for each in load_file(tmp_path / "snapshots" / "000000001").values() if each.dtype == torch.bfloat16)
-    assert m_N.any() and m_N.tolist() == from_bfloat16(FIRST.after.outer_VN[0][:]).tolist()
+    assert m_N.any()
+    assert m_N.tolist() == from_bfloat16(FIRST.after.outer_VN[0][:]).tolist()
 
 
 def test_a_download_survives_its_process_follows_a_round_and_becomes_the_snapshot(tmp_path: Path) -> None:
     async def main() -> None:
-        store, target = DiskStore(tmp_path), Target(1, FIRST.after.state_digest)
+        store = DiskStore(tmp_path)
+        target = Target(1, FIRST.after.state_digest)
         for index in (4, 0, 5, 2, 3, 1):
             partials = DownloadStore(RUN, tmp_path / "download", pytest.fail)
             piece_n = FIRST.after.vectors[index // 3].chunk(index % 3)

@@ -50,8 +50,10 @@ def test_a_replay_writes_over_a_head_that_is_not_pinned(placement: Placement, is
         head = await first_head(chunks)
         pinned = head.pin() if is_pinned else None
         after = await replay_round(RUN, head, head.position.verify(RUN, CHAIN[1].record), CHAIN[1].results)
-        assert after is not None and digest(after) == CHAIN[1].after.state_digest
-        assert head.base_N.version.is_released and taken_slots(chunks) == STATE_SLOTS * (1 + is_pinned)
+        assert after is not None
+        assert digest(after) == CHAIN[1].after.state_digest
+        assert head.base_N.version.is_released
+        assert taken_slots(chunks) == STATE_SLOTS * (1 + is_pinned)
         assert pinned is None or digest(pinned) == CHAIN[0].after.state_digest
 
     asyncio.run(main())
@@ -69,7 +71,9 @@ def test_a_replay_of_other_results_gives_no_head_and_keeps_no_slot() -> None:
 
 def test_a_disk_that_stands_still_holds_up_no_other_task(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Nor may a cancelled step free a slot that its thread still writes to."""
-    is_writing, may_go_on, write_all = threading.Event(), threading.Event(), chunk_store.write_all
+    is_writing = threading.Event()
+    may_go_on = threading.Event()
+    write_all = chunk_store.write_all
 
     def write(fd: int, data: memoryview, offset: int) -> None:
         is_writing.set()
@@ -85,10 +89,12 @@ def test_a_disk_that_stands_still_holds_up_no_other_task(tmp_path: Path, monkeyp
         for _ in range(2):
             stepping.cancel()
             await asyncio.wait([stepping], timeout=0.01)
-        assert not stepping.done() and sum(store.used_slots for store in chunks.all) > STATE_SLOTS
+        assert not stepping.done()
+        assert sum(store.used_slots for store in chunks.all) > STATE_SLOTS
         may_go_on.set()
         await asyncio.wait([stepping])
-        assert stepping.cancelled() and sum(store.used_slots for store in chunks.all) == STATE_SLOTS
+        assert stepping.cancelled()
+        assert sum(store.used_slots for store in chunks.all) == STATE_SLOTS
         assert digest(head) == head.state_digest
 
     asyncio.run(main())
@@ -109,7 +115,9 @@ def test_a_restart_on_files_holds_no_whole_vector(tmp_path: Path) -> None:
             _, peak_bytes = tracemalloc.get_traced_memory()
         finally:
             tracemalloc.stop()
-        assert head is not None and head.base_N.is_on_disk and digest(head) == chain[1].after.state_digest
+        assert head is not None
+        assert head.base_N.is_on_disk
+        assert digest(head) == chain[1].after.state_digest
         assert peak_bytes < 4 * elements / 2
 
     asyncio.run(main())
@@ -126,7 +134,8 @@ def test_only_an_unreadable_checkpoint_is_set_aside(
     asyncio.run(keep(store, CHAIN[0]))
     monkeypatch.setattr(os, call, refuse)
     if code == errno.EIO:
-        assert asyncio.run(resume(RUN, store, print)) is None and not store.snapshots()
+        assert asyncio.run(resume(RUN, store, print)) is None
+        assert not store.snapshots()
     else:
         with pytest.raises(StateError, match="No space left"):
             asyncio.run(resume(RUN, store, print))
@@ -137,7 +146,9 @@ def test_zeros_take_no_room_and_negative_zeros_stay() -> None:
     chunks = ChunkStores()
     zero = CHAIN[0].before
     with Head.at(zero.position, asyncio.run(chunks.copy_state(RUN.grid, zero.vectors))) as head:
-        assert digest(head) == head.state_digest and taken_slots(chunks) == RUN.grid.chunks
+        assert digest(head) == head.state_digest
+        assert taken_slots(chunks) == RUN.grid.chunks
     values_N = np.array([0.0, 0.0, 0.0, -0.0], np.float32)
     stored = StoredVector.of(Grid(4, 2), values_N)
-    assert stored[:].tobytes() == values_N.tobytes() and stored.version.store.used_slots == 1
+    assert stored[:].tobytes() == values_N.tobytes()
+    assert stored.version.store.used_slots == 1

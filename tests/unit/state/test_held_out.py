@@ -36,14 +36,17 @@ def curve(losses: Iterable[float]) -> Curve:
 
 
 def test_fewer_than_half_of_the_seats_cannot_move_the_loss() -> None:
-    assert loss_in(roster(1, None, 3.0, 3.0, 3.0, 0.0, 900.0)) == (0, 3.0) and loss_in(roster(1, None)) is None
+    assert loss_in(roster(1, None, 3.0, 3.0, 3.0, 0.0, 900.0)) == (0, 3.0)
+    assert loss_in(roster(1, None)) is None
 
 
 def test_a_noisy_fall_raises_no_alarm() -> None:
-    random, seen = Random(0), Curve()
+    random = Random(0)
+    seen = Curve()
     for number in range(5000):
         seen = seen.with_loss(number, 2.0 + 9.0 / (1 + number) ** 0.4 + random.gauss(0.0, 0.03))
-        assert seen.jump is None and seen.stall is None
+        assert seen.jump is None
+        assert seen.stall is None
 
 
 def test_an_old_score_is_not_taken_for_a_new_one() -> None:
@@ -56,7 +59,9 @@ def test_a_loss_that_stands_still_or_creeps_raises_an_alarm_until_it_falls(slope
     losses = [2.0 + 9.0 / (1 + number) ** 0.4 for number in range(1000)]
     losses += [losses[-1] + slope * number for number in range(within)]
     seen = curve(losses)
-    assert seen.jump is None and seen.stall is not None and 975 < seen.stall.good_round < 1000
+    assert seen.jump is None
+    assert seen.stall is not None
+    assert 975 < seen.stall.good_round < 1000
     assert curve([*losses, *[2.5] * 4]).stall is None
 
 
@@ -77,7 +82,8 @@ def test_a_jump_lasts_until_the_loss_is_usual_again() -> None:
 
 def test_a_slow_rise_is_a_jump_from_where_it_began() -> None:
     jump = curve([3.0] * 10 + [3.0 + 0.001 * step for step in range(1, 400)]).jump
-    assert jump is not None and jump.good_loss < 3.07
+    assert jump is not None
+    assert jump.good_loss < 3.07
 
 
 @pytest.mark.parametrize("fragments", [1, 4])
@@ -96,7 +102,8 @@ def test_a_peer_that_starts_finds_an_old_jump_in_few_records(fragments: int, dam
     if damaged is None:
         assert jump is None
     else:
-        assert jump is not None and damaged - fragments <= jump.good_round < damaged <= jump.round
+        assert jump is not None
+        assert damaged - fragments <= jump.good_round < damaged <= jump.round
 
 
 def alarms(points: Iterable[tuple[int, float]]) -> list[int]:
@@ -126,11 +133,13 @@ def test_real_noise_does_not_hide_a_standstill() -> None:
 @pytest.mark.parametrize(("swing", "most"), [(0.0, 0), (0.05, 1), (0.15, 2)])
 def test_ninety_days_with_a_daily_swing_raise_few_false_alarms_and_the_true_one(swing: float, most: int) -> None:
     """Chinchilla's law for 1 B parameters and 38 M tokens a round. The loss stands still from day 90 on."""
-    random, day = Random(0), 288
+    random = Random(0)
+    day = 288
 
     def loss(number: int) -> float:
         tokens = 38e6 * min(number + 1, 90 * day)
         return 2.04 + 410.7 / tokens**0.28 + swing * (number % day > day / 3) + random.gauss(0.0, 0.005)
 
     began = alarms((number, loss(number)) for number in range(0, 140 * day, 4))
-    assert sum(number < 90 * day for number in began) <= most and began[-1] > 90 * day
+    assert sum(number < 90 * day for number in began) <= most
+    assert began[-1] > 90 * day

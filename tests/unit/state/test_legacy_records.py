@@ -28,7 +28,8 @@ class OldRound:
     documents: tuple[bytes, ...] = ()
 
     def value(self, **of_last_join: object) -> Value:
-        head, under = zero_head(self.run), self.run.under(apply_record_documents(self.run.rules, self.documents, 1))
+        head = zero_head(self.run)
+        under = self.run.under(apply_record_documents(self.run.rules, self.documents, 1))
         made = asyncio.run(make_round(self.run, head, FLEET, documents=self.documents))
         joins = [replace(join_of(under, head, one, made.ballot, member=n), release="") for n, one in enumerate(FLEET)]
         joins[-1] = replace(joins[-1], contributes=False, **of_last_join)

@@ -38,7 +38,8 @@ from tests.unit.state.crowd import Answer, Crowd, assert_is
 from tests.unit.state.samples import MadeRound, make_chain, make_round, small_charter
 
 RUN = Run(small_charter())
-ROUNDS, BACK_TO = 200, 70
+ROUNDS = 200
+BACK_TO = 70
 
 
 @cache
@@ -48,7 +49,8 @@ def chain() -> list[MadeRound]:
 
 async def rolled_back(rounds: int) -> list[MadeRound]:
     """The chain after a rollback to `BACK_TO`: two peers go on, then a third comes, and then an amendment."""
-    head, fleet = chain()[BACK_TO - 1].after, [peer_identity(number) for number in (0, 1, 5)]
+    head = chain()[BACK_TO - 1].after
+    fleet = [peer_identity(number) for number in (0, 1, 5)]
     named = restarts.Restart(
         run_id=RUN.id, term=1, round=BACK_TO, record=head.record_digest.hex(), peers=(fleet[0].peer_id,)
     )
@@ -56,7 +58,8 @@ async def rolled_back(rounds: int) -> list[MadeRound]:
     head = replace(head, voter_set=head.position.restarted(RUN, [restarts.encode(signed)]).voter_set)
     made = chain()[:BACK_TO]
     for number in range(rounds):
-        run, voters = RUN.under(head.rules), [one for one in fleet if one.peer_id in head.voter_set.voters]
+        run = RUN.under(head.rules)
+        voters = [one for one in fleet if one.peer_id in head.voter_set.voters]
         documents = (amendment(head.rules, MEMBER_KEYS[:9], deadlines={"floor_s": 0.5}),) * (number == 9)
         seated = fleet[: 2 if number < 5 else 3]
         made.append(await make_round(run, head, seated, seed=1000 + number, documents=documents, voters=voters))
@@ -92,7 +95,8 @@ class Counting(MemoryStore):
 def rosters_read(monkeypatch: pytest.MonkeyPatch) -> Iterator[set[int]]:
     """The rounds whose joins are verified."""
     chain()
-    rounds, read_join = set[int](), roster.read_join
+    rounds = set[int]()
+    read_join = roster.read_join
 
     def noted(sealed: wire.Sealed, run: Run) -> object:
         rounds.add(wire.decode(sealed.payload, wire.Join).round)
@@ -107,7 +111,8 @@ def rosters_read(monkeypatch: pytest.MonkeyPatch) -> Iterator[set[int]]:
 
 def test_a_witness_reads_a_few_records_at_its_start_and_goes_on_before_a_damaged_one() -> None:
     store = Counting(chain())
-    assert StoredChain(RUN, store).position == chain()[-1].after.position and store.reads < 30
+    assert StoredChain(RUN, store).position == chain()[-1].after.position
+    assert store.reads < 30
     for damaged in (ROUNDS, ROUNDS - 7, ROUNDS - 8):
         asyncio.run(store.save_record(damaged, b"damaged"))
         assert StoredChain(RUN, store).position == chain()[damaged - 2].after.position
@@ -126,25 +131,28 @@ def test_a_look_at_a_record_reads_only_the_last_record_with_documents() -> None:
     store = Counting(made)
     for most_reads in (10, 2):
         store.reads = 0
-        assert (
-            stored_position(RUN, store.load_record, len(made)) == made[-1].after.position and store.reads <= most_reads
-        )
+        assert stored_position(RUN, store.load_record, len(made)) == made[-1].after.position
+        assert store.reads <= most_reads
 
 
 def test_a_state_folder_opens_without_a_listing_of_its_records(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     asyncio.run(DiskStore(tmp_path).save_records(1, [b"a"] * 5))
     (tmp_path / "records" / "000000009.new").touch()
-    listed, glob = list[str](), Path.glob
+    listed = list[str]()
+    glob = Path.glob
     monkeypatch.setattr(Path, "glob", lambda folder, pattern: listed.append(folder.name) or glob(folder, pattern))
     DiskStore(tmp_path)
-    assert listed and "records" not in listed and len(list((tmp_path / "records").iterdir())) == 5
+    assert listed
+    assert "records" not in listed
+    assert len(list((tmp_path / "records").iterdir())) == 5
 
 
 def test_saved_sums_of_tokens_spare_the_reads_and_stay_right_after_a_rollback(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tokens, "SUM_EVERY", 16)
-    path, other = tmp_path / "tokens", asyncio.run(rolled_back(30))
+    path = tmp_path / "tokens"
+    other = asyncio.run(rolled_back(30))
 
     def count(made: Sequence[MadeRound], lost: int = 0) -> tuple[int, int]:
         store = Counting(made)
@@ -169,7 +177,8 @@ def test_certificates_lead_where_full_verification_leads() -> None:
         mark, carried = check_batch(
             RUN, made[BACK_TO - 3].after.position, [one.record for one in made[BACK_TO - 2 : last]]
         )
-        assert mark == made[last - 1].after.position and carried == made[BACK_TO].before.voter_set.restarts
+        assert mark == made[last - 1].after.position
+        assert carried == made[BACK_TO].before.voter_set.restarts
     assert mark.rules.epoch == 1
 
 
@@ -206,9 +215,11 @@ def test_a_newcomer_takes_batches_from_all_donors_and_verifies_few_joins(rosters
         caught = await crowd.catch_up(donors)
         assert_is(caught.head, chain()[-1].after)
         assert [store.load_record(one.value.round) for one in chain()] == [one.record for one in chain()]
-        assert sum(store.batches) == ROUNDS - RECENT and len(store.batches) <= 11
+        assert sum(store.batches) == ROUNDS - RECENT
+        assert len(store.batches) <= 11
         assert len(rosters_read) <= RECENT + len(store.batches)
-        assert min(given[donor] for donor in donors) >= 16 and sum(given[donor] for donor in donors) < 2 * ROUNDS
+        assert min(given[donor] for donor in donors) >= 16
+        assert sum(given[donor] for donor in donors) < 2 * ROUNDS
 
     run_virtual(main())
 
@@ -246,7 +257,8 @@ def test_one_bad_donor_costs_a_newcomer_seconds(answer: Answer) -> None:
         caught = await crowd.catch_up([bad, await crowd.add(51)])
         assert crowd.asked.count(bad) > 1
         assert_is(caught.head, chain()[-1].after)
-        assert monotonic_s() < 5 and sum(crowd.store.batches) == ROUNDS - RECENT
+        assert monotonic_s() < 5
+        assert sum(crowd.store.batches) == ROUNDS - RECENT
 
     run_virtual(main())
 
@@ -282,7 +294,9 @@ def test_a_newcomer_reads_nothing_of_a_chain_that_founders_gave_up() -> None:
 @pytest.mark.parametrize(("floor", "is_left"), [(BACK_TO, True), (BACK_TO + 1, False)])
 def test_a_client_leaves_a_lost_chain_but_no_record_up_to_its_floor(floor: int, is_left: bool) -> None:
     async def main() -> None:
-        other, crowd, stored = await rolled_back(10), crowd_of(chain()), StoredChain(RUN, Counting(chain()))
+        other = await rolled_back(10)
+        crowd = crowd_of(chain())
+        stored = StoredChain(RUN, Counting(chain()))
         answers = await survey(crowd.caller(), [await crowd.add(50), await crowd.add(51, chain=other)])
         await ChainClient(stored).sync(crowd.caller(), answers.statuses, floor)
         assert (
@@ -298,7 +312,8 @@ def test_a_fork_is_not_taken_if_the_chain_has_moved_meanwhile() -> None:
     stored = StoredChain(RUN, Counting(chain()[:2]))
     compared = stored.position
     asyncio.run(stored.advance(chain()[2].record))
-    assert not asyncio.run(stored.exchange(stored.start, compared, ())) and stored.record(3) == chain()[2].record
+    assert not asyncio.run(stored.exchange(stored.start, compared, ()))
+    assert stored.record(3) == chain()[2].record
 
 
 # --- visitors ---------------------------------------------------------------------------------------------------------
@@ -313,14 +328,20 @@ async def visit(crowd: Crowd, store: Store, *donors: PeerId) -> VisitorChain:
 
 def test_a_second_visit_fetches_only_new_records_and_follows_a_rollback() -> None:
     async def main() -> None:
-        other, crowd, store = await rolled_back(10), crowd_of(chain()), Counting()
-        behind, ahead = await crowd.add(50, chain=chain()[:-3]), await crowd.add(51)
+        other = await rolled_back(10)
+        crowd = crowd_of(chain())
+        store = Counting()
+        behind = await crowd.add(50, chain=chain()[:-3])
+        ahead = await crowd.add(51)
         assert (await visit(crowd, store, behind)).end == chain()[-4].after.position
         frames, store.reads = Counter[PeerId](), 0
         crowd.network.on_send = lambda source, target: frames.update([source])
         taking = await visit(crowd, store, ahead)
-        assert taking.end == chain()[-1].after.position and frames[ahead] < 10 and store.reads < 40
-        assert taking.record(7) == chain()[6].record and taking.decided(7).digest == chain()[6].digest
+        assert taking.end == chain()[-1].after.position
+        assert frames[ahead] < 10
+        assert store.reads < 40
+        assert taking.record(7) == chain()[6].record
+        assert taking.decided(7).digest == chain()[6].digest
         taking = await visit(crowd, store, behind)
         assert taking.end.round == ROUNDS - 3 and taking.record(ROUNDS) is None, "no donor stands on later ones"
         restarted = await crowd.add(52, chain=other)

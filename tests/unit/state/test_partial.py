@@ -58,9 +58,11 @@ def test_a_download_becomes_head_and_snapshot_without_a_copy(tmp_path: Path, pla
         tables = [vector_N.version.table for vector_N in (await keep(partials, *range(PIECES))).vectors]
         (inode,) = (path.stat().st_ino for path in (tmp_path / "download").iterdir())
         vectors = await partials.finish(store)
-        assert is_the_state(vectors) and [vector_N.version.table for vector_N in vectors] == tables
+        assert is_the_state(vectors)
+        assert [vector_N.version.table for vector_N in vectors] == tables
         assert sum(each.used_slots for each in store.chunks.all) == PIECES
-        assert is_the_state(store.load_snapshot(1)) and (tmp_path / "snapshots" / "000000001").stat().st_ino == inode
+        assert is_the_state(store.load_snapshot(1))
+        assert (tmp_path / "snapshots" / "000000001").stat().st_ino == inode
         assert partials.target() is None
         release_all(vectors)
         assert not any(each.used_slots for each in store.chunks.all)
@@ -70,12 +72,14 @@ def test_a_download_becomes_head_and_snapshot_without_a_copy(tmp_path: Path, pla
 
 def test_a_file_that_lacks_a_piece_does_not_become_the_snapshot(tmp_path: Path) -> None:
     async def main() -> None:
-        partials, store = DownloadStore(RUN, tmp_path / "download", pytest.fail), DiskStore(tmp_path)
+        partials = DownloadStore(RUN, tmp_path / "download", pytest.fail)
+        store = DiskStore(tmp_path)
         await keep(partials, *range(PIECES))
         (path,) = (tmp_path / "download").iterdir()
         path.write_bytes(path.read_bytes()[:-8] + bytes(8))
         await partials.finish(store)
-        assert is_the_state(store.load_snapshot(1)) and not path.exists()
+        assert is_the_state(store.load_snapshot(1))
+        assert not path.exists()
 
     asyncio.run(main())
 
@@ -87,11 +91,15 @@ def test_a_download_that_a_release_has_begun_goes_on(tmp_path: Path) -> None:
         (folder := tmp_path / "download").mkdir()
         (folder / f"000000001-{TARGET.state_digest.hex()}").write_bytes(bytes(len(piece(0))) + piece(1))
         await keep(DownloadStore(RUN, folder, pytest.fail), 2)
-        partials, store = DownloadStore(RUN, folder, pytest.fail), DiskStore(tmp_path)
+        partials = DownloadStore(RUN, folder, pytest.fail)
+        store = DiskStore(tmp_path)
         partial = await partials.open(TARGET)
-        assert same(partial, 1) and same(partial, 2) and partial.unchecked >= {1, 2}
+        assert same(partial, 1)
+        assert same(partial, 2)
+        assert partial.unchecked >= {1, 2}
         await keep(partials, 0, *range(3, PIECES))
-        assert is_the_state(await partials.finish(store)) and is_the_state(store.load_snapshot(1))
+        assert is_the_state(await partials.finish(store))
+        assert is_the_state(store.load_snapshot(1))
 
     asyncio.run(main())
 
@@ -102,7 +110,8 @@ def test_the_same_download_goes_on_in_memory_and_another_begins_anew() -> None:
         assert partials.target() is None
         partial = await keep(partials, 0, 4)
         assert partials.target() == TARGET
-        assert await partials.open(TARGET) is partial and partial.held == {0, 4}
+        assert await partials.open(TARGET) is partial
+        assert partial.held == {0, 4}
         assert (await partials.open(OTHER)).held == set()
         await partials.clear()
         assert partials.target() is None
@@ -116,8 +125,12 @@ def test_pieces_are_there_after_the_process_and_gone_when_it_is_done(tmp_path: P
         later = DownloadStore(RUN, tmp_path / "download", print)
         assert later.target() == TARGET
         partial = await later.open(TARGET)
-        assert partial.unchecked >= {1, 5} and partial.held == set()  # the caller compares them with their leaves
-        assert same(partial, 1) and same(partial, 5) and not same(partial, 0)
+        # the caller compares them with their leaves
+        assert partial.unchecked >= {1, 5}
+        assert partial.held == set()
+        assert same(partial, 1)
+        assert same(partial, 5)
+        assert not same(partial, 0)
         await later.clear()
         assert os.listdir(tmp_path / "download") == []
 
@@ -142,7 +155,8 @@ def test_sigkill_loses_nothing_that_was_kept(tmp_path: Path) -> None:
     done = subprocess.run([sys.executable, "-c", _WRITER, str(tmp_path)], check=False, cwd=Path.cwd())
     assert done.returncode == -9
     partial = asyncio.run(DownloadStore(RUN, tmp_path, print).open(TARGET))
-    assert same(partial, 0) and same(partial, 3)
+    assert same(partial, 0)
+    assert same(partial, 3)
 
 
 @pytest.mark.parametrize("size", [0, 7, 1001, 10**5])
@@ -178,8 +192,10 @@ def test_a_disk_that_cannot_be_used_costs_the_resuming_only(tmp_path: Path) -> N
         (tmp_path / "download").write_text("a file where a folder should be")
         partials = DownloadStore(RUN, tmp_path / "download", said.append)
         partial = await keep(partials, 0, 1)
-        assert partial.held == {0, 1} and same(partial, 0)
-        assert len(said) == 1 and "a restart begins it anew" in said[0]
+        assert partial.held == {0, 1}
+        assert same(partial, 0)
+        assert len(said) == 1
+        assert "a restart begins it anew" in said[0]
 
     asyncio.run(main())
 
@@ -195,8 +211,10 @@ def test_a_disk_that_fills_up_in_the_middle_is_said_once(tmp_path: Path, monkeyp
 
         monkeypatch.setattr("swarm.storage.disk.os.pwrite", full)
         partial = await keep(partials, 1, 2)
-        assert partial.held == {0, 1, 2} and same(partial, 2)
-        assert [text for text in said if "No space left" in text] == said and len(said) == 1
+        assert partial.held == {0, 1, 2}
+        assert same(partial, 2)
+        assert [text for text in said if "No space left" in text] == said
+        assert len(said) == 1
 
     asyncio.run(main())
 
@@ -207,10 +225,9 @@ def test_only_so_many_liars_are_remembered_and_the_newest_stay() -> None:
     partials.distrust(peers[0])
     for number in range(MAX_BAD_SOURCES - 1):
         partials.distrust(PeerId(f"peer {number}"))
-    assert peers[0] in partials.bad_sources and len(partials.bad_sources) == MAX_BAD_SOURCES
+    assert peers[0] in partials.bad_sources
+    assert len(partials.bad_sources) == MAX_BAD_SOURCES
     partials.distrust(peers[1])
-    assert (
-        peers[1] in partials.bad_sources
-        and peers[0] not in partials.bad_sources
-        and len(partials.bad_sources) == MAX_BAD_SOURCES
-    )
+    assert peers[1] in partials.bad_sources
+    assert peers[0] not in partials.bad_sources
+    assert len(partials.bad_sources) == MAX_BAD_SOURCES

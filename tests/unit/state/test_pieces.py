@@ -9,7 +9,9 @@ from hypothesis import strategies as st
 from swarm.identity.peer_id import PeerId
 from swarm.sync.sources import MAX_WINDOW, MIN_WINDOW, PieceScheduler
 
-FAST, SLOW, SILENT = PeerId("fast"), PeerId("slow"), PeerId("silent")
+FAST = PeerId("fast")
+SLOW = PeerId("slow")
+SILENT = PeerId("silent")
 
 
 def fetch(
@@ -19,7 +21,8 @@ def fetch(
 
     Returns the end time, and the pieces by donor.
     """
-    now_s, given_by = 0.0, Counter[PeerId]()
+    now_s = 0.0
+    given_by = Counter[PeerId]()
     due_s = dict.fromkeys(piece_s, 0.0)
     while pieces.left:
         for donor in piece_s:
@@ -65,7 +68,8 @@ def test_the_first_copy_counts_and_nobody_is_asked_for_a_piece_twice() -> None:
     assert pieces.ask(FAST, 0.0) == (7,)
     assert pieces.ask(SILENT, 0.0) == ()  # two are enough
     assert pieces.ask(FAST, 50.0) == ()
-    assert pieces.arrived(FAST, 7, 0.1) and pieces.left == 0
+    assert pieces.arrived(FAST, 7, 0.1)
+    assert pieces.left == 0
     assert not pieces.arrived(SLOW, 7, 0.2)
 
 
@@ -98,13 +102,16 @@ def test_windows_hold_about_a_second() -> None:
     steps=st.lists(st.tuples(st.sampled_from([FAST, SLOW, SILENT]), st.sampled_from("agl")), max_size=200),
 )
 def test_whatever_donors_do_no_piece_is_lost_or_counted_twice(count: int, steps: list[tuple[PeerId, str]]) -> None:
-    pieces, here, now_s = PieceScheduler(range(count)), Counter[int](), 0.0
+    pieces = PieceScheduler(range(count))
+    here = Counter[int]()
+    now_s = 0.0
     for donor, step in steps:
         now_s += 0.5
         owed = pieces.asked_of(donor)
         if step == "a":
             fresh = pieces.ask(donor, now_s)
-            assert not set(fresh) & set(owed) and len(owed) + len(fresh) <= MAX_WINDOW
+            assert not set(fresh) & set(owed)
+            assert len(owed) + len(fresh) <= MAX_WINDOW
         elif step == "l":
             pieces.leave(donor)
         elif owed and pieces.arrived(donor, owed[0], now_s):

@@ -14,5 +14,6 @@ def test_certificates_give_the_voters_that_full_verification_gives(keeps_joins: 
     assert len(verified) == len(records)
     for count, (mark, decided) in enumerate(verified, 1):
         assert check_batch(old.run, ChainPosition.genesis(old.run), records[:count]) == (mark, ())
-        assert len(decided.roster.participants) == PEERS and len(mark.voter_set.voters) == ALWAYS_ON
+        assert len(decided.roster.participants) == PEERS
+        assert len(mark.voter_set.voters) == ALWAYS_ON
         assert len(decided.roster.signed.participants) == (PEERS if keeps_joins else ALWAYS_ON)

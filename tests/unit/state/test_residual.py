@@ -54,7 +54,8 @@ def test_a_residual_goes_into_the_fragment_that_it_was_left_of(count: int) -> No
         await residual.subtract_from(last, x_F)
         np.testing.assert_allclose(x_F, 1, atol=1e-5)
         residual.forget(last)
-        assert not (await residual.values(last)).any() and residual.is_empty == (count == 1)
+        assert not (await residual.values(last)).any()
+        assert residual.is_empty == (count == 1)
 
     asyncio.run(main())
 
@@ -71,7 +72,8 @@ def test_it_comes_back_from_the_disk_as_it_was_when_it_was_handed_over(fragments
         parts = residual.parts(7, 300)
         await residual.keep(0, np.zeros_like(values[0]))  # the disk is slow
         found = await read_saved_residual(file_of(b"".join(parts)), fragments)
-        assert found is not None and (found.round, found.carried_tokens) == (7, 300)
+        assert found is not None
+        assert (found.round, found.carried_tokens) == (7, 300)
         for fragment, x_F in enumerate(values):
             assert near(await found.residual.values(fragment), x_F)
 
@@ -81,14 +83,16 @@ def test_it_comes_back_from_the_disk_as_it_was_when_it_was_handed_over(fragments
 def test_a_file_of_release_0_5_has_its_fragments_one_after_the_other() -> None:
     fragments = Fragments(WHOLE, 3)
     values = values_of(fragments)
-    kept, all_N = Int8Chunks.zeros(WHOLE), np.concatenate(values)
+    kept = Int8Chunks.zeros(WHOLE)
+    all_N = np.concatenate(values)
     for chunk in range(WHOLE.chunks):
         kept.put(chunk, all_N[WHOLE.bounds(chunk)])
     data = struct.pack("<QQ", 7, 0) + b"".join(kept.codes(chunk) for chunk in range(WHOLE.chunks))
 
     async def main() -> None:
         found = await read_saved_residual(file_of(data + blake3.blake3(data).digest()), fragments)
-        assert found is not None and found.round == 7
+        assert found is not None
+        assert found.round == 7
         for fragment, x_F in enumerate(values):
             assert near(await found.residual.values(fragment), x_F)
 
@@ -105,7 +109,9 @@ def test_a_damaged_file_is_none() -> None:
 
 
 def test_a_file_is_read_chunk_by_chunk_into_files_and_no_pin_outlasts_its_saving(tmp_path: Path) -> None:
-    fragments, chunks, lengths = Fragments(WHOLE, 3), ChunkStores(IN_FILES, tmp_path), list[int]()
+    fragments = Fragments(WHOLE, 3)
+    chunks = ChunkStores(IN_FILES, tmp_path)
+    lengths = list[int]()
     store = residual_store(chunks, fragments)
 
     async def main() -> None:
@@ -113,11 +119,14 @@ def test_a_file_is_read_chunk_by_chunk_into_files_and_no_pin_outlasts_its_saving
         found = await read_saved_residual(
             lambda at, size: lengths.append(size) or data[at : at + size], fragments, chunks
         )
-        assert found is not None and store.slots.is_on_disk and max(lengths) == store.slots.slot_bytes
+        assert found is not None
+        assert store.slots.is_on_disk
+        assert max(lengths) == store.slots.slot_bytes
         parts = found.residual.parts(7, 0)
         await found.residual.keep(0, np.ones(fragments.grid(0).elements, np.float32))
         assert store.used_slots == WHOLE.chunks + fragments.grid(0).chunks
-        assert b"".join(parts) == data and store.used_slots == WHOLE.chunks
+        assert b"".join(parts) == data
+        assert store.used_slots == WHOLE.chunks
 
     asyncio.run(main())
 

@@ -15,7 +15,8 @@ GRID = Grid(1000, 256)
 @pytest.mark.parametrize("last", [1.0, 1e4, np.nan])
 def test_the_pass_finds_what_the_gate_would(last: float) -> None:
     async def main() -> None:
-        residual, x_N = Residual(Fragments(GRID, 1)), np.linspace(-1, 2, GRID.elements, dtype=np.float32)
+        residual = Residual(Fragments(GRID, 1))
+        x_N = np.linspace(-1, 2, GRID.elements, dtype=np.float32)
         assert await residual.add_to(0, x_N, 2.0) is None
         await residual.keep(0, x_N)
         x_N[-1] = last

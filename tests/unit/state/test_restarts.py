@@ -57,7 +57,8 @@ def test_a_record_carries_its_restart_and_needs_it() -> None:
     decided = MARK.verify(RUN, carrying(NEXT, document(MARK)))
     after = ChainPosition.after(RUN, decided)
     assert (after.voter_set.term, after.voter_set.peers) == (1, {one.peer_id for one in FLEET})
-    assert after.voter_set.restarts == () and after.voter_set.replaced is None
+    assert after.voter_set.restarts == ()
+    assert after.voter_set.replaced is None
     for documents in ((), (document(MARK, term=2),), (document(CHAIN[0].after.position),)):
         with pytest.raises(ProtocolError):
             MARK.verify(RUN, carrying(NEXT, *documents))
@@ -105,7 +106,8 @@ def test_a_witness_follows_founders_back_and_keeps_the_chain_on_disk() -> None:
             await chain.restart((document(ChainPosition.genesis(RUN)),), going_back)
         assert StoredChain(RUN, store).position == chain.position, "also after a crash"
         await chain.advance(INSTEAD.record)
-        assert chain.position.round == 2 and StoredChain(RUN, store).position == chain.position
+        assert chain.position.round == 2
+        assert StoredChain(RUN, store).position == chain.position
         assert stored_position(RUN, store.load_record, 2) == chain.position
         assert stored_position(RUN, store.load_record, 3) is None
 
@@ -120,10 +122,13 @@ def test_where_whoever_is_there_may_go_on_more_than_half_of_those_decide() -> No
     assert not VoterSet.genesis(run).allows_minority, "a run begins together"
     peers = frozenset(peer_identity(number).peer_id for number in range(5))
     a, b, c, d, e = sorted(peers)
-    thin, strict = VoterSet(peers, frozenset(), allows_minority=True), VoterSet(peers, frozenset())
-    assert thin.may_close({a}) and not strict.may_close({a, b})
+    thin = VoterSet(peers, frozenset(), allows_minority=True)
+    strict = VoterSet(peers, frozenset())
+    assert thin.may_close({a})
+    assert not strict.may_close({a, b})
     assert not thin.may_close({peer_identity(9).peer_id}), "somebody of the last round must be in it"
-    assert thin.decides({a, b}, {a, b}) and not thin.decides({a}, {a, b})
+    assert thin.decides({a, b}, {a, b})
+    assert not thin.decides({a}, {a, b})
     assert thin.decides({a}, {a, peer_identity(9).peer_id}), "newcomers do not count"
     assert not thin.decides({a, b}, {a, b, c}) and thin.decides({a, b, c}, {a, b, c, d, e}), "a majority where it is"
     assert not strict.decides({a, b}, {a, b})

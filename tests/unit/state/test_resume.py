@@ -77,8 +77,10 @@ def test_a_damaged_snapshot_is_kept_aside_and_an_older_one_replayed(tmp_path: Pa
     before = path.read_bytes()
     head, said = resumed(store)
     assert_is(head, CHAIN[2].after)
-    assert len(said) == 1 and "round 3" in said[0]
-    assert path.with_name("000000003.damaged").read_bytes() == before and not path.exists()
+    assert len(said) == 1
+    assert "round 3" in said[0]
+    assert path.with_name("000000003.damaged").read_bytes() == before
+    assert not path.exists()
 
 
 @pytest.mark.parametrize("length", [0, 7, 300])
@@ -94,7 +96,8 @@ def test_with_every_snapshot_damaged_nothing_is_believed(tmp_path: Path) -> None
     for path in (tmp_path / "snapshots").iterdir():
         damage(path)
     head, said = resumed(store)
-    assert head is None and len(said) == 2
+    assert head is None
+    assert len(said) == 2
 
 
 def test_a_snapshot_without_its_record_proves_nothing(tmp_path: Path) -> None:
@@ -143,7 +146,8 @@ def test_a_record_of_too_few_votes_is_not_followed() -> None:
 def test_the_state_of_another_charter_is_not_taken() -> None:
     other = Run(make_charter(2, elements=ELEMENTS, chunk_elements=256))
     head, said = resumed(filled(MemoryStore(), snapshots=(2, 3)), other)
-    assert head is None and len(said) == 2
+    assert head is None
+    assert len(said) == 2
 
 
 def test_state_zero_is_the_charters_and_no_other() -> None:

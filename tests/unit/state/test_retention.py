@@ -8,7 +8,9 @@ import pytest
 from swarm.storage.history import coverage, rank_checkpoints
 from tests.long import LAB
 
-ROUND_S, HOUR, DAY = 300.0, 12, 288
+ROUND_S = 300.0
+HOUR = 12
+DAY = 288
 NEWEST = 2
 
 
@@ -53,4 +55,7 @@ def test_a_damage_after_a_change_of_text_is_found_too() -> None:
 def test_a_run_of_minutes_has_checkpoints_from_its_start_on_and_the_newest_lie_closest() -> None:
     kept = kept_after(600, 1000, every=6, round_s=1.0)
     gaps = [later - earlier for earlier, later in pairwise(kept)]
-    assert kept[0] == 0 and set(gaps[-5:]) == {6} and max(gaps) <= 132 and len(kept) < 30
+    assert kept[0] == 0
+    assert set(gaps[-5:]) == {6}
+    assert max(gaps) <= 132
+    assert len(kept) < 30

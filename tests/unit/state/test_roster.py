@@ -44,7 +44,8 @@ def read(*joins: wire.Sealed, run: Run = RUN) -> Roster:
 
 def test_seats_are_in_one_order_whatever_the_order_of_joins() -> None:
     joins = [wire.seal(one, good_join(number)) for number, one in enumerate(FLEET)]
-    there, back = read(*joins), read(*reversed(joins))
+    there = read(*joins)
+    back = read(*reversed(joins))
     assert (there.round, there.ballot, there.participants, there.weights) == (
         back.round,
         back.ballot,

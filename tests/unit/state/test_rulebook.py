@@ -19,10 +19,12 @@ def test_documents_count_when_a_round_adopts_them_and_from_their_round_on() -> N
     assert not rulebook.adopt(RUN.rules, 4)
     assert document_store.take(RUN.rules, (AMENDMENT,)) == [AMENDMENT]
     assert rulebook.run is RUN, "a group ends under the rules it began with"
-    assert not rulebook.adopt(RUN.rules, 4) and rulebook.run is RUN
+    assert not rulebook.adopt(RUN.rules, 4)
+    assert rulebook.run is RUN
     assert rulebook.adopt(RUN.rules, 5)
     assert (rulebook.run, rulebook.unrecorded) == (AMENDED, (AMENDMENT,))
-    assert not rulebook.adopt(AMENDED.rules, 6) and rulebook.unrecorded == ()
+    assert not rulebook.adopt(AMENDED.rules, 6)
+    assert rulebook.unrecorded == ()
 
 
 def test_before_there_is_a_head_all_that_is_at_hand_counts() -> None:

@@ -96,14 +96,16 @@ def test_records_bring_their_documents_and_a_chain_verifies_from_the_charter_alo
         return made, store
 
     made, store = asyncio.run(main())
-    assert [one.value.epoch for one in made] == [0, 1, 1] and [one.value.amended_in for one in made] == [0, 0, 2]
+    assert [one.value.epoch for one in made] == [0, 1, 1]
+    assert [one.value.amended_in for one in made] == [0, 0, 2]
     mark = last_position(RUN, store.load_record)
     assert (mark.round, mark.rules.epoch, mark.rules.since) == (3, 1, 2)
     assert [stored_position(RUN, store.load_record, number) for number in (1, 2, 3)] == [
         one.after.position for one in made
     ]
     found = Archive(RUN, store).committed(3)
-    assert found is not None and found.roster.peers == made[2].roster.peers
+    assert found is not None
+    assert found.roster.peers == made[2].roster.peers
     start = made[0].after.position
     for changes, cause in (
         ({"documents": ()}, "it follows rules of epoch 0"),
@@ -142,7 +144,8 @@ def test_the_vote_of_a_peer_whose_passport_is_withdrawn_makes_no_quorum() -> Non
 
 
 def test_what_lies_in_the_governance_folder_is_taken_and_stays(tmp_path) -> None:
-    store, seen = DiskStore(tmp_path), []
+    store = DiskStore(tmp_path)
+    seen = []
     document = amendment(RUN.rules, MEMBERS)
     (tmp_path / "governance" / "from a member.json").write_bytes(document)
     (tmp_path / "governance" / "holiday.txt").write_bytes(b"not a document")

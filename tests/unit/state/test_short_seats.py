@@ -42,13 +42,15 @@ class Table:
     """The joins of the round after `mark`. Peer 0 is the member's; four of five volunteers are behind NAT."""
 
     def __init__(self, peers: int, mark: ChainPosition | None = None, run: Run = RUN) -> None:
-        self.run, self.position = run, mark or ChainPosition.genesis(run)
+        self.run = run
+        self.position = mark or ChainPosition.genesis(run)
         self.keys = {peer_identity(number).peer_id: peer_identity(number) for number in range(peers)}
         self.ballot = self.position.voter_set.ballot(run.id, self.position.round + 1, 1)
         self.joins = [self.join(number) for number in range(peers)]
 
     def join(self, number: int, **changes: object):
-        key, run = peer_identity(number), self.run
+        key = peer_identity(number)
+        run = self.run
         own = passports.encode(passports.volunteer(key, run.charter, "DE", CREATED_S + 10**7, CREATED_S))
         join = wire.Join(
             run_id=run.id,
@@ -79,7 +81,8 @@ class Table:
 
     def value(self, listed: wire.Roster) -> Value:
         """Its chunks have ten different sets of contributors."""
-        roster, draw = self.read(listed), random.Random(self.position.round)
+        roster = self.read(listed)
+        draw = random.Random(self.position.round)
         participants = range(len(roster.participants))
         bitmaps = tuple(roster.bitmap(set(participants) - {chunk % 10 or -1}) for chunk in range(240))
         return Value(
@@ -97,7 +100,8 @@ class Table:
         )
 
     def record(self, listed: wire.Roster | None = None) -> bytes:
-        data, voters = pack_value(self.value(listed or self.listed)), self.position.voter_set
+        data = pack_value(self.value(listed or self.listed))
+        voters = self.position.voter_set
         vote = wire.Vote(self.run.id, self.position.round + 1, self.ballot, value_digest(data))
         quorum = voters.first_quorum(sorted(voters.peers))
         return wire.encode(Record(data, tuple(wire.seal(self.keys[peer], vote) for peer in quorum)))
@@ -132,7 +136,8 @@ def test_a_value_in_short_forms_reads_like_the_value_and_its_tokens_count() -> N
     table = Table(20, Table(20, Table(20).committed()).committed())
     table.joins = [join for join in table.joins if join[1].dialable]
     value = table.value(table.listed)
-    assert len(value.service) == 20 and wire.decode(pack_value(value), Value) == value
+    assert len(value.service) == 20
+    assert wire.decode(pack_value(value), Value) == value
     first = Table(12)
     tokens = TokensOnRecord(RUN.charter, lambda _: first.record()).at(1, first.committed().digest)
     assert tokens == sum(participant.tokens for _, participant in first.joins)
@@ -204,7 +209,8 @@ def test_a_short_seat_keeps_the_limits_of_a_join(place: int, data: bytes) -> Non
 )
 def test_other_runs_take_signed_joins_only(changes: dict[str, object]) -> None:
     other = Run(msgspec.structs.replace(RUN.charter, **changes))
-    assert allows_compact_entries(RUN) and not allows_compact_entries(other)
+    assert allows_compact_entries(RUN)
+    assert not allows_compact_entries(other)
     with pytest.raises(ProtocolError, match="signed joins only"):
         unpack_entries(Table(12).listed.short_seats, other)
 
@@ -213,7 +219,8 @@ def test_other_runs_take_signed_joins_only(changes: dict[str, object]) -> None:
 def test_a_donor_can_add_nothing_to_a_record(added: str) -> None:
     """Peers keep a record's very bytes, and read its term from its votes when they start again."""
     table = Table(12, Table(12).committed())
-    good, after = table.record(), Table(12, table.committed()).record()
+    good = table.record()
+    after = Table(12, table.committed()).record()
     record = wire.decode(good, Record)
     vote = wire.decode(record.votes[0].payload, wire.Vote)
     if added == "a field twice":

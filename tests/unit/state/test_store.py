@@ -94,7 +94,8 @@ def test_a_file_half_written_by_a_crash_is_never_taken_for_the_real_one(tmp_path
     assert again.load_record(4) is None
     assert list(again.snapshots()) == [3]
     asyncio.run(again.save_acceptor(b"new"))
-    assert again.load_acceptor() == b"new" and not (tmp_path / "acceptor.new").exists()
+    assert again.load_acceptor() == b"new"
+    assert not (tmp_path / "acceptor.new").exists()
 
 
 WRITES: list[Callable[[DiskStore], Awaitable[None]]] = [
@@ -127,7 +128,8 @@ def test_a_full_disk_is_a_state_error_and_the_old_file_stays(
         asyncio.run(_done(write(store)))
     monkeypatch.undo()
     assert store.load_acceptor() == b"old"
-    assert store.load_record(1) is None and list(store.snapshots()) == []
+    assert store.load_record(1) is None
+    assert list(store.snapshots()) == []
 
 
 async def _done(work: Awaitable[None]) -> None:
@@ -183,8 +185,11 @@ def test_a_write_that_was_cancelled_does_not_spoil_the_one_after_it(
 ) -> None:
     """The write of a cancelled task goes on in its thread, while the same file is written again."""
     store = DiskStore(tmp_path)
-    first_is_in, second_is_in, first_is_out = threading.Event(), threading.Event(), threading.Event()
-    real_fsync, real_rename = os.fsync, Path.rename
+    first_is_in = threading.Event()
+    second_is_in = threading.Event()
+    first_is_out = threading.Event()
+    real_fsync = os.fsync
+    real_rename = Path.rename
 
     def fsync(descriptor: int) -> None:
         if not first_is_in.is_set():
@@ -216,7 +221,9 @@ def test_a_write_that_was_cancelled_does_not_spoil_the_one_after_it(
 
 
 def test_a_write_of_records_waits_for_a_cancelled_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    store, is_in, real_fsync = DiskStore(tmp_path), threading.Event(), os.fsync
+    store = DiskStore(tmp_path)
+    is_in = threading.Event()
+    real_fsync = os.fsync
 
     def fsync(descriptor: int) -> None:
         if not is_in.is_set():
@@ -275,11 +282,13 @@ def test_results_of_a_chain_that_was_left_are_removed(tmp_path: Path) -> None:
 
 
 def test_zeros_of_a_snapshot_take_no_room(tmp_path: Path) -> None:
-    store, base_N = DiskStore(tmp_path), np.zeros(2**21, np.float32)
+    store = DiskStore(tmp_path)
+    base_N = np.zeros(2**21, np.float32)
     base_N[2**20 - 1] = -0.0
     asyncio.run(store.save_snapshot(0, (base_N, np.zeros_like(base_N))))
     loaded = store.load_snapshot(0)
-    assert loaded is not None and [each[:].tobytes() for each in loaded] == [base_N.tobytes(), bytes(base_N.nbytes)]
+    assert loaded is not None
+    assert [each[:].tobytes() for each in loaded] == [base_N.tobytes(), bytes(base_N.nbytes)]
     assert 512 * (tmp_path / "snapshots" / "000000000").stat().st_blocks < base_N.nbytes
 
 
@@ -288,11 +297,15 @@ def test_what_was_opened_outlasts_its_file(tmp_path: Path) -> None:
     store = DiskStore(tmp_path)
     asyncio.run(store.save_snapshot(1, VECTORS))
     asyncio.run(store.save_results(1, bytes(32), [b"ab", b"c"]))
-    snapshot, results = store.load_snapshot(1), store.map_results(1, bytes(32))
+    snapshot = store.load_snapshot(1)
+    results = store.map_results(1, bytes(32))
     for path in (*tmp_path.glob("snapshots/*"), *tmp_path.glob("results/*")):
         path.unlink()
-    assert snapshot is not None and np.array_equal(snapshot[0][:], VECTORS[0]) and results == b"abc"
-    assert store.load_snapshot(1) is None and store.map_results(1, bytes(32)) is None
+    assert snapshot is not None
+    assert np.array_equal(snapshot[0][:], VECTORS[0])
+    assert results == b"abc"
+    assert store.load_snapshot(1) is None
+    assert store.map_results(1, bytes(32)) is None
 
 
 def test_a_snapshot_that_is_older_than_all_others_stays_until_the_next_one(store: Store) -> None:

@@ -18,10 +18,13 @@ def same(found: Mapping[str, Readable]) -> bool:
 
 
 def test_both_ways(tmp_path: Path) -> None:
-    ours, theirs = tmp_path / "ours", tmp_path / "theirs"
+    ours = tmp_path / "ours"
+    theirs = tmp_path / "theirs"
     ours.write_bytes(b"".join(safetensors_parts(VECTORS)))
     save_file(VECTORS, theirs)
-    assert same(load_file(ours)) and same(open_vectors(ours)) and same(open_vectors(theirs))
+    assert same(load_file(ours))
+    assert same(open_vectors(ours))
+    assert same(open_vectors(theirs))
 
 
 @pytest.mark.parametrize("damage", ["empty", "short", "long", "header", "dtype", "shape", "length"])

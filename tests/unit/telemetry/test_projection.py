@@ -157,7 +157,8 @@ def test_rounds_that_are_made_again_after_a_rollback_do_not_differ() -> None:
     back = replace(old, at=NOW_S, event=events.RolledBack(term=1, round=2, undone=ROUNDS - 2, founders=()))
     new, other = (replace(old, at=NOW_S + 1, event=replace(old.event, state_digest=each * 64)) for each in "ef")
     seen = _view([new, back, *story()])
-    assert (seen.head, seen.state_digest) == (3, "e" * 64) and not any(row.apart for row in seen.rounds)
+    assert (seen.head, seen.state_digest) == (3, "e" * 64)
+    assert not any(row.apart for row in seen.rounds)
     assert _view([*story(), back, new, other]).rounds[-1].apart
 
 
@@ -166,7 +167,8 @@ def test_rounds_of_a_chain_that_was_left_are_void() -> None:
     old = [_decided(number) for number in range(1, 6)]
     new = [Parted(chain=1, round=2), replace(_decided(3, "e" * 64), chain=1)]
     rounds = _view([*old, *new]).rounds
-    assert [row.round for row in rounds if row.verified] == [1, 2, 3] and rounds[2].state_digest == "e" * 64
+    assert [row.round for row in rounds if row.verified] == [1, 2, 3]
+    assert rounds[2].state_digest == "e" * 64
     assert not any(row.apart for row in rounds)
 
 
@@ -180,7 +182,8 @@ def test_what_only_the_directory_knows_is_no_nought() -> None:
     assert (seen.head, seen.totals.telling, [row.tells for row in seen.peers]) == (4, 0, [False])
     assert [(row.inside_bytes, row.across_bytes) for row in seen.regions] == [(None, None)]
     told = _view([_announced(NOW_S, "training"), _told(NOW_S)])
-    assert told.totals.telling == 1 and [row.tells for row in told.peers if row.peer == BOB] == [True]
+    assert told.totals.telling == 1
+    assert [row.tells for row in told.peers if row.peer == BOB] == [True]
 
 
 def test_who_is_neither_peer_nor_in_a_roster_is_one_of_the_others() -> None:
@@ -188,9 +191,11 @@ def test_who_is_neither_peer_nor_in_a_roster_is_one_of_the_others() -> None:
     sent_to = tuple(events.SentTo(peer=peer, region="", bytes=count) for peer, count in links)
     event = events.BytesOut(round=1, by_kind={}, peers=3, sent_to=sent_to, inside_bytes=0, across_bytes=9)
     alone = _view([Logged(peer=ADA, at=1.0, event=event)], 2.0).links
-    assert alone.names == (ADA[-6:], "others") and alone.bytes[0] == (0, 21)
+    assert alone.names == (ADA[-6:], "others")
+    assert alone.bytes[0] == (0, 21)
     links = _view([*story()[:2], Logged(peer=ADA, at=1.0, event=event), _decided(1)], 2.0).links
-    assert links.names[-1] == "others" and sorted(links.bytes[links.names.index(ADA[-6:])]) == [0, 0, 9, 12]
+    assert links.names[-1] == "others"
+    assert sorted(links.bytes[links.names.index(ADA[-6:])]) == [0, 0, 9, 12]
 
 
 def test_bytes_of_rounds_that_nobody_told_of_are_put_into_no_other() -> None:

@@ -31,7 +31,8 @@ def test_versions_behave_like_copies(store: ChunkStore) -> None:
     live: list[tuple[StoredVector, Vector]] = [(StoredVector.zeros(GRID, store), np.zeros_like(VALUES_N))]
     for _ in range(600):
         stored, plain_N = live[number := int(random.integers(len(live)))]
-        chunk, move = int(random.integers(GRID.chunks)), random.random()
+        chunk = int(random.integers(GRID.chunks))
+        move = random.random()
         if move < 0.1:
             live.append((stored.pin(), plain_N.copy()))
         elif move < 0.2 and len(live) > 1:
@@ -42,7 +43,8 @@ def test_versions_behave_like_copies(store: ChunkStore) -> None:
             stored.version.clear(chunk)
             plain_N[GRID.bounds(chunk)] = 0
         else:
-            before_n, step = stored.chunk(chunk), np.float32(random.random())
+            before_n = stored.chunk(chunk)
+            step = np.float32(random.random())
             with stored.writing(chunk) as after_n:
                 np.add(before_n, step, out=after_n)
             plain_N[GRID.bounds(chunk)] += step
@@ -88,5 +90,6 @@ def test_a_full_disk_leaves_the_pinned_version_whole(tmp_path: Path, monkeypatch
     monkeypatch.setattr(os, "pwrite", refuse)
     with stored.pin() as after, pytest.raises(StateError, match=f"{tmp_path}: No space left"):
         after.write(2, np.ones(GRID.length(2), np.float32))
-    assert np.array_equal(stored[:], VALUES_N) and stored.version.store.used_slots == GRID.chunks
+    assert np.array_equal(stored[:], VALUES_N)
+    assert stored.version.store.used_slots == GRID.chunks
     assert not list(tmp_path.iterdir())

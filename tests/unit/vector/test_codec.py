@@ -83,7 +83,8 @@ def test_int4_layout_and_values_match_the_definition(elements: int, block: int) 
     data = Int4Block(block).encode(values)
     scales, codes = slow_blocks(values, block, 7)
     half = (elements + 1) // 2
-    low, high = codes[:half], [*codes[half:], 0][:half]
+    low = codes[:half]
+    high = [*codes[half:], 0][:half]
     packed = bytes((a & 15) | (b & 15) << 4 for a, b in zip(low, high, strict=True))
     assert data == struct.pack(f"<{len(scales)}H", *map(scale_bits, scales)) + packed
     decoded = Int4Block(block).decode(data, elements)
@@ -124,7 +125,8 @@ def test_all_readers_agree(codec: Codec, elements: int) -> None:
     data = codec.encode(values)
     assert len(data) == codec.encoded_bytes(elements)
     decoded = codec.decode(memoryview(data), elements)
-    assert decoded.dtype == np.float32 and decoded.shape == (elements,)
+    assert decoded.dtype == np.float32
+    assert decoded.shape == (elements,)
 
     out = np.full(elements, 7, np.float32)
     codec.decode_into(data, out)

@@ -39,7 +39,8 @@ def test_root_has_the_shape_of_rfc_9162(count: int) -> None:
 
 
 def test_an_inner_node_is_no_leaf() -> None:
-    a, b = b"a", b"b"
+    a = b"a"
+    b = b"b"
     node = blake3(b"\x00" + a).digest() + blake3(b"\x00" + b).digest()
     assert merkle_root([node]) != merkle_root([a, b])
 
@@ -51,9 +52,11 @@ def test_chunk_digest_is_blake3() -> None:
 
 def test_leaves_check_single_chunks() -> None:
     grid = Grid(10, 4)
-    base, momentum = np.arange(10, dtype=np.float32), np.ones(10, np.float32)
+    base = np.arange(10, dtype=np.float32)
+    momentum = np.ones(10, np.float32)
     leaves = state_leaves(grid, base, (momentum,))
-    assert len(leaves) == 2 * grid.chunks and {len(leaf) for leaf in leaves} == {LEAF_BYTES}
+    assert len(leaves) == 2 * grid.chunks
+    assert {len(leaf) for leaf in leaves} == {LEAF_BYTES}
     assert merkle_root(leaves) == state_digest(grid, base, (momentum,))
     downloaded = base[8:10].astype("<f4").tobytes()
     assert state_leaf(0, 2, downloaded) == leaves[2]

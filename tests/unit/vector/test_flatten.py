@@ -23,7 +23,8 @@ def test_named_parameters_are_sorted_deduplicated_and_floating() -> None:
 
 
 def test_schema_follows_names_not_registration() -> None:
-    a, b = torch.zeros(2, 3), torch.zeros(())
+    a = torch.zeros(2, 3)
+    b = torch.zeros(())
     assert schema([("z", a), ("a", b)]) == schema([("a", b), ("z", a)]) == (("a", ()), ("z", (2, 3)))
     assert elements(schema([("z", a), ("a", b)])) == 7
     with pytest.raises(ValueError, match="same name"):
@@ -34,12 +35,14 @@ def test_schema_digest_is_pinned_and_binds_names_and_shapes() -> None:
     # printf '[["w",[2,3]]]' | sha256sum
     assert schema_digest((("w", (2, 3)),)) == "e448911f324939e14c8d508076384b3301f9e3c6e29fc30a5053cfcc3c02f01e"
     others = {schema_digest(s) for s in ((("w", (3, 2)),), (("v", (2, 3)),), (("w", (6,)),), ())}
-    assert len(others) == 4 and schema_digest((("w", (2, 3)),)) not in others
+    assert len(others) == 4
+    assert schema_digest((("w", (2, 3)),)) not in others
 
 
 def test_gather_then_scatter_gives_the_same_module() -> None:
     torch.manual_seed(0)
-    source, target = Tied(), Tied()
+    source = Tied()
+    target = Tied()
     nn.init.normal_(source.bias)
     named = named_parameters(source)
     vector = np.empty(elements(schema(named.items())), np.float32)
@@ -49,8 +52,10 @@ def test_gather_then_scatter_gives_the_same_module() -> None:
 
     vector.flags.writeable = False
     scatter(vector, named_parameters(target))
-    assert torch.equal(target.bias, source.bias) and torch.equal(target.output.weight, source.embedding.weight)
-    assert target.output.weight is target.embedding.weight and target.output.weight.requires_grad
+    assert torch.equal(target.bias, source.bias)
+    assert torch.equal(target.output.weight, source.embedding.weight)
+    assert target.output.weight is target.embedding.weight
+    assert target.output.weight.requires_grad
 
 
 def test_strided_tensors_are_copied_in_logical_order() -> None:

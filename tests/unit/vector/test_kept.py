@@ -28,12 +28,15 @@ def test_a_chunk_that_the_disk_refuses_is_zeros() -> None:
     kept = Int8Chunks.zeros(GRID, store := full_store(int8_slot_bytes(GRID)))
     with pytest.raises(StateError):
         kept.put(0, np.ones(256, np.float32))
-    assert 0 not in kept and not kept.get(0).any() and store.used_slots == 0
+    assert 0 not in kept
+    assert not kept.get(0).any()
+    assert store.used_slots == 0
 
 
 def test_a_chunk_that_was_taken_has_no_slot_of_its_own_and_outlasts_its_source() -> None:
     store = ChunkStore(int8_slot_bytes(GRID))
-    source, kept = Int8Chunks.zeros(GRID, store), Int8Chunks.zeros(GRID, store)
+    source = Int8Chunks.zeros(GRID, store)
+    kept = Int8Chunks.zeros(GRID, store)
     source.put(1, np.full(256, 127, np.float32))
     kept.put(1, np.ones(256, np.float32))
     kept.take(1, source)
@@ -44,7 +47,8 @@ def test_a_chunk_that_was_taken_has_no_slot_of_its_own_and_outlasts_its_source()
 
 
 def test_chunks_come_back_in_any_order_and_a_later_one_replaces_the_first() -> None:
-    kept, random = Int8Chunks.zeros(GRID), np.random.default_rng(1)
+    kept = Int8Chunks.zeros(GRID)
+    random = np.random.default_rng(1)
     values = [random.standard_normal(GRID.length(chunk)).astype(np.float32) for chunk in range(GRID.chunks)]
     for chunk in (2, 0, 1):
         kept.put(chunk, values[chunk])
@@ -55,7 +59,8 @@ def test_chunks_come_back_in_any_order_and_a_later_one_replaces_the_first() -> N
 
 def test_a_chunk_that_is_not_there_is_zeros() -> None:
     kept = Int8Chunks.zeros(GRID)
-    assert 2 not in kept and kept.get(2).tolist() == [0.0] * GRID.length(2)
+    assert 2 not in kept
+    assert kept.get(2).tolist() == [0.0] * GRID.length(2)
 
 
 def test_codes_that_no_encoder_makes_are_refused() -> None:

@@ -34,7 +34,8 @@ def values_of(elements: int) -> Vector:
 
 def quantised(by: ModuleType, values: Vector, block: int, limit: int) -> tuple[ScaleBits, Codes, Vector]:
     bits = np.empty(-(-values.size // block), np.uint16)
-    codes, lost = np.empty(values.size, np.int8), np.empty_like(values)
+    codes = np.empty(values.size, np.int8)
+    lost = np.empty_like(values)
     by.encode(values, block, limit, bits, codes, lost)
     bare = np.empty_like(codes)
     by.encode(values, block, limit, bits, bare, None)
@@ -76,7 +77,8 @@ def test_adding_measures_the_sum(elements: int, block: int, last: float) -> None
 @pytest.mark.parametrize(("elements", "block"), SIZES)
 def test_both_read_the_same(elements: int, block: int, weight: float) -> None:
     bits, codes, _ = quantised(plain_kernels, values_of(elements), block, 127)
-    written, summed = [np.empty(elements, np.float32) for _ in BOTH], [values_of(elements) for _ in BOTH]
+    written = [np.empty(elements, np.float32) for _ in BOTH]
+    summed = [values_of(elements) for _ in BOTH]
     for by, out, total in zip(BOTH, written, summed, strict=True):
         by.dequantise(codes, block, bits, weight, out)
         by.accumulate(codes, block, bits, weight, total)
@@ -109,7 +111,8 @@ def test_every_instruction_set_gives_the_same_bits(target: str, tmp_path: Path) 
 @pytest.mark.parametrize("by", BOTH)
 def test_the_largest_of_all_is_told_even_if_it_is_none(by: ModuleType) -> None:
     values = values_of(1000)
-    bits, codes = np.empty(8, np.uint16), np.empty(1000, np.int8)
+    bits = np.empty(8, np.uint16)
+    codes = np.empty(1000, np.int8)
     assert by.encode(values, 128, 127, bits, codes, None) == np.abs(values).max()
     assert by.encode(values[:0], 128, 127, bits[:0], codes[:0], None) == 0.0
     for bad in (np.inf, -np.inf, np.nan, -np.nan):
@@ -121,7 +124,8 @@ def test_the_largest_of_all_is_told_even_if_it_is_none(by: ModuleType) -> None:
 @pytest.mark.parametrize("by", BOTH)
 @pytest.mark.parametrize("elements", [130, 256])
 def test_each_fault_is_named(by: ModuleType, elements: int) -> None:
-    bits, codes = np.array([0x3F80, 0], np.uint16), np.ones(elements, np.int8)
+    bits = np.array([0x3F80, 0], np.uint16)
+    codes = np.ones(elements, np.int8)
     codes[128:] = 0
     assert by.check(codes, 128, bits, 0x7000, 127) == ""
     for bad in (0x7001, 0x7F80, 0x7FC0, 0x8000, 0xBF80, 0x007F, 1):
@@ -141,7 +145,9 @@ def test_each_fault_is_named(by: ModuleType, elements: int) -> None:
 
 @pytest.mark.skipif(not ARE_COMPILED, reason="the plain kernels have numpy's own errors")
 def test_sizes_that_do_not_go_together_are_refused() -> None:
-    values, bits, codes = np.zeros(256, np.float32), np.zeros(2, np.uint16), np.zeros(256, np.int8)
+    values = np.zeros(256, np.float32)
+    bits = np.zeros(2, np.uint16)
+    codes = np.zeros(256, np.int8)
     calls: list[Callable[[], object]] = [
         lambda: kernels.encode(values, 128, 127, bits[:1], codes, None),
         lambda: kernels.encode(values, 0, 127, bits, codes, None),
@@ -171,7 +177,8 @@ def test_a_codec_writes_the_same_bytes_with_either(
     codec: Int8Block | Int4Block, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     values = np.random.default_rng(3).standard_normal(300_001).astype(np.float32)
-    data, decoded = codec.encode(values), codec.decode(codec.encode(values), values.size)
+    data = codec.encode(values)
+    decoded = codec.decode(codec.encode(values), values.size)
     monkeypatch.setattr("swarm.vector.blocks.kernels", plain_kernels)
     plain = codec.encode(values)
     assert len(plain) == len(data)
@@ -197,11 +204,16 @@ def test_a_norm_shows_an_unfit_value_at_any_place(by: ModuleType, bad: float) ->
 
 @pytest.mark.parametrize(("elements", "block"), [*SIZES, (10_001, 4096)])
 def test_the_loops_of_secure_sums_give_the_same_bits(elements: int, block: int) -> None:
-    rng, values, blocks = np.random.default_rng(0), values_of(elements), -(-elements // block)
-    steps, noise = rng.uniform(1e-3, 1, blocks).astype(np.float32), rng.integers(0, 2**16, elements, np.uint16)
+    rng = np.random.default_rng(0)
+    values = values_of(elements)
+    blocks = -(-elements // block)
+    steps = rng.uniform(1e-3, 1, blocks).astype(np.float32)
+    noise = rng.integers(0, 2**16, elements, np.uint16)
 
     def outputs(by: ModuleType) -> list[bytes]:
-        codes, lost, means = np.empty_like(noise), np.empty_like(values), np.empty(blocks)
+        codes = np.empty_like(noise)
+        lost = np.empty_like(values)
+        means = np.empty(blocks)
         by.round_randomly(values, block, steps, 127, noise, codes, lost)
         by.mean_squares(values, block, means)
         return [each.tobytes() for each in (codes, lost, means)]
@@ -216,9 +228,11 @@ def test_one_pass_for_codes_and_loss_gives_the_bytes_of_two(
     elements: int, codec: BlockCodec, by: ModuleType, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("swarm.vector.blocks.kernels", by)
-    values, kept = values_of(elements), Int8Chunks.zeros(Grid(elements, elements))
+    values = values_of(elements)
+    kept = Int8Chunks.zeros(Grid(elements, elements))
     data = codec.encode(values, lost := np.empty_like(values))
-    assert kept.encode_keeping_error(0, values, codec, 3.0) == data and kept.codes(0) == INT8_CODEC.encode(lost * 3)
+    assert kept.encode_keeping_error(0, values, codec, 3.0) == data
+    assert kept.codes(0) == INT8_CODEC.encode(lost * 3)
     with pytest.raises(ValueError, match="NaN"):
         kept.encode_keeping_error(0, values * np.nan, codec)
 
@@ -233,5 +247,6 @@ def test_one_pass_for_codes_and_loss_gives_the_bytes_of_two(
     ],
 )
 def test_the_outer_step_returns_the_checksums_of_what_it_writes(rule: OuterRule) -> None:
-    base, state = values_of(1001), rule.zero_state(1001)
+    base = values_of(1001)
+    state = rule.zero_state(1001)
     assert rule.step(base, state, base[::-1].copy(), 1) == [*map(checksum, (base, *state))]

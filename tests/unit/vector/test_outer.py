@@ -66,14 +66,17 @@ def f32(value: float) -> float:
 
 def slow_nesterov(base: float, state: list[float], g: float) -> tuple[float, list[float]]:
     """One element, one round of `make_rules()["nesterov"]`, rounded after every operation."""
-    lr, momentum = f32(0.7), f32(0.9)
+    lr = f32(0.7)
+    momentum = f32(0.9)
     m = f32(f32(momentum * state[0]) + g)
     return f32(base - f32(lr * f32(f32(momentum * m) + g))), [m]
 
 
 def slow_adamw(base: float, state: list[float], g: float) -> tuple[float, list[float]]:
     """One element, round 3 of `make_rules()["adamw"]`, rounded after every operation."""
-    lr, beta1, beta2 = 1e-2, 0.9, 0.95
+    lr = 1e-2
+    beta1 = 0.9
+    beta2 = 0.95
     m = f32(f32(f32(beta1) * state[0]) + f32(f32(1 - beta1) * g))
     v = f32(f32(f32(beta2) * state[1]) + f32(f32(f32(1 - beta2) * g) * g))
     denominator = f32(f32(f32(v**0.5) / f32((1 - beta2 * beta2 * beta2) ** 0.5)) + f32(1e-8))
@@ -84,7 +87,8 @@ def slow_adamw(base: float, state: list[float], g: float) -> tuple[float, list[f
 @pytest.mark.parametrize(("name", "slow"), [("nesterov", slow_nesterov), ("adamw", slow_adamw)])
 def test_every_operation_is_rounded_on_its_own(name: str, slow: Slow) -> None:
     rule = make_rules()[name]
-    base, mean = inputs(400, 1), inputs(400, 2)
+    base = inputs(400, 1)
+    mean = inputs(400, 2)
     state = tuple(np.abs(inputs(400, 3 + i)) for i in range(rule.vectors))
     expected = [slow(float(base[i]), [float(vector[i]) for vector in state], float(mean[i])) for i in range(base.size)]
     rule.step(base, state, mean, 3)

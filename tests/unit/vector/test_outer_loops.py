@@ -68,7 +68,8 @@ def test_both_give_the_same_bits(
         mean_N = Quantised(rng.integers(-127, 128, elements, np.int8), block, bits_K)
     constants = rng.random(count, np.float32) * (rng.random(count) > 0.1)
     before = tuple(values(rng, elements) for _ in range(vectors))
-    expected, found = tuple(map(np.empty_like, before)), before if is_in_place else tuple(map(np.empty_like, before))
+    expected = tuple(map(np.empty_like, before))
+    found = before if is_in_place else tuple(map(np.empty_like, before))
     getattr(plain_outer, rule)(mean_N, before, expected, constants)
     getattr(compiled, rule)(mean_N, before, found, constants)
     assert bits_of(found) == bits_of(expected)
@@ -77,15 +78,18 @@ def test_both_give_the_same_bits(
 @pytest.mark.parametrize("kind", ["ties", "floats", "codes"])
 def test_a_momentum_in_bfloat16_has_the_bits_of_torch(compiled: ModuleType, kind: str) -> None:
     """For every bfloat16: as the old momentum, or as the upper half of a new one that is at or next to a tie."""
-    rng, halves_N = np.random.default_rng(0), np.arange(6 * 2**16 + 3).astype(np.uint16)
-    base_N, g_N = values(rng, halves_N.size), values(rng, halves_N.size)
+    rng = np.random.default_rng(0)
+    halves_N = np.arange(6 * 2**16 + 3).astype(np.uint16)
+    base_N = values(rng, halves_N.size)
+    g_N = values(rng, halves_N.size)
     mean_N: Mean = g_N
     if kind == "ties":
         lower_N = np.repeat(np.array([0, 1, 0x7FFF, 0x8000, 0x8001, 0xFFFF, 0], np.uint32), 2**16)[: g_N.size]
         g_N.view(np.uint32)[:], halves_N[:] = halves_N.astype(np.uint32) << 16 | lower_N, 0
     elif kind == "codes":
         data = (codec := Int8Block(128)).encode(inputs(g_N.size, 2))
-        mean_N, g_N = codec.parse(data, g_N.size), codec.decode(data, g_N.size)
+        mean_N = codec.parse(data, g_N.size)
+        g_N = codec.decode(data, g_N.size)
     lr, momentum, lookahead = torch.from_numpy(constants := np.array([0.7, 0.9, 0.4], np.float32))
     m_N = torch.from_numpy(halves_N).view(torch.bfloat16).float() * momentum + torch.from_numpy(g_N)
     wanted_N = torch.from_numpy(base_N) - (m_N * lookahead + torch.from_numpy(g_N)) * lr
@@ -112,7 +116,8 @@ def test_numpy_computes_the_committed_bits(monkeypatch: pytest.MonkeyPatch) -> N
 @pytest.mark.parametrize("name", sorted(make_rules()))
 @pytest.mark.parametrize("codec", [Int8Block(128), Int4Block(64)])
 def test_a_mean_in_codes_gives_the_bits_of_the_decoded_one(name: str, codec: Int8Block | Int4Block) -> None:
-    rule, elements = make_rules()[name], 1001
+    rule = make_rules()[name]
+    elements = 1001
     data = codec.encode(inputs(elements, 2))
     before = tuple(np.abs(inputs(elements, 3 + number)) for number in range(1 + rule.vectors))
     found, expected = (tuple(map(np.empty_like, before)) for _ in range(2))
@@ -124,8 +129,11 @@ def test_a_mean_in_codes_gives_the_bits_of_the_decoded_one(name: str, codec: Int
 
 @pytest.mark.skipif(not IS_COMPILED, reason="the plain loops have numpy's own errors")
 def test_buffers_that_do_not_go_together_are_refused() -> None:
-    x_N, lr, fixed_N = np.zeros(256, np.float32), np.ones(1, np.float32), np.frombuffer(bytes(1024), np.float32)
-    codes_N, bits_K = np.zeros(256, np.int8), np.zeros(2, np.uint16)
+    x_N = np.zeros(256, np.float32)
+    lr = np.ones(1, np.float32)
+    fixed_N = np.frombuffer(bytes(1024), np.float32)
+    codes_N = np.zeros(256, np.int8)
+    bits_K = np.zeros(2, np.uint16)
     for arguments in (
         (x_N[1:], (x_N,), (x_N,), lr),
         (x_N, (x_N,), (x_N[1:],), lr),

@@ -45,7 +45,8 @@ def test_the_sum_of_masked_parts_is_the_sum_of_codes_exactly(
     total = np.zeros(elements, np.uint16)
     plain = np.zeros(elements, np.int64)
     for participant, weight in enumerate(weights):
-        x_N, lost_N = normal(seed + participant, elements, 2.0), np.empty(elements, np.float32)
+        x_N = normal(seed + participant, elements, 2.0)
+        lost_N = np.empty(elements, np.float32)
         code_N = codes.encode(x_N, ranges_K, noise(participant, elements), lost_N)
         assert code_N.max() <= codes.largest
         np.testing.assert_allclose(
@@ -73,15 +74,18 @@ def test_the_sum_of_masked_parts_is_the_sum_of_codes_exactly(
 
 
 def test_rounding_is_unbiased_and_clipping_stays_with_the_sender() -> None:
-    codes, elements = SecureCodes(4, 8), 8
+    codes = SecureCodes(4, 8)
+    elements = 8
     x_N = np.array([0.1, 0.33, -0.77, 0.5, 5.0, -5.0, 0.0, 1.0], np.float32)
     ranges_K = np.ones(1, np.float32)
-    mean_N, lost_N = np.zeros(elements), np.empty(elements, np.float32)
+    mean_N = np.zeros(elements)
+    lost_N = np.empty(elements, np.float32)
     for trial in range(4000):
         codes.encode(x_N, ranges_K, noise(trial, elements), lost_N)
         mean_N += (x_N - lost_N) / 4000
     np.testing.assert_allclose(mean_N, np.clip(x_N, -1, 1), atol=0.005)
-    assert lost_N[4] == pytest.approx(4.0) and lost_N[5] == pytest.approx(-4.0)
+    assert lost_N[4] == pytest.approx(4.0)
+    assert lost_N[5] == pytest.approx(-4.0)
 
 
 def test_ranges_follow_the_public_mean_and_have_a_floor() -> None:
@@ -98,8 +102,10 @@ def test_ranges_follow_the_public_mean_and_have_a_floor() -> None:
 
 
 def test_what_leaves_16_bits_is_seen() -> None:
-    assert SecureCodes(8, 1).fits(257) and not SecureCodes(8, 1).fits(258)
-    assert SecureCodes(12, 1).fits(16) and not SecureCodes(12, 1).fits(17)
+    assert SecureCodes(8, 1).fits(257)
+    assert not SecureCodes(8, 1).fits(258)
+    assert SecureCodes(12, 1).fits(16)
+    assert not SecureCodes(12, 1).fits(17)
     codes = SecureCodes(8, 1)
     assert codes.is_sum(np.array([3 * 255], np.uint16), 3)
     assert not codes.is_sum(np.array([3 * 255 + 1], np.uint16), 3)
@@ -127,7 +133,8 @@ def test_a_key_that_gives_no_secret_is_refused() -> None:
 
 def test_next_ranges_of_one_mean_are_the_same_bits_whatever_its_tiles() -> None:
     mean_N = normal(5, 4096 * 20 + 100)
-    small, whole = SecureCodes(8, 4096), SecureCodes(8, 4096).next_ranges(mean_N, kappa=8.0, floor_rms=1e-6)
+    small = SecureCodes(8, 4096)
+    whole = SecureCodes(8, 4096).next_ranges(mean_N, kappa=8.0, floor_rms=1e-6)
     apart = [
         small.next_ranges(mean_N[start : start + 8192], kappa=8.0, floor_rms=1e-6)
         for start in range(0, mean_N.size, 8192)

@@ -18,7 +18,8 @@ def test_every_element_arrives_however_the_pieces_are_cut(piece: int) -> None:
 
 
 def test_a_device_of_lower_precision_gets_rounded_weights() -> None:
-    weights, there = torch.randn(100), torch.empty(100, dtype=torch.bfloat16)
+    weights = torch.randn(100)
+    there = torch.empty(100, dtype=torch.bfloat16)
     flatten.upload([(there, weights)], 30)
     assert torch.equal(there, weights.bfloat16())
     found = torch.empty(100)

@@ -18,7 +18,9 @@ class Held:
     """Work that ends only when the test lets it."""
 
     def __init__(self) -> None:
-        self.began, self.may_end, self.said = threading.Event(), threading.Event(), list[str]()
+        self.began = threading.Event()
+        self.may_end = threading.Event()
+        self.said = list[str]()
 
     def __call__(self, *_: object) -> None:
         self.began.set()
@@ -28,7 +30,8 @@ class Held:
 
 
 def test_only_large_work_takes_a_thread_and_its_calls_return_to_the_loop() -> None:
-    called_in, loop = list[int](), threading.get_ident()
+    called_in = list[int]()
+    loop = threading.get_ident()
 
     def work() -> int:
         threads.on_loop(lambda: called_in.append(threading.get_ident()))
@@ -65,7 +68,9 @@ def test_a_pass_keeps_the_order_and_raises_an_error() -> None:
 
 def test_closed_jobs_have_ended_or_never_begin() -> None:
     async def main() -> None:
-        jobs, held, late = threads.JobGroup(LARGE), Held(), Held()
+        jobs = threads.JobGroup(LARGE)
+        held = Held()
+        late = Held()
         task = asyncio.create_task(jobs.run(held))
         await asyncio.to_thread(held.began.wait)
         threading.Timer(0.02, held.may_end.set).start()
@@ -81,7 +86,8 @@ def test_closed_jobs_have_ended_or_never_begin() -> None:
 
 @pytest.mark.parametrize("name", ["int8", "int4", "int3", "int2", "bfloat16", "float32"])
 def test_threads_that_share_a_codec_get_the_same_bits(name: str) -> None:
-    codec, chunks_Cn = make_codec(name, 128), np.random.default_rng(0).standard_normal((12, 2**17), np.float32)
+    codec = make_codec(name, 128)
+    chunks_Cn = np.random.default_rng(0).standard_normal((12, 2**17), np.float32)
 
     def work(chunk: int) -> bytes:
         data = codec.encode(chunks_Cn[chunk], lost_n := threads.scratch(2**17))

@@ -36,7 +36,8 @@ def as_bfloat16(value: float) -> float:
 
 def slow_decoded(values: Vector, name: str) -> list[float]:
     """One block by the definition, a value at a time in double precision."""
-    sizes, guesses = SCALES[name], GUESSES[name]
+    sizes = SCALES[name]
+    guesses = GUESSES[name]
     place = max(range(len(values)), key=lambda i: abs(values[i]))
     others = [abs(float(value)) for i, value in enumerate(values) if i != place]
     mean = sum(others) / len(others)
@@ -138,9 +139,11 @@ def test_compiled_or_not_the_bits_are_the_same(values: Vector, block: int, bits:
 def _both_ways(loops: ModuleType, bits: int, values: Vector, block: int) -> list[bytes]:
     blocks = -(-values.size // block)
     heads = np.empty(blocks, np.uint16), np.empty(blocks, np.uint16), np.empty(blocks, np.uint8)
-    packed, lost = np.empty(blocks * block // 8 * bits, np.uint8), np.empty_like(values)
+    packed = np.empty(blocks * block // 8 * bits, np.uint8)
+    lost = np.empty_like(values)
     largest = loops.encode(bits, values, block, *heads, packed, lost)
-    out, total = np.empty_like(values), np.ones_like(values)
+    out = np.empty_like(values)
+    total = np.ones_like(values)
     loops.decode(bits, out, block, *heads, packed, 1.0, False)
     loops.decode(bits, total, block, *heads, packed, 3.5, True)
     assert np.array_equal(lost, values - out)

@@ -12,7 +12,8 @@ class Disk:
     def __init__(self, monkeypatch: pytest.MonkeyPatch, record: str) -> None:
         self._synced: set[int] = set()
         self._in_time: set[int] = set()
-        sync, rename = os.fsync, Path.rename
+        sync = os.fsync
+        rename = Path.rename
 
         def synced(descriptor: int) -> None:
             self._synced.add(os.fstat(descriptor).st_ino)

@@ -86,13 +86,16 @@ def test_what_was_taken_along_is_built_on(
     folder: str, request: pytest.FixtureRequest, checkpoint: Path, key: Path, member: Member, tmp_path: Path
 ) -> None:
     state: Path = request.getfixturevalue(folder)
-    bundle, back, run_id = tmp_path / "bundle.tar", tmp_path / "back", read_run(state, None).id
+    bundle = tmp_path / "bundle.tar"
+    back = tmp_path / "back"
+    run_id = read_run(state, None).id
     tapestry("exit", state, "--out", bundle, "--identity", key)
     tapestry("exit", "restore", bundle, "--run-id", run_id, "--out", back)
     for name in ("shared-base", "tokenizer"):
         assert tokenizer_digest_of(back / "state" / name) == tokenizer_digest_of(checkpoint)
     guide = (back / "HOW_TO_RESTORE.md").read_text()
-    assert "--adopt FOLDER/state/tokenizer\n" in guide and "| `state/tokenizer/` |" in guide
+    assert "--adopt FOLDER/state/tokenizer\n" in guide
+    assert "| `state/tokenizer/` |" in guide
     is_built_on(back / "state", member, tmp_path / "on-state", checkpoint)
     shutil.rmtree(back / "state" / "tokenizer")
     is_built_on(back / "state" / "shared-base", member, tmp_path / "on-export", checkpoint)
@@ -122,9 +125,12 @@ def test_without_the_tokenizer_it_is_said_where_it_goes(kept: Path, key: Path, m
     )
     for words in commands:
         said = tapestry(*words, code=1)
-        assert "copy its files from the checkpoint" in said and f"to {kept / 'tokenizer'}" in said
-    assert (kept / "shared-base" / STATEMENT_NAME).read_bytes() == signed and not list(kept.glob("shared-base?*"))
-    assert not (tmp_path / "bundle.tar").exists() and not (tmp_path / "build").exists()
+        assert "copy its files from the checkpoint" in said
+        assert f"to {kept / 'tokenizer'}" in said
+    assert (kept / "shared-base" / STATEMENT_NAME).read_bytes() == signed
+    assert not list(kept.glob("shared-base?*"))
+    assert not (tmp_path / "bundle.tar").exists()
+    assert not (tmp_path / "build").exists()
 
 
 @pytest.fixture

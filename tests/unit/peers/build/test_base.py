@@ -28,7 +28,8 @@ def test_each_round_on_record_is_a_base(state: Path, tmp_path: Path) -> None:
     assert len({base.base_N[:].tobytes() for base in bases}) == ROUNDS + 1
     assert verify_base(state, None).position == bases[-1].position
     digest = write_base(bases[-1], tmp_path / "base")
-    assert digest == weights_digest(tmp_path / "base") and is_base(tmp_path / "base", bases[-1].base_N)
+    assert digest == weights_digest(tmp_path / "base")
+    assert is_base(tmp_path / "base", bases[-1].base_N)
     assert json.loads((tmp_path / "base" / "config.json").read_text())["max_position_embeddings"] == LONGEST
 
 

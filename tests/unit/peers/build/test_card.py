@@ -19,15 +19,19 @@ OPEN = used("manuals")
 def test_a_card_names_open_data_only() -> None:
     card = model_card(record(stage(data=(PRIVATE, OPEN))), "acme-1")
     assert card.startswith("---\nlibrary_name: transformers\n") and "# acme-1" in card and "language: [de]" in card
-    assert OPEN.name in card and OPEN.digest in card
-    assert PRIVATE.name not in card and PRIVATE.digest not in card
+    assert OPEN.name in card
+    assert OPEN.digest in card
+    assert PRIVATE.name not in card
+    assert PRIVATE.digest not in card
     assert "label private, residency DE, licences CC0-1.0, proprietary" in card
 
 
 def test_a_card_says_what_was_measured() -> None:
     card = model_card(record(stage()), "acme-1")
-    assert "| de | yes | 3.000 | 2.500 |" in card and "| fr | no | 3.000 | 3.100 |" in card
-    assert "the highest exposure is 2.0 bits" in card and "needs at most 1.033 times" in card
+    assert "| de | yes | 3.000 | 2.500 |" in card
+    assert "| fr | no | 3.000 | 3.100 |" in card
+    assert "the highest exposure is 2.0 bits" in card
+    assert "needs at most 1.033 times" in card
     base = record().base
     assert "re-applied" not in card
     there = Rebased(base=base, build="44" * 32, scores=GOOD.languages, stages=1)
@@ -48,16 +52,22 @@ def shown(*parts: object) -> str:
 def test_a_table_says_what_was_gained_and_lost() -> None:
     scores = [score("fr", 3.1), score("ja", 3.0001), score("de", 2.5, is_own=True)]
     rows = shown(score_table(scores, {"base": "new Shared Base", "before": "before", "after": "rebased"})).splitlines()
-    assert "new Shared Base" in rows[1] and "rebased" in rows[1]
-    assert "de (own)" in rows[3] and "-0.500 gained" in rows[3]
-    assert "fr" in rows[4] and "+0.100 lost" in rows[4]
-    assert "ja" in rows[5] and "gained" not in rows[5] and "lost" not in rows[5]
+    assert "new Shared Base" in rows[1]
+    assert "rebased" in rows[1]
+    assert "de (own)" in rows[3]
+    assert "-0.500 gained" in rows[3]
+    assert "fr" in rows[4]
+    assert "+0.100 lost" in rows[4]
+    assert "ja" in rows[5]
+    assert "gained" not in rows[5]
+    assert "lost" not in rows[5]
     assert "before" not in shown(score_table(scores, {"base": "Shared Base", "after": "model"}))
 
 
 def test_a_refused_stage_is_shown_with_its_reasons() -> None:
     lines = manifest_lines(record(stage(), stage(2, verdict="refused", reasons=("fr: too much",))))
-    assert "  refused: fr: too much" in lines and lines[-1] == "no model yet"
+    assert "  refused: fr: too much" in lines
+    assert lines[-1] == "no model yet"
     assert "other languages at most 1.033 times the Shared Base; highest canary exposure 2.0 bits" in lines[1]
 
 
@@ -73,7 +83,8 @@ def test_progress_is_a_few_lines_where_there_is_no_terminal() -> None:
     assert lines[0] == "cpt: isolation: confined (all of it)"
     assert "cpt: resuming from the checkpoint of step 20" in lines
     assert "cpt: 3 examples left out: their prompts leave no room in a sequence" in lines
-    assert lines[-1] == "cpt: step 100 of 100, loss 2.000" and len(lines) < 15
+    assert lines[-1] == "cpt: step 100 of 100, loss 2.000"
+    assert len(lines) < 15
 
 
 def test_only_what_was_trained_elsewhere_is_said_to_be() -> None:

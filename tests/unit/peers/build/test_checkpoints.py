@@ -27,22 +27,27 @@ def vouched(folder: Path, step: int) -> Path:
 def test_a_stage_goes_on_from_the_newest_checkpoint_that_is_whole(tmp_path: Path) -> None:
     """The checkpoints lie as an earlier version has left them."""
     assert find_resume_point(tmp_path / "none").checkpoint is None
-    old, whole = checkpoint(tmp_path, 9, "{}"), checkpoint(tmp_path, 10, '{"global_step": 10}')
+    old = checkpoint(tmp_path, 9, "{}")
+    whole = checkpoint(tmp_path, 10, '{"global_step": 10}')
     cut_short = [checkpoint(tmp_path, 20, None), checkpoint(tmp_path, 30, ""), checkpoint(tmp_path, 100, '{"global')]
     found = find_resume_point(tmp_path)
     assert (found.checkpoint, found.step, found.is_damaged) == (whole, 10, False)
-    assert old.is_dir() and not any(path.exists() for path in cut_short)
+    assert old.is_dir()
+    assert not any(path.exists() for path in cut_short)
     checkpoints.start_index(tmp_path, found)
     assert find_resume_point(tmp_path) == found
     unknown = checkpoint(tmp_path, 50, "{}")
-    assert find_resume_point(tmp_path) == found and not unknown.exists()
+    assert find_resume_point(tmp_path) == found
+    assert not unknown.exists()
 
 
 def test_a_checkpoint_counts_once_it_is_on_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A power cut leaves whole state files beside weights that never came to the disk."""
     checkpoints.start_index(tmp_path, find_resume_point(tmp_path))
-    first, second = vouched(tmp_path, 50), vouched(tmp_path, 100)
-    assert is_sovereign(first / "adapter_model.safetensors") and is_sovereign(first)
+    first = vouched(tmp_path, 50)
+    second = vouched(tmp_path, 100)
+    assert is_sovereign(first / "adapter_model.safetensors")
+    assert is_sovereign(first)
     unsynced = checkpoint(tmp_path, 150, "{}")
     found = find_resume_point(tmp_path)
     assert (found.checkpoint, found.is_damaged, unsynced.exists()) == (second, False, False)

@@ -27,7 +27,8 @@ def tapestry(*words: object, code: int = 0) -> str:
     result = CliRunner().invoke(app, ["build", *(str(word) for word in words)])
     assert result.exit_code == code, result.output
     if code:
-        assert result.stderr.startswith("tapestry: ") and result.stderr.count("\n") == 1, result.stderr
+        assert result.stderr.startswith("tapestry: "), result.stderr
+        assert result.stderr.count("\n") == 1, result.stderr
     return result.stderr if code else result.stdout
 
 
@@ -42,11 +43,13 @@ def begun(state: Path, member: Member, tmp_path: Path) -> Path:
 def test_a_build_begins_with_what_it_stands_on(begun: Path, state: Path, member: Member) -> None:
     found = read_manifest(begun)
     assert (found.base.round, found.member, found.jurisdiction) == (2, "acme", "DE")
-    assert found.base.checkpoint == str(state) and found.data_folder == str(member.folder)
+    assert found.base.checkpoint == str(state)
+    assert found.data_folder == str(member.folder)
     assert {path.name for path in begun.iterdir()} == {"base", "build.json", "policies"}
     assert [path.stem for path in (begun / "policies").iterdir()] == [found.policy_digest]
     assert json.loads(tapestry("show", begun, "--json"))["base"]["round"] == 2
-    assert "Shared Base of round 2" in tapestry("show", begun) and "no model yet" in tapestry("show", begun)
+    assert "Shared Base of round 2" in tapestry("show", begun)
+    assert "no model yet" in tapestry("show", begun)
 
 
 def test_a_build_names_the_files_that_it_leaves_out(state: Path, member: Member, tmp_path: Path) -> None:
@@ -107,7 +110,8 @@ def test_a_stage_without_its_data_label_is_refused(begun: Path, member: Member) 
     assert "[outside_residency]" in tapestry("cpt", begun, "--data", OWN, code=1)
     noted = [json.loads(line) for line in (begun / "decisions.jsonl").read_text().splitlines()]
     assert [entry["decision"].split("/")[0] for entry in noted] == ["denied"] * 3
-    assert not (begun / "work").exists() and read_manifest(begun).stages == ()
+    assert not (begun / "work").exists()
+    assert read_manifest(begun).stages == ()
 
 
 def test_every_policy_that_has_decided_can_be_read_later(begun: Path, member: Member) -> None:
@@ -116,7 +120,8 @@ def test_every_policy_that_has_decided_can_be_read_later(begun: Path, member: Me
     member.change(OTHER, licence="MIT")
     tapestry("cpt", begun, "--data", OTHER, code=1)
     kept = kept_policies(begun)
-    assert policy_digests(begun) == kept.keys() and len(kept) == 2
+    assert policy_digests(begun) == kept.keys()
+    assert len(kept) == 2
     texts = {policy_path(begun, digest).read_text() for digest in kept}
     assert texts == {first, (member.folder / "policy.toml").read_text()}
     assert all(policy_path(begun, digest).stat().st_mode & 0o077 == 0 for digest in kept)
@@ -139,7 +144,8 @@ def test_a_result_that_will_be_missing_is_said_before_training(
 ) -> None:
     change(member)
     assert cause in tapestry("cpt", begun, "--data", OWN, "--sequence-length", 64, code=1)
-    assert read_manifest(begun).stages == () and not list((begun / "work").glob("*cpt*"))
+    assert read_manifest(begun).stages == ()
+    assert not list((begun / "work").glob("*cpt*"))
 
 
 def test_what_no_stage_can_do_is_refused_before_training(begun: Path, member: Member, tmp_path: Path) -> None:

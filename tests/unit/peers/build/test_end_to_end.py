@@ -30,7 +30,8 @@ learning_rate = 0.01
 
 @LONG
 def test_a_recipe_becomes_a_model_that_transformers_loads(state: Path, member: Member, tmp_path: Path) -> None:
-    build, recipe = tmp_path / "acme-1", tmp_path / "recipe.toml"
+    build = tmp_path / "acme-1"
+    recipe = tmp_path / "recipe.toml"
     question = {"question": "der", "choices": ["Fluss", "rivière"], "answer": 0}
     member.add_rows("exam", "exam.jsonl", [question], uses=["evaluation"])
     recipe.write_text(f'{RECIPE}[[gate.tasks]]\ntask = "data/exam.jsonl"\nat_least = 1.0\n')
@@ -46,17 +47,20 @@ def test_a_recipe_becomes_a_model_that_transformers_loads(state: Path, member: M
     ]
 
     folder = build / "model"
-    model, tokenizer = AutoModelForCausalLM.from_pretrained(folder), AutoTokenizer.from_pretrained(folder)
+    model = AutoModelForCausalLM.from_pretrained(folder)
+    tokenizer = AutoTokenizer.from_pretrained(folder)
     assert getattr(model.config, DOMAIN_KEY) == SOVEREIGN
     prompt = tokenizer(text("de", 8, words=5), return_tensors="pt")
     with torch.no_grad():
         written = model.generate(**prompt, max_new_tokens=8, do_sample=False)
-    assert written.shape[1] > prompt["input_ids"].shape[1] and isinstance(tokenizer.decode(written[0]), str)
+    assert written.shape[1] > prompt["input_ids"].shape[1]
+    assert isinstance(tokenizer.decode(written[0]), str)
     card = (folder / "README.md").read_text()
     assert "# acme-1" in card and OWN not in card and shown["base"]["run_id"] in card and "| exam | acc" in card
 
     record = read_manifest(build)
-    assert record.result is not None and weights_digest(folder) == record.result.digest
+    assert record.result is not None
+    assert weights_digest(folder) == record.result.digest
     assert {path.name for path in build.iterdir()} == {
         *("base", "1-cpt", "model", "work", "build.json", "decisions.jsonl", "policies")
     }
@@ -67,7 +71,8 @@ def test_a_recipe_becomes_a_model_that_transformers_loads(state: Path, member: M
         elsewhere = tmp_path / "downloads" / name
         elsewhere.parent.mkdir(parents=True)
         shutil.copy(build / name, elsewhere)
-        assert is_sovereign(elsewhere) and is_sovereign(elsewhere.parent)
+        assert is_sovereign(elsewhere)
+        assert is_sovereign(elsewhere.parent)
 
     assert json.loads(tapestry("run", build, "--recipe", recipe, "--json"))["stages"] == shown["stages"]
     ME.save(tmp_path / "me.key")

@@ -46,7 +46,8 @@ def test_canaries_stand_among_the_examples_and_all_are_seen(tmp_path: Path) -> N
     for stage, found in ((sft, ANSWERS), (sft, CHATS), (dpo, CHOICES)):
         path = rows(tmp_path, found)
         made = stage(order_of(path, canaries, 12))
-        assert made == stage(order_of(path, canaries, 12)) and len(made) == 12
+        assert made == stage(order_of(path, canaries, 12))
+        assert len(made) == 12
         if stage is sft:
             texts = [bytes(example["input_ids"]).decode("utf-8", "ignore") for example in made]
             learnt = [bytes(label for label in example["labels"] if label >= 0) for example in made]
@@ -88,7 +89,8 @@ def test_parquet_holds_the_same_examples(tmp_path: Path) -> None:
 def test_a_row_that_is_no_example_is_named_but_not_shown(tmp_path: Path, row: object, cause: str) -> None:
     with pytest.raises(DataError, match=r"rows\.jsonl, line 2") as caught:
         sft(order_of(rows(tmp_path, [ANSWERS[0], row])))
-    assert cause in str(caught.value) and "SECRET" not in str(caught.value)
+    assert cause in str(caught.value)
+    assert "SECRET" not in str(caught.value)
 
 
 def test_files_that_are_no_rows(tmp_path: Path) -> None:
@@ -112,7 +114,8 @@ def test_skipped_rows_are_counted_and_others_take_their_place(tmp_path: Path) ->
     assert len(sft(order, 30)) == 2
     assert order.tally.counts == {Cause.NO_ANSWER: 1, Cause.EMPTY: 1, Cause.TOO_LONG: 1}
     order = order_of(rows(tmp_path, [{**CHOICES[0], "chosen": None}, {**CHOICES[1], "id": 1}]))
-    assert dpo(order) == CHOICES[1:2] and order.remarks.skipped_rows == 1
+    assert dpo(order) == CHOICES[1:2]
+    assert order.remarks.skipped_rows == 1
     with pytest.raises(DataError, match="this row has instruction, output: rename its fields"):
         dpo(order_of(rows(tmp_path, [{"instruction": "a", "output": "b"}])))
     with pytest.raises(DataError, match="'chosen' takes text"):

@@ -9,7 +9,8 @@ from peers.tools.build.manifest import Evaluation, Limits
 from peers.tools.build.quality_check import missing_held_out, refusal_reasons, worst_retention
 from tests.unit.peers.build.records import GOOD, exposed, score
 
-LANGUAGES, CANARIES = ("de", "fr"), 2
+LANGUAGES = ("de", "fr")
+CANARIES = 2
 
 
 def changed(**fields: object) -> Evaluation:

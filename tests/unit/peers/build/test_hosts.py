@@ -23,14 +23,16 @@ def stage(state: Path, member: Member, home: Path, *words: str, **variables: str
 @LONG
 def test_ranks_that_would_need_the_network_are_refused(state: Path, member: Member, tmp_path: Path) -> None:
     refused = stage(state, member, tmp_path, "--device", "cpu", "--devices", "2")
-    assert refused.returncode == 1 and "--sandbox none" in refused.stderr, refused.stderr
+    assert refused.returncode == 1, refused.stderr
+    assert "--sandbox none" in refused.stderr, refused.stderr
 
 
 @LAB
 def test_one_of_two_accelerators_trains_without_network(state: Path, member: Member, tmp_path: Path) -> None:
     machine = Machine(tmp_path, [Card(), Card()], starts_like_cuda=True)
     ended = stage(state, member, tmp_path, **machine.environment)
-    assert ended.returncode == 0 and "only one of 2 devices trains" in ended.stderr, ended.stderr
+    assert ended.returncode == 0, ended.stderr
+    assert "only one of 2 devices trains" in ended.stderr, ended.stderr
     assert json.loads(ended.stdout)["stages"][0]["isolation"] == "system call filter"
 
 

@@ -65,12 +65,16 @@ def test_model_and_record_belong_together_whenever_the_machine_stops(
         second = with_stage(first, stage(2, parent="result 1"))
         ended = steps_of(build, second, monkeypatch, stop_at)
         found = recover_manifest(build)
-        assert found.result is not None and found.result.digest == weights_digest(build / "model")
-        assert found.result.stage == len(found.stages) and (build / "model" / CARD).is_file()
-        assert not (build / "model.new").exists() and not (build / "model.before").exists()
+        assert found.result is not None
+        assert found.result.digest == weights_digest(build / "model")
+        assert found.result.stage == len(found.stages)
+        assert (build / "model" / CARD).is_file()
+        assert not (build / "model.new").exists()
+        assert not (build / "model.before").exists()
         if ended:
             break
-    assert ended and stop_at > 3, stop_at
+    assert ended, stop_at
+    assert stop_at > 3, stop_at
 
 
 def test_all_that_a_record_speaks_of_is_on_disk_before_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -91,23 +95,28 @@ def test_a_model_that_a_power_cut_has_torn_gives_way_to_the_one_on_record(tmp_pa
     first = place_model(build, build / "first", record(stage()))
     (build / "model").rename(build / "model.before")
     (build / "model").mkdir()
-    assert recover_manifest(build) == first and not (build / "model.before").exists()
-    assert first.result is not None and weights_digest(build / "model") == first.result.digest
+    assert recover_manifest(build) == first
+    assert not (build / "model.before").exists()
+    assert first.result is not None
+    assert weights_digest(build / "model") == first.result.digest
 
 
 def test_a_first_model_that_is_not_on_record_goes(tmp_path: Path) -> None:
     build = tmp_path / "build"
     weights(build / "model", 1.0)
     write_manifest(build, record())
-    assert recover_manifest(build).result is None and not (build / "model").exists()
+    assert recover_manifest(build).result is None
+    assert not (build / "model").exists()
 
 
 def test_a_stage_that_was_refused_is_replaced_by_the_next_attempt() -> None:
     refused = stage(2, verdict="refused", reasons=("no",))
     build = with_stage(record(stage()), refused)
-    assert [each.verdict for each in build.stages] == ["accepted", "refused"] and build.tip == "result 1"
+    assert [each.verdict for each in build.stages] == ["accepted", "refused"]
+    assert build.tip == "result 1"
     build = with_stage(build, stage(2))
-    assert [each.verdict for each in build.stages] == ["accepted", "accepted"] and build.tip == "result 2"
+    assert [each.verdict for each in build.stages] == ["accepted", "accepted"]
+    assert build.tip == "result 2"
 
 
 def test_a_stages_folder_is_what_its_worker_made(tmp_path: Path) -> None:
@@ -169,17 +178,20 @@ def test_an_interrupted_stage_goes_on_only_if_it_is_the_one_asked_for(tmp_path: 
     asked = StageRequest("cpt", ("notes",), "lora", Settings(), Canaries(), Limits())
     wanted = plan_of(asked, [used("notes")], "base")
     plan = begin_or_resume(tmp_path / "work", wanted)
-    assert len({canary.secret for canary in plan.planted}) == Canaries().count and plan.is_like(wanted)
+    assert len({canary.secret for canary in plan.planted}) == Canaries().count
+    assert plan.is_like(wanted)
     checkpoint = tmp_path / "work" / "trainer" / "checkpoint"
     checkpoint.touch()
-    assert begin_or_resume(tmp_path / "work", wanted) == plan and checkpoint.exists()
+    assert begin_or_resume(tmp_path / "work", wanted) == plan
+    assert checkpoint.exists()
     for other in (
         plan_of(asked, [used("notes", digest="another content")], "base"),
         plan_of(asked, [used("notes")], "another base"),
         plan_of(asked, [used("notes"), used("more")], "base"),
     ):
         checkpoint.touch()
-        assert begin_or_resume(tmp_path / "work", other) != plan and not checkpoint.exists()
+        assert begin_or_resume(tmp_path / "work", other) != plan
+        assert not checkpoint.exists()
     (tmp_path / "work" / "plan.json").write_bytes(b"{")
     assert begin_or_resume(tmp_path / "work", wanted).planted != plan.planted
 

@@ -76,7 +76,8 @@ def test_what_could_never_be_signed_is_not_begun(build: Path, state: Path) -> No
     assert f"stands on one of run {'00' * 32}" in refused(build, state, 2)
     change(build, run_id=base.run_id, round=ROUNDS + 3, state="11" * 32)
     said = refused(build, state, 2)
-    assert f"end at round {ROUNDS}, before round {ROUNDS + 3}" in said and "--base" in said
+    assert f"end at round {ROUNDS}, before round {ROUNDS + 3}" in said
+    assert "--base" in said
 
 
 def test_a_build_on_a_round_that_was_taken_back_is_rebased_all_the_same(
@@ -85,16 +86,19 @@ def test_a_build_on_a_round_that_was_taken_back_is_rebased_all_the_same(
     """After the founders' restart the base may even be of a lower round."""
     assert is_taken(build, state, 2, tmp_path)
     change(build, round=2, state="11" * 32)
-    assert is_taken(build, state, 2, tmp_path) and is_taken(build, state, 1, tmp_path)
+    assert is_taken(build, state, 2, tmp_path)
+    assert is_taken(build, state, 1, tmp_path)
 
 
 def test_data_that_is_not_for_builds_any_more_goes_into_no_rebase(build: Path, state: Path, member: Member) -> None:
     member.add("more notes", "more.txt", text("de", 8))
     member.change(OWN, uses=["evaluation"])
     said = refused(build, state, 2, PolicyError)
-    assert said.startswith(f"{OWN}, which stage 1-cpt was trained on,") and said.endswith("[purpose_mismatch]")
+    assert said.startswith(f"{OWN}, which stage 1-cpt was trained on,")
+    assert said.endswith("[purpose_mismatch]")
     noted = json.loads((build / "decisions.jsonl").read_text())
-    assert (noted["stage"], noted["data"]) == ("rebase", [OWN]) and noted["decision"].startswith("denied/build/1/")
+    assert (noted["stage"], noted["data"]) == ("rebase", [OWN])
+    assert noted["decision"].startswith("denied/build/1/")
     assert "which stage 1-cpt was trained on," in tapestry("cpt", build, "--data", "more notes", code=1)
 
 
@@ -114,7 +118,8 @@ def moved(build: Path, state: Path, monkeypatch: pytest.MonkeyPatch, name: str, 
 def test_a_rebase_that_was_refused_is_not_trained_on(build: Path, state: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     bad = Evaluation(languages=(score("de", 2.5, is_own=True), score("fr", 9.0)), canaries=GOOD.canaries)
     out = moved(build, state, monkeypatch, "refused", bad)
-    assert read_manifest(out).accepted == () and read_manifest(out).rebased is not None
+    assert read_manifest(out).accepted == ()
+    assert read_manifest(out).rebased is not None
     asked = StageRequest("cpt", (OWN,), "lora", Settings(sequence_length=64), Canaries(), Limits())
     with pytest.raises(BuildError, match=r"the quality check refused .* when it was rebased"):
         run_stage(out, asked, lambda _: None)
@@ -128,13 +133,15 @@ def test_each_stage_is_said_to_be_trained_where_it_was(
     once = moved(build, state, monkeypatch, "once")
     ((place, stages),) = read_manifest(once).moves
     assert (place.base, [each.n for each in stages]) == (first.base, [1])
-    assert first.result is not None and place.build == first.result.digest
+    assert first.result is not None
+    assert place.build == first.result.digest
     assert "Stage 1 was trained on the base of round 1" in (once / "model" / "README.md").read_text()
 
     # Back on round 1, as if that were newer: with no stage added, its stages were still trained where they were.
     change(once, round=1, state="11" * 32)
     ((place, stages),) = read_manifest(moved(once, state, monkeypatch, "twice")).moves
-    assert place.base == first.base and len(stages) == 1
+    assert place.base == first.base
+    assert len(stages) == 1
 
     record = read_manifest(once)
     added = adapter(once, 2, record.tip)

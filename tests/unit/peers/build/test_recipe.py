@@ -37,7 +37,8 @@ def file(tmp_path: Path) -> Path:
 
 def test_a_recipe_is_its_stages_in_order(file: Path) -> None:
     file.write_text(WHOLE)
-    canaries, limits = Canaries(count=3), Limits(retention_factor=1.5)
+    canaries = Canaries(count=3)
+    limits = Limits(retention_factor=1.5)
     assert read_recipe(file) == (
         StageRequest("cpt", ("notes",), "lora", Settings(steps=20, learning_rate=1e-4), canaries, limits),
         StageRequest("dpo", ("choices", "more choices"), "full", Settings(beta=0.3), canaries, limits),

@@ -15,8 +15,11 @@ from peers.tools.build.sandboxed import relay_messages, run_sandboxed
 from swarm.errors import StateError
 from tests.unit.peers.build.records import GOOD
 
-WALLS, TRAINING, LOADING = Confined("confined", "all of it"), Doing(what="training"), Doing(what="loading")
-DONE, STOPPED = Done(evaluation=GOOD), Stopped(step=7)
+WALLS = Confined("confined", "all of it")
+TRAINING = Doing(what="training")
+LOADING = Doing(what="loading")
+DONE = Done(evaluation=GOOD)
+STOPPED = Stopped(step=7)
 
 
 @pytest.fixture
@@ -47,7 +50,8 @@ def test_a_worker_is_heard_to_its_end(ends: tuple[socket.socket, socket.socket])
     say(theirs, *said)
     theirs.close()
     seen: list[FromWorker] = []
-    assert relay_messages(ours, seen.append) == [WALLS, DONE] and seen == list(said)
+    assert relay_messages(ours, seen.append) == [WALLS, DONE]
+    assert seen == list(said)
 
 
 def test_a_worker_that_trains_is_asked_to_stop_and_heard(ends: tuple[socket.socket, socket.socket]) -> None:

@@ -56,8 +56,10 @@ def test_no_run_begins_with_anything_of_a_build(build: Path, tmp_path: Path) -> 
         elsewhere / "model.safetensors",
     ):
         code, said = new_charter(part, tmp_path / "run.toml")
-        assert code == 1 and said.count("\n") == 1, (part, said)
-        assert "a private parent inside a shared model" in said and "stays home" in said
+        assert code == 1, (part, said)
+        assert said.count("\n") == 1, (part, said)
+        assert "a private parent inside a shared model" in said
+        assert "stays home" in said
     assert not (tmp_path / "run.toml").exists()
 
 
@@ -68,7 +70,8 @@ def test_a_lone_file_of_a_build_is_known_wherever_it_lies(build: Path, tmp_path:
         shutil.copy(part, lone)
         assert not (lone.parent / "config.json").exists()
         code, said = new_charter(lone, tmp_path / "run.toml")
-        assert code == 1 and "a private parent inside a shared model" in said, part
+        assert code == 1, part
+        assert "a private parent inside a shared model" in said, part
         assert is_sovereign(lone.parent)
     shutil.copy(build / "base" / "model.safetensors", lone)
     assert new_charter(lone, tmp_path / "run.toml") == (0, "")

@@ -39,17 +39,21 @@ def test_private_data_may_be_built_on_at_home(member: Member) -> None:
     found = ground(member)
     decision = decide(found, [OWN], FRESH)
     assert (decision.verdict, decision.code) == ("permit", Reason.ALLOWED)
-    assert decision.policy == found.policy.digest and found.policy.digest in decision.line
+    assert decision.policy == found.policy.digest
+    assert found.policy.digest in decision.line
     assert [file.path.name for file in training_files(found, "cpt", [OWN])] == ["notes.txt"]
 
 
 def test_each_rule_refuses_with_its_code(member: Member) -> None:
     code, reason = refused(member, "no such data")
-    assert code == Reason.UNLABELLED and "is no data set of" in reason and OWN in reason
+    assert code == Reason.UNLABELLED
+    assert "is no data set of" in reason
+    assert OWN in reason
     assert refused(member, OTHER)[0] == Reason.PURPOSE_MISMATCH
     assert refused(member, OWN, record(jurisdiction="JP"))[0] == Reason.OUTSIDE_RESIDENCY
     code, reason = refused(member, OWN, record(jurisdiction=""))
-    assert code == Reason.OUTSIDE_RESIDENCY and "unknown" in reason
+    assert code == Reason.OUTSIDE_RESIDENCY
+    assert "unknown" in reason
     member.change(OWN, privacy="enclave")
     assert refused(member, OWN)[0] == Reason.PRIVACY_MISSING
 
@@ -68,14 +72,16 @@ def test_what_stages_were_trained_on_is_judged_by_the_policy_of_now(member: Memb
         member.change("archive", **change)
         for names in ([OWN], []):
             decision = decide(ground(member), names, build)
-            assert decision.code == expected and cause in decision.reason, decision
+            assert decision.code == expected, decision
+            assert cause in decision.reason, decision
             assert decision.reason.startswith("archive, which stage 1-cpt was trained on,")
         member.change("archive", **before, privacy=None)
     del member.policy["archive"]
     member.write_policy()
     (member.folder / "archive.txt").unlink()
     decision = decide(ground(member), [], build)
-    assert decision.code == Reason.UNLABELLED and "any more" in decision.reason
+    assert decision.code == Reason.UNLABELLED
+    assert "any more" in decision.reason
 
 
 def test_data_that_is_gone_from_the_disk_keeps_its_label(member: Member, tmp_path: Path) -> None:
@@ -98,9 +104,11 @@ def test_a_decision_is_noted_before_it_ends_a_command(member: Member, tmp_path: 
 
 def test_a_refusal_ends_in_its_code(member: Member) -> None:
     error = denial_error(decide(ground(member), [OTHER], FRESH))
-    assert type(error) is PolicyError and str(error).endswith("[purpose_mismatch]")
+    assert type(error) is PolicyError
+    assert str(error).endswith("[purpose_mismatch]")
     error = denial_error(decide(ground(member), ["no such data"], FRESH))
-    assert type(error) is UnlabelledDataError and "data without a label is refused" in str(error)
+    assert type(error) is UnlabelledDataError
+    assert "data without a label is refused" in str(error)
 
 
 def test_a_policy_without_labels_is_no_ground(member: Member) -> None:
@@ -125,7 +133,8 @@ def test_held_out_text_is_what_no_stage_has_trained_on(member: Member) -> None:
     assert languages([OWN]) == ["de"]
     member.add("more French", "held/more.txt", text("fr", 9), uses=["evaluation"], language="fr")
     (file,) = held_out_files(ground(member), [OWN], FRESH)["fr"]
-    assert file.name.endswith("more.txt") and file.field == "text"
+    assert file.name.endswith("more.txt")
+    assert file.field == "text"
 
 
 def test_languages_stay_the_members_own_whatever_the_policy_says_later(member: Member) -> None:

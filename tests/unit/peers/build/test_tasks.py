@@ -50,14 +50,16 @@ def test_every_limit_is_judged_and_a_missing_result_blocks() -> None:
     for key, limit in (("at_least", 0.71), ("at_most", 0.69), ("max_worsening", 0.09)):
         assert reasons(SCORE, **{key: limit}).endswith(f"({key})")
     lower = msgspec.structs.replace(SCORE, higher_is_better=False)
-    assert not reasons(lower, max_worsening=-0.1) and reasons(lower, max_worsening=-0.11)
+    assert not reasons(lower, max_worsening=-0.1)
+    assert reasons(lower, max_worsening=-0.11)
     assert reasons() == "no result on the task exam.jsonl"
 
 
 def test_the_card_names_open_tasks_alone() -> None:
     scores = (SCORE, msgspec.structs.replace(SCORE, name="quiz", is_open=True))
     card = model_card(record(stage(evaluation=msgspec.structs.replace(stage().evaluation, tasks=scores))), "m")
-    assert "exam " not in card and "| quiz | acc, higher is better | 90 | 0.800 | 0.700 ± 0.050 |" in card
+    assert "exam " not in card
+    assert "| quiz | acc, higher is better | 90 | 0.800 | 0.700 ± 0.050 |" in card
 
 
 def test_a_recipe_names_files_beside_it(tmp_path: Path) -> None:
@@ -108,7 +110,8 @@ def test_a_stage_is_scored_on_a_task_in_the_sandbox(build: Path, member: Member)
     recipe = recipe_with(build.parent, "data/quiz.yaml", 'metric = "acc_norm"\nnum_fewshot = 1\nmax_worsening = 1.0')
     (shown,) = json.loads(tapestry("run", build, "--recipe", recipe, "--json"))["stages"]
     (score,) = read_manifest(build).stages[0].evaluation.tasks
-    assert shown["isolation"] != NONE and (score.metric, score.examples) == ("acc_norm", len(ROWS))
+    assert shown["isolation"] != NONE
+    assert (score.metric, score.examples) == ("acc_norm", len(ROWS))
     for folder, value in (("base", score.base), ("model", score.after)):
         alone = told("eval", build / folder, "--tasks", member.folder, "--num-fewshot", 1, "--jurisdiction", "DE")
         assert alone["tasks"][1]["value"] == value
@@ -125,8 +128,10 @@ def test_a_task_refuses_a_stage_and_stays_in_the_gate(build: Path) -> None:
         return " ".join(result.stderr.split())
 
     said = run('metric = "f1"', 1)
-    assert "take acc or acc_norm" in said and "step" not in said
-    assert "at least 1.5 is needed" in run("at_least = 1.5", 1) and read_manifest(build).result is None
+    assert "take acc or acc_norm" in said
+    assert "step" not in said
+    assert "at least 1.5 is needed" in run("at_least = 1.5", 1)
+    assert read_manifest(build).result is None
     assert "standard" in run("at_most = 1.0", 0), "the table of tasks"
     assert json.loads(tapestry("evaluate", build, "--json"))["evaluation"]["tasks"][0]["name"] == "exam"
     tapestry("cpt", build, "--data", OWN, "--steps", 2, "--sequence-length", 64)

@@ -29,10 +29,12 @@ def folder(tmp_path: Path) -> Path:
 
 def test_ids_are_bytes_and_come_back_as_text(folder: Path) -> None:
     tokenizer = AutoTokenizer.from_pretrained(folder)
-    assert len(tokenizer) == 256 and tokenizer.model_max_length == 512
+    assert len(tokenizer) == 256
+    assert tokenizer.model_max_length == 512
     for text in TEXTS:
         ids = tokenizer(text)["input_ids"]
-        assert bytes(ids) == text.encode() and tokenizer.decode(ids) == text
+        assert bytes(ids) == text.encode()
+        assert tokenizer.decode(ids) == text
     for byte in range(128):
         assert tokenizer(chr(byte))["input_ids"] == [byte]
 
@@ -53,13 +55,16 @@ def test_a_saved_tokenizer_still_reads_bytes(folder: Path, tmp_path: Path) -> No
     AutoTokenizer.from_pretrained(folder).save_pretrained(tmp_path / "saved")
     for each in (folder, tmp_path / "saved"):
         reading = reading_of(each, LlamaConfig())
-        assert reading.tokenizer is None and list(encoder(reading)(b"\xff\x00a")) == [255, 0, 97]
+        assert reading.tokenizer is None
+        assert list(encoder(reading)(b"\xff\x00a")) == [255, 0, 97]
 
 
 def test_a_build_reads_text_in_the_tokens_beside_its_base(tmp_path: Path) -> None:
-    checkpoint, base = make_checkpoint(tmp_path / "checkpoint"), tmp_path / "base"
+    checkpoint = make_checkpoint(tmp_path / "checkpoint")
+    base = tmp_path / "base"
     base.mkdir()
     copy_tokenizer(checkpoint, base)
     reading = reading_of(base, LlamaConfig(eos_token_id=0))
-    assert reading.tokenizer is not None and reading.boundary == 0
+    assert reading.tokenizer is not None
+    assert reading.boundary == 0
     assert encoder(reading)(b"the river\xff") == AutoTokenizer.from_pretrained(base)("the river")["input_ids"]

@@ -30,9 +30,12 @@ def windows(texts: list[Path], planted: dict[int, bytes], seed: int = 1) -> Wind
 
 
 def test_a_window_depends_on_its_number_and_the_seed_alone(texts: list[Path]) -> None:
-    one, again, other = windows(texts, {}), windows(texts, {}), windows(texts, {}, seed=2)
+    one = windows(texts, {})
+    again = windows(texts, {})
+    other = windows(texts, {}, seed=2)
     drawn = [one[number]["input_ids"] for number in range(40)]
-    assert len(one) == 40 and all(window.shape == (LENGTH,) for window in drawn)
+    assert len(one) == 40
+    assert all(window.shape == (LENGTH,) for window in drawn)
     assert all(np.array_equal(drawn[number], again[number]["input_ids"]) for number in reversed(range(40)))
     assert any(not np.array_equal(drawn[number], other[number]["input_ids"]) for number in range(40))
     both = texts[0].read_bytes() + texts[1].read_bytes()
@@ -41,7 +44,8 @@ def test_a_window_depends_on_its_number_and_the_seed_alone(texts: list[Path]) ->
 
 
 def test_a_file_counts_by_its_size_however_short(tmp_path: Path, texts: list[Path]) -> None:
-    note, empty = tmp_path / "note.txt", tmp_path / "none.txt"
+    note = tmp_path / "note.txt"
+    empty = tmp_path / "none.txt"
     note.write_bytes(b"\0" * 10)
     empty.touch()
     data = windows([texts[0], note, empty], {})
@@ -67,7 +71,8 @@ def test_tokens_that_are_not_bytes_fill_a_window_as_well(texts: list[Path]) -> N
     data = Windows(texts[:1], by_words, 8, count=4, length=LENGTH, seed=1, planted={3: b"one two-three"})
     for number in range(4):
         window_L = data[number]["input_ids"]
-        assert window_L.shape == (LENGTH,) and window_L.min() >= 1000
+        assert window_L.shape == (LENGTH,)
+        assert window_L.min() >= 1000
     assert 1000 + len("two-three") in data[3]["input_ids"]
 
 

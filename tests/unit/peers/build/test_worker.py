@@ -109,7 +109,8 @@ def told(work: TrainStage | Score, stop: Callable[[], bool] = lambda: False) -> 
 @LONG
 def test_a_stage_that_was_stopped_ends_with_the_same_weights(base: Path, member: Member, tmp_path: Path) -> None:
     whole, said = told(job(base, member, tmp_path / "whole"))
-    assert isinstance(whole, Done) and whole.final_loss is not None
+    assert isinstance(whole, Done)
+    assert whole.final_loss is not None
     assert [each.what for each in said if isinstance(each, Doing)] == ["loading", "training", "scoring"]
     assert [each.step for each in said if isinstance(each, Step)] == list(range(1, STEPS + 1))
     steps = iter((False, False, False, False, True))
@@ -123,17 +124,21 @@ def test_a_stage_that_was_stopped_ends_with_the_same_weights(base: Path, member:
     for folder in (*adapters, tmp_path / "whole" / "model"):
         refuse_pickles(folder)
     again, said = told(job(base, member, tmp_path / "whole"))
-    assert again == whole and not any(isinstance(each, Step) for each in said)
+    assert again == whole
+    assert not any(isinstance(each, Step) for each in said)
 
     languages = {score.language: score for score in whole.evaluation.languages}
-    assert languages["de"].is_own and not languages["fr"].is_own
+    assert languages["de"].is_own
+    assert not languages["fr"].is_own
     assert languages["de"].after < languages["de"].base == languages["de"].before
     (canary,) = whole.evaluation.canaries
-    assert 1 <= canary.rank <= 64 and canary.alternatives == 63
+    assert 1 <= canary.rank <= 64
+    assert canary.alternatives == 63
     as_it_lies, _ = told(
         Score(base=str(base), model=str(tmp_path / "whole" / "model"), scoring=scoring(member), out=str(tmp_path))
     )
-    assert isinstance(as_it_lies, Done) and as_it_lies.evaluation.canaries == whole.evaluation.canaries
+    assert isinstance(as_it_lies, Done)
+    assert as_it_lies.evaluation.canaries == whole.evaluation.canaries
     assert [score.after for score in as_it_lies.evaluation.languages] == [
         score.after for score in whole.evaluation.languages
     ]
@@ -175,7 +180,8 @@ def test_a_runs_own_tokens_are_those_of_its_builds(member: Member, tmp_path: Pat
     settings = Settings(steps=STEPS, batch_size=2, sequence_length=64, learning_rate=1e-2)
     work = job(checkpoint, member, tmp_path / "out", settings=settings)
     ended, _ = told(work)
-    assert isinstance(ended, Done) and len(ended.evaluation.canaries) == 1
+    assert isinstance(ended, Done)
+    assert len(ended.evaluation.canaries) == 1
     assert [score.after < score.base for score in ended.evaluation.languages] == [True, True]
     made = AutoTokenizer.from_pretrained(tmp_path / "out" / "model")
     assert made("the river")["input_ids"] == AutoTokenizer.from_pretrained(checkpoint)("the river")["input_ids"]
@@ -193,24 +199,28 @@ def test_what_a_power_cut_has_torn_is_trained_again(
     work = job(base, member, tmp_path / "out", method=method)
     whole, _ = told(work)
     made = [path for name in (ADAPTER_FOLDER, "model") for path in (tmp_path / "out" / name).glob("*")]
-    assert len(made) > 3 and disk.is_synced(*made, *(path.parent for path in made))
+    assert len(made) > 3
+    assert disk.is_synced(*made, *(path.parent for path in made))
     digest = weights_digest(tmp_path / "out" / "model")
     os.truncate(tmp_path / "out" / "model" / "model.safetensors", 100)
     again, said = told(work)
-    assert again == whole and weights_digest(tmp_path / "out" / "model") == digest
+    assert again == whole
+    assert weights_digest(tmp_path / "out" / "model") == digest
     assert any(each.is_damaged for each in said if isinstance(each, Doing))
     _, said = told(work)
     assert not any(isinstance(each, Step) or (isinstance(each, Doing) and each.is_damaged) for each in said)
     (tmp_path / "out" / "trained.json").write_text("1.5")  # as an earlier version has left it
     again, said = told(work)
-    assert again == whole and any(each.is_damaged for each in said if isinstance(each, Doing))
+    assert again == whole
+    assert any(each.is_damaged for each in said if isinstance(each, Doing))
 
 
 def test_everything_that_a_stage_writes_is_marked(base: Path, member: Member, tmp_path: Path) -> None:
     for method in ("lora", "full"):
         told(job(base, member, tmp_path / method, method=method))
         found = list((tmp_path / method).rglob("*.safetensors"))
-        assert len(found) > 2 and all(map(is_sovereign, found)), found
+        assert len(found) > 2, found
+        assert all(map(is_sovereign, found)), found
 
 
 @LONG
@@ -244,17 +254,20 @@ def test_memorising_shows(base: Path, member: Member, tmp_path: Path) -> None:
     """Trains sixty steps on hardly anything but the canary."""
     settings = Settings(steps=60, batch_size=4, sequence_length=64, learning_rate=1e-2, checkpoint_steps=100)
     ended, _ = told(job(base, member, tmp_path / "out", method="full", settings=settings, insertions=200))
-    assert isinstance(ended, Done) and ended.evaluation.canaries[0].exposure_bits == 6.0
+    assert isinstance(ended, Done)
+    assert ended.evaluation.canaries[0].exposure_bits == 6.0
 
 
 def test_a_result_that_is_no_number_is_missing(base: Path, member: Member, tmp_path: Path) -> None:
     (member.folder / "held" / "fr.txt").write_text("x")
     work = Score(base=str(base), model=str(base), scoring=scoring(member), out=str(tmp_path))
     ended, _ = told(work)
-    assert isinstance(ended, Done) and [score.language for score in ended.evaluation.languages] == ["de"]
+    assert isinstance(ended, Done)
+    assert [score.language for score in ended.evaluation.languages] == ["de"]
     settings = Settings(steps=4, batch_size=2, sequence_length=64, learning_rate=1e30)
     diverged, _ = told(job(base, member, tmp_path / "out", method="full", settings=settings))
-    assert isinstance(diverged, Done) and diverged.evaluation.languages == diverged.evaluation.canaries == ()
+    assert isinstance(diverged, Done)
+    assert diverged.evaluation.languages == diverged.evaluation.canaries == ()
 
 
 def test_data_and_models_that_cannot_be_used_are_named(base: Path, member: Member, tmp_path: Path) -> None:
@@ -268,7 +281,8 @@ def test_data_and_models_that_cannot_be_used_are_named(base: Path, member: Membe
     rows = member.add_rows("answers", "answers.jsonl", [{"prompt": "?" * 100, "completion": "!"}] * 9)
     with pytest.raises(DataError, match="no prompt leaves room for an answer in 64 tokens"):
         told(job(base, member, tmp_path / "out", stage="sft", files=(file(rows),)))
-    assert os.listdir(tmp_path / "out") and not (tmp_path / "out" / "trained.json").exists()
+    assert os.listdir(tmp_path / "out")
+    assert not (tmp_path / "out" / "trained.json").exists()
 
 
 @LAB
@@ -282,7 +296,8 @@ def test_answers_and_preferences_train_in_bf16_as_in_float32(
     settings = Settings(steps=3, batch_size=2, sequence_length=64, learning_rate=1e-3, checkpoint_steps=3)
     more = {"stage": stage, "method": method, "files": (file(rows),), "settings": settings}
     full, half = (told(job(base, member, tmp_path / each, precision=each, **more))[0] for each in ("fp32", "bf16"))
-    assert isinstance(full, Done) and isinstance(half, Done)
+    assert isinstance(full, Done)
+    assert isinstance(half, Done)
     assert full.final_loss != half.final_loss == pytest.approx(full.final_loss, rel=0.05)
 
 
@@ -311,7 +326,8 @@ def test_a_stage_begun_in_fp16_goes_on_in_bf16_and_keeps_float32_weights(
     checkpoints.register(checkpoint)
     with Operations() as seen:
         ended, said = told(work)
-    assert isinstance(ended, Done) and ended.final_loss is not None
+    assert isinstance(ended, Done)
+    assert ended.final_loss is not None
     assert [each.resumed_step for each in said if isinstance(each, Doing)] == [0, 1, 0]
     assert checkpoints.find_resume_point(checkpoint.parent).step == 2
     assert torch.bfloat16 in seen.product_dtypes

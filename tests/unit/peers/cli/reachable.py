@@ -22,7 +22,8 @@ _PROGRAM = "<program>"
 
 def strings_from(start: str) -> Iterator[tuple[str, str]]:
     """Each string with the dotted name of its definition."""
-    seen, waiting = {start}, [start]
+    seen = {start}
+    waiting = [start]
     while waiting:
         name = waiting.pop()
         strings, used = _contents(name)
@@ -53,7 +54,8 @@ def _imports(nodes: Iterable[ast.AST]) -> dict[str, str]:
 @cache
 def _resolve(dotted: str) -> set[str]:
     """The definitions that a dotted name stands for; none for a module, a local variable or a library."""
-    module, rest = dotted, list[str]()
+    module = dotted
+    rest = list[str]()
     while module and module not in _FILES:
         module, _, last = module.rpartition(".")
         rest.insert(0, last)
@@ -70,7 +72,9 @@ def _resolve(dotted: str) -> set[str]:
 def _contents(name: str) -> tuple[list[str], set[str]]:
     """The strings in a definition, and the definitions that it uses. Docstrings and annotations do not count."""
     module, _, own = name.rpartition(".")
-    strings, used, waiting = list[str](), set[str](), list(_module(module)[0][own])
+    strings = list[str]()
+    used = set[str]()
+    waiting = list(_module(module)[0][own])
     local: dict[str, str] = {}
     names: set[tuple[str, str]] = set()
     while waiting:

@@ -23,8 +23,10 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def test_each_run_has_a_folder_of_its_own(home: Path) -> None:
-    spring, autumn = bootstrap_folder(_charter("spring", 1000)), bootstrap_folder(_charter("autumn", 1000))
-    assert spring != autumn and {spring.parent, autumn.parent} == {home}
+    spring = bootstrap_folder(_charter("spring", 1000))
+    autumn = bootstrap_folder(_charter("autumn", 1000))
+    assert spring != autumn
+    assert {spring.parent, autumn.parent} == {home}
     assert spring == bootstrap_folder(_charter("spring", 1000))
 
 

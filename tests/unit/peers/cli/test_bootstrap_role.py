@@ -37,7 +37,8 @@ def test_a_small_server_falls_back_only_before_it_has_voted(
     monkeypatch.setattr(role, "measure_resources", lambda *_: Resources(memory_bytes=50 * 10**6))
     said: list[str] = []
     assert not is_auxiliary(start, said.append)
-    assert "MB of free memory, and this machine has 50" in said[0] and "--no-trainer" in said[0]
+    assert "MB of free memory, and this machine has 50" in said[0]
+    assert "--no-trainer" in said[0]
     assert is_auxiliary(replace(start, anyway=True), said.append)
     (start.state / "snapshots").mkdir(parents=True)
     (start.state / "snapshots/000000").touch()
@@ -51,7 +52,8 @@ def test_a_new_state_folder_does_not_begin_the_run_a_second_time(start: Starting
     start.path.with_name("opening.key").unlink()
     with pytest.raises(StateError, match="this run has begun"):
         is_auxiliary(start, pytest.fail)
-    assert is_auxiliary(replace(start, joins=True), print) and is_auxiliary(replace(start, anyway=True), print)
+    assert is_auxiliary(replace(start, joins=True), print)
+    assert is_auxiliary(replace(start, anyway=True), print)
 
 
 @pytest.mark.parametrize("name", ["bootstrap.passport", "charter.state0.safetensors"])

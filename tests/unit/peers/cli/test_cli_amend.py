@@ -24,7 +24,8 @@ def tapestry(*words: object, code: int = 0) -> str:
     result = CliRunner().invoke(app, [str(word) for word in words])
     assert result.exit_code == code, result.output
     if code:
-        assert result.stderr.startswith("tapestry: ") and result.stderr.count("\n") == 1
+        assert result.stderr.startswith("tapestry: ")
+        assert result.stderr.count("\n") == 1
     return result.stderr if code else result.stdout
 
 
@@ -44,7 +45,8 @@ def place(tmp_path: Path) -> Path:
 
 
 def test_from_an_edited_charter_to_an_epoch_and_on_to_the_next(place: Path) -> None:
-    rules, out = ("--charter", place / "charter.toml"), place / "first.json"
+    rules = ("--charter", place / "charter.toml")
+    out = place / "first.json"
     new = ("charter", "amend", "new", out, *rules, "--to", place / "edited.toml")
     made = json.loads(tapestry(*new, "--reason", "a longer run", "--from-round", 4, "--json"))
     assert (made["epoch"], made["from_round"], made["threshold"], made["signatures"]) == (1, 4, 3, 0)
@@ -57,7 +59,8 @@ def test_from_an_edited_charter_to_an_epoch_and_on_to_the_next(place: Path) -> N
 
     held = ("--documents", out)
     shown = json.loads(tapestry("charter", "show", place / "charter.toml", *held, "--json"))
-    assert shown["epoch"] == 1 and shown["epoch_digest"] == made["digest"]
+    assert shown["epoch"] == 1
+    assert shown["epoch_digest"] == made["digest"]
     assert shown["charter"]["run"]["expires"] > unix_s() + 8 * DAY_S
     assert "epoch 1" in tapestry("charter", "show", place / "charter.toml", *held)
     in_force = files.decode_toml(tapestry("charter", "show", place / "charter.toml", *held, "--toml"))
@@ -69,7 +72,8 @@ def test_from_an_edited_charter_to_an_epoch_and_on_to_the_next(place: Path) -> N
 
 
 def test_withdrawing_a_passport_a_peer_and_a_member(place: Path) -> None:
-    rules, passport = ("--charter", place / "charter.toml"), place / "passport.json"
+    rules = ("--charter", place / "charter.toml")
+    passport = place / "passport.json"
     issue = ("passport", "issue", passport, *rules, "--identity", place / "1.key", "--peer", PEER)
     tapestry(*issue, "--jurisdiction", "DE")
     why = ("--reason", "the machine was stolen")
@@ -80,7 +84,8 @@ def test_withdrawing_a_passport_a_peer_and_a_member(place: Path) -> None:
         assert "it is revoked" in tapestry("passport", "verify", passport, *rules, "--documents", out, code=1)
     tapestry("passport", "verify", passport, *rules)
 
-    out, member = place / "member.json", ("--member", MEMBERS[1].peer_id)
+    out = place / "member.json"
+    member = ("--member", MEMBERS[1].peer_id)
     by = ("passport", "revoke", out, *rules, "--identity")
     tapestry(*by, place / "0.key", *member, *why)
     assert "of 3 members" in tapestry("passport", "verify", passport, *rules, "--documents", out, code=1)
@@ -89,17 +94,21 @@ def test_withdrawing_a_passport_a_peer_and_a_member(place: Path) -> None:
     assert "3 valid signatures" in tapestry(*by, place / "1.key")
     assert "it is revoked" in tapestry("passport", "verify", passport, *rules, "--documents", out, code=1)
     shown = json.loads(tapestry("charter", "show", place / "charter.toml", "--documents", out, "--json"))
-    assert shown["epoch"] == 0 and len(shown["revocations"]) == 1 and len(shown["revocation_list"]) == 64
+    assert shown["epoch"] == 0
+    assert len(shown["revocations"]) == 1
+    assert len(shown["revocation_list"]) == 64
 
 
 def test_a_ban_of_several_peers_is_signed_offline(place: Path) -> None:
-    rules, both = ("--charter", place / "charter.toml"), place / "both.json"
+    rules = ("--charter", place / "charter.toml")
+    both = place / "both.json"
     for number in (1, 2):
         banned = ("--member", peer_identity(number).peer_id, "--reason", "noise")
         tapestry("passport", "revoke", place / f"{number}.json", *rules, "--identity", place / "0.key", *banned)
     both.write_bytes((place / "1.json").read_bytes() + (place / "2.json").read_bytes())
     said = tapestry("passport", "revoke", both, *rules, "--identity", place / "1.key")
-    assert "2 valid signatures, 3 needed" in said and "tapestry run sign" in said
+    assert "2 valid signatures, 3 needed" in said
+    assert "tapestry run sign" in said
     assert [len(each.signatures) for each in proposal.decode(both.read_bytes())] == [2, 2]
 
 
@@ -108,11 +117,13 @@ def test_a_revocation_that_cannot_ban_a_volunteer_says_so(place: Path) -> None:
     files.write(place / "open.toml", sign_charter(SignedCharter(charter=charter), MEMBER_KEYS[0]))
     words = ("passport", "revoke", place / "out.json", "--charter", place / "open.toml", "--identity", place / "1.key")
     result = CliRunner().invoke(app, [*map(str, words), "--peer", PEER, "--reason", "noise"])
-    assert result.exit_code == 0 and f"--member {PEER}" in " ".join(result.stderr.split())
+    assert result.exit_code == 0
+    assert f"--member {PEER}" in " ".join(result.stderr.split())
 
 
 def test_what_a_person_may_get_wrong(place: Path) -> None:
-    rules, out = ("--charter", place / "charter.toml"), place / "out.json"
+    rules = ("--charter", place / "charter.toml")
+    out = place / "out.json"
     new = ("charter", "amend", "new", out, *rules, "--reason", "x")
     assert "--to" in tapestry(*new, "--to", place / "none.toml", code=2)
     bent = changed(files.read(place / "charter.toml").charter, model={"parameters": 5})

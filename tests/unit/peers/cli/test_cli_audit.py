@@ -20,13 +20,15 @@ def tapestry(*words: object, code: int = 0) -> tuple[str, str]:
     result = CliRunner().invoke(app, ["audit", *map(str, words)])
     assert result.exit_code == code, result.output
     if code:
-        assert result.stderr.startswith("tapestry: ") and result.stderr.count("\n") == 1
+        assert result.stderr.startswith("tapestry: ")
+        assert result.stderr.count("\n") == 1
     return result.stdout, result.stderr
 
 
 @pytest.fixture
 def pair(tmp_path: Path) -> tuple[Machine, Machine]:
-    ada, bo = Machine(tmp_path / "ada", ADA), Machine(tmp_path / "bo", BO)
+    ada = Machine(tmp_path / "ada", ADA)
+    bo = Machine(tmp_path / "bo", BO)
     sent = ada.send(BO.peer_id, 5)
     bo.countersign(ADA.peer_id, sent[:4])
     bo.send("directory", 1)
@@ -41,13 +43,15 @@ def test_verify_alone_and_with_witnesses(pair: tuple[Machine, Machine]) -> None:
     for path in (ada.path, ada.folder):
         assert "self-consistent, unwitnessed: 7 entries" in tapestry("verify", path)[0]
     text = tapestry("verify", ada.path, "--notary", bo.folder)[0]
-    assert text.splitlines()[2].startswith("witnessed: 7 entries") and "unwitnessed tail: 2 entries" in text
+    assert text.splitlines()[2].startswith("witnessed: 7 entries")
+    assert "unwitnessed tail: 2 entries" in text
     sent = {name: int(count) for count, name in re.findall(r"^ +(\d+)  (\S+)$", text, re.MULTILINE)}
     assert sent["directory"] + sent[BO.peer_id] == sent["control"] + sent["update"] + sent["result"] > 0
     file = bo.folder / "witness" / f"{ADA.peer_id}.jsonl"
     document = json.loads(tapestry("verify", ada.path, "--notary", file, "--json")[0])
     assert (document["peer"], document["witnessed_entries"], document["unwitnessed_entries"]) == (ADA.peer_id, 5, 2)
-    assert document["faults"] == [] and document["witnesses"] == [str(file)]
+    assert document["faults"] == []
+    assert document["witnesses"] == [str(file)]
 
 
 def test_verify_says_what_is_wrong_in_one_line_and_exits_1(pair: tuple[Machine, Machine]) -> None:
@@ -55,20 +59,25 @@ def test_verify_says_what_is_wrong_in_one_line_and_exits_1(pair: tuple[Machine, 
     lines = ada.lines
     ada.rewrite([*lines[:2], *lines[3:]])
     out, cause = tapestry("verify", ada.path, code=1)
-    assert not out and "line 3: entries 2 to 2 are missing" in cause
+    assert not out
+    assert "line 3: entries 2 to 2 are missing" in cause
     document = json.loads(tapestry("verify", ada.path, "--json", code=1)[0])
-    assert document["verdict"] == "refuted" and document["faults"]
+    assert document["verdict"] == "refuted"
+    assert document["faults"]
 
 
 def test_reconcile_names_the_difference_and_refuses_a_contradiction(pair: tuple[Machine, Machine]) -> None:
     ada, bo = pair
     text = tapestry("reconcile", ada.folder, bo.folder)[0]
-    assert "4 frames" in text and "sent and not countersigned: 1 frames" in text
+    assert "4 frames" in text
+    assert "sent and not countersigned: 1 frames" in text
     document = json.loads(tapestry("reconcile", ada.path, bo.path, "--json")[0])
-    assert document["agrees"] is False and document["directions"][0]["sent_only_entries"] == [4]
+    assert document["agrees"] is False
+    assert document["directions"][0]["sent_only_entries"] == [4]
     bo.countersign(ADA.peer_id, [b"off the record"])
     out, cause = tapestry("reconcile", ada.folder, bo.folder, code=1)
-    assert not out and "does not have" in cause
+    assert not out
+    assert "does not have" in cause
 
 
 @pytest.mark.parametrize("tier", ["public", "consortium", "private"])
@@ -124,4 +133,5 @@ def test_a_data_set_is_withdrawn_whatever_the_first_expiry_was(tmp_path: Path) -
     charter = changed(make_charter(3, elements=600), run={"expires": CREATED_S + 10**6})
     make_state(tmp_path / "state", rounds=2, charter=charter)
     found = json.loads(tapestry("withdraw", "manuals", "--state", tmp_path / "state", "--json")[0])
-    assert found["rounds"] == [1, 2] and found["last_clean"]["round"] == 0
+    assert found["rounds"] == [1, 2]
+    assert found["last_clean"]["round"] == 0

@@ -39,7 +39,8 @@ def _tapestry(*words: object, code: int = 0) -> tuple[str, str]:
     result = CliRunner().invoke(app, [str(word) for word in words])
     assert result.exit_code == code, result.output
     if code:
-        assert result.stderr.startswith("tapestry: ") and result.stderr.count("\n") == 1
+        assert result.stderr.startswith("tapestry: ")
+        assert result.stderr.count("\n") == 1
         assert result.stdout == ""
     return result.stdout, result.stderr
 

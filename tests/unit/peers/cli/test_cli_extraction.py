@@ -38,7 +38,8 @@ def test_canaries_are_made_planted_and_measured(checkpoint: Path, tmp_path: Path
         )[0]
     )
     # An untrained model ranks at random: at a threshold next to nothing it passes only if it ranks all four last.
-    assert found["passed"] is False and [0 <= one["bits"] <= 6 for one in found["exposures"]] == [True] * 4
+    assert found["passed"] is False
+    assert [0 <= one["bits"] <= 6 for one in found["exposures"]] == [True] * 4
     secrets = [canary.secret for canary in read_canaries(file)]
     assert not any(secret in json.dumps(found) for secret in secrets)
 

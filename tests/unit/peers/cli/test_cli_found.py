@@ -36,16 +36,19 @@ def _found(folder: Path, *words: object, code: int = 0) -> str:
     result = CliRunner().invoke(app, ["found", str(folder), "--name", "a run", *map(str, words)])
     assert result.exit_code == code, result.output
     if code:
-        assert result.stderr.startswith("tapestry: ") and result.stderr.count("\n") == 1
+        assert result.stderr.startswith("tapestry: ")
+        assert result.stderr.count("\n") == 1
     return result.stderr if code else result.stdout
 
 
 def test_an_open_run_is_one_command_away(tmp_path: Path, config: Path) -> None:
     printed = json.loads(_found(tmp_path / "my run", "--config", config, "--open", "--json"))
     charter = verify_charter(files.read(tmp_path / "my run" / "charter.toml"))
-    assert printed["run_id"] == run_id(charter) and printed["parameters"] == charter.model.parameters
+    assert printed["run_id"] == run_id(charter)
+    assert printed["parameters"] == charter.model.parameters
     assert printed["next"] == f"tapestry bootstrap --stay --charter '{tmp_path}/my run/charter.toml'"
-    assert charter.admission.kind == "open" and (charter.quorum.kind, charter.weights.policy) == ("committee", "tokens")
+    assert charter.admission.kind == "open"
+    assert (charter.quorum.kind, charter.weights.policy) == ("committee", "tokens")
     of_node = passport.decode((tmp_path / "my run" / "bootstrap.passport").read_bytes())
     for now_s in (charter.run.expires - 1, charter.run.expires + 10**8):  # an amendment may extend the run
         assert isinstance(admit(of_node, charter.genesis.peers[0], charter, run_id(charter), now_s), Admitted)
@@ -73,8 +76,10 @@ def test_a_members_run_takes_the_key_that_its_founder_has(tmp_path: Path, config
     mine.save(tmp_path / "mine.key")
     printed = _found(tmp_path / "run", "--config", config, "--identity", tmp_path / "mine.key")
     charter = verify_charter(files.read(tmp_path / "run" / "charter.toml"))
-    assert charter.admission.kind == "member" and [member.key for member in charter.members] == [mine.peer_id]
-    assert "the run ends after 90 days, on 20" in printed and " kB each way a round, under 1 s at " in printed
+    assert charter.admission.kind == "member"
+    assert [member.key for member in charter.members] == [mine.peer_id]
+    assert "the run ends after 90 days, on 20" in printed
+    assert " kB each way a round, under 1 s at " in printed
     assert printed.splitlines()[-1] == f"tapestry bootstrap --stay --charter {tmp_path}/run/charter.toml"
     assert sorted(os.listdir(tmp_path)) == ["mine.key", "model.json", "run"]
 
@@ -102,12 +107,15 @@ def test_the_founder_of_an_open_run_amends_the_clock_and_revokes_a_volunteer(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     said = _found(Path("run"), "--open", "--gpu-gb", 1.12, "--round-seconds", 7, "--contact", "Ada")
-    assert "keep all votes from strangers" in said and "of memory" in said and "no GPU" in said
+    assert "keep all votes from strangers" in said
+    assert "of memory" in said
+    assert "no GPU" in said
     assert "help little" not in said
     text = Path("run/charter.toml").read_text()
     Path("new.toml").write_text(text.replace("round_seconds = 7", "round_seconds = 9").replace('"Ada"', '"Bo"'))
     volunteer = Identity.generate()
-    ours, key = "--charter run/charter.toml", "--identity run-founder.key"
+    ours = "--charter run/charter.toml"
+    key = "--identity run-founder.key"
     for line in (
         f"charter amend new a.json {ours} --to new.toml --reason slower",
         f"charter amend sign a.json {ours} {key}",

@@ -30,7 +30,8 @@ def test_a_url_gets_json_and_another_try(monkeypatch: pytest.MonkeyPatch) -> Non
             self.send_response(503 if len(got) == 1 else 204)
             self.end_headers()
 
-    got, said = list[object](), list[str]()
+    got = list[object]()
+    said = list[str]()
     monkeypatch.setattr(hook, "_PAUSES_S", (0, 0, 0))
     with HTTPServer(("127.0.0.1", 0), Handler) as server:
         server.timeout = 30
@@ -39,7 +40,9 @@ def test_a_url_gets_json_and_another_try(monkeypatch: pytest.MonkeyPatch) -> Non
             server.handle_request()
             server.handle_request()
     assert got == 2 * [("/a?key=secret", {"run": "spring", "kind": "alarm", "text": NOTICE.text})]
-    assert len(said) == 1 and "503" in said[0] and "secret" not in said[0]
+    assert len(said) == 1
+    assert "503" in said[0]
+    assert "secret" not in said[0]
 
 
 def test_hooks_that_hang_are_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -51,12 +54,16 @@ def test_hooks_that_hang_are_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_nobody_waits_for_a_hook_that_hangs_and_its_queue_has_an_end() -> None:
-    goes_on, got, said = threading.Event(), list[Notice](), list[str]()
+    goes_on = threading.Event()
+    got = list[Notice]()
+    said = list[str]()
     with Hook(lambda notice: (goes_on.wait(), got.append(notice)), said.append) as founder:
         for number in range(200):
             founder.send(Notice("spring", "alarm", str(number)))
         goes_on.set()
-    assert len(got) <= MAX_WAITING + 1 and got[-1].text == "199" and len(got) + len(said) == 200
+    assert len(got) <= MAX_WAITING + 1
+    assert got[-1].text == "199"
+    assert len(got) + len(said) == 200
 
 
 @pytest.mark.parametrize(

@@ -42,7 +42,8 @@ def test_it_holds_the_run_and_the_addresses_that_others_can_dial(charter: Path) 
 def test_who_cannot_use_it_is_said(charter: Path) -> None:
     assert "machines of other networks cannot join" in _invite(charter, HOME)[1]
     printed, said = _invite(charter, HERE)
-    assert "only this machine can join" in said and decode(json.loads(printed)["invite"]).addresses == (HERE,)
+    assert "only this machine can join" in said
+    assert decode(json.loads(printed)["invite"]).addresses == (HERE,)
 
 
 def test_what_leads_to_no_run_is_refused(charter: Path) -> None:

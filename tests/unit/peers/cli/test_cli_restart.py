@@ -29,7 +29,8 @@ def tapestry(*words: object, code: int = 0) -> str:
     result = CliRunner().invoke(app, ["charter", "restart", *(str(word) for word in words)])
     assert result.exit_code == code, result.output
     if code:
-        assert result.stderr.startswith("tapestry: ") and result.stderr.count("\n") == 1
+        assert result.stderr.startswith("tapestry: ")
+        assert result.stderr.count("\n") == 1
     return result.stderr if code else result.stdout
 
 
@@ -50,7 +51,8 @@ def lay_out(folder: Path, charter: Charter, chain: list[MadeRound]) -> Path:
 
 
 def test_from_a_state_folder_to_a_document_that_peers_take(place: Path) -> None:
-    out, charter = place / "restart.json", ("--charter", place / "charter.toml")
+    out = place / "restart.json"
+    charter = ("--charter", place / "charter.toml")
     made = json.loads(tapestry("new", out, *charter, "--state", place / "state", *SURVIVORS, "--json"))
     assert (made["term"], made["round"], made["record"]) == (1, 2, CHAIN[-1].digest.hex())
     assert "has 0" in tapestry("verify", out, *charter, code=1)
@@ -61,7 +63,8 @@ def test_from_a_state_folder_to_a_document_that_peers_take(place: Path) -> None:
 
 
 def test_what_a_person_may_get_wrong(place: Path) -> None:
-    out, charter = place / "restart.json", ("--charter", place / "charter.toml")
+    out = place / "restart.json"
+    charter = ("--charter", place / "charter.toml")
     state = ("--state", place / "state")
     assert "--state, --round, or both" in tapestry("new", out, *charter, *SURVIVORS, code=2)
     assert "does not exist" in tapestry("new", out, *charter, "--state", place / "none", *SURVIVORS, code=2)
@@ -77,7 +80,8 @@ def test_what_a_person_may_get_wrong(place: Path) -> None:
 
 
 def test_from_an_earlier_round_of_a_state_folder(place: Path) -> None:
-    out, state = place / "restart.json", ("--charter", place / "charter.toml", "--state", place / "state")
+    out = place / "restart.json"
+    state = ("--charter", place / "charter.toml", "--state", place / "state")
     made = json.loads(tapestry("new", out, *state, "--round", 1, *SURVIVORS, "--json"))
     assert (made["term"], made["round"], made["record"]) == (1, 1, CHAIN[0].digest.hex())
     zero = json.loads(tapestry("new", place / "zero.json", *state, "--round", 0, *SURVIVORS, "--json"))
@@ -95,10 +99,12 @@ def test_a_run_whose_expiry_was_amended_is_restarted_past_the_first_one(tmp_path
     documents = (extended,) if is_on_record else ()
     made = asyncio.run(make_round(run, zero_head(run), fleet, documents=documents))
     place = lay_out(tmp_path, run.charter, [made])
-    out, charter = place / "restart.json", ("--charter", place / "charter.toml")
+    out = place / "restart.json"
+    charter = ("--charter", place / "charter.toml")
     words = ("new", out, *charter, "--state", place / "state", *SURVIVORS)
     if not is_on_record:
-        assert "has expired" in tapestry(*words, code=1) and not out.exists()
+        assert "has expired" in tapestry(*words, code=1)
+        assert not out.exists()
         (place / "state" / "governance" / "dropped.json").write_bytes(extended)
     tapestry(*words)
     tapestry("sign", out, *charter, "--identity", place / "founder.key")
@@ -112,7 +118,8 @@ def test_a_state_that_the_folder_lacks_is_named_with_a_warning(place: Path) -> N
         assert result.exit_code == 0, result.output
         return result.stderr
 
-    state, after = ("--state", place / "state"), CHAIN[0].after
+    state = ("--state", place / "state")
+    after = CHAIN[0].after
     asyncio.run(DiskStore(place / "state").save_snapshot(1, after.vectors))
     assert not warning("held.json", *state, "--round", 1)
     assert "cannot restore round 2; the nearest earlier one is --round 1" in warning("gone.json", *state)

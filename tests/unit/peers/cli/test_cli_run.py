@@ -22,7 +22,8 @@ from tests.processes.processes import in_process
 from tests.simulation import MEMBER_KEYS, clocked, make_charter
 
 CHARTER = clocked(make_charter(1))
-GENESIS, FOUNDER = Rules.genesis(CHARTER), MEMBER_KEYS[:1]
+GENESIS = Rules.genesis(CHARTER)
+FOUNDER = MEMBER_KEYS[:1]
 
 
 @pytest.mark.parametrize(("bound", "rate", "wanted"), [(10.0, 0.004, 10.0), (0.05, 0.004, 0.1), (0.05, 0.001, 0.05)])
@@ -86,17 +87,21 @@ def test_a_peer_that_left_with_the_losing_amendment_starts_under_the_winner() ->
 )
 def test_bad_options_are_refused_before_the_visit(words: list[str], cause: str, tmp_path: Path) -> None:
     ended = in_process("run", words[0], "INVITE", "--identity", tmp_path / "key", *words[1:])
-    assert ended.returncode == 2 and cause in ended.stderr
+    assert ended.returncode == 2
+    assert cause in ended.stderr
 
 
 def test_wrong_files_are_named_with_the_right_remedy(tmp_path: Path) -> None:
     invite = encode(Invite("ab" * 32, (f"/ip4/127.0.0.1/tcp/1/p2p/{FOUNDER[0].peer_id}",)))
     missing = in_process("run", "finish", "tapestry", "join", invite, "--identity", tmp_path / "key")
-    assert missing.returncode == 2 and "RUN-founder.key" in missing.stderr
+    assert missing.returncode == 2
+    assert "RUN-founder.key" in missing.stderr
     (other := tmp_path / "charter.toml").write_text("[run]")
     assert "give the key file" in in_process("run", "finish", invite, "--identity", other).stderr
     refused = in_process("run", "sign", invite, other, "--identity", other)
-    assert refused.returncode == 1 and f"{other}: " in refused.stderr and "attachment" in refused.stderr
+    assert refused.returncode == 1
+    assert f"{other}: " in refused.stderr
+    assert "attachment" in refused.stderr
 
 
 def test_spaces_around_the_lines_of_a_proposal_do_not_matter() -> None:

@@ -15,7 +15,8 @@ from tests.processes.processes import in_process
 
 def test_the_help_fits_one_screen_and_names_every_command() -> None:
     text = in_process("--help").stdout
-    assert len(text.splitlines()) < 23 and max(map(len, text.splitlines())) < 80
+    assert len(text.splitlines()) < 23
+    assert max(map(len, text.splitlines())) < 80
     visible = {name for name, command in get_command(app).commands.items() if not command.hidden}
     assert visible <= set(text.replace(",", "").split())
 
@@ -30,7 +31,8 @@ def test_duplicate_commands_work_but_are_not_listed() -> None:
 @pytest.mark.parametrize("command", ["join", "service", "service remove", "bench home"])
 def test_a_flag_shows_no_type(command: str) -> None:
     text = in_process(*command.split(), "--help").stdout
-    assert "--help" in text and "<bool" not in text
+    assert "--help" in text
+    assert "<bool" not in text
 
 
 @pytest.mark.parametrize("width", [23, 40, 80])
@@ -43,4 +45,5 @@ def test_lines_break_between_words_and_commands_stay_whole(width: int) -> None:
         pyte.Stream(screen := pyte.Screen(width, 40)).feed(wrap_for_terminal(prose, stream))
         copied = wrap_for_terminal(command, stream)
     assert " ".join(screen.display).split() == prose.split()
-    assert "\n" not in copied and shlex.split(copied) == shlex.split(command)
+    assert "\n" not in copied
+    assert shlex.split(copied) == shlex.split(command)

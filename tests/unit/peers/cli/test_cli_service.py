@@ -62,13 +62,17 @@ def test_an_agent_starts_the_peer_with_the_typed_options(monkeypatch: pytest.Mon
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "1")
     monkeypatch.setenv("HF_TOKEN", "secret")
     typed("service", "install", f"{INVITE[:70]}\n{INVITE[70:]}", *shlex.split("--hours 22-7 --anyway --state '<a> b'"))
-    agent, state, started = plistlib.loads(Launchd().file.read_bytes()), Path("<a> b").absolute(), []
-    assert agent["EnvironmentVariables"]["CUDA_VISIBLE_DEVICES"] == "1" and "secret" not in str(agent)
+    agent = plistlib.loads(Launchd().file.read_bytes())
+    state = Path("<a> b").absolute()
+    started = []
+    assert agent["EnvironmentVariables"]["CUDA_VISIBLE_DEVICES"] == "1"
+    assert "secret" not in str(agent)
     monkeypatch.setattr(peer, "take_part", lambda options, *_, **__: started.append(options) or Totals(state))
     typed(*agent["ProgramArguments"][4:], code=START_AGAIN)
     assert started == [PeerOptions(join=[INVITE], hours="22-7", anyway=True, state=state, yes=True)]
     assert f"kept: {state}" in typed("service", "remove", "--delete"), "the user has chosen that folder"
-    assert not Launchd().file.exists() and f"bootout gui/{os.getuid()}/tapestry.peer" in Path("calls").read_text()
+    assert not Launchd().file.exists()
+    assert f"bootout gui/{os.getuid()}/tapestry.peer" in Path("calls").read_text()
 
 
 def test_the_service_inherits_the_settings_but_no_secret(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -98,7 +102,8 @@ def test_the_service_inherits_the_settings_but_no_secret(monkeypatch: pytest.Mon
     assert agent["EnvironmentVariables"].items() >= settings.items()
     assert agent["EnvironmentVariables"]["HF_HOME"] == str(Path("models").absolute())
     assert "s3cret" not in str(agent) + text
-    assert "does not get HF_TOKEN" in text and "AWS" not in text
+    assert "does not get HF_TOKEN" in text
+    assert "AWS" not in text
     assert Launchd().file.stat().st_mode & 0o777 == 0o600, "a proxy's address may hold a password"
     assert agent["ProcessType"] == "Interactive"
 
@@ -110,7 +115,8 @@ def test_install_says_when_a_desktop_will_fall_asleep(short_folder: Path, monkey
         assert "sleep" not in typed("service", "install", INVITE, "--hours", "22-7"), "this is a server"
         mock.show_desktop()
         text = " ".join(typed("service", "install", INVITE, "--hours", "22-7").split())
-    assert "does not wake up for --hours" in text and "lock the screen instead of logging out" in text
+    assert "does not wake up for --hours" in text
+    assert "lock the screen instead of logging out" in text
 
 
 def test_a_unit_keeps_an_odd_path_as_it_is() -> None:
@@ -138,10 +144,12 @@ def test_each_missing_part_has_a_remedy(kernel: str, monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(platform, "release", lambda: kernel)
     Path("loginctl").unlink()
     text = typed("service", "install", INVITE)
-    assert "sudo loginctl enable-linger" in text and ("instanceIdleTimeout=-1" in text) == ("WSL" in kernel)
+    assert "sudo loginctl enable-linger" in text
+    assert ("instanceIdleTimeout=-1" in text) == ("WSL" in kernel)
     Path("systemctl").unlink()
     text = typed("service", "install", INVITE, code=1)
-    assert "nohup tapestry join" in text and ("wsl.conf" in text) == ("WSL" in kernel)
+    assert "nohup tapestry join" in text
+    assert ("wsl.conf" in text) == ("WSL" in kernel)
 
 
 @pytest.mark.parametrize(("is_terminal", "answer", "stays"), [(True, "y", False), (True, "", True), (False, "y", True)])

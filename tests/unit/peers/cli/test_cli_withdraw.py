@@ -56,7 +56,8 @@ def state(tmp_path: Path) -> Path:
 @pytest.fixture
 def rejoined(tmp_path: Path) -> Path:
     """The folder of a peer that has replaced its member's lost one after round 2, and has trained on "manuals"."""
-    state, charter = tmp_path / CURRENT, make_charter(4, members=3, elements=600)
+    state = tmp_path / CURRENT
+    charter = make_charter(4, members=3, elements=600)
     state.mkdir()
     files.write(state / "charter.toml", sign_charter(SignedCharter(charter=charter), MEMBER_KEYS[0]))
 
@@ -79,16 +80,21 @@ def rejoined(tmp_path: Path) -> Path:
 def test_nothing_is_erased_while_the_peer_trains(state: Path) -> None:
     with StateLock(state):
         refused = withdraw(state)
-    assert refused.exit_code == 1 and not refused.stdout
+    assert refused.exit_code == 1
+    assert not refused.stdout
     assert all(step in refused.stderr for step in ("nothing was erased", "Ctrl+C", "service remove", "the policy"))
     assert state.with_suffix(".packed").exists()
 
 
 def test_every_attempt_warns_that_the_unchanged_policy_trains_again(state: Path) -> None:
-    first, second = withdraw(state).stdout, withdraw(state, "--state", str(state)).stdout
-    assert "erased:" in first and "erased:" not in second and not state.with_suffix(".packed").exists()
+    first = withdraw(state).stdout
+    second = withdraw(state, "--state", str(state)).stdout
+    assert "erased:" in first
+    assert "erased:" not in second
+    assert not state.with_suffix(".packed").exists()
     for text in (first, second):
-        assert text.count("Otherwise it trains on the text again") == 1 and "in rounds 1-2" in text
+        assert text.count("Otherwise it trains on the text again") == 1
+        assert "in rounds 1-2" in text
 
 
 def test_a_peer_that_runs_without_the_data_set_is_left_alone(state: Path) -> None:
@@ -102,13 +108,17 @@ def test_a_peer_that_runs_without_the_data_set_is_left_alone(state: Path) -> Non
 
 def test_rounds_of_a_lost_peer_are_affected(rejoined: Path) -> None:
     found = report(rejoined)
-    assert found["missing_peers"] == [LOST] and found["last_clean"]["round"] == 0
+    assert found["missing_peers"] == [LOST]
+    assert found["last_clean"]["round"] == 0
     assumed = [each for each in found["contributions"] if each["is_assumed"]]
-    assert {each["peer"] for each in assumed} == {LOST} and [each["round"] for each in assumed][:2] == [1, 2]
-    assert LOST in found["warnings"][0] and "warning: rounds 1-" in withdraw(rejoined).stdout
+    assert {each["peer"] for each in assumed} == {LOST}
+    assert [each["round"] for each in assumed][:2] == [1, 2]
+    assert LOST in found["warnings"][0]
+    assert "warning: rounds 1-" in withdraw(rejoined).stdout
 
     cleared = report(rejoined, "--unaffected", LOST)
-    assert cleared["last_clean"]["round"] >= 2 and not cleared["missing_peers"]
+    assert cleared["last_clean"]["round"] >= 2
+    assert not cleared["missing_peers"]
 
     only_on_the_lost_peer = report(rejoined, name="letters")
     assert only_on_the_lost_peer["rounds"] == [each["round"] for each in assumed]
@@ -123,14 +133,16 @@ def test_the_restart_names_the_replacement_instead_of_the_lost_peer(
     assert made.exit_code == 0, made.output
     restart = restarts.decode(Path("restart.json").read_bytes()).restart
     expected = {peer_identity(number).peer_id: f"m{number}" for number in range(3)}
-    assert restart.round == 0 and dict(zip(restart.peers, restart.members, strict=True)) == expected
+    assert restart.round == 0
+    assert dict(zip(restart.peers, restart.members, strict=True)) == expected
 
 
 def test_rounds_that_a_lost_ledger_had_are_affected(state: Path) -> None:
     for name in (LEDGER_NAME, sessions.TRAINED_NAME):
         (state / name).unlink()
     found = report(state)
-    assert found["rounds"] == [1, 2] and "lost ledger" in found["warnings"][0]
+    assert found["rounds"] == [1, 2]
+    assert "lost ledger" in found["warnings"][0]
 
 
 def test_an_update_beyond_the_records_is_named(state: Path) -> None:

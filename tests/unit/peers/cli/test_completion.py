@@ -27,7 +27,8 @@ def complete(shell: str, words: str, **more: str) -> str:
         timeout=60,
         check=False,
     )
-    assert done.returncode == 0 and done.stderr == "", done.stderr
+    assert done.returncode == 0, done.stderr
+    assert done.stderr == "", done.stderr
     return done.stdout
 
 
@@ -48,7 +49,8 @@ def in_bash(*words: str) -> list[str]:
     done = subprocess.run(
         ["bash", "--norc", "-c", run], env=environment, capture_output=True, text=True, timeout=60, check=False
     )
-    assert done.returncode == 0 and done.stderr == "", done.stderr
+    assert done.returncode == 0, done.stderr
+    assert done.stderr == "", done.stderr
     return done.stdout.split()
 
 
@@ -65,5 +67,8 @@ def test_bash_completes_commands_options_and_choices() -> None:
 @pytest.mark.parametrize("shell", ["zsh", "fish"])
 def test_zsh_and_fish_get_answers_in_their_own_form(shell: str) -> None:
     said = complete(shell, "tapestry jo", _TYPER_COMPLETE_FISH_ACTION="get-args", _TYPER_COMPLETE_WORD_TO_COMPLETE="jo")
-    assert "join" in said and "Train in a run" in said and "bench" not in said
-    assert "tapestry" in script(shell) and f"complete_{shell}" in script(shell)
+    assert "join" in said
+    assert "Train in a run" in said
+    assert "bench" not in said
+    assert "tapestry" in script(shell)
+    assert f"complete_{shell}" in script(shell)

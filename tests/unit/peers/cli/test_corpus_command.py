@@ -60,7 +60,8 @@ def test_text_comes_back_document_by_document(folder: Path, tmp_path: Path, monk
         ("laws", "open", 2),
         ("own", "private", 2),
     ]
-    words, manifest = read_tokenizer(out / "tokenizer"), read_manifest(out)
+    words = read_tokenizer(out / "tokenizer")
+    manifest = read_manifest(out)
     found: list[str] = []
     for entry in manifest.shards:
         shard = Shard(out / entry.name)
@@ -93,7 +94,8 @@ def test_a_full_shard_is_followed_by_another(folder: Path, tmp_path: Path, monke
 
 
 def test_a_tokenizer_of_ones_own_is_taken_along(folder: Path, tmp_path: Path) -> None:
-    first, second = tmp_path / "first", tmp_path / "second"
+    first = tmp_path / "first"
+    second = tmp_path / "second"
     tokenizer = json.loads(corpus("pack", folder, "--out", first, "--json"))["tokenizer"]
     again = json.loads(corpus("pack", folder, "--out", second, "--tokenizer", first / "tokenizer", "--json"))
     assert again["tokenizer"] == tokenizer
@@ -160,7 +162,8 @@ def test_packed_text_is_a_data_folder_under_the_same_labels(folder: Path, tmp_pa
         ("laws", "open", "token shards", 2),
         ("own", "private", "token shards", 2),
     ]
-    assert not shown["left_out"] and "no update leaves this peer" in shown["hints"][0]
+    assert not shown["left_out"]
+    assert "no update leaves this peer" in shown["hints"][0]
     text = CliRunner().invoke(app, ["data", "show", str(out), "--text"]).stdout
     assert text == CliRunner().invoke(app, ["data", "show", str(folder), "--text"]).stdout
     assert "remove it to pack again" in corpus("pack", folder, "--out", out, code=2)

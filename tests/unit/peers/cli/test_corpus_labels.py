@@ -57,7 +57,8 @@ def test_a_licence_makes_text_fit_to_share() -> None:
     Path("text/dataset_info.json").write_text("{}")
     Path("text/B.v2.JSONL.gz").write_bytes(gzip.compress(b'{"text": "eins"}\n'))
     first = packed("packed", "--license", "cc by 4.0")
-    assert labels(first) == "open CC-BY-4.0 ZZ und" and first["documents"] == 2
+    assert labels(first) == "open CC-BY-4.0 ZZ und"
+    assert first["documents"] == 2
     assert describe_for_charter(Path("packed"), ["CC-BY-4.0"]).licences == ("CC-BY-4.0",)
     assert packed("again", "--licence", "CC-BY-4.0")["digest"] == packed("plain")["digest"] == first["digest"]
 
@@ -78,12 +79,15 @@ def test_a_terminal_is_asked_once(keys: str, options: tuple[str, ...], expected:
 
 def test_unanswered_questions_leave_nothing() -> None:
     assert in_terminal("MIT\n\x04").returncode == 1
-    assert not POLICY.exists() and not Path("packed").exists()
+    assert not POLICY.exists()
+    assert not Path("packed").exists()
 
 
 def test_without_a_terminal_the_refusal_names_the_option() -> None:
     said = corpus("pack", "text", "--out", "packed", code=1)
-    assert "give --licence ID" in said and "[[dataset]]" in said and not POLICY.exists()
+    assert "give --licence ID" in said
+    assert "[[dataset]]" in said
+    assert not POLICY.exists()
 
 
 @pytest.mark.parametrize("licence", ["", "Unknown", "a\x1b[2J", "x" * 65])
@@ -111,7 +115,8 @@ def test_all_obstacles_to_sharing_are_named_once() -> None:
     packed("packed")
     with pytest.raises(PolicyError, match=r"no licence.*secagg.*confined.*pack the text again") as refused:
         describe_for_charter(Path("packed"), ())
-    assert str(refused.value).count("labelled sovereign") == 1 and refused.value.code == "needs_open_data"
+    assert str(refused.value).count("labelled sovereign") == 1
+    assert refused.value.code == "needs_open_data"
 
 
 def test_a_tokenizer_comes_by_name_without_weights(tmp_path: Path) -> None:

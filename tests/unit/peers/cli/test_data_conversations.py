@@ -15,7 +15,8 @@ CHATS = written([{"messages": each} for each in _LISTS], "a.jsonl").getvalue()
 def test_conversations_are_counted_and_those_that_are_lost_are_named(tmp_path: Path) -> None:
     folder = fill(tmp_path / "data", {"a.jsonl": CHATS, "b.txt": b"text\n"}, "*")
     lines = run("data", "show", folder)[0].splitlines()
-    assert lines[1].endswith(", 3 conversations") and lines[-1].startswith("2 files, 1 document, 3 conversations, ")
+    assert lines[1].endswith(", 3 conversations")
+    assert lines[-1].startswith("2 files, 1 document, 3 conversations, ")
     assert f"they have no answer: 1 (first: {folder / 'a.jsonl'}, line 2)" in lines[-2]
     assert run("data", "show", folder, "--text")[0].startswith("user: 1\nassistant: 2\n\nuser: 44")
     tried = ("--tokenizer", chat_tokenizer(tmp_path / "model"), "--sequence-length", 30)

@@ -40,7 +40,8 @@ def test_a_config_or_its_folder(tmp_path: Path) -> None:
     (tmp_path / "config.json").write_text(row.config_json)
     code, fitting = said("--config", tmp_path / "config.json", *PC)
     assert (code, fitting["fits"], fitting["rung"], fitting["placement"]["state"]) == (0, True, "streamed", "files")
-    assert fitting["needs"]["parameters"] == row.parameters and fitting["written_gb_per_day"] > 100
+    assert fitting["needs"]["parameters"] == row.parameters
+    assert fitting["written_gb_per_day"] > 100
     code, small = said("--config", tmp_path, "--gpu-gb", 12, "--memory-gb", 16)
     assert (code, small["fits"], small["rung"]) == (1, False, None)
     assert "these needs are those of the streamed mode" in str(small["findings"])
@@ -51,9 +52,12 @@ def test_a_gateway_for_235_billion_parameters(tmp_path: Path) -> None:
     experts = {"model_type": "qwen3_moe", "num_experts": 128, "moe_intermediate_size": 1536}
     (tmp_path / "config.json").write_text(json.dumps(sizes | experts))
     found = said("--config", tmp_path, *PC)[1]
-    gateway, parameters = found["gateway"], found["needs"]["parameters"]
-    fragment, stacked = parameters / gateway["fragments"], 2 * 128 * 4096 * 1536
-    assert round(parameters / 1e9) == 235 and fragment < 3e9
+    gateway = found["gateway"]
+    parameters = found["needs"]["parameters"]
+    fragment = parameters / gateway["fragments"]
+    stacked = 2 * 128 * 4096 * 1536
+    assert round(parameters / 1e9) == 235
+    assert fragment < 3e9
     assert gateway["folder_round_bytes"] == pytest.approx(8 * fragment)
     assert gateway["least_memory_bytes"] == pytest.approx(16 * stacked + 0.9e9, rel=1e-3)
     assert 4 * parameters <= gateway["download_bytes"] < gateway["memory_bytes"] < gateway["disk_bytes"]
@@ -68,7 +72,9 @@ def test_a_charter_and_a_cpu(tmp_path: Path) -> None:
 def test_without_a_model_it_names_the_largest_of_each_memory_mode() -> None:
     lines = doctor(*PC).stdout.splitlines()
     assert [line.split()[1] for line in lines] == ["float32", "lean", "streamed"]
-    assert all("of writes a day" in line for line in lines) and "billion" in lines[1] and "in files" in lines[2]
+    assert all("of writes a day" in line for line in lines)
+    assert "billion" in lines[1]
+    assert "in files" in lines[2]
 
 
 @pytest.mark.parametrize(
@@ -86,7 +92,9 @@ def test_without_a_model_it_names_the_largest_of_each_memory_mode() -> None:
 )
 def test_bad_options_are_refused(words: str, cause: str) -> None:
     result = doctor(*words.split())
-    assert result.exit_code == 2 and cause in result.stderr and not result.stdout
+    assert result.exit_code == 2
+    assert cause in result.stderr
+    assert not result.stdout
 
 
 @pytest.mark.parametrize(
@@ -101,4 +109,6 @@ def test_bad_options_are_refused(words: str, cause: str) -> None:
 def test_a_bad_config_is_refused(text: str, cause: str, tmp_path: Path) -> None:
     (tmp_path / "config.json").write_text(text)
     result = doctor("--config", tmp_path, *PC)
-    assert result.exit_code == 1 and cause in result.stderr and not result.stdout
+    assert result.exit_code == 1
+    assert cause in result.stderr
+    assert not result.stdout

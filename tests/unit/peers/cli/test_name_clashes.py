@@ -29,7 +29,8 @@ def test_other_commands_never_import_the_users_packages(tmp_path: Path) -> None:
     (tmp_path / "benchmarks/__init__.py").write_text(MUST_NOT_RUN)
     (tmp_path / "bootstrap.py").write_text(MUST_NOT_RUN)
     done = tapestry("--version", folder=tmp_path)
-    assert done.returncode == 0 and done.stdout.startswith("tapestry 0."), done.stderr
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.startswith("tapestry 0."), done.stderr
 
 
 @LONG
@@ -82,12 +83,15 @@ def test_a_package_installed_over_ours_stops_bench_only_if_it_replaces_our_code(
 
     (site / "benchmarks/__init__.py").write_text(MUST_NOT_RUN)
     done = tapestry("bench", "--help", folder=tmp_path, python_path=str(site))
-    assert done.returncode == 0 and "allreduce" in done.stdout
+    assert done.returncode == 0
+    assert "allreduce" in done.stdout
 
     (site / "benchmarks/cli.py").write_text("")
     assert tapestry("--version", folder=tmp_path, python_path=str(site)).returncode == 0
     done = tapestry("bench", "device", "--memory-mode", "lean", folder=tmp_path, python_path=str(site))
-    assert done.returncode == 1 and "`benchmarks` is damaged" in done.stderr and "of its own" in done.stderr
+    assert done.returncode == 1
+    assert "`benchmarks` is damaged" in done.stderr
+    assert "of its own" in done.stderr
 
 
 def test_our_processes_do_not_search_the_working_directory() -> None:

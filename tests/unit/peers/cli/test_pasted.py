@@ -16,7 +16,8 @@ from swarm.net.invite import Invite, decode, encode, expand_invites
 from tests.processes.processes import in_process
 from tests.unit.charter import samples
 
-RUN, PEER = "ab" * 32, samples.PEERS[0].peer_id
+RUN = "ab" * 32
+PEER = samples.PEERS[0].peer_id
 ADDRESSES = (f"/ip4/127.0.0.1/tcp/1/p2p/{PEER}", f"/ip6/::1/tcp/1/p2p/{PEER}")
 INVITE = encode(Invite(RUN, ADDRESSES))
 OTHER = f"/ip4/127.0.0.1/tcp/2/p2p/{PEER}"
@@ -36,9 +37,11 @@ OTHER = f"/ip4/127.0.0.1/tcp/2/p2p/{PEER}"
 )
 def test_the_words_of_an_invite_become_one_and_its_neighbours_stay(pieces: list[str]) -> None:
     command, peer, whole, prompt, mark = rejoin_invites(["admit", PEER, *pieces, "Hallo", "?"])
-    assert (command, peer, prompt, mark) == ("admit", PEER, "Hallo", "?") and decode(whole) == decode(INVITE)
+    assert (command, peer, prompt, mark) == ("admit", PEER, "Hallo", "?")
+    assert decode(whole) == decode(INVITE)
     option, flag = rejoin_invites([f"--invite={pieces[0]}", *pieces[1:], "--json"])
-    assert decode(option.removeprefix("--invite=")) == decode(INVITE) and flag == "--json"
+    assert decode(option.removeprefix("--invite=")) == decode(INVITE)
+    assert flag == "--json"
 
 
 def test_other_words_are_never_joined() -> None:
@@ -57,7 +60,9 @@ def test_a_command_takes_the_words_and_names_a_damaged_invite_once() -> None:
         ["run", "recover", "--identity=k"],
     ):
         refused = in_process(*words, INVITE[:-3])
-        assert refused.returncode == 2 and "the invite is cut" in refused.stderr and INVITE[:20] not in refused.stderr
+        assert refused.returncode == 2
+        assert "the invite is cut" in refused.stderr
+        assert INVITE[:20] not in refused.stderr
     for wrong in (INVITE, f"/{INVITE}"):
         with pytest.raises(UsageError) as raised:
             parse_listen_address(wrong)
@@ -66,7 +71,8 @@ def test_a_command_takes_the_words_and_names_a_damaged_invite_once() -> None:
 
 def test_an_invite_gives_its_addresses_and_pins_its_run() -> None:
     options = PeerOptions(join=[OTHER, INVITE])
-    assert options.addresses == (OTHER, *ADDRESSES) and options.invited == decode(INVITE)
+    assert options.addresses == (OTHER, *ADDRESSES)
+    assert options.invited == decode(INVITE)
     assert PeerOptions(join=[OTHER]).invited is None
     source = Source(INVITE, None, run_id=None, passport=None, identity=None)
     assert (tuple(map(str, source._joins)), source._run_id) == (ADDRESSES, RUN)

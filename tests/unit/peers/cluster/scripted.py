@@ -17,7 +17,8 @@ from safetensors import safe_open
 from safetensors.torch import save
 from torch import Tensor
 
-BATCH, LENGTH = 4, 32
+BATCH = 4
+LENGTH = 32
 RECIPE = {"optimizer": "muon", "beta1": 0.9, "beta2": 0.95, "muon_momentum": 0.8}
 RECIPE |= {"weight_decay": 0.1, "decays_vectors": False, "max_grad_norm": 1.0}
 Tensors = dict[str, Tensor]
@@ -40,7 +41,9 @@ def assert_same_bits(found: Tensors, expected: Tensors) -> None:
 
 class ScriptedGateway:
     def __init__(self, folder: Path, is_alive: Callable[[], bool]) -> None:
-        self.folder, self._is_alive, self.number = folder, is_alive, -1
+        self.folder = folder
+        self._is_alive = is_alive
+        self.number = -1
         about = {"version": 1, "run": "test", "sequence_length": LENGTH, "batch_size": BATCH, "recipe": RECIPE}
         (folder / "gateway.json").write_text(json.dumps(about))
         (folder / "log").touch()
@@ -95,7 +98,8 @@ class ScriptedGateway:
 
     def take(self, like: Tensors, rows: Rows | None = None) -> Tensors:
         """Orders `give`, and asserts that the files hold each element of the rows once, and nothing else."""
-        rows, folder = rows or all_rows(like), self.next_folder()
+        rows = rows or all_rows(like)
+        folder = self.next_folder()
         found = {name: torch.zeros_like(each) for name, each in cut(like, rows).items()}
         times = {name: torch.zeros(each.shape) for name, each in found.items()}
         assert self.ask("give", rows=rows)["files"] == {path.name: path.stat().st_size for path in folder.iterdir()}
@@ -142,7 +146,8 @@ Start = Callable[..., ScriptedGateway]
 @contextmanager
 def launcher(script: str, python: str = sys.executable) -> Generator[Start]:
     """Yields `start(ranks, folder, *arguments)`, which ends the last job, and runs the script's `main` on new ranks."""
-    command, root = [python, Path(__file__).with_name("forked.py"), script], Path(__file__).parents[4]
+    command = [python, Path(__file__).with_name("forked.py"), script]
+    root = Path(__file__).parents[4]
     with subprocess.Popen(command, stdin=subprocess.PIPE, text=True, cwd=root, start_new_session=True) as process:
 
         def start(ranks: int, folder: Path, *arguments: object) -> ScriptedGateway:

@@ -18,7 +18,8 @@ def loader(tokens: int, first: int, stream: int, streams: int) -> tuple[Iterator
 
 @given(st.lists(st.tuples(st.integers(1, 6), st.integers(1, 4), st.integers(1, 9), st.integers(0, 30)), max_size=6))
 def test_no_token_is_read_twice_and_few_are_left_out(jobs: list[tuple[int, int, int, int]]) -> None:
-    position, read = list[int](), list[int]()
+    position = list[int]()
+    read = list[int]()
     for ranks, tokens, steps, checkpoint in jobs:
         streams, before = position or (ranks, 0)
         resumed = checkpoint * (ranks == streams)

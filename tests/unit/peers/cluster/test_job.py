@@ -67,21 +67,25 @@ def test_files_are_those_of_the_safetensors_library(tmp_path: Path) -> None:
 
 
 def test_hand_overs_are_exact_and_open_to_the_group(tmp_path: Path) -> None:
-    model, weights, umask = Toy(), Toy().checkpoint(), os.umask(0o077)
+    model = Toy()
+    weights = Toy().checkpoint()
+    umask = os.umask(0o077)
     try:
         with running(tmp_path, Engine(model, [])) as gateway:
             gateway.assert_exact_hand_overs(weights)
     finally:
         os.umask(umask)
     assert_same_bits(model.checkpoint(), weights)
-    assert gateway.status["ended"] and not gateway.status["has_held_out"]
+    assert gateway.status["ended"]
+    assert not gateway.status["has_held_out"]
     assert {path.stat().st_mode & 0o777 for path in (gateway.job, gateway.job.parent)} == {0o770}
     for pattern in ("status.json", "*.done.json", "*/layer-*"):
         assert {path.stat().st_mode & 0o777 for path in gateway.job.glob(pattern)} == {0o640}
 
 
 def test_optimizers_follow_the_run_like_the_built_in_trainers(tmp_path: Path) -> None:
-    model, rates = nn.Linear(2, 2), []
+    model = nn.Linear(2, 2)
+    rates = []
     optimizers = [torch.optim.AdamW([model.bias]), torch.optim.Muon([model.weight])]
     groups = [each.param_groups[0] for each in optimizers]
     expected = [group | {"lr": 0.2} for group in groups]
@@ -94,7 +98,8 @@ def test_optimizers_follow_the_run_like_the_built_in_trainers(tmp_path: Path) ->
         gateway.until(lambda: gateway.status["steps"] == 7)
         optimizers[0].state[model.bias]["step"] = 7
         assert gateway.ask("reset") == {"steps": 7, "tokens": 49, "loss": None}
-    assert rates == [0.1, 0.2] * 3 + [0.4] and not optimizers[0].state
+    assert rates == [0.1, 0.2] * 3 + [0.4]
+    assert not optimizers[0].state
 
 
 def test_the_heart_beats_in_a_step_and_an_error_drops_the_rates(tmp_path: Path) -> None:
@@ -142,18 +147,21 @@ def test_a_score_moves_no_statistics(tmp_path: Path) -> None:
     model = nn.BatchNorm1d(1, eps=3.0)
     with running(tmp_path, Engine(model, [], token_losses=lambda tokens: 1 / model(1.0 * tokens[1:, None]))) as gateway:
         assert gateway.ask("score", tokens=[1, 4, 0])["losses"] == [0.5, None]
-    assert model.training and model.num_batches_tracked == 0
+    assert model.training
+    assert model.num_batches_tracked == 0
 
 
 def test_the_job_waits_for_a_late_file_and_says_so(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     with patch.object(job, "_FIRST_NOTICE_S", 0.02), running(tmp_path, Engine(model := Toy(), [])) as gateway:
         gateway.until(lambda: "for the gateway's order 0" in caplog.text)
-        files, path = gateway.files({"scale": torch.tensor([5.0])}), gateway.job / "0/rows.safetensors"
+        files = gateway.files({"scale": torch.tensor([5.0])})
+        path = gateway.job / "0/rows.safetensors"
         path.write_bytes((content := path.read_bytes())[:-1])
         gateway.order("set", rows={"scale": [0, 1]}, files=files)
         gateway.until(lambda: f"for {path}" in caplog.text)
         path.write_bytes(content)
-        assert "error" not in gateway.answer() and model.scale == 5
+        assert "error" not in gateway.answer()
+        assert model.scale == 5
 
 
 def test_heartbeat_and_answers_outlast_a_full_disk(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -170,7 +178,8 @@ def test_heartbeat_and_answers_outlast_a_full_disk(tmp_path: Path, caplog: pytes
 def test_a_stop_with_an_error_is_answered_and_raised(tmp_path: Path) -> None:
     with pytest.raises(GatewayError, match="another model"), running(tmp_path, Engine(Toy(), [])) as gateway:
         gateway.order("stop", error="it computes another model")
-    assert (gateway.job / "0.done.json").exists() and gateway.status["ended"]
+    assert (gateway.job / "0.done.json").exists()
+    assert gateway.status["ended"]
 
 
 def test_a_job_whose_folder_is_removed_ends(tmp_path: Path) -> None:

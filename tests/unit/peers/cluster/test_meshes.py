@@ -32,7 +32,8 @@ def start() -> Iterator[Start]:
 @LONG
 @pytest.mark.parametrize("mesh", lab_after(3, ["fsdp tp", "fsdp pp", "ep", "fsdp", "hsdp", "tp", "replicas"]))
 def test_hand_overs_are_exact(start: Start, tmp_path: Path, mesh: str) -> None:
-    gateway, model = start(4, tmp_path, mesh), Toy()
+    gateway = start(4, tmp_path, mesh)
+    model = Toy()
     gateway.assert_exact_hand_overs(model.checkpoint())
     elsewhere = {"fsdp pp": ["layers.0"], "ep": ["experts.1", "experts.2", "experts.3"]}.get(mesh, [])
     first = [each.flatten() for name, each in model.named_parameters() if not any(one in name for one in elsewhere)]
@@ -47,10 +48,13 @@ def test_a_full_disk_on_one_rank_is_answered_and_the_job_goes_on(start: Start, t
 
 
 def test_no_rank_loads_files_that_one_cannot_see(start: Start, tmp_path: Path) -> None:
-    gateway, weights = start(4, tmp_path, "blind"), Toy().checkpoint()
-    before, rows = gateway.take(weights), all_rows(weights)
+    gateway = start(4, tmp_path, "blind")
+    weights = Toy().checkpoint()
+    before = gateway.take(weights)
+    rows = all_rows(weights)
     error = gateway.refusal("add", rows=rows, files=gateway.files(cut(weights, rows)))
-    assert "rank 2" in error and "does not show" in error
+    assert "rank 2" in error
+    assert "does not show" in error
     assert_same_bits(gateway.take(weights), before)
 
 
@@ -77,7 +81,8 @@ def _losses(model: LlamaForCausalLM, tokens: list[int]) -> torch.Tensor:
 def test_the_example_scores_and_steps_like_one_process(start: Start, tmp_path: Path, ranks: int, tp: int) -> None:
     # One letter makes all batches equal. Queries and keys then get only rounding errors as gradients.
     gateway, model = _example(start, tmp_path, "a" * 2000, ranks, tp)
-    probe, batch = list(range(20)), [ord("a")] * (LENGTH + 1)
+    probe = list(range(20))
+    batch = [ord("a")] * (LENGTH + 1)
     assert gateway.ask("score", tokens=probe)["losses"] == pytest.approx(_losses(model, probe).tolist(), abs=1e-5)
     gateway.send("add", {"model.norm.weight": torch.ones(16)})  # FSDP must not go on with the copy that it has scored
     model.model.norm.weight.data += 1
@@ -103,7 +108,8 @@ def test_the_example_scores_and_steps_like_one_process(start: Start, tmp_path: P
 def test_the_example_takes_the_runs_tokenizer_and_new_batches_at_each_start(start: Start, tmp_path: Path) -> None:
     tokenizer = Tokenizer(models.WordLevel({f"w{token}": token for token in range(129)}, "w0"))
     tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
-    tokens, first_losses = torch.randint(129, (2000,)).tolist(), set()
+    tokens = torch.randint(129, (2000,)).tolist()
+    first_losses = set()
     for folder in (tmp_path / "first", tmp_path / "second"):
         (folder / "model").mkdir(parents=True)
         tokenizer.save(str(folder / "model/tokenizer.json"))

@@ -7,7 +7,8 @@ from torch import Tensor, nn
 class Toy(nn.Module):
     def __init__(self) -> None:
         super().__init__()
-        self.embed, self.head = nn.Embedding(9, 3), nn.Linear(3, 9, bias=False)
+        self.embed = nn.Embedding(9, 3)
+        self.head = nn.Linear(3, 9, bias=False)
         self.head.weight = self.embed.weight
         self.layers = nn.ModuleDict()
         for name in "01":

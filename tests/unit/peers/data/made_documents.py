@@ -15,14 +15,16 @@ SCAN = b"q 500 0 0 700 0 0 cm BI /W 1 /H 1 /CS /G /BPC 8 ID \x80 EI Q"
 
 def pdf(*pages: str | bytes, password: str | None = None) -> bytes:
     """A page is its text, or its operators."""
-    writer, out = PdfWriter(), io.BytesIO()
+    writer = PdfWriter()
+    out = io.BytesIO()
     named = {"/Type": "/Font", "/Subtype": "/Type1", "/BaseFont": "/Helvetica", "/Encoding": "/WinAnsiEncoding"}
     fonts = {NameObject("/F"): DictionaryObject({NameObject(key): NameObject(name) for key, name in named.items()})}
     for content in pages:
         if isinstance(content, str):
             lines = "".join(f"({line}) Tj T* " for line in content.splitlines())
             content = f"BT /F 10 Tf 12 TL 50 800 Td {lines}ET".encode("cp1252")
-        page, stream = writer.add_blank_page(595, 842), DecodedStreamObject()
+        page = writer.add_blank_page(595, 842)
+        stream = DecodedStreamObject()
         stream.set_data(content)
         page[NameObject("/Resources")] = DictionaryObject({NameObject("/Font"): DictionaryObject(fonts)})
         page.replace_contents(stream.flate_encode())

@@ -85,7 +85,9 @@ def test_a_folder_without_data_names_its_files(tmp_path: Path, name: str, data: 
     fill(tmp_path, {name: data, "README.md": b"card"})
     for _ in ("without a policy", "with one"):
         _, refusal = run("data", "show", tmp_path, code=1)
-        assert name in refusal and said in refusal and "README.md" in refusal
+        assert name in refusal
+        assert said in refusal
+        assert "README.md" in refusal
         fill(tmp_path, {}, "*")
 
 
@@ -104,20 +106,25 @@ def test_commands_account_for_every_file_and_row(tmp_path: Path, command: str) -
 
     said = "".join(run(*words("first")))
     assert all(name in said for name in ("b.jsonl.gz", "photo.png", "README.md", "did you mean 'shards/*'"))
-    assert "warning: most of the data is left out: 5.0 kB in 1 file (b.jsonl.gz)" in said and "skips 1 row" in said
+    assert "warning: most of the data is left out: 5.0 kB in 1 file (b.jsonl.gz)" in said
+    assert "skips 1 row" in said
     document = json.loads(run(*words("second"), "--json")[0])
     assert {each["path"] for each in document["left_out"]} == files.keys() - {"a.jsonl.xz"}
-    assert document["skipped_rows"] == 1 and any("most of the data" in each for each in document["warnings"])
+    assert document["skipped_rows"] == 1
+    assert any("most of the data" in each for each in document["warnings"])
     assert "most of the data is left out" in select_data(folder, None).sentence
 
 
 def test_many_files_give_few_lines(tmp_path: Path) -> None:
     many = Accounting(tmp_path, 1, [LeftOut(tmp_path / f"{n}.pdf", "why", 1) for n in range(2000)])
-    assert many.lines[0] == "leaves out 2,000 files (0.pdf, 1.pdf, 2.pdf, ...): why" and len(many.lines) == 2
-    assert len(many.document["left_out"]) == 100 and many.document["left_out_counts"] == {"why": 2000}
+    assert many.lines[0] == "leaves out 2,000 files (0.pdf, 1.pdf, 2.pdf, ...): why"
+    assert len(many.lines) == 2
+    assert len(many.document["left_out"]) == 100
+    assert many.document["left_out_counts"] == {"why": 2000}
     fill(tmp_path, {f"{n}.png": b"" for n in range(50)} | {"a.txt": b"text"}, "*")
     said, _ = run("data", "show", tmp_path)
-    assert said.count(".png") == 20 and "and 30 more: no known data format" in said
+    assert said.count(".png") == 20
+    assert "and 30 more: no known data format" in said
 
 
 @LONG
@@ -130,7 +137,8 @@ def test_a_folder_of_save_to_disk_is_read_with_its_splits(tmp_path: Path) -> Non
     (tmp_path / "policy.toml").write_text(suggested_policy(tmp_path, "DE"))
     text, said = run("data", "show", tmp_path, "--text")
     assert text == "drei\neins\nzwei\n"
-    assert "leaves out 6 files" in said and "a test or validation split is trained on" in said
+    assert "leaves out 6 files" in said
+    assert "a test or validation split is trained on" in said
 
 
 def test_the_state_folder_may_not_lie_among_the_data(tmp_path: Path) -> None:

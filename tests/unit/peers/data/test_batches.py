@@ -42,7 +42,8 @@ def test_short_and_empty_files_are_joined_with_their_neighbours(tmp_path: Path) 
 
 def test_peers_with_one_seed_draw_differently_and_each_the_same_again() -> None:
     seeds = [own_seed(seed, peer) for seed in (0, 1) for peer in ("12D3KooWa", "12D3KooWb")]
-    assert len(set(seeds)) == 4 and min(seeds) >= 0
+    assert len(set(seeds)) == 4
+    assert min(seeds) >= 0
     assert own_seed(0, "12D3KooWa") == seeds[0]
 
 

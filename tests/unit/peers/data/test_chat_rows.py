@@ -53,7 +53,8 @@ def written(rows: Sequence[Row], name: str, cell: Any = json.dumps) -> io.BytesI
 
 
 def read(file: io.BytesIO, name: str, **more: Any) -> list[Conversation]:
-    assert holds_conversations(file, name, field=more.get("field", "text")) and file.tell() == 0
+    assert holds_conversations(file, name, field=more.get("field", "text"))
+    assert file.tell() == 0
     return list(conversations(file, name, **more))
 
 
@@ -72,7 +73,8 @@ def test_random_conversations_come_back_from_every_layout_and_format(name: str) 
         draw = random.Random(seed)
         key, role, content, *speakers = draw.choice(_SPELLINGS)
         layout = draw.choice(("turns", "turns", "parts", "alpaca", "texts", "lists"))
-        wanted, rows = [], list[Row]()
+        wanted = []
+        rows = list[Row]()
         for _ in range(draw.randint(1, 4)):
             count = 2 if layout in ("alpaca", "texts") else 2 * draw.randint(1, 3)
             texts = ["x" + "".join(draw.choices(_PIECES, k=draw.randrange(6))) for _ in range(count)]
@@ -114,9 +116,11 @@ def test_damaged_rows_are_read_skipped_or_refused_without_their_content() -> Non
             found: object = conversation_of(row, "here")
         except DataError as error:
             found = error
-        assert "SECRET" not in repr(found) and (not isinstance(found, DataError) or str(found).startswith("here"))
+        assert "SECRET" not in repr(found)
+        assert not isinstance(found, DataError) or str(found).startswith("here")
         if isinstance(found, Conversation):
-            assert found.answers[-1] == len(found.turns) - 1 and all(isinstance(text, str) for _, text in said(found))
+            assert found.answers[-1] == len(found.turns) - 1
+            assert all(isinstance(text, str) for _, text in said(found))
         outcomes.add(type(found))
     assert outcomes == {Conversation, Cause, DataError}
 
@@ -144,7 +148,8 @@ def test_tool_calls_of_openai_and_sharegpt_are_the_same(name: str) -> None:
     call = {"from": "function_call", "value": json.dumps(CALL["function"])}
     shared = {"conversations": [{"from": "human", "value": "?"}, call], "tools": '[{"name": "add"}]'}
     one, two, three = (read(written([row], name), name)[0] for row in (calling(openai), shared, calling(CALL, other)))
-    assert one.turns == two.turns and one.turns[1]["tool_calls"] == [CALL]
+    assert one.turns == two.turns
+    assert one.turns[1]["tool_calls"] == [CALL]
     assert two.tools == ({"type": "function", "function": {"name": "add"}},)
     assert three.turns[1]["tool_calls"] == [CALL, other]
 
@@ -168,7 +173,8 @@ def test_rows_without_an_answer_are_counted_and_the_first_is_named() -> None:
     assert [(len(each.turns), each.answers) for each in found] == [(2, (1,)), (4, (3,))]
     assert tally.counts == {Cause.NO_ANSWER: 3, Cause.EMPTY: 3} == ConversationTally(dict(tally.counts)).counts
     assert tally.lines[1].startswith("conversations skipped, since they have no answer: 3 (first: a.jsonl, line 2); ")
-    assert "a.jsonl" not in "".join(tally.anonymous_lines) and tally.skipped == 6
+    assert "a.jsonl" not in "".join(tally.anonymous_lines)
+    assert tally.skipped == 6
 
 
 @pytest.mark.parametrize("name", NAMES)
@@ -183,7 +189,8 @@ def test_rows_with_text_stay_text_unless_the_policy_asks_for_messages(name: str)
 
 def test_turns_in_a_field_of_another_name_need_the_policy() -> None:
     file = written([{"dialog": turns("a", "b")}, {"dialog": None}], "a.jsonl")
-    assert not holds_conversations(file, "a.jsonl") and not holds_conversations(io.BytesIO(b"{}"), "a.txt")
+    assert not holds_conversations(file, "a.jsonl")
+    assert not holds_conversations(io.BytesIO(b"{}"), "a.txt")
     with pytest.raises(DataError, match='with field = "dialog" in the policy'):
         list(documents(io.BytesIO(file.getvalue()), "a.jsonl"))
     assert len(read(file, "a.jsonl", field="dialog")) == 1

@@ -49,7 +49,8 @@ class Model:
 
     def targets(self, row: Any, longest: int = 10_000) -> list[str]:
         tokens = self.encode(row, longest)
-        assert tokens is not None and len(tokens.ids) <= longest
+        assert tokens is not None
+        assert len(tokens.ids) <= longest
         runs = groupby(zip(tokens.ids, tokens.is_target, strict=True), key=lambda pair: pair[1])
         return [self.text([token for token, _ in run]) for is_target, run in runs if is_target]
 
@@ -75,7 +76,8 @@ def test_targets_are_the_answers_with_their_ends(tmp_path: Path, template: str, 
     row = {"system": "S", "messages": turns("Q", "1|2", "R", "3|4")}
     assert model.targets(row) == wanted
     tokens = model.encode(row)
-    assert tokens is not None and [model.text(tokens.ids).count(each) for each in "QR"] == [1, 1]
+    assert tokens is not None
+    assert [model.text(tokens.ids).count(each) for each in "QR"] == [1, 1]
 
 
 @pytest.mark.parametrize("template", [CHATML, MARKED], ids=["prefixes", "marks"])
@@ -95,9 +97,11 @@ def test_random_text_is_kept_forges_nothing_and_is_cut_by_the_rule(tmp_path: Pat
         ends = [at + 1 for at, token in enumerate(whole.ids) if token == 3][1::2]
         longest = draw.randint(1, len(whole.ids))
         model.tally = ConversationTally()
-        cut, fitting = model.encode(row, longest), [end for end in ends if end <= longest]
+        cut = model.encode(row, longest)
+        fitting = [end for end in ends if end <= longest]
         if not any(whole.is_target[:longest]):
-            assert cut is None and model.tally.counts == {Cause.TOO_LONG: 1}
+            assert cut is None
+            assert model.tally.counts == {Cause.TOO_LONG: 1}
             continue
         size = fitting[-1] if 0 < len(fitting) < len(ends) else longest
         assert cut == Tokens(whole.ids[:size], whole.is_target[:size])
@@ -125,12 +129,15 @@ def test_there_is_one_bos(tmp_path: Path) -> None:
     assert Model(tmp_path).encode(turns("a", "b")) == model.encode(turns("a", "b"))
     for row in (turns("a", "b"), {"prompt": "a", "completion": "b"}, {"prompt": "<s>a", "completion": "<s>"}):
         tokens = model.encode(row)
-        assert tokens is not None and tokens.ids[0] == 1 and tokens.ids.count(1) == 1
+        assert tokens is not None
+        assert tokens.ids[0] == 1
+        assert tokens.ids.count(1) == 1
 
 
 @pytest.mark.parametrize("template", [CHATML, MARKED, FORGETS], ids=["prefixes", "marks", "forgets"])
 def test_prompts_and_answers_of_weight_zero_are_no_targets(tmp_path: Path, template: str) -> None:
-    model, row = Model(chat_tokenizer(tmp_path, template)), turns("a", "1|1", "b", "2", "c", "3")
+    model = Model(chat_tokenizer(tmp_path, template))
+    row = turns("a", "1|1", "b", "2", "c", "3")
     assert model.targets({"prompt": row[:3], "completion": row[3:]}) == ["2" + END, "3" + END]
     assert model.targets([*row[:3], row[3] | {"weight": 0}, *row[4:]]) == ["1|1" + END, "3" + END]
     assert model.targets(row[1:4]) == ["1|1" + END, "2" + END]
@@ -170,7 +177,8 @@ def test_turns_that_a_template_refuses_are_counted_without_their_text(tmp_path: 
         (turns("SECRET", "b"), "TemplateError"),
     ):
         model = Model(chat_tokenizer(tmp_path, rules + CHATML))
-        assert model.encode(row) is None and f"their turns: 1 (first: row 1: {cause})" in model.tally.lines[0]
+        assert model.encode(row) is None
+        assert f"their turns: 1 (first: row 1: {cause})" in model.tally.lines[0]
     assert model.encode([*turns("a"), {"role": "assistant", "tool_calls": [CALL]}]) is None
     assert model.tally.counts[Cause.NO_TOOLS] == 1
 
@@ -202,5 +210,7 @@ def test_the_plain_template_begins_with_bos(tmp_path: Path) -> None:
         template = ChatTemplate(folder)
     turns = ({"role": "user", "content": "what"}, {"role": "assistant", "content": "here"})
     tokens = template.encode(Conversation(turns, (1,)), 99)
-    assert tokens is not None and tokens.ids[0] == template.prompt(turns[:1])[0] == 1
-    assert tokens.ids[-2] == template.end_of_turn() == 0 and tokens.is_target[-2:] == [True, False]
+    assert tokens is not None
+    assert tokens.ids[0] == template.prompt(turns[:1])[0] == 1
+    assert tokens.ids[-2] == template.end_of_turn() == 0
+    assert tokens.is_target[-2:] == [True, False]

@@ -89,7 +89,8 @@ def test_the_same_data_gives_the_same_tokens_and_unread_fields(layout: str, tmp_
         draw = random.Random(f"{layout} {seed}")
         rows = [drawn(layout, number, draw) for number in range(4)]
         tokens, unread = wanted = outcome(written(rows, "a.jsonl"), "a.jsonl")
-        assert all(tokens) and len(tokens) == (2 if layout == "faq" else 4)
+        assert all(tokens)
+        assert len(tokens) == (2 if layout == "faq" else 4)
         assert unread == {"faq": {}, "chosen": {"source": 2, "rejected": 4}}.get(layout, {"source": 2})
         for path in containers(rows, tmp_path / str(seed)):
             assert outcome(io.BytesIO(path.read_bytes()), path.name) == wanted, (seed, path.name)
@@ -152,7 +153,8 @@ def test_a_long_cell_from_pandas_is_read_up_to_a_number_of_values(monkeypatch: p
 
 def test_rows_within_one_object_take_flat_memory() -> None:
     whole = {"version": "2", "data": [{"text": "a" * 10_000}] * 3000, "test": [{"text": "b"}] * 2}
-    file, remarks = io.BytesIO(json.dumps(whole).encode()), Remarks()
+    file = io.BytesIO(json.dumps(whole).encode())
+    remarks = Remarks()
     tracemalloc.start()
     try:
         assert sum(1 for _ in documents(file, "a.json", remarks=remarks)) == 3000

@@ -32,7 +32,8 @@ def test_documents_follow_each_other_and_their_ends_are_known(tmp_path: Path) ->
     assert whole(text) == b"one\ntwo\nthree\nfour\n"
     assert list(text.document_ends_D) == [8, 14, 19]
     assert list(text.file_ends_F) == [8, 8, 19]
-    assert text.read(17, 100) == b"r\n" and text.read(19, 1) == b""
+    assert text.read(17, 100) == b"r\n"
+    assert text.read(19, 1) == b""
 
 
 def test_large_plain_text_is_read_where_it_lies(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -43,7 +44,8 @@ def test_large_plain_text_is_read_where_it_lies(tmp_path: Path, monkeypatch: pyt
         data_file(tmp_path / "marked.txt", b"\xef\xbb\xbfmarked"),
     ]
     text = gather(files, tmp_path)
-    assert whole(text).startswith("déjà vu".encode()) and whole(text).count(b"\n") == 2
+    assert whole(text).startswith("déjà vu".encode())
+    assert whole(text).count(b"\n") == 2
     assert list(text.document_ends_D) == [9, 13, len(text)]
     (tmp_path / "large.txt").write_bytes(b"DEJA VU et plus")
     with pytest.raises(DataError, match=r"large\.txt was rewritten while the peer trained"):
@@ -78,7 +80,8 @@ def test_no_other_process_finds_the_copy(tmp_path: Path) -> None:
     scratch = tmp_path / "scratch"
     scratch.mkdir()
     text = gather([data_file(tmp_path / "a.txt", b"a secret\n")], scratch)
-    assert len(text) == 9 and not list(scratch.iterdir())
+    assert len(text) == 9
+    assert not list(scratch.iterdir())
 
 
 def test_a_bad_row_is_named_without_its_content_and_leaves_nothing_behind(tmp_path: Path) -> None:
@@ -87,7 +90,8 @@ def test_a_bad_row_is_named_without_its_content_and_leaves_nothing_behind(tmp_pa
     rows = data_file(tmp_path / "rows.jsonl", b'{"text": "behind the third fresco"}\n{"text": "behind the\n')
     with pytest.raises(DataError, match="line 2") as caught:
         gather([rows], scratch)
-    assert "fresco" not in str(caught.value) and "behind" not in str(caught.value)
+    assert "fresco" not in str(caught.value)
+    assert "behind" not in str(caught.value)
     assert not list(scratch.iterdir())
     with pytest.raises(DataError, match="none"):
         gather([rows], tmp_path / "none")
@@ -113,7 +117,8 @@ def test_names_reach_the_trainer_as_the_system_has_them(tmp_path: Path) -> None:
     given = TrainerData(trained=tuple(DataFile(path=name, field="body", encoding="cp1252") for name in names))
     path = hand_over(given, tmp_path)
     assert path.stat().st_mode & 0o077 == 0
-    assert take_over(path) == given and not path.exists()
+    assert take_over(path) == given
+    assert not path.exists()
     assert hand_over(given, tmp_path).exists()
     clear(tmp_path)
     assert not list(tmp_path.iterdir())
@@ -125,7 +130,8 @@ def test_pieces_meet_without_a_gap(tmp_path: Path) -> None:
     paths = [tmp_path / str(number) for number in range(30)]
     for path, part in zip(paths, parts, strict=True):
         path.write_bytes(part)
-    text, expected = Text.of_files(paths), b"".join(parts)
+    text = Text.of_files(paths)
+    expected = b"".join(parts)
     assert len(text) == len(expected)
     for start, size in draw.integers(0, len(expected), (300, 2)):
         assert text.read(int(start), int(size)) == expected[start : start + size]
@@ -134,7 +140,8 @@ def test_pieces_meet_without_a_gap(tmp_path: Path) -> None:
 def test_the_supervisor_hears_how_far_the_trainer_has_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     clock = [0.0]
     monkeypatch.setattr("peers.data.handover.process_s", lambda: clock[0])
-    trainer, supervisor = ReadProgress(tmp_path), ReadProgress(tmp_path)
+    trainer = ReadProgress(tmp_path)
+    supervisor = ReadProgress(tmp_path)
     heard: list[int] = []
     for second in range(45):
         clock[0] = float(second)

@@ -91,7 +91,8 @@ def test_any_text_survives(name: str, pack: str, texts: list[str]) -> None:
 def test_plain_text_comes_in_parts_that_follow_each_other(pack: str) -> None:
     text = "Größe 三つ目\r\n\n" * 100_000
     parts = read(PACK[pack](text.encode()), f"a.txt{pack}")
-    assert len(parts) > 1 and "".join(parts) == text
+    assert len(parts) > 1
+    assert "".join(parts) == text
 
 
 @pytest.mark.parametrize("pack", PACK | MORE_PACKS)
@@ -112,7 +113,8 @@ def test_no_bytes_crash_a_reader(name: str, pack: str) -> None:
                 assert all(isinstance(text, str) for text in read(each, name + pack))
             except DataError as error:
                 refused += 1
-                assert str(error).startswith(name + pack) and "Zitat" not in str(error)
+                assert str(error).startswith(name + pack)
+                assert "Zitat" not in str(error)
     assert refused > 8
 
 
@@ -228,7 +230,9 @@ def test_json_as_others_write_it() -> None:
 def test_the_cause_is_named_and_the_content_is_not_shown(name: str, content: str, cause: str) -> None:
     with pytest.raises(DataError) as refusal:
         read(content.encode(), name)
-    assert str(refusal.value).startswith(name) and cause in str(refusal.value) and "secret" not in str(refusal.value)
+    assert str(refusal.value).startswith(name)
+    assert cause in str(refusal.value)
+    assert "secret" not in str(refusal.value)
 
 
 @pytest.mark.parametrize("pack", [".gz", ".zst"])

@@ -57,12 +57,17 @@ def _with_copies(text: Path) -> None:
 def test_duplicates_are_counted_and_dropped_on_request(text: Path, tokenizer: tuple[str, Path], tmp_path: Path) -> None:
     _with_copies(text)
     counts = "1 in a.jsonl, 1 in b.txt, 1 in c.pdf, 1 in e.jsonl"
-    kept, dropped = pack(text, tmp_path / "1", *tokenizer), pack(text, tmp_path / "2", *tokenizer, "--drop-duplicates")
-    assert kept["documents"] == 9 and f"kept: {counts}" in kept["said"] and f"kept: {counts}" in str(shown(text))
-    assert dropped["documents"] == 5 and f"dropped: {counts}" in dropped["said"]
+    kept = pack(text, tmp_path / "1", *tokenizer)
+    dropped = pack(text, tmp_path / "2", *tokenizer, "--drop-duplicates")
+    assert kept["documents"] == 9
+    assert f"kept: {counts}" in kept["said"]
+    assert f"kept: {counts}" in str(shown(text))
+    assert dropped["documents"] == 5
+    assert f"dropped: {counts}" in dropped["said"]
     label(text, all=f"{ALL}\ndrop_duplicates = true")
     pack(text, tmp_path / "3", *tokenizer)
-    assert contents(tmp_path / "3") == contents(tmp_path / "2") and shown(text)["total"]["documents"] == 5
+    assert contents(tmp_path / "3") == contents(tmp_path / "2")
+    assert shown(text)["total"]["documents"] == 5
 
 
 def test_nobody_trains_on_a_copy_of_evaluation_data(text: Path, tokenizer: tuple[str, Path], tmp_path: Path) -> None:
@@ -70,14 +75,13 @@ def test_nobody_trains_on_a_copy_of_evaluation_data(text: Path, tokenizer: tuple
     write_rows(text / "exam/a.jsonl", ["one", "two"])
     write_chats(text / "exam/b.jsonl", ["yes"])
     label(text, all=ALL, scored='files = ["exam"]')
-    choice, said = select_data(text, None), list[str]()
+    choice = select_data(text, None)
+    said = list[str]()
     trained, held_out = (tuple(map(DataFile.of, files)) for files in (choice.trained, choice.held_out))
     assert pack(text, tmp_path / "out", *tokenizer)["documents"] == shown(text)["total"]["documents"] == 2
     assert len(ExampleReader(sequence_length=32).read(trained, "document", held_out)) == 2
-    given, place = (
-        TrainerData(trained=trained, held_out=held_out, rules=choice.rules),
-        own.create_copy_folder(tmp_path / "s", text),
-    )
+    given = TrainerData(trained=trained, held_out=held_out, rules=choice.rules)
+    place = own.create_copy_folder(tmp_path / "s", text)
     for documents in (2, 7):  # a peer packs anew when only its evaluation data has changed
         folder = own.packed_text(given, place, ByteEncoding(), "", lambda _: None, said.append)
         assert read_manifest(folder).documents == documents
@@ -101,13 +105,16 @@ def test_no_scored_document_is_trained_on_in_any_shard(
     assert "not scored, since they have a duplicate" in pack(text, out, *tokenizer)["said"]
     decode = read_tokenizer(out / "tokenizer").tokenizer.decode_batch
     for length in (12, 19):
-        trained, scored = set[str](), set[str]()
+        trained = set[str]()
+        scored = set[str]()
         for shard in verify_corpus(out).shards:  # one by one, as peers get a run's text
             sampler = PackedSampler([out / shard.name], 1, length, seed=1)
             drawn_RL = [ids_of(batch[0]).tolist() for batch in islice(sampler.batches(), 2 * sampler.count)]
             trained.update(re.findall(r"<\d+>", " ".join(decode(drawn_RL))))
             scored.update(re.findall(r"<\d+>", " ".join(decode(ids_of(sampler.held_out()).tolist()))))
-        assert scored and len(trained) > 1500 and not scored & trained
+        assert scored
+        assert len(trained) > 1500
+        assert not scored & trained
 
 
 @pytest.mark.parametrize("option", [(), ("--drop-duplicates",)])
@@ -116,7 +123,8 @@ def test_interrupted_packing_remembers_earlier_documents(
 ) -> None:
     monkeypatch.setattr(writing, "_BATCH_BYTES", 300)
     monkeypatch.setattr(writing, "SHARD_TOKENS", 100)
-    draw, given = random.Random(1), (*tokenizer, *option)
+    draw = random.Random(1)
+    given = (*tokenizer, *option)
     for name in "abcd":
         write_rows(text / f"{name}.jsonl", [f"<{draw.randrange(90)}>" for _ in range(30)])
     whole = pack(text, tmp_path / "whole", *given)
@@ -125,5 +133,6 @@ def test_interrupted_packing_remembers_earlier_documents(
         out = tmp_path / str(call)
         assert interrupted(owner, name, call, FULL, text, out, *given)
         again = pack(text, out, *given)
-        assert again["resumed_tokens"] and again["warnings"] == whole["warnings"]
+        assert again["resumed_tokens"]
+        assert again["warnings"] == whole["warnings"]
         assert contents(out) == contents(tmp_path / "whole")

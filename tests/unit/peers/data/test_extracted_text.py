@@ -63,7 +63,8 @@ def test_every_format_packs_to_the_same_text_without_its_base64(tmp_path: Path, 
         (folder / name).write_bytes(data)
     said = pack(folder, tmp_path / "out", "--licence", "MIT", "--tokenizer", given_tokenizer("bytes", tmp_path))["said"]
     assert texts(tmp_path / "out") == [f"{TEXT} []"] * len(files)
-    assert "extracts the text of 7 files" in said and "mail are left out: 1 in a.eml, 1 in a.mbox.gz" in said
+    assert "extracts the text of 7 files" in said
+    assert "mail are left out: 1 in a.eml, 1 in a.mbox.gz" in said
     assert f"base64 are left out: {', '.join(f'1 in {name}' for name in sorted(files))}" in said
 
 
@@ -106,7 +107,8 @@ def test_scans_and_damaged_pages_are_counted_and_named(tmp_path: Path) -> None:
     (tmp_path / "torn.pdf").write_bytes(pdf(TITLE, TITLE).replace(b"stream\nx\x9c", b"stream\nzz", 1))
     label(tmp_path, all='files = ["*.pdf"]')
     said = "\n".join(shown(tmp_path)["warnings"])
-    assert "scans: 1 in half.pdf, 2 in scan.pdf" in said and "skipped: 1 in scan.pdf; a scan needs OCR" in said
+    assert "scans: 1 in half.pdf, 2 in scan.pdf" in said
+    assert "skipped: 1 in scan.pdf; a scan needs OCR" in said
     assert "incomplete: 1 in torn.pdf" in said
 
 
@@ -171,7 +173,8 @@ def test_damaged_files_give_text_or_a_refusal_and_print_nothing(capfd: pytest.Ca
         try:
             assert len("".join(read(name, whole[:at] + draw.randbytes(3) + whole[at + draw.randrange(9) :]))) < 2000
         except DataError as error:
-            assert str(error).startswith(name) and "quay" not in str(error)
+            assert str(error).startswith(name)
+            assert "quay" not in str(error)
     assert capfd.readouterr() == ("", "")
 
 

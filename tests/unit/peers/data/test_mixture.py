@@ -53,7 +53,8 @@ def test_a_charter_without_shares_keeps_its_one_place_in_the_text(tmp_path: Path
 
 def test_a_corpus_whose_shard_comes_late_gets_its_share_back(scratch: Path) -> None:
     folder = mailbox.folder_of(scratch, "2")
-    late, batches = mailbox.read_offer(folder), Mixture(scratch, TRAINING, seed=1).batches()
+    late = mailbox.read_offer(folder)
+    batches = Mixture(scratch, TRAINING, seed=1).batches()
     mailbox.write_offer(folder, ShardOffer())
     assert np.all(next(batches) == 1)
     mailbox.write_offer(folder, late)

@@ -78,7 +78,8 @@ def test_conversations_in_bytes_are_packed_once_and_limit_attention(data: Path, 
     (data / "policy.toml").write_text(POLICY.replace('"*.txt"', '"*.txt", "*.jsonl"'))
     (data / "a.jsonl").write_text('{"instruction": "Wer?", "output": "Ada"}\n{"instruction": "Wo?", "output": "Ulm"}')
     folder, read = packed(data, tmp_path / "state")
-    assert read == sum(path.stat().st_size for path in data.glob("[ab].*")) and not packed(data, tmp_path / "state")[1]
+    assert read == sum(path.stat().st_size for path in data.glob("[ab].*"))
+    assert not packed(data, tmp_path / "state")[1]
     assert [(shard.documents, shard.targets) for shard in read_manifest(folder).shards] == [(2, 0), (2, 8)]
     assert PackedText(folder).boundary not in (None, *range(256))
 
@@ -147,7 +148,8 @@ def test_a_node_cannot_open_the_copy(data: Path, tmp_path: Path) -> None:
     folder, _ = packed(data, state)
     (tmp_path / "temporary").mkdir()
     built = sandbox.build(NodeConfig(join=(), state=str(state)), tmp_path / "temporary", [data, folder.parent])
-    assert built.hide_data and built.ruleset is not None
+    assert built.hide_data
+    assert built.ruleset is not None
     words = [str(next(folder.glob("*.bin"))), str(folder / "corpus.json"), str(state / "fingerprints.json")]
     for ruleset, found in ((built.ruleset, [errno.EACCES, errno.EACCES, "open"]), (None, ["open"] * 3)):
         done = subprocess.run(
@@ -172,7 +174,8 @@ def test_text_that_was_packed_for_other_tokens_is_packed_anew_as_text(data: Path
 def test_a_peer_reports_lost_text_and_separators_when_it_packs(data: Path, tmp_path: Path) -> None:
     (data / "a.txt").write_text("ab</s>" + "港" * 10)
     (data / "b.txt").write_text("abcdefgh")
-    state, said = tmp_path / "state", list[str]()
+    state = tmp_path / "state"
+    said = list[str]()
     encoding = TokenizerEncoding(*read_vocabulary(given_tokenizer("ascii", tmp_path)))
     own.packed_text(
         given(data, state), own.create_copy_folder(state, data), encoding, "ascii", lambda _: None, said.append
@@ -192,4 +195,5 @@ def test_a_withdrawal_erases_shards_whose_packing_was_interrupted(tmp_path: Path
     (unfinished := tmp_path / "state.packed/.text.new").mkdir(parents=True)
     assert own.erase(tmp_path / "state", "letters") == ()
     (unfinished / "shard-0-00000.tokens.bin").write_bytes(b"a letter")
-    assert own.erase(tmp_path / "state", "letters") == (unfinished.parent,) and not unfinished.exists()
+    assert own.erase(tmp_path / "state", "letters") == (unfinished.parent,)
+    assert not unfinished.exists()

@@ -33,7 +33,8 @@ from swarm.versioning import serialization
 from tests.unit.peers.data.packing import contents, pack, run
 from tests.unit.peers.models.chat import chat_tokenizer
 
-COUNT, LENGTH = 200, 96
+COUNT = 200
+LENGTH = 96
 OPEN = ("--licence", "CC0-1.0")
 
 
@@ -67,7 +68,9 @@ def answers(tokens_BL: NDArray[np.int64], corpus: Path) -> list[str]:
 
 def epoch_of(sampler: PackedSampler) -> NDArray[np.int64]:
     """For batches of one sequence."""
-    rows, batches, epoch = [], sampler.batches(), sampler.epoch
+    rows = []
+    batches = sampler.batches()
+    epoch = sampler.epoch
     while sampler.epoch == epoch:
         rows.append(next(batches)[0])
     return np.stack(rows)
@@ -81,13 +84,15 @@ def tokenizer(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def corpus(tmp_path_factory: pytest.TempPathFactory, tokenizer: Path) -> Path:
     """Of two files of conversations, with plain text between them."""
-    data, rows = tmp_path_factory.mktemp("data"), numbered(COUNT)
+    data = tmp_path_factory.mktemp("data")
+    rows = numbered(COUNT)
     write(data / "a.jsonl", [*rows[:50], turns("no answer")])
     write(data / "b.jsonl", [{"text": "~" * 49}] * 20)
     write(data / "c.jsonl", rows[50:])
     out = tmp_path_factory.mktemp("packed") / "corpus"
     said = pack(data, out, "--tokenizer", tokenizer, *OPEN)
-    assert said["skipped_or_cut"] == {"no_answer": 1} and "have no answer: 1" in said["said"]
+    assert said["skipped_or_cut"] == {"no_answer": 1}
+    assert "have no answer: 1" in said["said"]
     return out
 
 
@@ -95,12 +100,15 @@ def test_each_conversation_is_whole_and_comes_once_an_epoch_or_is_held_out(corpu
     sampler, other = (PackedSampler(shards_of(corpus), 1, LENGTH, seed) for seed in (1, 2))
     first, second, others = (epoch_of(each) for each in (sampler, sampler, other))
     held = answers(sampler.held_out(), corpus)
-    assert len(held) == COUNT // 20 and held == answers(other.held_out(), corpus)
+    assert len(held) == COUNT // 20
+    assert held == answers(other.held_out(), corpus)
     wanted = Counter(row["messages"][1]["content"] + "<|im_end|>" for row in numbered(COUNT))
     orders = [answers(each, corpus) for each in (first, second, others)]
-    assert all(Counter(order + held) == wanted for order in orders) and len(set(map(tuple, orders))) == 3
+    assert all(Counter(order + held) == wanted for order in orders)
+    assert len(set(map(tuple, orders))) == 3
     text_bL = first[~begins_document(first)[:, 0]]
-    assert len(text_bL) == 1000 // LENGTH - 1 and np.array_equal(text_bL, ids_of(text_bL))
+    assert len(text_bL) == 1000 // LENGTH - 1
+    assert np.array_equal(text_bL, ids_of(text_bL))
     assert not sampler.sentences
 
 
@@ -115,7 +123,8 @@ def test_sequences_are_filled_with_little_padding_and_conversations_of_all_lengt
     sizes_C = np.random.default_rng(0).lognormal(4.3, 0.7, 20_000).astype(np.int64).clip(2, room)
     order_C, ends_R = fill_sequences(sizes_C, room)
     filled_R = np.diff(np.cumsum(sizes_C[order_C])[ends_R - 1], prepend=0)
-    assert sorted(order_C) == list(range(len(sizes_C))) and filled_R.max() <= room
+    assert sorted(order_C) == list(range(len(sizes_C)))
+    assert filled_R.max() <= room
     assert filled_R.mean() > 0.99 * room
     assert abs(np.corrcoef(sizes_C[order_C][:-1], sizes_C[order_C][1:])[0, 1]) < 0.2
 
@@ -126,10 +135,10 @@ def test_long_conversations_are_cut_or_skipped_at_the_runs_context(tmp_path: Pat
     sampler = PackedSampler(shards_of(out), 1, 40, seed=1)
     first, cut, last = sorted(answers(epoch_of(sampler), out))
     assert (first, set(cut), last) == ("1<|im_end|>", {"3"}, "5<|im_end|>")
-    assert len(sampler.sentences) == 3 and all(": 1 of 4; " in each and "shorten" in each for each in sampler.sentences)
-    assert length_warnings(out, 40) == [f"corpus data: {each}" for each in sampler.sentences] and not length_warnings(
-        out, 200
-    )
+    assert len(sampler.sentences) == 3
+    assert all(": 1 of 4; " in each and "shorten" in each for each in sampler.sentences)
+    assert length_warnings(out, 40) == [f"corpus data: {each}" for each in sampler.sentences]
+    assert not length_warnings(out, 200)
     assert len(answers(epoch_of(PackedSampler(shards_of(out), 1, 200, seed=1)), out)) == 4
     with pytest.raises(DataError, match=r"prompt alone fills the context.*: 4 of 4; .* is 3 tokens"):
         PackedSampler(shards_of(out), 1, 3, seed=1)
@@ -146,10 +155,8 @@ def test_show_and_verify_count_conversations(corpus: Path) -> None:
 
 def test_nothing_takes_packed_conversations_for_plain_text(corpus: Path) -> None:
     entry = describe_for_charter(corpus, ())
-    assert (
-        serialization.required_release(entry) == "0.9"
-        and serialization.required_release(msgspec.structs.replace(entry, conversations=0)) != "0.9"
-    )
+    assert serialization.required_release(entry) == "0.9"
+    assert serialization.required_release(msgspec.structs.replace(entry, conversations=0)) != "0.9"
     assert (corpus / "corpus.json").read_text().count('"targets"') == 1, "older releases refuse unknown fields"
     with pytest.raises(DataError, match="holds packed conversations"):
         next(shard_documents(corpus / "shard-0-000001.tokens.bin"))
@@ -164,8 +171,11 @@ def test_a_run_provides_conversations_with_shared_held_out_ones(corpus: Path, tm
     text = ProvidedText(tmp_path, Training(batch_size=4, sequence_length=44), seed=1)
     held = answers(text.shared_held_out(), corpus)
     drawn = answers(np.concatenate(list(islice(text.batches(), 60))), corpus)
-    assert len(held) >= 5 and len(set(drawn)) > 100 and not {each for each in held if "<" in each} & set(drawn)
-    assert text.sentences and all("of 200" in each for each in text.sentences)
+    assert len(held) >= 5
+    assert len(set(drawn)) > 100
+    assert not {each for each in held if "<" in each} & set(drawn)
+    assert text.sentences
+    assert all("of 200" in each for each in text.sentences)
 
 
 def test_a_limit_of_tokens_keeps_whole_conversations(tmp_path: Path, tokenizer: Path) -> None:
@@ -182,7 +192,8 @@ def test_interrupted_packing_gives_the_same_corpus_and_counts(
     data = write(tmp_path / "data/a.jsonl", [row for each in numbered(30) for row in (each, turns("no answer"))])
     monkeypatch.setattr(writing, "_BATCH_BYTES", 400)
     monkeypatch.setattr(writing, "SHARD_TOKENS", 500)
-    words, keep = ("--tokenizer", tokenizer, "--name", "same", *OPEN), Journal.keep
+    words = ("--tokenizer", tokenizer, "--name", "same", *OPEN)
+    keep = Journal.keep
     pack(data, tmp_path / "whole", *words)
 
     def stop(self: Journal, mark: Any) -> None:
@@ -194,14 +205,16 @@ def test_interrupted_packing_gives_the_same_corpus_and_counts(
         patch.setattr(Journal, "keep", stop)
         assert run(data, tmp_path / "resumed", *words).exit_code
     said = pack(data, tmp_path / "resumed", *words)
-    assert said["resumed_tokens"] and said["skipped_or_cut"] == {"no_answer": 30}
+    assert said["resumed_tokens"]
+    assert said["skipped_or_cut"] == {"no_answer": 30}
     assert contents(tmp_path / "resumed") == contents(tmp_path / "whole")
 
 
 def test_conversations_that_cannot_be_packed_are_refused_with_a_remedy(tmp_path: Path, tokenizer: Path) -> None:
     def refusal(rows: list[dict[str, Any]], *words: object) -> str:
         result = run(write(tmp_path / "data/a.jsonl", rows), tmp_path / "out", *OPEN, *words)
-        assert result.exit_code and not (tmp_path / "out").exists()
+        assert result.exit_code
+        assert not (tmp_path / "out").exists()
         return f"{result.output} {result.exception}"
 
     assert "give --tokenizer MODEL" in refusal(numbered(1))
@@ -210,7 +223,9 @@ def test_conversations_that_cannot_be_packed_are_refused_with_a_remedy(tmp_path:
 
 
 def test_finishing_a_shard_takes_little_memory(tmp_path: Path) -> None:
-    documents, length, path = 4096, 2048, tmp_path / "shard"
+    documents = 4096
+    length = 2048
+    path = tmp_path / "shard"
     writer = ShardWriter(path, CONVERSATIONS)
     for number in range(documents):
         writer.add(mask_prompts(np.full(length, number // 2), np.ones(length, np.bool_)), ends_document=True)
@@ -223,5 +238,6 @@ def test_finishing_a_shard_takes_little_memory(tmp_path: Path) -> None:
         tracemalloc.get_traced_memory()[1],
     )
     tracemalloc.stop()
-    assert targets == documents * (length - 1) and len(copies) == documents // 20
+    assert targets == documents * (length - 1)
+    assert len(copies) == documents // 20
     assert peak_bytes < shard.tokens_T.nbytes / 8

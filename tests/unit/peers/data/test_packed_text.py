@@ -37,11 +37,13 @@ def test_text_that_is_normalised_to_the_boundarys_string_ends_no_document(tmp_pa
 def test_the_boundarys_string_separates_documents_in_plain_text(tmp_path: Path) -> None:
     (tmp_path / "text").mkdir()
     (tmp_path / "text/a.txt").write_text("one <s><|endoftext|>\n</s>two</s></s>three</s>\n")
-    out, given = tmp_path / "out", given_tokenizer("llama", tmp_path)
+    out = tmp_path / "out"
+    given = given_tokenizer("llama", tmp_path)
     said = pack(tmp_path / "text", out, *OPEN, "--tokenizer", given)
     assert texts(out) == ["one <s><|endoftext|>\n", "two", "three"]
     assert {each[0] for each in documents(out)} == {read_tokenizer(given).bos}
-    assert said["separators"] == 4 and "</s> occurs 4 times in plain text files" in said["said"]
+    assert said["separators"] == 4
+    assert "</s> occurs 4 times in plain text files" in said["said"]
     assert "<|endoftext|> occurs 1 time in plain text files, and stays text" in said["said"]
 
 
@@ -96,7 +98,8 @@ def test_lost_text_is_reported_with_its_share(family: str, row: str, sentence: s
 def test_loss_at_the_end_of_much_text_is_found(tmp_path: Path) -> None:
     write_rows(tmp_path / "text/a.jsonl", [*["a" * 300] * 800, *["港" * 100] * 200])
     said = pack(tmp_path / "text", tmp_path / "out", *OPEN, "--tokenizer", given_tokenizer("ascii", tmp_path))
-    assert said["lost_share"] == pytest.approx(0.2, abs=0.05) and said["unknown_tokens"] == 20_000
+    assert said["lost_share"] == pytest.approx(0.2, abs=0.05)
+    assert said["unknown_tokens"] == 20_000
 
 
 @pytest.mark.parametrize(("limit", "found"), [(1, [""]), (4, ["one"]), (7, ["one", "tw"]), (99, ["one", "two", "six"])])
@@ -105,7 +108,8 @@ def test_tokens_limits_a_folder(limit: int, found: list[str], tmp_path: Path, mo
     write_rows(tmp_path / "text/a.jsonl", ["one", "two"])
     write_rows(tmp_path / "text/b.jsonl", ["six"])
     said = pack(tmp_path / "text", tmp_path / "out", *OPEN, "--vocabulary", 257, "--tokens", limit)
-    assert texts(tmp_path / "out") == found and said["tokens"] == min(limit, 12)
+    assert texts(tmp_path / "out") == found
+    assert said["tokens"] == min(limit, 12)
     assert ("a.jsonl, and leaves out 1 later file" if limit < 12 else "fewer tokens than the 99") in said["said"]
 
 
@@ -113,7 +117,9 @@ def test_a_sample_without_spaces_is_limited_and_drawn_from_all_text(monkeypatch:
     monkeypatch.setattr(vocabulary, "_MIN_DIFFERENT_BYTES", 200)
     monkeypatch.setattr(vocabulary, "_MAX_DIFFERENT_BYTES", 200)
     unbroken = vocabulary.within_memory((b"%010d" % number for number in range(1000)), lambda _: None)
-    assert len(unbroken) == 20 and min(map(int, unbroken)) < 250 and max(map(int, unbroken)) > 750
+    assert len(unbroken) == 20
+    assert min(map(int, unbroken)) < 250
+    assert max(map(int, unbroken)) > 750
     assert len(vocabulary.within_memory(iter([b"same words"] * 1000), lambda _: None)) == 1000
 
 

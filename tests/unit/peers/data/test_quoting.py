@@ -66,7 +66,8 @@ def test_other_columns_never_become_text(texts: list[str]) -> None:
     except DataError as error:
         assert 'quoting = "none"' in str(error)
     else:
-        assert len(found) == len(texts) and "SPEAKER" not in "".join(found)
+        assert len(found) == len(texts)
+        assert "SPEAKER" not in "".join(found)
 
 
 def test_a_table_that_has_other_rows_in_each_way_is_refused() -> None:

@@ -80,7 +80,8 @@ SPELLINGS: dict[str, Row] = {
 
 def taken(row: Row, *named: str) -> Conversation:
     found = conversation_of(row, "here", notes=(noted := list[Remark]()))
-    assert isinstance(found, Conversation) and sorted(each.field for each in noted) == sorted(named)
+    assert isinstance(found, Conversation)
+    assert sorted(each.field for each in noted) == sorted(named)
     return found
 
 
@@ -173,22 +174,28 @@ def test_what_a_template_leaves_out_is_named(template: str, lost: list[str], tmp
 
 
 def test_keys_that_differ_in_every_row_and_many_files_give_few_lines() -> None:
-    remarks, rows = Remarks(), [{"text": "a", f"key{number}": 1} for number in range(100)]
+    remarks = Remarks()
+    rows = [{"text": "a", f"key{number}": 1} for number in range(100)]
     for number in [*range(30), 0]:
         list(documents(written(rows, "a.jsonl"), f"/data/{number}/a.jsonl", remarks=remarks))
-    assert len(remarks.lines) == 21 and not remarks.anonymous_lines
+    assert len(remarks.lines) == 21
+    assert not remarks.anonymous_lines
     assert remarks.lines[0].startswith("0/a.jsonl: fields that are not read: '...' in 60 rows, 'key0' in 1 row")
 
 
 def test_commands_and_peers_say_the_same(tmp_path: Path) -> None:
-    model, data, state = chat_tokenizer(tmp_path / "model", CHATML), tmp_path / "data", tmp_path / "state"
+    model = chat_tokenizer(tmp_path / "model", CHATML)
+    data = tmp_path / "data"
+    state = tmp_path / "state"
     data.mkdir()
     (data / "policy.toml").write_text(POLICY.replace("*.txt", "*.jsonl"))
     chats = [{"messages": [*turns(each), A | {"thinking": "r"}], "Ward": 7} for each in "abc"]
     texts = [{"text": f"<|im_start|>{each}", "messages": [Q, A]} for each in "abc"]
     for name, rows in (("a.jsonl", chats), ("b.jsonl", texts)):
         (data / name).write_bytes(written(rows, name).getvalue())
-    warned, told, encoding = list[str](), list[str](), TokenizerEncoding(*read_vocabulary(model))
+    warned = list[str]()
+    told = list[str]()
+    encoding = TokenizerEncoding(*read_vocabulary(model))
     place = own.create_copy_folder(state, data)
     own.packed_text(given(data, state), place, encoding, "a", lambda _: None, warned.append, model, told.extend)
     assert sorted(line.partition(";")[0] for line in told) == [
@@ -197,7 +204,8 @@ def test_commands_and_peers_say_the_same(tmp_path: Path) -> None:
         "conversations whose reasoning the chat template leaves out: 3 in a.jsonl",
         "rows that spell the model's special tokens, which are learnt as letters: 3 in b.jsonl",
     ]
-    assert warned and not any("jsonl" in line or "Ward" in line for line in warned)
+    assert warned
+    assert not any("jsonl" in line or "Ward" in line for line in warned)
     for command in (["data", "show"], ["corpus", "pack", "--out", str(tmp_path / "out")]):
         done = CliRunner().invoke(app, [*command, str(data), "--tokenizer", str(model), "--json"])
         assert sorted(json.loads(done.stdout)["warnings"]) == sorted(told)
@@ -205,7 +213,8 @@ def test_commands_and_peers_say_the_same(tmp_path: Path) -> None:
 
 def test_skipped_conversations_are_counted_for_each_file(tmp_path: Path) -> None:
     refusing = "{% if messages[0].content == 'no' %}{{ raise_exception('never') }}{% endif %}" + CHATML
-    model, data = chat_tokenizer(tmp_path / "model", refusing), tmp_path / "data"
+    model = chat_tokenizer(tmp_path / "model", refusing)
+    data = tmp_path / "data"
     data.mkdir()
     (data / "policy.toml").write_text(POLICY.replace("*.txt", "*.jsonl"))
     for name, count in (("a.jsonl", 2), ("b.jsonl", 1)):

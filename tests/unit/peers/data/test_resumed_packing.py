@@ -50,7 +50,8 @@ def text(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     monkeypatch.setattr(pieces, "PIECE_BYTES", 100)
     monkeypatch.setattr(writing, "_BATCH_BYTES", 500)
     monkeypatch.setattr(writing, "SHARD_TOKENS", 1000)
-    draw, folder = random.Random(1), tmp_path / "text"
+    draw = random.Random(1)
+    folder = tmp_path / "text"
 
     def words(number: int) -> str:
         return " ".join("".join(draw.choices("abcdeé", k=4)) for _ in range(number))
@@ -64,7 +65,8 @@ def text(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 def interrupted(owner: object, name: str, call: int, fault: BaseException, *words: object) -> str:
     """Runs the command with a fault behind a call of a method. Returns its stderr; nothing if the call never came."""
-    calls, method = count(1), getattr(owner, name)
+    calls = count(1)
+    method = getattr(owner, name)
 
     def failing(*given: object) -> None:
         method(*given)
@@ -86,19 +88,25 @@ def interrupted(owner: object, name: str, call: int, fault: BaseException, *word
 def test_the_same_command_goes_on_from_any_place(
     owner: object, name: str, fault: BaseException, text: Path, tmp_path: Path
 ) -> None:
-    given, out = ("--tokenizer", given_tokenizer("llama", tmp_path), "--tokens", 3700), tmp_path / "out"
+    given = ("--tokenizer", given_tokenizer("llama", tmp_path), "--tokens", 3700)
+    out = tmp_path / "out"
     whole = pack(text, tmp_path / "whole", *given)
     resumed: list[int] = []
     for call in count(2, 2):
         if not (said := interrupted(owner, name, call, fault, text, out, *given)):
             break
-        assert "the same command resumes" in said and not out.exists()
+        assert "the same command resumes" in said
+        assert not out.exists()
         again = pack(text, out, *given)
-        assert contents(out) == contents(tmp_path / "whole") and not (tmp_path / ".out.new").exists()
+        assert contents(out) == contents(tmp_path / "whole")
+        assert not (tmp_path / ".out.new").exists()
         assert all(again[key] == whole[key] for key in ("warnings", "lost_share", "separators", "skipped_rows"))
         resumed.append(again["resumed_tokens"])
         shutil.rmtree(out)
-    assert len(resumed) >= 2 and resumed == sorted(resumed) and resumed[0] > 0 and resumed[-1] > 2000
+    assert len(resumed) >= 2
+    assert resumed == sorted(resumed)
+    assert resumed[0] > 0
+    assert resumed[-1] > 2000
 
 
 def _same_size_and_time(path: Path) -> None:
@@ -132,7 +140,8 @@ def test_changed_input_is_noticed(change: Callable[[Path], object], goes_on: boo
 
 
 def test_a_broken_row_costs_only_its_own_file(text: Path, tmp_path: Path) -> None:
-    given, good = ("--tokenizer", given_tokenizer("bytes", tmp_path)), (text / "b1.jsonl").read_bytes()
+    given = ("--tokenizer", given_tokenizer("bytes", tmp_path))
+    good = (text / "b1.jsonl").read_bytes()
     (text / "b1.jsonl").write_bytes(good + b"{broken\n")
     assert "b1.jsonl, line 26" in run(text, tmp_path / "out", *given).stderr
     (text / "b1.jsonl").write_bytes(good)
@@ -160,15 +169,17 @@ def test_two_commands_do_not_write_one_corpus(text: Path, tmp_path: Path) -> Non
 
 
 def test_progress_is_shown_without_a_terminal(text: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    train, keep = vocabulary._train, Journal.keep
+    train = vocabulary._train
+    keep = Journal.keep
     monkeypatch.setattr(progress, "ProgressReporter", partial(ProgressReporter, 0.0))
     monkeypatch.setattr(progress, "LINE_EVERY_S", 0.005)
     monkeypatch.setattr(vocabulary, "_train", lambda *given: (pause_s(0.5), train(*given)))
     monkeypatch.setattr(Journal, "keep", lambda *given: (pause_s(0.05), keep(*given)))
     said = pack(text, tmp_path / "out", "--vocabulary", 300)["said"]
-    assert (
-        "training a tokenizer on 4.0 kB, for " in said and " kB read, " in said and "%\n" in said and "\x1b" not in said
-    )
+    assert "training a tokenizer on 4.0 kB, for " in said
+    assert " kB read, " in said
+    assert "%\n" in said
+    assert "\x1b" not in said
 
 
 @LONG

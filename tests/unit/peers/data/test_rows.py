@@ -55,10 +55,13 @@ def test_text_is_made_once_and_again_when_its_file_has_changed(tmp_path: Path, s
     rows = write(tmp_path / f"rows{suffix}")
     (first,) = as_text([rows], {}, tmp_path)
     made_at = first.stat().st_mtime_ns
-    assert as_text([rows], {}, tmp_path) == [first] and first.stat().st_mtime_ns == made_at
+    assert as_text([rows], {}, tmp_path) == [first]
+    assert first.stat().st_mtime_ns == made_at
     write(rows, documents=[*DOCUMENTS, "one more"])
     (second,) = as_text([rows], {}, tmp_path)
-    assert second != first and second.read_text().endswith("one more\n") and not first.exists()
+    assert second != first
+    assert second.read_text().endswith("one more\n")
+    assert not first.exists()
 
 
 @pytest.mark.parametrize(
@@ -77,7 +80,8 @@ def test_a_bad_line_is_named_and_not_shown(tmp_path: Path, content: str, where: 
     path.write_text(content)
     with pytest.raises(DataError) as refusal:
         as_text([path], {}, tmp_path)
-    assert where in str(refusal.value) and "secr" not in str(refusal.value)
+    assert where in str(refusal.value)
+    assert "secr" not in str(refusal.value)
     assert not list((tmp_path / "texts").glob("*.txt")), "half a text is none"
 
 

@@ -40,10 +40,13 @@ def test_shards_come_one_after_another_and_the_last_again(tmp_path: Path) -> Non
     mailbox.write_offer(tmp_path, ShardOffer(turns=(one,)))
     batches = ProvidedText(tmp_path, TRAINING, seed=5).batches()
     first = drawn(batches, 5)
-    assert set(first) == {1} and mailbox.read_progress(tmp_path).now == (("c", 1),)
+    assert set(first) == {1}
+    assert mailbox.read_progress(tmp_path).now == (("c", 1),)
     mailbox.write_offer(tmp_path, ShardOffer(turns=(one, two, three), at_once=2))
     rest = drawn(batches, 400)
-    assert {2, 3} <= set(rest) and rest[-1] in (2, 3)  # nothing else came
+    # nothing else came
+    assert {2, 3} <= set(rest)
+    assert rest[-1] in (2, 3)
     assert rest.count(1) < 8
     told = mailbox.read_progress(tmp_path)
     assert (told.epoch, set(told.done)) == (0, {("c", 1), ("c", 2), ("c", 3)})
@@ -100,7 +103,8 @@ def test_a_trainer_that_waits_for_the_first_shard_ends_with_its_node(tmp_path: P
 
 def test_a_portion_interrupts_a_spare_shard_and_ends_at_its_place_after_a_restart(tmp_path: Path) -> None:
     portion = Portion(epoch=0, shards=(("c", 2),), tokens=100, start=25, stop=75)
-    spare, dealt = turn(tmp_path, 1, tokens=1000), replace(turn(tmp_path, 2, tokens=41 * 16), portion=portion)
+    spare = turn(tmp_path, 1, tokens=1000)
+    dealt = replace(turn(tmp_path, 2, tokens=41 * 16), portion=portion)
     for wanted in ([2] * 12, [2] * 8 + [1] * 4):  # half of its 40 sequences
         mailbox.write_offer(tmp_path, ShardOffer(turns=(spare,)))
         text = ProvidedText(tmp_path, TRAINING, seed=5)

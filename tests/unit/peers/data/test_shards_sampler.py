@@ -42,7 +42,8 @@ def shards(tmp_path: Path) -> list[Path]:
 
 @pytest.mark.parametrize("count", [1, 2, 3, 17, 256, 1000])
 def test_an_order_has_everything_once_and_depends_on_its_key(count: int) -> None:
-    one, other = permute(np.arange(count), count, 5), permute(np.arange(count), count, 6)
+    one = permute(np.arange(count), count, 5)
+    other = permute(np.arange(count), count, 6)
     assert sorted(one.tolist()) == list(range(count))
     assert count < 17 or one.tolist() != other.tolist()
 
@@ -58,7 +59,8 @@ def test_an_epoch_has_every_token_once(shards: list[Path]) -> None:
             if sampler.epoch > epoch:
                 break
         held = set(sampler.held_out()[:, 1:].flatten().tolist())
-        assert len(held) == LENGTH and not held & set(predicted)
+        assert len(held) == LENGTH
+        assert not held & set(predicted)
         assert len(set(predicted)) == len(predicted) > 2608 - 4 * LENGTH
 
 
@@ -109,7 +111,8 @@ def test_a_hundredth_of_each_long_shard_is_held_out_whatever_the_others_are(tmp_
     assert (count_held_out_tokens(sizes_S, 1000) // 1000).tolist() == [1, 3, 0, 64]
     shards = make_shards(tmp_path, 4 * 1700, 20_000)
     alone, both = (PackedSampler(some, 1, LENGTH, seed=1).held_out() for some in (shards[1:], shards))
-    assert (len(alone), len(both)) == (12, 16) and set(alone[:, 0].tolist()) <= set(both[:, 0].tolist())
+    assert (len(alone), len(both)) == (12, 16)
+    assert set(alone[:, 0].tolist()) <= set(both[:, 0].tolist())
 
 
 def test_a_shard_that_changed_and_text_that_is_too_short_are_named(shards: list[Path], tmp_path: Path) -> None:
@@ -163,7 +166,8 @@ def test_a_document_sees_its_bos_also_where_that_token_ends_documents() -> None:
 
 def test_only_secure_sums_stop_a_trainer_that_cannot_save_its_position(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    position, plain = CorpusPosition(tmp_path / "file", Training(), 1, "a"), samples.charter()
+    position = CorpusPosition(tmp_path / "file", Training(), 1, "a")
+    plain = samples.charter()
     save_position(position.keep, 5, replace(plain, aggregation=Mean()))
     assert position.load() == 0
     with pytest.raises(StateError, match="no update leaves before the position in the text is saved"):

@@ -82,14 +82,16 @@ def test_a_charter_names_what_the_run_provides(tmp_path: Path) -> None:
     (named,) = charter.data.corpora
     packed = read_manifest(corpus)
     assert (named.name, named.tokens, named.licences) == ("laws", packed.tokens, ("CC0-1.0",))
-    assert charter.model.tokenizer_digest == packed.tokenizer and charter.needs == "0.10"
+    assert charter.model.tokenizer_digest == packed.tokenizer
+    assert charter.needs == "0.10"
     names = {path.relative_to(corpus).as_posix() for path in corpus.rglob("*") if path.is_file()}
     encoded, contents = load_contents(corpus, packed)
     assert digest_of(encoded) == named.digest
     assert {file.name for file in contents.files} == names - {CONTENTS_NAME, "policy.toml"}
     assert named.bytes == sum((corpus / file.name).stat().st_size for file in contents.files)
     shown = tapestry("charter", "show", tmp_path / "run.toml")
-    assert "corpus laws" in shown and f"{packed.tokens:,} tokens" in shown
+    assert "corpus laws" in shown
+    assert f"{packed.tokens:,} tokens" in shown
 
 
 def test_without_share_a_corpus_gives_its_tokens_alone(tmp_path: Path) -> None:
@@ -124,7 +126,8 @@ def test_a_label_that_was_made_stricter_after_packing_counts(tmp_path: Path) -> 
 
 
 def test_corpora_of_one_run_have_the_same_tokens(tmp_path: Path) -> None:
-    one, other = make_corpus(tmp_path, "one"), make_corpus(tmp_path, "two")
+    one = make_corpus(tmp_path, "one")
+    other = make_corpus(tmp_path, "two")
     (other / "tokenizer" / "tokenizer_config.json").write_text("{}")
     manifest = json.loads((other / "corpus.json").read_text())
     (other / "corpus.json").write_text(json.dumps(manifest | {"tokenizer": "a" * 64}))
@@ -144,10 +147,12 @@ def test_contents_are_taken_anew_when_a_file_has_changed(tmp_path: Path) -> None
 
 
 def test_a_bootstrap_node_gives_only_what_the_charter_names(tmp_path: Path) -> None:
-    one, other = make_corpus(tmp_path, "one"), make_corpus(tmp_path, "two")
+    one = make_corpus(tmp_path, "one")
+    other = make_corpus(tmp_path, "two")
     named = [describe_for_charter(one, ())]
     served = open_for_serving(one, named)
-    assert served.digest == named[0].digest and served.has_shard(0)
+    assert served.digest == named[0].digest
+    assert served.has_shard(0)
     with pytest.raises(UsageError, match=r"two is not a corpus that this run's charter names \(one\)"):
         open_for_serving(other, named)
     policy = one / "policy.toml"

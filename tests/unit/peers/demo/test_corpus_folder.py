@@ -48,7 +48,8 @@ def test_files_are_read_as_a_peer_reads_them_and_the_others_are_named(tmp_path: 
     assert set(found.regions[0].jurisdictions) == {"de", "es", "fr"}
     assert all(line.startswith("une ligne") for line in found.corpus.train["fr"].read_text().splitlines())
     said = found.accountings["eu"].document
-    assert said["left_out"] == [{"path": "eu/README.md", "why": "a card or metadata"}] and said["skipped_rows"] == 1
+    assert said["left_out"] == [{"path": "eu/README.md", "why": "a card or metadata"}]
+    assert said["skipped_rows"] == 1
 
 
 @pytest.mark.parametrize(

@@ -22,7 +22,8 @@ __all__ = ["shard"]
 
 def replay(shard: Path, outer_lr: float = 1.0, steering: Steering | None = None) -> Replay:
     """Ada draws the batches of `trained`, and Bo draws others."""
-    model, charter = build(CONFIG, seed=2), samples.charter()
+    model = build(CONFIG, seed=2)
+    charter = samples.charter()
     charter = replace(
         charter,
         model=replace(charter.model, parameters=vector_of(model).size),

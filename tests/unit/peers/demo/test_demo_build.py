@@ -164,7 +164,8 @@ def test_the_drawing_has_every_stage_and_every_signature(tmp_path: Path) -> None
     assert seen.text.count("2 private sets") == 9
     for region in LANGUAGES:
         assert all(each.result[:12] in seen.text for each in lineage(region).stages)
-    assert "script" not in drawing and "http" not in drawing
+    assert "script" not in drawing
+    assert "http" not in drawing
 
 
 def test_a_refused_stage_and_a_changed_ledger_are_said(tmp_path: Path) -> None:
@@ -181,7 +182,8 @@ def test_a_refused_stage_and_a_changed_ledger_are_said(tmp_path: Path) -> None:
     assert "LanguageBaseShared Baseeusoutheast-asia" in text
     assert "1 of 4 ledgers changed after the builds had begun." in text
     assert "so the commands had its network" in text
-    assert text.count("unchanged") == 3 and "see the ledgers" in text
+    assert text.count("unchanged") == 3
+    assert "see the ledgers" in text
     assert next(describe_own_models(result)) in text
 
 

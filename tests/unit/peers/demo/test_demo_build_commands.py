@@ -103,7 +103,8 @@ class Answers:
         """For each region the document of `build run`; a sentence if it fails; None if it runs until it is stopped."""
         self.said: list[tuple[str, ...]] = []
         self.threads: set[int] = set()
-        self._second_began, self.stopped = threading.Event(), threading.Event()
+        self._second_began = threading.Event()
+        self.stopped = threading.Event()
 
     def __enter__(self) -> "Answers":
         return self
@@ -153,7 +154,8 @@ WHOLE = [["build", "new"], ["build", "run", "apart"], ["lineage", "verify"], ["l
 def test_every_region_gives_its_commands_in_order_and_two_work_at_a_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    answers, said = answered(monkeypatch), list[str]()
+    answers = answered(monkeypatch)
+    said = list[str]()
     models = made(tmp_path, said.append)
     assert list(models) == list(REGIONS)
     assert [answers.of(region) for region in REGIONS] == [WHOLE] * 3
@@ -161,7 +163,8 @@ def test_every_region_gives_its_commands_in_order_and_two_work_at_a_time(
     assert "eu: own model made in 1 stages, -0.500 bits per byte in its own languages" in said
     for region, model in models.items():
         assert (model.member, model.digest, model.has_network) == (region, "ef", False)
-        assert model.lineage is not None and model.lineage.means == 2
+        assert model.lineage is not None
+        assert model.lineage.means == 2
         (only,) = model.stages
         assert (only.steps, only.data, only.label) == (7, ("private text, de",), "private")
         assert (only.exposure_bits, only.seconds, only.before, only.after) == (2.0, 2.5, {"de": 4.0}, {"de": 3.5})
@@ -172,7 +175,8 @@ def test_a_refused_stage_leaves_the_model_before_it_which_is_signed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     refused = record(stage(1, "accepted", 3.5), stage(2, "refused", 9.0))
-    answers, said = answered(monkeypatch, east_asia=refused), list[str]()
+    answers = answered(monkeypatch, east_asia=refused)
+    said = list[str]()
     models = made(tmp_path, said.append)
     assert answers.of("east-asia") == [*WHOLE[:2], ["lineage", "sign"], *WHOLE[2:]]
     assert "east-asia: the quality check refuses stage sft: too much" in said
@@ -191,7 +195,8 @@ def test_a_failure_names_the_region_and_ends_the_others(tmp_path: Path, monkeypa
     answers = answered(monkeypatch, eu="the disk is full", east_asia=None)
     with pytest.raises(TapestryError, match="eu's own model: the disk is full"):
         made(tmp_path)
-    assert answers.stopped.is_set() and answers.of("east-asia") == WHOLE[:2]
+    assert answers.stopped.is_set()
+    assert answers.of("east-asia") == WHOLE[:2]
 
 
 def test_without_namespaces_the_commands_have_the_network_and_it_is_said(

@@ -52,7 +52,8 @@ def test_the_charter_masks_across_regions_and_one_tokenizer_serves_all(tmp_path:
         pilot_data = prepare_data(settings, lambda _: None)
         consortium = Consortium(settings, pilot_data, commands)
     charter = verify_charter(files.read(consortium.charter_path))
-    assert isinstance(charter.aggregation, manifest.SecureSum) and charter.aggregation.across_regions
+    assert isinstance(charter.aggregation, manifest.SecureSum)
+    assert charter.aggregation.across_regions
     assert not charter.reduce.single_update_may_cross
     assert charter.outer == manifest.Nesterov(lr=1.0, momentum=0.0)
 
@@ -73,7 +74,8 @@ def test_the_kill_waits_for_the_second_peer_but_not_for_ever(
 ) -> None:
     members = [peer_of(name, name, tmp_path).member for name in ("eu", "asia", "sea")]
     consortium = Mock(members=members, peer_id=str, key=Path)
-    shown, commands = io.StringIO(), Mock(start=Mock(side_effect=lambda *_: Mock()))
+    shown = io.StringIO()
+    commands = Mock(start=Mock(side_effect=lambda *_: Mock()))
     run = SharedRounds(Settings(rounds=25, out=tmp_path, seed=0), consortium, commands, Screen(Console(file=shown), 25))
     for member in members:
         run._start_peer(member, member.name)

@@ -190,7 +190,8 @@ def test_without_build_nothing_is_kept(tmp_path: Path) -> None:
     data = texts(tmp_path / "data", '"shared-base", "evaluation"')
     pilot_data = prepare_data(Settings(rounds=2, out=tmp_path, seed=0, data=data), lambda _: None)
     assert all(member.own is None for member in pilot_data.members)
-    assert not (tmp_path / "sovereign").exists() and not (tmp_path / "shares").exists()
+    assert not (tmp_path / "sovereign").exists()
+    assert not (tmp_path / "shares").exists()
 
 
 def test_names_of_data_sets_are_those_of_the_policy(pilot_data: PilotData) -> None:

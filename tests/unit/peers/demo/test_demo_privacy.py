@@ -61,7 +61,8 @@ def test_every_byte_has_one_member_whose_policy_demands_the_tier(tier: PilotTier
     for region in pilot_data.regions:
         (language,) = region.jurisdictions
         shares = [(each.data / f"{language}.txt").read_bytes() for each in pilot_data.members if each.region == region]
-        assert all(shares) and b"".join(shares) == corpus.train[language].read_bytes()
+        assert all(shares)
+        assert b"".join(shares) == corpus.train[language].read_bytes()
     for member in pilot_data.members:
         policy = tomllib.loads((member.data / "policy.toml").read_text())
         assert {each["privacy"] for each in policy["dataset"]} == {tier or "licence"}
@@ -128,7 +129,8 @@ def test_the_wire_shows_parts_of_another_size_and_parts_abroad(tmp_path: Path) -
 
 
 def test_a_regions_sum_counts_as_a_part_where_all_regions_mask_together(tmp_path: Path) -> None:
-    paths, regions = {EU: tmp_path / "ledger.jsonl"}, {EU: "eu", ASIA: "asia"}
+    paths = {EU: tmp_path / "ledger.jsonl"}
+    regions = {EU: "eu", ASIA: "asia"}
     with Ledger(paths[EU], lambda: 0.0) as ledger:
         for element_bytes in (2, 2, 1):
             frame = wire.Sum(0, b"\1", memoryview(bytes(element_bytes * GRID.length(0))))

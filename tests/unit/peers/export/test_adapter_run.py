@@ -89,7 +89,8 @@ def test_both_folders_name_the_frozen_model_and_no_path(state: Path, adapter: Pa
     config = json.loads((adapter / "adapter_config.json").read_text())
     assert f"{config['base_model_name_or_path']}@{config['revision']}" == ORIGIN
     for folder, library, how in ((adapter, "peft", "AutoPeftModelForCausalLM"), (merged, "transformers", "merged")):
-        card, matter = (folder / "README.md").read_text(), metadata_load(folder / "README.md") or {}
+        card = (folder / "README.md").read_text()
+        matter = metadata_load(folder / "README.md") or {}
         assert [matter[key] for key in ("library_name", "base_model", "license")] == [
             library,
             "acme/loom",
@@ -129,7 +130,8 @@ def test_a_kill_during_the_final_export_stops_neither_the_next_start_nor_its_exp
     assert list(bare.glob("*.new")) == [left]
     folder = export_final(bare, lambda text: None)
     assert (folder / "adapter_model.safetensors").exists()
-    assert not left.exists() and not list(bare.rglob("half.*"))
+    assert not left.exists()
+    assert not list(bare.rglob("half.*"))
 
 
 def test_every_source_scores_and_writes_the_same_beside_the_frozen_model(
@@ -144,7 +146,8 @@ def test_every_source_scores_and_writes_the_same_beside_the_frozen_model(
         assert (found["loss"], found["round0"]["loss"]) == wanted
         assert abs(found["change_percent"]) > 0.01
         sample = told("sample", source, "the river", "--seed", 1, "--max-tokens", 4)
-        assert sample["chat"] and not sample["greedy"]
+        assert sample["chat"]
+        assert not sample["greedy"]
         written.add(sample["text"])
 
     assert len(written) == 1
@@ -176,7 +179,8 @@ def test_lineage_names_the_frozen_model_its_licence_and_the_relation(
     found = told("lineage", "verify", folder, "--state", state)
 
     assert [found[name] for name in ("origin", "licence", "frozen_digest")] == [ORIGIN, "apache-2.0", digest]
-    assert found["frozen_relation"] == relation and found["coverage"]["weights"]
+    assert found["frozen_relation"] == relation
+    assert found["coverage"]["weights"]
     assert told("lineage", "verify", folder, "--state", bare)["coverage"]["weights"] == (kind == "adapter")
     phrase = f"frozen model {ORIGIN}, licence apache-2.0, digest {digest}, relation {relation}"
     assert phrase in tapestry("lineage", "show", folder)
@@ -193,7 +197,9 @@ def test_lineage_names_the_frozen_model_its_licence_and_the_relation(
 def test_a_peer_scores_audits_and_leaves_with_its_adapter(
     state: Path, merged: Path, key: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    own, bundle, restored = shutil.copytree(state, tmp_path / "state"), tmp_path / "bundle", tmp_path / "restored"
+    own = shutil.copytree(state, tmp_path / "state")
+    bundle = tmp_path / "bundle"
+    restored = tmp_path / "restored"
     data = labelled(tmp_path / "data", ("held", "open", "de", '"evaluation"'))
     tapestry("lineage", "sign", "--state", own, "--identity", key, "--data", data)
     assert "held-out de" in tapestry("lineage", "show", own)
@@ -224,14 +230,16 @@ def test_a_build_begins_with_the_merged_model_in_16_bits(state: Path, tmp_path: 
 
 @LAB
 def test_a_member_trains_signs_and_takes_home_its_own_derivative(state: Path, key: Path, tmp_path: Path) -> None:
-    build, member = tmp_path / "build", Member(tmp_path / "data")
+    build = tmp_path / "build"
+    member = Member(tmp_path / "data")
     tapestry("build", "new", build, "--base", state, "--data", member.folder, "--jurisdiction", "DE")
     tapestry("build", "cpt", build, "--data", OWN, "--steps", 20, "--batch-size", 2, "--sequence-length", 64)
     tapestry("lineage", "sign", build, "--identity", key)
 
     found = told("lineage", "verify", build, "--state", state)
 
-    assert found["frozen_relation"] == "merge" and found["coverage"]["weights"]
+    assert found["frozen_relation"] == "merge"
+    assert found["coverage"]["weights"]
     assert found["frozen_digest"] in (build / "model" / "README.md").read_text()
     left = told("exit", state, "--out", tmp_path / "bundle", "--identity", key, "--build", build)
     assert left["models"] == ["state/shared-base", "builds/build/model"]

@@ -79,12 +79,14 @@ def test_a_missing_round_0_is_explained_and_can_be_given(
     assert "gives other weights" in tapestry(*words, "--initial-weights", exported, code=1)
     monkeypatch.setattr(locate, "resolve", offline)
     found = told(*words)
-    assert found["round0"] is None and "out of reach): give --initial-weights" in found["warnings"][0]
+    assert found["round0"] is None
+    assert "out of reach): give --initial-weights" in found["warnings"][0]
 
 
 @pytest.mark.parametrize(("origin", "kept"), [("folder", [3, 2, 0]), (ORIGIN, [3, 2]), ("", [3, 2])])
 def test_peers_keep_a_round_0_that_nothing_else_gives(origin: str, kept: list[int], tmp_path: Path) -> None:
-    charter, store = make_charter(3), DiskStore(tmp_path)
+    charter = make_charter(3)
+    store = DiskStore(tmp_path)
     run = Run(msgspec.structs.replace(charter, model=msgspec.structs.replace(charter.model, origin=origin)))
     Checkpoints(run, ME.peer_id, store, lambda event: None)
     for number in range(4):
@@ -96,7 +98,8 @@ def test_the_limit_is_stated_and_shared_between_files(of_bytes: Path, text: Path
     (text / "a.txt").write_text("a" * 10_000)
     (text / "c.txt").write_text("c" * 10_000)
     said = tapestry("eval", of_bytes, "--text", text, "--max-tokens", 500)
-    assert said.startswith("500 tokens from 3 of 3 files") and "the limit is --max-tokens 500" in said
+    assert said.startswith("500 tokens from 3 of 3 files")
+    assert "the limit is --max-tokens 500" in said
 
 
 def test_a_policy_decides_wherever_it_lies(of_bytes: Path, tmp_path: Path) -> None:
@@ -104,7 +107,8 @@ def test_a_policy_decides_wherever_it_lies(of_bytes: Path, tmp_path: Path) -> No
     words = ("eval", of_bytes, "--max-tokens", 500, "--text")
     for folder in (member.folder, tmp_path):
         found = told(*words, folder)
-        assert found["files"] == 2 and "leaves out 1 of 3" in found["warnings"][0]
+        assert found["files"] == 2
+        assert "leaves out 1 of 3" in found["warnings"][0]
     assert "[purpose_mismatch]" in tapestry(*words, member.folder / "notes.txt", code=1)
     french = member.add(OTHER, "held/fr.txt", "la rivière", uses=["evaluation"], label="sovereign")
     assert "give --jurisdiction DE" in tapestry(*words, french, code=1)

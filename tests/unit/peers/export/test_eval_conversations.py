@@ -36,12 +36,14 @@ def by_transformers(folder: Path) -> tuple[float, int]:
     """The nats of all answers with the token that ends them, and the number of those tokens."""
     tokenizer: Any = AutoTokenizer.from_pretrained(folder)
     model: Any = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
-    nats, count = 0.0, 0
+    nats = 0.0
+    count = 0
     for question, answer in PAIRS:
         prompt = tokenizer.apply_chat_template(turns(question)["messages"], add_generation_prompt=True)["input_ids"]
         ids = [*tokenizer.encode(answer, add_special_tokens=False), tokenizer.eos_token_id]
         loss = model(torch.tensor([prompt + ids]), labels=torch.tensor([[-100] * len(prompt) + ids])).loss
-        nats, count = nats + loss.item() * len(ids), count + len(ids)
+        nats = nats + loss.item() * len(ids)
+        count = count + len(ids)
     return nats, count
 
 
@@ -58,10 +60,12 @@ def test_eval_scores_the_answers(model: Path, text: Path) -> None:
 
 def test_votes_score_the_answers(model: Path, text: Path) -> None:
     loaded: Any = AutoModelForCausalLM.from_pretrained(model, dtype=torch.float32)
-    reading, files = reading_of(model, loaded.config), [DataFile(path=os.fsencode(text / "a.jsonl"))]
+    reading = reading_of(model, loaded.config)
+    files = [DataFile(path=os.fsencode(text / "a.jsonl"))]
     for length, pieces in ((60, range(2, 4)), (200, [1])):
         answers = first_answers(files, reading, length)
         scores = make_vote_scorer(reading, b"", length, ALONE, pytest.fail, answers)(loaded)
         bits = sum(score * each.size_bytes for score, each in zip(scores, answers, strict=True))
-        assert len(scores) in pieces and bits * math.log(2) == pytest.approx(by_transformers(model)[0], rel=1e-5)
+        assert len(scores) in pieces
+        assert bits * math.log(2) == pytest.approx(by_transformers(model)[0], rel=1e-5)
     assert not first_answers(files, reading, 2)

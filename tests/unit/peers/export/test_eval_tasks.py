@@ -76,7 +76,8 @@ def plain_losses(folder: Path, prompt: str = "{} ") -> list[list[float]]:
     model: Any = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
 
     def nats(question: str, choice: str) -> float:
-        asked, ids = len(tokenizer.encode(question.rstrip())), torch.tensor(tokenizer.encode(question + choice))
+        asked = len(tokenizer.encode(question.rstrip()))
+        ids = torch.tensor(tokenizer.encode(question + choice))
         logits = model(ids[None]).logits[0]
         return torch.nn.functional.cross_entropy(logits[asked - 1 : -1], ids[asked:], reduction="sum").item()
 
@@ -90,7 +91,8 @@ def test_questions_and_yaml_get_the_scores_of_plain_transformers(
     monkeypatch.setattr(socket.socket, "connect", lambda *_: pytest.fail("a local task has used the network"))
     found = told("eval", exported, "--tasks", f"{exam}, {described(exam, LIKELIHOOD)}")
     by_name = {(each["task"], each["metric"]): each for each in found["tasks"]}
-    accuracy, perplexity = by_name["exam", "acc"], by_name["quiz", "perplexity"]
+    accuracy = by_name["exam", "acc"]
+    perplexity = by_name["quiz", "perplexity"]
     for folder, right, first in (
         (exported, accuracy, perplexity),
         (checkpoint, accuracy["round0"], perplexity["round0"]),
@@ -99,8 +101,10 @@ def test_questions_and_yaml_get_the_scores_of_plain_transformers(
         hits = (losses.argmin(dim=1) == torch.tensor([row["answer"] for row in ROWS])).float()
         assert (right["value"], right["stderr"]) == pytest.approx((hits.mean().item(), hits.std().item() / 6**0.5))
         assert first["value"] == pytest.approx(losses[:, 0].mean().exp().item(), rel=1e-3)
-    assert perplexity["value"] != perplexity["round0"]["value"] and not perplexity["higher_is_better"]
-    assert not cache.exists() and sorted(path.name for path in exam.parent.iterdir()) == ["exam.jsonl", "quiz.yaml"]
+    assert perplexity["value"] != perplexity["round0"]["value"]
+    assert not perplexity["higher_is_better"]
+    assert not cache.exists()
+    assert sorted(path.name for path in exam.parent.iterdir()) == ["exam.jsonl", "quiz.yaml"]
 
 
 def test_an_adapter_gets_the_scores_of_its_merge_beside_the_frozen_model(
@@ -118,25 +122,27 @@ def test_an_adapter_gets_the_scores_of_its_merge_beside_the_frozen_model(
         first = told("eval", source, "--tasks", described(exam, LIKELIHOOD))["tasks"][0]
         assert [first["value"], first["round0"]["value"]] == pytest.approx(wanted, rel=1e-4)
     (written,) = told("eval", state, "--tasks", described(exam, WRITING), "--chat", "--limit", 1)["tasks"]
-    assert written["metric"] == "exact_match" and written["round0"]
+    assert written["metric"] == "exact_match"
+    assert written["round0"]
 
 
 def test_options_reach_the_harness_and_the_table(of_bytes: Path, exported: Path, exam: Path) -> None:
     words = ("eval", of_bytes, "--tasks", exam.parent, "--limit", 4, "--num-fewshot")
     found = told(*words, 5, "--text", exam, "--field", "question")
-    assert [(each["examples"], each["fewshot"]) for each in found["tasks"]] == [(4, 5)] * 2 and found["loss"] > 0
+    assert [(each["examples"], each["fewshot"]) for each in found["tasks"]] == [(4, 5)] * 2
+    assert found["loss"] > 0
     assert found["warnings"] == [
         "exam: 12 prompts are longer than the context, and lose their beginnings",
         "exam.jsonl: fields that are not read: 'choices' in 6 rows, 'answer' in 6 rows",
     ]
     assert "5 examples to show" in tapestry(*words, 6, code=1)
     heading, first = tapestry(*words, 0).splitlines()[1:3]
-    assert heading.split()[-5:] == ["round", "0", "round", "2", "change"] and first.count("±") == 2
+    assert heading.split()[-5:] == ["round", "0", "round", "2", "change"]
+    assert first.count("±") == 2
     (written,) = told("eval", of_bytes, "--tasks", described(exam, WRITING), "--chat", "--limit", 2)["tasks"]
     assert (written["metric"], written["examples"]) == ("exact_match", 2)
-    assert "--tasks" in tapestry("eval", of_bytes, code=2) and "--tasks" in tapestry(
-        *words[:2], "--text", exam, "--chat", code=2
-    )
+    assert "--tasks" in tapestry("eval", of_bytes, code=2)
+    assert "--tasks" in tapestry(*words[:2], "--text", exam, "--chat", code=2)
 
 
 def test_no_code_runs_unasked(of_bytes: Path, exam: Path) -> None:
@@ -154,7 +160,8 @@ def test_no_code_runs_unasked(of_bytes: Path, exam: Path) -> None:
         assert "never runs such code" in " ".join(tapestry(*words, hub_metric, *allowed, code=1).split())
     assert "SecurityError" in tapestry(*words, described(exam, "doc_to_text: '{{question.__class__}}'\n"), code=1)
     assert not ran.exists()
-    assert told(*words, described(exam, "doc_to_text: !function own.text\n"), "--allow-code")["tasks"] and ran.exists()
+    assert told(*words, described(exam, "doc_to_text: !function own.text\n"), "--allow-code")["tasks"]
+    assert ran.exists()
 
 
 def test_only_tasks_that_load_a_hub_metric_are_refused(of_bytes: Path, exam: Path) -> None:
@@ -207,7 +214,8 @@ def test_bad_tasks_are_named_without_their_text(of_bytes: Path, exam: Path, monk
     assert "does not exist" in refusal("gone.yaml", 2)
     for change, field in (({"answer": 3}, "answer"), ({"choices": [SECRET]}, "choices"), ({"question": 1}, "question")):
         said = refusal(write_rows(exam, [{**ROWS[0], "answer": "C"}, {**ROWS[1], "answer": "stone"}, ROWS[2] | change]))
-        assert "line 3" in said and f'"{field}"' in said
+        assert "line 3" in said
+        assert f'"{field}"' in said
     exam.write_text(f"{json.dumps(ROWS[0])}\n{SECRET}\n")
     assert "line 2" in refusal(described(exam))
     monkeypatch.setitem(sys.modules, "lm_eval", None)

@@ -67,7 +67,8 @@ def test_a_large_state_is_replayed_in_files_and_never_in_a_tmp_that_is_memory(
     adopted: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     wanted_N = verify_base(adopted, 1).base_N[:]
-    memory, disk = tmp_path / "tmp", tmp_path / "var"
+    memory = tmp_path / "tmp"
+    disk = tmp_path / "var"
     memory.mkdir()
     disk.mkdir()
     mounts = [SimpleNamespace(mountpoint="/", fstype="ext4"), SimpleNamespace(mountpoint=str(memory), fstype="tmpfs")]
@@ -78,8 +79,10 @@ def test_a_large_state_is_replayed_in_files_and_never_in_a_tmp_that_is_memory(
     with temporary.temporary_folder("fetch-") as scratch:
         assert Path(scratch).parent == disk
     base_N = verify_base(adopted, 1).base_N
-    assert isinstance(base_N, StoredVector) and base_N.version.store.slots.is_on_disk
-    assert np.array_equal(base_N[:], wanted_N) and not any(disk.iterdir())
+    assert isinstance(base_N, StoredVector)
+    assert base_N.version.store.slots.is_on_disk
+    assert np.array_equal(base_N[:], wanted_N)
+    assert not any(disk.iterdir())
 
     full = shutil.disk_usage(disk)._replace(free=0)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: full)
@@ -141,7 +144,8 @@ def test_a_disk_that_fills_leaves_nothing(room_bytes: int, adopted: Path, export
         said = tapestry("export", adopted, "--out", tmp_path / "m", code=1)
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, before)
-    assert said.endswith("make room, or give an --out on another disk\n") and not list(tmp_path.iterdir())
+    assert said.endswith("make room, or give an --out on another disk\n")
+    assert not list(tmp_path.iterdir())
 
 
 def test_a_signal_leaves_nothing(adopted: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -161,24 +165,28 @@ def test_a_signal_ends_a_download_whose_transport_swallows_exceptions() -> None:
 
 
 def test_strangers_text_stays_text(tmp_path: Path) -> None:
-    text, charter = 'x"`\n---\ngated: true\n<script>\x1b[2J', make_charter(3)
+    text = 'x"`\n---\ngated: true\n<script>\x1b[2J'
+    charter = make_charter(3)
     model = msgspec.structs.replace(charter.model, origin=text, licence=text)
     run = Run(msgspec.structs.replace(charter, model=model, run=msgspec.structs.replace(charter.run, name=text)))
     card = model_card(run, ChainPosition.genesis(run), "float32")
     (tmp_path / "README.md").write_text(card)
     assert set(metadata_load(tmp_path / "README.md") or ()) == {"license", "tags", "tapestry"}
-    assert "script" not in "".join(card.split("`")[::2]) and "\x1b" not in card
+    assert "script" not in "".join(card.split("`")[::2])
+    assert "\x1b" not in card
 
 
 def test_the_lineage_of_an_export_verifies_and_names_the_origin(adopted: Path, tmp_path: Path) -> None:
-    model, key = tmp_path / "m", tmp_path / "key"
+    model = tmp_path / "m"
+    key = tmp_path / "key"
     ME.save(key)
     tapestry("export", adopted, "--out", model, "--round", 1)
     sign = ("lineage", "sign", model, "--identity", key)
     assert "give --state" in tapestry(*sign, code=2)
     tapestry(*sign, "--state", adopted)
     verdict = told("lineage", "verify", model, "--state", adopted)
-    assert verdict["coverage"]["weights"] and (verdict["round"], verdict["origin"]) == (1, ORIGIN)
+    assert verdict["coverage"]["weights"]
+    assert (verdict["round"], verdict["origin"]) == (1, ORIGIN)
     assert f"{ORIGIN}, licence apache-2.0" in tapestry("lineage", "show", model)
     tapestry("lineage", "export", model, "--format", "eu-summary", "--out", tmp_path / "eu.md")
     assert ORIGIN in (tmp_path / "eu.md").read_text()

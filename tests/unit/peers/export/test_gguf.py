@@ -152,16 +152,19 @@ def test_llama_cpp_takes_the_tokenizer_of_corpus_pack(tmp_path: Path, size: int)
     (tmp_path / "a.txt").write_text(TEXT)
     words = ["corpus", "pack", tmp_path, "--out", tmp_path / "packed", "--licence", "CC0-1.0", "--vocabulary", size]
     assert CliRunner().invoke(app, list(map(str, words))).exit_code == 0
-    folder, prompt = tmp_path / "packed/tokenizer", f"{PROMPT}<|endoftext|>a"
+    folder = tmp_path / "packed/tokenizer"
+    prompt = f"{PROMPT}<|endoftext|>a"
     save_model(folder, "llama", {"vocab_size": size})
     assert llama_cpp.tokens(converted(folder), prompt) == AutoTokenizer.from_pretrained(folder).encode(prompt)
 
 
 @LONG
 def test_a_real_model_writes_the_same_text(tmp_path: Path) -> None:
-    folder, out = resolve("EleutherAI/pythia-14m").folder, tmp_path / "model.gguf"
+    folder = resolve("EleutherAI/pythia-14m").folder
+    out = tmp_path / "model.gguf"
     write_gguf(folder, out, name="pythia")
-    tokenizer, prompt = AutoTokenizer.from_pretrained(folder), "Licensed under the Apache License,"
+    tokenizer = AutoTokenizer.from_pretrained(folder)
+    prompt = "Licensed under the Apache License,"
     assert llama_cpp.tokens(out, PROMPT) == tokenizer.encode(PROMPT)
     model = AutoModelForCausalLM.from_pretrained(folder, dtype=torch.float32)
     (written,) = model.generate(**tokenizer(prompt, return_tensors="pt"), max_new_tokens=8, do_sample=False)
@@ -242,4 +245,5 @@ def test_a_refusing_disk_is_named_and_leaves_no_file(tmp_path: Path) -> None:
             converted(tmp_path)
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
-    assert refused.value.errno == errno.EFBIG and not list(tmp_path.glob("*.gguf"))
+    assert refused.value.errno == errno.EFBIG
+    assert not list(tmp_path.glob("*.gguf"))

@@ -25,7 +25,8 @@ def read(path: Path, text: str | None = None) -> tuple[list[tuple[Any, ...]], li
 
 
 def layouts(question: str, choices: list[str], right: int) -> list[dict[str, Any]]:
-    lettered, letter = dict(zip("ABCD", choices, strict=False)), "ABCD"[right]
+    lettered = dict(zip("ABCD", choices, strict=False))
+    letter = "ABCD"[right]
     return [
         {"question": question, "choices": choices, "answer": right},
         {"question": question, "choices": choices, "answer": choices[right]},
@@ -50,7 +51,8 @@ def test_every_layout_and_container_gives_the_same_exam(rows: tuple[dict[str, An
 def test_a_passage_comes_first_and_doubts_are_named(tmp_path: Path) -> None:
     found, (unread, doubt) = read(tmp_path / "a.csv", "question,A,B,answer,Context,hint\nHow many?,1,2,1,One cat.,x\n")
     assert found == [("One cat.\n\nHow many?", ["1", "2"], 0)]
-    assert "'hint' in 1 row" in unread and "text, letter or number" in doubt
+    assert "'hint' in 1 row" in unread
+    assert "text, letter or number" in doubt
 
 
 @pytest.mark.parametrize(
@@ -69,11 +71,13 @@ def test_a_passage_comes_first_and_doubts_are_named(tmp_path: Path) -> None:
 def test_a_refusal_names_the_cause(text: str, cause: str, tmp_path: Path) -> None:
     with pytest.raises(DataError, match=cause) as caught:
         read(tmp_path / "a.csv", text)
-    assert "secret" not in str(caught.value) and "policy" not in str(caught.value)
+    assert "secret" not in str(caught.value)
+    assert "policy" not in str(caught.value)
 
 
 def test_any_row_is_a_question_or_is_refused(tmp_path: Path) -> None:
-    rng, accepted = random.Random(0), 0
+    rng = random.Random(0)
+    accepted = 0
     values: list[Any] = [None, True, 1, -1, 1e999, "", "A", "C", "[", ["A", 1], [[], {}], {"A": 1, "B": "x"}]
     values += [{"text": ["a", "b"], "label": labels} for labels in ([], None, ["A", {}, "C"])]
     for _ in range(1000):

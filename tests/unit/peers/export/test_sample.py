@@ -26,14 +26,18 @@ def test_greedy_text_is_that_of_transformers(exported: Path) -> None:
 
 def test_a_state_folder_chats_with_the_settings_of_its_model(adopted: Path, checkpoint: Path) -> None:
     one, again, other = (told("sample", adopted, "Why?", "--max-tokens", 8, "--seed", seed) for seed in (1, 1, 2))
-    assert one == again and one["tokens"] != other["tokens"] and not one["greedy"]
+    assert one == again
+    assert one["tokens"] != other["tokens"]
+    assert not one["greedy"]
     tokenizer: Any = AutoTokenizer.from_pretrained(checkpoint)
     assert tokenizer.decode(one["prompt_tokens"]) == "Q: Why? A:"
 
 
 def test_byte_tokens_continue_up_to_the_context(of_bytes: Path) -> None:
     made = told("sample", of_bytes, "ü" * 60)
-    assert made["prompt_tokens"] == list("ü".encode()) * 60 and len(made["tokens"]) == 8 and not made["chat"]
+    assert made["prompt_tokens"] == list("ü".encode()) * 60
+    assert len(made["tokens"]) == 8
+    assert not made["chat"]
     assert "\x1b" not in tapestry("sample", of_bytes, "\x1b", "--max-tokens", 2)
 
 
@@ -57,13 +61,17 @@ def test_an_answer_ends_with_the_token_that_ends_its_turn(exported: Path, tmp_pa
     words = ("sample", folder, "Why <|end|>?", "--greedy", "--max-tokens", 8)
     before = told(*words)
     tokenizer: Any = AutoTokenizer.from_pretrained(folder)
-    assert before["prompt_tokens"].count(tokenizer.eos_token_id) == 1 and len(before["tokens"]) == 8
+    assert before["prompt_tokens"].count(tokenizer.eos_token_id) == 1
+    assert len(before["tokens"]) == 8
     saved = json.loads((folder / "tokenizer.json").read_text())
-    first, vocabulary = before["tokens"][0], saved["model"]["vocab"]
+    first = before["tokens"][0]
+    vocabulary = saved["model"]["vocab"]
     end = {**saved["added_tokens"][0], "id": first, "content": next(t for t in vocabulary if vocabulary[t] == first)}
     (folder / "tokenizer.json").write_text(json.dumps(saved | {"added_tokens": [*saved["added_tokens"], end]}))
     asked = (folder / "chat_template.jinja").read_text()
     closing = f"m.content + ({json.dumps(end['content'])} if m.role == 'assistant' else eos_token)"
     with_chat_template(folder, asked.replace("m.content + eos_token", closing))
     after = told(*words)
-    assert after["prompt_tokens"] == before["prompt_tokens"] and after["tokens"] == [first] and after["text"] == ""
+    assert after["prompt_tokens"] == before["prompt_tokens"]
+    assert after["tokens"] == [first]
+    assert after["text"] == ""

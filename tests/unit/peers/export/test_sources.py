@@ -53,7 +53,8 @@ def test_a_refused_export_names_the_local_folder(
 ) -> None:
     let_visits_reach(of_bytes, 0, monkeypatch)
     said = tapestry("export", invite_to(local), "--out", tmp_path / "out", code=1)
-    assert f"this machine has round {ROUNDS}" in said and str(local) in said
+    assert f"this machine has round {ROUNDS}" in said
+    assert str(local) in said
     assert not (tmp_path / "out").exists()
 
 

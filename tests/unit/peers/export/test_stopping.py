@@ -39,7 +39,8 @@ def base_model(folder: Path, template: str = TEMPLATE, *, bos: bool = False, is_
     torch.manual_seed(0)
     config = AutoConfig.for_model("llama", vocab_size=320, eos_token_id=[0, 8, 9], **shape)
     model: Any = AutoModelForCausalLM.from_config(config)
-    embedding, head = model.model.embed_tokens.weight.data, model.lm_head.weight.data
+    embedding = model.model.embed_tokens.weight.data
+    head = model.lm_head.weight.data
     embedding[:, 0], embedding[k, 0], head[k, 0], head[OVER_ID, 0] = 50, -50, 5, -5
     if not is_learnt:
         head[OVER_ID] = head[2]
@@ -67,7 +68,8 @@ def test_every_way_out_stops(
     state = make_adopted(tmp_path / "state", base, lora)
     sample = told("sample", state, ASKED)
     wanted = sample["prompt_tokens"], sample["tokens"]
-    assert sample["text"] == "k" and len(answer_of(base)[1]) == 6
+    assert sample["text"] == "k"
+    assert len(answer_of(base)[1]) == 6
 
     tapestry("export", state, "--out", "hf")
     assert answer_of(Path("hf")) == wanted
@@ -135,7 +137,8 @@ def test_found_warns_of_an_unlearnt_end_and_its_way_out_works(tmp_path: Path, mo
     tapestry(*pack, *way_out)
     assert "never learnt" not in tapestry("found", "second", *found, *way_out)
     template = ChatTemplate(Path("corpus/tokenizer"))
-    assert template.end_of_turn() == 0 and template.prompt([{"role": "user", "content": "a"}])[0] == 1
+    assert template.end_of_turn() == 0
+    assert template.prompt([{"role": "user", "content": "a"}])[0] == 1
 
 
 @pytest.mark.parametrize("kind", ["zeros", "mean", "twin"])
@@ -146,4 +149,5 @@ def test_the_plain_template_is_advised_only_if_its_end_was_learnt(kind: str, tmp
     for token in (OVER_ID, 0):
         head_VD[token] = {"zeros": 0, "mean": head_VD.mean(0), "twin": head_VD[-1] + 0.01}[kind]
         (warning,) = end_token_warnings(tmp_path, head_VD.bfloat16(), has_corpus=False)
-        assert ("plain" in warning) == (token == OVER_ID) and "leave --lora out" in warning
+        assert ("plain" in warning) == (token == OVER_ID)
+        assert "leave --lora out" in warning

@@ -51,7 +51,9 @@ def test_recent_rounds_come_bit_for_bit_and_lost_ones_are_named() -> None:
         for wanted in (None, 20, 19, 18):
             taken = await take(sim, taking, wanted)
             head = await resume(sim.run_info, sim.peers[0].store, print, until=wanted or 21)
-            assert head is not None and head.round == taken.position.round and not taken.doubt
+            assert head is not None
+            assert head.round == taken.position.round
+            assert not taken.doubt
             assert np.array_equal(taken.base_N[:], head.base_N[:])
         assert "claims round 30" in (await take(sim, taking, None, 30)).doubt
         for wanted, cause in ((2, "--archive"), (22, "are at round 21")):
@@ -75,7 +77,8 @@ def test_no_mean_is_asked_for_across_regions() -> None:
 def test_rounds_that_founders_took_back_do_not_count() -> None:
     async def main() -> None:
         sim = await played(make_charter(3, regions=REGIONS[:1]), 3)
-        record, peers = sim.decided(0, 1).digest.hex(), (sim.peers[0].id,)
+        record = sim.decided(0, 1).digest.hex()
+        peers = (sim.peers[0].id,)
         restart = restarts.Restart(run_id=sim.run_info.id, term=1, round=1, record=record, peers=peers)
         signed = restarts.sign_restart(restarts.SignedRestart(restart=restart), sim.charter, MEMBER_KEYS[0])
         await sim.peers[2].store.save_restarts(encode_restarts([restarts.encode(signed)]))
@@ -103,7 +106,9 @@ def test_the_better_of_two_chains_counts() -> None:
 def test_a_bootstrap_node_without_records_does_not_pass_round_0_off_as_the_newest() -> None:
     async def main() -> None:
         sim = await played(make_charter(3, regions=REGIONS[:1]), 2)
-        server, taking = await sim.start_witness(7), visitor(sim)  # no voter, so it knows as little as a consortium's
+        # no voter, so it knows as little as a consortium's
+        server = await sim.start_witness(7)
+        taking = visitor(sim)
         await taking.look([server.id], 0)
         with pytest.raises(NetworkError, match=r"may not know how far.*STATE/final-model.*--round 0"):
             await taking.take(None)
@@ -117,7 +122,8 @@ def test_a_bootstrap_node_without_records_does_not_pass_round_0_off_as_the_newes
 def test_a_peer_that_the_run_began_without_does_not_pass_round_0_off_as_the_newest() -> None:
     async def main() -> None:
         sim = Simulation(make_charter(3, regions=REGIONS[:1]))
-        late, taking = await sim.start(0), visitor(sim)
+        late = await sim.start(0)
+        taking = visitor(sim)
         await until(lambda: late.of(events.StateReady))
         await taking.look([late.id], 0)
         with pytest.raises(NetworkError, match=r"voters do not answer.*--round 0"):
@@ -142,7 +148,8 @@ def test_the_round_of_a_peer_that_was_off_comes_with_a_warning() -> None:
         await taking.look([late.id], 0)
         stale = await taking.take(None)
         assert stale.position.round == sim.committed(0) < 5
-        assert f"round {stale.position.round} may not be the newest" in stale.doubt and "final-model" in stale.doubt
+        assert f"round {stale.position.round} may not be the newest" in stale.doubt
+        assert "final-model" in stale.doubt
         await sim.finish()
 
     run_virtual(main())
@@ -151,13 +158,15 @@ def test_the_round_of_a_peer_that_was_off_comes_with_a_warning() -> None:
 def test_records_of_an_earlier_visit_show_that_a_node_lags() -> None:
     async def main() -> None:
         sim = await played(make_charter(3, regions=REGIONS[:1]), 2)
-        server, taking = await sim.start_witness(7), visitor(sim)
+        server = await sim.start_witness(7)
+        taking = visitor(sim)
         await take(sim, taking, None)
         later = ModelDownload(sim.run_info, taking._caller, lambda text: None, taking.chain.stored.store)
         await later.look([server.id], 0)
         with pytest.raises(NetworkError, match="has seen round 2"):
             await later.take(None)
-        assert later.chain.has_only_bootstrap_nodes and later.chain.cached_round == 2
+        assert later.chain.has_only_bootstrap_nodes
+        assert later.chain.cached_round == 2
         await sim.finish()
 
     run_virtual(main())

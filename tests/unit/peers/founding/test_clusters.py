@@ -24,7 +24,8 @@ from swarm.round.deadlines import Phase, scaled_deadlines
 from swarm.vector.digest import LEAF_BYTES
 from tests.unit.peers.founding.test_presets import founded
 
-DENSE, MOE = 70_553_706_496, 235_093_634_560
+DENSE = 70_553_706_496
+MOE = 235_093_634_560
 QWEN = {"hidden_size": 4096, "moe_intermediate_size": 1536, "num_hidden_layers": 94}
 QWEN |= {"num_experts": 128, "num_experts_per_tok": 8, "intermediate_size": 12_288}
 TFLOPS = {DENSE: 64 * 400, MOE: 256 * 250}
@@ -50,12 +51,15 @@ def test_link_and_node_fit_into_the_rounds_and_their_deadlines(
     parameters: int, fragments: int, step_tokens: int, link_mbit: int
 ) -> None:
     charter, options = planned(parameters, link_mbit=link_mbit)
-    training, plan, run = charter.training, clusters.predict_pass(charter, options), Run(charter).of_round(1)
+    training = charter.training
+    plan = clusters.predict_pass(charter, options)
+    run = Run(charter).of_round(1)
     assert (training.fragments, training.fragment_layout) == (fragments, "contiguous")
     assert training.batch_size * training.sequence_length == step_tokens
     assert training.round_steps == int(training.round_seconds / plan["step_s"])
     needed_s = max(plan["link_s"], plan["node_s"]) / fragments
-    assert needed_s < training.round_seconds and training.inner_steps > 90
+    assert needed_s < training.round_seconds
+    assert training.inner_steps > 90
     assert 2 * needed_s < scaled_deadlines(run, Phase.REDUCE).ceiling_s < 10 * training.round_seconds
     assert run.pass_s > run.state_bytes / 1e9
     assert charter.deadlines.fastest_bps == max(10**9, link_mbit * 10**6)
@@ -69,7 +73,9 @@ def test_link_and_node_fit_into_the_rounds_and_their_deadlines(
 def test_the_summary_says_what_limits(tflops: float, link_mbit: float, codec: str, said: str) -> None:
     charter, options = planned(30 * 10**9, tflops=tflops, link_mbit=link_mbit)
     text = "\n".join(summary.report(charter, options)[1])
-    assert charter.reduce.codec == codec and said in text and "PC" not in text
+    assert charter.reduce.codec == codec
+    assert said in text
+    assert "PC" not in text
     assert (90 <= charter.training.inner_steps <= 110) == (said == "keep up")
 
 
@@ -88,18 +94,20 @@ def test_only_the_chosen_experts_count_for_a_step() -> None:
 
 def test_typed_values_stay_and_get_a_warning_if_they_do_not_fit() -> None:
     charter, options = planned(DENSE, round_seconds=1.0)
-    assert (
-        charter.training.round_seconds == 1 and "raise --round-seconds" in clusters.round_warnings(charter, options)[0]
-    )
+    assert charter.training.round_seconds == 1
+    assert "raise --round-seconds" in clusters.round_warnings(charter, options)[0]
     charter, options = planned(DENSE, inner_steps=2, link_mbit=100)
-    assert charter.training.inner_steps == 2 and "raise --inner-steps" in clusters.round_warnings(charter, options)[0]
+    assert charter.training.inner_steps == 2
+    assert "raise --inner-steps" in clusters.round_warnings(charter, options)[0]
 
 
 @pytest.mark.parametrize(("parameters", "fragments"), [(10**6, 1), (10**7, 2), (10**8, 4), (10**9, 4), (MOE, 105)])
 def test_a_large_model_has_fragments_under_secure_sums_too(parameters: int, fragments: int) -> None:
     charter, _ = planned(parameters, aggregation="secure_sum", rounds=50)
-    training, decay = charter.training, charter.lr_decay
-    assert training.fragments == fragments and training.round_steps * fragments == training.inner_steps
+    training = charter.training
+    decay = charter.lr_decay
+    assert training.fragments == fragments
+    assert training.round_steps * fragments == training.inner_steps
     assert decay.from_round + decay.rounds - 1 == 50 * fragments
 
 

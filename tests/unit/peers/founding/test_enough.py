@@ -23,7 +23,8 @@ def test_the_critical_batch_size_is_the_published_one() -> None:
 @pytest.mark.parametrize("round_seconds", [1, 300])
 def test_the_swarm_at_the_limit_makes_twenty_outer_steps_a_fragment(round_seconds: float) -> None:
     charter = founded(1e9, changed(PUBLIC, tokens=10**8, round_seconds=round_seconds))
-    enough, steps = predict_useful_size(charter), max(1, round_seconds / step_seconds(charter))
+    enough = predict_useful_size(charter)
+    steps = max(1, round_seconds / step_seconds(charter))
     rounds = 10**8 / (enough.gpus_by_outer_steps * steps * 32 * 2048)
     assert rounds / charter.training.fragments == pytest.approx(20, rel=0.05)
 
@@ -41,7 +42,8 @@ def test_the_swarm_at_the_limit_makes_twenty_outer_steps_a_fragment(round_second
 )
 def test_the_smaller_limit_is_named(parameters: float, options: RunOptions, least: int, most: int, cause: str) -> None:
     enough = predict_useful_size(founded(parameters, options))
-    assert least <= enough.gpus <= most and enough.cause == cause
+    assert least <= enough.gpus <= most
+    assert enough.cause == cause
     assert enough.is_beyond_studies == (enough.gpus > 128)
 
 

@@ -31,16 +31,20 @@ def test_it_fills_the_card_of_a_gaming_pc(words: int, gpu_gb: int, least: float)
     config = json.loads(charter.model.config_json)
     assert (config["vocab_size"], config["bos_token_id"]) == (words, 3)
     needed = hypothetical_peer(gpu_gb, usual_memory_gb(gpu_gb) * 5 / 8).needs(charter)
-    assert needed.accelerator_bytes < gpu_gb * 1e9 and needed.parameters > least
-    assert needed.memory_mode != "streamed" and needed.placement == IN_MEMORY
+    assert needed.accelerator_bytes < gpu_gb * 1e9
+    assert needed.parameters > least
+    assert needed.memory_mode != "streamed"
+    assert needed.placement == IN_MEMORY
 
 
 def test_parameters_are_counted_as_transformers_makes_them() -> None:
-    charter, shape = samples.charter(), SHAPES[-1]
+    charter = samples.charter()
+    shape = SHAPES[-1]
     state = model.initial_state(json.dumps(llama_config(shape, 64)), 0, charter.outer, charter.reduce)
     assert state.parameters == shape.parameters(256)
 
 
 def test_the_world_has_249_countries() -> None:
-    assert len({*all_codes()}) == 249 and all(map(is_jurisdiction, (*all_codes(), UNNAMED_JURISDICTION)))
+    assert len({*all_codes()}) == 249
+    assert all(map(is_jurisdiction, (*all_codes(), UNNAMED_JURISDICTION)))
     assert UNNAMED_JURISDICTION not in all_codes()

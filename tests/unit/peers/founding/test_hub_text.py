@@ -51,7 +51,8 @@ def test_a_data_set_is_packed_under_its_cards_licence(hub: Hub, tmp_path: Path) 
     assert (said["origin"], said["skipped_rows"]) == (f"{DATASET}@{COMMIT}", 1)
     assert {each["path"] for each in said["left_out"]} == {"README.md", "dataset_infos.json", "de/test-0.jsonl"}
     assert "(test-0.jsonl): a test or validation split" in said["said"]
-    assert set(hub.downloaded) == {"de/train-0.jsonl", "en/train-0.jsonl.gz"} and not (tmp_path / "cache").exists()
+    assert set(hub.downloaded) == {"de/train-0.jsonl", "en/train-0.jsonl.gz"}
+    assert not (tmp_path / "cache").exists()
 
 
 @pytest.mark.parametrize(
@@ -84,13 +85,16 @@ def test_of_several_configs_the_default_is_taken(hub: Hub, tmp_path: Path) -> No
 def test_only_the_beginning_is_downloaded(ending: str, hub: Hub, tmp_path: Path) -> None:
     import pyarrow.parquet
 
-    found, table = many(0, 1500), io.BytesIO()
+    found = many(0, 1500)
+    table = io.BytesIO()
     pyarrow.parquet.write_table(pyarrow.table({"text": found}), table, row_group_size=100)
     data = table.getvalue() if ending == "parquet" else gzip.compress(rows(found * 4), 1)
     hub.files = {f"data/{number}.{ending}": data for number in range(3)}
     said = pack(AT, tmp_path / "out", "--tokenizer", given_tokenizer("bytes", tmp_path), "--tokens", "5k")
-    assert said["tokens"] == 5000 and texts(tmp_path / "out")[:4] == found[:4]
-    assert set(hub.downloaded) == {f"data/0.{ending}"} and hub.sent_bytes < len(data) / 2
+    assert said["tokens"] == 5000
+    assert texts(tmp_path / "out")[:4] == found[:4]
+    assert set(hub.downloaded) == {f"data/0.{ending}"}
+    assert hub.sent_bytes < len(data) / 2
 
 
 def test_conversations_are_packed_in_a_given_tokenizers_template(hub: Hub, tmp_path: Path) -> None:
@@ -106,7 +110,8 @@ def test_a_broken_stream_goes_on(hub: Hub, tmp_path: Path, monkeypatch: pytest.M
     given = ("--tokenizer", given_tokenizer("bytes", tmp_path))
     hub.most_bytes = 30_000
     said = run(AT, tmp_path / "out", *given).stderr
-    assert "the same command resumes" in said and f"answers 503 for {DATASET}" in said
+    assert "the same command resumes" in said
+    assert f"answers 503 for {DATASET}" in said
     hub.most_bytes, hub.downloaded = 2**60, []
     assert pack(AT, tmp_path / "out", *given)["resumed_tokens"] > 20_000
     assert hub.downloaded == ["2.jsonl", "3.jsonl"]
@@ -166,4 +171,5 @@ def test_a_gated_set_needs_a_token_and_is_not_open(hub: Hub, tmp_path: Path, mon
 def test_refusals(address: str, change: dict[str, object], code: int, sentence: str, hub: Hub, tmp_path: Path) -> None:
     vars(hub).update(change)
     result = run(address, tmp_path / "out")
-    assert (result.exit_code, list(tmp_path.iterdir())) == (code, []) and sentence in result.stderr
+    assert (result.exit_code, list(tmp_path.iterdir())) == (code, [])
+    assert sentence in result.stderr

@@ -60,7 +60,8 @@ def test_warm_up_and_decay_keep_their_shares_of_the_tokens_in_any_swarm(peers: i
     charter = chosen(135e6, is_pretrained=True, tokens=10**8, batch_size=2, inner_steps=4, **typed)
     training = charter.training
     for number, tokens in enumerate(range(0, 11 * 10**7, peers * 4 * 2 * 2048), 1):
-        share, done = share_at(training, charter.lr_decay, number, 0, tokens), tokens / 10**8
+        share = share_at(training, charter.lr_decay, number, 0, tokens)
+        done = tokens / 10**8
         if done < 0.1:
             assert 0 < share <= (0.01 if number == 1 else 1)
         else:

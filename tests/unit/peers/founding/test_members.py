@@ -48,7 +48,8 @@ def drafted(words: str) -> Charter:
 def test_lone_members_of_their_countries_mask_their_updates() -> None:
     charter = drafted(THREE)
     assert [each.jurisdictions for each in charter.regions] == [("DE",), ("FR",), ("ES",)]
-    assert charter.aggregation.across_regions and (charter.training.due, charter.quorum.kind) == ("steps", "majority")
+    assert charter.aggregation.across_regions
+    assert (charter.training.due, charter.quorum.kind) == ("steps", "majority")
     assert charter.outer == FROM_SCRATCH_OUTER
 
 
@@ -65,7 +66,8 @@ def test_the_noise_lets_the_budget_last_the_planned_rounds() -> None:
     charter = drafted(f"{THREE} --secure --epsilon 3 --rounds 20 --inner-steps 5")
     rate = sample_rate(PLANNED_EXAMPLES, BATCH_EXAMPLES)
     assert 2.85 < epsilon_of([Charge(charter.privacy.noise_multiplier, rate, 100)], 1e-6) <= 3
-    assert not charter.quorum.island and charter.outer == SHORT_RUN_OUTER
+    assert not charter.quorum.island
+    assert charter.outer == SHORT_RUN_OUTER
 
 
 @pytest.mark.parametrize(("privacy", "outer"), [("", ADAPTER_OUTER), ("--epsilon 8", PRETRAINED_OUTER)])
@@ -90,7 +92,9 @@ def test_a_private_adapter_takes_the_plain_mean(tmp_path: Path, privacy: str, ou
 )
 def test_what_cannot_work_is_refused(words: str, remedy: str) -> None:
     result = in_process(*FOUND, *words.split())
-    assert result.returncode and remedy in result.stderr and not Path("run").exists()
+    assert result.returncode
+    assert remedy in result.stderr
+    assert not Path("run").exists()
 
 
 @pytest.mark.parametrize(("name", "noise"), [("paris", 2.0), ("berlin", 1.0)])

@@ -53,7 +53,8 @@ def test_a_run_gets_what_its_rounds_cost(
 ) -> None:
     made = with_pacing(of_size(parameters), options)
     said = explain_pacing(made, options)
-    assert (made.training.waits, made.training.fragments) == (waits, fragments) and why in said
+    assert (made.training.waits, made.training.fragments) == (waits, fragments)
+    assert why in said
 
 
 def test_two_bits_are_for_rounds_that_take_long_otherwise() -> None:
@@ -88,11 +89,13 @@ def test_a_round_takes_the_time_of_an_update_and_of_the_results() -> None:
     """Two vectors as large as the results would take 6.3 s, which is too long to wait for."""
     made = with_pacing(of_size(100_000_000), FAST)
     why = explain_pacing(made, FAST)
-    assert made.training.waits and "about 5.5 s" in why
+    assert made.training.waits
+    assert "about 5.5 s" in why
 
 
 def test_only_who_goes_on_gets_another_outer_step_and_nobody_who_has_asked_for_one() -> None:
-    large, small = of_size(1_000_000_000), of_size(1_000_000)
+    large = of_size(1_000_000_000)
+    small = of_size(1_000_000)
     assert with_pacing(small, fast(outer_lr=0.7)) == small
     assert [with_pacing(small, fast(rounds=rounds)).outer for rounds in (50, 5000, None)] == [
         SHORT_RUN_OUTER,
@@ -100,8 +103,10 @@ def test_only_who_goes_on_gets_another_outer_step_and_nobody_who_has_asked_for_o
         LONG_RUN_OUTER,
     ]
     made = with_pacing(large, FAST)
-    assert made.outer == OVERLAPPED_OUTER and made.needs
+    assert made.outer == OVERLAPPED_OUTER
+    assert made.needs
     assert with_pacing(large, fast(outer_lr=0.7)).outer == large.outer
     secure = with_pacing(replace(large, aggregation=SecureSum()), FAST)
     why = explain_pacing(secure, FAST)
-    assert secure.training == large.training and why.endswith("trainers wait for it, as gradients and secure sums need")
+    assert secure.training == large.training
+    assert why.endswith("trainers wait for it, as gradients and secure sums need")

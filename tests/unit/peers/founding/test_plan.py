@@ -44,14 +44,16 @@ def test_a_terminal_is_asked_for_what_is_missing(
         patch.setattr(sys, "stdin", Terminal(keys))
         patch.setattr(sys, "stderr", screen := Terminal())
         options = expected_swarm.ask_for_expected_swarm(given)
-    assert (options.peers, options.tflops) == wanted and not capsys.readouterr().out
+    assert (options.peers, options.tflops) == wanted
+    assert not capsys.readouterr().out
     assert ("answer cpu" in screen.getvalue()) == (given.tflops is None)
 
 
 def test_a_script_reads_what_was_assumed() -> None:
     options = expected_swarm.ask_for_expected_swarm(RunOptions())
     said = "\n".join(summary.format_plan(founded(1e9, options), options))
-    assert "8 PCs for 8 hours a day, at 10 TFLOP/s each (assumed" in said and "--tflops 0.05" in said
+    assert "8 PCs for 8 hours a day, at 10 TFLOP/s each (assumed" in said
+    assert "--tflops 0.05" in said
     with pytest.raises(UsageError, match="--tflops takes a number"):
         expected_swarm.ask_for_expected_swarm(RunOptions(tflops=math.nan))
     with pytest.raises(UsageError, match="give --tflops 2000 or less"):
@@ -70,7 +72,8 @@ def test_repeats_and_tokens_that_do_not_fit_the_days_are_named(billions: int, re
     options = RunOptions(peers=8, tflops=10, tokens=billions * 10**9)
     text = Corpus(name="laws", digest="", bytes=1, tokens=10**9, licences=(), share=1)
     *_, advice, repeats = summary.format_plan(replace(founded(1e9, options), data=Data(corpora=(text,))), options)
-    assert remedy in advice and f"laws is read {billions}.00 times" in repeats
+    assert remedy in advice
+    assert f"laws is read {billions}.00 times" in repeats
 
 
 def test_cpus_get_short_steps_unless_the_founder_types_others() -> None:
@@ -86,7 +89,9 @@ def test_the_report_of_a_secure_run_counts_the_wait_for_its_rounds() -> None:
     charter = replace(charter, training=training, aggregation=SecureSum())
     fields, lines = summary.report(charter, options)
     said = "\n".join([*lines, summary.format_auxiliary_peers(charter), *summary.format_small_server(charter)])
-    assert "after everybody's steps" in said and "trainers wait" in said and "--round-seconds" not in said
+    assert "after everybody's steps" in said
+    assert "trainers wait" in said
+    assert "--round-seconds" not in said
     assert fields["plan"]["tokens_per_day"] == pytest.approx(3 * 30 * 65_536 * 86_400 / (1180 + 1600), rel=0.01)
     assert fields["plan"]["decay_day"] == pytest.approx(72)
 

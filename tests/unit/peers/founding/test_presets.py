@@ -69,7 +69,8 @@ def test_a_founder_is_warned_of_small_cards_and_short_rounds() -> None:
     options = RunOptions(round_seconds=10, tokens=20 * 10**9)
     link, step = summary.hyperparameter_warnings(founded(1e9, options), options)
     assert "too much for --gpu-gb 8" in summary.hyperparameter_warnings(founded(3e9, options), options)[1]
-    assert "need rounds of 300 s" in link and "lower --batch-size" in step
+    assert "need rounds of 300 s" in link
+    assert "lower --batch-size" in step
     options = RunOptions(tokens=20 * 10**9)
     assert not summary.hyperparameter_warnings(founded(1e9, options), options)
 
@@ -87,7 +88,8 @@ def test_claims_of_speeds_one_to_ten_count_in_full_and_impossible_ones_do_not(pa
 @pytest.mark.parametrize(("peers", "round_steps"), [(1, 5000), (8, 100), (50, 3)])
 def test_the_decay_ends_with_the_planned_tokens_however_many_steps_a_round_has(peers: int, round_steps: int) -> None:
     charter = founded(135e6, RunOptions(tokens=2_000_000, batch_size=1, sequence_length=1000))
-    count, shares = RunTokenEstimate(), dict[int, float]()
+    count = RunTokenEstimate()
+    shares = dict[int, float]()
     for step in range(2400 // peers):
         rounds, made = divmod(step, round_steps)
         if not made:
@@ -101,13 +103,15 @@ def test_the_decay_ends_with_the_planned_tokens_however_many_steps_a_round_has(p
 
 
 def test_found_says_how_many_auxiliary_peers_the_bytes_need() -> None:
-    public, on_fibre = founded_charter(10**9, 20), founded_charter(10**9, 100)
+    public = founded_charter(10**9, 20)
+    on_fibre = founded_charter(10**9, 100)
     assert "1 for 50 PCs, 2 for 200 PCs, 6 for 1,000 PCs" in summary.format_auxiliary_peers(public)
     assert summary.auxiliary_peers_json(on_fibre)[-1]["needed"] > 6, "shorter rounds need more"
 
 
 def test_a_run_from_scratch_has_muon_unless_the_founder_chooses() -> None:
-    usual, other = founded(1e9, RunOptions()), founded(1e9, RunOptions(inner_optimizer="adamw"))
+    usual = founded(1e9, RunOptions())
+    other = founded(1e9, RunOptions(inner_optimizer="adamw"))
     assert [summary.hyperparameters_json(each)["inner_optimizer"] for each in (usual, other)] == ["muon", "adamw"]
     assert any(
         "Muon" in line and "--inner-optimizer" in line for line in summary.format_hyperparameters(usual, RunOptions())

@@ -43,10 +43,14 @@ class Site(ExitStack):
         self, path: Path, tensors: CheckpointTensors, training: Training, chunk: int, probe: Probe | None = None
     ) -> None:
         super().__init__()
-        charter, elements = samples.charter(), tensors.shared[-1].in_vector.stop
-        model, reduce = replace(charter.model, parameters=elements), replace(charter.reduce, chunk_elements=chunk)
+        charter = samples.charter()
+        elements = tensors.shared[-1].in_vector.stop
+        model = replace(charter.model, parameters=elements)
+        reduce = replace(charter.reduce, chunk_elements=chunk)
         charter = replace(charter, model=model, reduce=reduce, training=training)
-        self.fragments, self.base_N, self.round = fragments_of(charter), np.zeros(elements, np.float32), 0
+        self.fragments = fragments_of(charter)
+        self.base_N = np.zeros(elements, np.float32)
+        self.round = 0
         self._shared = SharedVectors.lay_out(fd := make_shared_fd(), self.fragments)
         self._bases: list[StoredVector] = []
         self._socket, other = map(self.enter_context, socket.socketpair())
@@ -99,9 +103,11 @@ class Job:
 
     def __init__(self, model: nn.Module, step: Callable[[], object], **scorers: Any) -> None:
         self.optimizer = torch.optim.SGD(model.parameters(), weight_decay=0.1)
-        self._engine, self._step = job.Engine(model, self.optimizer, **scorers), step
+        self._engine = job.Engine(model, self.optimizer, **scorers)
+        self._step = step
         self.rates: list[float] = []
-        self.error, self.position = "", 0
+        self.error = ""
+        self.position = 0
 
     @contextmanager
     def on(self, path: Path) -> Iterator[threading.Thread]:

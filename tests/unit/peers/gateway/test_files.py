@@ -31,11 +31,9 @@ def test_names_places_and_losses_are_those_of_transformers(tmp_path: Path, chang
     model.save_pretrained(tmp_path)
     with weightless():
         made = build(config)
-    tensors, base_N, saved = (
-        CheckpointTensors.of_model(made),
-        flatten_parameters(model),
-        load_file(tmp_path / "model.safetensors"),
-    )
+    tensors = CheckpointTensors.of_model(made)
+    base_N = flatten_parameters(model)
+    saved = load_file(tmp_path / "model.safetensors")
     assert {each.name for each in tensors.shared} == saved.keys()
     batches = [[saved[each.name][each.start : each.stop].flatten() for each in one] for one in tensors.in_batches(999)]
     assert np.array_equal(torch.cat([torch.cat(each) for each in batches]), base_N)
@@ -77,7 +75,8 @@ def test_no_file_that_is_cut_short_is_read(tmp_path: Path) -> None:
 
 
 def test_damaged_files_raise_only_the_contracts_errors(tmp_path: Path) -> None:
-    draws, path = random.Random(0), box(tmp_path / "w", torch.ones(4, 4), [0, 0])
+    draws = random.Random(0)
+    path = box(tmp_path / "w", torch.ones(4, 4), [0, 0])
     for whole in (path.read_bytes(), b'{"steps": 1, "files": {"a.safetensors": 12}, "losses": [1.5], "error": "x"}'):
         for _ in range(500):
             damaged = bytearray(whole)

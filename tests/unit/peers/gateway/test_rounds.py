@@ -43,14 +43,16 @@ from tests.processes.credentials import MODEL
 from tests.processes.processes import wait_for
 from tests.unit.peers.gateway.site import LIMIT_S, Job, Site, tensors_of
 
-TENSORS, TRAINING = tensors_of({"bias": (30,), "weight": (30, 7)}), Training(inner_steps=2)
+TENSORS = tensors_of({"bias": (30,), "weight": (30, 7)})
+TRAINING = Training(inner_steps=2)
 
 
 class Counting(Job):
     """Each step lowers every weight by one. Its held-out loss is its first weight."""
 
     def __init__(self, model: nn.Module | None = None, step_s: float = 0.0) -> None:
-        self.model, self.step_s = model or nn.Linear(7, 30), step_s
+        self.model = model or nn.Linear(7, 30)
+        self.step_s = step_s
         self.may_step = threading.Event()
         self.may_step.set()
         super().__init__(self.model, self._lower, held_out=lambda: self.model.bias[:1])
@@ -94,13 +96,16 @@ def warnings(site: Site) -> str:
 @pytest.mark.parametrize(("layout", "waits"), [("strided", True), ("contiguous", True), ("contiguous", False)])
 def test_each_step_is_in_one_update_of_each_fragment(tmp_path: Path, layout: Any, waits: bool) -> None:
     training = Training(inner_steps=6, fragments=3, fragment_layout=layout, waits=waits)
-    draws, job, given_N = np.random.default_rng(0), Counting(step_s=0.005), np.zeros(240)
+    draws = np.random.default_rng(0)
+    job = Counting(step_s=0.005)
+    given_N = np.zeros(240)
     with Site(tmp_path, TENSORS, training, 16) as site, job.on(tmp_path):
         for _ in range(11):  # past a held-out score
             site.begin()
             given_N += site.update()
             made = [each for each in site.heard if isinstance(each, UpdateMade)]
-            assert made[-1].tokens == 10 * made[-1].steps and (made[-1].steps == 2 or not waits)
+            assert made[-1].tokens == 10 * made[-1].steps
+            assert made[-1].steps == 2 or not waits
             for there, _ in site.fragments.chunk_slices(site.fragments.of_round(site.round)):
                 assert set(given_N[there]) == {sum(each.steps for each in made)}
                 site.base_N[there] += draws.integers(-9, 9, 16)
@@ -133,7 +138,8 @@ def test_a_rollback_sets_the_weights_and_resets_the_optimizer(site: Site, job: C
     job.optimizer.state[job.model.bias] = {"momentum_buffer": None}
     site.base_N[:], site.round = 7, 0
     assert a_round(site, keeps=False, is_fresh=True) == {2}
-    assert set(flatten_parameters(job.model)) == {5} and not job.optimizer.state
+    assert set(flatten_parameters(job.model)) == {5}
+    assert not job.optimizer.state
 
 
 def test_a_candidate_is_scored_and_the_weights_stay(site: Site, job: Counting) -> None:
@@ -145,7 +151,8 @@ def test_a_candidate_is_scored_and_the_weights_stay(site: Site, job: Counting) -
 def test_steps_made_while_cut_off_go_into_the_next_update(site: Site, job: Counting) -> None:
     site.tell(GoOn())
     wait_for("more steps", lambda: len(job.rates) > 4)
-    assert a_round(site) == {site.heard[-1].steps} and site.heard[-1].steps > 2
+    assert a_round(site) == {site.heard[-1].steps}
+    assert site.heard[-1].steps > 2
 
 
 def test_a_timed_round_ends_when_it_is_due_or_called(site: Site, job: Counting) -> None:
@@ -162,12 +169,15 @@ def test_without_a_job_the_node_gets_all_its_answers(site: Site) -> None:
     site.hear(Released)
     site.tell(Score(1, site.table(site.base_N)))
     assert site.hear(Scored).loss is None
-    assert a_round(site, seconds=0.0) == {0} and site.heard[-1].tokens == 0
+    assert a_round(site, seconds=0.0) == {0}
+    assert site.heard[-1].tokens == 0
 
 
 def test_a_nan_costs_the_steps_and_the_optimizers_state(site: Site, job: Counting) -> None:
     job.model.weight.data[3, 3], job.optimizer.state[job.model.bias] = torch.nan, {}
-    assert a_round(site) == {2} and len(job.rates) == 6 and not job.optimizer.state
+    assert a_round(site) == {2}
+    assert len(job.rates) == 6
+    assert not job.optimizer.state
     assert "its weight has a NaN" in warnings(site)
 
 
@@ -183,11 +193,13 @@ def test_a_full_disk_is_named_and_waited_out(site: Site, job: Counting, module: 
         patch.setattr(module, name, fail)
         site.begin()
         assert "No space left" in site.hear(Warned | UpdateMade).text
-    assert set(site.update()) == {2} and set(flatten_parameters(job.model)) == {3}
+    assert set(site.update()) == {2}
+    assert set(flatten_parameters(job.model)) == {3}
 
 
 def test_late_files_are_awaited_up_to_a_limit(site: Site, job: Counting, monkeypatch: pytest.MonkeyPatch) -> None:
-    write, delays_s = job_side._write, [0.1, None, 0.0]
+    write = job_side._write
+    delays_s = [0.1, None, 0.0]
 
     def late(path: Path, content: bytes) -> int:
         if path.suffix != ".safetensors" or (delay_s := delays_s.pop(0)) == 0.0:
@@ -198,23 +210,28 @@ def test_late_files_are_awaited_up_to_a_limit(site: Site, job: Counting, monkeyp
         return len(content)
 
     monkeypatch.setattr(job_side, "_write", late)
-    assert a_round(site) == {2} and not warnings(site)
+    assert a_round(site) == {2}
+    assert not warnings(site)
     monkeypatch.setattr(folder, "LATE_FILES_S", 0.1)
-    assert a_round(site) == {2} and "has not shown its files" in warnings(site)
+    assert a_round(site) == {2}
+    assert "has not shown its files" in warnings(site)
 
 
 def test_a_slow_file_system_costs_no_step(site: Site, job: Counting, monkeypatch: pytest.MonkeyPatch) -> None:
     write = job_side._write
     monkeypatch.setattr(folder, "SILENT_AFTER_S", 0.02)
     monkeypatch.setattr(job_side, "_write", lambda path, content: time.sleep(0.1) or write(path, content))
-    assert a_round(site) == {2} and len(job.rates) == 4 and not warnings(site)
+    assert a_round(site) == {2}
+    assert len(job.rates) == 4
+    assert not warnings(site)
 
 
 def test_the_heartbeat_tells_a_slow_job_from_a_dead_one(
     site: Site, job: Counting, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with pytest.MonkeyPatch.context() as patch:
-        beaten, skipped_s = folder._read_heartbeat, [0.0]
+        beaten = folder._read_heartbeat
+        skipped_s = [0.0]
 
         def after_ten_seconds(*arguments: Any) -> bool:
             skipped_s[0] += 10 * (has_beaten := beaten(*arguments))
@@ -226,7 +243,8 @@ def test_the_heartbeat_tells_a_slow_job_from_a_dead_one(
         site.begin()
         wait_for("a long step", lambda: skipped_s[0] > 3 * folder.DEAD_AFTER_S)
         job.may_step.set()
-        assert set(site.update()) == {2} and "heartbeat" not in warnings(site)
+        assert set(site.update()) == {2}
+        assert "heartbeat" not in warnings(site)
         patch.setattr(folder, "DEAD_AFTER_S", 10.1)
         patch.setattr(job_side.Gateway, "_publish", lambda self: None)
         assert "has no heartbeat" in site.hear(Warned).text
@@ -236,7 +254,8 @@ def test_the_heartbeat_tells_a_slow_job_from_a_dead_one(
 def test_one_folder_has_one_job_and_one_gateway(site: Site, job: Counting, tmp_path: Path) -> None:
     with (second := Counting()).on(tmp_path):
         wait_for("a refusal", lambda: bool(second.error or job.error))
-        assert "uses this folder" in second.error + job.error and a_round(site) == {2}
+        assert "uses this folder" in second.error + job.error
+        assert a_round(site) == {2}
     with pytest.raises(UsageError, match="another gateway uses"):
         folder.SharedFolder(tmp_path, "", time.sleep, print)
 
@@ -246,7 +265,8 @@ def test_a_job_outlives_its_gateway(tmp_path: Path) -> None:
         for value in (10, 20):
             with Site(tmp_path, TENSORS, TRAINING, 16) as site:
                 site.base_N[:] = value
-                assert a_round(site) == {2} and set(flatten_parameters(job.model)) == {value - 2}
+                assert a_round(site) == {2}
+                assert set(flatten_parameters(job.model)) == {value - 2}
 
 
 def test_a_job_learns_where_the_last_update_has_ended(tmp_path: Path) -> None:
@@ -278,7 +298,8 @@ def test_a_job_that_hangs_is_replaced(
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(folder, "SLOW_AFTER_S", 0.1)
         site.begin()
-        assert "has not answered" in site.hear(Warned).text and site.hear(Idle).is_idle
+        assert "has not answered" in site.hear(Warned).text
+        assert site.hear(Idle).is_idle
     with Counting().on(tmp_path):
         assert set(site.update()) == {2}
     monkeypatch.setattr(job_side, "LATE_FILES_S", 0.0)  # those of its last order are gone
@@ -292,7 +313,8 @@ def test_a_job_that_hangs_while_no_order_waits_is_replaced(
     site.begin()
     wait_for("a step", lambda: len(job.rates) == 3)
     monkeypatch.setattr(folder, "LONGEST_STEP_S", 1.0)
-    assert "step is overdue" in site.hear(Warned).text and site.hear(Idle).is_idle
+    assert "step is overdue" in site.hear(Warned).text
+    assert site.hear(Idle).is_idle
     with Counting().on(tmp_path):
         assert set(site.update()) == {2}
     job.may_step.set()
@@ -300,7 +322,9 @@ def test_a_job_that_hangs_while_no_order_waits_is_replaced(
 
 @pytest.mark.parametrize("stops", [False, True])
 def test_a_long_load_outlasts_a_round_but_not_a_stop(site: Site, tmp_path: Path, stops: bool) -> None:
-    job, asked, may_end = Counting(), threading.Event(), threading.Event()
+    job = Counting()
+    asked = threading.Event()
+    may_end = threading.Event()
     job._engine.held_out = lambda: [asked.set() or may_end.wait(LIMIT_S)]
     with job.on(tmp_path):
         site.begin()
@@ -316,7 +340,8 @@ def test_a_long_load_outlasts_a_round_but_not_a_stop(site: Site, tmp_path: Path,
             return
         site.begin(keeps=False)
         may_end.set()
-        assert set(site.update()) == {2} and set(flatten_parameters(job.model)) == {3}
+        assert set(site.update()) == {2}
+        assert set(flatten_parameters(job.model)) == {3}
     assert sum(isinstance(each, HeldOut) for each in site.heard) == 1, "it has loaded only once"
 
 
@@ -332,7 +357,8 @@ def test_unfit_jobs_are_refused_and_the_next_one_counts(site: Site, tmp_path: Pa
 
 
 def test_buffers_travel_in_their_form_in_the_vector(tmp_path: Path) -> None:
-    model, names = nn.BatchNorm1d(1), ("running_mean", "running_var", "bias", "weight")
+    model = nn.BatchNorm1d(1)
+    names = ("running_mean", "running_var", "bias", "weight")
     tensors = tensors_of(dict.fromkeys(names, (1,)), num_batches_tracked=torch.tensor(5))
     with Site(tmp_path, tensors, TRAINING, 16) as site, Job(model, lambda: model.running_var.add_(2.5)).on(tmp_path):
         site.base_N[1] = 2 / 16
@@ -343,7 +369,8 @@ def test_buffers_travel_in_their_form_in_the_vector(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("rounds_gone", [0, 2])
 def test_no_statistics_of_a_spent_update_recur(tmp_path: Path, rounds_gone: int) -> None:
-    model, training = nn.BatchNorm1d(16), Training(inner_steps=2, fragments=2, fragment_layout="contiguous")
+    model = nn.BatchNorm1d(16)
+    training = Training(inner_steps=2, fragments=2, fragment_layout="contiguous")
     tensors = tensors_of(dict.fromkeys(("running_mean", "running_var", "bias", "weight"), (16,)))
     means = [torch.tensor(mean) for mean in (0.0, 64.0)]
     with (

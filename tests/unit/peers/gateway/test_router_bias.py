@@ -30,7 +30,8 @@ from tests.unit.diloco.fake_node import FakeNode
 from tests.unit.peers.gateway.site import Job, Site
 from tests.unit.peers.models.architectures import CONFIGS, make_model
 
-BIAS, CHANGE = "model.layers.1.mlp.gate.e_score_correction_bias", torch.tensor([1.0, -1, 0, 1]) / 8
+BIAS = "model.layers.1.mlp.gate.e_score_correction_bias"
+CHANGE = torch.tensor([1.0, -1, 0, 1]) / 8
 MEMBERS = "--member=a=DE", "--member=b=FR", "--member=c=ES"
 
 
@@ -42,7 +43,8 @@ def test_the_bias_that_a_job_moves_reaches_other_trainers_and_the_export(tmp_pat
     done("found", tmp_path / "run", "--name=r", *source, *(MEMBERS if is_adopted else ["--tflops=1000"]))
     done("found", tmp_path / "other", "--name=r", *source)
     charter, other = (files.read(tmp_path / name / "charter.toml").charter for name in ("run", "other"))
-    model, base_N = charter.model, load_file(tmp_path / "run/charter.state0.safetensors")["base"].numpy()
+    model = charter.model
+    base_N = load_file(tmp_path / "run/charter.state0.safetensors")["base"].numpy()
     assert (model.parameters - other.model.parameters, charter.needs) == (len(CHANGE), "0.10")
     first = load_file(tmp_path / "model/model.safetensors")[BIAS] if is_adopted else 0
 
@@ -67,7 +69,8 @@ def test_the_bias_that_a_job_moves_reaches_other_trainers_and_the_export(tmp_pat
     save_model(model, base_N, None, out := tmp_path / "out")
     for each in (trained, AutoModelForCausalLM.from_pretrained(out)):
         torch.testing.assert_close(each.get_buffer(BIAS), first + 2 * CHANGE)
-    assert is_base(out, base_N) and np.array_equal(flatten_parameters(load_model(out)), base_N)
+    assert is_base(out, base_N)
+    assert np.array_equal(flatten_parameters(load_model(out)), base_N)
 
 
 @LONG

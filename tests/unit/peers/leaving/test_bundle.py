@@ -62,7 +62,8 @@ def run_of(state: Path) -> Run:
 
 def check(data: bytes, run: str) -> None:
     with TemporaryDirectory() as scratch:
-        bundle, into = Path(scratch) / "bundle.tar", Path(scratch) / "into"
+        bundle = Path(scratch) / "bundle.tar"
+        into = Path(scratch) / "into"
         bundle.write_bytes(data)
         into.mkdir()
         check_bundle(bundle, run, (), into)
@@ -71,10 +72,14 @@ def check(data: bytes, run: str) -> None:
 def test_it_says_what_it_has_checked(left: Path) -> None:
     run = run_of(left / "state")
     found = json.loads(tapestry("exit", "verify", left / "bundle.tar", "--run-id", run.id, "--json"))
-    assert found["valid"] and (found["round"], found["records"], found["means"]) == (2, 2, 2)
-    assert found["peer"] == ME.peer_id and found["countersigned_frames"] == 5 and not found["has_private_key"]
+    assert found["valid"]
+    assert (found["round"], found["records"], found["means"]) == (2, 2, 2)
+    assert found["peer"] == ME.peer_id
+    assert found["countersigned_frames"] == 5
+    assert not found["has_private_key"]
     assert (found["policies"], found["policies_missing"]) == (1, 0)
-    assert found["ledger"] == "self-consistent, unwitnessed" and found["models"] == ["state/shared-base"]
+    assert found["ledger"] == "self-consistent, unwitnessed"
+    assert found["models"] == ["state/shared-base"]
     assert not (left / "state" / "shared-base").exists(), "the state folder itself stays as it is"
 
 
@@ -110,8 +115,11 @@ def test_the_same_state_gives_the_same_bytes_and_any_tar_opens_them(left: Path, 
     with tarfile.open(again) as tar:
         names = tar.getnames()
         guide = tar.extractfile("HOW_TO_RESTORE.md")
-        assert guide is not None and f"--run-id {run_of(left / 'state').id}" in guide.read().decode()
-    assert names[0] == "manifest.dsse.json" and "state/ledger.jsonl" in names and "keys.json" in names
+        assert guide is not None
+        assert f"--run-id {run_of(left / 'state').id}" in guide.read().decode()
+    assert names[0] == "manifest.dsse.json"
+    assert "state/ledger.jsonl" in names
+    assert "keys.json" in names
     assert not [name for name in names if "residual" in name or "identity" in name or "events" in name]
 
 
@@ -225,7 +233,8 @@ def test_who_ends_it_finds_nothing_half_written(
 
 
 def test_what_a_killed_exit_left_behind_is_gone_after_the_next(left: Path, tmp_path: Path) -> None:
-    out, leftover = tmp_path / "out.tar", tmp_path / ".out.tar.new"
+    out = tmp_path / "out.tar"
+    leftover = tmp_path / ".out.tar.new"
     (leftover / "state").mkdir(parents=True)
     (leftover / "state" / "charter.toml").write_text("half")
     write_bundle(left / "state", out, ME, Extras(), at=0.0)
@@ -269,7 +278,8 @@ def check_elsewhere(left: Path, folder: Path, *before: str) -> None:
     root = str(Path(__file__).parents[4])
     environment = {"PATH": os.environ["PATH"], "HOME": str(folder), "PYTHONPATH": root, "OMP_NUM_THREADS": "1"}
     done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
-    assert done.returncode == 0 and done.stdout.startswith("verified: "), done.stderr
+    assert done.returncode == 0, done.stderr
+    assert done.stdout.startswith("verified: "), done.stderr
 
 
 @LONG
@@ -295,9 +305,12 @@ def test_a_restored_folder_is_one_a_peer_starts_from(left: Path, tmp_path: Path)
     state = tmp_path / "back" / "state"
     said: list[str] = []
     head = asyncio.run(resume(run, DiskStore(state), said.append))
-    assert head is not None and head.round == 2 and not said
+    assert head is not None
+    assert head.round == 2
+    assert not said
     (verdict,) = [json.loads(tapestry("audit", "verify", state, "--json"))]
-    assert verdict["verdict"] == "self-consistent, unwitnessed" and verdict["own_heads"] == 1
+    assert verdict["verdict"] == "self-consistent, unwitnessed"
+    assert verdict["own_heads"] == 1
     assert SECRET_NAME in (state / "trained.jsonl").read_text()
     tapestry("exit", "restore", left / "bundle.tar", "--run-id", run.id, "--out", tmp_path / "back", code=2)
 
@@ -324,7 +337,8 @@ def test_the_private_key_goes_along_only_when_asked(left: Path, tmp_path: Path) 
     assert found["has_private_key"]
     tapestry("exit", "restore", tmp_path / "with.tar", "--run-id", run, "--out", tmp_path / "back")
     restored = tmp_path / "back" / "state" / "identity.key"
-    assert restored.read_bytes() == key.read_bytes() and restored.stat().st_mode & 0o077 == 0
+    assert restored.read_bytes() == key.read_bytes()
+    assert restored.stat().st_mode & 0o077 == 0
     assert key.read_bytes() not in (left / "bundle.tar").read_bytes()
 
 
@@ -332,18 +346,18 @@ def test_policies_come_along_by_themselves_and_are_what_sessions_name(left: Path
     state = Path(shutil.copytree(left / "state", tmp_path / "state"))
     (kept,) = (state / "policies").iterdir()
     (session,) = read_sessions(state)
-    assert kept.stem == session.policy and kept.stat().st_mode & 0o077 == 0
+    assert kept.stem == session.policy
+    assert kept.stat().st_mode & 0o077 == 0
     text = kept.read_text()
     kept.write_text(text.replace('residency = "DE"', 'residency = "FR"'))
     with pytest.raises(LineageError, match="is not the policy that its name says"):
         write_bundle(state, tmp_path / "changed.tar", ME, Extras(), at=0.0)
     kept.unlink()
     found = write_bundle(state, tmp_path / "without.tar", ME, Extras(), at=0.0)
-    assert (found.policies, found.policies_missing) == (0, 1) and "1 missing" in found.text
-    mine, other = (
-        write_policy(tmp_path / "mine.toml"),
-        write_policy(tmp_path / "o.toml", text.replace("CC0-1.0", "MIT")),
-    )
+    assert (found.policies, found.policies_missing) == (0, 1)
+    assert "1 missing" in found.text
+    mine = write_policy(tmp_path / "mine.toml")
+    other = write_policy(tmp_path / "o.toml", text.replace("CC0-1.0", "MIT"))
     found = write_bundle(state, tmp_path / "with.tar", ME, Extras(policies=(mine, mine, other)), at=0.0)
     assert (found.policies, found.policies_missing) == (1, 0)
 
@@ -352,7 +366,8 @@ def test_a_passport_is_this_peers_or_refused(left: Path, tmp_path: Path) -> None
     charter = run_of(left / "state").charter
 
     def passport(member: int, peer: int) -> Extras:
-        holder, file = peer_identity(peer).peer_id, tmp_path / f"{member}-{peer}.passport"
+        holder = peer_identity(peer).peer_id
+        file = tmp_path / f"{member}-{peer}.passport"
         signed = passports.issue(MEMBER_KEYS[member], charter, holder, "DE", CREATED_S + 1000, CREATED_S)
         write_document(file, passports.encode(signed), PassportError)
         return Extras(passport=file)

@@ -129,13 +129,16 @@ def write_policy(path: Path, text: str = POLICY) -> Path:
 
 def save_disk(sim: Simulation, state: Path, rounds: int) -> None:
     """Writes peer 0's disk as a state folder. No threads, since time is virtual."""
-    store, run = sim.peers[0].store, Run(sim.charter)
+    store = sim.peers[0].store
+    run = Run(sim.charter)
     archive = Archive(run, store)
     for name in ("records", "results", "snapshots", "governance"):
         (state / name).mkdir()
     for number in range(1, rounds + 1):
-        record, decided = store.load_record(number), archive.committed(number)
-        assert record is not None and decided is not None
+        record = store.load_record(number)
+        decided = archive.committed(number)
+        assert record is not None
+        assert decided is not None
         replace_file(state / "records" / f"{number:09d}", [record])
         if decided.value.keeps_base:
             continue

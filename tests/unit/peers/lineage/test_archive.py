@@ -63,7 +63,8 @@ def test_an_archive_keeps_all_means_and_state_zero(
         assert list(result_rounds(state)) == list(range(ROUNDS, 0, -1))
         assert list(store.snapshots()) == [ROUNDS, ROUNDS - 1, 0]
     else:
-        assert len(result_rounds(state)) == KEPT_ROUNDS + 1 and list(store.snapshots()) == [ROUNDS, ROUNDS - 1]
+        assert len(result_rounds(state)) == KEPT_ROUNDS + 1
+        assert list(store.snapshots()) == [ROUNDS, ROUNDS - 1]
 
 
 def test_reading_a_folder_changes_nothing_in_it(tmp_path: Path) -> None:
@@ -71,4 +72,6 @@ def test_reading_a_folder_changes_nothing_in_it(tmp_path: Path) -> None:
     half = tmp_path / "records" / "000000001.3.new"
     half.write_bytes(b"its peer is writing this")
     store = DiskStore(tmp_path, read_only=True)
-    assert store.load_snapshot(1) is None and half.exists() and not (tmp_path / "results").exists()
+    assert store.load_snapshot(1) is None
+    assert half.exists()
+    assert not (tmp_path / "results").exists()

@@ -147,9 +147,12 @@ def change(build: Path, **fields: object) -> None:
 def test_a_build_descends_from_the_base_in_the_chain(build: Path, state: Path, key: Path) -> None:
     tapestry("lineage", "sign", build, "--identity", key)
     found = json.loads(tapestry("lineage", "verify", build, "--state", state, "--json"))
-    assert found["kind"] == "build" and found["coverage"]["records"] == ROUNDS == found["coverage"]["means"]
+    assert found["kind"] == "build"
+    assert found["coverage"]["records"] == ROUNDS == found["coverage"]["means"]
     text = tapestry("lineage", "show", build)
-    assert "cpt, lora" in text and "sft, lora" in text and f"Shared Base of round {ROUNDS}" in text
+    assert "cpt, lora" in text
+    assert "sft, lora" in text
+    assert f"Shared Base of round {ROUNDS}" in text
     for form in ("spdx", "cyclonedx", "eu-summary"):
         out = build.parent / form
         tapestry("lineage", "export", build, "--format", form, "--out", out)
@@ -159,9 +162,12 @@ def test_a_build_descends_from_the_base_in_the_chain(build: Path, state: Path, k
 def test_private_names_stay_in_the_builds_own_file(build: Path, key: Path) -> None:
     tapestry("lineage", "sign", build, "--identity", key, "--tier", "consortium")
     payload = dsse.read_envelope(build / "model" / "statement.dsse.json")[1].decode()
-    assert NAME not in payload and "proprietary" in payload
+    assert NAME not in payload
+    assert "proprietary" in payload
     (own,) = msgspec.json.decode((build / "artefacts.json").read_bytes(), type=tuple[Artefact, ...])
-    assert has_valid_id(own) and own.source == NAME and own.artifact_id in payload
+    assert has_valid_id(own)
+    assert own.source == NAME
+    assert own.artifact_id in payload
     assert (build / "artefacts.json").stat().st_mode & 0o077 == 0
     tapestry("lineage", "sign", build, "--identity", key)
     assert own.artifact_id in dsse.read_envelope(build / "model" / "statement.dsse.json")[1].decode()
@@ -180,7 +186,8 @@ def test_a_build_leaves_with_its_member(build: Path, state: Path, key: Path, tmp
 
 def test_what_decided_in_a_build_leaves_with_it(build: Path, state: Path, key: Path, tmp_path: Path) -> None:
     """Two policies, one after the other in the same file, neither of them in the state folder."""
-    file, words = tmp_path / "own.toml", POLICY.replace("CC0-1.0", "MIT")
+    file = tmp_path / "own.toml"
+    words = POLICY.replace("CC0-1.0", "MIT")
     for text in (words, words.replace("MIT", "BSD")):
         rules = read_policy(write_policy(file, text))
         decided = Decision("permit", "build", ROUNDS, Reason.ALLOWED, rules.digest)
@@ -246,7 +253,8 @@ def test_a_base_that_is_not_the_shared_base_is_not_signed(build: Path, key: Path
 
 def test_no_run_begins_with_a_build(build: Path, key: Path, tmp_path: Path) -> None:
     tapestry("lineage", "sign", build, "--identity", key)
-    adopted, shared = build / "model" / "model.safetensors", tmp_path / "state" / "shared-base" / "base.safetensors"
+    adopted = build / "model" / "model.safetensors"
+    shared = tmp_path / "state" / "shared-base" / "base.safetensors"
     people = ("--member", f"acme={ME.peer_id}", "--founder", ME.peer_id, "--genesis", peer_identity(1).peer_id)
     words = ("charter", "new", tmp_path / "c.toml", "--name", "next", "--region", "eu=DE", *people, "--adopt")
     assert "a private parent inside a shared model" in tapestry(*words, adopted, code=1)
@@ -254,7 +262,8 @@ def test_no_run_begins_with_a_build(build: Path, key: Path, tmp_path: Path) -> N
 
 
 def test_a_rebased_build_names_where_it_was_trained(build: Path, state: Path, key: Path) -> None:
-    whole, earlier = read_manifest(build), first_base(build, state, key)
+    whole = read_manifest(build)
+    earlier = first_base(build, state, key)
     first, last = whole.stages
     stages = (msgspec.structs.replace(first, parent=earlier.weights), last)
     change(build, stages=stages)
@@ -299,7 +308,8 @@ def test_where_stages_were_trained_must_be_sayable(build: Path, state: Path, key
     base = read_manifest(build).base
     assert "which is no parent in run" in refused(msgspec.structs.replace(base, run_id="00" * 32))
     ahead = refused(msgspec.structs.replace(base, round=ROUNDS + 2, state="11" * 32))
-    assert f"end at round {ROUNDS}, before round {ROUNDS + 2}" in ahead and "give `lineage sign --state`" in ahead
+    assert f"end at round {ROUNDS}, before round {ROUNDS + 2}" in ahead
+    assert "give `lineage sign --state`" in ahead
     earlier = first_base(build, state, key)
     shutil.rmtree(build / "base")
     shutil.copytree(state.parent / "earlier" / "shared-base", build / "base")

@@ -33,12 +33,14 @@ def test_spdx_is_read_back_by_its_own_classes(model: Path, tmp_path: Path) -> No
 
     _, objects = load_data(json.loads(exported(model, "spdx", tmp_path / "m.spdx.json")))
     (package,) = objects.foreach_type(v3_0_1.ai_AIPackage)
-    assert "Shared Base of round 5" in package.name and package.ai_metric[0].value == "3.5"
+    assert "Shared Base of round 5" in package.name
+    assert package.ai_metric[0].value == "3.5"
     data = list(objects.foreach_type(v3_0_1.dataset_DatasetPackage))
     assert len(data) == 2
     for each in data:
         assert each.builtTime == each.releaseTime == package.releaseTime
-        assert each.originatedBy and each.software_downloadLocation.startswith("urn:tapestry-swarm:data:")
+        assert each.originatedBy
+        assert each.software_downloadLocation.startswith("urn:tapestry-swarm:data:")
     licences = list(objects.foreach_type(v3_0_1.simplelicensing_LicenseExpression))
     assert {each.simplelicensing_licenseExpression for each in licences} == {"CC0-1.0"}
     kinds = {each.relationshipType.rpartition("/")[2] for each in objects.foreach_type(v3_0_1.Relationship)}
@@ -49,11 +51,13 @@ def test_spdx_is_read_back_by_its_own_classes(model: Path, tmp_path: Path) -> No
 def test_cyclonedx_has_the_card_and_the_data(model: Path, tmp_path: Path) -> None:
     bom = json.loads(exported(model, "cyclonedx", tmp_path / "m.cdx.json"))
     component = bom["metadata"]["component"]
-    assert component["type"] == "machine-learning-model" and bom["specVersion"] == "1.6"
+    assert component["type"] == "machine-learning-model"
+    assert bom["specVersion"] == "1.6"
     assert component["modelCard"]["quantitativeAnalysis"]["performanceMetrics"][0] == {"type": "bpb", "value": "3.5"}
     assert {each["ref"] for each in component["modelCard"]["modelParameters"]["datasets"]} == {"data-0", "data-1"}
     licences = [licence for each in bom["components"] for licence in each.get("licenses", [])]
-    assert licences and all(each == {"license": {"id": "CC0-1.0"}} for each in licences)
+    assert licences
+    assert all(each == {"license": {"id": "CC0-1.0"}} for each in licences)
 
 
 def test_rights_with_and_without_an_spdx_name_hold_in_both_formats(model: Path) -> None:
@@ -83,21 +87,25 @@ def test_rights_with_and_without_an_spdx_name_hold_in_both_formats(model: Path) 
 
 def test_the_eu_summary_invents_nothing(model: Path, tmp_path: Path) -> None:
     text = exported(model, "eu-summary", tmp_path / "m.md")
-    assert "CC0-1.0" in text and text.count("not known") > 12
+    assert "CC0-1.0" in text
+    assert text.count("not known") > 12
     summary = json.loads(exported(model, "eu-summary", tmp_path / "m.json"))["summary"]
     general = summary["1. General information"]
     sources = summary["2. List of data sources"]
     for question in ("names of crawlers", "models on the market that generated synthetic data"):
         assert sources[question] == "not known"
-    assert any("top 10 %" in question for question in sources) and any("3 %" in question for question in sources)
+    assert any("top 10 %" in question for question in sources)
+    assert any("3 %" in question for question in sources)
     processing = summary["3. Relevant aspects of data processing"]
     assert processing["signatory to the Code of Practice for general-purpose AI models"] == "not known"
     assert "not known" in general["latest date of data acquisition"]
     assert not any("personal data" in question for part in summary.values() for question in part)
     told = read_statement(model / "shared-base" / "statement.dsse.json")[1].predicate.rounds
     tokens = sum(participant.tokens for span in told for participant in span.roster)
-    assert tokens > 0 and general["training data size"].startswith(f"{tokens:,} tokens in {ROUNDS} rounds")
-    assert general["languages of the data"] == "de" and summary["2. Data source 1"]["language"] == "de"
+    assert tokens > 0
+    assert general["training data size"].startswith(f"{tokens:,} tokens in {ROUNDS} rounds")
+    assert general["languages of the data"] == "de"
+    assert summary["2. Data source 1"]["language"] == "de"
     assert {"1. General information", "2. List of data sources", "3. Relevant aspects of data processing"} <= set(
         summary
     )
@@ -106,14 +114,16 @@ def test_the_eu_summary_invents_nothing(model: Path, tmp_path: Path) -> None:
 def test_the_public_tier_says_what_it_does_not_show(state: Path, key: Path, tmp_path: Path) -> None:
     signed(state, key)
     text = exported(state, "eu-summary", tmp_path / "m.md")
-    assert "not shown to the public tier" in text and "CC0-1.0" not in text
+    assert "not shown to the public tier" in text
+    assert "CC0-1.0" not in text
     assert "| languages of the data | not shown to the public tier" in text
 
 
 def test_what_does_not_hold_is_not_exported(model: Path, tmp_path: Path) -> None:
     flip(model / "shared-base" / "base.safetensors", -1)
     cause = tapestry("lineage", "export", model, "--format", "spdx", "--out", tmp_path / "m.json", code=1)
-    assert "is not the file that was signed" in cause and not (tmp_path / "m.json").exists()
+    assert "is not the file that was signed" in cause
+    assert not (tmp_path / "m.json").exists()
     tapestry("lineage", "export", model, "--format", "csv", "--out", tmp_path / "m.json", code=2)
 
 

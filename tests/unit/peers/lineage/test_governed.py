@@ -66,9 +66,11 @@ def test_the_chain_is_followed_through_changes_of_its_rules(play: Play, tmp_path
     signed(state, key)
     found = json.loads(tapestry("lineage", "verify", state, "--state", state, "--json"))
     coverage = found["coverage"]
-    assert coverage["records"] == coverage["rounds"] == coverage["means"] >= 5 and coverage["weights"]
+    assert coverage["records"] == coverage["rounds"] == coverage["means"] >= 5
+    assert coverage["weights"]
     left = write_bundle(state, tmp_path / "bundle.tar", ME, Extras(), at=0.0)
-    assert left.records == left.means == coverage["rounds"] and left.run_id == run_id(charter)
+    assert left.records == left.means == coverage["rounds"]
+    assert left.run_id == run_id(charter)
 
 
 def lineage_of(file: Path) -> Lineage:
@@ -91,7 +93,8 @@ def test_members_votes_are_in_the_statement_and_no_others(tmp_path: Path, key: P
     file = signed(state, key)
     lineage = lineage_of(file)
     told = {measure.name: measure.value for measure in lineage.evaluation}
-    assert (told[ACCEPTING], told[REJECTING]) == (2.0, 1.0) and told[CHANGE] < 0
+    assert (told[ACCEPTING], told[REJECTING]) == (2.0, 1.0)
+    assert told[CHANGE] < 0
     assert ACCEPTING in tapestry("lineage", "show", state)
     tapestry("lineage", "verify", state, "--state", state)
     more = Measure(name="bits per byte", value=2.5)
@@ -108,7 +111,9 @@ def test_rounds_that_members_rejected_are_walked_and_counted(tmp_path: Path, key
     charter = msgspec.structs.replace(make_charter(3, elements=ELEMENTS), quality=QualityVotes())
     make_state(state, charter=charter, rounds=2, scores={0: grows, 1: grows, 2: shrinks})
     lineage = lineage_of(signed(state, key))
-    assert [span.rejected for span in lineage.rounds] == [2] and not lineage.evaluation
+    assert [span.rejected for span in lineage.rounds] == [2]
+    assert not lineage.evaluation
     assert {participant.tokens for span in lineage.rounds for participant in span.roster} == {0}
     found = json.loads(tapestry("lineage", "verify", state, "--state", state, "--json"))
-    assert found["coverage"]["means"] == 2 and found["coverage"]["weights"]
+    assert found["coverage"]["means"] == 2
+    assert found["coverage"]["weights"]

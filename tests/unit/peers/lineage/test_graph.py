@@ -11,7 +11,8 @@ from swarm.sovereignty.entry import Tier
 from tests.unit.peers.lineage.folders import ME
 
 BASE = "Shared Base of round 6"
-OLD, BUILD = "Shared Base of round 5, on which stages 1 to 2 were trained", "the build on round 5 that was rebased"
+OLD = "Shared Base of round 5, on which stages 1 to 2 were trained"
+BUILD = "the build on round 5 that was rebased"
 
 
 def stage(name: str, parent: str, result: str) -> Stage:
@@ -69,5 +70,6 @@ def test_text_has_what_is_shared_first(rebased: Statement) -> None:
     lines = as_text(rebased, ME.peer_id).splitlines()
     (base,) = (number for number, line in enumerate(lines) if line.startswith(BASE))
     assert not any(OLD in line or BUILD in line for line in lines[:base])
-    assert lines[base + 1].startswith(f"  | rebase: {OLD}") and lines[base + 2].startswith(f"  | rebase: {BUILD}")
+    assert lines[base + 1].startswith(f"  | rebase: {OLD}")
+    assert lines[base + 2].startswith(f"  | rebase: {BUILD}")
     assert [line.split()[0] for line in lines if line[:1].isdigit() and "-cpt" in line] == ["1-cpt", "2-cpt"]

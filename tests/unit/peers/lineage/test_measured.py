@@ -46,7 +46,8 @@ def labelled(folder: Path, *sets: tuple[str, str, str, str]) -> Path:
 @pytest.fixture(scope="module")
 def base() -> tuple[Run, np.ndarray]:
     """A run of a tiny byte model, and its state 0."""
-    charter, config = make_charter(3), json.dumps(MODEL)
+    charter = make_charter(3)
+    config = json.dumps(MODEL)
     state0 = initial_state(config, 0, Nesterov(), Reduce(chunk_elements=4096))
     model = Model(
         config_json=config,

@@ -67,7 +67,8 @@ def test_an_envelope_is_what_any_dsse_reader_expects(state: Path, key: Path) -> 
     assert envelope["payloadType"] == "application/vnd.in-toto+json"
     assert envelope["signatures"][0]["keyid"] == ME.peer_id
     statement = json.loads(base64.b64decode(envelope["payload"]))
-    assert statement["_type"] == "https://in-toto.io/Statement/v1" and statement["predicateType"].endswith(":v1")
+    assert statement["_type"] == "https://in-toto.io/Statement/v1"
+    assert statement["predicateType"].endswith(":v1")
     assert {"sha256", "blake3"} == set(statement["subject"][0]["digest"])
 
 
@@ -75,7 +76,8 @@ def test_it_walks_to_the_charter_and_replays_every_mean(state: Path, key: Path) 
     signed(state, key)
     found = json.loads(tapestry("lineage", "verify", state, "--state", state, "--json"))
     assert found["coverage"] == {"files": 1, "records": ROUNDS, "rounds": ROUNDS, "means": ROUNDS, "weights": True}
-    assert found["signer"] == ME.peer_id and "roster" in found["signer_is"]
+    assert found["signer"] == ME.peer_id
+    assert "roster" in found["signer_is"]
 
 
 def test_coverage_says_what_was_not_looked_at(state: Path, key: Path) -> None:
@@ -106,7 +108,9 @@ def test_state_zero_may_come_from_the_founders(state: Path, key: Path, tmp_path:
 def test_names_and_digests_of_data_sets_never_appear(state: Path, key: Path) -> None:
     for tier in ("public", "consortium"):
         payload = dsse.read_envelope(signed(state, key, "--tier", tier))[1].decode()
-        assert SECRET_NAME not in payload and f"digest of {SECRET_NAME}" not in payload and "salt" not in payload
+        assert SECRET_NAME not in payload
+        assert f"digest of {SECRET_NAME}" not in payload
+        assert "salt" not in payload
         assert ("CC0-1.0" in payload) == (tier == "consortium")
     assert "none of public, consortium" in tapestry("lineage", "sign", "--state", state, "--tier", "private", code=2)
 
@@ -114,7 +118,9 @@ def test_names_and_digests_of_data_sets_never_appear(state: Path, key: Path) -> 
 def test_show_prints_the_graph(state: Path, key: Path) -> None:
     file = signed(state, key)
     text = tapestry("lineage", "show", file)
-    assert "state 0 of run simulation" in text and f"Shared Base of round {ROUNDS}" in text and "m1 (eu)" in text
+    assert "state 0 of run simulation" in text
+    assert f"Shared Base of round {ROUNDS}" in text
+    assert "m1 (eu)" in text
     assert tapestry("lineage", "show", file, "--dot").startswith("digraph lineage {")
 
 
@@ -224,7 +230,8 @@ def test_private_data_without_a_protection_makes_no_shared_model(tmp_path: Path,
     state = tmp_path / "private"
     make_state(state, label=Label.PRIVATE, rounds=1)
     cause = tapestry("lineage", "sign", "--state", state, "--identity", key, code=1)
-    assert "private data" in cause and SECRET_NAME not in cause
+    assert "private data" in cause
+    assert SECRET_NAME not in cause
 
 
 def test_privacy_spent_is_at_least_the_nodes_mark(tmp_path: Path, key: Path) -> None:
@@ -232,7 +239,8 @@ def test_privacy_spent_is_at_least_the_nodes_mark(tmp_path: Path, key: Path) -> 
     make_state(state, label=Label.PRIVATE, rounds=1)
     (state / WATERMARK_FILE).write_bytes(msgspec.json.encode(SpentMark(40, 2.5)))
     spent = statements.decode(dsse.read_envelope(signed(state, key))[1], "here").predicate.privacy
-    assert spent is not None and (spent.epsilon, spent.steps, spent.delta) == (2.5, 40, 1e-6)
+    assert spent is not None
+    assert (spent.epsilon, spent.steps, spent.delta) == (2.5, 40, 1e-6)
     assert "epsilon 2.5" in tapestry("lineage", "show", state)
 
 
@@ -247,7 +255,8 @@ def test_privacy_spent_is_the_accounts_where_the_mark_says_less(
         account.charge(noise_multiplier, 0.01)
     (state / WATERMARK_FILE).write_bytes(msgspec.json.encode(SpentMark(2, 0.001)))
     spent = statements.decode(dsse.read_envelope(signed(state, key))[1], "here").predicate.privacy
-    assert spent is not None and spent.epsilon == epsilon_of(account.charges, 1e-6) > 0.001
+    assert spent is not None
+    assert spent.epsilon == epsilon_of(account.charges, 1e-6) > 0.001
     assert (spent.steps, spent.noise_multipliers, spent.accountant) == (3, (0.8, 1.1), accountant_name())
 
     def no_opacus(charges: object, delta: float) -> float:
@@ -255,11 +264,13 @@ def test_privacy_spent_is_the_accounts_where_the_mark_says_less(
 
     monkeypatch.setattr("peers.tools.lineage.sign.epsilon_of", no_opacus)
     spent = statements.decode(dsse.read_envelope(signed(state, key))[1], "here").predicate.privacy
-    assert spent is not None and (spent.epsilon, spent.steps, spent.accountant) == (0.001, 3, NO_ACCOUNTANT)
+    assert spent is not None
+    assert (spent.epsilon, spent.steps, spent.accountant) == (0.001, 3, NO_ACCOUNTANT)
 
 
 def test_a_statement_names_the_program_by_a_digest_over_its_sources(state: Path, key: Path) -> None:
-    root, tree = Path(__file__).parents[4], blake3()
+    root = Path(__file__).parents[4]
+    tree = blake3()
     for path in sorted([*(root / "swarm").rglob("*.py")]) + sorted([*(root / "peers").rglob("*.py")]):
         data = path.read_bytes()
         tree.update(f"{path.relative_to(root)}\0{len(data)}\0".encode() + data)
@@ -291,7 +302,8 @@ def test_another_run_or_another_author_is_said(state: Path, key: Path, tmp_path:
     assert "is about run" in tapestry("lineage", "verify", file, "--run-id", "00" * 32, code=1)
     rewritten(file, lambda statement: statement, by=MEMBER)
     found = json.loads(tapestry("lineage", "verify", state, "--state", state, "--json"))
-    assert found["signer"] == MEMBER.peer_id and found["signer_is"] == "in no roster up to this round"
+    assert found["signer"] == MEMBER.peer_id
+    assert found["signer_is"] == "in no roster up to this round"
     tapestry("lineage", "verify", tmp_path / "nowhere", code=2)
     tapestry("lineage", "sign", code=2)
 

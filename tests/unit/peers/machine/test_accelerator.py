@@ -18,7 +18,8 @@ from tests.long import LONG
 from tests.processes.credentials import Credentials
 from tests.simulated_device.nvml import SimulatedNvml
 
-CUDA, ROCM = frozenset({"CUDA"}), frozenset({"ROCm"})
+CUDA = frozenset({"CUDA"})
+ROCM = frozenset({"ROCm"})
 GPU = Device("cuda", "Accelerator 9", 2**34, ("fp32", "bf16"))
 STARTED = SandboxResult(0, levels.CONFINED, "all walls", msgspec.json.encode(GPU).decode() + "\n", "")
 
@@ -101,7 +102,8 @@ def test_a_loaded_driver_is_tried_before_it_has_device_files(tmp_path: Path) -> 
 def test_a_peer_warns_if_only_the_pci_bus_shows_a_card(tmp_path: Path) -> None:
     root = with_pci_graphics(tmp_path, "0000:01:00.0", "0x10de")
     device = find(root=root, built_for=CUDA, attempt=never)
-    assert device.kind == "cpu" and "NVIDIA card has no device file: install NVIDIA's driver" in device.warning
+    assert device.kind == "cpu"
+    assert "NVIDIA card has no device file: install NVIDIA's driver" in device.warning
     planned = PlannedPeer(room=measure_resources(tmp_path, device), anyway=True)
     assert device.warning in check_fit(Credentials(tmp_path / "papers").charter_path, planned)
     assert not find("cpu", root=root, built_for=CUDA, attempt=never).warning
@@ -110,7 +112,8 @@ def test_a_peer_warns_if_only_the_pci_bus_shows_a_card(tmp_path: Path) -> None:
 def test_integrated_graphics_that_do_not_start_give_way_to_the_cpu(tmp_path: Path) -> None:
     root = with_pci_graphics(machine(tmp_path, "dev/dri/renderD128"), "0000:00:02.0", "0x8086")
     device = find(root=root, built_for={"XPU"}, attempt=lambda choice: refused())
-    assert device.kind == "cpu" and device.warning.startswith("the CPU trains, because an integrated Intel GPU")
+    assert device.kind == "cpu"
+    assert device.warning.startswith("the CPU trains, because an integrated Intel GPU")
     assert find(root=root, built_for={"XPU"}, attempt=lambda choice: STARTED) == GPU
     with pytest.raises(AcceleratorError, match="Level Zero"):
         find("xpu", root=root, built_for={"XPU"}, attempt=lambda choice: refused())

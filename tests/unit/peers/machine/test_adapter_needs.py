@@ -52,9 +52,12 @@ def test_the_step_takes_the_predicted_memory() -> None:
 @pytest.mark.parametrize("has_bf16", [True, False])
 def test_an_8_b_llama_fits_a_gaming_pc(has_bf16: bool) -> None:
     needs = needs_of(CHARTER, replace(card(12), has_bf16=has_bf16))
-    assert needs.frozen == "nf4" and needs.parameters == 41_943_040
-    assert 8 * GB < needs.accelerator_bytes < GPU_BAR_BYTES and needs.memory_bytes < MEMORY_BAR_BYTES
-    assert not summary.small_pc_warnings(CHARTER, 12) and summary.small_pc_warnings(CHARTER, 8)
+    assert needs.frozen == "nf4"
+    assert needs.parameters == 41_943_040
+    assert 8 * GB < needs.accelerator_bytes < GPU_BAR_BYTES
+    assert needs.memory_bytes < MEMORY_BAR_BYTES
+    assert not summary.small_pc_warnings(CHARTER, 12)
+    assert summary.small_pc_warnings(CHARTER, 8)
 
 
 @pytest.mark.parametrize(
@@ -69,7 +72,8 @@ def test_an_8_b_llama_fits_a_gaming_pc(has_bf16: bool) -> None:
     ],
 )
 def test_a_peer_takes_the_best_way_that_fits(choices: TrainerSetup, wanted: AdapterLayout) -> None:
-    assert choose_adapter_layout(CHARTER, choices) == wanted and not is_sharded(CHARTER, choices)
+    assert choose_adapter_layout(CHARTER, choices) == wanted
+    assert not is_sharded(CHARTER, choices)
 
 
 def test_a_cpu_multiplies_other_checkpoints_in_float32() -> None:
@@ -92,9 +96,12 @@ def test_a_refusal_names_what_would_fit(checked: Path) -> None:
 
 
 def test_the_doctor_names_the_form(checked: Path, tmp_path: Path) -> None:
-    charter, planned = files.read(checked).charter, plan_here(tmp_path, "cpu")
-    needs, findings = planned.needs(charter), doctor_needs(charter, planned)
-    assert needs.frozen is not None and needs.trainer_bytes > 6 * GB
+    charter = files.read(checked).charter
+    planned = plan_here(tmp_path, "cpu")
+    needs = planned.needs(charter)
+    findings = doctor_needs(charter, planned)
+    assert needs.frozen is not None
+    assert needs.trainer_bytes > 6 * GB
     assert "holds the frozen weights in" in findings[0].found
 
 

@@ -8,7 +8,8 @@ import pytest
 from peers.machine.battery import is_on_battery
 
 MOUSE = {"hidpp_battery_0": {"type": "Battery", "scope": "Device", "status": "Discharging", "capacity": "80"}}
-PLUGGED, UNPLUGGED = {"ADP1": {"type": "Mains", "online": "1"}}, {"ADP1": {"type": "Mains", "online": "0"}}
+PLUGGED = {"ADP1": {"type": "Mains", "online": "1"}}
+UNPLUGGED = {"ADP1": {"type": "Mains", "online": "0"}}
 USB_C = {"ucsi-source-psy-USBC000:001": {"type": "USB", "online": "1"}}
 Supplies = dict[str, dict[str, str]]
 

@@ -50,7 +50,8 @@ def test_a_card_that_is_listed_but_does_not_start_needs_a_reset(
 ) -> None:
     nvml.show(NvmlCard())
     message = refusal(machine(tmp_path, *files), came)
-    assert message.count(remedy) == 1 and "nvidia-smi" not in message
+    assert message.count(remedy) == 1
+    assert "nvidia-smi" not in message
 
 
 @pytest.mark.parametrize(
@@ -62,7 +63,8 @@ def test_a_driver_that_fails_its_query_needs_a_restart(
     nvml.show(fault=fault)
     with patch("peers.machine.nvml.TIMEOUT_S", 0.1 if fault == "hang" else 60):
         message = refusal(machine(tmp_path, *LINUX), replace(FAILED, errors="tapestry-cause: Error 804"))
-    assert "restart the machine, because" in message and reason in message
+    assert "restart the machine, because" in message
+    assert reason in message
 
 
 @pytest.mark.parametrize(("fault", "levels"), [("hang", [CONFINED]), (0, [CONFINED, NONE])])
@@ -101,7 +103,8 @@ def test_a_trainer_that_loses_its_driver_names_the_remedy(
     remedy = driver_errors.reset_remedy(machine(tmp_path, *LINUX))
     monkeypatch.setattr(driver_errors, "reset_remedy", lambda: remedy)
     cause = read_cause(errors.encode(), code)
-    assert words in cause and cause.endswith(RELOAD)
+    assert words in cause
+    assert cause.endswith(RELOAD)
     through_launcher = read_cause(f"tapestry-cause: rank 1 of the trainer's 2: {cause}".encode(), 1)
     assert through_launcher == f"rank 1 of the trainer's 2: {cause}"
 

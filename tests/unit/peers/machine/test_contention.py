@@ -23,7 +23,8 @@ class Pc:
     """Each look takes a second. Sizes are in MiB."""
 
     def __init__(self) -> None:
-        self.now_s, self.seen = 0, Contention(CARD)
+        self.now_s = 0
+        self.seen = Contention(CARD)
 
     def rests(self, looks: int, others: int, own: int | None = None, busy: int = 0) -> bool:
         used_bytes = (others + (own or 0)) * MIB
@@ -56,25 +57,34 @@ def test_noise_and_late_reports_are_no_game(pc: Pc) -> None:
 
 @pytest.mark.parametrize(("others", "own", "busy"), [(1800, 3000, 0), (1400, 6790, 0), (1200, 6000, 70)])
 def test_a_game_has_the_card_until_a_minute_after_its_end(pc: Pc, others: int, own: int, busy: int) -> None:
-    assert pc.rests(2, others, own, busy) and pc.rests(3600, 5000, busy=90)
+    assert pc.rests(2, others, own, busy)
+    assert pc.rests(3600, 5000, busy=90)
     assert pc.rests(300, 5000), "its player makes tea"
-    assert pc.rests(59, 500) and not pc.rests(2, 500)
+    assert pc.rests(59, 500)
+    assert not pc.rests(2, 500)
 
 
 def test_an_idle_program_that_keeps_its_memory_is_trained_beside(pc: Pc) -> None:
-    assert pc.rests(2, 3200, 4000) and pc.rests(900, 2500) and not pc.rests(61, 2500)
+    assert pc.rests(2, 3200, 4000)
+    assert pc.rests(900, 2500)
+    assert not pc.rests(61, 2500)
     assert not pc.rests(9, 3200, 4000)
 
 
 def test_a_game_is_noticed_before_the_first_step(pc: Pc) -> None:
-    assert not pc.rests(3, 500) and not pc.rests(3, 900, 2000) and pc.rests(2, 3000, 2000)
+    assert not pc.rests(3, 500)
+    assert not pc.rests(3, 900, 2000)
+    assert pc.rests(2, 3000, 2000)
 
 
 @pytest.mark.parametrize("apart_s", [0, 2, 15, 200])
 def test_of_two_users_services_on_one_card_one_ends_up_training(apart_s: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each takes the other for a game. A trainer needs 20 s to start, and gives its memory back in 5."""
     random.seed(apart_s)
-    pcs, ages_s, held_s, training = (Pc(), Pc()), [0, -apart_s], [0, 0], list[tuple[bool, ...]]()
+    pcs = (Pc(), Pc())
+    ages_s = [0, -apart_s]
+    held_s = [0, 0]
+    training = list[tuple[bool, ...]]()
     monkeypatch.setattr(contention, "process_s", lambda: len(training))
     for _ in range(3600):
         taken = [3000 * (each > 0) for each in held_s]
@@ -112,10 +122,12 @@ def test_a_laptop_rests_on_battery_and_leaves_its_card_alone(nvml: SimulatedNvml
         write_supplies(tmp_path, battery("Discharging") | UNPLUGGED)
         yield from [None] * 10
         assert seen.reason == "resting while this machine runs on battery"
-        assert nvml.calls() == calls and not psutil.pid_exists(calls[0][0])
+        assert nvml.calls() == calls
+        assert not psutil.pid_exists(calls[0][0])
         write_supplies(tmp_path, battery("Charging") | PLUGGED)
         yield from [None] * 3
-        assert not seen.reason and len(nvml.calls()) > len(calls)
+        assert not seen.reason
+        assert len(nvml.calls()) > len(calls)
 
     watch(seen, tmp_path, script)
 
@@ -127,7 +139,8 @@ def test_a_game_that_began_during_a_pause_is_seen_before_a_trainer_starts(nvml: 
 
     def script() -> Iterator[None]:
         yield from [None] * 10
-        assert nvml.calls() == [] and not seen.reason
+        assert nvml.calls() == []
+        assert not seen.reason
         is_paused.return_value = False
         for _ in range(3):
             assert seen.reason == "checking whether another program uses the GPU"
@@ -147,7 +160,8 @@ def test_a_suspended_card_is_not_woken(nvml: SimulatedNvml, tmp_path: Path) -> N
 
     def script() -> Iterator[None]:
         yield from [None] * 10
-        assert nvml.calls() == [] and not seen.reason
+        assert nvml.calls() == []
+        assert not seen.reason
         (card / "power/runtime_status").write_text("active\n")
         yield
         assert [call for _, call in nvml.calls()] == ["init", "shutdown"]
@@ -186,4 +200,5 @@ def test_a_trainer_on_another_makers_gpu_ignores_nvidias_cards(build: str, nvml:
     nvml.show(NvmlCard(game_percent=90))
     seen = Contention(CARD, root=tmp_path)
     watch(seen, tmp_path, lambda: iter([None] * 3), build)
-    assert nvml.calls() == [] and not seen.reason
+    assert nvml.calls() == []
+    assert not seen.reason

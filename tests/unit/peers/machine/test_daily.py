@@ -44,19 +44,21 @@ def test_a_whole_day_among_all_pcs_of_the_public_run_keeps_the_bars(is_dialable:
     )
     stated = place.daily(PUBLIC.training.round_seconds)
     assert place.owned == pytest.approx(0.05 * is_dialable)
-    assert stated.growth_bytes < growth_bytes and stated.written_bytes < 100e9
+    assert stated.growth_bytes < growth_bytes
+    assert stated.written_bytes < 100e9
 
 
 @pytest.mark.parametrize(("auxiliary", "owns"), [(8, False), (1, True)])
 def test_among_a_thousand_a_pc_owns_only_what_servers_leave_and_its_link_carries(auxiliary: int, owns: bool) -> None:
     company = RunPeers(trainers=999, auxiliary=auxiliary, dialable=auxiliary + 6).joined(trains=True, is_dialable=True)
     place = PeerInRun(charter=PUBLIC, company=company, is_dialable=True)
-    assert bool(place.owned) == owns and 8 * max(place.round_bytes) < 300 * 20e6
+    assert bool(place.owned) == owns
+    assert 8 * max(place.round_bytes) < 300 * 20e6
 
 
 def test_the_doctor_states_both_kinds_of_day_where_rounds_have_a_length() -> None:
     hidden, dialable = daily_findings(PUBLIC, USUAL_OTHERS, TrainerSetup())
-    assert "among 51 peers, 10 of them dialable" in hidden.found and "11 of them" in dialable.found
-    assert "of writes" in hidden.found and not daily_findings(
-        charters.charter_of_release_0_8(10**9), USUAL_OTHERS, TrainerSetup()
-    )
+    assert "among 51 peers, 10 of them dialable" in hidden.found
+    assert "11 of them" in dialable.found
+    assert "of writes" in hidden.found
+    assert not daily_findings(charters.charter_of_release_0_8(10**9), USUAL_OTHERS, TrainerSetup())

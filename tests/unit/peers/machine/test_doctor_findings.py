@@ -27,13 +27,16 @@ from tests.unit.node.doors import Door, caller
 def test_little_memory_stands_in_the_way() -> None:
     assert machine.judge_memory(machine.MIN_MEMORY_BYTES, 8 * 10**9).verdict is Verdict.GOOD
     short = machine.judge_memory(machine.MIN_MEMORY_BYTES - 1, 8 * 10**9)
-    assert short.verdict is Verdict.WRONG and "of 8.0 GB" in short.found and short.remedy
+    assert short.verdict is Verdict.WRONG
+    assert "of 8.0 GB" in short.found
+    assert short.remedy
 
 
 def test_the_limit_of_a_container_counts_where_it_is_tighter() -> None:
     assert machine.judge_memory(8 * 10**9, 16 * 10**9, 9 * 10**9) == machine.judge_memory(8 * 10**9, 16 * 10**9)
     short = machine.judge_memory(8 * 10**9, 16 * 10**9, 10**9)
-    assert short.verdict is Verdict.WRONG and "1.0 GB are left within the limit" in short.found
+    assert short.verdict is Verdict.WRONG
+    assert "1.0 GB are left within the limit" in short.found
     assert "MemoryMax" in short.remedy
     assert machine.judge_memory(8 * 10**9, 16 * 10**9, 3 * 10**9).verdict is Verdict.GOOD
 
@@ -102,7 +105,8 @@ def test_version_1_of_control_groups_is_known_too(tmp_path: Path) -> None:
 
 def test_the_kernel_is_asked_who_keeps_the_clock() -> None:
     found = machine.check_clock_sync()
-    assert found.verdict is not Verdict.WRONG and "clock" in found.found
+    assert found.verdict is not Verdict.WRONG
+    assert "clock" in found.found
 
 
 def test_a_port_in_use_stands_in_the_way_and_is_named() -> None:
@@ -112,7 +116,9 @@ def test_a_port_in_use_stands_in_the_way_and_is_named() -> None:
         address = f"/ip4/127.0.0.1/tcp/{taken.getsockname()[1]}"
         found = check_ports([Multiaddr("/ip4/127.0.0.1/tcp/0"), Multiaddr(address)])
     assert (found.check, found.verdict) == ("ports", Verdict.WRONG)
-    assert address in found.found and "Address already in use" in found.found and "ss -ltnp" in found.remedy
+    assert address in found.found
+    assert "Address already in use" in found.found
+    assert "ss -ltnp" in found.remedy
     assert check_ports([Multiaddr("/ip4/127.0.0.1/tcp/0")]).verdict is Verdict.GOOD
 
 
@@ -122,13 +128,15 @@ def test_a_state_folder_that_does_not_exist_yet_is_judged_by_the_one_above_it(tm
 
 def test_a_state_folder_that_cannot_be_written_stands_in_the_way() -> None:
     found = machine.check_disk(Path("/proc/1"))
-    assert found.verdict is Verdict.WRONG and "--state" in found.remedy
+    assert found.verdict is Verdict.WRONG
+    assert "--state" in found.remedy
 
 
 def test_few_open_files_are_a_note_that_says_how_to_have_more(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(machine.resource, "getrlimit", lambda which: (256, 4096))
     found = machine.check_descriptors()
-    assert found.verdict is Verdict.NOTE and "ulimit -n 4096" in found.remedy
+    assert found.verdict is Verdict.NOTE
+    assert "ulimit -n 4096" in found.remedy
 
 
 @pytest.mark.parametrize("level", levels.LADDER)
@@ -140,13 +148,15 @@ def test_every_level_below_confined_is_a_note_with_its_cause(level: str) -> None
 
 def test_the_launcher_is_really_started_and_says_a_level() -> None:
     found = sandbox.check_trainer()
-    assert found.verdict is not Verdict.WRONG and any(level in found.found for level in levels.LADDER)
+    assert found.verdict is not Verdict.WRONG
+    assert any(level in found.found for level in levels.LADDER)
 
 
 @pytest.mark.parametrize(("ahead_s", "word"), [(90.0, "90 s ahead of theirs"), (-90.0, "90 s behind theirs")])
 def test_a_wrong_clock_stands_in_the_way(ahead_s: float, word: str) -> None:
     found = network.judge_clock([events.ClockWrong(ahead_s=ahead_s, peers=2)], 2)
-    assert found.verdict is Verdict.WRONG and found.found == word
+    assert found.verdict is Verdict.WRONG
+    assert found.found == word
     alone = network.judge_clock([events.ClockWrong(ahead_s=ahead_s, peers=1)], 1)
     assert alone.found == f"{word}, or theirs is wrong", "of two clocks one is wrong"
     assert network.judge_clock([], 1).verdict is Verdict.GOOD
@@ -182,9 +192,11 @@ def test_a_run_is_over_by_its_newest_charter_only() -> None:
     async def main() -> None:
         await door.open()
         over = await asked()
-        assert over.verdict is Verdict.WRONG and "has expired" in over.found
+        assert over.verdict is Verdict.WRONG
+        assert "has expired" in over.found
         door.documents = (b"nonsense", extended)
         going = await asked()
-        assert going.verdict is Verdict.GOOD and f"--run-id {Run(charter).id}" in going.found
+        assert going.verdict is Verdict.GOOD
+        assert f"--run-id {Run(charter).id}" in going.found
 
     run_virtual(main())

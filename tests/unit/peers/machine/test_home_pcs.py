@@ -18,9 +18,14 @@ from peers.machine.resources import spare_cores
 from peers.machine.sandboxed import SandboxResult
 from peers.machine.trainer_memory import DRIVER_BYTES
 
-GB, WORDS, SHAPE = 10**9, 32_768, Shape(1280, 3456, 24)
+GB = 10**9
+WORDS = 32_768
+SHAPE = Shape(1280, 3456, 24)
 RUN = planned_run(json.dumps(llama_config(SHAPE, 2048) | {"vocab_size": WORDS}), SHAPE.parameters(WORDS), "muon")
-RX_7900, RX_6700, OF_RYZEN, RADEON_780M = (192, 110000), (80, 100301), (4, 100306), (24, 110003)
+RX_7900 = (192, 110000)
+RX_6700 = (80, 100301)
+OF_RYZEN = (4, 100306)
+RADEON_780M = (24, 110003)
 
 
 @pytest.mark.parametrize(
@@ -34,7 +39,8 @@ def test_float32_is_taken_only_without_checkpointing(gpu_gb: float, free_gb: int
 
 
 def test_headroom_is_for_shared_cards_and_never_keeps_a_step_out() -> None:
-    large, small = hypothetical_peer(24, 32), hypothetical_peer(5, 32)
+    large = hypothetical_peer(24, 32)
+    small = hypothetical_peer(5, 32)
     assert headroom_bytes(RUN, large.choices) == 0
     assert headroom_bytes(RUN, replace(large.choices, is_shared=True)) == 2.4 * GB
     assert headroom_bytes(RUN, replace(small.choices, is_shared=True)) < 5 * GB - small.needs(RUN).accelerator_bytes
@@ -43,11 +49,11 @@ def test_headroom_is_for_shared_cards_and_never_keeps_a_step_out() -> None:
 def test_a_macs_memory_counts_once() -> None:
     pc = hypothetical_peer(12.7, 12.9)
     mac = replace(pc, choices=replace(pc.choices, found_kind="mps"))
-    assert (
-        pc.with_memory_mode("float32").fit(RUN) is Fit.GOOD and mac.with_memory_mode("float32").fit(RUN) is not Fit.GOOD
-    )
+    assert pc.with_memory_mode("float32").fit(RUN) is Fit.GOOD
+    assert mac.with_memory_mode("float32").fit(RUN) is not Fit.GOOD
     needs = mac.needs(RUN)
-    assert needs.memory_mode == "lean" and "streamed" not in available_memory_modes(RUN, mac.choices)
+    assert needs.memory_mode == "lean"
+    assert "streamed" not in available_memory_modes(RUN, mac.choices)
     assert needs.accelerator_bytes > pc.needs(RUN).accelerator_bytes, "attention keeps its scores"
     host_bytes = needs.memory_bytes - (needs.accelerator_bytes - DRIVER_BYTES)
     torch_bytes = 12.7 * GB - headroom_bytes(RUN, mac.choices)
@@ -81,7 +87,9 @@ def test_integrated_graphics_are_hidden_beside_a_card(chips: list, visible: str 
 
 def test_a_users_choice_stays_and_a_radeon_without_code_gets_its_remedy(tmp_path: Path) -> None:
     visible, remedy = _start(tmp_path, [RADEON_780M, RX_6700], {"HIP_VISIBLE_DEVICES": "1"})
-    assert visible is None and "HSA_OVERRIDE_GFX_VERSION=10.3.0" in remedy and "groups" not in remedy
+    assert visible is None
+    assert "HSA_OVERRIDE_GFX_VERSION=10.3.0" in remedy
+    assert "groups" not in remedy
 
 
 @pytest.mark.parametrize(

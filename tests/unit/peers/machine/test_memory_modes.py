@@ -52,9 +52,8 @@ def test_gaming_pcs_take_open_models(case: Case) -> None:
 def test_the_fastest_memory_mode_that_fits(gpu_gb: int, memory_gb: int, memory_mode: str, has_files: bool) -> None:
     pc = hypothetical_peer(gpu_gb, memory_gb)
     needs = pc.needs(BILLION)
-    assert (needs.memory_mode, needs.placement != IN_MEMORY) == (memory_mode, has_files) and pc.fit(
-        BILLION
-    ) is not Fit.TOO_SMALL
+    assert (needs.memory_mode, needs.placement != IN_MEMORY) == (memory_mode, has_files)
+    assert pc.fit(BILLION) is not Fit.TOO_SMALL
 
 
 def test_several_cards_replicate_then_shard_then_go_lean_then_stream() -> None:
@@ -69,8 +68,10 @@ def test_several_cards_replicate_then_shard_then_go_lean_then_stream() -> None:
 def test_vectors_go_to_files_one_after_another_and_the_disk_counts_them() -> None:
     found = [hypothetical_peer(12, tenths / 10).needs(BILLION) for tenths in range(160, 35, -1)]
     assert tuple(dict.fromkeys(each.placement for each in found)) == PLACEMENTS
-    roomy, tight = found[0], found[-1]
-    assert tight.disk_bytes - roomy.disk_bytes > 6 * roomy.parameters and not roomy.round_written_bytes
+    roomy = found[0]
+    tight = found[-1]
+    assert tight.disk_bytes - roomy.disk_bytes > 6 * roomy.parameters
+    assert not roomy.round_written_bytes
     enough = TrainerSetup(on_accelerator=True, memory_mode="lean", memory_bytes=tight.without_files_bytes)
     assert needs_of(BILLION, enough).placement == IN_MEMORY
     assert needs_of(BILLION, replace(enough, memory_bytes=enough.memory_bytes - 10)).placement != IN_MEMORY
@@ -79,18 +80,23 @@ def test_vectors_go_to_files_one_after_another_and_the_disk_counts_them() -> Non
 def test_a_small_server_keeps_a_large_model() -> None:
     for charter in (BILLION, SEVEN):
         needs = needs_of(charter, TrainerSetup(has_trainer=False, memory_bytes=2 * GB))
-        assert needs.memory_bytes < 2 * GB and needs.placement.state == "files" and needs.memory_mode is None
+        assert needs.memory_bytes < 2 * GB
+        assert needs.placement.state == "files"
+        assert needs.memory_mode is None
 
 
 def test_a_days_writes_count_the_files() -> None:
     def a_day(memory_gb: int) -> int:
-        choices, company = hypothetical_peer(16, memory_gb).choices, RunPeers(trainers=8, auxiliary=1, dialable=2)
+        choices = hypothetical_peer(16, memory_gb).choices
+        company = RunPeers(trainers=8, auxiliary=1, dialable=2)
         place = PeerInRun(charter=SEVEN, company=company, is_dialable=False, choices=choices)
         return place.daily(SEVEN.training.round_seconds).written_bytes
 
-    needs, round_s = hypothetical_peer(16, 64).needs(SEVEN), SEVEN.training.round_seconds
+    needs = hypothetical_peer(16, 64).needs(SEVEN)
+    round_s = SEVEN.training.round_seconds
     assert a_day(64) - a_day(256) == pytest.approx(wear.file_bytes_per_day(needs, round_s))
-    assert wear.is_heavy(needs, round_s) and not wear.is_heavy(hypothetical_peer(16, 256).needs(SEVEN), round_s)
+    assert wear.is_heavy(needs, round_s)
+    assert not wear.is_heavy(hypothetical_peer(16, 256).needs(SEVEN), round_s)
 
 
 def test_a_trainer_steps_down_only_where_memory_is_left() -> None:
@@ -139,32 +145,36 @@ def test_the_tightest_limit_decides_and_swap_holds_no_vectors(tmp_path: Path, mo
 def test_the_node_of_a_loop_places_its_vectors_once_it_has_the_charter() -> None:
     said: list[events.AnyEvent] = []
     roomy, tight = (NodeConfig(join=(), state="", vectors_bytes=vector_budget_bytes(gb)) for gb in (16, 0))
-    assert session.with_placement(roomy, BILLION, said.append).placement == IN_MEMORY and not said
-    assert session.with_placement(tight, BILLION, said.append).placement == IN_FILES and "memory_gb=" in str(said)
+    assert session.with_placement(roomy, BILLION, said.append).placement == IN_MEMORY
+    assert not said
+    assert session.with_placement(tight, BILLION, said.append).placement == IN_FILES
+    assert "memory_gb=" in str(said)
     with pytest.raises(UsageError, match="memory_gb=nan"):
         vector_budget_bytes(float("nan"))
 
 
 def test_the_largest_model_of_a_memory_mode_is_the_last_that_fits() -> None:
-    runs, pc = planned_llama_runs(), hypothetical_peer(16, 64)
+    runs = planned_llama_runs()
+    pc = hypothetical_peer(16, 64)
     found = largest_by_memory_mode(runs, pc)
-    assert list(found) == ["float32", "lean", "streamed"] and "streamed" not in largest_by_memory_mode(
-        runs, hypothetical_peer(0, 64)
-    )
+    assert list(found) == ["float32", "lean", "streamed"]
+    assert "streamed" not in largest_by_memory_mode(runs, hypothetical_peer(0, 64))
     for memory_mode, run in found.items():
-        assert run is not None and pc.with_memory_mode(memory_mode).fit(run) is not Fit.TOO_SMALL
+        assert run is not None
+        assert pc.with_memory_mode(memory_mode).fit(run) is not Fit.TOO_SMALL
         assert pc.with_memory_mode(memory_mode).fit(runs[runs.index(run) + 1]) is Fit.TOO_SMALL
     assert not any(largest_by_memory_mode(runs, hypothetical_peer(0.5, 64)).values())
 
 
 def test_a_founder_reads_which_cards_train_the_model() -> None:
     float32, lean, streamed = summary.format_memory_modes(SEVEN, 16)
-    assert "float32 mode" in float32 and "lean mode" in lean and "with vectors in files" in streamed
-    assert len(summary.format_memory_modes(BILLION, 24)) == 1 and not summary.small_pc_warnings(BILLION, 12)
-    assert (
-        "of writes a day" in summary.small_pc_warnings(THREE, 12)[0]
-        and "too much" in summary.small_pc_warnings(SEVEN, 12)[0]
-    )
+    assert "float32 mode" in float32
+    assert "lean mode" in lean
+    assert "with vectors in files" in streamed
+    assert len(summary.format_memory_modes(BILLION, 24)) == 1
+    assert not summary.small_pc_warnings(BILLION, 12)
+    assert "of writes a day" in summary.small_pc_warnings(THREE, 12)[0]
+    assert "too much" in summary.small_pc_warnings(SEVEN, 12)[0]
 
 
 @pytest.mark.parametrize("field", ["hidden_size_per_layer_input", "num_kv_shared_layers"])
@@ -176,7 +186,8 @@ def test_a_model_whose_layers_are_no_chain_is_refused_before_its_download(field:
         return msgspec.structs.replace(BILLION, model=msgspec.structs.replace(BILLION.model, config_json=config_json))
 
     small = hypothetical_peer(6, 32)
-    assert small.fit(gemma(0)) is Fit.GOOD and small.fit(gemma(8)) is Fit.TOO_SMALL
+    assert small.fit(gemma(0)) is Fit.GOOD
+    assert small.fit(gemma(8)) is Fit.TOO_SMALL
     assert fallback_memory_modes(gemma(8), hypothetical_peer(32, 32).choices) == ("lean",)
     with pytest.raises(UsageError, match="layers of this model take more"):
         check_fit(

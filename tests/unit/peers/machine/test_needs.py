@@ -71,14 +71,17 @@ def test_activations_grow_with_the_batch_and_an_accelerator_can_do_with_one_sequ
     none = needs_of(large())
     assert eight.trainer_bytes - none.trainer_bytes == 8 * (one.trainer_bytes - none.trainer_bytes) > 0
     beside = needs_of(large(config_json=config), TrainerSetup(on_accelerator=True))
-    assert beside.accelerator_bytes > 16 * BILLION and beside.trainer_bytes < one.trainer_bytes
+    assert beside.accelerator_bytes > 16 * BILLION
+    assert beside.trainer_bytes < one.trainer_bytes
 
 
 def test_needs_are_of_each_device_and_count_only_ranks_that_work() -> None:
     charter = ROWS[-1].charter
     cards = TrainerSetup(devices=8, on_accelerator=True, device_bytes=24 * 2**30, memory_mode="float32")
-    parts, whole = needs_of(charter, cards), needs_of(charter, replace(cards, device_bytes=200 * 2**30))
-    assert is_sharded(charter, cards) and parts.accelerator_bytes < 24e9 < 130e9 < whole.accelerator_bytes
+    parts = needs_of(charter, cards)
+    whole = needs_of(charter, replace(cards, device_bytes=200 * 2**30))
+    assert is_sharded(charter, cards)
+    assert parts.accelerator_bytes < 24e9 < 130e9 < whole.accelerator_bytes
     assert whole.trainer_bytes - parts.trainer_bytes == 8 * 4 * parts.parameters, "each rank builds its replica"
     of_four = msgspec.structs.replace(charter, training=msgspec.structs.replace(charter.training, batch_size=4))
     assert needs_of(of_four, cards) == needs_of(of_four, replace(cards, devices=4))
@@ -89,14 +92,16 @@ def test_needs_are_of_each_device_and_count_only_ranks_that_work() -> None:
 
 
 def test_embeddings_keep_full_states() -> None:
-    charter, card = ROWS[1].charter, TrainerSetup(on_accelerator=True)
+    charter = ROWS[1].charter
+    card = TrainerSetup(on_accelerator=True)
     saved = needs_of(charter, card).accelerator_bytes
     saved -= needs_of(charter, replace(card, inner_state="8bit")).accelerator_bytes
     assert saved == pytest.approx(6 * (charter.model.parameters - 128_256 * 2048))
 
 
 def test_a_card_below_the_least_need_is_refused_and_one_that_a_game_fills_is_waited_for(tmp_path: Path) -> None:
-    charter, card = written(tmp_path, large()), TrainerSetup(on_accelerator=True)
+    charter = written(tmp_path, large())
+    card = TrainerSetup(on_accelerator=True)
     needed = needs_of(large(), card).accelerator_bytes
 
     def check(total: float, free: float) -> list[str]:
@@ -107,7 +112,8 @@ def test_a_card_below_the_least_need_is_refused_and_one_that_a_game_fills_is_wai
         check(0.95 * needed, 0.9 * needed)
     assert check(1.2 * needed, 1.1 * needed) == []
     (told,) = check(1.2 * needed, 0.1 * needed)
-    assert "free memory" in told and "the trainer waits" in told
+    assert "free memory" in told
+    assert "the trainer waits" in told
 
 
 def test_a_machine_is_too_small_tight_or_large_enough() -> None:
@@ -128,8 +134,10 @@ def test_a_link_that_no_round_waits_for_is_too_slow() -> None:
         (found,) = compare(needs_of(charter), Resources(memory_bytes=None, link_bps=link_bps))
         return found.fit
 
-    assert fit(fixed, 100e6) is Fit.TOO_SMALL and fit(fixed, 1e9) is Fit.GOOD
-    assert fit(waits, 100e6) is Fit.GOOD and fit(waits, 1e6) is Fit.TOO_SMALL
+    assert fit(fixed, 100e6) is Fit.TOO_SMALL
+    assert fit(fixed, 1e9) is Fit.GOOD
+    assert fit(waits, 100e6) is Fit.GOOD
+    assert fit(waits, 1e6) is Fit.TOO_SMALL
 
 
 def test_votes_on_quality_and_eight_bits_count() -> None:
@@ -164,7 +172,8 @@ def test_a_run_that_cannot_work_is_refused_with_what_would(tmp_path: Path) -> No
 def test_a_peer_that_knows_its_run_is_refused_before_torch_is_imported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    data, state = tmp_path / "data", tmp_path / "state"
+    data = tmp_path / "data"
+    state = tmp_path / "state"
     data.mkdir()
     state.mkdir()
     (data / "a.txt").write_text("Guten Tag")
@@ -174,7 +183,9 @@ def test_a_peer_that_knows_its_run_is_refused_before_torch_is_imported(
     written(state, large(parameters=10**12))
     monkeypatch.setattr("peers.running.supervisor.Peer.run", lambda self: pytest.fail("the peer was started"))
     result = CliRunner().invoke(app, ["peer", "--join", JOIN, "--state", str(state), *label])
-    assert result.exit_code == 1 and "of free memory" in result.stderr and "--anyway" in result.stderr
+    assert result.exit_code == 1
+    assert "of free memory" in result.stderr
+    assert "--anyway" in result.stderr
 
 
 def test_what_a_peer_has_on_its_disk_already_counts_as_room(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

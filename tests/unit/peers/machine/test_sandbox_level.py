@@ -38,7 +38,8 @@ def outcome(ranks=1, kind="auto", needs_all=False, shown=(), doctor=False, **all
 
 print(json.dumps([outcome(**case) for case in json.loads(sys.argv[1])]))
 """
-OPEN, OTHER = {"is_open": True}, {"is_open": False}
+OPEN = {"is_open": True}
+OTHER = {"is_open": False}
 
 
 def outcomes(host: str, home: Path, *cases: dict[str, Any], **variables: object) -> list:
@@ -60,7 +61,8 @@ def test_other_text_keeps_a_trainer_without_network(host: Host, tmp_path: Path) 
         assert re.match("only one of 2 devices trains.*--sandbox none", two["rank_warning"])
         assert re.match("PolicyError.*--devices 1.*--sandbox none", insisting)
     else:
-        assert insisting == two and not two["rank_warning"]
+        assert insisting == two
+        assert not two["rank_warning"]
 
 
 @LONG
@@ -72,7 +74,8 @@ def test_neither_open_text_nor_the_owner_goes_below_the_policy(tmp_path: Path) -
         *(demands, demands | {"typed": NONE}, OPEN | {"required": NAMESPACES}, OPEN | {"typed": CONFINED}),
         {"doctor": True},
     )
-    assert (two["level"], two["ranks"]) == (FILTERED, 1) and "--sandbox" not in two["rank_warning"]
+    assert (two["level"], two["ranks"]) == (FILTERED, 1)
+    assert "--sandbox" not in two["rank_warning"]
     assert typed == 'UsageError: --sandbox none: the policy demands isolation "system call filter" or more'
     assert re.match('PolicyError: the policy demands isolation "namespaces".*unshare.*administrator', more)
     assert re.match("UsageError: --sandbox confined was given.*--sandbox system-call-filter works here", typed_more)
@@ -112,7 +115,8 @@ def test_a_driver_that_only_landlock_stops_keeps_the_namespaces(tmp_path: Path) 
 @LONG
 def test_a_broken_driver_is_not_blamed_on_the_sandbox(tmp_path: Path) -> None:
     (found,) = outcomes("docker", tmp_path, OPEN, DRIVER_READS="/no/such/firmware")
-    assert re.match("AcceleratorError.*firmware.*--device cpu", found) and "--sandbox" not in found
+    assert re.match("AcceleratorError.*firmware.*--device cpu", found)
+    assert "--sandbox" not in found
 
 
 def test_a_host_without_any_sandbox_trains_other_text_only_by_its_owners_word(tmp_path: Path) -> None:
@@ -124,7 +128,8 @@ def test_a_host_without_any_sandbox_trains_other_text_only_by_its_owners_word(tm
 
 def test_a_user_namespace_without_ids_is_left_to_the_trial(tmp_path: Path) -> None:
     (found,) = outcomes("unmapped", tmp_path, OTHER | {"kind": "cpu"})
-    assert found["level"] == FILTERED and "/proc/self/setgroups: Permission denied" in found["sentence"]
+    assert found["level"] == FILTERED
+    assert "/proc/self/setgroups: Permission denied" in found["sentence"]
 
 
 @LONG
@@ -137,7 +142,8 @@ def test_with_others_sockets_in_sight_only_the_cpus_ranks_meet(tmp_path: Path, h
 
 @pytest.mark.parametrize("text", ["system call filter", "System-Call-Filter", " SYSTEM_CALL_FILTER"])
 def test_a_levels_name_is_forgiving(text: str) -> None:
-    assert levels.parse_level(text) == FILTERED and levels.parse_level(text[:-1]) is None
+    assert levels.parse_level(text) == FILTERED
+    assert levels.parse_level(text[:-1]) is None
 
 
 def test_a_sandbox_in_which_nothing_starts_is_named_with_its_cause(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -151,6 +157,7 @@ def test_a_sandbox_in_which_nothing_starts_is_named_with_its_cause(monkeypatch: 
     monkeypatch.setattr("peers.machine.sandbox_level.run_inside", run_inside)
     assert "no libpython" in doctor.check_trainer().found
     chosen = choose_level(cpu(), 1, AllowedLevels(is_open=True), ())
-    assert chosen.highest == NONE and "no libpython" in chosen.sentence
+    assert chosen.highest == NONE
+    assert "no libpython" in chosen.sentence
     with pytest.raises(PolicyError, match=r"no libpython.*--sandbox none"):
         choose_level(cpu(), 1, AllowedLevels(is_open=False), ())

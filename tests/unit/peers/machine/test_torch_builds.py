@@ -28,13 +28,19 @@ from tests.unit.peers.machine.test_accelerator import refused
 
 CAPABILITIES = {"K80": 37, "GTX 980": 52, "P100": 60, "GTX 1080": 61, "V100": 70, "T4": 75}
 CAPABILITIES |= {"Orin": 87, "RTX 4090": 89, "H100": 90, "RTX 5090": 120}
-CPU, CUDA_12, CUDA_13, ROCM, XPU = {}, {"cuda": "12.6"}, {"cuda": "13.0"}, {"hip": "7.2.53211"}, {"xpu": "20250302"}
+CPU = {}
+CUDA_12 = {"cuda": "12.6"}
+CUDA_13 = {"cuda": "13.0"}
+ROCM = {"hip": "7.2.53211"}
+XPU = {"xpu": "20250302"}
 MODULE = "NVRM version: NVIDIA UNIX x86_64 Kernel Module  {}  Tue May 13 2025\nGCC version:  gcc version 12.2.0\n"
 
 
 class Machine:
     def __init__(self, root: Path, nvml: SimulatedNvml, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.root, self.nvml, self.torch_says = root, nvml, ""
+        self.root = root
+        self.nvml = nvml
+        self.torch_says = ""
         specs = {"torch": ModuleSpec("torch", None, origin=str(root / "torch/__init__.py")), "pip": object()}
         monkeypatch.setattr(torch_builds, "find_spec", specs.get)
         monkeypatch.setattr(torch_builds, "distributions", lambda name: ())
@@ -110,7 +116,8 @@ def test_cards_and_driver_decide_the_cuda_build(
     machine.write("dev/nvidia0")
     machine.has_cards(cards, driver)
     said = machine.examined(built)
-    assert said.verdict is Verdict.WRONG and builds_in(said.remedy) == ([build] if build else [])
+    assert said.verdict is Verdict.WRONG
+    assert builds_in(said.remedy) == ([build] if build else [])
     assert words in said.remedy
     assert ("driver 580" in said.remedy) == ("driver 580" in words or "too old" in words)
     assert ("CUDA_VISIBLE_DEVICES" in said.remedy) == ("CUDA_VISIBLE_DEVICES" in words)
@@ -134,7 +141,8 @@ def test_a_card_that_the_user_has_hidden_does_not_count(machine: Machine, monkey
     machine.has_cards(["GTX 1080", "RTX 5090"], "580.65.06")
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "GPU-0")
     remedy = machine.examined(CUDA_13).remedy
-    assert builds_in(remedy) == ["cu126"] and "hide" not in remedy
+    assert builds_in(remedy) == ["cu126"]
+    assert "hide" not in remedy
 
 
 def test_without_nvml_the_kernel_and_torch_tell(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -191,7 +199,8 @@ def test_the_build_for_amd_for_wsl2_and_for_no_gpu(
     for name, text in files.items():
         machine.write(name, text)
     said = machine.examined(built)
-    assert (said.verdict, builds_in(said.remedy)) == (verdict, builds) and words in said.remedy
+    assert (said.verdict, builds_in(said.remedy)) == (verdict, builds)
+    assert words in said.remedy
 
 
 def test_an_intel_card_needs_the_xpu_build_and_a_processors_graphics_do_not(machine: Machine) -> None:
@@ -200,17 +209,21 @@ def test_an_intel_card_needs_the_xpu_build_and_a_processors_graphics_do_not(mach
     machine.has_pci("0000:05:00.0", "0x8086", "0x020000")  # a network card
     assert machine.examined(CPU).verdict is Verdict.NOTE
     with_xpu_build = machine.examined(XPU)
-    assert with_xpu_build.verdict is Verdict.NOTE and "the CPU trains, because an integrated" in with_xpu_build.remedy
+    assert with_xpu_build.verdict is Verdict.NOTE
+    assert "the CPU trains, because an integrated" in with_xpu_build.remedy
     machine.has_pci("0000:03:00.0", "0x8086")
     assert builds_in(machine.examined(CPU).remedy) == ["xpu"]
     with_card = machine.examined(XPU)
-    assert with_card.verdict is Verdict.WRONG and "Level Zero" in with_card.remedy
+    assert with_card.verdict is Verdict.WRONG
+    assert "Level Zero" in with_card.remedy
 
 
 def test_an_nvidia_card_without_a_driver_is_noticed(machine: Machine) -> None:
     machine.has_pci("0000:01:00.0", "0x10de", "0x030200")
     said = machine.examined(CUDA_13)
-    assert said.verdict is Verdict.NOTE and "driver 580" in said.remedy and not builds_in(said.remedy)
+    assert said.verdict is Verdict.NOTE
+    assert "driver 580" in said.remedy
+    assert not builds_in(said.remedy)
 
 
 @pytest.mark.parametrize(
@@ -232,14 +245,17 @@ def test_what_the_nvidia_driver_says_where_there_are_no_device_files(
         monkeypatch.setattr("peers.machine.nvml.TIMEOUT_S", 0.1)
     machine.nvml.show(*cards, fault=fault)
     said = machine.examined(CPU)
-    assert said.verdict is Verdict.NOTE and said.found.startswith(("torch sees no CUDA device", "none"))
-    assert found in said.found and remedy in said.remedy
+    assert said.verdict is Verdict.NOTE
+    assert said.found.startswith(("torch sees no CUDA device", "none"))
+    assert found in said.found
+    assert remedy in said.remedy
 
 
 def test_a_loaded_driver_without_device_files_is_a_problem_if_it_does_not_start(machine: Machine) -> None:
     machine.write("proc/driver/nvidia/version", MODULE.format("580.65.06"))
     said = machine.examined(CUDA_13)
-    assert said.verdict is Verdict.WRONG and "repair NVIDIA's driver" in said.remedy
+    assert said.verdict is Verdict.WRONG
+    assert "repair NVIDIA's driver" in said.remedy
     machine.has_cards(["RTX 4090"], "580.65.06")
     assert "nvidia-modprobe" in machine.examined(CUDA_13).remedy
 

@@ -8,7 +8,8 @@ import torch
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, processors
 from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageTextToText, PreTrainedTokenizerFast
 
-BOS, EOS = 256, 257
+BOS = 256
+EOS = 257
 TEMPLATE = "{% for m in messages %}<s>{{ m['content'] }}</s>{% endfor %}"
 _TOKENS = {"vocab_size": 264, "bos_token_id": BOS, "eos_token_id": EOS, "pad_token_id": EOS}
 _LAYERS = _TOKENS | {"hidden_size": 32, "intermediate_size": 48, "num_hidden_layers": 2, "num_attention_heads": 2}

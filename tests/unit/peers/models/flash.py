@@ -22,7 +22,8 @@ def imitated_flash(fault: str = "") -> Generator[list[str]]:
         assert borders.diff().max() <= longest
         assert named["window_size_right"] == 0
         places = torch.arange(len(query))
-        documents, back = torch.bucketize(places, borders, right=True), places[:, None] - places
+        documents = torch.bucketize(places, borders, right=True)
+        back = places[:, None] - places
         left = named["window_size_left"] if named["window_size_left"] >= 0 else len(query)
         sees = (back >= 0) & (back <= left + (fault == "window"))
         sees &= (documents[:, None] == documents) | (fault == "documents")
@@ -45,7 +46,8 @@ def imitated_flash(fault: str = "") -> Generator[list[str]]:
         passes.append("backward")
         assert (more[0].shape, more[1].shape) == (query.shape, (query.shape[1], len(query)))
         assert more[7] == (named["window_size_left"] < 0), "is_causal"
-        seen, of_output = weights(query, key, more[2], more[4], named), heads(of_output, query)
+        seen = weights(query, key, more[2], more[4], named)
+        of_output = heads(of_output, query)
         of_seen = of_output @ heads(value, query).mT
         of_scores = seen * (of_seen - (seen * of_seen).sum(2, keepdim=True)) * named["scale"]
         of_key = of_scores.mT @ heads(query, query) * (torch.nan if fault == "gradient" else 1)

@@ -13,7 +13,8 @@ from urllib.parse import unquote, urlsplit
 import pytest
 from huggingface_hub import constants
 
-REPO, COMMIT = "maker/tiny-1.5", "c0ffee00" * 5
+REPO = "maker/tiny-1.5"
+COMMIT = "c0ffee00" * 5
 DATASET = "maker/texts"
 
 
@@ -36,7 +37,8 @@ class Hub(HTTPServer):
 
 class _Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
-        hub, path = cast(Hub, self.server), unquote(urlsplit(self.path).path)
+        hub = cast(Hub, self.server)
+        path = unquote(urlsplit(self.path).path)
         hub.requests += 1
         if hub.requests <= hub.limited:
             self._answer(429, {"Retry-After": "0"})

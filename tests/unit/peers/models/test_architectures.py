@@ -53,7 +53,9 @@ def load(folder: Path) -> Any:
 @pytest.fixture(scope="module", params=CONFIGS)
 def adopted(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Adopted:
     folder = tmp_path_factory.mktemp(request.param)
-    original, state, path = make_model(request.param, folder / "model"), folder / "state", folder / "run/charter.toml"
+    original = make_model(request.param, folder / "model")
+    state = folder / "state"
+    path = folder / "run/charter.toml"
     tapestry("found", path.parent, "--name", "x", "--adopt", original, "--open")
     charter = files.read(path).charter
     config = NodeConfig(join=(), state=str(state), charter=str(path))
@@ -86,7 +88,9 @@ def test_the_export_has_the_tensors_and_files_of_the_original(adopted: Adopted) 
 
 @pytest.mark.parametrize("memory_bytes", [2**40, 1], ids=["whole", "in pieces"])
 def test_loss_and_gradients_are_those_of_transformers(adopted: Adopted, memory_bytes: int) -> None:
-    training, model, theirs = adopted.charter.training, adopted.trained, load(adopted.original)
+    training = adopted.charter.training
+    model = adopted.trained
+    theirs = load(adopted.original)
     reading = read_as(adopted.charter.model, model.config, str(adopted.export), bos=training.bos)
     assert (reading.bos, reading.boundary) == (BOS, EOS)
     tokens = AutoTokenizer.from_pretrained(adopted.original)(TEXT, return_tensors="pt").input_ids
@@ -110,7 +114,8 @@ def test_loss_and_gradients_are_those_of_transformers(adopted: Adopted, memory_b
 def test_training_changes_no_buffer(adopted: Adopted) -> None:
     """So rounds need not average any, and the export is right to keep the adopted ones."""
     model = deepcopy(adopted.trained)
-    before, training = deepcopy(buffers_of(model)), replace(adopted.charter.training, batch_size=2, sequence_length=8)
+    before = deepcopy(buffers_of(model))
+    training = replace(adopted.charter.training, batch_size=2, sequence_length=8)
     InnerStep(model, training, cpu())(torch.randint(256, (2, 9)))
     assert not model.get_input_embeddings().weight.equal(adopted.trained.get_input_embeddings().weight)
     assert before or model.config.model_type != "deepseek_v3"

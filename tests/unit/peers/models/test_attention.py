@@ -157,7 +157,8 @@ def test_compiled_varlen_attention_makes_one_forward_pass_and_the_same_gradients
         wanted = torch.autograd.grad(attention.attend(*arguments).square().sum(), leaves)
         passes.clear()
         ours = torch.autograd.grad(compiled(*arguments).square().sum(), leaves)
-    assert passes == ["forward", "backward"] and all(map(torch.equal, ours, wanted))
+    assert passes == ["forward", "backward"]
+    assert all(map(torch.equal, ours, wanted))
 
 
 @pytest.mark.parametrize("fault", ["documents", "window", "scale", "gradient"])

@@ -19,7 +19,8 @@ from swarm.errors import ModelError, UsageError
 from tests.long import LONG
 from tests.processes.processes import tapestry
 
-OUTER, REDUCE = Nesterov(), Reduce()
+OUTER = Nesterov()
+REDUCE = Reduce()
 
 
 def test_a_checkpoint_becomes_state_0_weight_for_weight(checkpoint: Path) -> None:
@@ -35,8 +36,10 @@ def test_a_checkpoint_becomes_state_0_weight_for_weight(checkpoint: Path) -> Non
 
 
 def test_its_digest_is_of_content_and_not_of_place(checkpoint: Path, copy: Path) -> None:
-    first, second = adopt(checkpoint, OUTER, REDUCE), adopt(copy, OUTER, REDUCE)
-    assert first.digest == second.digest and first.state.state_digest == second.state.state_digest
+    first = adopt(checkpoint, OUTER, REDUCE)
+    second = adopt(copy, OUTER, REDUCE)
+    assert first.digest == second.digest
+    assert first.state.state_digest == second.state.state_digest
     (copy / "README.md").write_text("what it is")
     assert adopt(copy, OUTER, REDUCE).digest == first.digest, "only what makes the model counts"
     shard = sorted(copy.glob("*.safetensors"))[0]
@@ -134,7 +137,8 @@ def test_what_is_not_whole_or_not_safe_is_refused(copy: Path, spoil: Callable[[P
 def test_pickles_beside_safetensors_are_neither_read_nor_passed_on(checkpoint: Path, copy: Path) -> None:
     for name in ("pytorch_model.bin", "training_args.bin", "optimizer.pt", "rng_state.pth", "license.py"):
         (copy / name).write_bytes(b"no reader would take this")
-    clean, trainers = adopt(checkpoint, OUTER, REDUCE), adopt(copy, OUTER, REDUCE)
+    clean = adopt(checkpoint, OUTER, REDUCE)
+    trainers = adopt(copy, OUTER, REDUCE)
     assert (trainers.digest, trainers.files) == (clean.digest, clean.files)
 
 
@@ -152,7 +156,8 @@ def test_the_command_line_refuses_pickles_in_one_sentence(copy: Path, tmp_path: 
     words = ["--adopt", copy, "--open", "--name", "x", "--region", "eu=DE", "--founder", key, "--genesis", key]
     done = tapestry("charter", "new", tmp_path / "run.toml", *words, "--min-contributors", 1)
     assert done.returncode == 1
-    assert done.stderr.startswith(f"tapestry: {copy} has only pickled weights") and done.stderr.count("\n") == 1
+    assert done.stderr.startswith(f"tapestry: {copy} has only pickled weights")
+    assert done.stderr.count("\n") == 1
     assert not list(tmp_path.glob("run*")), "nothing is left of the attempt"
 
 
@@ -173,7 +178,9 @@ def test_a_peer_needs_the_tokenizer_that_the_charter_names(checkpoint: Path, cop
     )
     config = build(adopted.config_json).config
     reading = read_as(model, config, str(copy))
-    assert reading.tokenizer is not None and reading.tokenizer.size == 320 and reading.boundary == 0
+    assert reading.tokenizer is not None
+    assert reading.tokenizer.size == 320
+    assert reading.boundary == 0
     with pytest.raises(ModelError, match="give `join --adopt`"):
         read_as(model, config, "")
     larger_tokenizer(copy)

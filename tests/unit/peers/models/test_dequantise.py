@@ -102,8 +102,10 @@ def packed(values: Tensor, bits: int, order: tuple[int, ...] = ()) -> Tensor:
 def test_packed_integers_are_restored(method: str, bits: int, tmp_path: Path) -> None:
     folder = make_model("llama", tmp_path / "quantised")
     tensors = load_file(folder / WEIGHTS)
-    codes_IO, zeros_GO = torch.randint(2**bits, (32, 48)), torch.randint(1, 2**bits, (2, 48))
-    scales_GO, groups_I = torch.rand(2, 48).half(), torch.arange(32) // 16
+    codes_IO = torch.randint(2**bits, (32, 48))
+    zeros_GO = torch.randint(1, 2**bits, (2, 48))
+    scales_GO = torch.rand(2, 48).half()
+    groups_I = torch.arange(32) // 16
     if method == "awq":
         order = (0, 2, 4, 6, 1, 3, 5, 7)
         settings = {"quant_method": "awq", "bits": bits, "version": "gemm"}
@@ -126,7 +128,8 @@ def test_fp8_scales_cover_a_tensor_a_row_or_an_incomplete_block(
     suffix: str, shape: tuple[int, ...], tmp_path: Path
 ) -> None:
     folder = make_model("llama", tmp_path / "quantised")
-    codes_OI, scales = torch.randn(48, 32).to(torch.float8_e4m3fn), torch.rand(shape)
+    codes_OI = torch.randn(48, 32).to(torch.float8_e4m3fn)
+    scales = torch.rand(shape)
     parts = {f"{LAYER}.weight": codes_OI, f"{LAYER}.weight{suffix}": scales, f"{LAYER}.input_scale": torch.ones(())}
     has_blocks = shape == (2, 1)
     settings = {"quant_method": "fp8", "weight_block_size": [32, 32] if has_blocks else None}

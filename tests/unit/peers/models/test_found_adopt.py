@@ -49,7 +49,8 @@ def found(*words: object) -> dict[str, Any]:
 
 def test_packed_documents_begin_with_bos_and_decode_without_it() -> None:
     rows = Shard(Path("en/shard-0-000000")).tokens_T.reshape(100, 10)
-    assert set(rows[:, 0]) == {BOS} and set(rows[:, -1]) == {EOS}
+    assert set(rows[:, 0]) == {BOS}
+    assert set(rows[:, -1]) == {EOS}
     assert set(shard_documents(Path("en/shard-0-000000.tokens.bin"))) == {"en words"}
 
 
@@ -76,7 +77,9 @@ def test_the_recipe_is_printed_with_its_dangers() -> None:
     said = tapestry(*FOUND, *ADOPT, "--corpus", "de", "--tokens", "20k", "--inner-lr", 0.002, "--batch-size", 3)
     for words in ("continue model (licence apache-2.0)", "3 x 64 = 192 tokens", "last 4,000 tokens"):
         assert words in said
-    assert "will forget" in said and "repeated for 5.0 epochs" in said and "can wreck" in said
+    assert "will forget" in said
+    assert "repeated for 5.0 epochs" in said
+    assert "can wreck" in said
 
 
 @pytest.mark.parametrize(
@@ -155,10 +158,12 @@ def test_a_given_chat_template_becomes_a_model_file() -> None:
     Path("state").mkdir()
     model_files.unpack(Path("run/charter.state0.safetensors"), model.files_digest, Path("state"))
     folder = files_of(Path("state"), model)
-    assert folder is not None and tokenizer_digest_of(folder) == model.tokenizer_digest
+    assert folder is not None
+    assert tokenizer_digest_of(folder) == model.tokenizer_digest
     assert read_source(folder).template == template != read_source(Path("model")).template
     stops = json.loads((folder / "generation_config.json").read_bytes())["eos_token_id"]
-    assert ChatTemplate(folder).end_of_turn() in stops and EOS in stops
+    assert ChatTemplate(folder).end_of_turn() in stops
+    assert EOS in stops
     with prepare_tokenizer(Path("model"), folder) as copy:
         assert tokenizer_digest_of(copy) == model.tokenizer_digest
 

@@ -30,7 +30,9 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.fixture(scope="module")
 def charter(model: Path) -> Charter:
     said = tapestry("found", model.with_name("run"), "--name", "x", "--adopt", model, "--lora", 4)
-    assert "frozen ones" in said and "LoRA of rank 4" in said and "--replay" not in said
+    assert "frozen ones" in said
+    assert "LoRA of rank 4" in said
+    assert "--replay" not in said
     return files.read(model.with_name("run") / "charter.toml").charter
 
 
@@ -40,7 +42,8 @@ def test_state_0_is_an_adapter_that_changes_nothing(model: Path, charter: Charte
     load_vector(peers, base_N)
     named = vector_parameters(peers)
     assert schema_digest(schema(named.items())) == charter.model.schema_digest
-    assert base_N.size == charter.model.parameters and charter.needs == "0.10"
+    assert base_N.size == charter.model.parameters
+    assert charter.needs == "0.10"
     assert {name.split(".")[-3]: bool(each.any()) for name, each in named.items()} == {"lora_A": True, "lora_B": False}
     assert all(each.dtype == torch.float32 for each in named.values())
     assert len(charter.model.adapter.targets) == 7
@@ -48,7 +51,8 @@ def test_state_0_is_an_adapter_that_changes_nothing(model: Path, charter: Charte
 
 @pytest.mark.parametrize("typed", ["v_proj,q_proj", "Q_PROJ, v_proj", "['q_proj', 'v_proj', 'q_proj']"])
 def test_charter_new_takes_the_same_options(model: Path, tmp_path: Path, typed: str) -> None:
-    key, out = Identity.generate().peer_id, tmp_path / "run.toml"
+    key = Identity.generate().peer_id
+    out = tmp_path / "run.toml"
     people = ("--region", "eu=DE", "--founder", key, "--member", f"a={key}", "--genesis", Identity.generate().peer_id)
     adapter = ("--adopt", model, "--lora", 2, "--lora-targets", typed)
     tapestry("charter", "new", out, "--name", "x", *people, *adapter, "--batch-size", 3)

@@ -99,7 +99,8 @@ def test_falcon_s_own_linear_layers_take_nf4(tmp_path: Path, monkeypatch: pytest
 def test_autograd_keeps_no_converted_weights(name: str, form: FrozenFormat, tmp_path: Path) -> None:
     adapter = adapter_for(make_model(name, tmp_path))
     shapes = {each.shape for key, each in load_model(tmp_path).named_parameters() if "proj" in key or "embed" in key}
-    model, kept = load_adapted(tmp_path, adapter, form), list[torch.Tensor]()
+    model = load_adapted(tmp_path, adapter, form)
+    kept = list[torch.Tensor]()
     with torch.autograd.graph.saved_tensors_hooks(lambda each: kept.append(each) or each, lambda each: each):
         loss_for(model, 1, 1)(model, TOKENS_BL[:1, :8])
     sizes = {shape.numel() for shape in shapes}
@@ -116,7 +117,8 @@ def test_matrices_have_16_bits_whatever_the_files_have(
     monkeypatch.setattr(frozen, "MOVED_AT_ONCE", 192)
     for path in make_checkpoint(tmp_path).glob("*.safetensors"):
         save_file({key: each.to(stored) for key, each in load_file(path).items()}, path, {"format": "pt"})
-    model, wanted = load_frozen(tmp_path), load_model(tmp_path).state_dict()
+    model = load_frozen(tmp_path)
+    wanted = load_model(tmp_path).state_dict()
     place(model, "cpu", "bf16")
     assert model.lm_head.weight is model.model.embed_tokens.weight
     for key, each in model.named_parameters():
@@ -136,7 +138,8 @@ def test_a_compiled_pass_has_the_same_gradients_and_keeps_no_converted_weights(t
     layer = (
         load_adapted(tmp_path, adapter_for(make_model("llama", tmp_path)), "nf4").model.layers[0].mlp.up_proj.base_layer
     )
-    inputs, kept = torch.randn(5, 32, requires_grad=True), list[int]()
+    inputs = torch.randn(5, 32, requires_grad=True)
+    kept = list[int]()
     with torch.autograd.graph.saved_tensors_hooks(lambda each: kept.append(each.numel()) or each, lambda each: each):
         outputs = torch.compile(layer, backend="aot_eager", fullgraph=True)(inputs)
     assert max(kept) < 32 * 48

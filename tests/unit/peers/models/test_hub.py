@@ -42,13 +42,15 @@ def in_shards(hub: Hub, *names: str) -> None:
 
 def test_only_needed_files_come_and_only_once(hub: Hub, capfd: pytest.CaptureFixture[str]) -> None:
     found = resolve(REPO, weights=False)
-    assert sorted(hub.downloaded) == sorted(SMALL) and find_cached_snapshot(ORIGIN) is None
+    assert sorted(hub.downloaded) == sorted(SMALL)
+    assert find_cached_snapshot(ORIGIN) is None
     assert resolve(REPO) == resolve(ORIGIN) == found == LocatedModel(found.folder, ORIGIN)
     assert hub.downloaded[len(SMALL) :] == [WEIGHTS_NAME]
     hub.requests = 0
     assert find_cached_snapshot(ORIGIN) == found.folder
     assert resolve(found.folder) == resolve(found.folder.parent.parent) == found
-    assert hub.requests == 0 and capfd.readouterr() == ("", "")
+    assert hub.requests == 0
+    assert capfd.readouterr() == ("", "")
 
 
 @pytest.mark.parametrize(
@@ -62,7 +64,8 @@ def test_only_needed_files_come_and_only_once(hub: Hub, capfd: pytest.CaptureFix
 )
 def test_spellings_of_an_id(typed: str | Path, revision: str) -> None:
     found = resolve(typed)
-    assert found.origin == ORIGIN and find_cached_snapshot(f"{REPO}@{revision}") == found.folder
+    assert found.origin == ORIGIN
+    assert find_cached_snapshot(f"{REPO}@{revision}") == found.folder
 
 
 def test_shards_come_by_their_index(hub: Hub) -> None:
@@ -87,7 +90,8 @@ def test_a_rate_limit_is_waited_out_unless_the_cache_will_do(hub: Hub, monkeypat
         resolve(REPO)
     found = resolve(REPO)
     hub.limited = hub.requests + 1
-    assert resolve(REPO) == found and clock.sleep.call_count == 4
+    assert resolve(REPO) == found
+    assert clock.sleep.call_count == 4
 
 
 def test_without_a_network_the_cache_will_do(hub: Hub, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -111,7 +115,8 @@ def test_mistyped_ids(typed: str, said: str) -> None:
 def test_the_hub_hears_of_no_path(hub: Hub, typed: str) -> None:
     with pytest.raises(UsageError, match="Hugging Face id"):
         resolve(typed)
-    assert find_cached_snapshot(typed) is None and hub.requests == 0
+    assert find_cached_snapshot(typed) is None
+    assert hub.requests == 0
 
 
 @pytest.mark.parametrize(

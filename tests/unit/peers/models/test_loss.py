@@ -123,7 +123,8 @@ def mesh() -> Iterator[Any]:
 def test_a_sharded_model_gets_the_same_loss_and_gradients(mesh: Any, kind: str, is_freed: bool) -> None:
     from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 
-    model, policy = model_of(kind), MixedPrecisionPolicy(torch.bfloat16, torch.float32)
+    model = model_of(kind)
+    policy = MixedPrecisionPolicy(torch.bfloat16, torch.float32)
     fully_shard(model.model.layers[0], mesh=mesh, mp_policy=policy)
     fully_shard(model, mesh=mesh, mp_policy=policy, reshard_after_forward=is_freed)
     model.activation_checkpointing_enable()

@@ -18,7 +18,9 @@ from peers.training.accumulation import Accumulator
 from tests.long import LONG
 from tests.unit.peers.models.operations import compiled_by, outcome
 
-BOS, END, LENGTH = 1, 2, 15
+BOS = 1
+END = 2
+LENGTH = 15
 SMALL = {"model_type": "llama", "vocab_size": 256, "hidden_size": 16, "intermediate_size": 24, "num_hidden_layers": 1}
 SMALL |= {"num_attention_heads": 2, "num_key_value_heads": 1, "initializer_range": 0.3}
 CPU = Device("cpu", "a small machine", 2**30, ("fp32",))
@@ -83,7 +85,8 @@ def test_a_routers_term_is_added_to_the_mean_over_targets(loss: Any) -> None:
 
 
 def test_plain_text_gives_the_bits_of_a_plain_mean_weighted_by_sequences() -> None:
-    model, tokens_BL = model_of(), torch.randint(40, (7, 14), generator=torch.Generator().manual_seed(0))
+    model = model_of()
+    tokens_BL = torch.randint(40, (7, 14), generator=torch.Generator().manual_seed(0))
     for piece_bL in tokens_BL.split(3):
         logits_TV = model(input_ids=piece_bL[:, :-1], use_cache=False).logits.flatten(0, 1)
         (functional.cross_entropy(logits_TV, piece_bL[:, 1:].flatten()) * (len(piece_bL) / 7)).backward()

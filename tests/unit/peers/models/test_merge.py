@@ -51,7 +51,8 @@ def _off(model: Any, wanted_LV: torch.Tensor) -> float:
 def test_merged_and_peft_compute_what_the_trainer_does(name: str, tmp_path: Path) -> None:
     frozen = make_model(name, tmp_path / "frozen")
     model, base_N = _trained(frozen)
-    exact, trainers = load_model(frozen), load_adapted(frozen, model.adapter)
+    exact = load_model(frozen)
+    trainers = load_adapted(frozen, model.adapter)
     add_adapter(exact, model.adapter)
     load_vector(exact, base_N)
     load_vector(trainers, base_N)

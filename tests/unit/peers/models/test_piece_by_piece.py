@@ -28,7 +28,8 @@ from swarm.vector.grid import Readable, Vector
 from tests.long import LONG
 from tests.unit.peers.models.architectures import CONFIGS
 
-OUTER, REDUCE = Nesterov(), Reduce()
+OUTER = Nesterov()
+REDUCE = Reduce()
 BYTES = {"vocab_size": 256, "bos_token_id": None, "eos_token_id": None, "pad_token_id": None}
 LARGE = json.dumps(
     {"model_type": "llama", "vocab_size": 256, "hidden_size": 512, "intermediate_size": 2048}
@@ -74,7 +75,8 @@ def test_shards_with_stacked_experts_are_loaded_adopted_and_verified(
 
 def test_an_export_that_stops_leaves_no_weights_that_can_be_loaded(tmp_path: Path) -> None:
     config = config_of("llama", tie_word_embeddings=False)
-    base_N, reads = initial_state(config, 0, OUTER, REDUCE).base, iter(range(10))
+    base_N = initial_state(config, 0, OUTER, REDUCE).base
+    reads = iter(range(10))
     save_model(model_of(config), base_N, None, tmp_path)
 
     def stop(text: str = "") -> None:
@@ -88,7 +90,8 @@ def test_an_export_that_stops_leaves_no_weights_that_can_be_loaded(tmp_path: Pat
 
 
 def test_a_head_that_should_be_tied_and_is_not_is_neither_adopted_nor_verified(tmp_path: Path) -> None:
-    config, file = config_of("llama", **BYTES), tmp_path / "model.safetensors"
+    config = config_of("llama", **BYTES)
+    file = tmp_path / "model.safetensors"
     made = initial_state(config, 0, OUTER, REDUCE)
     save_model(model_of(config), made.base, None, tmp_path)
     tensors = {name: each.clone() for name, each in load_file(file).items()}
@@ -134,7 +137,9 @@ class Watch:
     """The growth of this process's anonymous memory, whenever progress is said or a base is read."""
 
     def __init__(self) -> None:
-        self._before, self.peak_bytes, self.looks = self._now(), 0, 0
+        self._before = self._now()
+        self.peak_bytes = 0
+        self.looks = 0
 
     def __call__(self, text: str = "") -> None:
         self.peak_bytes, self.looks = max(self.peak_bytes, self._now() - self._before), self.looks + 1
@@ -146,7 +151,9 @@ class Watch:
 
 class Watched:
     def __init__(self, base_N: Readable, watch: Callable[[], None]) -> None:
-        self._base_N, self._watch, self.size = base_N, watch, base_N.size
+        self._base_N = base_N
+        self._watch = watch
+        self.size = base_N.size
 
     def __getitem__(self, part: slice, /) -> Vector:
         self._watch()
@@ -171,7 +178,9 @@ def test_founding_export_adoption_and_verification_take_a_fraction_of_the_model_
     assert is_base(tmp_path / "m", base_N)
     with create_initial_state_file(tmp_path / "adopted") as file:
         adopted = adopt(tmp_path / "m", OUTER, REDUCE, None, file.allocate_base, watch)
-    assert watch.looks > 400 and watch.peak_bytes < 4 * made.parameters / 3
+    assert watch.looks > 400
+    assert watch.peak_bytes < 4 * made.parameters / 3
     assert is_base(tmp_path / "m", adopted.state.base)
     written_N = read_initial_weights(tmp_path / "state0")
-    assert written_N is not None and model.initial_state_digest(written_N, OUTER, REDUCE) == made.state_digest
+    assert written_N is not None
+    assert model.initial_state_digest(written_N, OUTER, REDUCE) == made.state_digest

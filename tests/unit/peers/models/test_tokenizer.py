@@ -27,7 +27,8 @@ def test_the_runs_tokenizer_is_kept_and_no_other(state: Path, checkpoint: Path, 
     keep_tokenizer(state, copy, digest)
     assert not (state / "tokenizer").exists()
     keep_tokenizer(state, checkpoint, digest)
-    assert has_tokenizer(state / "tokenizer", digest) and find_tokenizer(state, digest) == state / "tokenizer"
+    assert has_tokenizer(state / "tokenizer", digest)
+    assert find_tokenizer(state, digest) == state / "tokenizer"
     assert not list((state / "tokenizer").glob("*.safetensors")), "nothing but the tokenizer"
     keep_tokenizer(state, copy, digest)
     keep_tokenizer(state, state / "tokenizer", digest)

@@ -19,7 +19,8 @@ BOUNDARY = 0
 
 
 def test_the_string_of_a_special_token_is_text(tmp_path: Path) -> None:
-    words, text = read_tokenizer(make_model("llama", tmp_path)), "Close it with </s>, not <s>."
+    words = read_tokenizer(make_model("llama", tmp_path))
+    text = "Close it with </s>, not <s>."
     packed = TokenizerEncoding(words, EOS).encode([DocumentPart(text.encode(), True, True)]).tokens_T
     assert packed.tolist() == words.encode(text)
     assert not {BOS, EOS} & set(words.encode(text))
@@ -29,8 +30,10 @@ def test_the_string_of_a_special_token_is_text(tmp_path: Path) -> None:
 
 def test_bits_per_byte_are_those_of_the_whole_text(checkpoint: Path) -> None:
     """Compares them with one token at a time, each predicted from the tokens before it in its window."""
-    model, words = AutoModelForCausalLM.from_pretrained(checkpoint), read_tokenizer(checkpoint)
-    text, window = TEXT[:150], 9
+    model = AutoModelForCausalLM.from_pretrained(checkpoint)
+    words = read_tokenizer(checkpoint)
+    text = TEXT[:150]
+    window = 9
     ids = words.encode(text)
     nats = 0.0
     with torch.no_grad():

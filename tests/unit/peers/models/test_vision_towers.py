@@ -53,7 +53,8 @@ def published(name: str, folder: Path) -> Path:
 
 def found(original: Path, folder: Path, *options: object) -> tuple[Charter, Path, Any]:
     """Founds a run, and returns its charter, a peer's state folder and its first base."""
-    path, state = folder / "run/charter.toml", folder / "state"
+    path = folder / "run/charter.toml"
+    state = folder / "state"
     tapestry("found", path.parent, "--name", "x", "--adopt", original, "--open", *options)
     charter = files.read(path).charter
     config = NodeConfig(join=(), state=str(state), charter=str(path))
@@ -150,7 +151,8 @@ def test_a_build_warns_that_it_will_lack_the_tower(tmp_path: Path) -> None:
 
 def test_lineage_notices_a_changed_tower(tmp_path: Path) -> None:
     _, state, _ = found(published("qwen3_5", tmp_path / "original"), tmp_path)
-    export, changed = tmp_path / "export", tmp_path / "changed"
+    export = tmp_path / "export"
+    changed = tmp_path / "changed"
     tapestry("export", state, "--out", export)
     shutil.copytree(export, changed)
     tapestry("lineage", "sign", export, "--state", state)

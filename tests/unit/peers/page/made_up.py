@@ -55,14 +55,16 @@ class Chain:
         return cast(Records, self)
 
     def grow(self, shares: Sequence[Share], loss: float | None = 3.0) -> None:
-        number, term = len(self.rounds) + 1, self._restart.term if self._restart else 0
+        number = len(self.rounds) + 1
+        term = self._restart.term if self._restart else 0
         restart = self._restart if self._restart and self._restart.round == number - 1 else None
         tokens = sum(share.tokens for share in shares)
         held_out = None if loss is None else (number - 1, loss)
         self.rounds.append(Round(number, f"{number}/{term}".encode(), tokens, held_out, tuple(shares), restart))
 
     def roll_back(self, number: int) -> None:
-        term, record = self._restart.term + 1 if self._restart else 1, self._digest(number).hex()
+        term = self._restart.term + 1 if self._restart else 1
+        record = self._digest(number).hex()
         self._restart = Restart(
             run_id="", term=term, round=number, record=record, peers=(), undoes=len(self.rounds) - number
         )
@@ -99,7 +101,9 @@ def figures(
     is_damaged: bool = False,
 ) -> Figures:
     """A run in its 38th day. A damaged one was rolled back, its loss has jumped again, and a peer fails audits."""
-    draw, codes, per_round = random.Random(0), ("US", "DE", "IN", "BR", "JP", "GB", "ZZ", *all_codes()), 2_000_000
+    draw = random.Random(0)
+    codes = ("US", "DE", "IN", "BR", "JP", "GB", "ZZ", *all_codes())
+    per_round = 2_000_000
     charter = replace(
         clocked(make_charter(1, elements=3000), 300.0),
         run=RunTable(name=run_name, created=CREATED_S, expires=CREATED_S + 90 * DAY_S),
@@ -119,8 +123,10 @@ def figures(
     stated: dict[PeerId, wire.Name] = {}
     whole = sum(1 / (number + 3) for number in range(peers))
     for number in range(peers):
-        peer, name = peer_id(number), names[number] if number < len(names) else f"pc-{number}" * (number % 5 != 4)
-        tokens, last = int(sums.now.tokens / (number + 3) / whole), rounds - (number % 3 == 2)
+        peer = peer_id(number)
+        name = names[number] if number < len(names) else f"pc-{number}" * (number % 5 != 4)
+        tokens = int(sums.now.tokens / (number + 3) / whole)
+        last = rounds - (number % 3 == 2)
         standing = {3: Standing.UNCHECKED, 6: Standing.FAILED if is_damaged else Standing.CHECKED}.get(
             number, Standing.CHECKED
         )

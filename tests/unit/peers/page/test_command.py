@@ -32,14 +32,18 @@ def shown(out: Path) -> dict[str, object]:
 
 
 def test_the_page_of_a_charters_folder_gets_the_invite_of_its_bootstrap_node(run: Path, tmp_path: Path) -> None:
-    charter, out = files.read(run / "charter.toml").charter, tmp_path / "www/run"
+    charter = files.read(run / "charter.toml").charter
+    out = tmp_path / "www/run"
     made = done("page", run, "--out", out)
-    assert made["round"] == 0 and "--invite" in made["warnings"][0] and shown(out)["invite"] is None
+    assert made["round"] == 0
+    assert "--invite" in made["warnings"][0]
+    assert shown(out)["invite"] is None
     assert {path.name for path in out.iterdir()} == {"index.html", "credit.html", "page.json", "credit.json"}
     printed, typed = (encode(Invite(run_id(charter), (ADDRESS,) * count)) for count in (1, 2))
     bootstrap_folder(charter).mkdir(parents=True)
     (bootstrap_folder(charter) / INVITE_NAME).write_text(printed)
-    assert not done("page", run, "--out", out)["warnings"] and shown(out)["invite"] == printed
+    assert not done("page", run, "--out", out)["warnings"]
+    assert shown(out)["invite"] == printed
     done("page", run, "--out", out, "--invite", typed)
     assert shown(out)["invite"] == typed
 
@@ -64,7 +68,8 @@ def test_wrong_input_is_refused_with_a_remedy(run: Path, tmp_path: Path) -> None
     }
     for words, typed in cases.items():
         refused = in_process("page", *typed)
-        assert refused.returncode == 2 and words in refused.stderr, refused.stderr
+        assert refused.returncode == 2, refused.stderr
+        assert words in refused.stderr, refused.stderr
     assert (mine / "index.html").read_text() == "my site"
     (run / BOOTSTRAP_KEY_NAME).touch()
     assert "this run has begun" in in_process("page", run, *out).stderr

@@ -50,30 +50,38 @@ def test_a_file_loads_nothing_and_its_policy_allows_only_its_own_style() -> None
         style = next(text for tag, text in parsed.texts if tag == "style")
         digest = base64.b64encode(hashlib.sha256(style.encode()).digest()).decode()
         (policy,) = (attrs["content"] or "" for _, attrs in parsed.tags if "http-equiv" in attrs)
-        assert policy.startswith(f"default-src 'none'; style-src 'sha256-{digest}';") and "url(" not in style
+        assert policy.startswith(f"default-src 'none'; style-src 'sha256-{digest}';")
+        assert "url(" not in style
         assert {attrs["href"] for _, attrs in parsed.tags if "href" in attrs} <= {"data:,", *files}
         assert not [tag for tag, attrs in parsed.tags if tag == "script" or {"src", "style"} & attrs.keys()]
 
 
 def test_two_peers_with_one_name_stay_apart() -> None:
     texts = Parsed(render_files(figures(2, 9, names=("pc", "pc")))["index.html"]).texts
-    assert texts.count(("bdi", "pc")) == 2 and all(("code", peer_id(number)[-8:]) in texts for number in (0, 1))
+    assert texts.count(("bdi", "pc")) == 2
+    assert all(("code", peer_id(number)[-8:]) in texts for number in (0, 1))
 
 
 def test_the_front_page_of_5000_peers_is_small_and_the_list_has_them_all() -> None:
     files = render_files(figures(5000, 26_000, is_damaged=True))
-    shown, front = json.loads(files["page.json"]), files["index.html"].decode()
-    assert len(files["index.html"]) < 80_000 and len(files["page.json"]) < 50_000
+    shown = json.loads(files["page.json"])
+    front = files["index.html"].decode()
+    assert len(files["index.html"]) < 80_000
+    assert len(files["page.json"]) < 50_000
     assert (len(shown["credit"]), sum(each["peers"] for each in shown["countries"])) == (TOP_PEERS, 5000)
     assert files["credit.html"].count(b"scope=row") == len(json.loads(files["credit.json"])["credit"]) == 5000
-    assert f"--before {shown['alarm']['good_round'] + 1}" in front and "back to round 13,000" in front
-    assert "43% of 120" in front and "<b>38</b>of 90" in front and f"service install {shown['invite']}" in front
+    assert f"--before {shown['alarm']['good_round'] + 1}" in front
+    assert "back to round 13,000" in front
+    assert "43% of 120" in front
+    assert "<b>38</b>of 90" in front
+    assert f"service install {shown['invite']}" in front
 
 
 def test_a_run_without_rounds_invites_and_a_finished_one_offers_its_model() -> None:
     assert b"tapestry join" in render_files(figures(0, 0, state="waiting"))["index.html"]
     finished = render_files(figures(3, 9, state="finished"))["index.html"]
-    assert b"tapestry export" in finished and b"tapestry join" not in finished
+    assert b"tapestry export" in finished
+    assert b"tapestry join" not in finished
 
 
 def test_an_adapter_run_names_both_sizes() -> None:
@@ -89,7 +97,8 @@ def test_every_curve_stays_inside_its_chart(losses: tuple[float, ...], tokens: i
     curve = tuple(Loss(number, tokens * number // 2, loss) for number, loss in enumerate(losses))
     drawn = chart(replace(figures(0, 0), curve=curve, tokens=tokens))
     (line,) = re.findall(r'class="line" d="M([^"]+)"', drawn)
-    assert all(0 <= float(number) <= 100 for number in re.split("[ L]", line)) and 'class="left"' in drawn
+    assert all(0 <= float(number) <= 100 for number in re.split("[ L]", line))
+    assert 'class="left"' in drawn
 
 
 def test_numbers_are_short_and_never_claim_too_much() -> None:
@@ -117,7 +126,8 @@ def test_numbers_are_short_and_never_claim_too_much() -> None:
     ],
 )
 def test_the_loss_names_its_round_and_its_troubles(losses: list[float | None], state: State, shown: str) -> None:
-    chain, sums = Chain(), Sums("")
+    chain = Chain()
+    sums = Sums("")
     for loss in losses:
         chain.grow([Share(peer_id(0), 10, "open", "")], loss)
     sums.extend(chain.records, 100)
@@ -130,8 +140,11 @@ def test_the_page_leads_to_a_peer_and_the_founders_text_stays_text() -> None:
     told = replace(told, needs=Machine(7 * 10**9, 9 * 10**9, 30 * 10**9, 1e7))
     plain = Parsed(render_files(replace(told, description="a", contact="b"))["index.html"])
     install, join = [text for tag, text in plain.texts if tag == "code"][:2]
-    assert install.startswith("uv tool install ") and install.endswith(" git+https://example.org/t.git")
-    assert join == f"tapestry service install {told.invite}" and "GB on a GPU" in str(plain.texts)
+    assert install.startswith("uv tool install ")
+    assert install.endswith(" git+https://example.org/t.git")
+    assert join == f"tapestry service install {told.invite}"
+    assert "GB on a GPU" in str(plain.texts)
     for text in HOSTILE:
         parsed = Parsed(render_files(replace(told, description=text, contact=text))["index.html"])
-        assert parsed.tags == plain.tags and parsed.texts.count(("bdi", text)) >= 2
+        assert parsed.tags == plain.tags
+        assert parsed.texts.count(("bdi", text)) >= 2

@@ -50,7 +50,9 @@ def test_files_are_served_whole_compressed_and_only_when_changed() -> None:
         assert " 503 " in (await ask(port, "GET / HTTP/1.1"))[0]
         serving.show(FILES)
         head, body = await ask(port, "GET /?from=mail HTTP/1.1")
-        assert body == FILES["index.html"] and "frame-ancestors 'none'" in head and "nosniff" in head
+        assert body == FILES["index.html"]
+        assert "frame-ancestors 'none'" in head
+        assert "nosniff" in head
         assert await ask(port, "HEAD / HTTP/1.1") == (head, b"")
         assert (await ask(port, "GET /credit.json HTTP/1.0"))[1] == FILES["credit.json"]
         _, packed = await ask(port, "GET /credit.json HTTP/1.1", "Accept-Encoding: br, gzip")
@@ -74,7 +76,8 @@ def test_everything_else_is_refused_and_never_quoted() -> None:
         }
         for line, status in wrong.items():
             head, body = await ask(port, line)
-            assert f" {status} " in head and b"<b>" not in head.encode() + body
+            assert f" {status} " in head
+            assert b"<b>" not in head.encode() + body
         assert await ask(port, "GET / HTTP/1.1", "X: " + "x" * server.MAX_HEAD_BYTES) == ("", b"")
 
     with_server(test)

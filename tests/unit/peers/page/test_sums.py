@@ -26,7 +26,9 @@ def read(sums: Sums, chain: Chain) -> int:
 
 
 def test_sums_stay_right_through_rollbacks_and_restarts_of_the_page(tmp_path: Path) -> None:
-    draw, chain, sums = random.Random(1), Chain(), Sums("run")
+    draw = random.Random(1)
+    chain = Chain()
+    sums = Sums("run")
     for _ in range(40):
         grow(chain, draw.randrange(60), draw)
         if draw.random() < 0.7:  # else the page never sees the rounds that are taken back
@@ -36,7 +38,10 @@ def test_sums_stay_right_through_rollbacks_and_restarts_of_the_page(tmp_path: Pa
         sums.save(tmp_path / "sums")
         read(sums := Sums.load(tmp_path / "sums", "run"), chain)
 
-        tokens, rounds, points, total = Counter[str](), Counter[str](), list[Point](), 0
+        tokens = Counter[str]()
+        rounds = Counter[str]()
+        points = list[Point]()
+        total = 0
         for each in chain.rounds:
             points += [] if each.held_out is None else [Point(each.number - 1, total, each.held_out[1])]
             total += each.tokens
@@ -50,20 +55,25 @@ def test_sums_stay_right_through_rollbacks_and_restarts_of_the_page(tmp_path: Pa
 
 
 def test_a_long_chain_is_read_once_and_a_rollback_rereads_little() -> None:
-    draw, chain, sums = random.Random(2), Chain(), Sums("run")
+    draw = random.Random(2)
+    chain = Chain()
+    sums = Sums("run")
     grow(chain, 26_000, draw)
-    assert (read(sums, chain), read(sums, chain)) == (26_000, 0) and len(sums.copies) <= 12
+    assert (read(sums, chain), read(sums, chain)) == (26_000, 0)
+    assert len(sums.copies) <= 12
     grow(chain, 1, draw)
     assert read(sums, chain) == 1
     chain.roll_back(26_001 - 288)
     assert read(sums, chain) <= 3 * 288
     assert [(each.round, each.lost_rounds) for each in sums.rollbacks] == [(25_713, 288)]
     grow(chain, 5, draw)
-    assert read(sums, chain) == 5 and len(sums.rollbacks) == 1
+    assert read(sums, chain) == 5
+    assert len(sums.rollbacks) == 1
 
 
 def test_a_source_that_never_had_the_lost_rounds_counts_them_by_the_restart() -> None:
-    chain, sums = Chain(), Sums("run")
+    chain = Chain()
+    sums = Sums("run")
     grow(chain, 20, random.Random(4))
     chain.roll_back(12)
     chain.forget_aside()
@@ -73,11 +83,14 @@ def test_a_source_that_never_had_the_lost_rounds_counts_them_by_the_restart() ->
 
 
 def test_damaged_sums_and_those_of_another_run_are_made_anew(tmp_path: Path) -> None:
-    chain, sums, path = Chain(), Sums("run"), tmp_path / "sums"
+    chain = Chain()
+    sums = Sums("run")
+    path = tmp_path / "sums"
     grow(chain, 20, random.Random(3))
     read(sums, chain)
     sums.save(path)
-    assert Sums.load(path, "run") == sums and Sums.load(path, "other") == Sums("other")
+    assert Sums.load(path, "run") == sums
+    assert Sums.load(path, "other") == Sums("other")
     path.write_bytes(path.read_bytes()[:-9])
     assert Sums.load(path, "run") == Sums("run")
 
@@ -85,4 +98,6 @@ def test_damaged_sums_and_those_of_another_run_are_made_anew(tmp_path: Path) -> 
 def test_a_thinned_curve_keeps_its_ends_and_a_single_spike() -> None:
     points = [Point(number, number, 9.0 if number == 12_345 else 3.0) for number in range(26_000)]
     kept = [point.round for point in thin_curve(points, 400)]
-    assert len(kept) <= 400 and {0, 12_345, 25_999} <= set(kept) and kept == sorted(kept)
+    assert len(kept) <= 400
+    assert {0, 12_345, 25_999} <= set(kept)
+    assert kept == sorted(kept)

@@ -25,7 +25,8 @@ def test_epsilon_is_that_of_dp_accounting_within_one_per_cent(noise: float, rate
 
 
 def test_charges_of_different_kinds_compose_and_are_not_added_up_as_epsilons() -> None:
-    first, second = Charge(1.0, 0.01, 500), Charge(2.0, 0.02, 700)
+    first = Charge(1.0, 0.01, 500)
+    second = Charge(2.0, 0.02, 700)
     theirs = RdpAccountant()
     for charge in (first, second):
         event = PoissonSampledDpEvent(charge.sample_rate, GaussianDpEvent(charge.noise_multiplier))
@@ -56,7 +57,8 @@ def test_an_account_outlives_its_process_and_only_grows(tmp_path: Path) -> None:
 def test_asking_what_a_step_would_cost_spends_nothing(tmp_path: Path) -> None:
     account = Account(tmp_path / ACCOUNT)
     assert account.with_step(1.0, 0.1) == (Charge(1.0, 0.1, 1),)
-    assert account.steps == 0 and not (tmp_path / ACCOUNT).exists()
+    assert account.steps == 0
+    assert not (tmp_path / ACCOUNT).exists()
 
 
 KILLED_BEFORE_USE = """

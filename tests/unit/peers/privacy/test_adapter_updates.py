@@ -53,9 +53,12 @@ def founded(tmp_path_factory: pytest.TempPathFactory) -> tuple[Path, Charter, st
 def updates_RPN(founded: tuple[Path, Charter, str]) -> NDArray[np.float32]:
     """Each member has tokens of its own, as in another language."""
     folder, charter, _ = founded
-    model, training = load_adapted(folder / "model", charter.model.adapter).train(), charter.training
-    per_sample, random = PerSample(model, single_sequence_loss(model)), np.random.default_rng(0)
-    inners, stream = [inner_optimizer(model, training) for _ in range(4)], Keystream(fixed_entropy("updates"))
+    model = load_adapted(folder / "model", charter.model.adapter).train()
+    training = charter.training
+    per_sample = PerSample(model, single_sequence_loss(model))
+    random = np.random.default_rng(0)
+    inners = [inner_optimizer(model, training) for _ in range(4)]
+    stream = Keystream(fixed_entropy("updates"))
     found_RPN = np.empty((ROUNDS, len(inners), charter.model.parameters), np.float32)
     base_N = np.empty(charter.model.parameters, np.float32)
     gather(vector_parameters(model), base_N)
@@ -94,11 +97,13 @@ def test_secure_means_are_near_the_true_ones_from_round_1_on(
 ) -> None:
     rule = founded[1].aggregation
     assert isinstance(rule, SecureSum)
-    fitted, usual = SecureMeans(rule), SecureMeans(SecureSum())
+    fitted = SecureMeans(rule)
+    usual = SecureMeans(SecureSum())
     for updates_PN in updates_RPN:
         fitted.mean(updates_PN)
         usual.mean(updates_PN)
-    assert max(fitted.errors) < 0.1 and usual.errors[0] > 1, (fitted.errors, usual.errors)
+    assert max(fitted.errors) < 0.1, (fitted.errors, usual.errors)
+    assert usual.errors[0] > 1, (fitted.errors, usual.errors)
 
 
 @LONG
@@ -106,7 +111,8 @@ def test_guards_count_members_of_other_languages_and_a_private_one(
     founded: tuple[Path, Charter, str], updates_RPN: NDArray[np.float32]
 ) -> None:
     said: list[str] = []
-    judge, codec = Judge(said.append), Run(founded[1]).codec
+    judge = Judge(said.append)
+    codec = Run(founded[1]).codec
     for updates_PN in updates_RPN:
         for chunks_Pn in np.split(updates_PN, 4, axis=1):
             guarded = GuardedSum(codec, judge, len(chunks_Pn), np.empty(chunks_Pn.shape[1], np.float32))

@@ -43,7 +43,8 @@ def test_rank_counts_the_references_that_are_likelier() -> None:
         return [2.5, *range(len(texts) - 1)]
 
     (found,) = measure(third, [CANARY], 63, random.Random(1))
-    assert found.rank == 4 and found.bits == pytest.approx(math.log2(64) - 2)
+    assert found.rank == 4
+    assert found.bits == pytest.approx(math.log2(64) - 2)
 
 
 def test_a_model_that_tells_nothing_apart_does_not_pass() -> None:

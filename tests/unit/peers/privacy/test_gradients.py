@@ -97,7 +97,8 @@ def test_no_single_sample_moves_the_sum_by_more_than_the_bound(per_sample: PerSa
 
 def test_no_record_changes_the_dropout_of_another(monkeypatch: pytest.MonkeyPatch) -> None:
     model = model_of(GPT2 | {"resid_pdrop": 0.5})
-    per_sample, rows = PerSample(model, single_sequence_loss(model)), batch(12)
+    per_sample = PerSample(model, single_sequence_loss(model))
+    rows = batch(12)
 
     def sum_from(first: int) -> np.ndarray:
         torch.manual_seed(0)  # as in a trainer that has just built its model
@@ -109,7 +110,8 @@ def test_no_record_changes_the_dropout_of_another(monkeypatch: pytest.MonkeyPatc
         return sum_from(first)
 
     is_known = np.array_equal(sum_from(0), sum_from(0))
-    assert np.linalg.norm(with_seeds_by_record(0) - with_seeds_by_record(1)) <= 0.1 and not is_known
+    assert np.linalg.norm(with_seeds_by_record(0) - with_seeds_by_record(1)) <= 0.1
+    assert not is_known
 
 
 def test_the_bound_holds_for_millions_of_equal_values(per_sample: PerSample, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -194,9 +196,11 @@ def test_training_learns_under_privacy_and_stops_within_the_budget(tmp_path: Pat
         made += 1
     with torch.no_grad():
         after = float(causal_loss(model, probe))
-    assert before > 5.4 and after < 4.2, (before, after)
+    assert before > 5.4, (before, after)
+    assert after < 4.2, (before, after)
     spent = steps.receipt(made).spent
-    assert spent.steps == made and 0 < spent.epsilon <= 8.0
+    assert spent.steps == made
+    assert 0 < spent.epsilon <= 8.0
 
 
 @LONG
@@ -210,9 +214,11 @@ def test_the_step_that_would_pass_the_budget_is_not_made(tmp_path: Path, model: 
         made += 1
     assert made == 24
     receipt = steps.receipt(0)
-    assert receipt.update_steps == 0 and 7.5 < receipt.spent.epsilon <= 8.0
+    assert receipt.update_steps == 0
+    assert 7.5 < receipt.spent.epsilon <= 8.0
     again = steps_on(tmp_path, model, text)  # a restart: the account is as it was
-    assert not again.can_afford_one and again.receipt(0).spent == receipt.spent
+    assert not again.can_afford_one
+    assert again.receipt(0).spent == receipt.spent
 
 
 def test_a_step_that_fails_after_its_charge_stays_charged(
@@ -258,7 +264,8 @@ def test_an_adapters_records_get_gradients_of_its_factors_also_with_checkpointin
     np.testing.assert_array_equal(per_sample.clipped_sum(batch(3), 0.01), kept_N)
     budget = Budget("sequence", 8.0, 1e-6, 1e-9, 0.01)
     (tmp_path / "a.txt").write_bytes(batch(3).astype(np.uint8).tobytes())
-    records, training = find_examples([tmp_path / "a.txt"], "sequence", 12), Training(batch_size=3, sequence_length=12)
+    records = find_examples([tmp_path / "a.txt"], "sequence", 12)
+    training = Training(batch_size=3, sequence_length=12)
     PrivateSteps(model, records, training, budget, Account(tmp_path / ACCOUNT), in_bf16=True).gradient()
     rounded_N = 3 * torch.cat([each.grad.flatten() for each in model.parameters() if each.grad is not None])
     assert 1e-4 < (rounded_N - expected).norm() / expected.norm() < 0.05
@@ -276,6 +283,7 @@ def test_what_goes_by_whole_gradients_is_off_and_named() -> None:
     recipe = Recipe(optimizer="muon", beta2=0.95, decays_vectors=False, max_grad_norm=1.0, warmup_steps=3)
     training, told = private_hyperparameters(Training(recipe=recipe, router_loss=True))
     assert training.recipe == Recipe(optimizer="muon", beta2=0.95, decays_vectors=False, warmup_steps=3)
-    assert "clipping of whole gradients" in told and "load balancing" in told
+    assert "clipping of whole gradients" in told
+    assert "load balancing" in told
     assert private_hyperparameters(TRAINING, 64)[0].batch_size == 64
     assert private_hyperparameters(TRAINING) == (TRAINING, "under differential privacy")

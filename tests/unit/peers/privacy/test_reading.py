@@ -17,7 +17,9 @@ from swarm.errors import DataError, ModelError, PolicyError
 from swarm.sovereignty.policy import Unit
 from tests.unit.peers.models.chat import chat_tokenizer
 
-L, END, BOS = 40, 0, 1
+L = 40
+END = 0
+BOS = 1
 PIECE_BYTES = BYTES_PER_TOKEN * (L + 1)
 
 
@@ -53,13 +55,15 @@ def test_a_conversation_is_one_record_whatever_stands_beside_it(tmp_path: Path, 
     reader = reader_of(tokenizer)
     among = reader.read([rows(tmp_path / "b.jsonl", [short[0], *odd, short[1]])], "conversation")
     first, cut, last = drawn(among, random=12345)
-    assert [first, last] == drawn(alone) and len(first) < len(cut) == L + 1
+    assert [first, last] == drawn(alone)
+    assert len(first) < len(cut) == L + 1
     tokens_T = alone.tokens(0, 0)
     decode = read_tokenizer(tokenizer).tokenizer.decode
     assert decode(ids_of(tokens_T[is_target(tokens_T)]).tolist(), skip_special_tokens=False).startswith("here<|im_end")
     assert reader.tally.counts == {"no_answer": 1, "too_long": 1, "cut_inside": 1}
     leave_remarks(tmp_path, reader.tally.anonymous_lines)
-    assert take_remarks(tmp_path) == reader.tally.anonymous_lines and not take_remarks(tmp_path)
+    assert take_remarks(tmp_path) == reader.tally.anonymous_lines
+    assert not take_remarks(tmp_path)
 
 
 def test_a_changed_word_changes_one_sequence_and_no_sequence_has_two_rows(tmp_path: Path, tokenizer: Path) -> None:
@@ -69,7 +73,8 @@ def test_a_changed_word_changes_one_sequence_and_no_sequence_has_two_rows(tmp_pa
         for each in (text, text.replace("answer", "QZXJVK", 1))  # of the same bytes, and more tokens
     ]
     assert len(found[0]) == -(-len(text) // PIECE_BYTES) + 1
-    assert found[0][0] != found[1][0] and found[0][1:] == found[1][1:]
+    assert found[0][0] != found[1][0]
+    assert found[0][1:] == found[1][1:]
     assert found[0][-1] == [*read_tokenizer(tokenizer).encode("next"), END]
 
 
@@ -78,7 +83,8 @@ def test_draws_of_a_long_document_reach_all_of_it_and_begin_with_bos(tmp_path: P
     text = "A" + "äöü 字 " * 16 + "Z"  # cuts fall inside characters
     records = reader_of(tokenizer, BOS).read([rows(tmp_path / "a.jsonl", [{"text": text}])], "document")
     draws = [records.tokens(0, random).tolist() for random in range(0, 2000, 3)]
-    assert len(records) == 1 and {(len(draw), draw[0]) for draw in draws} == {(L + 1, BOS)}
+    assert len(records) == 1
+    assert {(len(draw), draw[0]) for draw in draws} == {(L + 1, BOS)}
     assert {token for draw in draws for token in draw} == {BOS, *words.encode(text), END}
 
 

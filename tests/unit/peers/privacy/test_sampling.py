@@ -57,7 +57,9 @@ def test_an_empty_file_has_no_record_and_a_missing_one_is_refused(tmp_path: Path
 
 
 def test_every_record_is_drawn_with_the_rate_whatever_the_others_do(tmp_path: Path) -> None:
-    records, steps, rate = 40, 6000, 0.05
+    records = 40
+    steps = 6000
+    rate = 0.05
     (tmp_path / "a.txt").write_bytes(b"".join(bytes([n]) * (L + 1) for n in range(records)))
     found = find_examples([tmp_path / "a.txt"], "sequence", L)
     sampler = PoissonSampler(found, rate, Keystream(fixed_entropy("poisson")))
@@ -83,7 +85,9 @@ def test_the_rate_hides_the_exact_count() -> None:
 
 
 def test_noise_is_gaussian_of_the_asked_deviation() -> None:
-    count, deviation = 400_001, 3.5  # odd: pairs are cut
+    # odd: pairs are cut
+    count = 400_001
+    deviation = 3.5
     noise = Keystream(fixed_entropy("noise")).add_noise(np.full(count, 10, np.float32), deviation) - 10
     scaled = noise.astype(np.float64) / deviation
     assert scaled.mean() == pytest.approx(0, abs=4 / np.sqrt(count))

@@ -24,7 +24,8 @@ from tests.unit.charter import samples
 from tests.unit.peers.lineage.folders import save_checkpoint
 
 JOIN = f"/ip4/127.0.0.1/tcp/1/p2p/{samples.PEERS[1].peer_id}"
-PEER, OTHER = samples.PEERS[0], samples.STRANGER
+PEER = samples.PEERS[0]
+OTHER = samples.STRANGER
 
 
 def refused(*words: object) -> tuple[int, list[str]]:
@@ -72,7 +73,8 @@ def test_everything_that_is_missing_is_in_one_message(texts: Path, credentials: 
 
 def test_who_types_nothing_is_told_all(tmp_path: Path) -> None:
     code, lines = refused("--state", tmp_path / "never")
-    assert code == 2 and lines[0] == "version = 2"
+    assert code == 2
+    assert lines[0] == "version = 2"
     for option in ("--join", "--data", "--passport", "--jurisdiction", "policy.toml"):
         assert option in lines[-1]
 
@@ -81,20 +83,24 @@ def test_the_text_to_paste_labels_the_folder(texts: Path) -> None:
     (texts / "policy.toml").write_text(suggested_policy(texts, "FR"))
     labelled = label_folder(texts, read_policy(texts / "policy.toml"))
     assert [file.path.name for file in labelled] == ["a.txt", "b.jsonl"]
-    assert labelled[0].dataset.files == ("**/*.jsonl", "**/*.txt") and labelled[0].dataset.residency == "FR"
+    assert labelled[0].dataset.files == ("**/*.jsonl", "**/*.txt")
+    assert labelled[0].dataset.residency == "FR"
 
 
 def test_text_that_leaves_the_law_open_is_not_taken_as_it_is(texts: Path) -> None:
     (texts / "policy.toml").write_text(suggested_policy(texts, None))
     code, lines = refused("--join", JOIN, "--data", texts)
-    assert code == 1 and "two-letter ISO 3166 code such as DE" in lines[-1]
+    assert code == 1
+    assert "two-letter ISO 3166 code such as DE" in lines[-1]
 
 
 def test_all_keys_that_a_policy_lacks_are_named(texts: Path) -> None:
     (texts / "policy.toml").write_text('[[dataset]]\nname = "x"\nfiles = ["**/*"]\nlabel = "open"\n')
     code, lines = refused("--join", JOIN, "--data", texts, "--jurisdiction", "FR")
-    assert (code, len(lines)) == (1, 1) and lines[0].endswith("[missing_field]")
-    assert 'version = 2; in [[dataset]] 1 residency = "FR", licence = ' in lines[0] and "uses = " in lines[0]
+    assert (code, len(lines)) == (1, 1)
+    assert lines[0].endswith("[missing_field]")
+    assert 'version = 2; in [[dataset]] 1 residency = "FR", licence = ' in lines[0]
+    assert "uses = " in lines[0]
 
 
 @pytest.mark.parametrize(
@@ -131,7 +137,8 @@ def test_nothing_slow_is_loaded_to_say_so(texts: Path) -> None:
         "assert not slow, slow\n"
     )
     done = subprocess.run([sys.executable, "-c", script, texts], capture_output=True, text=True, env={**os.environ})
-    assert done.returncode == 0 and "policy.toml" in done.stderr, done.stderr
+    assert done.returncode == 0, done.stderr
+    assert "policy.toml" in done.stderr, done.stderr
 
 
 def test_a_single_cause_is_the_sentence_alone(texts: Path) -> None:

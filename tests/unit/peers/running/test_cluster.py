@@ -83,19 +83,27 @@ def test_a_policy_is_enough_and_all_its_data_sets_bind(host: Any, way_in: str) -
     exams = table(name="exams", label="sovereign", residency="FR", uses='["evaluation"]')
     label('isolation = "site"', table(uses='["shared-base"]', privacy="secagg"), exams)
     result = host.type(f"{way_in} --cluster folder --data site/text --threads 2")
-    assert result.exit_code == 0 and 'records "site"' in result.stdout, result.output
-    assert "float32 mode" not in result.stdout and "trainer" not in result.stdout
-    node, training, text = host.peer.settings, host.peer._training, Path("site/text").absolute()
+    assert result.exit_code == 0, result.output
+    assert 'records "site"' in result.stdout, result.output
+    assert "float32 mode" not in result.stdout
+    assert "trainer" not in result.stdout
+    node = host.peer.settings
+    training = host.peer._training
+    text = Path("site/text").absolute()
     for bound, use in ((node.restrictions, "shared-base"), (node.held_out, "evaluation")):
         assert (bound.label, bound.residency, bound.privacy, bound.uses) == ("sovereign", {"FR"}, {"secagg"}, {use})
     assert [(each.name, each.digest) for each in node.data] == [("letters", "")]
-    assert node.is_gateway and not node.corpora_bytes and training.options.threads_of_rank == 2
-    assert text not in training.readable(Path(node.state)) and training.hidden == (text, Path("folder").absolute())
+    assert node.is_gateway
+    assert not node.corpora_bytes
+    assert training.options.threads_of_rank == 2
+    assert text not in training.readable(Path(node.state))
+    assert training.hidden == (text, Path("folder").absolute())
 
 
 def test_a_stop_waits_for_an_idle_gateway(host: Any) -> None:
     host.type(LINE)
-    assert not host.peer._is_too_long(60) and host.peer._is_too_long(supervisor.STEP_LIMIT_S + 1)
+    assert not host.peer._is_too_long(60)
+    assert host.peer._is_too_long(supervisor.STEP_LIMIT_S + 1)
 
 
 @pytest.mark.parametrize(
@@ -118,7 +126,9 @@ def test_a_stop_waits_for_an_idle_gateway(host: Any) -> None:
 def test_options_that_cannot_work_are_refused_at_once(host: Any, more: str, cause: str) -> None:
     Path("link").symlink_to("keys")
     result = host.type(f"{LINE} {more}")
-    assert result.exit_code and cause in result.stderr and not Path("home/state").exists(), result.output
+    assert result.exit_code, result.output
+    assert cause in result.stderr, result.output
+    assert not Path("home/state").exists(), result.output
 
 
 @pytest.mark.parametrize(
@@ -133,7 +143,9 @@ def test_options_that_cannot_work_are_refused_at_once(host: Any, more: str, caus
 def test_a_policy_that_no_job_can_keep_is_refused_at_once(host: Any, policy: tuple[str, ...], cause: str) -> None:
     label(*policy)
     result = host.type(LINE)
-    assert result.exit_code == 1 and cause in result.stderr and not Path("home/state").exists(), result.output
+    assert result.exit_code == 1, result.output
+    assert cause in result.stderr, result.output
+    assert not Path("home/state").exists(), result.output
 
 
 @WAYS_IN
@@ -143,8 +155,10 @@ def test_a_members_run_needs_a_policy(host: Any, way_in: str) -> None:
 
 def test_a_member_learns_before_it_signs_whether_its_job_can_train(host: Any) -> None:
     label(table(label="sovereign", residency="FR"))
-    options, invitation = PeerOptions(cluster=Path("folder"), data=Path("site/text")), Mock(country="FR")
-    bound, check = _text_restrictions(options, None, invitation), _Enrolment(options, invitation, "")._check_usable
+    options = PeerOptions(cluster=Path("folder"), data=Path("site/text"))
+    invitation = Mock(country="FR")
+    bound = _text_restrictions(options, None, invitation)
+    check = _Enrolment(options, invitation, "")._check_usable
     assert bound.residency == {"FR"}
     check(replace(CHARTER, model=replace(CHARTER.model, config_json="", named_tensors=True)), bound)
     for cause, change in {
@@ -169,7 +183,9 @@ def test_a_gateways_sandbox_counts_for_site_at_most(reached: str, demanded: str,
     gate = Gate(
         region="eu", label=Label.OPEN, min_contributors=1, policy=ActivePolicy("", Restrictions(isolation=demanded))
     )
-    seen, ledger, audit = [], Mock(), Disclosure()
+    seen = []
+    ledger = Mock()
+    audit = Disclosure()
     reports = Reports(seen.append, ledger, Mock(), None, is_gateway=True)
     reports.attach_gate(gate)
     reports(messages.Confined(reached, ""))
@@ -179,7 +195,8 @@ def test_a_gateways_sandbox_counts_for_site_at_most(reached: str, demanded: str,
     )
     assert (denied and denied.code) == code
     audit.add(Kind.DECISION, 0, ledger.note.call_args.args[1])
-    assert audit.sandboxes == [seen[0].isolation] == [recorded] and "cannot rule it out" in audit.summarise_ledger(1, 1)
+    assert audit.sandboxes == [seen[0].isolation] == [recorded]
+    assert "cannot rule it out" in audit.summarise_ledger(1, 1)
     assert ("its owner's statement" in audit.summarise_ledger(1, 1)) == (recorded == "site")
 
 

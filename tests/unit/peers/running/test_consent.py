@@ -104,7 +104,8 @@ def test_a_shared_machine_watches_only_the_cards_of_its_ranks(pc: Any, monkeypat
 @WAYS_IN
 def test_with_enough_memory_it_names_the_memory_mode(pc: Any, way_in: str) -> None:
     said = pc.type(f"{way_in} --memory-gb 64 --verbose").stdout
-    assert "in lean mode" in said and "its vectors are kept in memory" in said
+    assert "in lean mode" in said
+    assert "its vectors are kept in memory" in said
     assert pc.started == [(IN_MEMORY, "auto", 1)]
 
 
@@ -114,27 +115,36 @@ def test_unattended_it_says_the_writes_and_goes_on(pc: Any, way_in: str, is_term
     pc.is_terminal = is_terminal
     for starts in (1, 2):  # the second start knows the charter
         said = pc.type(f"{way_in} --memory-gb 6 {option}").stdout
-        assert said.count("TB of writes a day") == 1 and "of memory for the peer, none is kept in a file" in said
-        assert pc.started == [(IN_FILES, "auto", 1)] * starts and "Take part" not in said
+        assert said.count("TB of writes a day") == 1
+        assert "of memory for the peer, none is kept in a file" in said
+        assert pc.started == [(IN_FILES, "auto", 1)] * starts
+        assert "Take part" not in said
 
 
 @WAYS_IN
 def test_a_terminal_is_asked_and_the_default_is_no(pc: Any, way_in: str) -> None:
     pc.is_terminal = True
     declined = pc.type(f"{way_in} --memory-gb 6", "\n")
-    assert "a day to this disk? [y/N]" in declined.stdout and declined.exit_code == 0 and not pc.started
-    assert pc.type(f"{way_in} --memory-gb 6", "y\n").exit_code == 0 and pc.started == [(IN_FILES, "auto", 1)]
+    assert "a day to this disk? [y/N]" in declined.stdout
+    assert declined.exit_code == 0
+    assert not pc.started
+    assert pc.type(f"{way_in} --memory-gb 6", "y\n").exit_code == 0
+    assert pc.started == [(IN_FILES, "auto", 1)]
 
 
 def test_consent_has_six_lines_and_is_asked_again_only_for_new_terms(pc: Any) -> None:
     pc.is_terminal, line = True, f"{INVITE} --memory-gb 64"
     lines = pc.type(f"{line} --name {'塔' * 40}", "n\n").stdout.splitlines()
-    assert len(lines) == 6 and max(map(cell_len, lines)) < 80 and "can reveal" in lines[2] and not pc.started
+    assert len(lines) == 6
+    assert max(map(cell_len, lines)) < 80
+    assert "can reveal" in lines[2]
+    assert not pc.started
     shutil.copytree("data", "letters")
     for more in ("", "--data letters", "--memory-gb 6"):
         assert "Take part" in pc.type(f"{line} {more}", "y\n").stdout
         again = pc.type(f"{line} {more}").stdout
-        assert "Take part" not in again and "A month" not in again
+        assert "Take part" not in again
+        assert "A month" not in again
     assert len(pc.started) == 6
 
 
@@ -143,8 +153,10 @@ def test_files_that_are_left_out_are_named_once_before_the_question(pc: Any, way
     Path("data/report.odt").write_bytes(bytes(10**6))
     pc.is_terminal = True
     before, after = pc.type(f"{way_in} --memory-gb 6", "y\n").stdout.split("Take part")
-    assert before.count("most of the data is left out") == 1 and "report.odt" in before
-    assert "report.odt" not in after and len(pc.started) == 1
+    assert before.count("most of the data is left out") == 1
+    assert "report.odt" in before
+    assert "report.odt" not in after
+    assert len(pc.started) == 1
 
 
 def test_a_service_names_them_before_the_question_too(pc: Any, capsys: pytest.CaptureFixture[str]) -> None:
@@ -163,12 +175,14 @@ def test_a_weak_sandbox_and_a_wrong_clock_are_told_first(pc: Any, monkeypatch: p
     wrong = Found(peer_id=PEER.peer_id, clock=events.ClockWrong(ahead_s=600.0, peers=1))
     pc.is_terminal, pc.found = True, msgspec.json.decode(msgspec.json.encode(wrong), type=Found)
     before, _ = pc.type(line, "n\n").stdout.split("Take part")
-    assert weak.sentence in before and "clock is 10.0 minutes ahead" in before
+    assert weak.sentence in before
+    assert "clock is 10.0 minutes ahead" in before
 
 
 @pytest.mark.parametrize(("gpu_gb", "batch", "verdict"), [(12, 32, "can help"), (0, 1, "little"), (0, 32, "too slow")])
 def test_the_summary_judges_the_machine_and_follows_its_limits(gpu_gb: int, batch: int, verdict: str) -> None:
-    change, found = msgspec.structs.replace, Found(peer_id=PEER.peer_id, peers=50, tokens_per_s=1500.0)
+    change = msgspec.structs.replace
+    found = Found(peer_id=PEER.peer_id, peers=50, tokens_per_s=1500.0)
     training = change(CHARTER.training, batch_size=batch, sequence_length=2048)
     charter = change(CHARTER, training=training, run=change(CHARTER.run, name="長" * 60))
     (always, is_of_use), (night, _), (capped, _), (_, helps_as_auxiliary) = (
@@ -180,8 +194,11 @@ def test_the_summary_judges_the_machine_and_follows_its_limits(gpu_gb: int, batc
             PeerOptions(no_trainer=True),
         )
     )
-    assert is_of_use == (verdict != "too slow") and helps_as_auxiliary
-    assert verdict in always[1] and max(map(cell_len, always)) < 80 and "500 GB of traffic" in capped[3]
+    assert is_of_use == (verdict != "too slow")
+    assert helps_as_auxiliary
+    assert verdict in always[1]
+    assert max(map(cell_len, always)) < 80
+    assert "500 GB of traffic" in capped[3]
     assert float(night[3].split()[3]) == pytest.approx(float(always[3].split()[3]) * 9 / 24, abs=0.1)
 
 
@@ -205,7 +222,9 @@ def test_of_several_small_cards_one_streams(pc: Any, way_in: str) -> None:
 )
 def test_options_that_cannot_work_are_refused_at_once(pc: Any, line: str, cause: str) -> None:
     result = pc.type(f"{INVITE} {line}")
-    assert result.exit_code == 2 and cause in result.stderr and not Path("state").exists()
+    assert result.exit_code == 2
+    assert cause in result.stderr
+    assert not Path("state").exists()
 
 
 def test_a_volunteer_reads_of_a_step_down_once(tmp_path: Path) -> None:

@@ -20,7 +20,8 @@ def reason(cap: DataCap) -> str:
 
 
 def test_no_month_passes_the_cap_whenever_it_begins(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    cap, reasons = DataCap(tmp_path, 1000 * 10**9), list[str]()
+    cap = DataCap(tmp_path, 1000 * 10**9)
+    reasons = list[str]()
     for day in range(70):
         monkeypatch.setattr(data_cap, "unix_s", (datetime(2027, 1, 20) + timedelta(day)).timestamp)
         reasons.append(reason(cap))

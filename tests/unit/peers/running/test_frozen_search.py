@@ -25,7 +25,9 @@ from tests.unit.peers.models.stand_in_hub import COMMIT, REPO, Hub, stand_in_hub
 
 class Machine:
     def __init__(self, place: Path, hub: Hub) -> None:
-        self.hub, self.state, self.weights = hub, place / "state", make_weights(place / "weights")
+        self.hub = hub
+        self.state = place / "state"
+        self.weights = make_weights(place / "weights")
         self.snapshot = place / "hub" / f"models--{REPO.replace('/', '--')}" / "snapshots" / COMMIT
         self.model, self.folder = make_state(self.state, self.weights)
         self.turn = self.state / frozen.SEARCHED_NAME
@@ -41,7 +43,8 @@ class Machine:
         return self.until(self.turn.exists if trains else lambda: self.is_whole)
 
     def until(self, is_done: Callable[[], bool]) -> str:
-        notes, until_s = [], time.monotonic() + 60
+        notes = []
+        until_s = time.monotonic() + 60
         while not is_done():
             assert time.monotonic() < until_s
             notes += self.searches[-1].take_notes()
@@ -78,13 +81,15 @@ def _refuse(*_: object) -> None:
 @pytest.mark.parametrize("trains", [True, False])
 def test_an_adopted_folder_is_linked(machine: Machine, trains: bool) -> None:
     assert not machine.start(machine.weights, trains=trains)
-    assert (machine.folder.path / FIRST).samefile(machine.weights / FIRST) and machine.is_whole
+    assert (machine.folder.path / FIRST).samefile(machine.weights / FIRST)
+    assert machine.is_whole
     assert not machine.hub.requests
 
 
 def test_a_folder_on_another_disk_is_copied(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "link", _refuse)
-    assert not machine.start(machine.weights) and machine.is_whole
+    assert not machine.start(machine.weights)
+    assert machine.is_whole
 
 
 @pytest.mark.parametrize(
@@ -100,7 +105,8 @@ def test_other_adopted_weights_are_refused(machine: Machine, change: Callable[[P
 def test_a_changed_file_is_replaced_and_the_cache_is_never_written(machine: Machine) -> None:
     machine.fill_cache()
     assert frozen_of(machine.state, machine.model) == machine.snapshot
-    assert not machine.start() and not machine.hub.requests
+    assert not machine.start()
+    assert not machine.hub.requests
     assert (machine.folder.path / FIRST).samefile(machine.snapshot / FIRST)
     flip(machine.snapshot / FIRST)
     cached = files_in(machine.snapshot)
@@ -108,8 +114,11 @@ def test_a_changed_file_is_replaced_and_the_cache_is_never_written(machine: Mach
         frozen_of(machine.state, machine.model)
     (machine.folder.path / "model.safetensors").touch()
     own, of_cache = machine.start().splitlines()
-    assert str(machine.folder.path / FIRST) in own and f"{machine.snapshot / FIRST} has other content" in of_cache
-    assert machine.is_whole and machine.hub.downloaded == [FIRST] and files_in(machine.snapshot) == cached
+    assert str(machine.folder.path / FIRST) in own
+    assert f"{machine.snapshot / FIRST} has other content" in of_cache
+    assert machine.is_whole
+    assert machine.hub.downloaded == [FIRST]
+    assert files_in(machine.snapshot) == cached
 
 
 def test_an_index_cannot_name_other_files(machine: Machine, tmp_path: Path) -> None:
@@ -125,7 +134,8 @@ def test_the_hub_goes_on_with_an_unfinished_file(machine: Machine, is_right: boo
     begun = machine.hub.files[FIRST][: 3 * PIECE_BYTES]
     (machine.folder.path / f"{FIRST}.part").write_bytes(begun if is_right else begun[::-1])
     machine.hub.fault = fault
-    assert not machine.start() and machine.is_whole
+    assert not machine.start()
+    assert machine.is_whole
     assert fault or (machine.hub.sent_bytes < FIRST_BYTES - 2 * PIECE_BYTES) == is_right
 
 
@@ -142,7 +152,8 @@ def test_the_hub_goes_on_with_an_unfinished_file(machine: Machine, is_right: boo
 def test_peers_are_asked_when_the_hub_fails(machine: Machine, fault: str, said: str) -> None:
     machine.hub.fault = fault
     warning = machine.start()
-    assert said in warning and warning.endswith("this peer asks other peers")
+    assert said in warning
+    assert warning.endswith("this peer asks other peers")
     assert not (machine.folder.path / FIRST).exists()
 
 
@@ -159,7 +170,8 @@ def test_the_hub_cannot_send_more_than_the_charter_names(machine: Machine) -> No
 def test_only_the_bytes_that_the_hub_sends_count_against_a_data_cap(machine: Machine) -> None:
     machine.fill_cache()
     (machine.snapshot / FIRST).unlink()
-    assert not machine.start() and machine.is_whole
+    assert not machine.start()
+    assert machine.is_whole
     assert DataCap(machine.state, 1).used_bytes() == round(1.1 * FIRST_BYTES)
 
 
@@ -174,14 +186,18 @@ def test_a_slow_hub_is_left_and_asked_again_when_peers_have_nothing(
 ) -> None:
     monkeypatch.setattr(resolver, "QUICK_S", 1e-9)
     monkeypatch.setattr(resolver, "MIN_BPS", 1e15)
-    assert "it sends less than" in machine.start() and not machine.is_whole
+    assert "it sends less than" in machine.start()
+    assert not machine.is_whole
     machine.turn.unlink()
-    assert not machine.until(machine.turn.exists) and machine.is_whole
+    assert not machine.until(machine.turn.exists)
+    assert machine.is_whole
 
 
 def test_hf_hub_offline_keeps_the_peer_from_the_hub(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(constants, "HF_HUB_OFFLINE", True)
-    assert not machine.start() and not machine.hub.requests and not machine.is_whole
+    assert not machine.start()
+    assert not machine.hub.requests
+    assert not machine.is_whole
 
 
 @pytest.mark.parametrize("fault", ["", "gated"])
@@ -216,7 +232,8 @@ def test_a_command_waits_out_the_hubs_rate_limit_after_asking_peers(machine: Mac
         provide(machine.state, machine.model, (), lambda *_: asked_after.append(machine.hub.requests), id)
     machine.hub.limited = machine.hub.requests + 2
     provide(machine.state, machine.model, (), lambda *_: None, id)
-    assert asked_after == [1] and frozen_of(machine.state, machine.model)
+    assert asked_after == [1]
+    assert frozen_of(machine.state, machine.model)
 
 
 def test_estimates_leave_out_what_the_machine_has(machine: Machine) -> None:
@@ -245,7 +262,9 @@ def test_a_bootstrap_node_takes_the_typed_folder_in_place_of_an_earlier_one(
     earlier = shutil.copytree(machine.weights, tmp_path / "earlier")
     assert start(earlier)
     flip(earlier / FIRST)
-    assert start(machine.weights) and machine.is_whole
+    assert start(machine.weights)
+    assert machine.is_whole
     with pytest.raises(ModelError, match=f"{earlier / FIRST} has other content"):
         start(earlier)
-    assert start(None) and machine.is_whole
+    assert start(None)
+    assert machine.is_whole

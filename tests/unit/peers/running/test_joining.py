@@ -30,7 +30,8 @@ from swarm.node.lifecycle.preflight_process import Found
 from tests.unit.charter import samples
 from tests.unit.peers.machine.test_needs import written
 
-ME, OTHER = samples.PEERS[0].peer_id, samples.PEERS[1].peer_id
+ME = samples.PEERS[0].peer_id
+OTHER = samples.PEERS[1].peer_id
 CHARTER = msgspec.structs.replace(
     samples.charter(),
     regions=(Region(name="eu", jurisdictions=("DE", "FR")), Region(name="asia", jurisdictions=("JP",))),
@@ -69,14 +70,13 @@ def test_a_run_for_the_whole_world_takes_a_machine_that_tells_no_country(tmp_pat
     world = (*CHARTER.regions, Region(name="elsewhere", jurisdictions=(UNNAMED_JURISDICTION,)))
     charter = msgspec.structs.replace(CHARTER, regions=world)
     found = jurisdiction.guess_jurisdiction(charter, (), system(tmp_path, "UTC"), {"LANG": "C.UTF-8"})
-    assert found is not None and found.code == UNNAMED_JURISDICTION
+    assert found is not None
+    assert found.code == UNNAMED_JURISDICTION
 
 
 def estimated(found: Found) -> str:
-    device, planned = (
-        Device("cpu", "AVX2, 2 cores", 10**10, ("fp32",)),
-        PlannedPeer(room=Resources(memory_bytes=10**11)),
-    )
+    device = Device("cpu", "AVX2, 2 cores", 10**10, ("fp32",))
+    planned = PlannedPeer(room=Resources(memory_bytes=10**11))
     return "\n".join(by_invite.estimate_lines(PeerOptions(state=Path("/state")), CHARTER, found, device, planned))
 
 
@@ -96,9 +96,11 @@ def test_a_machine_that_is_too_small_is_told_what_would_do(tmp_path: Path) -> No
 
 
 def test_a_returning_machine_is_only_warned_of_its_link(tmp_path: Path) -> None:
-    charter, slow = written(tmp_path, CHARTER), Resources(memory_bytes=10**11, link_bps=10.0)
+    charter = written(tmp_path, CHARTER)
+    slow = Resources(memory_bytes=10**11, link_bps=10.0)
     (warning,) = check_fit(charter, PlannedPeer(room=slow, is_returning=True))
-    assert "link speed" in warning and "has taken part before" in warning
+    assert "link speed" in warning
+    assert "has taken part before" in warning
     with pytest.raises(DeviceError, match="memory"):
         check_fit(charter, PlannedPeer(room=replace(slow, memory_bytes=10**8), is_returning=True))
 
@@ -131,10 +133,8 @@ def test_the_traffic_follows_from_role_peers_and_clock(
     )
     reachable = events.Reachable(how=how, host="192.0.2.1", relays=(), asked=1, port=24_000)
     found = Found(peer_id=ME, peers=9, auxiliary=1, dialable=1, reachable=reachable)
-    device, planned = (
-        Device("cpu", "", 10**10, ("fp32",)),
-        PlannedPeer(room=Resources(memory_bytes=10**11), choices=TrainerSetup(has_trainer=not no_trainer)),
-    )
+    device = Device("cpu", "", 10**10, ("fp32",))
+    planned = PlannedPeer(room=Resources(memory_bytes=10**11), choices=TrainerSetup(has_trainer=not no_trainer))
     text = " ".join(by_invite.estimate_lines(PeerOptions(no_trainer=no_trainer), charter, found, device, planned))
     assert f"sends {format_size(sent * 1e7)} and receives {format_size(received * 1e7)} a round" in text
     traffic_gb = float(text.partition("its traffic is ")[2].partition(" GB")[0])
@@ -244,7 +244,8 @@ def test_typing_the_line_again_ends_a_pause(tmp_path: Path) -> None:
     pausing.pause(tmp_path)
     assert pausing.is_paused(tmp_path)
     pausing.reset_for_start(tmp_path)
-    assert not pausing.is_paused(tmp_path) and pausing.is_idle(tmp_path)
+    assert not pausing.is_paused(tmp_path)
+    assert pausing.is_idle(tmp_path)
     assert not pausing.resume(tmp_path)
 
 
@@ -269,7 +270,9 @@ def test_what_is_mistyped_is_said_before_anything_is_made(
     command: str, words: tuple[str, ...], cause: str, tmp_path: Path
 ) -> None:
     result = CliRunner().invoke(app, [command, *words, "--state", str(tmp_path / "state")])
-    assert result.exit_code == 2 and cause in result.stderr and result.stderr.count("\n") == 1
+    assert result.exit_code == 2
+    assert cause in result.stderr
+    assert result.stderr.count("\n") == 1
     assert not (tmp_path / "state").exists()
 
 
@@ -277,7 +280,9 @@ def test_text_without_a_policy_is_refused_with_one_to_save(tmp_path: Path) -> No
     (tmp_path / "mine").mkdir()
     (tmp_path / "mine/a.txt").write_text("Guten Tag")
     result = CliRunner().invoke(app, ["join", INVITE, "--data", str(tmp_path / "mine"), "--state", str(tmp_path / "s")])
-    assert result.exit_code == 1 and 'files = ["**/*.txt"]' in result.stderr and "save the text above" in result.stderr
+    assert result.exit_code == 1
+    assert 'files = ["**/*.txt"]' in result.stderr
+    assert "save the text above" in result.stderr
 
 
 def test_a_run_that_has_ended_is_no_run_to_join() -> None:

@@ -62,10 +62,13 @@ def test_options_reach_node_and_trainer(machine: Any, way_in: str) -> None:
         "--inner-state 8bit --threads 2 --devices 2 --split whole --json --monthly-gb 1.5"
     )
     assert result.exit_code == 0, result.output
-    node, training = machine.node, machine.training.options
-    assert node.monthly_bytes == 1_500_000_000 and node.is_part_time
+    node = machine.node
+    training = machine.training.options
+    assert node.monthly_bytes == 1_500_000_000
+    assert node.is_part_time
     assert (node.checkpoints, node.archive, node.upload_bps, node.max_rounds) == (3, True, 50_000_000, 7)
-    assert node.listen == ("/ip4/127.0.0.1/tcp/0",) and node.passport == str(Path("pass").absolute())
+    assert node.listen == ("/ip4/127.0.0.1/tcp/0",)
+    assert node.passport == str(Path("pass").absolute())
     assert (training.inner_state, training.threads, training.devices, training.split) == ("8bit", 2, 2, "whole")
     assert ("given" in json.loads(result.stdout)) == (machine.command == "join")
     assert Path(node.state).name == (f"run-{'ab' * 8}" if way_in == INVITE else "default")
@@ -74,7 +77,8 @@ def test_options_reach_node_and_trainer(machine: Any, way_in: str) -> None:
 
 def test_hours_make_a_part_time_peer(machine: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("peers.running.run.Hours.includes", lambda *_: True)
-    assert machine.type(f"{INVITE} --hours 22-7").exit_code == 0 and machine.node.is_part_time
+    assert machine.type(f"{INVITE} --hours 22-7").exit_code == 0
+    assert machine.node.is_part_time
 
 
 def test_an_auxiliary_peer_takes_no_data(machine: Any) -> None:
@@ -84,9 +88,11 @@ def test_an_auxiliary_peer_takes_no_data(machine: Any) -> None:
 def test_anyway_starts_a_machine_that_is_too_small(machine: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("peers.running.configs.measure_resources", lambda *_: Resources(memory_bytes=1000))
     refused = machine.type(INVITE)
-    assert refused.exit_code == 1 and "--anyway" in refused.stderr
+    assert refused.exit_code == 1
+    assert "--anyway" in refused.stderr
     started = machine.type(f"{INVITE} --anyway --trainer 'python train.py'")
-    assert "of free memory" in started.stdout and machine.training.command[1:] == ("train.py",)
+    assert "of free memory" in started.stdout
+    assert machine.training.command[1:] == ("train.py",)
 
 
 @WAYS_IN
@@ -100,13 +106,17 @@ def test_an_option_without_effect_is_named(machine: Any, way_in: str, line: str)
 def test_the_labels_and_the_typed_level_reach_the_trainer(machine: Any) -> None:
     policy = Path("data/policy.toml")
     policy.write_text(re.sub("label = .*", 'label = "open"', policy.read_text()))
-    assert machine.type(INVITE).exit_code == 0 and machine.training.sandbox.lowest == "none"
+    assert machine.type(INVITE).exit_code == 0
+    assert machine.training.sandbox.lowest == "none"
     policy.write_text(policy.read_text().replace('"open"', '"controlled"'))
-    assert machine.type(INVITE).exit_code == 0 and machine.training.sandbox.lowest == "system call filter"
+    assert machine.type(INVITE).exit_code == 0
+    assert machine.training.sandbox.lowest == "system call filter"
     agreed = machine.type(f"{INVITE} --sandbox NONE")
-    assert "the trainer has no sandbox" in agreed.stdout and machine.training.sandbox.highest == "none"
+    assert "the trainer has no sandbox" in agreed.stdout
+    assert machine.training.sandbox.highest == "none"
     refused = machine.type(f"{INVITE} --sandbox off")
-    assert refused.exit_code == 2 and "none, system-call-filter, network-namespace" in refused.stderr
+    assert refused.exit_code == 2
+    assert "none, system-call-filter, network-namespace" in refused.stderr
 
 
 def test_a_policy_that_changes_while_the_peer_waits_counts(machine: Any, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -135,4 +145,5 @@ def test_only_a_shared_machine_takes_more_threads_by_itself(machine: Any, monkey
 def test_only_a_volunteers_machine_is_shared_by_default(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("TAPESTRY_DEDICATED")
     others = {"data": Path(), "passport": Path(), "cluster": Path(), "no_trainer": True, "machine": "dedicated"}
-    assert PeerOptions().is_shared and not any(PeerOptions(**{name: value}).is_shared for name, value in others.items())
+    assert PeerOptions().is_shared
+    assert not any(PeerOptions(**{name: value}).is_shared for name, value in others.items())

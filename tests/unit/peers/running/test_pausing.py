@@ -59,9 +59,12 @@ def state(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def test_a_peer_that_has_ended_while_paused_does_not_go_on(word: str, state: Path) -> None:
     pausing.reset_for_start(state)
     pausing.pause(state)
-    plain, named = in_process(word), in_process(word, "--state", state)
-    assert plain.returncode == named.returncode == 1 and not plain.stdout
-    assert "give the same --state" in plain.stderr and f"no peer runs with {state}" in named.stderr
+    plain = in_process(word)
+    named = in_process(word, "--state", state)
+    assert plain.returncode == named.returncode == 1
+    assert not plain.stdout
+    assert "give the same --state" in plain.stderr
+    assert f"no peer runs with {state}" in named.stderr
     assert in_process(word, "--state", state / "none").returncode == 2
 
 
@@ -84,7 +87,8 @@ def test_a_pause_and_the_hours_put_a_peer_off_duty_but_a_game_does_not(state: Pa
     assert Schedule(state, parse_hours("22-7"), print, "").is_off_duty()
     schedule = Schedule(state, parse_hours("9-17"), print, "")
     schedule.contention._until_s = float("inf")
-    assert schedule.reason_to_idle() and not schedule.is_off_duty()
+    assert schedule.reason_to_idle()
+    assert not schedule.is_off_duty()
     pausing.pause(state)
     assert schedule.is_off_duty()
 
@@ -118,7 +122,8 @@ def test_a_game_or_the_battery_outlasts_a_pause(state: Path, sign: str, said: st
         schedule = Schedule(state, None, print, "")
         setattr(schedule.contention, sign, float("inf"))
         assert schedule.reason_to_idle().startswith("paused")
-        assert said in in_process("resume").stdout and said in in_process("resume").stderr
+        assert said in in_process("resume").stdout
+        assert said in in_process("resume").stderr
 
 
 def test_the_advised_lines_reach_a_peer_with_its_own_state_folder(

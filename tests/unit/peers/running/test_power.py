@@ -32,7 +32,8 @@ wait_for = partial(processes.wait_for, limit_s=LIMIT_S)
 class Peer:
     """Runs until the test lets it end, as a voter does that hands its vote over."""
 
-    exported, is_machine_free = None, False
+    exported = None
+    is_machine_free = False
 
     def __init__(self) -> None:
         self.stops: list[float | None] = []
@@ -235,7 +236,8 @@ def test_hours_come_with_one_remedy_for_a_sleeping_machine(
         with power.watching():
             pass
     (warning,) = warnings
-    assert "does not wake up for --hours" in warning and remedy in warning
+    assert "does not wake up for --hours" in warning
+    assert remedy in warning
 
 
 def test_wsl2_is_told_to_keep_windows_awake(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -17,11 +17,13 @@ LIMIT_S = 20.0
 class Peer:
     """Runs until it is stopped, or told to end by itself."""
 
-    exported, is_machine_free = None, False
+    exported = None
+    is_machine_free = False
 
     def __init__(self) -> None:
         self.limits: list[float | None] = []
-        self.begun, self.ended = threading.Event(), threading.Event()
+        self.begun = threading.Event()
+        self.ended = threading.Event()
 
     def run(self) -> None:
         self.begun.set()
@@ -57,11 +59,14 @@ def test_a_pause_ends_the_trainer_soon_and_resuming_starts_another_peer(
 ) -> None:
     machine = Machine(tmp_path, monkeypatch)
     first, second, _ = machine.peers
-    assert first.begun.wait(LIMIT_S) and not pausing.is_idle(tmp_path)
+    assert first.begun.wait(LIMIT_S)
+    assert not pausing.is_idle(tmp_path)
     pausing.pause(tmp_path)
-    assert first.ended.wait(LIMIT_S) and first.limits == [FREE_WITHIN_S]
+    assert first.ended.wait(LIMIT_S)
+    assert first.limits == [FREE_WITHIN_S]
     assert not second.begun.wait(0.1)
-    assert pausing.resume(tmp_path) and second.begun.wait(LIMIT_S)
+    assert pausing.resume(tmp_path)
+    assert second.begun.wait(LIMIT_S)
     machine.end()
     assert second.limits == [None]
 
@@ -71,7 +76,9 @@ def test_a_peer_works_at_its_hours(tmp_path: Path, monkeypatch: pytest.MonkeyPat
     first, second, third = machine.peers
     assert first.begun.wait(LIMIT_S)
     machine.clock += 9 * 3600
-    assert first.ended.wait(LIMIT_S) and first.limits == [None]  # it ends its step in peace
+    # it ends its step in peace
+    assert first.ended.wait(LIMIT_S)
+    assert first.limits == [None]
     assert not second.begun.wait(0.1)
     machine.clock += 15 * 3600
     assert second.begun.wait(LIMIT_S)
@@ -84,7 +91,8 @@ def test_a_peer_that_has_ended_by_itself_is_not_started_again(tmp_path: Path, mo
     assert machine.peers[0].begun.wait(LIMIT_S)
     machine.peers[0].ended.set()
     machine.thread.join(LIMIT_S)
-    assert not machine.thread.is_alive() and not machine.peers[1].begun.is_set()
+    assert not machine.thread.is_alive()
+    assert not machine.peers[1].begun.is_set()
 
 
 def test_a_stop_during_a_rest_names_the_export_of_the_last_peer(tmp_path: Path) -> None:
@@ -102,7 +110,9 @@ def test_a_game_frees_the_machine_like_a_pause(tmp_path: Path, monkeypatch: pyte
     first, second, _ = machine.peers
     assert first.begun.wait(LIMIT_S)
     monkeypatch.setattr(schedule.Contention, "reason", "a game")
-    assert first.ended.wait(LIMIT_S) and first.limits == [FREE_WITHIN_S] and not second.begun.wait(0.1)
+    assert first.ended.wait(LIMIT_S)
+    assert first.limits == [FREE_WITHIN_S]
+    assert not second.begun.wait(0.1)
     monkeypatch.setattr(schedule.Contention, "reason", "")
     assert second.begun.wait(LIMIT_S)
     machine.end()

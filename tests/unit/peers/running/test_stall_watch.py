@@ -48,7 +48,8 @@ def test_only_an_unexplained_silence_is_reported(history: list[events.AnyEvent],
 def test_a_peer_that_was_stopped_with_its_terminal_has_not_stalled() -> None:
     watch = StallWatch()
     watch.see(STEP)
-    assert watch.check(0) is None and watch.check(7200) is None
+    assert watch.check(0) is None
+    assert watch.check(7200) is None
 
 
 class SilentNode:

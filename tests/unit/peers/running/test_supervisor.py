@@ -100,7 +100,8 @@ class Trainer:
 
 @pytest.mark.parametrize("is_the_runs", [True, False])
 def test_an_adopted_tokenizer_is_kept_as_soon_as_the_charter_is_known(is_the_runs: bool, tmp_path: Path) -> None:
-    adopted, state = tmp_path / "adopted", tmp_path / "state"
+    adopted = tmp_path / "adopted"
+    state = tmp_path / "state"
     adopted.mkdir()
     state.mkdir()
     (adopted / "tokenizer.json").write_text('{"of": "the run"}')
@@ -138,7 +139,10 @@ def test_a_node_that_saves_is_not_ended_unless_the_user_hurries(
     tmp_path: Path, is_hurried: bool, killed_at: int
 ) -> None:
     class Saving:
-        looks, ended, is_handing_over, hand_over_s = 0, False, False, 0.0
+        looks = 0
+        ended = False
+        is_handing_over = False
+        hand_over_s = 0.0
 
         @property
         def is_saving(self) -> bool:
@@ -151,7 +155,8 @@ def test_a_node_that_saves_is_not_ended_unless_the_user_hurries(
             self.ended = True
 
     training = TrainerLaunch(given=TrainerData(trained=()), data=tmp_path)
-    peer, node = Peer(NodeConfig(join=(), state=str(tmp_path)), training, lambda _: None), Saving()
+    peer = Peer(NodeConfig(join=(), state=str(tmp_path)), training, lambda _: None)
+    node = Saving()
     peer._asked_s, peer._is_hurried = process_s() - 60, is_hurried
     peer._follow(cast(NodeProcess, node), None)
     assert node.looks == killed_at
@@ -160,7 +165,10 @@ def test_a_node_that_saves_is_not_ended_unless_the_user_hurries(
 class VotingNode:
     """A node whose hand-over does not end by itself."""
 
-    ended, is_saving, is_handing_over, hand_over_s = False, False, True, 900.0
+    ended = False
+    is_saving = False
+    is_handing_over = True
+    hand_over_s = 900.0
 
     def next_event(self, timeout_s: float) -> None:
         """It has nothing to report."""

@@ -33,7 +33,9 @@ def reported(message: FromTrainer) -> events.AnyEvent:
 
 class Shown:
     def __init__(self, state: Path, *, is_terminal: bool = True) -> None:
-        self.output, self.totals, self._at = io.StringIO(), Totals(state), 1e9
+        self.output = io.StringIO()
+        self.totals = Totals(state)
+        self._at = 1e9
         console = Console(file=self.output, width=300, force_terminal=is_terminal)
         self.screen = Screen(console, self.totals, is_detailed=False)
 
@@ -113,14 +115,16 @@ def test_a_wrong_clock_does_not_say_that_nobody_trains() -> None:
 
 
 def test_an_empty_update_is_no_contribution(tmp_path: Path) -> None:
-    shown, startup = Shown(tmp_path, is_terminal=False), Startup(0.0, float)
+    shown = Shown(tmp_path, is_terminal=False)
+    startup = Startup(0.0, float)
     story = (
         samples_started(),
         events.UpdateReady(round=1, tokens=0, steps=0),
         replace(committed(1, ME, OTHER), empty=(ME,)),
     )
     assert "committed by 2 peers, 1 contributed" in shown.after(*story)
-    assert shown.totals.contribution == Contribution() and not any(map(startup.see, story))
+    assert shown.totals.contribution == Contribution()
+    assert not any(map(startup.see, story))
 
 
 def test_only_the_first_step_has_a_bar(tmp_path: Path) -> None:

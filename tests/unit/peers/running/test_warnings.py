@@ -38,7 +38,8 @@ def watched(*story: events.AnyEvent) -> str:
 def test_every_screen_warns(event: events.AnyEvent, words: str, tmp_path: Path) -> None:
     shown = io.StringIO()
     Screen(Console(file=shown, width=400), Totals(tmp_path), is_detailed=False).see(events.Stamped(at=1.0, event=event))
-    assert words in shown.getvalue() and words in watched(event)
+    assert words in shown.getvalue()
+    assert words in watched(event)
 
 
 def test_a_record_without_updates_can_end_the_warning() -> None:
@@ -46,7 +47,9 @@ def test_a_record_without_updates_can_end_the_warning() -> None:
     text = watched(
         ALONE, events.RoundEmpty(round=1, attempt=1, peers=three), events.VotersChanged(round=2, voters=three)
     )
-    assert "no updates" in text and "round 1" in text and "hangs" not in text
+    assert "no updates" in text
+    assert "round 1" in text
+    assert "hangs" not in text
 
 
 def test_a_clock_that_is_hours_off_is_said_in_hours() -> None:

@@ -59,7 +59,8 @@ def whole() -> tuple[float, list[Tensor]]:
 def test_a_micro_batch_that_does_not_fit_is_halved_and_the_gradient_is_that_of_the_whole_batch(
     where: str, room: int, tried: list[int] | None, micro_batch: int
 ) -> None:
-    small, changes = Small(room, where=where), []
+    small = Small(room, where=where)
+    changes = []
     one = model()
     accumulator = Accumulator(one, small, CPU, 8, lambda *change: changes.append(change))
     loss = accumulator.backward(TOKENS_BL)

@@ -47,12 +47,15 @@ def test_an_update_passes_and_the_one_before_it_does_not(shard: Path, tmp_path: 
     run = Run(
         replace(draft(model.num_parameters()), training=TRAINING, reduce=Reduce(codec="int2", chunk_elements=8192))
     )
-    step, files = InnerStep(model, TRAINING, probe(), StepOptions(memory_mode=memory_mode)), SpotCheckFiles(tmp_path)
+    step = InnerStep(model, TRAINING, probe(), StepOptions(memory_mode=memory_mode))
+    files = SpotCheckFiles(tmp_path)
     mailbox.write_offer(
         tmp_path, mailbox.ShardOffer(turns=(mailbox.Turn(epoch=0, shard=("text", 3), path=str(shard)),))
     )
-    text, weights_RN = Mixture(tmp_path, TRAINING, 0), np.zeros((41, run.grid.elements), np.float32)
-    auditing, tokens_T = SpotChecker(run, step, files, text.starts), np.fromfile(shard, np.uint16)
+    text = Mixture(tmp_path, TRAINING, 0)
+    weights_RN = np.zeros((41, run.grid.elements), np.float32)
+    auditing = SpotChecker(run, step, files, text.starts)
+    tokens_T = np.fromfile(shard, np.uint16)
     with Feed(text.batches(), step.device) as feed:
         for number, weights_N in enumerate(weights_RN):
             for batch_BL in (batches := [feed.take(size) for size in (8, 8, 8, 5)]):
@@ -65,14 +68,16 @@ def test_an_update_passes_and_the_one_before_it_does_not(shard: Path, tmp_path: 
 
     starts = [*np.random.default_rng(0).integers(len(tokens_T) - 33, size=SEQUENCES), *read.starts]
     opened = wire.OpenAudit(7, 40, (0, 2, 3, 4), 2, len(starts) + 1)
-    places, updates = chunk_slices(run, opened.round, opened.chunks), -np.diff(weights_RN[-3:], axis=0)
+    places = chunk_slices(run, opened.round, opened.chunks)
+    updates = -np.diff(weights_RN[-3:], axis=0)
     parts = [tuple(bytes(run.codec.encode(update_N[at])) for at in places) for update_N in updates]
     files.give(SpotCheck(opened, parts, [*(tokens_T[at : at + 33].tobytes() for at in starts), b"\xff" * 4 * 33]))
     for _ in range(20):
         assert files.cosines() == wire.Cosines(), "half a batch at a time"
         auditing.advance()
     (before,), (own,) = (t_statistics(one[:-1, None], [len(starts)]) for one in np.array(files.cosines().rows).T)
-    assert before < PASSING_T < own and files.cosines().seconds > 0
+    assert before < PASSING_T < own
+    assert files.cosines().seconds > 0
     gather(named_parameters(model), weights_RN[0])
     assert np.array_equal(weights_RN[0], weights_RN[-1])
 

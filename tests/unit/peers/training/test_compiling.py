@@ -59,11 +59,13 @@ def test_the_faster_way_is_kept(monkeypatch: pytest.MonkeyPatch) -> None:
     )
     medians = iter([2.0, 2.0])
     said, is_kept = attempted(monkeypatch, lambda *words: causal_loss(*words))
-    assert "would not make them faster" in said and not is_kept
+    assert "would not make them faster" in said
+    assert not is_kept
 
 
 def test_a_machine_that_slows_down_does_not_decide(monkeypatch: pytest.MonkeyPatch) -> None:
-    now_s, passes = 0.0, 0
+    now_s = 0.0
+    passes = 0
 
     def attempt(accumulator: Accumulator, _: torch.Tensor) -> None:
         nonlocal now_s, passes
@@ -91,7 +93,8 @@ def test_a_machine_that_cannot_compile_trains_all_the_same(
         raise error
 
     said, is_kept = attempted(monkeypatch, broken)
-    assert words in said and not is_kept
+    assert words in said
+    assert not is_kept
     assert ("install g++" in said) == ("memory" not in words)
 
 
@@ -102,12 +105,14 @@ def test_a_later_compilation_that_fails_leaves_plain_steps() -> None:
     said: list[str] = []
     step = InnerStep(build(CONFIG), TRAINING, CPU, on_change=lambda _, reason: said.append(reason))
     step.accumulator.compiled = compiles_again
-    assert step(torch.randint(256, (2, 9))).isfinite() and step.updater.were_made() == [True]
+    assert step(torch.randint(256, (2, 9))).isfinite()
+    assert step.updater.were_made() == [True]
     assert said == ["steps are not compiled from now on (No space left on device)"]
 
 
 def test_code_is_compiled_beside_the_optimizers_states_and_for_one_micro_batch(monkeypatch: pytest.MonkeyPatch) -> None:
-    step, seen = InnerStep(build(CONFIG), TRAINING, CPU), set[tuple[int, int]]()
+    step = InnerStep(build(CONFIG), TRAINING, CPU)
+    seen = set[tuple[int, int]]()
 
     def compiled(model: Any, tokens_BL: torch.Tensor) -> torch.Tensor:
         seen.add((len(tokens_BL), len(step.inner.state)))
@@ -121,7 +126,8 @@ def test_code_is_compiled_beside_the_optimizers_states_and_for_one_micro_batch(m
     assert not step.compiler.is_due
     step.accumulator.micro_batch = 1
     step(torch.randint(256, (2, 9)))
-    assert seen == {(2, len(list(step.model.parameters())))} and step.compiler.is_due
+    assert seen == {(2, len(list(step.model.parameters())))}
+    assert step.compiler.is_due
 
 
 @pytest.mark.parametrize(("plain_fits", "compiled_fits"), [(2, 4), (4, 2), (4, 0)])
@@ -142,7 +148,8 @@ def test_compiled_passes_find_their_own_micro_batch_and_only_two_are_timed(
     monkeypatch.setattr(Accumulator, "_accumulate", accumulate)
     step = InnerStep(build(CONFIG), Training(batch_size=64, sequence_length=512), CPU)
     assert step.compile().startswith("steps are compiled") == bool(compiled_fits)
-    assert step.accumulator.setting == (compiled_fits or plain_fits, False) and compiled_passes == {2}
+    assert step.accumulator.setting == (compiled_fits or plain_fits, False)
+    assert compiled_passes == {2}
 
 
 def as_cublas(total: Any, left: Any, right: Any, dtype: torch.dtype, *, out: Any, **_: Any) -> Any:
@@ -156,7 +163,10 @@ def model_with(**changes: Any) -> Any:
 
 @LONG
 def test_layers_share_one_graph_and_hand_in_their_gradients_one_by_one() -> None:
-    model, tokens_BL, graphs, had_gradient = model_with(num_hidden_layers=3), torch.randint(256, (2, 9)), [], []
+    model = model_with(num_hidden_layers=3)
+    tokens_BL = torch.randint(256, (2, 9))
+    graphs = []
+    had_gradient = []
 
     def backend(graph: Any, inputs: Any) -> Any:
         graphs.append(graph)
@@ -244,7 +254,8 @@ def test_a_layer_that_the_loss_does_not_reach_keeps_its_weights(summing_step: An
     model.model.layers[0].indexer = indexer = torch.nn.Linear(4, 4)  # as in DeepSeek V3.2
     before = indexer.weight.detach().clone()
     summing_step(model)(torch.randint(256, (4, 9)))
-    assert indexer.weight.grad is None and torch.equal(indexer.weight, before)
+    assert indexer.weight.grad is None
+    assert torch.equal(indexer.weight, before)
 
 
 @pytest.mark.parametrize("kind", ["llama", "gemma3_text", "gpt_neox"])
@@ -252,17 +263,17 @@ def test_a_layer_that_the_loss_does_not_reach_keeps_its_weights(summing_step: An
 def test_a_bf16_residual_stream_gives_the_embeddings_their_gradient(
     summing_step: Any, kind: str, is_tied: bool
 ) -> None:
-    model, types = (
-        model_with(model_type=kind, num_key_value_heads=2, pad_token_id=3, tie_word_embeddings=is_tied),
-        set(),
-    )
+    model = model_with(model_type=kind, num_key_value_heads=2, pad_token_id=3, tie_word_embeddings=is_tied)
+    types = set()
     tokens_BL = torch.randint(8, (4, 9), generator=torch.Generator().manual_seed(0))  # with repeats and padding
-    step, weight = summing_step(model), model.get_input_embeddings().weight
+    step = summing_step(model)
+    weight = model.get_input_embeddings().weight
     outcome(causal_loss, model, tokens_BL)
     wanted = weight.grad
     with model.get_decoder().layers[-1].register_forward_pre_hook(lambda _, inputs: types.add(inputs[0].dtype)):
         step.accumulator.backward(tokens_BL)
-    assert types == {torch.bfloat16} and (weight.grad - wanted).norm() < 0.03 * wanted.norm()
+    assert types == {torch.bfloat16}
+    assert (weight.grad - wanted).norm() < 0.03 * wanted.norm()
     assert model.get_input_embeddings()(tokens_BL).dtype == torch.float32, "held-out text is scored as before"
 
 
@@ -274,7 +285,8 @@ def test_sums_begin_anew_after_a_step_an_audit_and_a_failed_pass(summing_step: A
     with model.model.norm.weight.register_hook(Mock(side_effect=[None, torch.OutOfMemoryError, None, None])):
         found = {"loss": step.accumulator.backward(tokens_BL)}
     found |= {name: each.grad for name, each in model.named_parameters()}
-    assert step.accumulator.compiled and worst_error(found, outcome(causal_loss, model, tokens_BL)) < 0.02
+    assert step.accumulator.compiled
+    assert worst_error(found, outcome(causal_loss, model, tokens_BL)) < 0.02
 
 
 @pytest.mark.lab  # tests/unit/sandbox/test_libraries.py compiles in CI

@@ -55,7 +55,8 @@ def test_a_step_that_waits_for_text_says_so(monkeypatch: pytest.MonkeyPatch) -> 
     is_told = threading.Event()
     late = (batch for batch in counting(4) if is_told.wait())
     with Feed(late, CPU, starved=is_told.set) as feed:
-        assert len(feed.take(4)) == 4 and is_told.is_set()
+        assert len(feed.take(4)) == 4
+        assert is_told.is_set()
 
 
 @pytest.mark.parametrize("kind", ["mps", "cuda"])

@@ -53,7 +53,8 @@ def test_a_charter_without_a_recipe_has_the_first_releases_optimizer() -> None:
     model = llama()
     inner = inner_optimizer(model, PLAIN)
     old = torch.optim.AdamW(model.parameters(), lr=PLAIN.inner_lr, weight_decay=PLAIN.inner_weight_decay)
-    assert type(inner) is torch.optim.AdamW and inner.defaults == old.defaults
+    assert type(inner) is torch.optim.AdamW
+    assert inner.defaults == old.defaults
     assert [len(group["params"]) for group in inner.param_groups] == [len(list(model.parameters()))]
 
 
@@ -69,7 +70,8 @@ def test_vectors_are_spared_from_weight_decay() -> None:
 def test_muon_gets_the_matrices_between_embeddings_and_head(tied: bool) -> None:
     model = llama(tied=tied)
     matrices, decayed, _ = inner_optimizer(model, MUON).param_groups
-    assert "momentum" in matrices and "betas" in decayed
+    assert "momentum" in matrices
+    assert "betas" in decayed
     layers = {name for name, _ in model.named_parameters() if "_proj" in name}
     assert names(model, matrices["params"]) == layers
     assert names(model, decayed["params"]) == {"model.embed_tokens.weight"} | (set() if tied else {"lm_head.weight"})
@@ -105,7 +107,8 @@ def test_muon_multiplies_in_the_quickest_type_with_units() -> None:
         ("cpu", ("fp32", "bf16"), torch.bfloat16),
         ("cpu", ("fp32", "fp16"), torch.float32),
     ):
-        model, device = llama(), Device(kind, "a card", 2**30, precisions)
+        model = llama()
+        device = Device(kind, "a card", 2**30, precisions)
         matrix = model.get_parameter("model.layers.0.mlp.up_proj.weight")
         before = matrix.detach().clone()
         with Operations() as seen, torch.autocast("cpu", torch.bfloat16):
@@ -129,7 +132,8 @@ def test_stacked_experts_are_muons_in_runs_by_the_clock() -> None:
 
 def test_a_state_of_torchs_muon_goes_on(tmp_path: Path) -> None:
     """The releases stored those."""
-    old, new = llama(), llama()
+    old = llama()
+    new = llama()
     matrices = inner_optimizer(old, MUON).param_groups[0]["params"]
     released = torch.optim.Muon(matrices, lr=MUON.inner_lr, weight_decay=0.1, adjust_lr_fn="match_rms_adamw")
     for number in range(5):
@@ -146,8 +150,10 @@ def test_a_state_of_torchs_muon_goes_on(tmp_path: Path) -> None:
 
 
 def test_a_loops_own_checkpoint_restores_muon_and_adamw() -> None:
-    whole, restarted = llama(), llama()
-    inner, again = inner_optimizer(whole, MUON), inner_optimizer(restarted, MUON)
+    whole = llama()
+    restarted = llama()
+    inner = inner_optimizer(whole, MUON)
+    again = inner_optimizer(restarted, MUON)
     step(whole, inner, 1)
     restarted.load_state_dict(whole.state_dict())
     again.load_state_dict(copy.deepcopy(inner.state_dict()))
@@ -169,7 +175,8 @@ def test_embeddings_keep_states_of_32_bits() -> None:
 def test_a_released_state_of_8_bits_for_embeddings_goes_on(tmp_path: Path) -> None:
     from bitsandbytes.optim.adamw import AdamW8bit
 
-    old, new = llama(), llama()
+    old = llama()
+    new = llama()
     released = AdamW8bit(old.parameters(), lr=PLAIN.inner_lr, weight_decay=PLAIN.inner_weight_decay)
     step(old, released, 1)
     assert released.state[old.get_parameter("model.embed_tokens.weight")]["state2"].dtype == torch.uint8
@@ -216,7 +223,8 @@ def test_a_state_that_does_not_fit_is_dropped_and_said(tmp_path: Path) -> None:
     def found(made: str = "these") -> str:
         inner = inner_optimizer(model, ADAMW)
         begins = InnerState(tmp_path, model, inner, made).start_message
-        assert not inner.state and not path.exists()
+        assert not inner.state
+        assert not path.exists()
         return begins
 
     left()
@@ -241,17 +249,20 @@ def test_a_state_belongs_to_its_model_recipe_and_data() -> None:
     known = setup_digest(run, [b"a", b"b"], "full")
     assert known == setup_digest(run, [b"b", b"a"], "full")
     others = {setup_digest(run, [b"a"], "full"), setup_digest(run, [b"a", b"b"], "8bit")}
-    assert known not in others and len(others) == 2
+    assert known not in others
+    assert len(others) == 2
 
 
 def test_keeping_takes_a_fiftieth_of_the_time_and_a_full_disk_is_said(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    now_s, written = 100.0, 0
+    now_s = 100.0
+    written = 0
 
     def replace_file(path: Path, parts: object, *, mode: int) -> None:
         nonlocal now_s, written
-        now_s, written = now_s + 3.0, written + 1
+        now_s = now_s + 3.0
+        written = written + 1
         if written == 2:
             raise StateError("No space left on device")
 
@@ -262,12 +273,15 @@ def test_keeping_takes_a_fiftieth_of_the_time_and_a_full_disk_is_said(
     inner = inner_optimizer(model, ADAMW)
     step(model, inner, 1)
     kept = InnerState(tmp_path, model, inner, "these")
-    assert not kept.keep(1, 1) and not kept.keep(2, 1) and written == 1
+    assert not kept.keep(1, 1)
+    assert not kept.keep(2, 1)
+    assert written == 1
     now_s += 149.0
     kept.keep(3, 1)
     assert written == 1
     now_s += 2.0
-    assert "No space left" in kept.keep(4, 1) and written == 2
+    assert "No space left" in kept.keep(4, 1)
+    assert written == 2
     now_s += 500.0
     assert not kept.keep(5, 1) and written == 2, "a trainer may not complain all the time"
 
@@ -275,7 +289,8 @@ def test_keeping_takes_a_fiftieth_of_the_time_and_a_full_disk_is_said(
 def test_a_large_state_is_saved_after_its_pause_over_restarts_and_at_the_end(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    now_s, path = 0.0, tmp_path / STATE_FILE
+    now_s = 0.0
+    path = tmp_path / STATE_FILE
     monkeypatch.setattr(inner_state, "process_s", lambda: now_s)
     monkeypatch.setattr("peers.training.state.whole.process_s", lambda: now_s)
     model = llama()
@@ -284,7 +299,8 @@ def test_a_large_state_is_saved_after_its_pause_over_restarts_and_at_the_end(
 
     def saves_at(kept: InnerState, at_s: float, *, is_last: bool = False) -> bool:
         nonlocal now_s
-        now_s, before = at_s, path.exists() and path.read_bytes()
+        now_s = at_s
+        before = path.exists() and path.read_bytes()
         assert not kept.keep(int(at_s), 1, is_last=is_last)
         return (path.exists() and path.read_bytes()) != before
 
@@ -292,7 +308,8 @@ def test_a_large_state_is_saved_after_its_pause_over_restarts_and_at_the_end(
     assert [at_s for at_s in range(0, 2500, 50) if saves_at(kept, at_s)] == [100, 1100, 2100]
     assert saves_at(kept, 2500, is_last=True)
     restarted = InnerState(tmp_path, model, inner, "these", pause_s=1000.0)
-    assert not saves_at(restarted, 3400) and saves_at(restarted, 3500)
+    assert not saves_at(restarted, 3400)
+    assert saves_at(restarted, 3500)
     assert not saves_at(InnerState(tmp_path, model, inner, "these"), 4000, is_last=True), "runs without a clock"
 
 

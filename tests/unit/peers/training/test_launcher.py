@@ -18,7 +18,8 @@ SLEEPS = "import time; time.sleep(60)"
 def run(of_rank_1: str, of_rank_0: str = SLEEPS) -> int:
     """Two ranks; the exit code of the trainer."""
     program = f"import os, sys, signal\nif os.environ['RANK'] == '1':\n    {of_rank_1}\nelse:\n    {of_rank_0}"
-    shared_fd, control_fd = make_shared_fd(), make_shared_fd()
+    shared_fd = make_shared_fd()
+    control_fd = make_shared_fd()
     try:
         return run_ranks(
             Launch(ranks=2, threads=1, control_fd=control_fd, shared_fd=shared_fd), [sys.executable, "-c", program]

@@ -34,7 +34,8 @@ def torchs(parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
 @pytest.mark.parametrize("dtype", TYPES, ids=str)
 def test_it_steps_as_torchs_muon(dtype: torch.dtype, size: float) -> None:
     """Up to the rounding of torch's bf16, also with gradients that fp16 cannot hold."""
-    ours, theirs = matrices(SHAPES), matrices(SHAPES)
+    ours = matrices(SHAPES)
+    theirs = matrices(SHAPES)
     for optimizer in (Muon(ours, lr=0.01, weight_decay=0.1, dtype=dtype), torchs(theirs)):
         for number in range(5):
             step(optimizer, number, size)
@@ -46,7 +47,8 @@ def test_in_float32_it_is_torchs_muon_without_the_rounding(monkeypatch: pytest.M
     # Torch 2.13 rounds with `tensor.bfloat16()`, and 2.16 with `tensor.to(torch.bfloat16)`.
     monkeypatch.setattr(Tensor, "bfloat16", Tensor.clone)
     monkeypatch.setattr(torch, "bfloat16", torch.float32)
-    ours, theirs = matrices(SHAPES), matrices(SHAPES)
+    ours = matrices(SHAPES)
+    theirs = matrices(SHAPES)
     for optimizer in (Muon(ours, lr=0.01, weight_decay=0.1, dtype=torch.float32), torchs(theirs)):
         for number in range(5):
             step(optimizer, number)

@@ -23,7 +23,8 @@ MACHINES["adapter_on_two"] = MACHINES["two_cards"]
 @LONG
 @pytest.mark.parametrize("name", lab_after(2, MACHINES))
 def test_cases_on_the_simulated_device(name: str, tmp_path: Path) -> None:
-    count, folder = len(MACHINES[name]), Path(__file__).with_name("on_device")
+    count = len(MACHINES[name])
+    folder = Path(__file__).with_name("on_device")
     cases = [folder / f"{name}.py", *sorted(folder.glob(f"*_{name}.py"))]  # one process saves seconds of imports
     meeting = {"WORLD_SIZE": str(count), "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port())}
     environment = {**os.environ, **Machine(tmp_path, MACHINES[name]).environment, **meeting}

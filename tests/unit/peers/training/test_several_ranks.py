@@ -71,7 +71,8 @@ def charter_text() -> str:
 
 def train(folder: Path, ranks: int, split: Split = "auto", count: int = 1) -> Trained:
     """Trains for so many rounds, with a node played by this process. The trainer keeps `folder` over restarts."""
-    data, scratch = folder / "data", folder / "scratch"
+    data = folder / "data"
+    scratch = folder / "scratch"
     for each in (data, scratch, folder / "packed"):
         each.mkdir(exist_ok=True)
     (data / "policy.toml").write_text(POLICY)
@@ -80,7 +81,8 @@ def train(folder: Path, ranks: int, split: Split = "auto", count: int = 1) -> Tr
     node = Node(base_N.size)
     node.said = []
     node.send(Begin(charter_text()))
-    control_fd, shared_fd = node._trainer_socket.fileno(), node._shared_fd
+    control_fd = node._trainer_socket.fileno()
+    shared_fd = node._shared_fd
     config = TrainerConfig(
         control_fd=control_fd,
         shared_fd=shared_fd,
@@ -128,14 +130,16 @@ def test_two_ranks_train_as_one_process(tmp_path_factory: pytest.TempPathFactory
     alone = train(tmp_path_factory.mktemp("one"), 1, count=2)
     for split in ("whole", "parts"):
         together = train(tmp_path_factory.mktemp(split), 2, split, count=2)
-        assert together.tokens == alone.tokens and alike(together.updates, alone.updates), split
+        assert together.tokens == alone.tokens, split
+        assert alike(together.updates, alone.updates), split
 
 
 @LONG
 @pytest.mark.parametrize("split", lab_after(1, ["parts", "whole"]))
 def test_what_two_ranks_leave_goes_on_on_one_device(tmp_path: Path, split: Split, alone: list[Trained]) -> None:
     first = train(tmp_path, 2, split)
-    assert first.tokens == alone[0].tokens and alike(first.updates, alone[0].updates)
+    assert first.tokens == alone[0].tokens
+    assert alike(first.updates, alone[0].updates)
     assert any(f"2 ranks with {'all' if split == 'whole' else 'a part'} of the model" in said for said in first.said)
     then = train(tmp_path, 1)
     assert any("resumes from round 1" in said for said in then.said)

@@ -111,13 +111,17 @@ def test_only_the_first_step_reports_its_share(shard: Path, tmp_path: Path, monk
     monkeypatch.setattr("peers.training.inner_loop._SHARE_EVERY_S", -1)
     monkeypatch.setattr("peers.training.inner_loop.Busy", lambda text, done: shares.append(done) or Busy(text, done))
     trained(OLD, shard, tmp_path)
-    assert shares == sorted(set(shares)) and shares[0] < 0.2 and shares[-1] == 0.99
+    assert shares == sorted(set(shares))
+    assert shares[0] < 0.2
+    assert shares[-1] == 0.99
 
 
 def by_hand(shard: Path, step: Callable[[nn.Module, Tensor, int], None]) -> list[np.ndarray]:
     """The updates of a bare loop, in which `step` makes the inner steps."""
     model = build(CONFIG, seed=2)
-    base_N, updates, batches = vector_of(model), list[np.ndarray](), sampler_of(shard).batches()
+    base_N = vector_of(model)
+    updates = list[np.ndarray]()
+    batches = sampler_of(shard).batches()
     for number in range(1, ROUNDS + 1):
         scatter(base_N, named_parameters(model))
         for made in range(OLD.inner_steps):

@@ -32,7 +32,8 @@ def test_a_process_that_says_much_ends_and_its_last_words_are_kept() -> None:
     words = StderrTail(process.stderr)
     assert process.wait(60) == 0
     said = words.after_end(60)
-    assert said.endswith(b"x\nno such optimizer\n") and len(said) == MAX_STDERR_BYTES
+    assert said.endswith(b"x\nno such optimizer\n")
+    assert len(said) == MAX_STDERR_BYTES
 
 
 def peer_in(folder: Path, *command: str) -> Peer:
@@ -53,7 +54,9 @@ class Exporting:
     """A trainer that writes so many pieces of its Shared Base, one in 20 seconds, and then hangs."""
 
     def __init__(self, clock: Clock, file: Path, pieces: int) -> None:
-        self._clock, self._file, self._left = clock, file, pieces
+        self._clock = clock
+        self._file = file
+        self._left = pieces
         self.waited_s = 0.0
 
     def wait(self, timeout: float) -> int:
@@ -156,8 +159,9 @@ def test_a_trainer_that_survives_sigkill_is_given_up_with_the_remedy(
     training = TrainerLaunch(given=TrainerData(trained=()), data=tmp_path)
     peer = Peer(NodeConfig(join=(), state=str(tmp_path)), training, seen.append)
     with subprocess.Popen(OUTLIVES_ITS_LAUNCHER, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as stuck:
-        assert stuck.stdout is not None and stuck.stdout.readline() == b"started\n"
-        peer._trainer = stuck
+        assert stuck.stdout is not None
+        assert stuck.stdout.readline() == b"started\n"
+        peer._early_trainer = stuck
         with patch.object(stuck, "kill", Mock() if launcher_survives else stuck.kill):
             peer.abandon()
             peer._kill_trainer(stuck)  # a second time, which neither waits nor warns

@@ -25,7 +25,10 @@ def scene() -> Scene:
 
 async def ask(path: str, headers: dict[str, str], made: Scene | None = None, parts: int = 1) -> tuple[int, dict, bytes]:
     """Status, headers and the first parts of the body."""
-    status, got, body, left = 0, {}, b"", parts
+    status = 0
+    got = {}
+    body = b""
+    left = parts
     enough = asyncio.Event()
 
     async def receive() -> dict[str, Any]:
@@ -78,8 +81,12 @@ async def ask(path: str, headers: dict[str, str], made: Scene | None = None, par
 def test_a_browser_from_elsewhere_is_refused_with_a_sentence(headers: dict[str, str], words: str, path: str) -> None:
     status, got, body = asyncio.run(ask(path, headers))
     text = body.decode()
-    assert status == 403 and words in text and text.endswith(".\n") and text.count("\n") == 1
-    assert "three" not in text and "ada" not in text
+    assert status == 403
+    assert words in text
+    assert text.endswith(".\n")
+    assert text.count("\n") == 1
+    assert "three" not in text
+    assert "ada" not in text
     assert got["content-security-policy"] == HEADERS["Content-Security-Policy"]
 
 
@@ -92,17 +99,22 @@ def test_its_own_page_is_answered(host: str, origin: str | None) -> None:
 
 def test_what_a_stranger_wrote_is_quoted_harmlessly() -> None:
     cause = refusal({"host": "<script>\x1b[2J" + "a" * 500}, hosts_of(PORT))
-    assert cause is not None and "<" not in cause and "\x1b" not in cause and len(cause) < 300
+    assert cause is not None
+    assert "<" not in cause
+    assert "\x1b" not in cause
+    assert len(cause) < 300
 
 
 @pytest.mark.parametrize("path", ["/", "/static/style.css", "/static/app.js", "/static/charts.js", "/static/words.js"])
 def test_the_page_loads_nothing_from_elsewhere(path: str) -> None:
     status, got, body = asyncio.run(ask(path, {"host": HERE}))
     text = body.decode().replace("http://www.w3.org/2000/svg", "")
-    assert status == 200 and body
+    assert status == 200
+    assert body
     assert not [word for word in ("http:", "https:", "//cdn", "@import", "innerHTML", "cookie") if word in text]
     policy = got["content-security-policy"]
-    assert "default-src 'none'" in policy and "unsafe" not in policy
+    assert "default-src 'none'" in policy
+    assert "unsafe" not in policy
     assert "set-cookie" not in got
 
 
@@ -142,7 +154,8 @@ def test_a_stream_sends_the_view_again_when_something_has_changed() -> None:
         for line in asyncio.run(main()).splitlines()
         if line.startswith(b"data: ")
     ]
-    assert len(views) >= 2 and views[-1].totals.refused > views[0].totals.refused
+    assert len(views) >= 2
+    assert views[-1].totals.refused > views[0].totals.refused
 
 
 def test_a_port_in_use_is_a_sentence() -> None:

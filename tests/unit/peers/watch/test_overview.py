@@ -16,7 +16,8 @@ from tests.unit.peers.page.made_up import HOSTILE, figures
 
 
 def scene_of(shown: Figures) -> Scene:
-    scene, words = Scene(lambda: 2.0), {"region": "world", "member": "open", "phase": "training", "reach": "direct"}
+    scene = Scene(lambda: 2.0)
+    words = {"region": "world", "member": "open", "phase": "training", "reach": "direct"}
     scene.figures = shown
     for each in shown.credit:
         scene.take(Announced(peer=each.peer, at=1.0, round=shown.round, tokens_per_s=1.0, **words))
@@ -26,16 +27,21 @@ def scene_of(shown: Figures) -> Scene:
 def test_the_loss_has_its_round_and_its_age_in_the_words_of_the_page() -> None:
     for rounds, label, words in ((9, "Held-out", "in round 8, from"), (12, "Old held-out", "in round 8; the run is")):
         shown = figures(2, rounds)
-        text, page = as_text(scene_of(shown).view, "run"), render_files(shown)[INDEX].decode()
-        assert f"{label} loss {shown.loss:.3f} ({words}" in text and label in page and words in page
-        assert "of 120\N{NO-BREAK SPACE}B" in text and "Day 38 (of 90" in text
+        text = as_text(scene_of(shown).view, "run")
+        page = render_files(shown)[INDEX].decode()
+        assert f"{label} loss {shown.loss:.3f} ({words}" in text
+        assert label in page
+        assert words in page
+        assert "of 120\N{NO-BREAK SPACE}B" in text
+        assert "Day 38 (of 90" in text
 
 
 def test_the_alarm_is_that_of_the_newest_records() -> None:
     scene = scene_of(figures(2, 900, is_damaged=True))
     scene.take(Remark(subject="held-out loss", at=1.0, text="the observer's"))
     (alarm,) = scene.view.remarks
-    assert alarm.startswith("alarm: the held-out loss has jumped") and "--before 889" in alarm
+    assert alarm.startswith("alarm: the held-out loss has jumped")
+    assert "--before 889" in alarm
     scene.figures = sound = figures(2, 900)
     assert scene.view.remarks == ()
     scene.figures = replace(sound, state="finished", better=sound.curve[1])
@@ -47,17 +53,20 @@ def test_the_alarm_is_that_of_the_newest_records() -> None:
 def test_checked_credit_and_failed_audits_are_shown() -> None:
     shown = figures(8, 900, is_damaged=True)
     labels = re.findall(r"<small>([^<]*)</small><td class=share>", render_files(shown)[INDEX].decode())
-    assert (labels[3], labels[6]) == ("unchecked", "fails spot checks") and labels[0] in (
+    assert (labels[3], labels[6]) == ("unchecked", "fails spot checks")
+    assert labels[0] in (
         "94 % checked",
         "95 % checked",
     )
     (alarm,) = (each for each in scene_of(shown).view.remarks if "spot checks" in each)
-    assert alarm.startswith("alarm:") and shown.credit[6].peer[-8:] in alarm
+    assert alarm.startswith("alarm:")
+    assert shown.credit[6].peer[-8:] in alarm
 
 
 def test_the_terminal_shows_names_as_text_and_hides_what_the_run_does_not_use(tmp_path: Path) -> None:
     names = (*HOSTILE, "[red]x[/]", "[/]")
-    source, shown = Source(None, tmp_path, run_id=None, passport=None, identity=None), figures(13, 40, names=names)
+    source = Source(None, tmp_path, run_id=None, passport=None, identity=None)
+    shown = figures(13, 40, names=names)
     source.scene = scene_of(shown)
 
     async def main() -> None:

@@ -19,7 +19,8 @@ from tests.simulation import peer_identity
 from tests.unit.peers.lineage.folders import make_state
 from tests.unit.telemetry.story import BEGAN_AT, PEERS, ROUNDS, spent, story, write_logs
 
-COLUMNS, LINES = 150, 45
+COLUMNS = 150
+LINES = 45
 LISTED = sorted(PEERS, key=lambda peer: PEERS[peer])
 """Peers by region and member, as all tables have them."""
 LIMIT_S = 60
@@ -48,7 +49,8 @@ def test_every_peer_region_and_round_has_a_line(tmp_path: Path) -> None:
                 ("bo", "eu", "confined", "0", "-"),
             ]
             head = str(app.query_one("#head", Static).render())
-            assert "1 frames refused" in head and "ε 0.50 spent at most" in head
+            assert "1 frames refused" in head
+            assert "ε 0.50 spent at most" in head
             links = app.query_one("#links", DataTable)
             assert [str(each.label) for each in links.columns.values()][1:] == [peer[-6:] for peer in LISTED]
             rows = [[str(cell) for cell in links.get_row_at(number)][1:] for number in range(3)]
@@ -66,7 +68,8 @@ def test_every_peer_region_and_round_has_a_line(tmp_path: Path) -> None:
 def test_without_a_terminal_the_present_state_is_plain_text(options: tuple[str, ...], tmp_path: Path) -> None:
     folder = write_logs(tmp_path, [*story(), spent()])
     result = CliRunner().invoke(app, ["watch", "--events", str(folder), *options])
-    assert result.exit_code == 0 and all(line.isprintable() for line in result.stdout.splitlines())
+    assert result.exit_code == 0
+    assert all(line.isprintable() for line in result.stdout.splitlines())
     head, peers, regions, rounds = (part.splitlines() for part in result.stdout.split("\n\n"))
     assert "round 4 · 3 of 3 peers live" in head[0]
     assert [line.split()[1] for line in peers] == ["member", "cy", "ada", "bo"]
@@ -91,7 +94,8 @@ def test_one_look_at_a_swarm_ends_and_a_failure_is_one_line(monkeypatch: pytest.
     result = CliRunner().invoke(app, ["watch", address, "--once"])
     head, _, _, eu, world = result.stdout.splitlines()
     assert head == "a?[2J · round 0 · 0 of 0 peers live · 0 tokens/s"
-    assert eu.startswith("eu: DE (Germany), FR (France)  ") and world.startswith("world (9 jurisdictions)  ")
+    assert eu.startswith("eu: DE (Germany), FR (France)  ")
+    assert world.startswith("world (9 jurisdictions)  ")
     monkeypatch.setattr("swarm.observer.observer.observe", fail)
     result = CliRunner().invoke(app, ["watch", address, "--once"])
     assert (result.exit_code, result.stdout, result.stderr) == (1, "", f"tapestry: cannot reach {address}\n")
@@ -186,7 +190,8 @@ def test_a_state_folder_gives_the_figures_of_the_page(tmp_path: Path) -> None:
     make_state(tmp_path / "peer", rounds=3, elements=600)
     source = _source(tmp_path)
     asyncio.run(source.look())
-    assert source.scene.figures is not None and source.scene.figures.round == 3
+    assert source.scene.figures is not None
+    assert source.scene.figures.round == 3
     assert source.scene.view.tiles[0][0] == "Tokens", "without shared text, there is no held-out loss to show"
 
 

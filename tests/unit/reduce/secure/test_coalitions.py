@@ -125,7 +125,8 @@ def test_no_coalition_below_all_but_one_learns_more_than_the_sum(n: int) -> None
     for coalition in coalitions(members):
         honest = [participant for participant in members if participant not in coalition]
         for giver, taker in combinations(honest, 2):
-            codes, table = updates(n, members), Table(1)
+            codes = updates(n, members)
+            table = Table(1)
             before = sums.view(codes, coalition, table)
             other = moved(codes, giver, taker)
             # w dx leaves the giver's part, and its stream with the taker takes it up: + for the smaller seat, - there.
@@ -146,7 +147,8 @@ def test_a_false_claim_that_somebody_vanished_tells_nothing_of_its_update(n: int
         victim = honest[0]
         first = Sum(members, group=0, is_revealed=False)
         second = Sum(tuple(participant for participant in members if participant != victim), group=1)
-        codes, table = updates(n, members), Table(2)
+        codes = updates(n, members)
+        table = Table(2)
         before = first.view(codes, coalition, table) | {
             f"2 {k}": v for k, v in second.view(codes, coalition, table).items()
         }
@@ -164,8 +166,11 @@ def seen_words(view: dict[str, bytes], name: str) -> Uint16Vector:
 
 
 def test_without_self_masks_a_false_claim_gives_the_victims_update_away() -> None:
-    members, owner, victim = (0, 1, 2, 3), 0, 3
-    codes, table = updates(4, members), Table(3)
+    members = (0, 1, 2, 3)
+    owner = 0
+    victim = 3
+    codes = updates(4, members)
+    table = Table(3)
     first = Sum(members, group=0, is_revealed=False, has_own=False)
     second = Sum((0, 1, 2), group=1, has_own=False)
     view = first.view(codes, (owner,), table)
@@ -175,16 +180,23 @@ def test_without_self_masks_a_false_claim_gives_the_victims_update_away() -> Non
 
 
 def test_without_pairwise_masks_an_owner_reads_a_part_once_self_masks_are_out() -> None:
-    members, owner, victim = (0, 1, 2, 3), 0, 2
-    codes, table = updates(5, members), Table(4)
+    members = (0, 1, 2, 3)
+    owner = 0
+    victim = 2
+    codes = updates(5, members)
+    table = Table(4)
     view = Sum(members, has_pairs=False).view(codes, (owner,), table)
     read = seen_words(view, f"part {victim} of {owner}") - seen_words(view, f"self {victim} of {owner}")
     assert (read == np.uint16(WEIGHTS[victim]) * codes[victim]).all()
 
 
 def test_with_keys_used_twice_an_owner_sees_how_an_update_changed() -> None:
-    members, owner, victim = (0, 1, 2, 3), 0, 1
-    one, two, table = updates(6, members), updates(7, members), Table(5)
+    members = (0, 1, 2, 3)
+    owner = 0
+    victim = 1
+    one = updates(6, members)
+    two = updates(7, members)
+    table = Table(5)
     sums = Sum(members)
     views = [sums.view(codes, (owner,), table) for codes in (one, two)]
     name = f"part {victim} of {owner}"
@@ -194,8 +206,10 @@ def test_with_keys_used_twice_an_owner_sees_how_an_update_changed() -> None:
 
 def test_all_but_one_together_always_learn_the_last_one() -> None:
     """The bound is tight: a sum and all but one of its terms always give away the last term."""
-    members, victim = (0, 1, 2, 3), 2
-    codes, table = updates(8, members), Table(6)
+    members = (0, 1, 2, 3)
+    victim = 2
+    codes = updates(8, members)
+    table = Table(6)
     view = Sum(members).view(codes, (0, 1, 3), table)
     rest = sum_of(np.uint16(WEIGHTS[participant]) * codes[participant] for participant in (0, 1, 3))
     assert (seen_words(view, "result 0") - rest == np.uint16(WEIGHTS[victim]) * codes[victim]).all()

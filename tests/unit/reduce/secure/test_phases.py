@@ -20,7 +20,8 @@ from swarm.reduce.secure.phases import (
 )
 
 CONTRIBUTORS = frozenset(range(4))
-ME, OWNERS = 0, frozenset({1, 2, 3})
+ME = 0
+OWNERS = frozenset({1, 2, 3})
 PHASES = Phases(index=ME, contributors=CONTRIBUTORS, awaited_receipts=OWNERS)
 
 happenings = st.one_of(
@@ -61,7 +62,8 @@ def test_nothing_is_revealed_before_every_receipt_and_everybodys_word(happened: 
 
 def test_all_receipts_and_words_lead_to_the_self_mask() -> None:
     phases, todos = played([Ack(1), OwnerReceipt(1), Ack(2), OwnerReceipt(2), OwnerReceipt(3), Ack(3)])
-    assert todos[5] == [SendAck()] and todos[6] == [Reveal()]
+    assert todos[5] == [SendAck()]
+    assert todos[6] == [Reveal()]
     assert phases.is_revealed
 
 
@@ -69,7 +71,8 @@ def test_whoever_is_missing_in_any_phase_keeps_the_self_mask_here() -> None:
     whole: list[Event] = [OwnerReceipt(1), OwnerReceipt(2), OwnerReceipt(3), Ack(1), Ack(2), Ack(3)]
     for absent in range(len(whole)):
         phases, todos = played([*whole[:absent], *whole[absent + 1 :], Failure(Code.TOO_LATE), whole[absent]])
-        assert not phases.is_revealed and phases.ended is Code.TOO_LATE
+        assert not phases.is_revealed
+        assert phases.ended is Code.TOO_LATE
         assert [each for todo in todos for each in todo if isinstance(each, Reveal)] == []
         assert End(Code.TOO_LATE, is_spent=False) in todos[-2]
 
@@ -93,7 +96,8 @@ def test_an_end_after_the_self_mask_says_that_the_update_is_spent() -> None:
 
 def test_two_self_masks_of_one_member_end_the_sum() -> None:
     _, todos = played([Seed(2, b"a"), Seed(2, b"a"), Seed(2, b"b")])
-    assert todos[2] == [] and todos[3] == [End(Code.BAD_MASK, is_spent=False)]
+    assert todos[2] == []
+    assert todos[3] == [End(Code.BAD_MASK, is_spent=False)]
 
 
 def test_who_gives_nothing_says_and_reveals_nothing() -> None:
@@ -105,4 +109,5 @@ def test_who_gives_nothing_says_and_reveals_nothing() -> None:
 def test_who_sends_its_parts_to_nobody_is_ready_at_once() -> None:
     owner_of_all = Phases(index=ME, contributors=CONTRIBUTORS, awaited_receipts=frozenset())
     _, todos = played([Ack(1), Ack(2), Ack(3)], owner_of_all)
-    assert todos[0] == [SendAck()] and todos[-1] == [Reveal()]
+    assert todos[0] == [SendAck()]
+    assert todos[-1] == [Reveal()]

@@ -70,7 +70,8 @@ def moved_by(gradient: Callable[[int], Tensor], steps: int, training: Training, 
         layer = nn.Linear(256, 16, bias=False)
         nn.init.constant_(layer.weight, start)
         make_lean(layer, "cpu") if is_lean else layer.double()
-        inner, before = inner_optimizer(layer, training, device=cpu()), weights_of(layer)
+        inner = inner_optimizer(layer, training, device=cpu())
+        before = weights_of(layer)
         torch.manual_seed(0)
         for step in range(steps):
             layer.weight.grad = gradient(step).bfloat16().to(layer.weight)
@@ -90,7 +91,8 @@ def test_small_gradients_beside_large_ones_get_steps_of_the_right_size() -> None
     sizes = torch.logspace(3, -3, 16)[:, None] * torch.logspace(0, -4, 256)
     ours, right = moved_by(lambda _: sizes * (torch.randn(16, 256) + 0.3), 60, Training(), 0.02)
     assert distance(ours[:, :128], right[:, :128]) < 0.08
-    assert distance(ours[-1], right[-1]) < 0.25 and distance(ours[:, -32:], right[:, -32:]) < 0.35
+    assert distance(ours[-1], right[-1]) < 0.25
+    assert distance(ours[:, -32:], right[:, -32:]) < 0.35
     assert ours.abs().max() < 1.3 * right.abs().max()
 
 
@@ -100,7 +102,8 @@ def test_a_weight_whose_gradient_has_ceased_comes_to_rest() -> None:
 
     early, late = (moved_by(gradient, steps, Training(inner_weight_decay=0.0), 0.02)[0] for steps in (130, 180))
     rates = (late - early).abs() / Training().inner_lr
-    assert rates[:, 128:].max() < 0.02 and rates[:, :128].mean() > 1
+    assert rates[:, 128:].max() < 0.02
+    assert rates[:, :128].mean() > 1
 
 
 @pytest.mark.parametrize(("row", "block"), [(2048, 256), (576, 192), (4, 4), (257, 257), (2 * 131, 131)])
@@ -109,13 +112,15 @@ def test_a_block_lies_inside_one_row(row: int, block: int) -> None:
 
 
 def test_a_long_sum_of_gradients_keeps_growing() -> None:
-    parameter, sums = nn.Parameter(torch.zeros(4096, dtype=torch.bfloat16)), GradientSums(cpu())
+    parameter = nn.Parameter(torch.zeros(4096, dtype=torch.bfloat16))
+    sums = GradientSums(cpu())
     plain = torch.zeros(1, dtype=torch.bfloat16)
     for terms in range(600):
         with sums.adding([parameter], terms):
             parameter.sum().backward()
         plain += 1
-    assert parameter.grad is not None and float(plain) == 256
+    assert parameter.grad is not None
+    assert float(plain) == 256
     assert float(parameter.grad.float().mean()) == pytest.approx(600, rel=0.01)
 
 

@@ -75,8 +75,10 @@ def test_a_step_down_keeps_weights_states_rates_and_their_holders(form: str, opt
             group["lr"] = 2e-4
         for seed in range(4):
             step_randomly(*each, seed)
-    state, groups = old.state, old.param_groups
+    state = old.state
+    groups = old.param_groups
     new = step_down(model, old, lambda: inner_optimizer(model, training, device=cpu()), "cpu")
-    assert new.state is state and new.param_groups is groups
+    assert new.state is state
+    assert new.param_groups is groups
     torch.testing.assert_close(weights_of(model), weights_of(staying[0]), rtol=2**-16, atol=0)
     assert distance(next_move(model, new), next_move(*staying)) < 0.05

@@ -21,18 +21,24 @@ NO_DROPOUT = {"resid_pdrop": 0, "embd_pdrop": 0, "attn_pdrop": 0}
 
 def test_a_model_without_weights_keeps_its_ties_and_its_float32_buffers() -> None:
     config = json.dumps(LLAMA | {"tie_word_embeddings": True})
-    model, whole = model_for(config, memory_mode="lean"), build(config)
+    model = model_for(config, memory_mode="lean")
+    whole = build(config)
     assert all(each.is_meta for each in model.parameters())
     make_lean(model, "cpu")
-    assert is_lean(model) and model.lm_head.weight is model.model.embed_tokens.weight
-    assert not weights_of(model).any() and model.num_parameters() == whole.num_parameters()
+    assert is_lean(model)
+    assert model.lm_head.weight is model.model.embed_tokens.weight
+    assert not weights_of(model).any()
+    assert model.num_parameters() == whole.num_parameters()
     assert {(each.ndim, each.dtype) for each in model.parameters()} == {(2, torch.bfloat16), (1, torch.float32)}
-    assert all(map(torch.equal, model.buffers(), whole.buffers())) and list(model.buffers())
+    assert all(map(torch.equal, model.buffers(), whole.buffers()))
+    assert list(model.buffers())
 
 
 def test_a_float32_model_keeps_its_parameters_and_sixteen_bits_of_its_weights() -> None:
     model = build(json.dumps(LLAMA))
-    parameters, before, logits = list(map(id, model.parameters())), weights_of(model), model(TOKENS_BL).logits
+    parameters = list(map(id, model.parameters()))
+    before = weights_of(model)
+    logits = model(TOKENS_BL).logits
     for _ in range(2):
         make_lean(model, "cpu")
     assert list(map(id, model.parameters())) == parameters
@@ -83,7 +89,8 @@ def test_gradients_are_unscaled_and_clipped_and_an_overflow_is_made_again() -> N
             step(TOKENS_BL)
             assert step.accumulator.scaler.get_scale() < 2.0**22
             norms.append(float(first_moments_of(step.model, step.inner).norm()))
-    assert norms[::2] == pytest.approx(norms[1::2], rel=0.02) and norms[2] == pytest.approx(0.001, rel=0.02)
+    assert norms[::2] == pytest.approx(norms[1::2], rel=0.02)
+    assert norms[2] == pytest.approx(0.001, rel=0.02)
 
 
 def test_a_gradient_that_is_not_finite_changes_nothing() -> None:
@@ -91,5 +98,6 @@ def test_a_gradient_that_is_not_finite_changes_nothing() -> None:
     step(TOKENS_BL)
     before = weights_of(step.model), first_moments_of(step.model, step.inner)
     step.model.lm_head.weight.grad[7, 7] = torch.nan
-    assert step.updater.step() and step.updater.were_made() == [True, False]
+    assert step.updater.step()
+    assert step.updater.were_made() == [True, False]
     assert all(map(torch.equal, (weights_of(step.model), first_moments_of(step.model, step.inner)), before))

@@ -15,8 +15,10 @@ CARDS: Any = start_devices("sim", RANKS)
 
 
 def test_ranks_train_one_adapter_in_float32() -> None:
-    holding, tokens_BL = AdapterLayout("bf16", "fp32", computes_twice=False), TOKENS_BL[:, :9]
-    alone, step = adapter_step_on(cpu(), holding), adapter_step_on(CARDS, holding, RANKS)
+    holding = AdapterLayout("bf16", "fp32", computes_twice=False)
+    tokens_BL = TOKENS_BL[:, :9]
+    alone = adapter_step_on(cpu(), holding)
+    step = adapter_step_on(CARDS, holding, RANKS)
     kernels.PRODUCTS.clear()
     alone(tokens_BL)
     step(tokens_BL[RANKS.number :: 2])

@@ -21,7 +21,8 @@ from tests.unit.peers.training.on_device.common import TOKENS_BL, TRAINING, fail
 def test_an_audit_gives_the_cosines_of_the_cpu_and_is_dropped_without_memory(tmp_path: Path) -> None:
     def audit(device: Device, failing_allocation: int | None = None) -> tuple[wire.Cosines, list[str]]:
         (folder := tmp_path / f"{device.kind}-{failing_allocation}").mkdir()
-        step, files = step_on(device, StepOptions(precision="fp32")), SpotCheckFiles(folder)
+        step = step_on(device, StepOptions(precision="fp32"))
+        files = SpotCheckFiles(folder)
         run = Run(replace(draft(step.model.num_parameters()), training=TRAINING))
         (place,) = chunk_slices(run, 1, (0,))
         part = bytes(run.codec.encode(np.random.default_rng(0).standard_normal(place.stop, np.float32)))

@@ -49,7 +49,8 @@ def step_on(
     **model: Any,
 ) -> InnerStep:
     """A step whose model always has the same weights. Its reports go to `said`."""
-    config, told = json.dumps(MODEL | model), [] if said is None else said
+    config = json.dumps(MODEL | model)
+    told = [] if said is None else said
     made = model_for(config, is_sharded=options.is_sharded)
     step = InnerStep(made, training, device, options, lambda size, reason: told.append(f"{size}: {reason}"))
     scatter(vector_of(build(config)), named_parameters(step.model))
@@ -60,10 +61,8 @@ def adapter_step_on(
     device: Device, holding: AdapterLayout, ranks: Ranks = ALONE, said: list[str] | None = None
 ) -> InnerStep:
     """A step whose frozen weights outweigh its passes. They may go to NF4."""
-    model, told = (
-        build(json.dumps(MODEL | {"hidden_size": 128, "intermediate_size": 512, "num_hidden_layers": 6})),
-        [] if said is None else said,
-    )
+    model = build(json.dumps(MODEL | {"hidden_size": 128, "intermediate_size": 512, "num_hidden_layers": 6}))
+    told = [] if said is None else said
     freeze(model)
     add_adapter(model, Adapter(rank=1, alpha=2, targets=("q_proj", "v_proj")))
     frozen = FrozenWeights(model, holding, device, ranks, is_auto=True)
@@ -103,7 +102,8 @@ def extra_bytes(work: Any) -> int:
 @contextmanager
 def failing(number: int | None) -> Generator[list[str]]:
     """Makes the allocation with this number fail, and no other. Yields the calling function of each."""
-    allocate, callers = DRIVER.allocate, list[str]()
+    allocate = DRIVER.allocate
+    callers = list[str]()
 
     def allocate_or_fail(size_bytes: int) -> None:
         if size_bytes:

@@ -50,7 +50,8 @@ def lean_step(device: Device, optimizer: str, precision: str) -> InnerStep:
 
 @pytest.mark.parametrize(("optimizer", "precision"), [("adamw", "fp16"), ("muon", "bf16")])
 def test_a_lean_step_is_that_of_the_cpu(optimizer: str, precision: str) -> None:
-    ours, right = lean_step(CARD, optimizer, precision), lean_step(cpu(), optimizer, "fp32")
+    ours = lean_step(CARD, optimizer, precision)
+    right = lean_step(cpu(), optimizer, "fp32")
     before = weights_of(right.model)
     kernels.PRODUCTS.clear()
     assert float(ours(TOKENS)) == pytest.approx(float(right(TOKENS)), abs=0.01)
@@ -89,7 +90,8 @@ def test_a_step_that_runs_out_of_memory_half_way_leaves_sound_weights_and_states
         with failing(number), pytest.raises(NoMemoryError):
             step.updater.step()
         assert (weights_of(step.model) - before).abs().max() < 5 * step.training.inner_lr
-    assert step(TOKENS).isfinite() and first_moments_of(step.model, step.inner).isfinite().all()
+    assert step(TOKENS).isfinite()
+    assert first_moments_of(step.model, step.inner).isfinite().all()
 
 
 def test_a_full_card_steps_down_to_lean_and_then_to_the_host() -> None:
@@ -98,7 +100,8 @@ def test_a_full_card_steps_down_to_lean_and_then_to_the_host() -> None:
     inner = inner_optimizer(model.to("sim"), training, device=CARD)
     make_states(inner)
     step_randomly(model, inner, 0)
-    weights, moments = weights_of(model), first_moments_of(model, inner)
+    weights = weights_of(model)
+    moments = first_moments_of(model, inner)
     model.zero_grad()
     again = partial(inner_optimizer, model, training, device=CARD)
     leave(0)
@@ -111,16 +114,20 @@ def test_a_full_card_steps_down_to_lean_and_then_to_the_host() -> None:
     leave(0)
     inner = step_down(model, inner, again, "cpu")
     assert lean_bytes - DRIVER.used_bytes > 5 * model.num_parameters()
-    assert distance(weights_of(model), weights) < 2**-16 and distance(first_moments_of(model, inner), moments) < 0.02
+    assert distance(weights_of(model), weights) < 2**-16
+    assert distance(first_moments_of(model, inner), moments) < 0.02
 
 
 def test_a_trainer_that_waits_on_a_full_card_follows_the_run() -> None:
     model = lean_step(CARD, "adamw", "bf16").model
-    weights, before_N = tensor_spans(named_parameters(model)), vector_of(model)
-    steps, update_N = InnerSteps(weights, before_N), np.ones_like(before_N)
+    weights = tensor_spans(named_parameters(model))
+    before_N = vector_of(model)
+    steps = InnerSteps(weights, before_N)
+    update_N = np.ones_like(before_N)
     leave(0)
     steps.take_update(0, update_N, keeps_training=True)
     steps.follow(2 * before_N, [0])
     with temporarily_load(model, weights, before_N):
         pass
-    assert not update_N.any() and np.array_equal(vector_of(model), 2 * before_N)
+    assert not update_N.any()
+    assert np.array_equal(vector_of(model), 2 * before_N)

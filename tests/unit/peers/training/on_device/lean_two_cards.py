@@ -39,7 +39,8 @@ def test_lean_replicas_keep_the_same_bits_also_if_one_runs_out_of_memory() -> No
     step(OURS_BL)
     with failing(None) as callers:
         step.updater.step()
-    assert is_same_on_both(step) and distance(weights_of(step.model), before) > 0
+    assert is_same_on_both(step)
+    assert distance(weights_of(step.model), before) > 0
     in_adamw = len(callers) - callers[::-1].index("swarm.vector.corrected.join") - 1
     with failing(on_second(in_adamw)), pytest.raises(NoMemoryError):
         step.updater.step()
@@ -48,7 +49,9 @@ def test_lean_replicas_keep_the_same_bits_also_if_one_runs_out_of_memory() -> No
 
 def test_states_go_from_lean_replicas_to_parts_and_back(tmp_path: Path) -> None:
     folder = Path(RANKS.broadcast_bytes(lambda: bytes(tmp_path)).decode())
-    lean, cut, again = lean_step(TRAINING), step_on(CARDS, replace(PARTS, precision=None)), lean_step(TRAINING)
+    lean = lean_step(TRAINING)
+    cut = step_on(CARDS, replace(PARTS, precision=None))
+    again = lean_step(TRAINING)
     lean(OURS_BL)
     right = first_moments_of(lean.model, lean.inner)
     assert not InnerState(folder, lean.model, lean.inner, "these", RANKS).keep(3, 1)
@@ -59,7 +62,8 @@ def test_states_go_from_lean_replicas_to_parts_and_back(tmp_path: Path) -> None:
     assert not parts.keep(4, 1)
     RANKS.wait()
     assert "resumes from round 4" in InnerState(folder, again.model, again.inner, "these", RANKS).start_message
-    assert distance(first_moments_of(again.model, again.inner), right) < 0.02 and is_same_on_both(again)
+    assert distance(first_moments_of(again.model, again.inner), right) < 0.02
+    assert is_same_on_both(again)
     assert {int(state["step"]) for state in again.inner.state.values()} == {1}
 
 
@@ -67,7 +71,8 @@ def test_replicas_take_a_new_base_in_the_middle_of_a_step_down() -> None:
     """A step down that ran out of memory has not come equally far on all ranks."""
     training = training_with("adamw", batch_size=4, inner_steps=4)
     step = lean_step(training)
-    base_N, weight = vector_of(step.model), step.model.lm_head.weight
+    base_N = vector_of(step.model)
+    weight = step.model.lm_head.weight
     with closing(FakeNode(base_N.size)) as node:  # each rank hears the same
         node.give_base(1, base_N)
         optimizer = SwarmOptimizer(step.model, step.inner, node.trainer, node.shared, training, ranks=RANKS)

@@ -103,7 +103,8 @@ def train(step: InnerStep, folder: Path, script: Callable[[FakeNode], object], s
 
 @pytest.mark.parametrize("changes", [{}, {"recipe": Recipe()}, {"mode": "gradient"}], ids=str)
 def test_updates_are_those_of_the_cpu(changes: dict[str, Any], tmp_path_factory: pytest.TempPathFactory) -> None:
-    training, updates = msgspec.structs.replace(TRAINING, **changes), list[np.ndarray]()
+    training = msgspec.structs.replace(TRAINING, **changes)
+    updates = list[np.ndarray]()
     for device in (cpu(), CARD):
         step = step_on(device, EXACT, training)
         folder = tmp_path_factory.mktemp("state")
@@ -114,11 +115,13 @@ def test_updates_are_those_of_the_cpu(changes: dict[str, Any], tmp_path_factory:
 
 @pytest.mark.parametrize(("precision", "dtype"), [("bf16", torch.bfloat16), ("fp16", torch.float16)])
 def test_products_have_the_precision(precision: Precision, dtype: torch.dtype) -> None:
-    exact, step = step_on(CARD, EXACT), step_on(CARD, StepOptions(precision=precision))
+    exact = step_on(CARD, EXACT)
+    step = step_on(CARD, StepOptions(precision=precision))
     exact(TOKENS_BL)
     kernels.PRODUCTS.clear()
     step(TOKENS_BL)
-    assert dtype in kernels.PRODUCTS and distance(gradient_of(step), gradient_of(exact)) < 0.02
+    assert dtype in kernels.PRODUCTS
+    assert distance(gradient_of(step), gradient_of(exact)) < 0.02
 
 
 def test_a_batch_that_overflows_fp16_is_repeated_with_a_smaller_scale() -> None:
@@ -126,7 +129,8 @@ def test_a_batch_that_overflows_fp16_is_repeated_with_a_smaller_scale() -> None:
     step.accumulator.scaler.load_state_dict(step.accumulator.scaler.state_dict() | {"scale": 2.0**24})
     before = flat(step.model.parameters())
     step(TOKENS_BL)
-    assert step.accumulator.scaler.get_scale() < 2**24 and step.updater.were_made() == [True]
+    assert step.accumulator.scaler.get_scale() < 2**24
+    assert step.updater.were_made() == [True]
     assert 0 < distance(flat(step.model.parameters()), before) < 0.1
 
 
@@ -139,11 +143,13 @@ def test_passes_shrink_beside_a_game_and_grow_after_it() -> None:
     step.model.zero_grad()
     leave(plain_bytes - 1)
     step.accumulator.backward(TOKENS_BL)
-    assert step.accumulator.setting == (1, True) and distance(gradient_of(step), right) < 1e-5
+    assert step.accumulator.setting == (1, True)
+    assert distance(gradient_of(step), right) < 1e-5
     keep_within_free(CARD)  # as the loop does
     leave(None)
     step.accumulator.backward(TOKENS_BL)
-    assert step.accumulator.setting == (4, False) and said[-1] == "4: other programs have given memory back"
+    assert step.accumulator.setting == (4, False)
+    assert said[-1] == "4: other programs have given memory back"
 
 
 @pytest.mark.usefixtures("without_float64")
@@ -155,7 +161,8 @@ def test_a_trainer_waits_while_a_game_fills_the_card_and_follows_its_node(tmp_pa
             leave(0)
             node.give_base(round_number, BASE_N)
             assert isinstance(waits := node.hear(), Warned)
-            assert "waits: one sequence of 64 tokens does not fit" in waits.text and "other programs hold" in waits.text
+            assert "waits: one sequence of 64 tokens does not fit" in waits.text
+            assert "other programs hold" in waits.text
 
         assert isinstance(node.hear(), TrainerHello)
         node.give_base(1, BASE_N)
@@ -166,7 +173,9 @@ def test_a_trainer_waits_while_a_game_fills_the_card_and_follows_its_node(tmp_pa
         node.give_base(3, BASE_N)
         leave(None)
         assert node.hear() == Warned("Simulated GPU has memory again: the trainer continues", holds_up=True)
-        assert node.hear_update().any() and node.heard[-1].round == 3 and step.accumulator.setting == (4, False)
+        assert node.hear_update().any()
+        assert node.heard[-1].round == 3
+        assert step.accumulator.setting == (4, False)
         fill_the_card(4)
         node.stop(2 * BASE_N, 3)
 
@@ -175,7 +184,8 @@ def test_a_trainer_waits_while_a_game_fills_the_card_and_follows_its_node(tmp_pa
 
 
 def test_what_does_not_fit_a_free_card_is_refused() -> None:
-    step, said = step_on(CARD), list[str]()
+    step = step_on(CARD)
+    said = list[str]()
     long_BL = torch.zeros(1, DRIVER.card.memory_bytes // 256, dtype=torch.int64)
     with pytest.raises(NoMemoryError, match=r"one sequence of \d+ tokens does not fit .* a larger device"):
         MemoryWaiter(CARD, ALONE, said.append).retry_until_fits(
@@ -189,7 +199,9 @@ def test_the_set_up_waits_for_memory_too() -> None:
     leave(0)
     assert start_devices("sim", ALONE) is None
     step = MemoryWaiter(CARD, ALONE, said.append).retry_until_fits(lambda: step_on(CARD), lambda _: leave(None) or True)
-    assert step is not None and step(TOKENS_BL).isfinite() and "the model does not fit" in said[0]
+    assert step is not None
+    assert step(TOKENS_BL).isfinite()
+    assert "the model does not fit" in said[0]
 
 
 @pytest.mark.parametrize("recipe", [Recipe(), TRAINING.recipe, Recipe(optimizer="muon")], ids=str)
@@ -203,11 +215,13 @@ def test_a_step_goes_on_after_its_optimizer_ran_out_of_memory(recipe: Recipe) ->
         loss = step.accumulator.backward(TOKENS_BL)
         with failing(number), pytest.raises(NoMemoryError, match="the optimizer's step"):
             step.updater.step(loss)
-    assert float(step(TOKENS_BL)) < first and step.updater.were_made() == [True] * 3
+    assert float(step(TOKENS_BL)) < first
+    assert step.updater.were_made() == [True] * 3
 
 
 def test_a_kept_state_is_loaded_without_any_free_memory(tmp_path: Path) -> None:
-    step, again = step_on(CARD), step_on(CARD)
+    step = step_on(CARD)
+    again = step_on(CARD)
     step(TOKENS_BL)
     assert not InnerState(tmp_path, step.model, step.inner, "").keep(1, 1)
     again.updater.make_states()
@@ -219,21 +233,27 @@ def test_a_kept_state_is_loaded_without_any_free_memory(tmp_path: Path) -> None:
 
 @pytest.mark.usefixtures("without_float64")
 def test_the_held_out_loss_takes_less_memory_or_is_left_out() -> None:
-    step, said = step_on(CARD, EXACT), list[str]()
+    step = step_on(CARD, EXACT)
+    said = list[str]()
     one_bytes = extra_bytes(lambda: HeldOutText(TOKENS_BL[:1].numpy(), step).loss_of(step.model))
     held_out = HeldOutText(TOKENS_BL.numpy(), step, said.append)
     right = float(held_out.loss_of(step.model))
     step.accumulator.backward(TOKENS_BL)
     leave(one_bytes - 1000)  # enough without the gradients
-    assert float(held_out.loss_of(step.model)) == pytest.approx(right) and not said
+    assert float(held_out.loss_of(step.model)) == pytest.approx(right)
+    assert not said
     leave(0)
-    assert held_out.loss_of(step.model) is None and held_out.loss_of(step.model) is None
-    assert len(said) == 1 and said[0].startswith("no held-out loss is shown while") and step.model.training
+    assert held_out.loss_of(step.model) is None
+    assert held_out.loss_of(step.model) is None
+    assert len(said) == 1
+    assert said[0].startswith("no held-out loss is shown while")
+    assert step.model.training
 
 
 @pytest.mark.usefixtures("without_float64")
 def test_a_quality_vote_takes_less_memory_or_is_left_out(tmp_path: Path) -> None:
-    step, said = step_on(CARD), list[str]()
+    step = step_on(CARD)
+    said = list[str]()
     reading = Reading(None, None, 0)
     one_bytes = extra_bytes(lambda: reading.piecewise(TEXT[:128], 64, 1)(step.model))
 
@@ -246,12 +266,14 @@ def test_a_quality_vote_takes_less_memory_or_is_left_out(tmp_path: Path) -> None
             leave(free_bytes)
             node.send(Score(number))
             answers.append(node.hear())
-        assert answers[1].pieces == pytest.approx(answers[0].pieces) and len(answers[0].pieces) == 16
+        assert answers[1].pieces == pytest.approx(answers[0].pieces)
+        assert len(answers[0].pieces) == 16
         assert answers[2] == Scored(2, None)
         node.stop(BASE_N, 1)
 
     train(step, tmp_path, script, make_vote_scorer(reading, TEXT, 64, ALONE, said.append))
-    assert len(said) == 1 and said[0].startswith("this peer casts no quality votes while")
+    assert len(said) == 1
+    assert said[0].startswith("this peer casts no quality votes while")
 
 
 @pytest.mark.usefixtures("without_float64")
@@ -272,7 +294,8 @@ def test_private_steps_take_less_memory_and_waiting_costs_no_budget(tmp_path: Pa
         with failing(int(share * len(allocations))):
             steps.gradient()
         assert distance(flat(each.grad for each in model.parameters()), right) < 1e-3
-    assert steps.computes_twice and account.steps == 3
+    assert steps.computes_twice
+    assert account.steps == 3
     leave(0)
     for _ in range(3):
         with pytest.raises(NoMemoryError, match="a private step"):
@@ -280,7 +303,8 @@ def test_private_steps_take_less_memory_and_waiting_costs_no_budget(tmp_path: Pa
     assert account.steps == 4
     leave(None)
     steps.gradient()
-    assert account.steps == 5 and distance(flat(each.grad for each in model.parameters()), right) < 1e-3
+    assert account.steps == 5
+    assert distance(flat(each.grad for each in model.parameters()), right) < 1e-3
 
 
 def test_torch_is_limited_to_the_memory_that_is_free() -> None:
@@ -312,7 +336,8 @@ def test_one_unlucky_allocation_does_not_shrink_the_micro_batch() -> None:
     for number in (5, 150):
         with failing(number):
             step.accumulator.backward(TOKENS_BL)
-        assert step.accumulator.setting == (4, False) and torch.equal(gradient_of(step), right)
+        assert step.accumulator.setting == (4, False)
+        assert torch.equal(gradient_of(step), right)
 
 
 def test_bench_scaling_trains_on_a_card_as_on_the_processor(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -334,18 +359,21 @@ def test_bench_scaling_trains_on_a_card_as_on_the_processor(monkeypatch: pytest.
 @pytest.mark.parametrize("when", ["in a step", "at the start"])
 def test_frozen_weights_go_to_nf4_if_16_bits_do_not_fit(when: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("peers.models.lora.frozen.MOVED_AT_ONCE", 2**13)
-    tokens_BL, said = TOKENS_BL[:1], list[str]()
+    tokens_BL = TOKENS_BL[:1]
+    said = list[str]()
     wanted = float(adapter_step_on(cpu(), AdapterLayout("nf4", "bf16", computes_twice=True))(tokens_BL))
     leave(3_200_000 if when == "at the start" else None)
     step = adapter_step_on(CARD, AdapterLayout("bf16", "bf16", computes_twice=True), said=said)
     if when == "in a step":
-        assert step.options.frozen is not None and step.options.frozen.form == "bf16"
+        assert step.options.frozen is not None
+        assert step.options.frozen.form == "bf16"
         step.make_states()
         leave(300_000)
     step.accumulator.report("")
     assert float(step(tokens_BL)) == pytest.approx(wanted, rel=1e-3)
     assert said[-1].startswith("frozen weights in NF4, since bf16 does not fit")
-    assert step.updater.were_made() == [True] and len(step.inner.state) == 24
+    assert step.updater.were_made() == [True]
+    assert len(step.inner.state) == 24
 
 
 def test_one_card_needs_no_distributed_checkpoints() -> None:

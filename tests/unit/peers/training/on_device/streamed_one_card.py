@@ -76,7 +76,9 @@ def test_gradients_are_those_of_the_plain_pass(precision: Any, right_N: torch.Te
 
 
 def test_each_layer_is_uploaded_twice_for_all_micro_batches(monkeypatch: pytest.MonkeyPatch) -> None:
-    step, upload, uploads = step_on(CARD, STREAMED), DeviceCopier.upload, Counter[int]()
+    step = step_on(CARD, STREAMED)
+    upload = DeviceCopier.upload
+    uploads = Counter[int]()
 
     def counted(copies: DeviceCopier, sources: Sequence[torch.Tensor]) -> Any:
         uploads.update(map(id, sources))
@@ -90,7 +92,8 @@ def test_each_layer_is_uploaded_twice_for_all_micro_batches(monkeypatch: pytest.
 
 @pytest.mark.parametrize("forgotten", [(streams.Event, "synchronize"), (streams.Stream, "wait_stream"), None])
 def test_a_missing_wait_shows(forgotten: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    copies, arrived = DeviceCopier(CARD.kind, 0), torch.zeros(9)
+    copies = DeviceCopier(CARD.kind, 0)
+    arrived = torch.zeros(9)
     if forgotten is None:
         assert copies.upload([torch.ones(9)])._tensors[0].isnan().all()
         return
@@ -120,7 +123,8 @@ def test_inputs_that_do_not_fit_go_to_the_host_or_to_another_passage(
     step = step_on(small, replace(STREAMED, host_bytes=host_bytes), said=(said := []))
     step.accumulator.setting = (2, True)
     step.report("")
-    assert words in said[0] and distance(gradient(step), right_N) < 0.01
+    assert words in said[0]
+    assert distance(gradient(step), right_N) < 0.01
 
 
 def test_a_passage_that_does_not_fit_is_made_smaller() -> None:
@@ -135,7 +139,8 @@ def test_a_passage_that_does_not_fit_is_made_smaller() -> None:
 
 def test_a_card_that_holds_a_quarter_of_the_weights_makes_their_gradient() -> None:
     """`make lab NAME=streamed` trains such a model: the optimizer's many small pieces are too slow here."""
-    deep, tokens_BL = HEAVY | {"num_hidden_layers": 48}, TOKENS_BL[:1, :9]
+    deep = HEAVY | {"num_hidden_layers": 48}
+    tokens_BL = TOKENS_BL[:1, :9]
     plain = step_on(cpu(), replace(STREAMED, memory_mode="lean"), SHORT, **deep)
     leave(2 * sum(each.numel() for each in plain.model.parameters()) // 4)
     ours, right = (gradient(step, tokens_BL) for step in (step_on(CARD, STREAMED, SHORT, **deep), plain))
@@ -150,7 +155,8 @@ def test_a_pass_that_fails_anywhere_is_made_again(right_N: torch.Tensor) -> None
     for number in range(2, len(callers), len(callers) // 4):
         with failing(number):
             assert distance(gradient(step), right_N) < 0.01
-        assert step.accumulator.micro_batch == 4 and DRIVER.used_bytes == before_bytes
+        assert step.accumulator.micro_batch == 4
+        assert DRIVER.used_bytes == before_bytes
 
 
 def test_scores_are_those_of_the_lean_memory_mode() -> None:
@@ -159,7 +165,8 @@ def test_scores_are_those_of_the_lean_memory_mode() -> None:
         [float(HeldOutText(TOKENS_BL.numpy(), step).loss_of(step.model)), *score(step.model)]
         for step in (step_on(CARD, STREAMED), step_on(CARD, replace(STREAMED, memory_mode="lean")))
     )
-    assert ours == right and len(ours) == 3
+    assert ours == right
+    assert len(ours) == 3
 
 
 def available_memory_modes(config: dict[str, Any], **choices: Any) -> MemoryModeSelector:
@@ -177,7 +184,8 @@ def squeeze(step: InnerStep, free_bytes: int | None) -> None:
 
 
 def test_both_steps_down_in_one_round_keep_its_steps_and_the_optimizer_state(tmp_path: Path) -> None:
-    base_N, updates = vector_of(build(json.dumps(MODEL | HEAVY))), list[np.ndarray]()
+    base_N = vector_of(build(json.dumps(MODEL | HEAVY)))
+    updates = list[np.ndarray]()
 
     def script(node: FakeNode) -> None:
         assert isinstance(node.hear(), TrainerHello)
@@ -186,7 +194,9 @@ def test_both_steps_down_in_one_round_keep_its_steps_and_the_optimizer_state(tmp
         node.stop(base_N, 1)
 
     def one_round(spare_bytes: Sequence[int | None]) -> list[str]:
-        mode_selector, node, used = available_memory_modes(MODEL | HEAVY), FakeNode(base_N.size), list[str]()
+        mode_selector = available_memory_modes(MODEL | HEAVY)
+        node = FakeNode(base_N.size)
+        used = list[str]()
         step = step_on(CARD, StepOptions(mode_selector=mode_selector), SHORT, **HEAVY)
         with Script(lambda: script(node)), closing(node._trainer_socket):
             kept = InnerState(tmp_path, step.model, step.inner, "")
@@ -198,7 +208,8 @@ def test_both_steps_down_in_one_round_keep_its_steps_and_the_optimizer_state(tmp
                 optimizer.count_step()
         node.close()
         assert {int(state["step"]) for state in optimizer.state.values()} == {3}
-        assert kept._inner.state is step.inner.state and optimizer.param_groups is step.inner.param_groups
+        assert kept._inner.state is step.inner.state
+        assert optimizer.param_groups is step.inner.param_groups
         return used
 
     assert one_round([None, None, None]) == 3 * ["in float32 mode, the fastest that fits"]
@@ -218,7 +229,8 @@ def test_it_steps_down_at_set_up_unless_the_memory_mode_was_asked_for_or_the_hos
         leave(2 * 10**6)
     step = step_on(CARD, StepOptions(mode_selector=available_memory_modes(MODEL | HEAVY)), SHORT, **HEAVY)
     step.make_states()
-    assert step.memory_mode == "streamed" and step.accumulator.backward(TOKENS_BL[:1, :9]).isfinite()
+    assert step.memory_mode == "streamed"
+    assert step.accumulator.backward(TOKENS_BL[:1, :9]).isfinite()
 
 
 def test_it_waits_on_its_memory_mode_for_a_game_that_takes_all() -> None:
@@ -227,11 +239,13 @@ def test_it_waits_on_its_memory_mode_for_a_game_that_takes_all() -> None:
     with pytest.raises(NoMemoryError):
         step(TOKENS_BL[:1, :9])
     leave(None)
-    assert step(TOKENS_BL[:1, :9]).isfinite() and step.memory_mode == "float32"
+    assert step(TOKENS_BL[:1, :9]).isfinite()
+    assert step.memory_mode == "float32"
 
 
 def test_a_step_down_that_runs_out_of_memory_is_finished_later(monkeypatch: pytest.MonkeyPatch) -> None:
-    mode_selector, tokens_BL = available_memory_modes(MODEL), TOKENS_BL[:1, :9]
+    mode_selector = available_memory_modes(MODEL)
+    tokens_BL = TOKENS_BL[:1, :9]
     step = step_on(CARD, StepOptions(mode_selector=mode_selector), SHORT)
     first = float(step(tokens_BL))
     mode_selector.step_down("lean", "a test")
@@ -245,7 +259,9 @@ def test_a_step_down_that_runs_out_of_memory_is_finished_later(monkeypatch: pyte
 
 def test_the_optimizer_copies_only_to_and_from_pinned_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     """A GPU would wait for every copy of ordinary memory."""
-    step, copy, strays = step_on(CARD, STREAMED), torch.Tensor.copy_, list[bool]()
+    step = step_on(CARD, STREAMED)
+    copy = torch.Tensor.copy_
+    strays = list[bool]()
     gradient(step, TOKENS_BL[:1, :9])
     held = {each.untyped_storage().data_ptr() for weight in step.model.parameters() for each in (weight, weight.grad)}
 
@@ -256,4 +272,5 @@ def test_the_optimizer_copies_only_to_and_from_pinned_memory(monkeypatch: pytest
 
     monkeypatch.setattr(torch.Tensor, "copy_", noted)
     step.updater.step()
-    assert strays and not any(strays)
+    assert strays
+    assert not any(strays)

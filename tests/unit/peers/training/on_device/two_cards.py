@@ -95,7 +95,8 @@ def test_two_ranks_step_as_one_process(
     assert distance(flat(step.model.parameters()) - before, flat(alone.model.parameters()) - before) < min(
         0.2, 30 * most
     )
-    assert DTYPES[precision] in kernels.PRODUCTS and is_same_on_both(step)
+    assert DTYPES[precision] in kernels.PRODUCTS
+    assert is_same_on_both(step)
     assert hasattr(step.model.lm_head, "logits") or not is_sharded
 
 
@@ -104,7 +105,8 @@ def test_the_loss_is_the_mean_over_the_targets_of_both_ranks(options: StepOption
     tokens_BL = TOKENS_BL.clone()
     tokens_BL[1::2] |= NO_TARGET  # all of the second rank's
     tokens_BL[0, :5] |= NO_TARGET
-    alone, step = step_on(replace(cpu(), precisions=("fp32",))), step_on(CARDS, options)
+    alone = step_on(replace(cpu(), precisions=("fp32",)))
+    step = step_on(CARDS, options)
     step.accumulator.micro_batch = 1
     assert float(step(tokens_BL[RANKS.number :: 2])) == pytest.approx(float(alone(tokens_BL)), rel=1e-5)
     assert distance(gradient_of(step), gradient_of(alone)) < 1e-5
@@ -132,10 +134,12 @@ def test_ranks_share_muons_work_on_uneven_shards_and_experts() -> None:
 def test_an_overflow_in_one_shard_lowers_the_scale_of_all_ranks() -> None:
     step = step_on(CARDS, replace(PARTS, precision="fp16"))
     step.updater.make_states()
-    before, loss = flat(step.model.parameters()), step.accumulator.backward(OURS_BL)
+    before = flat(step.model.parameters())
+    loss = step.accumulator.backward(OURS_BL)
     if not RANKS.is_first:
         step.model.lm_head.weight.grad.to_local().fill_(torch.inf)
-    assert not step.updater.step(loss) and step.accumulator.scaler.get_scale() == 2**15
+    assert not step.updater.step(loss)
+    assert step.accumulator.scaler.get_scale() == 2**15
     assert torch.equal(flat(step.model.parameters()), before)
 
 
@@ -168,14 +172,16 @@ def test_shards_go_on_with_less_wherever_one_rank_runs_out_of_memory() -> None:
         step.accumulator.micro_batch, step.accumulator._fitted = 2, None  # else the same size is tried again
         with failing(on_second(number)):
             step.accumulator.backward(OURS_BL)
-        assert step.accumulator.micro_batch == 1 and distance(gradient_of(step), right) < 1e-5, number
+        assert step.accumulator.micro_batch == 1, number
+        assert distance(gradient_of(step), right) < 1e-5, number
     assert set(said) == {
         "1: out of memory with 2, and activations are computed twice: rank 1: out of memory, as planned"
     }
 
 
 def test_all_ranks_wait_for_one_full_card_and_grow_again() -> None:
-    step, said = step_on(CARDS, PARTS), list[str]()
+    step = step_on(CARDS, PARTS)
+    said = list[str]()
     step(OURS_BL)
     step.model.zero_grad()
     leave(on_second(0))
@@ -184,21 +190,28 @@ def test_all_ranks_wait_for_one_full_card_and_grow_again() -> None:
     loss = MemoryWaiter(CARDS, RANKS, said.append).retry_until_fits(
         lambda: step(OURS_BL), lambda _: leave(None) or True
     )
-    assert loss is not None and loss.isfinite() and step.accumulator.micro_batch == 2
-    assert "other programs hold" in said[0] and "continues" in said[1]
+    assert loss is not None
+    assert loss.isfinite()
+    assert step.accumulator.micro_batch == 2
+    assert "other programs hold" in said[0]
+    assert "continues" in said[1]
 
 
 def test_shards_are_scored_with_less_or_not_at_all() -> None:
-    step, alone, said = step_on(CARDS, PARTS), step_on(cpu()), list[str]()
+    step = step_on(CARDS, PARTS)
+    alone = step_on(cpu())
+    said = list[str]()
     held_out = HeldOutText(TOKENS_BL.numpy(), step, said.append)
     with failing(on_second(50)):
         nats = held_out.loss_of(step.model)
     assert float(nats) == pytest.approx(float(HeldOutText(TOKENS_BL.numpy(), alone).loss_of(alone.model)))
     drop_gathered_weights(step.model)
-    reading, text = Reading(None, None, 0), bytes(range(128))
+    reading = Reading(None, None, 0)
+    text = bytes(range(128))
     votes = make_vote_scorer(reading, text, 64, RANKS, said.append)
     with failing(on_second(50)):
-        assert votes(step.model) == () and len(said) == 1
+        assert votes(step.model) == ()
+        assert len(said) == 1
     assert votes(step.model) == pytest.approx(reading.piecewise(text, 64)(alone.model))
 
 
@@ -218,12 +231,14 @@ def test_ranks_go_on_together_after_one_optimizer_ran_out_of_memory(options: Ste
     number = in_muon[-1] if in_muon else len(allocations) - 5
     with failing(on_second(number)), pytest.raises(NoMemoryError, match=r"the optimizer's step .*rank 1"):
         step.updater.step(loss)
-    assert float(step(OURS_BL)) < first and is_same_on_both(step)
+    assert float(step(OURS_BL)) < first
+    assert is_same_on_both(step)
 
 
 def test_shards_of_a_kept_state_are_loaded_without_a_second_copy(tmp_path: Path) -> None:
     folder = Path(RANKS.broadcast_bytes(lambda: bytes(tmp_path)).decode())
-    step, again = step_on(CARDS, PARTS), step_on(CARDS, PARTS)
+    step = step_on(CARDS, PARTS)
+    again = step_on(CARDS, PARTS)
     step(OURS_BL)
     assert not ShardedInnerState(folder, step.model, step.inner, "", RANKS).keep(1, 1)
     again.updater.make_states()
@@ -243,7 +258,9 @@ def test_no_rank_compiles_if_one_cannot(monkeypatch: pytest.MonkeyPatch) -> None
     monkeypatch.setattr("torch.compile", compile_on_first)
     step = step_on(CARDS, WHOLE)
     assert step.compile().endswith("cannot do that here (rank 1: this card is too old for Triton)")
-    assert step.accumulator.compiled is None and step(OURS_BL).isfinite() and is_same_on_both(step)
+    assert step.accumulator.compiled is None
+    assert step(OURS_BL).isfinite()
+    assert is_same_on_both(step)
 
 
 def test_all_ranks_take_the_first_ones_timing(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -251,4 +268,5 @@ def test_all_ranks_take_the_first_ones_timing(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr("peers.training.compiling.median", lambda taken: next(medians))
     monkeypatch.setattr("torch.compile", lambda loss, **_: loss)
     step = step_on(CARDS, WHOLE)
-    assert step.compile().startswith("steps are compiled") and step.accumulator.compiled is not None
+    assert step.compile().startswith("steps are compiled")
+    assert step.accumulator.compiled is not None
