@@ -143,7 +143,7 @@ def doctor(
 
     is_ready = all(finding.verdict is not Verdict.WRONG for finding in findings)
     if json:
-        document: dict[str, Any] = {"ready": is_ready, "findings": findings}
+        document: dict[str, Any] = {"ready": is_ready, "findings": [finding.for_json() for finding in findings]}
         if run is not None:
             document |= needs.document_of(run, planned)
         if gateway_needs is not None:

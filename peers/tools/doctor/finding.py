@@ -1,6 +1,6 @@
 """Defines the findings that the checks of `tapestry doctor` return."""
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 
 
@@ -25,6 +25,14 @@ class Finding:
     """What the check has found."""
     remedy: str = ""
     """Advice for the user; empty if there is nothing to do."""
+
+    def for_json(self) -> "Finding":
+        """Return this finding with the check's released name, in which a memory mode is called a rung."""
+        if self.check == "memory mode":
+            return replace(self, check="rung")
+        if self.check.endswith(" mode"):
+            return replace(self, check=self.check.removesuffix("mode") + "rung")
+        return self
 
 
 def good(check: str, found: str) -> Finding:

@@ -28,10 +28,18 @@ def said(*words: object) -> dict[str, Any]:
     return json.loads(result.stdout)
 
 
+def _with_current_wording(report: dict[str, Any]) -> dict[str, Any]:
+    """Return an earlier release's audit report, with the two sentences for people that have since been reworded."""
+    text = json.dumps(report)
+    text = text.replace("and witnesses prove", "and notaries prove")
+    text = text.replace(" on are under no head of its own yet", " onwards are not signed yet")
+    return json.loads(text)
+
+
 def test_the_audit_finds_what_it_found(stored: Stored, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(stored.folder)  # the output has paths in it
     found = said("audit", "verify", "state1/ledger.jsonl", "--witness", "state2")
-    expected = stored.expected("audit")
+    expected = _with_current_wording(stored.expected("audit"))
     assert expected["verdict"] == "witnessed"
     assert {key: found.get(key) for key in expected} == expected
 

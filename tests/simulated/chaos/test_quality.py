@@ -235,7 +235,7 @@ def test_a_value_that_does_not_follow_from_its_votes_is_refused() -> None:
         refused("more quality votes", quality=(*votes, votes[0]))
         refused("something else", candidate=bytes(32))
         stranger = wire.seal(peer_identity(50), wire.unseal(votes[0], wire.QualityVote))
-        refused("has none", quality=(*votes[:2], stranger))
+        refused("from outside the roster", quality=(*votes[:2], stranger))
         forged = msgspec.structs.replace(votes[0], author=votes[1].author)
         refused("signature", quality=(forged, *votes[2:]))
 
