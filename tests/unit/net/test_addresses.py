@@ -1,4 +1,4 @@
-"""Addresses as people type them: right ones parse, and each wrong one is a UsageError that names the fault."""
+"""Parsing of addresses that users type. Each invalid one raises a UsageError that names the fault."""
 
 import pytest
 from hypothesis import given, settings
@@ -89,7 +89,7 @@ def test_an_address_without_a_peer_stays_as_it_is() -> None:
         (f"/ip4/203.0.113.7/tcp/1/p2p/{PEER}/tcp/5", "does not end in"),
     ],
 )
-def test_what_is_wrong_with_an_address_is_said(text: str, cause: str) -> None:
+def test_invalid_address_raises_a_one_line_error_with_the_cause(text: str, cause: str) -> None:
     with pytest.raises(UsageError, match=cause) as caught:
         parse_join_address(text)
     assert "\n" not in str(caught.value)
@@ -110,13 +110,13 @@ def test_whatever_is_typed_is_an_address_or_a_usage_error(text: str) -> None:
 
 
 @pytest.mark.parametrize("text", ["/ip4/0.0.0.0/tcp/31337", "/ip6/::/tcp/0", "/ip4/127.0.0.1/tcp/0"])
-def test_listening(text: str) -> None:
+def test_valid_listen_address_is_parsed(text: str) -> None:
     assert str(parse_listen_address(text)) == text
 
 
 @pytest.mark.parametrize(
     "text", ["/ip4/0.0.0.0", "/tcp/1", "/dns4/example.org/tcp/1", PLAIN, "/ip4/0.0.0.0/udp/1", "x"]
 )
-def test_not_listening(text: str) -> None:
+def test_invalid_listen_address_is_refused(text: str) -> None:
     with pytest.raises(UsageError):
         parse_listen_address(text)

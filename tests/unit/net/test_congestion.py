@@ -1,4 +1,4 @@
-"""When bbr starts anew on a connection, and when it is left alone."""
+"""When BBR congestion control is restarted on a connection, and when it is left alone."""
 
 import asyncio
 import socket
@@ -38,12 +38,12 @@ def after_a_long_round(name: bytes) -> list[bytes]:
     return run_virtual(main())
 
 
-def test_bbr_begins_anew_before_ten_seconds_are_over(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bbr_is_restarted_within_ten_seconds(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pipe, "_can_return_to_bbr", lambda: True)
     assert after_a_long_round(b"bbr") == [b"bbr", b"reno", b"bbr", b"reno", b"bbr"]
 
 
-def test_nothing_else_is_touched_nor_left_for_good(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_restart_is_skipped_unless_bbr_is_in_use_and_can_be_restored(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pipe, "_can_return_to_bbr", lambda: True)
     assert after_a_long_round(b"cubic") == [b"cubic"]
     monkeypatch.setattr(pipe, "_can_return_to_bbr", lambda: False)

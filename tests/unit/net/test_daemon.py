@@ -124,7 +124,7 @@ def test_work_over_a_daemon_ends_when_the_daemon_does(
         asyncio.run(scenario())
 
 
-def test_a_daemon_that_is_gone_before_anybody_attaches_is_named(tmp_path: Path) -> None:
+def test_daemon_that_exits_before_attaching_raises_a_clear_error(tmp_path: Path) -> None:
     async def attach() -> None:
         port = Port(())
         try:
@@ -184,7 +184,7 @@ def test_a_daemon_relays_nothing_for_strangers(tmp_path: Path) -> None:
     asyncio.run(scenario())
 
 
-def test_a_long_complaint_ends_with_its_cause() -> None:
+def test_long_error_is_shortened_and_keeps_its_cause() -> None:
     told = _one_line(OSError("failed to dial: " + "address and error\n" * 50 + "connection refused"))
     assert told.startswith("...")
     assert told.endswith("connection refused")

@@ -4,7 +4,7 @@ from swarm.identity.peer_id import PeerId
 from swarm.net.dht.listing import EntryQuota
 
 
-def test_who_is_known_stays_and_renews_while_a_flood_is_refused() -> None:
+def test_known_peers_can_renew_their_entries_while_a_flood_is_refused() -> None:
     now_s = [1000.0]
     room = EntryQuota(3 * 256, lambda: now_s[0])
     for name in ("ada", "bo", "cy"):

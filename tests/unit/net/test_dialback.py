@@ -29,7 +29,7 @@ NEAR = "192.168.1.2"
 FAR = "198.51.100.7"
 
 
-def test_nobody_asked_is_no_verdict() -> None:
+def test_no_answers_give_no_verdict() -> None:
     assert judge_reachability([]) is None
 
 
@@ -44,7 +44,7 @@ def test_another_node_at_the_same_port_does_not_make_one_dialable() -> None:
     assert judge_reachability([DialledBack(FAR, True, True)]) == DialBackVerdict(True, FAR, 1)
 
 
-def test_the_internet_overrules_neighbours_and_ipv4_overrules_ipv6() -> None:
+def test_public_answers_overrule_local_ones_and_ipv4_overrules_ipv6() -> None:
     public = "11.0.0.1"
     ipv6 = DialledBack("2a00::1", True, True)
     for others in (DialledBack(NEAR, True, True), ipv6):
@@ -62,7 +62,7 @@ def test_an_answer_must_name_an_ip_address(host: str) -> None:
 
 
 @given(st.lists(st.tuples(st.booleans(), st.booleans()), min_size=1, max_size=9))
-def test_most_of_those_asked_decide_in_any_order(found: list[tuple[bool, bool]]) -> None:
+def test_majority_of_answers_decides_in_any_order(found: list[tuple[bool, bool]]) -> None:
     answers = [DialledBack(FAR, libp2p, lane) for libp2p, lane in found]
     told = judge_reachability(answers)
     assert told is not None
@@ -71,13 +71,13 @@ def test_most_of_those_asked_decide_in_any_order(found: list[tuple[bool, bool]])
 
 
 @pytest.mark.parametrize("ports", [(0,), (2**16,), (-1,), tuple(range(1, MAX_PORTS + 2))])
-def test_a_question_that_asks_for_too_much_is_refused(ports: tuple[int, ...]) -> None:
+def test_dial_back_request_with_invalid_ports_is_refused(ports: tuple[int, ...]) -> None:
     with pytest.raises(ProtocolError, match="dial back"):
         AskDialBack(ports, Ticket(b"", b"", ())).check()
     AskDialBack((31337,), Ticket(b"", b"", ((FAR, 31338),))).check()
 
 
-def test_only_a_libp2p_node_counts_as_one() -> None:
+def test_only_a_libp2p_greeting_counts_as_a_libp2p_node() -> None:
     async def scenario() -> None:
         for words, expected in ((LIBP2P_GREETING, True), (b"HTTP/1.1 400 Bad Request\r\n\r\n", False), (b"", False)):
             server = await asyncio.start_server(_saying(words), HOST, 0)

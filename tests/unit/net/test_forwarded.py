@@ -91,7 +91,7 @@ def test_a_caller_that_gives_up_leaves_no_stream_behind(patience_s: float) -> No
     run(scenario)
 
 
-def test_a_relay_dials_nobody_on_request_and_says_so_at_once() -> None:
+def test_relay_refuses_at_once_to_forward_to_an_unconnected_peer() -> None:
     async def scenario() -> None:
         async with campus() as (fleet, dee), asyncio.timeout(2.0):
             fleet.hub.below.connected = ()
@@ -142,7 +142,7 @@ def test_a_small_sum_is_forwarded_by_no_relay_abroad() -> None:
     run(scenario)
 
 
-def test_a_forwarded_stream_is_good_for_no_other_name_no_second_relay_and_no_dialling() -> None:
+def test_forwarded_stream_allows_no_impersonation_second_relay_or_hole_punching() -> None:
     async def scenario() -> None:
         async with campus() as (fleet, dee):
             claimed = await fleet.hub.caller.open(DEE.peer_id, wire.ForwardFrom(CY.peer_id), 5.0)

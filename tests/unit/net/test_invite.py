@@ -1,4 +1,4 @@
-"""Invites: they survive being pasted, and every damage to one is explained in a sentence."""
+"""Invites survive being pasted, and a damaged one is refused with an explanation."""
 
 import base58
 import pytest
@@ -30,12 +30,12 @@ def refusal(text: str) -> str:
     return str(caught.value)
 
 
-def test_an_invite_is_one_word_and_leads_back() -> None:
+def test_invite_is_alphanumeric_and_round_trips() -> None:
     assert TEXT.isalnum()
     assert decode(TEXT) == INVITE
 
 
-def test_the_format_stays() -> None:
+def test_binary_format_is_unchanged() -> None:
     one = Invite(RUN, (f"/ip4/203.0.113.7/tcp/31337/p2p/{PEER}",))
     raw = base58.b58decode_check(encode(one))
     assert raw[:33] == b"\1" + bytes.fromhex(RUN)
@@ -57,13 +57,13 @@ def test_the_format_stays() -> None:
         f"{TEXT[:40]}\u00a0{TEXT[40:]}",
     ],
 )
-def test_what_programs_put_into_it_does_not_matter(pasted: str) -> None:
+def test_characters_added_by_pasting_are_ignored(pasted: str) -> None:
     assert decode(pasted) == INVITE
 
 
 @settings(max_examples=example_count(60))
 @given(st.data())
-def test_a_cut_one_or_a_wrong_letter_is_said(data: st.DataObject) -> None:
+def test_truncated_or_mistyped_invite_is_reported(data: st.DataObject) -> None:
     at = data.draw(st.integers(16, len(TEXT) - 1))
     assert "is cut or has a wrong letter" in refusal(TEXT[:at])
     assert "is cut or has a wrong letter" in refusal(TEXT[-at:])
@@ -71,7 +71,7 @@ def test_a_cut_one_or_a_wrong_letter_is_said(data: st.DataObject) -> None:
     assert "is cut or has a wrong letter" in refusal(TEXT[:at] + other + TEXT[at + 1 :])
 
 
-def test_a_letter_that_no_invite_has_is_named() -> None:
+def test_invalid_character_is_named_with_its_position() -> None:
     assert "'O' at place 21" in refusal(f"{TEXT[:20]}O{TEXT[21:]}")
 
 
@@ -89,7 +89,7 @@ def test_a_letter_that_no_invite_has_is_named() -> None:
         base58.b58encode_check(b"\1" + bytes(32) + b"\0\x08\x04\1\2\3\4\x06\0\1").decode(),
     ],
 )
-def test_what_is_no_invite_is_called_so(text: str) -> None:
+def test_other_text_is_reported_as_not_an_invite(text: str) -> None:
     assert "is no invite" in refusal(text)
 
 
@@ -97,7 +97,7 @@ def test_a_later_version_asks_for_an_upgrade() -> None:
     assert "upgrade this machine" in refusal(base58.b58encode_check(b"\2" + bytes(60)).decode())
 
 
-def test_limits() -> None:
+def test_length_and_number_of_addresses_are_limited() -> None:
     assert "paste it alone" in refusal("2" * (MAX_LETTERS + 1))
     for addresses in ((), ADDRESSES[:1] * (MAX_ADDRESSES + 1)):
         with pytest.raises(UsageError, match="holds 1 to 8 addresses"):
@@ -113,5 +113,5 @@ def test_limits() -> None:
 
 @settings(max_examples=example_count(200))
 @given(st.binary(max_size=200))
-def test_no_bytes_end_in_a_traceback(data: bytes) -> None:
+def test_arbitrary_bytes_are_refused_cleanly(data: bytes) -> None:
     refusal(base58.b58encode_check(b"\1" + bytes(32) + data).decode())

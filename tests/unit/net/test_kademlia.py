@@ -1,4 +1,4 @@
-"""The directory of one run, on real daemons."""
+"""The Kademlia DHT in which a run's peers announce themselves, tested with real daemons."""
 
 import asyncio
 import functools
@@ -80,7 +80,7 @@ async def directories(
 
 
 @LONG
-def test_everybody_sees_everybody_and_a_look_asks_one_node(calls: Counter[str]) -> None:
+def test_every_node_sees_every_entry_and_a_lookup_asks_one_node(calls: Counter[str]) -> None:
     async def look() -> None:
         async with directories(NODES) as nodes:
             entries = {f"entry {number}".encode() for number in range(NODES)}
@@ -97,7 +97,7 @@ def test_everybody_sees_everybody_and_a_look_asks_one_node(calls: Counter[str]) 
 
 
 @LONG
-def test_a_node_keeps_a_thousand_entries_and_gives_a_sample_or_named_ones_like_the_simulated_dht() -> None:
+def test_node_stores_a_thousand_entries_and_serves_a_sample_or_named_ones() -> None:
     def entry(number: int) -> tuple[PeerId, bytes]:
         peer = PeerId(f"peer {number}")
         phase = "auxiliary" if number < 6 else "training"
@@ -154,7 +154,7 @@ def test_a_node_that_reaches_one_far_node_sees_all_and_is_seen_by_all(monkeypatc
 
 
 @LONG
-def test_a_newer_entry_takes_the_place_of_the_old_one_and_one_that_has_run_out_is_gone() -> None:
+def test_newer_entry_replaces_the_old_one_and_expired_entries_vanish() -> None:
     async def look() -> None:
         async with directories(3) as ((_, one), (_, two), (_, three)):
             await one.announce(b"old", 1.0)
@@ -185,7 +185,7 @@ def test_nodes_that_die_take_no_entry_with_them() -> None:
     asyncio.run(look())
 
 
-def test_a_node_that_comes_back_is_no_second_one(calls: Counter[str]) -> None:
+def test_restarted_node_is_not_counted_twice(calls: Counter[str]) -> None:
     async def look() -> None:
         async with directories(3) as nodes:
             (daemon, first), (_, other), _ = nodes
@@ -202,7 +202,7 @@ def test_a_node_that_comes_back_is_no_second_one(calls: Counter[str]) -> None:
     asyncio.run(look())
 
 
-def test_what_a_peer_once_signed_does_not_hide_what_it_says_now() -> None:
+def test_old_signed_entry_does_not_hide_a_newer_one() -> None:
     async def look() -> None:
         signed_until_s = {b"leaving": unix_s() + 10.0}
         async with directories(3, lambda _peer, sealed: signed_until_s[sealed]) as ((_, one), (_, two), (_, three)):
@@ -215,7 +215,7 @@ def test_what_a_peer_once_signed_does_not_hide_what_it_says_now() -> None:
     asyncio.run(look())
 
 
-def test_answers_that_cannot_be_read_are_silence(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreadable_answer_counts_as_no_answer(monkeypatch: pytest.MonkeyPatch) -> None:
     async def look() -> None:
         async with directories(3) as ((_, one), (_, two), (_, three)):
             await one.announce(b"one", LIFETIME_S)
@@ -246,7 +246,7 @@ async def stranger(acquaintance: P2P, node: DHTID | None = None) -> AsyncIterato
 
 
 @LONG
-def test_a_node_that_makes_its_place_up_is_given_nothing() -> None:
+def test_node_with_a_forged_id_is_given_no_entries() -> None:
     async def look() -> None:
         async with directories(3) as nodes, stranger(nodes[0][0], DHTID(KEY ^ 1)) as liar:
             (first, _), (second, honest), (_, other) = nodes
@@ -260,7 +260,7 @@ def test_a_node_that_makes_its_place_up_is_given_nothing() -> None:
 
 
 @LONG
-def test_places_made_up_by_the_dozen_push_nobody_out() -> None:
+def test_many_forged_node_ids_displace_no_honest_node() -> None:
     async def look() -> None:
         async with directories(3) as nodes, stranger(nodes[0][0]) as liar:
             (first, _), (second, honest), _ = nodes
@@ -282,7 +282,7 @@ def test_places_made_up_by_the_dozen_push_nobody_out() -> None:
 
 
 @LONG
-def test_an_id_that_is_none_is_no_answer() -> None:
+def test_answer_with_a_malformed_node_id_is_ignored() -> None:
     async def look() -> None:
         async with directories(2) as ((first, dht), _), stranger(first) as liar:
             liar.protocol.node_info.node_id = bytes([1] * 21)
@@ -295,7 +295,7 @@ def test_an_id_that_is_none_is_no_answer() -> None:
 
 @LONG
 @pytest.mark.parametrize("lifetime_s", [0.2, math.nan])
-def test_what_a_stranger_stores_again_ends_no_entry_and_stands_in_no_ones_way(lifetime_s: float) -> None:
+def test_entry_replayed_by_a_stranger_neither_expires_nor_blocks_the_original(lifetime_s: float) -> None:
     async def look() -> None:
         async with directories(3) as nodes, stranger(nodes[0][0]) as liar:
             (first, one), (second, two), (_, three) = nodes
@@ -317,7 +317,7 @@ def test_what_a_stranger_stores_again_ends_no_entry_and_stands_in_no_ones_way(li
 
 
 @LONG
-def test_neighbours_that_are_none_are_not_read() -> None:
+def test_malformed_neighbour_ids_are_not_parsed() -> None:
     """hivemind would write each id in base 58, for which it takes a second at 30 kB and ten at 100."""
 
     async def look() -> None:
@@ -350,7 +350,7 @@ def nested(depth: int) -> bytes:
 
 @LONG
 @pytest.mark.parametrize("tag", [MSGPackSerializer.dumps("subkey"), DHTProtocol.IS_DICTIONARY])
-def test_what_is_nested_deeply_is_refused_and_not_read(tag: bytes) -> None:
+def test_deeply_nested_value_is_refused_unparsed(tag: bytes) -> None:
     async def look() -> None:
         async with directories(2) as ((first, dht), _), stranger(first) as liar:
             store = StoreRequest(
@@ -369,7 +369,7 @@ def test_what_is_nested_deeply_is_refused_and_not_read(tag: bytes) -> None:
 
 
 @LONG
-def test_a_question_with_a_key_many_times_is_not_answered() -> None:
+def test_request_with_a_repeated_key_is_not_answered() -> None:
     async def look() -> None:
         async with directories(2) as ((first, dht), _), stranger(first) as liar:
             await dht.announce(b"there", LIFETIME_S)
@@ -380,7 +380,7 @@ def test_a_question_with_a_key_many_times_is_not_answered() -> None:
     asyncio.run(look())
 
 
-def test_an_entry_that_is_refused_takes_no_other_with_it() -> None:
+def test_refused_entry_does_not_hide_other_entries() -> None:
     async def look() -> None:
         revoked: set[bytes] = set()
         async with directories(3, lambda _peer, sealed: None if sealed in revoked else math.inf) as nodes:
@@ -394,7 +394,7 @@ def test_an_entry_that_is_refused_takes_no_other_with_it() -> None:
 
 
 @LONG
-def test_a_node_whose_process_stood_still_goes_on_asking(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_can_still_send_requests_after_its_process_was_frozen(monkeypatch: pytest.MonkeyPatch) -> None:
     """The other one answers meanwhile, from a loop of its own."""
     original = DHTProtocol.rpc_ping
 

@@ -1,4 +1,4 @@
-"""Direct lanes over loopback: admission, and the fate of damaged, replayed or endless bytes."""
+"""Lanes (direct encrypted connections for bulk data) over loopback: admission, and damaged or replayed bytes."""
 
 import asyncio
 import os
@@ -128,7 +128,7 @@ async def said(stream: Stream, frame: bytes) -> bytes:
     return bytes(await stream.receive(10_000))
 
 
-def test_who_has_a_ticket_is_the_peer_it_was_given_to() -> None:
+def test_ticket_identifies_the_peer_it_was_issued_to() -> None:
     async def scenario(door: Door, outside: Lanes) -> None:
         lane = await outside.dial(THERE, door.ticket())
         assert lane.remote == THERE
@@ -158,7 +158,7 @@ def test_a_limited_lane_sends_no_faster_than_its_limit() -> None:
     run(scenario)
 
 
-def test_a_ticket_fits_in_what_its_asker_reads_and_no_two_are_alike() -> None:
+def test_tickets_are_unique_and_within_the_size_limit() -> None:
     async def scenario(door: Door, _outside: Lanes) -> None:
         tickets = [door.ticket() for _ in range(3)]
         assert len({ticket.secret for ticket in tickets}) == len({ticket.id for ticket in tickets}) == 3
@@ -170,7 +170,7 @@ def test_a_ticket_fits_in_what_its_asker_reads_and_no_two_are_alike() -> None:
 
 @pytest.mark.parametrize("wrong", ["id", "secret"])
 def test_a_wrong_ticket_opens_nothing(wrong: str) -> None:
-    """A wrong id is refused at the door; with a wrong secret not one frame can be sealed."""
+    """A wrong id is refused on connecting, and with a wrong secret no frame can be authenticated."""
 
     async def scenario(door: Door, outside: Lanes) -> None:
         size = ID_BYTES if wrong == "id" else KEY_BYTES
@@ -195,7 +195,7 @@ def test_an_expired_ticket_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     run(scenario)
 
 
-def test_only_so_many_tickets_are_kept(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_number_of_kept_tickets_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lane_module, "_MAX_TICKETS", 4)
 
     async def scenario(door: Door, outside: Lanes) -> None:
@@ -233,7 +233,7 @@ def test_a_tampered_frame_is_refused(where: str) -> None:
     run(scenario)
 
 
-def test_a_replayed_connection_says_nothing() -> None:
+def test_replayed_connection_is_refused() -> None:
     """A replay of all bytes that a dialler sent fails: the listener's nonce is new, and so are the keys."""
 
     async def scenario(door: Door, outside: Lanes) -> None:
@@ -253,7 +253,7 @@ def test_a_replayed_connection_says_nothing() -> None:
 
 
 def test_frames_out_of_their_order_are_refused() -> None:
-    """The same sealed bytes fail a second time on a connection: the frame number that sealed them has passed."""
+    """Encrypted bytes fail the second time on a connection, because their frame number has passed."""
 
     async def scenario(door: Door, outside: Lanes) -> None:
         ticket = door.ticket()
@@ -284,7 +284,7 @@ def test_a_frame_that_is_too_long_is_refused_before_it_is_read() -> None:
 
 @LONG
 def test_a_flood_of_half_open_greetings_is_bounded_and_ends(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A connection with half a greeting, or none, takes a place for a moment only. The door stays usable after it."""
+    """A connection with an incomplete greeting holds a slot only briefly, and the listener stays usable."""
     monkeypatch.setattr(lane_module, "_MAX_GREETING", 8)
     monkeypatch.setattr(lane_module, "_GREETING_LIMIT_S", 0.3)
 
@@ -304,7 +304,7 @@ def test_a_flood_of_half_open_greetings_is_bounded_and_ends(monkeypatch: pytest.
     run(scenario)
 
 
-def test_garbage_at_the_door_is_closed() -> None:
+def test_connection_that_sends_garbage_is_closed() -> None:
     async def scenario(door: Door, _outside: Lanes) -> None:
         for garbage in (os.urandom(2 * ID_BYTES), b"GET / HTTP/1.1\r\nHost: x\r\n\r\n" * 3):
             reader, writer = await asyncio.open_connection(HOST, port_of(door.ticket()))

@@ -1,4 +1,4 @@
-"""Which nodes are nearest to a key, as far as one node has heard."""
+"""Tracking which of the known DHT nodes are nearest to a key, and skipping silent ones."""
 
 from swarm.net.dht.kademlia import NearestNodes
 
@@ -21,7 +21,7 @@ def test_only_the_nearest_are_kept_nearest_first() -> None:
     assert nearest.nodes() == [(KEY, "itself"), (0b1001, "next")]
 
 
-def test_who_is_silent_is_passed_over_whoever_names_it_and_comes_back() -> None:
+def test_silent_node_is_skipped_for_a_while_even_if_others_name_it() -> None:
     clock = Clock()
     nearest = NearestNodes[str](KEY, 2, clock)
     nearest.add([(0b1001, "silent"), (0b1010, "well")])
@@ -40,7 +40,7 @@ def test_who_is_silent_is_passed_over_whoever_names_it_and_comes_back() -> None:
     assert nearest.nodes() == [(0b1001, "silent"), (0b1010, "well")], "no longer than at first, since it answered"
 
 
-def test_several_questions_without_an_answer_are_one_silence() -> None:
+def test_several_unanswered_requests_count_as_one_failure() -> None:
     clock = Clock()
     nearest = NearestNodes[str](KEY, 2, clock)
     nearest.add([(0b1001, "silent")])
@@ -51,7 +51,7 @@ def test_several_questions_without_an_answer_are_one_silence() -> None:
     assert nearest.nodes() == [(0b1001, "silent")]
 
 
-def test_after_an_outage_everybody_is_asked_again_within_half_a_minute_and_in_the_end_forgotten() -> None:
+def test_silent_nodes_are_retried_within_half_a_minute_and_finally_forgotten() -> None:
     clock = Clock()
     nearest = NearestNodes[str](KEY, 2, clock)
     nearest.add([(0b1001, "ada"), (0b1010, "bo")])
@@ -72,7 +72,7 @@ def test_after_an_outage_everybody_is_asked_again_within_half_a_minute_and_in_th
     assert nearest.nodes() == [(0b1010, "bo")]
 
 
-def test_a_node_that_moved_is_reached_anew() -> None:
+def test_new_address_of_a_node_replaces_the_old_one() -> None:
     nearest = NearestNodes[str](KEY, 2, Clock())
     nearest.add([(0b1001, "old")])
     nearest.add([(0b1001, "new")])

@@ -1,4 +1,4 @@
-"""A node's help for newcomers without a seat: it tries their links, and keeps passports for them."""
+"""A node's services for newcomers that are not admitted yet: it measures their links and holds passports for them."""
 
 import asyncio
 
@@ -43,7 +43,7 @@ def passport_for(peer: Identity, *, signer: Identity = MEMBER_KEYS[0]) -> bytes:
 
 
 @pytest.mark.parametrize("mbit_s", [0.5, 20, 400])
-def test_a_trial_says_what_a_link_carries_and_ends_soon(mbit_s: float) -> None:
+def test_link_trial_measures_the_rate_within_ten_seconds(mbit_s: float) -> None:
     async def main() -> None:
         door = Door(Link(min_latency_s=0.01, max_latency_s=0.02, bytes_per_s=mbit_s * 1e6 / 8))
         await door.transport.serve(door.server.handle)
@@ -98,7 +98,7 @@ def test_a_passport_reaches_the_peer_that_waits_for_it() -> None:
 
 
 @pytest.mark.parametrize("data", [b"", b"{}", b"\xff", b"[" * 4000])
-def test_what_is_no_passport_is_not_kept(data: bytes) -> None:
+def test_malformed_passport_is_not_kept(data: bytes) -> None:
     async def script(door: Door) -> None:
         await ask(door, wire.AskPassport())
         assert isinstance(await ask(door, wire.GivePassport(data)), wire.Refusal)

@@ -35,7 +35,7 @@ LOOPBACK, LINK, BRIDGE, PRIVATE, PUBLIC, NAME = at(
         (at("dns4/localhost"), at("dns4/localhost"), AddressScope.MACHINE, "only this machine"),
     ],
 )
-def test_an_address_that_leads_others_nowhere_stays_out_while_there_is_a_better_one(
+def test_unreachable_address_is_not_offered_while_there_is_a_better_one(
     known: list[str], given_out: list[str], reaches: AddressScope, said: str
 ) -> None:
     found = offer_addresses(known, bridged={"172.17.0.1"})
@@ -59,7 +59,7 @@ def test_an_address_that_leads_others_nowhere_stays_out_while_there_is_a_better_
         (PUBLIC, "/ip4/8.8.8.8/tcp/31337"),
     ],
 )
-def test_a_host_of_ones_choice_becomes_an_address_to_join(typed: str, dialled: str) -> None:
+def test_configured_host_becomes_a_join_address(typed: str, dialled: str) -> None:
     (address,) = announced_addresses(parse_announced([typed]), 31337, PEER)
     assert address == f"{dialled}/p2p/{PEER}"
     assert str(parse_join_address(address)) == address
@@ -85,12 +85,12 @@ def test_the_same_host_twice_is_one_address() -> None:
         ("example.org:0", "has port 0"),
     ],
 )
-def test_what_nobody_could_dial_is_refused(typed: str, cause: str) -> None:
+def test_undialable_host_is_refused(typed: str, cause: str) -> None:
     with pytest.raises(UsageError, match=f"--announce: .*{cause}"):
         parse_announced([typed])
 
 
-def test_there_is_a_limit() -> None:
+def test_at_most_four_hosts_can_be_announced() -> None:
     with pytest.raises(UsageError, match="at most 4 announced hosts, not 5"):
         parse_announced(["example.org"] * 5)
 

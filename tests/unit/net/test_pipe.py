@@ -1,4 +1,4 @@
-"""The pipe under libp2p streams: no byte is lost or reordered, whatever the pieces; an end is an error, not a wait."""
+"""The pipe under libp2p streams loses and reorders no bytes, and a closed connection raises instead of hanging."""
 
 import asyncio
 import random
@@ -66,7 +66,7 @@ def test_a_read_that_cannot_be_completed_fails(run: Callable[..., None], count: 
 
 
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run])
-def test_a_pipe_that_is_closed_keeps_what_was_not_read_and_no_more_memory(run: Callable[..., None]) -> None:
+def test_closed_pipe_keeps_unread_bytes_and_frees_the_rest_of_its_buffer(run: Callable[..., None]) -> None:
     async def scenario(pipe: Pipe, theirs: socket.socket) -> None:
         theirs.send(b"12345")
         await pipe.readable()
@@ -127,7 +127,7 @@ class SlowLink:
         """Bytes are handed over by hand."""
 
 
-def test_a_long_read_on_a_slow_link_rests_between_readings_and_a_fast_one_does_not() -> None:
+def test_long_read_pauses_between_receives_only_on_a_slow_link() -> None:
     async def main(tcp: socket.socket) -> None:
         link = SlowLink(tcp)
         pipe = Pipe(cast(asyncio.Transport, link), b"", has_ended=False)

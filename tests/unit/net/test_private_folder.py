@@ -62,19 +62,19 @@ def test_folders_that_are_not_ours_are_left_alone(temporary: Path) -> None:
     assert sorted(path.name for path in temporary.iterdir()) == ["other-1", "tapestry-demo"]
 
 
-def test_it_is_the_owners_alone() -> None:
+def test_folder_is_accessible_only_to_its_owner() -> None:
     folder = PrivateFolder()
     assert folder.path.stat().st_mode & 0o077 == 0
     folder.remove()
 
 
-def test_a_folder_that_cannot_be_made_is_one_sentence(temporary: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_folder_that_cannot_be_made_raises_a_clear_error(temporary: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(temporary / "nothing"))
     with pytest.raises(StateError, match=r"cannot make a folder in .*nothing: No such file"):
         PrivateFolder()
 
 
-def test_a_socket_has_room_whatever_the_folder_for_temporary_files_is_called(
+def test_socket_path_fits_even_with_a_long_temporary_directory(
     temporary: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Batch systems name it after project, person and job."""

@@ -32,7 +32,7 @@ def test_which_proxy(variables: dict[str, str], expected: Proxy | None, monkeypa
 
 
 @pytest.mark.parametrize("form", ["socks5://{}@a:1080", "https://{}@a", "{}@a:0", "{}@a:99999", "{}@", "{}", "{}@[a"])
-def test_a_proxy_of_another_form_is_refused_unquoted(form: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_malformed_proxy_is_refused_without_showing_its_password(form: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HTTPS_PROXY", form.format(LOGIN))
     with pytest.raises(ProxyError, match="HTTPS_PROXY is not of the form") as error:
         Proxy.from_environment()
@@ -49,7 +49,9 @@ def test_a_proxy_of_another_form_is_refused_unquoted(form: str, monkeypatch: pyt
         ("a:443,b:80,[2001:db8::7]:443,192.0.2.1:80,,.", "a 2001:db8::7", "b 192.0.2.1"),
     ],
 )
-def test_which_hosts_are_exempt(no_proxy: str, exempt: str, others: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_proxy_variable_exempts_matching_hosts(
+    no_proxy: str, exempt: str, others: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("NO_PROXY", no_proxy)
     assert [host for host in f"{exempt} {others}".split() if is_exempt(Target(host, 443))] == exempt.split()
 
@@ -114,13 +116,13 @@ def test_a_refusal_names_cause_and_remedy(answer: bytes, port: int, login: str, 
     assert str(error.value).isprintable()
 
 
-def test_a_silent_proxy_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_silent_proxy_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(proxy, "ANSWER_LIMIT_S", 0.05)
     with pytest.raises(ProxyError, match="gives no answer"):
         asked(None)
 
 
-def test_a_peers_name_adds_no_header() -> None:
+def test_host_name_cannot_inject_a_header() -> None:
     heard: list[bytes] = []
     with pytest.raises(ForbiddenError, match="no name"):
         asked(b"", Target("a:443 HTTP/1.1\r\nX: y", 443), hear=heard.append)

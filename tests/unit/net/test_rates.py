@@ -1,4 +1,4 @@
-"""Rates from the kernel's counters: with sockets whose counters a test sets, and with real ones."""
+"""Measuring link rates from the kernel's TCP counters, with fake sockets and with real ones."""
 
 import asyncio
 import socket
@@ -55,7 +55,7 @@ async def measure(
     await asyncio.gather(measuring, return_exceptions=True)
 
 
-def test_nothing_measured_is_no_rate() -> None:
+def test_rates_are_zero_before_any_measurement() -> None:
     assert LinkMeter().rates_bps == (0, 0)
 
 
@@ -69,7 +69,7 @@ def test_the_rate_is_that_of_the_best_half_second() -> None:
     run_virtual(main())
 
 
-def test_the_window_of_a_slow_link_is_longer_so_that_a_batch_weighs_no_more_there() -> None:
+def test_slow_link_uses_a_longer_window_so_that_bursts_distort_it_no_more() -> None:
     """Each link carries an even flow and one delayed batch of 60 kB: both rates are 1.5 % too high."""
 
     async def main() -> None:
@@ -86,7 +86,7 @@ def test_the_window_of_a_slow_link_is_longer_so_that_a_batch_weighs_no_more_ther
     run_virtual(main())
 
 
-def test_all_connections_count_together_and_what_they_carried_before_does_not() -> None:
+def test_connections_are_summed_without_their_earlier_traffic() -> None:
     async def main() -> None:
         meter = LinkMeter()
         first = FakeSocket()
@@ -127,7 +127,7 @@ def test_a_slow_link_is_measured_in_a_long_window() -> None:
     run_virtual(main())
 
 
-def test_a_round_in_which_one_direction_was_still_is_not_counted() -> None:
+def test_round_with_traffic_in_one_direction_only_is_not_counted() -> None:
     async def main() -> None:
         meter = LinkMeter()
         await measure(meter, [(1_000_000, 0)] * 8, watched(meter))
@@ -150,7 +150,7 @@ def test_the_best_of_the_last_three_rounds_counts() -> None:
 
 
 @pytest.mark.parametrize(("per_tenth", "is_counted"), [(5_000_000, False), (1_250_000, True)])
-def test_what_a_busy_processor_carried_is_a_rate_only_where_it_is_slow(per_tenth: int, is_counted: bool) -> None:
+def test_rate_measured_on_a_busy_cpu_counts_only_if_it_is_low(per_tenth: int, is_counted: bool) -> None:
     async def main() -> None:
         meter = LinkMeter()
         connection = watched(meter)
@@ -162,7 +162,7 @@ def test_what_a_busy_processor_carried_is_a_rate_only_where_it_is_slow(per_tenth
     run_virtual(main())
 
 
-def test_a_quiet_moment_in_a_busy_round_is_no_rate() -> None:
+def test_quiet_moment_in_a_cpu_bound_round_gives_no_rate() -> None:
     async def main() -> None:
         meter = LinkMeter()
         flow = [(5_000_000, 5_000_000)] * 15 + [(1_500_000, 1_500_000)] * 6
@@ -185,7 +185,7 @@ def test_a_rate_is_forgotten_when_a_busy_round_has_carried_more(per_tenth: int, 
 
 
 @pytest.mark.parametrize("how", ["closed", "left"])
-def test_a_connection_that_is_gone_neither_counts_nor_takes_away(how: str) -> None:
+def test_closed_connection_does_not_affect_the_rate(how: str) -> None:
     async def main() -> None:
         meter = LinkMeter()
         gone = watched(meter)
@@ -201,7 +201,7 @@ def test_a_connection_that_is_gone_neither_counts_nor_takes_away(how: str) -> No
     run_virtual(main())
 
 
-def test_bytes_of_closed_connections_are_told_once() -> None:
+def test_bytes_of_closed_connections_are_reported_once() -> None:
     meter = LinkMeter()
     first = watched(meter)
     second = watched(meter)

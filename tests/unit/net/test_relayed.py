@@ -186,7 +186,7 @@ def test_frames_of_any_length_arrive_and_the_relay_reads_none() -> None:
     run(scenario)
 
 
-def test_a_peer_whose_way_is_not_known_below_is_dialled_as_it_announces_itself() -> None:
+def test_peer_without_a_known_address_is_dialled_at_its_announced_one() -> None:
     async def scenario() -> None:
         async with Fleet() as fleet:
             below = fleet.bo.below
@@ -210,7 +210,7 @@ def test_a_peer_whose_way_is_not_known_below_is_dialled_as_it_announces_itself()
     run(scenario)
 
 
-def test_the_next_stream_finds_another_parked_one_and_bulk_takes_the_same_way() -> None:
+def test_each_new_stream_including_bulk_gets_another_parked_stream() -> None:
     async def scenario() -> None:
         async with Fleet() as fleet:
             for _ in range(3):
@@ -245,7 +245,7 @@ def test_streams_that_end_together_leave_the_peer_reachable() -> None:
     run(scenario)
 
 
-def test_the_loss_of_a_parked_stream_is_told_and_its_use_is_not() -> None:
+def test_lost_parked_stream_is_reported_but_a_used_one_is_not() -> None:
     async def scenario() -> None:
         async with Fleet() as fleet:
             told: list[float] = []
@@ -260,7 +260,7 @@ def test_the_loss_of_a_parked_stream_is_told_and_its_use_is_not() -> None:
     run(scenario)
 
 
-def test_many_bytes_try_to_go_directly_and_take_the_relay_where_routers_do_not_let_them() -> None:
+def test_bulk_stream_tries_hole_punching_and_falls_back_to_the_relay() -> None:
     async def scenario() -> None:
         async with Fleet() as fleet:
             fleet.cy.relayed.host, fleet.bo.relayed.host = "198.51.100.7", "203.0.113.9"
@@ -276,7 +276,7 @@ def test_many_bytes_try_to_go_directly_and_take_the_relay_where_routers_do_not_l
     run(scenario)
 
 
-def test_who_has_parked_nothing_cannot_be_reached_and_the_reason_is_said() -> None:
+def test_peer_without_a_parked_stream_is_reported_as_unreachable() -> None:
     async def scenario() -> None:
         async with Fleet() as fleet:
             with pytest.raises(StreamLostError, match="has parked no stream here"):
@@ -285,7 +285,7 @@ def test_who_has_parked_nothing_cannot_be_reached_and_the_reason_is_said() -> No
     run(scenario)
 
 
-def test_a_relay_that_dies_is_gone_for_both_and_another_is_found_again_when_it_is_back() -> None:
+def test_streams_fail_when_the_relay_dies_and_work_again_when_it_returns() -> None:
     async def scenario() -> None:
         async with Fleet() as fleet:
             stream = await fleet.bo.hello(CY.peer_id)
@@ -339,7 +339,7 @@ def test_a_frame_that_the_relay_alters_ends_the_stream() -> None:
     run(scenario)
 
 
-def test_a_relay_that_answers_itself_is_found_out() -> None:
+def test_relay_that_impersonates_the_target_is_detected() -> None:
     async def scenario() -> None:
         async with Fleet() as fleet:
             hub = fleet.hub
@@ -373,7 +373,7 @@ def test_what_one_peer_may_park_and_join_is_bounded() -> None:
     run(scenario)
 
 
-def test_an_observer_is_let_through_to_the_door_and_gets_nothing_there_but_what_observers_get() -> None:
+def test_relayed_observer_gets_only_observer_access() -> None:
     async def scenario() -> None:
         async with Fleet() as fleet:
             signed = issue(MEMBER_KEYS[0], RUN.charter, MALLORY.peer_id, "DE", NOW_S + 1000, CREATED_S, "observer")
@@ -401,7 +401,7 @@ def test_an_observer_is_let_through_to_the_door_and_gets_nothing_there_but_what_
     run(scenario)
 
 
-def test_who_takes_part_waits_for_a_stream_that_somebody_else_has_just_taken() -> None:
+def test_concurrent_streams_wait_for_the_next_parked_stream() -> None:
     async def scenario() -> None:
         async with Fleet() as fleet:
             opening = [asyncio.create_task(fleet.bo.hello(CY.peer_id)) for _ in range(4)]
@@ -474,7 +474,7 @@ def test_a_single_update_goes_through_no_relay_abroad() -> None:
     run(scenario)
 
 
-def test_requests_that_come_together_keep_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_concurrent_requests_respect_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("swarm.net.nat.relay.MAX_JOINED_PER_PEER", 3)
 
     async def scenario() -> None:

@@ -62,7 +62,7 @@ def test_a_router_that_has_forgotten_is_asked_again(router: Router, monkeypatch:
         ("outer_host", "", "no connection to the internet"),
     ],
 )
-def test_a_refusal_or_a_bad_answer_is_said(router: Router, field: str, value: object, cause: str) -> None:
+def test_refusal_or_bad_answer_of_the_router_is_reported(router: Router, field: str, value: object, cause: str) -> None:
     router.nat_pmp_answer, router.upnp_error = SWITCHED_OFF, 606
     setattr(router, field, value)
     said = asyncio.run(_refused(router))

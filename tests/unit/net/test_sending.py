@@ -70,7 +70,7 @@ def update_permit(recipient: PeerId) -> Permit:
     return permit
 
 
-def test_a_frame_is_on_record_before_it_goes() -> None:
+def test_frame_is_recorded_in_the_ledger_before_it_is_sent() -> None:
     history: list[str] = []
     stream = AuditedStream(Wiretap(history), WatchedLedger(history), GATE.protocol_permit)
     part = wire.Part(0, b"123")
@@ -194,7 +194,7 @@ def test_no_answer_and_bad_answers_end_the_call(
     run_virtual(main())
 
 
-def test_nobody_there_is_a_lost_stream() -> None:
+def test_absent_or_frozen_peer_raises_stream_lost() -> None:
     async def main() -> None:
         network = MemoryNetwork(1)
         with pytest.raises(StreamLostError):

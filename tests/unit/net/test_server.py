@@ -1,4 +1,4 @@
-"""The door on the in-memory network: a peer that breaks a rule loses its stream and is counted; others are served."""
+"""A peer's server on the in-memory network: a client that breaks a rule is disconnected, and others are served."""
 
 import asyncio
 from collections.abc import Callable, Coroutine
@@ -189,7 +189,7 @@ def bent_signature() -> wire.Hello:
         (wire.Hello("", b""), "another run"),
     ],
 )
-def test_who_is_not_admitted_gets_the_charter_and_nothing_else(shown: wire.Hello, reason: str) -> None:
+def test_unadmitted_peer_gets_only_the_charter(shown: wire.Hello, reason: str) -> None:
     async def script(door: Door) -> None:
         stream = await door.open(ROGUE)
         await stream.send(wire.encode(shown))
@@ -244,7 +244,7 @@ def test_a_flood_of_streams_fills_its_own_share_only() -> None:
     at_the_door(script)
 
 
-def test_leaving_is_no_offence() -> None:
+def test_closing_a_stream_early_is_not_counted_as_a_refusal() -> None:
     async def script(door: Door) -> None:
         for frames in ((), (hello(ROGUE),), (hello(ROGUE), LINGER)):
             stream = await door.open(ROGUE)

@@ -1,4 +1,4 @@
-"""Lanes over loopback whose ends may not use BBR, and are told that the link loses packets."""
+"""Striping a lane over several TCP connections, which is used on lossy links when an end cannot use BBR."""
 
 import asyncio
 import os
@@ -62,7 +62,7 @@ def test_either_end_gets_stripes_and_the_next_stream_keeps_them(
     run(scenario)
 
 
-def test_a_dialler_without_the_mark_gets_whole_frames() -> None:
+def test_dialler_that_does_not_signal_striping_gets_whole_frames() -> None:
     async def scenario(door: Door, outside: Lanes) -> None:
         ticket = door.ticket()
         stream = await outside.dial_by(asyncio.open_connection(HOST, port_of(ticket)), THERE, ticket)
@@ -72,7 +72,7 @@ def test_a_dialler_without_the_mark_gets_whole_frames() -> None:
 
 
 @pytest.mark.parametrize("limit", ["_MAX_DIALLED_STRIPES", "_MAX_ACCEPTED_STRIPES"])
-def test_a_lane_goes_on_with_the_stripes_that_it_gets(limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lane_works_with_fewer_stripes_than_it_asked_for(limit: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lanes, limit, 3)
 
     async def scenario(door: Door, outside: Lanes) -> None:

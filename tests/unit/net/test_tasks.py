@@ -34,7 +34,7 @@ def test_a_signal_wakes_everyone_once_and_does_not_stay_set() -> None:
     run_virtual(main())
 
 
-def test_first_of_ends_the_others() -> None:
+def test_first_of_cancels_the_other_tasks() -> None:
     async def main() -> None:
         ended: list[str] = []
 
@@ -56,7 +56,7 @@ async def fail_after(seconds: float) -> None:
     raise KeyError(seconds)
 
 
-def test_errors_come_out_as_themselves() -> None:
+def test_errors_are_raised_unwrapped() -> None:
     async def main() -> None:
         with pytest.raises(KeyError, match=r"1\.0"):
             await first_of(asyncio.sleep(5), fail_after(1.0))
@@ -88,7 +88,7 @@ def test_cancelling_cancels_all(together) -> None:
     run_virtual(main())
 
 
-def test_work_that_must_not_stop_in_the_middle_is_done_before_a_cancelled_task_ends() -> None:
+def test_uninterrupted_work_finishes_before_its_cancelled_task_ends() -> None:
     async def main() -> None:
         done: list[str] = []
 

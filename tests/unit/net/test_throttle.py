@@ -27,7 +27,7 @@ def test_all_streams_keep_the_limit_together(streams: int) -> None:
     run_virtual(main())
 
 
-def test_a_vote_goes_at_once_and_is_paid_for_by_what_follows() -> None:
+def test_short_frames_go_at_once_and_delay_the_bulk_that_follows() -> None:
     async def main() -> None:
         throttle = Throttle(8 * MBIT)
         began_s = monotonic_s()
@@ -61,5 +61,5 @@ def test_what_was_cancelled_costs_nothing() -> None:
     ("measured", "said"),
     [((0, 0), (5, 5)), ((3, 90), (3, 90)), ((50, 90), (5, 90)), ((50, 2), (5, 2))],
 )
-def test_joins_say_the_lower_rate(measured: tuple[int, int], said: tuple[int, int]) -> None:
+def test_reported_rate_is_capped_by_the_throttle(measured: tuple[int, int], said: tuple[int, int]) -> None:
     assert Throttle(5).capped(measured) == said

@@ -167,6 +167,6 @@ def test_the_daemon_dials_where_no_proxy_is_needed(
     asyncio.run(scenario())
 
 
-def test_daemons_learn_no_name_that_those_behind_a_proxy_would_look_up() -> None:
+def test_daemons_get_no_dns_address_on_port_443() -> None:
     kept = [Multiaddr("/dns/run.test/tcp/31337"), tcp_address("203.0.113.7", 443)]
     assert network._addresses_for_daemons([Multiaddr("/dns/run.test/tcp/443"), *kept]) == kept

@@ -1,4 +1,4 @@
-"""Answers as real servers send them, on loopback: each arrives whole, whichever end closes, also through a proxy."""
+"""The HTTP client on loopback: responses arrive whole, whichever end closes, and also through a proxy."""
 
 import asyncio
 import ssl
@@ -74,7 +74,7 @@ def answer_to(answer: bytes, *, stays: bool) -> bytes:
     ],
     ids=["length, open", "length, closed", "chunks", "an interim answer", "to the end"],
 )
-def test_an_answer_ends_where_its_head_says(answer: bytes, stays: bool) -> None:
+def test_response_body_ends_where_its_headers_specify(answer: bytes, stays: bool) -> None:
     assert answer_to(answer, stays=stays) == b"hello"
 
 
@@ -92,7 +92,7 @@ def test_an_answer_ends_where_its_head_says(answer: bytes, stays: bool) -> None:
     ],
     ids=lambda value: str(value)[:20],
 )
-def test_what_is_no_good_answer(answer: bytes, error: type[Exception], words: str) -> None:
+def test_invalid_response_raises(answer: bytes, error: type[Exception], words: str) -> None:
     with pytest.raises(error, match=words):
         answer_to(answer, stays=False)
 
@@ -131,7 +131,7 @@ def test_which_proxy(monkeypatch: pytest.MonkeyPatch) -> None:
         proxy_for(parse_address("https://elsewhere.example"))
 
 
-def test_a_silent_server_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_silent_server_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(web, "ANSWER_LIMIT_S", 0.2)
     with pytest.raises(WebLostError, match="no answer within"):
         answer_to(HEAD + b"\r\nhel", stays=True)
@@ -149,7 +149,7 @@ def self_signed(path: Path) -> ssl.SSLContext:
     return context
 
 
-def test_only_a_trusted_server_hears_a_request_and_it_hears_what_is_on_record(
+def test_request_goes_only_to_a_trusted_server_and_matches_the_ledger(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     post = Post("/a%20b?c=d", b"{}")

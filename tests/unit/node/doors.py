@@ -1,4 +1,4 @@
-"""A bootstrap node's door on the in-memory network: it serves a charter, later documents, and records."""
+"""A stand-in for a bootstrap node's server on the in-memory network. It serves a charter, amendments and records."""
 
 import asyncio
 from dataclasses import dataclass

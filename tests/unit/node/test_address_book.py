@@ -1,4 +1,4 @@
-"""Remembered addresses: signed by the peer that each names, bounded in number, and on disk whole or not at all."""
+"""The address book: its entries are signed by the peers they name, limited in number, and saved atomically."""
 
 import asyncio
 from pathlib import Path
@@ -65,7 +65,7 @@ def test_an_empty_folder_remembers_nobody(tmp_path: Path) -> None:
     assert not (tmp_path / "addresses").exists(), "nothing to write"
 
 
-def test_who_was_met_is_remembered_across_restarts_and_long_after(tmp_path: Path) -> None:
+def test_known_peers_are_remembered_across_restarts(tmp_path: Path) -> None:
     book = book_at(tmp_path / "addresses")
     book.learn([announced(1), announced(2, at=NOW_S + 5), announced(0)], RUN, NOW_S)
     book.use_port(4711)
@@ -75,7 +75,7 @@ def test_who_was_met_is_remembered_across_restarts_and_long_after(tmp_path: Path
     assert again.port == 4711
 
 
-def test_the_newest_address_counts_and_only_news_is_written(tmp_path: Path) -> None:
+def test_newest_address_wins_and_only_changes_are_written(tmp_path: Path) -> None:
     path = tmp_path / "addresses"
     book = book_at(path)
     moved = (address(1, 5005),)
@@ -90,7 +90,7 @@ def test_the_newest_address_counts_and_only_news_is_written(tmp_path: Path) -> N
     assert list(ways(book_at(path)).values()) == [list(moved)]
 
 
-def test_who_says_goodbye_stays_where_it_was_met(tmp_path: Path) -> None:
+def test_leaving_peer_keeps_its_last_address(tmp_path: Path) -> None:
     book = book_at(tmp_path / "addresses")
     book.learn([announced(1)], RUN, NOW_S)
     book.learn([announced(1, at=NOW_S + 1, phase="leaving", addresses=()), announced(2, phase="leaving")], RUN, NOW_S)
@@ -108,7 +108,7 @@ def test_who_says_goodbye_stays_where_it_was_met(tmp_path: Path) -> None:
         pytest.param(announced(1, at=NOW_S - 10_000), id="old already when it was found"),
     ],
 )
-def test_what_does_not_hold_is_not_learned(tmp_path: Path, data: bytes) -> None:
+def test_invalid_announcement_is_not_learned(tmp_path: Path, data: bytes) -> None:
     book = book_at(tmp_path / "addresses")
     book.learn([data], RUN, NOW_S)
     assert book.addresses_by_peer() == {}
@@ -121,7 +121,7 @@ def test_addresses_that_lead_elsewhere_are_not_dialled(tmp_path: Path) -> None:
     assert ways(book) == {peer_identity(1).peer_id: [good]}
 
 
-def test_the_book_is_bounded_and_the_long_gone_make_room(tmp_path: Path) -> None:
+def test_address_book_is_bounded_and_evicts_peers_not_seen_for_long(tmp_path: Path) -> None:
     book = book_at(tmp_path / "addresses")
     book.learn([announced(number) for number in range(1, MAX_REMEMBERED + 5)], RUN, NOW_S)
     assert len(book.addresses_by_peer()) == MAX_REMEMBERED
@@ -135,7 +135,7 @@ def test_the_book_is_bounded_and_the_long_gone_make_room(tmp_path: Path) -> None
     assert (tmp_path / "addresses").stat().st_size < MAX_REMEMBERED * wire.MAX_ANNOUNCEMENT_BYTES
 
 
-def test_a_damaged_file_is_said_and_written_anew(tmp_path: Path) -> None:
+def test_damaged_file_is_reported_and_rewritten(tmp_path: Path) -> None:
     path = tmp_path / "addresses"
     book = book_at(path)
     book.learn([announced(1)], RUN, NOW_S)
@@ -160,7 +160,7 @@ def test_entries_somebody_wrote_into_the_file_are_verified_again(tmp_path: Path)
     assert ways(book_at(path)) == {peer_identity(2).peer_id: [address(2)]}
 
 
-def test_the_book_learns_from_every_look_into_the_directory() -> None:
+def test_every_dht_lookup_is_passed_to_the_address_book() -> None:
     class DHT:
         async def announce(self, sealed: bytes, lifetime_s: float) -> None:
             heard.append((sealed, lifetime_s))

@@ -1,4 +1,4 @@
-"""A node tells its trainer when the learning rate falls, as the rules in force have it."""
+"""A node sends its trainer the learning rate and decay of the charter as currently amended."""
 
 import asyncio
 import socket
@@ -21,7 +21,7 @@ from tests.unit.state.samples import small_charter, zero_head
 
 
 @pytest.mark.parametrize("decay", [RateDecay(from_round=5, rounds=3), RateDecay(tokens=900)])
-def test_the_rules_of_the_head_count_and_not_those_of_the_first_charter(decay: RateDecay) -> None:
+def test_trainer_gets_the_decay_of_the_amended_charter(decay: RateDecay) -> None:
     async def heard() -> object:
         ours, theirs = socket.socketpair()
         trainer = TrainerEnd(theirs)

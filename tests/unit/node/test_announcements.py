@@ -1,4 +1,4 @@
-"""Entries of the directory: a valid signature is remembered, and the times are judged at every look."""
+"""DHT announcements: signature checks are cached, but age and passport are checked on every read."""
 
 import msgspec
 import pytest
@@ -38,20 +38,20 @@ def sealed(entry: wire.Announcement = ENTRY) -> bytes:
 
 
 @pytest.mark.parametrize("skew_s", [-MAX_CLOCK_SKEW_S - 1, MAX_CLOCK_SKEW_S + 1, -MAX_CLOCK_SKEW_S, 0.0])
-def test_a_remembered_entry_grows_old_like_any_other(skew_s: float) -> None:
+def test_cached_announcement_is_still_checked_for_age(skew_s: float) -> None:
     data = sealed()
     assert read_announcement(data, RUN, ENTRY.at) == ENTRY
     expected = ENTRY if abs(skew_s) <= MAX_CLOCK_SKEW_S else None
     assert read_announcement(data, RUN, ENTRY.at + skew_s) == expected
 
 
-def test_a_remembered_entry_ends_with_its_passport() -> None:
+def test_cached_announcement_expires_with_its_passport() -> None:
     data = sealed(msgspec.structs.replace(ENTRY, at=EXPIRES_S - 1.0))
     assert read_announcement(data, RUN, EXPIRES_S - 0.5) is not None
     assert read_announcement(data, RUN, EXPIRES_S + 0.5) is None
 
 
-def test_a_remembered_entry_ends_when_its_passport_is_withdrawn() -> None:
+def test_cached_announcement_is_rejected_once_its_passport_is_revoked() -> None:
     data = sealed()
     key = MEMBER_KEYS[0]
     assert read_announcement(data, RUN, ENTRY.at) == ENTRY
@@ -64,7 +64,7 @@ def test_a_remembered_entry_ends_when_its_passport_is_withdrawn() -> None:
     assert read_announcement(data, RUN.under(epochs.apply_document(RUN.rules, other)), ENTRY.at) == ENTRY
 
 
-def test_an_entry_holds_for_its_own_run_only_however_often_it_was_read() -> None:
+def test_cached_announcement_is_valid_only_for_its_own_run() -> None:
     data = sealed()
     other = Run(msgspec.structs.replace(small_charter(), run=msgspec.structs.replace(RUN.charter.run, name="other")))
     for _ in range(2):
@@ -72,10 +72,10 @@ def test_an_entry_holds_for_its_own_run_only_however_often_it_was_read() -> None
         assert read_announcement(data, other, ENTRY.at) is None
 
 
-def test_an_entry_under_another_name_is_passed_over_every_time() -> None:
+def test_announcement_signed_by_another_peer_is_always_ignored() -> None:
     stolen = wire.encode_sealed(wire.seal(peer_identity(2), ENTRY))
     assert [read_announcement(stolen, RUN, ENTRY.at) for _ in range(2)] == [None, None]
 
 
-def test_an_entry_names_the_region_of_its_passport() -> None:
+def test_announcement_must_name_the_region_of_its_passport() -> None:
     assert read_announcement(sealed(msgspec.structs.replace(ENTRY, region="asia")), RUN, ENTRY.at) is None

@@ -1,4 +1,4 @@
-"""A peer that starts without a state and reaches no other peer: it goes on dialling until one answers."""
+"""A peer that starts without a state and reaches no other peer keeps dialling until one answers."""
 
 import asyncio
 from collections.abc import Sequence
@@ -66,7 +66,7 @@ class Alone(Simulation):
         return peer
 
 
-def test_any_peer_met_before_that_comes_up_while_it_waits_gives_the_state() -> None:
+def test_state_is_fetched_from_any_known_peer_that_comes_online() -> None:
     async def scenario() -> None:
         sim = Alone(make_charter(1))
         await sim.start(0)
@@ -84,7 +84,7 @@ def test_any_peer_met_before_that_comes_up_while_it_waits_gives_the_state() -> N
     run_virtual(scenario())
 
 
-def test_with_nobody_there_at_all_the_wait_ends_in_a_sentence() -> None:
+def test_waiting_ends_with_a_network_error_if_no_peer_answers() -> None:
     async def scenario() -> None:
         sim = Alone(make_charter(1))
         sim.contacts = contacts_of(Wire(500), range(200, 200 + MAX_REMEMBERED_DIALLED))

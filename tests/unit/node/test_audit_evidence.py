@@ -1,4 +1,4 @@
-"""The statistics of audits, and the parsers of verdicts and of the trainer's files."""
+"""The statistics of spot checks, and the parsers of verdicts and of the trainer's files."""
 
 import math
 from contextlib import suppress
@@ -17,7 +17,7 @@ from swarm.node.spot_checks.trainer_side import SpotCheckFiles
 from swarm.node.spot_checks.verdicts import KEPT_FINDINGS, Finding, decide_standing, make_findings, t_statistics
 
 
-def test_without_training_t_is_standard_normal_whatever_all_updates_share() -> None:
+def test_t_statistic_is_standard_normal_without_training_despite_shared_noise() -> None:
     random = np.random.default_rng(0)
     found = [t_statistics(random.normal(size=(256, 4)) + random.normal(5, 3, (256, 1)), [64] * 4) for _ in range(500)]
     assert abs(np.mean(found)) < 0.1
@@ -25,7 +25,7 @@ def test_without_training_t_is_standard_normal_whatever_all_updates_share() -> N
 
 
 @pytest.mark.parametrize("value", [0.0, 1.0, 1e-300])
-def test_constant_cosines_pass_nobody(value: float) -> None:
+def test_constant_cosines_give_a_t_statistic_near_zero(value: float) -> None:
     assert max(map(abs, t_statistics(np.full((128, 2), value), [64, 64]))) < 0.1
 
 
@@ -43,13 +43,15 @@ def test_constant_cosines_pass_nobody(value: float) -> None:
         ([(name, 2, 0) for name in "abcd"], Standing.CHECKED),
     ],
 )
-def test_no_household_decides_alone(found: list[tuple[str, float, float]], standing: Standing | None) -> None:
+def test_no_single_group_of_checkers_decides_a_verdict(
+    found: list[tuple[str, float, float]], standing: Standing | None
+) -> None:
     assert decide_standing([Finding(frozenset(peers), *each) for peers, *each in found], Standing.UNCHECKED) is standing
 
 
 @pytest.mark.parametrize("slowest_t", [1.0, 3.0, 6.0, 12.0])
 @pytest.mark.parametrize("tokens", [[10, 1, 2, 5], [4] * 4])
-def test_an_honest_peer_does_not_fail_in_weeks_of_weak_or_strong_audits(slowest_t: float, tokens: list[int]) -> None:
+def test_honest_peer_never_fails_in_many_weak_or_strong_spot_checks(slowest_t: float, tokens: list[int]) -> None:
     random = Random(0)
     found = list[Finding]()
     for _ in range(2000):
@@ -60,13 +62,13 @@ def test_an_honest_peer_does_not_fail_in_weeks_of_weak_or_strong_audits(slowest_
         found = [] if standing else found
 
 
-def test_the_luck_of_others_in_weak_audits_fails_nobody() -> None:
+def test_lucky_scores_of_others_in_weak_spot_checks_fail_nobody() -> None:
     found = [make_findings(frozenset(name), [0.5, 3.4, 1.0, 0.5], [1] * 4)[0] for name in "abcdefgh"]
     assert decide_standing(found, Standing.CHECKED) is None
 
 
 @pytest.mark.parametrize(("t", "to_pass", "to_fail"), [(4, 2, 5), (2, 5, 13)])
-def test_the_median_number_of_audits_for_a_verdict(t: float, to_pass: int, to_fail: int) -> None:
+def test_median_number_of_spot_checks_for_a_verdict_is_bounded(t: float, to_pass: int, to_fail: int) -> None:
     random = Random(0)
 
     def audits(own_t: float, wanted: Standing) -> int:
@@ -86,7 +88,7 @@ def test_a_copy_fails_and_its_author_passes() -> None:
     assert copier < 3 < author
 
 
-def test_the_newest_verdict_holds() -> None:
+def test_newest_verdict_wins() -> None:
     old, new = ({bytes(8): each} for each in (Verdict(1, Standing.CHECKED), Verdict(2, Standing.FAILED)))
     assert newest_verdicts([pack_verdicts(new), None, pack_verdicts(old)]) == new
     for wrong in (bytes(12), b"\x07" * 13, bytes(13) * (wire.MAX_PEERS + 1)):
@@ -95,12 +97,12 @@ def test_the_newest_verdict_holds() -> None:
 
 
 @given(st.lists(st.binary(min_size=12, max_size=13), max_size=3).map(b"".join))
-def test_any_bytes_are_verdicts_or_refused(data: bytes) -> None:
+def test_arbitrary_bytes_parse_as_verdicts_or_raise_protocol_error(data: bytes) -> None:
     with suppress(ProtocolError):
         assert newest_verdicts([pack_verdicts(found := newest_verdicts([data]))]) == found
 
 
-def test_an_old_or_torn_claim_is_none(tmp_path: Path) -> None:
+def test_old_or_truncated_claim_reads_as_empty(tmp_path: Path) -> None:
     files = SpotCheckFiles(tmp_path)
     claim = wire.Claim((wire.Sequences("a", 0, 2, (5, 70_000)),), True)
     files.keep_claim(1, claim)

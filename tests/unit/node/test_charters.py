@@ -1,4 +1,4 @@
-"""A peer gets the charter from any node that serves it: a busy node, or one of another run, is no obstacle."""
+"""A peer fetches the charter from any node that serves it, skipping busy nodes and those of other runs."""
 
 import asyncio
 from dataclasses import dataclass
@@ -55,11 +55,11 @@ def test_a_pinned_run_is_found_behind_a_peer_that_serves_another() -> None:
     assert "did not give its charter" in said[1]
 
 
-def test_without_a_pin_the_first_charter_counts() -> None:
+def test_first_charter_is_used_if_no_run_is_pinned() -> None:
     assert Asked((None, OTHER, OURS)).charter(None)[0] == OTHER
 
 
-def test_where_nobody_has_the_run_the_cause_is_named() -> None:
+def test_error_names_the_cause_if_no_peer_serves_the_run() -> None:
     with pytest.raises(CharterError, match=f"has run id {Run(OTHER).id}, not the {Run(OURS).id}"):
         Asked((None, OTHER)).charter(Run(OURS).id)
     with pytest.raises(NetworkError, match=r"nobody gave a charter \(.*\): join through"):

@@ -1,4 +1,4 @@
-"""A peer with a wrong clock says so once, and other peers stay silent. No single peer can make a clock look wrong."""
+"""A peer with a wrong clock reports it once, and other peers do not. No single peer can make a clock look wrong."""
 
 import asyncio
 from collections.abc import Sequence
@@ -41,12 +41,12 @@ FAR = Link(min_latency_s=0.4, max_latency_s=0.5)
         ([-299.0, -300.0, 86_400.0], -299.0),
     ],
 )
-def test_the_median_decides(ahead_s: list[float], error_s: float) -> None:
+def test_clock_error_is_the_median_of_the_offsets(ahead_s: list[float], error_s: float) -> None:
     assert clock_error_s(ahead_s) == error_s
 
 
 @given(st.lists(st.floats(-1e9, 1e9), min_size=1), st.lists(st.floats(-MAX_ERROR_S, MAX_ERROR_S)))
-def test_liars_who_are_no_more_than_the_honest_change_nothing(lies: list[float], honest: list[float]) -> None:
+def test_liars_without_a_majority_do_not_change_the_clock_error(lies: list[float], honest: list[float]) -> None:
     assert clock_error_s([*lies, *honest, *[0.0] * max(0, len(lies) - len(honest))]) == 0.0
 
 
@@ -96,7 +96,9 @@ class World:
         pytest.param(0.0, [MINUTES_5], -MINUTES_5, id="one of two"),
     ],
 )
-def test_whoever_has_the_wrong_clock_says_so(mine_s: float, theirs_s: list[float], wrong_s: float | None) -> None:
+def test_only_the_peer_with_the_wrong_clock_reports_it(
+    mine_s: float, theirs_s: list[float], wrong_s: float | None
+) -> None:
     async def main() -> World:
         world = World(theirs_s)
         world.mine_s = mine_s
@@ -117,7 +119,7 @@ def test_whoever_has_the_wrong_clock_says_so(mine_s: float, theirs_s: list[float
     assert "timedatectl" in text
 
 
-def test_it_is_said_once_until_it_changes() -> None:
+def test_wrong_clock_is_reported_once_until_the_offset_changes() -> None:
     async def main() -> World:
         world = World([0.0, 0.0, 0.0])
         caller = await world.caller()

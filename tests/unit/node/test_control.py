@@ -1,4 +1,4 @@
-"""The node's half of the control socket: lines, a budget of bytes, and no descriptors."""
+"""The node's end of the control socket to its trainer: it reads lines, limits bytes and refuses file descriptors."""
 
 import array
 import asyncio
@@ -52,7 +52,7 @@ def play(scene: Callable[[ControlSocket, socket.socket, ManualClock], Coroutine[
     asyncio.run(run())
 
 
-def test_lines_come_one_by_one_and_end_with_the_trainer() -> None:
+def test_lines_are_read_one_by_one_until_the_trainer_closes() -> None:
     async def scene(control: ControlSocket, trainer: socket.socket, clock: ManualClock) -> None:
         trainer.sendall(b"one\ntw")
         assert await control.readline() == b"one\n"
@@ -65,7 +65,7 @@ def test_lines_come_one_by_one_and_end_with_the_trainer() -> None:
     play(scene)
 
 
-def test_what_the_trainer_has_not_read_yet_waits() -> None:
+def test_writes_are_buffered_until_the_trainer_reads_them() -> None:
     async def scene(control: ControlSocket, trainer: socket.socket, clock: ManualClock) -> None:
         text = os.urandom(2_000_000)
         control.write(text[:1000])
@@ -94,7 +94,7 @@ def test_a_descriptor_is_closed_unread_and_ends_the_connection() -> None:
     play(scene)
 
 
-def test_more_than_the_reports_need_is_refused() -> None:
+def test_bytes_beyond_the_budget_are_refused() -> None:
     async def scene(control: ControlSocket, trainer: socket.socket, clock: ManualClock) -> None:
         line = b"x" * 1023 + b"\n"
         for _ in range(BUDGET_BYTES // len(line)):
@@ -110,7 +110,7 @@ def test_more_than_the_reports_need_is_refused() -> None:
     play(scene)
 
 
-def test_a_message_longer_than_any_is_refused() -> None:
+def test_overlong_message_is_refused() -> None:
     async def scene(control: ControlSocket, trainer: socket.socket, clock: ManualClock) -> None:
         trainer.sendall(b"x" * (2 * MAX_REPORT_BYTES + 1))
         with pytest.raises(ModelError, match="is too long"):
@@ -119,7 +119,7 @@ def test_a_message_longer_than_any_is_refused() -> None:
     play(scene)
 
 
-def test_the_budget_fills_with_time_and_rounds_and_never_beyond_its_size() -> None:
+def test_budget_refills_with_time_and_rounds_up_to_its_capacity() -> None:
     clock = ManualClock()
     budget = ByteBudget(clock)
     assert budget.spend(BUDGET_BYTES)
@@ -166,17 +166,17 @@ def test_only_the_first_message_says_how_the_trainer_is_confined() -> None:
 
 
 @pytest.mark.parametrize("line", [b"", b"{", b'{"t":"Text","data":"x"}', b'{"t":"Released","data":"x"}', b"\xff"])
-def test_what_is_no_message_is_refused(line: bytes) -> None:
+def test_invalid_message_is_refused(line: bytes) -> None:
     assert listen(line)[1] == "the trainer sent its node something that is not a valid message"
 
 
-def test_figures_that_are_only_shown_lose_their_last_digits() -> None:
+def test_display_only_figures_are_rounded() -> None:
     report = Progress(1, 2, np.pi, 300, 12345.678)
     (heard,), _ = listen(msgspec.json.encode(report))
     assert (heard.loss, heard.tokens_per_s, heard.tokens) == (3.142, 12350.0, 300)
 
 
-def test_a_process_that_no_peer_started_is_told_so(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_invalid_control_descriptor_variable_is_a_usage_error(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     from swarm.diloco.handle import SupervisedNode
     from swarm.errors import UsageError
 

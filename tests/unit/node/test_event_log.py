@@ -1,4 +1,4 @@
-"""The file of events: one line each, and a line torn by a full disk spoils no other."""
+"""The event log: each event is one line, and a line truncated by a full disk does not corrupt the next."""
 
 import asyncio
 from pathlib import Path
@@ -34,7 +34,7 @@ def test_every_event_is_a_line_on_stdout_and_in_the_file(tmp_path: Path, capfdbi
     assert capfdbinary.readouterr().out == (tmp_path / "events.jsonl").read_bytes()
 
 
-def test_a_torn_line_is_closed_before_the_next_one(tmp_path: Path) -> None:
+def test_truncated_line_is_terminated_before_the_next_one(tmp_path: Path) -> None:
     log(tmp_path, NOTE)
     path = tmp_path / "events.jsonl"
     path.write_bytes(path.read_bytes() * 2)
@@ -45,7 +45,7 @@ def test_a_torn_line_is_closed_before_the_next_one(tmp_path: Path) -> None:
     assert torn == first[:-6]
 
 
-def test_a_full_disk_is_one_sentence(tmp_path: Path) -> None:
+def test_full_disk_raises_a_clear_error(tmp_path: Path) -> None:
     (tmp_path / "events.jsonl").symlink_to("/dev/full")
     with pytest.raises(StateError, match=r"cannot write .*events\.jsonl: No space left on device"):
         log(tmp_path, NOTE)

@@ -1,4 +1,4 @@
-"""Heads and receipts between peers: the ones that honest peers keep of each other, and how a rewritten ledger shows."""
+"""Peers exchange signed ledger heads and receipts as each other's notaries, which exposes a rewritten ledger."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -124,7 +124,7 @@ async def settled(peer: Peer, ready: Callable[[], bool]) -> None:
             await asyncio.sleep(0)
 
 
-def test_heads_of_a_growing_ledger_are_kept_each_proven_from_the_one_before(tmp_path: Path) -> None:
+def test_notary_keeps_heads_of_a_growing_ledger_with_consistency_proofs(tmp_path: Path) -> None:
     async def scene(network: MemoryNetwork, ada: Peer, bo: Peer) -> None:
         for round_number in range(1, 5):
             ada.record(5 * round_number)
@@ -206,7 +206,7 @@ def test_a_shorter_ledger_is_a_fork_and_evidence_is_bounded(tmp_path: Path) -> N
     play(tmp_path, scene)
 
 
-def test_who_does_not_stay_to_prove_a_head_leaves_it_as_evidence(tmp_path: Path) -> None:
+def test_head_whose_sender_leaves_before_proving_it_is_kept_as_unproven(tmp_path: Path) -> None:
     async def scene(network: MemoryNetwork, ada: Peer, bo: Peer) -> None:
         ada.record(3)
         await ada.show(1, BO)
@@ -270,7 +270,7 @@ def test_a_peer_that_cannot_be_reached_gets_its_receipts_later(tmp_path: Path) -
     play(tmp_path, scene)
 
 
-def test_witness_files_are_bounded_and_outlive_the_process(tmp_path: Path) -> None:
+def test_notary_files_are_bounded_and_survive_a_restart(tmp_path: Path) -> None:
     notary = Notary(tmp_path)
     for size in range(1, 3 * KEPT_HEADS):
         head = TreeHead(RUN.id, size, bytes(32), size, 0.0)
@@ -282,7 +282,7 @@ def test_witness_files_are_bounded_and_outlive_the_process(tmp_path: Path) -> No
     assert known.size == 3 * KEPT_HEADS - 1
 
 
-def test_a_damaged_head_is_passed_over(tmp_path: Path) -> None:
+def test_damaged_head_is_skipped(tmp_path: Path) -> None:
     notary = Notary(tmp_path)
     for size in (3, 5):
         head = TreeHead(RUN.id, size, bytes(32), size, 0.0)
@@ -295,6 +295,6 @@ def test_a_damaged_head_is_passed_over(tmp_path: Path) -> None:
     assert known.size == 3
 
 
-def test_a_head_over_nothing_is_not_read() -> None:
+def test_head_of_an_empty_ledger_is_rejected() -> None:
     with pytest.raises(ProtocolError):
         TreeHead.read(TreeHead(RUN.id, 0, bytes(32), 1, 0.0).sign(ADA))

@@ -22,7 +22,7 @@ class Shared:
         return (self.entry,)
 
 
-def test_both_machines_say_that_their_key_is_in_use_twice_and_say_it_once() -> None:
+def test_both_machines_warn_once_about_a_shared_key() -> None:
     async def scenario() -> None:
         shared = Shared()
         said = {"first": list[str](), "copy": list[str]()}
@@ -44,7 +44,7 @@ def test_both_machines_say_that_their_key_is_in_use_twice_and_say_it_once() -> N
     asyncio.run(scenario())
 
 
-def test_what_a_peer_announced_before_it_was_started_anew_is_its_own() -> None:
+def test_own_announcement_from_before_a_restart_causes_no_warning() -> None:
     async def scenario() -> None:
         shared = Shared()
         said = list[str]()

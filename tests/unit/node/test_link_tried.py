@@ -1,4 +1,4 @@
-"""A newcomer tries its link again before it believes a rate that would turn it away."""
+"""A newcomer measures its link again before it accepts a rate that is too low to join."""
 
 import asyncio
 from typing import Any
@@ -12,7 +12,7 @@ from swarm.node.lifecycle import preflight
 @pytest.mark.parametrize(
     ("mbits", "believed", "trials"), [((1.5, 900), 900, 2), ((1.5, 1), 1.5, 2), ((15, 900), 15, 1)]
 )
-def test_a_stall_is_no_slow_link(
+def test_brief_stall_is_not_mistaken_for_a_slow_link(
     monkeypatch: pytest.MonkeyPatch, mbits: tuple[float, ...], believed: float, trials: int
 ) -> None:
     left = list(mbits)

@@ -1,4 +1,4 @@
-"""Admission while rules change: an expired passport is good until its peer's group ends, a revoked one is refused."""
+"""Admission while rules change: an expired passport still works for a peer in the roster, but a revoked one never."""
 
 import pytest
 
@@ -36,14 +36,14 @@ def verdict(now_s: float, ctx: Context | None, *documents: bytes) -> Admitted | 
 
 
 @pytest.mark.parametrize("seated", [set[PeerId](), {PEER}])
-def test_an_expired_passport_opens_streams_of_the_group_it_is_seated_in_alone(seated: set[PeerId]) -> None:
+def test_expired_passport_is_admitted_only_while_its_peer_is_in_the_roster(seated: set[PeerId]) -> None:
     assert isinstance(verdict(CREATED_S + 499, Standing(seated)), Admitted)
     found = verdict(CREATED_S + 500, Standing(seated))
     assert isinstance(found, Admitted) if seated else found == Refused(Reason.EXPIRED)
     assert verdict(CREATED_S + 500, None) == Refused(Reason.EXPIRED)
 
 
-def test_a_seat_helps_nobody_whose_passport_the_rules_in_force_refuse() -> None:
+def test_revoked_passport_is_refused_even_in_the_roster() -> None:
     gone = revocation(RUN.id, MEMBER_KEYS[0].peer_id, [MEMBER_KEYS[0]], peer=PEER)
     for now_s in (CREATED_S + 1, CREATED_S + 500):
         assert verdict(now_s, Standing({PEER}), gone) == Refused(Reason.REVOKED)

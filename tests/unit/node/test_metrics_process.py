@@ -1,4 +1,4 @@
-"""The process that speaks with metrics services: all it can do to its node is a ledger line, a note, or its own end."""
+"""The process that talks to metrics services: it can only ask its node for a ledger entry, send a note, or exit."""
 
 import asyncio
 import json
@@ -84,7 +84,7 @@ def play(node: Callable[[], Node], story: Callable[[Node], Awaitable[None]]) -> 
 
 
 @LONG
-def test_figures_arrive_and_the_node_has_them_on_record(
+def test_metrics_arrive_and_are_recorded_in_the_ledger(
     stand_in: StandIn, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("WANDB_API_KEY", KEY)
@@ -154,7 +154,7 @@ def test_no_process_is_started_without_a_permit(tmp_path: Path) -> None:
     assert there in node.said[0]
 
 
-def test_rounds_go_on_without_the_process_and_one_note_says_so(stand_in: StandIn, tmp_path: Path) -> None:
+def test_rounds_continue_with_one_note_after_the_process_dies(stand_in: StandIn, tmp_path: Path) -> None:
     async def story(node: Node) -> None:
         assert node.services.process is not None
         os.kill(node.services.process.pid, signal.SIGKILL)
@@ -190,7 +190,7 @@ time.sleep(60)
     ],
     ids=["no message", "a long one", "another address"],
 )
-def test_a_process_that_says_something_else(
+def test_unexpected_messages_of_the_process_are_reported_and_not_recorded(
     message: str, said: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     program = tmp_path / "impostor"
@@ -228,7 +228,7 @@ print(came_of(lambda: __import__("wave")))
 @LONG
 @pytest.mark.parametrize("identity", [None, "/etc/tapestry/spring.key"])
 @pytest.mark.skipif(landlock.abi() < landlock.MIN_ABI, reason="this kernel has no Landlock")
-def test_the_process_opens_nothing_of_its_node(tmp_path: Path, identity: str | None) -> None:
+def test_process_cannot_open_the_files_of_its_node(tmp_path: Path, identity: str | None) -> None:
     (tmp_path / "identity.key").write_text("key")
     readable = sandbox.readable_to_sinks(NodeConfig(join=(), state=str(tmp_path), identity=identity))
     assert not any(Path(identity or tmp_path).is_relative_to(place) for place in readable)

@@ -19,7 +19,7 @@ from tests.simulation import peer_identity
 
 
 def test_a_wait_for_a_passport_ends_with_its_daemon(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise the newcomer would wait at the door of a run that can no longer reach it."""
+    """Otherwise the newcomer would keep waiting for a run that can no longer reach it."""
     started: list[Daemon] = []
     start = Daemon.start
 

@@ -18,7 +18,9 @@ from swarm.node.lifecycle.paths import default_state
         ("/far", "/far", "/far"),
     ],
 )
-def test_default_folders(system: str, xdg: str | None, state: str, cache: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_default_state_and_cache_folders_are_unchanged(
+    system: str, xdg: str | None, state: str, cache: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("sys.platform", system)
     monkeypatch.setenv("HOME", "/ada")
     for name in ("XDG_STATE_HOME", "XDG_CACHE_HOME"):

@@ -1,4 +1,4 @@
-"""A node whose trainer works under differential privacy: the updates it withholds, and the mark that never falls."""
+"""A node whose trainer uses differential privacy: which updates it withholds, and its watermark of privacy spent."""
 
 import asyncio
 import socket
@@ -34,7 +34,7 @@ def receipt(steps: int, update_steps: int = 3) -> Receipt:
     return Receipt(Spent("sequence", steps / 10, 1e-6, 1.0, 1.0, steps, "made up"), update_steps)
 
 
-def test_reports_lose_what_depends_on_private_records() -> None:
+def test_reports_omit_figures_that_depend_on_private_data() -> None:
     told = without_private_figures(Progress(2, 5, 1.25, 613, 99.5), STEP_TOKENS)
     assert told == Progress(2, 5, None, 5 * STEP_TOKENS, 0.0)
     made = UpdateMade(2, 613, 1.25, 5, 99.5, 0.1, receipt(5))
@@ -42,7 +42,7 @@ def test_reports_lose_what_depends_on_private_records() -> None:
     assert without_private_figures(TrainerHello("ab"), STEP_TOKENS) == TrainerHello("ab")
 
 
-def test_the_mark_outlives_restarts_and_refuses_an_account_that_was_put_back(tmp_path: Path) -> None:
+def test_watermark_survives_restarts_and_refuses_a_rolled_back_account(tmp_path: Path) -> None:
     said: list[str] = []
 
     def confirm(given: Receipt | None) -> Receipt | None:
@@ -63,8 +63,8 @@ def test_the_mark_outlives_restarts_and_refuses_an_account_that_was_put_back(tmp
         Spending(tmp_path, said.append)
 
 
-def test_an_older_copy_of_the_whole_state_folder_is_held_to_what_is_on_record(tmp_path: Path) -> None:
-    """The account and the mark both say step 4; the records that other peers hold say step 40."""
+def test_restored_state_folder_is_checked_against_the_commit_records(tmp_path: Path) -> None:
+    """The account and the watermark are both at step 4, while the records that other peers hold are at step 40."""
     run = Run(small_charter())
     me = peer_identity(1)
     chain = make_chain(run, 3)
@@ -105,7 +105,7 @@ def stating(made: MadeRound, me: Identity, spent: Spent) -> bytes:
     return wire.encode(Record(wire.encode(value), ()))
 
 
-def test_an_island_adds_to_the_steps_of_its_round(tmp_path: Path) -> None:
+def test_training_during_a_partition_adds_to_the_steps_of_its_round(tmp_path: Path) -> None:
     spending = Spending(tmp_path, lambda _: None)
     spending.begin()
     assert asyncio.run(spending.confirm(receipt(3, 3))) is not None
@@ -156,7 +156,7 @@ def test_a_unit_that_released_peers_cannot_read_is_refused_under_their_charters(
         training.link_settings(msgspec.structs.replace(small_charter(), needs="0.8"))
 
 
-def test_spending_is_published_and_its_end_is_said_once(tmp_path: Path) -> None:
+def test_privacy_spent_is_published_and_exhaustion_is_reported_once(tmp_path: Path) -> None:
     said: list[events.AnyEvent] = []
     rules = DpRules(epsilon=1.4, noise_multiplier=1.0, max_grad_norm=1.0)
     training = PrivateTraining(rules, tmp_path, said.append)
@@ -171,7 +171,7 @@ def test_spending_is_published_and_its_end_is_said_once(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("epsilon", [2.5, float("nan"), -1.0])
-def test_a_join_publishes_what_was_spent_and_no_nonsense(epsilon: float) -> None:
+def test_join_carries_the_privacy_spent_and_invalid_values_are_refused(epsilon: float) -> None:
     run = Run(small_charter())
     ada = peer_identity(0)
     spent = msgspec.structs.replace(receipt(10).spent, epsilon=epsilon)

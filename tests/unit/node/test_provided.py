@@ -1,4 +1,4 @@
-"""A peer without data of its own: the charter's corpora bind it as a policy would, and are on its records."""
+"""A peer without data of its own: the labels of the charter's corpora act as its data policy."""
 
 from pathlib import Path
 
@@ -44,7 +44,7 @@ def test_the_charter_labels_the_runs_text_and_the_policy_is_kept(tmp_path: Path)
     assert "GPL-2.0" in denied.reason
 
 
-def test_a_run_without_text_says_what_is_missing(tmp_path: Path) -> None:
+def test_run_without_a_corpus_asks_for_data(tmp_path: Path) -> None:
     with pytest.raises(UnlabelledDataError, match=r"provides no text of its own: give --data"):
         with_corpus_policy(NodeConfig(join=(), state=str(tmp_path), corpora_bytes=1), providing())
     own = NodeConfig(join=(), state=str(tmp_path), policy="p")

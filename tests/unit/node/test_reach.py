@@ -1,4 +1,4 @@
-"""How a peer learns how it can be reached: from answers alone. Silence changes nothing, and a change is reported."""
+"""How a peer learns whether it is dialable. Only answers change the verdict, and each change is reported."""
 
 import asyncio
 from collections.abc import Coroutine, Sequence
@@ -88,7 +88,7 @@ def test_a_peer_behind_a_proxy_asks_nobody_and_keeps_its_relays_while_the_proxy_
     run_virtual(scenario())
 
 
-def test_who_cannot_be_dialled_announces_relays_and_no_address() -> None:
+def test_undialable_peer_announces_relays_and_no_address() -> None:
     async def scenario() -> None:
         world = World()
         world.says(NO)
@@ -110,7 +110,7 @@ def test_a_forwarded_port_is_announced_where_others_see_it() -> None:
     run_virtual(scenario())
 
 
-def test_a_host_of_ones_choice_comes_first_and_its_port_is_asked_about() -> None:
+def test_configured_host_is_announced_first_and_its_port_is_checked() -> None:
     async def scenario() -> None:
         world = World("example.org:443", "/ip4/198.51.100.9")
         name = f"/dns/example.org/tcp/443/p2p/{ME}"
@@ -137,7 +137,7 @@ def test_people_are_shown_the_address_where_others_see_this_peer() -> None:
     assert Reach(False, (), ()).shown_address == ""
 
 
-def test_silence_changes_nothing_and_a_change_is_told_once() -> None:
+def test_missing_answers_change_nothing_and_a_change_is_reported_once() -> None:
     async def scenario() -> None:
         world = World()
         changes: list[Reach] = []
@@ -159,7 +159,7 @@ def test_silence_changes_nothing_and_a_change_is_told_once() -> None:
     run_virtual(scenario())
 
 
-def test_a_relay_whose_parked_stream_was_lost_is_replaced_soon_and_doubts_do_not_pile_up() -> None:
+def test_relay_that_lost_its_parked_stream_is_replaced_soon() -> None:
     async def scenario() -> None:
         world = World()
         changes: list[Reach] = []
@@ -200,7 +200,7 @@ def test_relays_that_are_all_gone_at_once_are_replaced_by_others() -> None:
     run_virtual(scenario())
 
 
-def test_a_success_from_this_machine_counts_on_loopback_only() -> None:
+def test_dial_back_from_the_same_machine_counts_only_on_loopback() -> None:
     async def scenario() -> None:
         world = World()
         world.near = set(OTHERS[:3])
@@ -273,7 +273,7 @@ class _Running:
         await asyncio.gather(self._task, return_exceptions=True)
 
 
-def test_a_peer_that_listens_on_another_ip_version_than_it_enters_by_is_told() -> None:
+def test_peer_is_warned_if_it_connects_over_ipv6_but_listens_on_ipv4() -> None:
     def warnings(host: str) -> list[str]:
         world = World()
         world.answers = {OTHERS[0]: DialledBack(host, False, False)}

@@ -1,4 +1,4 @@
-"""The length of a round from the paces in the last roster."""
+"""How a round's length is planned from the training speeds (paces) in the last roster."""
 
 import pytest
 from hypothesis import given
@@ -22,20 +22,20 @@ from swarm.node.training.round_length import LARGEST_PACE, LONGEST_S, another_fi
         (10**12, [1.0], LONGEST_S),
     ],
 )
-def test_a_round_is_as_long_as_all_together_need_for_the_target(
+def test_round_lasts_until_all_peers_together_reach_the_token_target(
     target: int, paces: list[float], seconds: float | None
 ) -> None:
     assert planned_s(target, paces) == seconds
 
 
 @given(paces=st.lists(st.floats(0.1, 1e6), min_size=2, max_size=20), boast=st.floats(1e7, 1e12))
-def test_one_boast_shortens_a_round_by_a_bounded_factor(paces: list[float], boast: float) -> None:
+def test_one_exaggerated_pace_shortens_a_round_by_a_bounded_factor(paces: list[float], boast: float) -> None:
     """However fast a peer claims to be, its pace counts for at most 32 times the lower median of all paces."""
     middle = sorted([*paces, boast])[len(paces) // 2]
     assert swarm_pace([*paces, boast]) <= sum(paces) + LARGEST_PACE * middle * 1.001
 
 
-def test_a_step_is_begun_if_it_ends_in_time_or_a_hundredth_later() -> None:
+def test_step_starts_only_if_it_overruns_the_plan_by_at_most_one_percent() -> None:
     assert another_fits(elapsed_s=9.0, step_s=1.0, planned_s=10.0)
     assert another_fits(elapsed_s=9.0, step_s=1.09, planned_s=10.0)
     assert not another_fits(elapsed_s=9.0, step_s=1.11, planned_s=10.0)

@@ -58,7 +58,7 @@ def attempts(settings: NodeConfig, tmp_path: Path, ruleset: int | None) -> list[
     return done.stdout.splitlines()
 
 
-def test_the_data_cannot_be_opened_and_its_own_can(settings: NodeConfig, tmp_path: Path) -> None:
+def test_node_can_open_its_own_files_but_not_the_data(settings: NodeConfig, tmp_path: Path) -> None:
     built = sandbox.build(settings, tmp_path / "temporary", [tmp_path / "data"])
     if landlock.abi() < landlock.MIN_ABI:
         assert not built.hide_data
@@ -71,7 +71,7 @@ def test_the_data_cannot_be_opened_and_its_own_can(settings: NodeConfig, tmp_pat
     assert attempts(settings, tmp_path, built.ruleset) == [no, no, no, "1", yes, no, yes, yes, yes, yes]
 
 
-def test_without_walls_all_of_it_can_be_done(settings: NodeConfig, tmp_path: Path) -> None:
+def test_all_accesses_succeed_without_a_sandbox(settings: NodeConfig, tmp_path: Path) -> None:
     assert attempts(settings, tmp_path, None) == [*["done"] * 3, "0", *["done"] * 6]
 
 
@@ -120,7 +120,7 @@ def test_the_data_cannot_be_reached_through_a_process_that_holds_it(
         assert set(reached) == {"working folder", "root", "descriptor", "memory"}
 
 
-def test_data_among_what_the_node_needs_is_said_and_refused_where_confinement_is_demanded(
+def test_data_overlapping_the_state_folder_is_refused_if_confinement_is_required(
     settings: NodeConfig, tmp_path: Path
 ) -> None:
     inside = Path(settings.state) / "data"
@@ -132,7 +132,7 @@ def test_data_among_what_the_node_needs_is_said_and_refused_where_confinement_is
             NodeProcess(settings, [data], levels.CONFINED)
 
 
-def test_a_kernel_without_landlock_is_said(
+def test_kernel_without_landlock_is_reported(
     settings: NodeConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(landlock, "abi", lambda: 0)
@@ -156,7 +156,7 @@ def test_a_folder_that_somebody_else_put_there_is_not_used(short_folder: Path, m
     assert other.parent == short_folder
 
 
-def test_names_are_looked_up_where_the_systems_link_points(tmp_path: Path) -> None:
+def test_resolver_settings_follow_the_resolv_conf_symlink(tmp_path: Path) -> None:
     file = tmp_path / "wsl" / "resolv.conf"
     file.parent.mkdir()
     file.touch()

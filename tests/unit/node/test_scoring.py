@@ -92,7 +92,7 @@ def test_a_trainer_at_work_scores_between_two_steps_and_its_update_is_still_want
     play(scene)
 
 
-def test_what_is_said_while_a_base_is_written_comes_behind_it() -> None:
+def test_messages_sent_while_a_base_is_written_arrive_after_it() -> None:
     async def scene(trainer: Trainer) -> None:
         trainer.end.begin(HEAD)
         trainer.end.finish()
@@ -107,7 +107,7 @@ def test_what_is_said_while_a_base_is_written_comes_behind_it() -> None:
     play(scene)
 
 
-def test_what_is_scored_stays_though_a_base_is_given_meanwhile() -> None:
+def test_scored_candidate_is_kept_when_a_new_base_arrives() -> None:
     async def scene(trainer: Trainer) -> None:
         scoring = asks(trainer)
         asked = await trainer.hears()
@@ -124,7 +124,7 @@ def test_what_is_scored_stays_though_a_base_is_given_meanwhile() -> None:
     play(scene)
 
 
-def test_an_answer_that_nobody_waits_for_any_more_is_no_later_ones() -> None:
+def test_answer_to_a_cancelled_request_is_not_used_for_a_later_one() -> None:
     async def scene(trainer: Trainer) -> None:
         first = asks(trainer)
         assert isinstance(await trainer.hears(), Score)

@@ -1,4 +1,4 @@
-"""The vectors between node and trainer: both see the same in every placement, and old bases are let go."""
+"""Vectors shared by node and trainer: both see the same values in memory or in files, and old bases are freed."""
 
 import asyncio
 import os
@@ -27,10 +27,10 @@ BASE_N = np.linspace(-1, 1, 1_000_000, dtype=np.float32)
     ("placement", "in_memory", "in_file"),
     [(Placement(), 5, 0), (Placement(state="files"), 1, 4), (Placement(state="files", update="files"), 0, 4.5)],
 )
-def test_bases_and_update_lie_where_the_node_says(
+def test_bases_and_update_are_stored_where_the_placement_specifies(
     tmp_path: Path, placement: Placement, in_memory: float, in_file: float
 ) -> None:
-    """The sizes are bytes a parameter: an update in a file takes two for each element of a fragment."""
+    """The sizes are in bytes per parameter. An update in a file takes two bytes for each element of a fragment."""
     with open(make_shared_fd(), "rb") as memory, (tmp_path / "file").open("w+b") as file:
         node = SharedVectors.lay_out(memory.fileno(), FRAGMENTS, placement, file.fileno(), tmp_path)
         trainer = SharedVectors(memory.fileno(), file.fileno())
@@ -42,7 +42,7 @@ def test_bases_and_update_lie_where_the_node_says(
     assert taken == pytest.approx([in_memory, in_file], abs=0.05)
 
 
-def test_a_folder_without_a_file_is_named(tmp_path: Path) -> None:
+def test_file_placement_without_a_file_raises_an_error_naming_the_folder(tmp_path: Path) -> None:
     with open(make_shared_fd(), "rb") as memory, pytest.raises(StateError, match=str(tmp_path)):
         SharedVectors.lay_out(memory.fileno(), FRAGMENTS, Placement(state="files"), -1, tmp_path)
 
@@ -70,7 +70,7 @@ def test_a_trainer_that_makes_no_step_holds_only_the_newest_base() -> None:
     asyncio.run(main())
 
 
-def test_a_pause_just_before_a_base_leaves_the_trainer_the_one_that_it_follows_from() -> None:
+def test_pause_just_before_a_new_base_keeps_the_trainers_previous_base() -> None:
     """A peer that falls behind pauses its trainer at any time, and then writes the missed rounds into free slots."""
 
     async def main() -> None:

@@ -1,4 +1,4 @@
-"""Output that nobody reads any more stops a program like a closed terminal, and ends it with no error."""
+"""If nobody reads a program's output any more, it stops without an error, as if its terminal had closed."""
 
 import os
 import pty
@@ -11,7 +11,7 @@ from swarm.node.lifecycle.signals import tolerate_closed_output
 
 
 @pytest.mark.parametrize("opened", [pty.openpty, os.pipe])
-def test_a_failed_write_is_a_hang_up(opened: Callable[[], tuple[int, int]], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_write_raises_sighup(opened: Callable[[], tuple[int, int]], monkeypatch: pytest.MonkeyPatch) -> None:
     heard: list[int] = []
     reader, writer = opened()
     os.close(reader)

@@ -1,4 +1,7 @@
-"""Figures for metrics services: by permit, on record, no loss of data that is not open; and each service's client."""
+"""Sending metrics (figures) to services such as W&B and Trackio.
+
+Each request needs a permit and a ledger entry, and the training loss is sent only if the data is open.
+"""
 
 import asyncio
 import json
@@ -125,14 +128,14 @@ def test_figures_go_to_no_address_that_the_policy_does_not_name() -> None:
 
 @pytest.mark.parametrize("label", list(Label))
 @pytest.mark.parametrize("privacy", [(), (Privacy.DP,), (Privacy.SECAGG,)])
-def test_a_loss_leaves_the_run_only_for_open_data_under_no_protection(
+def test_loss_is_exported_only_for_open_data_without_privacy_protection(
     label: Label, privacy: tuple[Privacy, ...]
 ) -> None:
     tells = gate_for(HERE.origin, label=label, privacy=privacy).may_export_loss
     assert tells == (label is Label.OPEN and not privacy)
 
 
-def test_a_loss_under_a_budget_stays() -> None:
+def test_loss_is_not_exported_under_a_privacy_budget() -> None:
     budget = Budget(unit="sequence", epsilon=1.0, delta=1e-6, noise_multiplier=1.0, max_grad_norm=1.0)
     assert not Gate(region="eu", label=Label.OPEN, min_contributors=1, budget=budget).may_export_loss
 
@@ -141,7 +144,7 @@ def test_a_loss_under_a_budget_stays() -> None:
 
 
 @pytest.mark.parametrize("with_loss", [False, True])
-def test_a_round_is_told_once_it_is_committed(with_loss: bool) -> None:
+def test_round_is_reported_once_it_is_committed(with_loss: bool) -> None:
     tally = FiguresCollector()
     sent = events.BytesOut(round=6, by_kind={"update": 70, "vote": 30}, peers=3, inside_bytes=90, across_bytes=10)
     story = [
@@ -165,7 +168,7 @@ def test_a_round_is_told_once_it_is_committed(with_loss: bool) -> None:
 # --- on record --------------------------------------------------------------------------------------------------------
 
 
-def test_what_arrives_is_what_the_ledger_has(stand_in: StandIn, kept: Kept) -> None:
+def test_requests_that_arrive_match_the_ledger(stand_in: StandIn, kept: Kept) -> None:
     address = parse_address(stand_in.address)
     web = AuditedWeb(HttpWeb(address), into(kept.ledger))
 
@@ -192,7 +195,7 @@ def test_what_arrives_is_what_the_ledger_has(stand_in: StandIn, kept: Kept) -> N
 # --- the services -----------------------------------------------------------------------------------------------------
 
 
-def test_a_peer_that_comes_back_goes_on_with_its_wandb_run(stand_in: StandIn) -> None:
+def test_restarted_peer_resumes_its_wandb_run(stand_in: StandIn) -> None:
     stand_in.lines_before = 40
     address = parse_address(stand_in.address)
     web = AuditedWeb(HttpWeb(address), into(Ledger(None, lambda: 0.0)))
@@ -218,7 +221,7 @@ def test_a_peer_that_comes_back_goes_on_with_its_wandb_run(stand_in: StandIn) ->
         (200, b" " * (MAX_ANSWER_BYTES + 1), WebRefusedError, "more than"),
     ],
 )
-def test_a_service_that_does_not_take_it(
+def test_error_response_of_a_service_raises_and_is_not_followed(
     stand_in: StandIn, status: int, answer: bytes, error: type[Exception], words: str
 ) -> None:
     stand_in.status, stand_in.answer = status, answer
@@ -227,7 +230,7 @@ def test_a_service_that_does_not_take_it(
     assert not stand_in.at("/elsewhere"), "no redirect is followed"
 
 
-def test_nobody_at_the_address_is_worth_another_try() -> None:
+def test_unreachable_service_is_a_retryable_error() -> None:
     with pytest.raises(WebLostError):
         asyncio.run(HttpWeb(parse_address("http://127.0.0.1:9")).post(Post("/x", b"{}")))
 
@@ -240,8 +243,8 @@ def test_no_header_can_be_smuggled_in(stand_in: StandIn) -> None:
     assert not stand_in.received
 
 
-def test_a_long_round_is_no_crash(stand_in: StandIn, kept: Kept) -> None:
-    """W&B hears from the run every half minute, on record; Trackio does not ask for it."""
+def test_heartbeats_keep_a_wandb_run_alive_during_a_long_round(stand_in: StandIn, kept: Kept) -> None:
+    """W&B gets a heartbeat every half minute, which is recorded in the ledger. Trackio needs none."""
     address = parse_address(stand_in.address)
     posted: list[Post] = []
 
@@ -320,7 +323,7 @@ def in_virtual_time(story) -> None:
         runner.run(story())
 
 
-def test_a_service_that_is_away_gets_its_lines_when_it_is_back() -> None:
+def test_unavailable_service_gets_the_queued_metrics_when_it_returns() -> None:
     client = Flaky()
     said = list[str]()
 
@@ -379,7 +382,7 @@ def test_a_sink_is_a_service_a_project_and_an_address_in_the_environment(monkeyp
 
 
 @pytest.mark.parametrize("text", ["wandb", "wandb:", "other:x", "wandb:a\nb", ":x", "wandb:" + "x" * 200])
-def test_another_form_is_refused(text: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_malformed_sink_is_refused(text: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("WANDB_API_KEY", KEY)
     with pytest.raises(UsageError):
         parse_sink(text, ["https://api.wandb.ai"])

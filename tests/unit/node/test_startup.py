@@ -1,4 +1,4 @@
-"""The parts of a start: they add up, and are said once, at the first commit that counts this peer."""
+"""The phases of startup add up to its duration, and are reported once, at the first commit that counts this peer."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The lock of a state folder on the file systems of clusters, whose answers are imitated."""
+"""Locking a state folder on cluster file systems, whose error codes are simulated."""
 
 import errno
 import fcntl
@@ -40,7 +40,7 @@ def test_a_folder_has_one_peer_at_a_time(tmp_path: Path, monkeypatch: pytest.Mon
     StateLock(home / "a").close()
 
 
-def test_a_broken_file_system_is_a_refusal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_broken_file_system_raises_a_state_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     answer(monkeypatch, tmp_path, errno.ESTALE)
     with pytest.raises(StateError, match=r"cannot use the state folder .*Stale file handle"):
         StateLock(tmp_path)

@@ -1,4 +1,4 @@
-"""Entering a run through several addresses: one that answers suffices, and dead ones cost half a second."""
+"""Joining a run through several addresses: one that answers suffices, and dead ones cost half a second."""
 
 import asyncio
 from collections.abc import Sequence
@@ -51,32 +51,32 @@ def entered(dialler: Dialler, typed: Sequence[int], met: Sequence[int] = ()) -> 
     return run_virtual(main())
 
 
-def test_any_one_of_several_addresses_suffices_and_soon() -> None:
+def test_one_live_address_among_several_suffices_within_a_second() -> None:
     reached, told, seconds = entered(Dialler({2: 0.3}), [0, 1, 2])
     assert (reached, told) == ([address(2)], "")
     assert seconds < 1.0
 
 
-def test_all_that_answer_soon_are_entered_through_in_the_order_typed_after_those_met() -> None:
+def test_known_peers_come_first_and_then_given_addresses_in_order() -> None:
     reached, told, _ = entered(Dialler({0: 0.3, 1: 0.1, 5: 0.2}), [0, 1], [5])
     assert (reached, told) == ([address(5), address(0), address(1)], "")
 
 
-def test_with_every_typed_address_dead_it_enters_through_peers_met_before_and_says_so() -> None:
+def test_known_peers_are_used_with_a_warning_if_all_given_addresses_are_dead() -> None:
     reached, told, seconds = entered(Dialler({5: 0.2}, refusing=[0]), [0], [4, 5])
     assert reached == [address(5)]
     assert told.startswith(f"cannot reach {address(0)}: entering through 1 of the peers met before")
     assert seconds < 1.0
 
 
-def test_with_nobody_there_a_peer_that_has_met_others_waits_for_them() -> None:
+def test_peer_waits_for_known_peers_if_nobody_answers() -> None:
     reached, told, seconds = entered(Dialler({}), [0], [4, 5])
     assert reached == []
     assert "nor the 2 peers met last: waiting for one of 2 met before" in told
     assert seconds <= REACH_LIMIT_S + 0.1
 
 
-def test_with_nobody_there_and_nobody_met_it_is_an_error_that_names_all_addresses() -> None:
+def test_error_names_all_addresses_if_nobody_answers_and_no_peer_is_known() -> None:
     with pytest.raises(NetworkError, match="is it running") as caught:
         entered(Dialler({}, refusing=[0, 1]), [0, 1])
     assert str(address(0)) in str(caught.value)
@@ -88,7 +88,7 @@ def test_a_first_peer_that_is_given_nobody_to_join_needs_nobody() -> None:
     assert entered(Dialler({5: 0.1}), [], [5])[:2] == ([address(5)], "")
 
 
-def test_a_long_memory_is_not_dialled_whole() -> None:
+def test_only_a_limited_number_of_known_peers_is_dialled() -> None:
     dialler = Dialler({0: 0.1})
     entered(dialler, [0], range(1, MAX_REMEMBERED_DIALLED + 9))
     assert len(dialler.dialled) == MAX_REMEMBERED_DIALLED + 1
@@ -102,7 +102,7 @@ def test_everybody_remembered_gets_a_turn_and_few_are_dialled_at_once(met: int) 
     assert {peer for go in goes for peer in go} == set(remembered)
 
 
-def test_a_proxy_gets_time_of_its_own_and_its_refusal_is_told() -> None:
+def test_proxy_gets_its_own_timeout_and_its_refusal_is_reported() -> None:
     dialler = Dialler({})
     dialler.proxy_says = "the proxy is down"
     with pytest.raises(NetworkError, match="directly, and the proxy is down"):

@@ -188,7 +188,7 @@ def play(scene: Callable[[], Awaitable[None]]) -> None:
     run_virtual(main())
 
 
-def test_steps_that_no_round_has_seen_stay_with_the_trainer_and_come_at_once() -> None:
+def test_steps_that_missed_a_round_stay_with_the_trainer_and_are_requested_at_once() -> None:
     async def scene() -> None:
         stage = Stage()
         (await stage.begin(0)).cancel()
@@ -239,7 +239,7 @@ def test_an_update_outside_of_the_roster_is_whole_in_the_next_one() -> None:
     play(scene)
 
 
-def test_what_a_full_disk_cannot_keep_is_dropped_and_said_and_the_next_update_is_whole() -> None:
+def test_update_that_a_full_disk_cannot_store_is_dropped_and_reported() -> None:
     async def scene() -> None:
         stage = Stage()
         stage.residual._store = full_store(int8_slot_bytes(stage.run.grid))
@@ -257,7 +257,7 @@ def test_what_a_full_disk_cannot_keep_is_dropped_and_said_and_the_next_update_is
     play(scene)
 
 
-def test_what_three_rounds_are_committed_without_is_dropped() -> None:
+def test_update_that_misses_three_rounds_is_dropped() -> None:
     async def scene() -> None:
         stage = Stage()
         for number in range(MAX_MISSED):
@@ -277,7 +277,7 @@ def test_what_three_rounds_are_committed_without_is_dropped() -> None:
 
 
 @pytest.mark.parametrize(("counted", "left"), [(1, 0), (2, MAX_MISSED)])
-def test_what_all_owners_left_out_three_times_is_dropped(counted: int, left: int) -> None:
+def test_update_excluded_three_times_by_all_owners_is_dropped(counted: int, left: int) -> None:
     """Otherwise the updates of a peer that was broken for long would outweigh its good ones. A small region waits."""
 
     async def scene() -> None:
@@ -298,7 +298,7 @@ def test_each_fragment_may_be_missed_three_times() -> None:
     assert [max_missed_rounds(Run(made)) for made in (charter, apart)] == [MAX_MISSED, 4 * MAX_MISSED]
 
 
-def test_a_charter_that_drops_keeps_nothing_that_was_late() -> None:
+def test_charter_with_the_drop_rule_discards_late_updates() -> None:
     async def scene() -> None:
         stage = Stage("drop")
         (await stage.begin(0)).cancel()
@@ -315,7 +315,7 @@ def test_a_charter_that_drops_keeps_nothing_that_was_late() -> None:
     play(scene)
 
 
-def test_what_somebody_may_have_counted_is_dropped_and_later_steps_are_not() -> None:
+def test_possibly_counted_update_is_dropped_but_later_steps_are_kept() -> None:
     async def scene() -> None:
         stage = Stage()
         (await stage.begin(0)).cancel()
@@ -335,7 +335,7 @@ def test_what_somebody_may_have_counted_is_dropped_and_later_steps_are_not() -> 
     play(scene)
 
 
-def test_steps_beside_an_offer_that_was_counted_are_the_next_update() -> None:
+def test_steps_made_while_an_offer_was_pending_become_the_next_update() -> None:
     async def scene() -> None:
         stage = Stage()
         offer = await stage.offer(0, 5)
@@ -368,7 +368,7 @@ def test_after_a_rejected_round_the_trainer_begins_again() -> None:
 
 
 @pytest.mark.parametrize("value", [1e3, np.nan])
-def test_an_update_that_no_gate_lets_out_costs_the_inner_optimizer_its_memory(value: float) -> None:
+def test_oversized_update_is_dropped_and_resets_the_inner_optimizer(value: float) -> None:
     async def scene() -> None:
         stage = Stage()
         stage.trainer.factor = value
@@ -403,7 +403,7 @@ def test_a_spent_update_is_replaced_by_steps_that_were_not_in_it() -> None:
 
 
 @pytest.mark.parametrize("is_spent", [False, True])
-def test_what_an_earlier_process_had_counted_is_not_given_once_more(is_spent: bool) -> None:
+def test_update_counted_before_a_restart_is_not_offered_again(is_spent: bool) -> None:
     """The residual from disk was in that update; the steps since the restart were not."""
 
     async def scene() -> None:
@@ -421,7 +421,7 @@ def test_what_an_earlier_process_had_counted_is_not_given_once_more(is_spent: bo
     play(scene)
 
 
-def test_what_an_earlier_process_had_counted_is_gone_though_nothing_new_was_ready() -> None:
+def test_residual_counted_before_a_restart_is_cleared_even_without_a_new_update() -> None:
     async def scene() -> None:
         stage = Stage(carried_tokens=70)
         await stage.leave(np.full(N, 0.5))
@@ -434,7 +434,7 @@ def test_what_an_earlier_process_had_counted_is_gone_though_nothing_new_was_read
     play(scene)
 
 
-def test_with_a_plan_late_steps_go_on_and_none_come_before_the_others() -> None:
+def test_late_steps_continue_for_the_planned_round_length() -> None:
     async def scene() -> None:
         stage = Stage(target_tokens=1000)
         participants = [SimpleNamespace(tokens_per_s=50.0, contributes=True)]
@@ -454,7 +454,7 @@ def test_with_a_plan_late_steps_go_on_and_none_come_before_the_others() -> None:
     play(scene)
 
 
-def test_who_leaves_says_which_late_steps_nobody_will_get() -> None:
+def test_leaving_peer_reports_the_late_steps_that_are_lost() -> None:
     async def scene() -> None:
         stage = Stage()
         (await stage.begin(0)).cancel()
@@ -480,7 +480,7 @@ def test_steps_that_repeat_a_spent_update_enter_no_later_round() -> None:
 
 
 @pytest.mark.parametrize(("has_carried", "is_empty"), [(False, False), (True, True)])
-def test_a_late_trainer_is_asked_for_no_steps_only_beside_a_carried_update(has_carried: bool, is_empty: bool) -> None:
+def test_late_trainer_may_make_zero_steps_only_if_an_update_is_carried(has_carried: bool, is_empty: bool) -> None:
     """An update of no steps would be the third member of a secure sum, and hide nothing."""
     seconds = StepBudget(ME, lambda _: None).seconds(is_late=True, has_carried=has_carried)
     assert seconds is not None
@@ -488,7 +488,7 @@ def test_a_late_trainer_is_asked_for_no_steps_only_beside_a_carried_update(has_c
     assert (seconds == 0) == is_empty
 
 
-def test_hurry_ends_training_and_nothing_else() -> None:
+def test_hurry_only_affects_a_trainer_that_is_training() -> None:
     async def scene() -> None:
         stage = Stage()
         stage.work.hurry()

@@ -50,7 +50,7 @@ def test_the_event_in_a_leaf_is_canonical_json(ada: Machine) -> None:
 
 
 @given(at=st.integers(0, 2**41), size=st.integers(0, 2**53 - 1), peer=st.text(max_size=20), permit=st.text(max_size=20))
-def test_canonical_whatever_is_in_it(at: int, size: int, peer: str, permit: str) -> None:
+def test_encoding_is_canonical_for_any_values(at: int, size: int, peer: str, permit: str) -> None:
     event = Event(truncate_to_ms(at / 1000), size, "a" * 64, Kind.UPDATE, "b" * 64)
     assert msgspec.json.encode(event) == rfc8785.dumps(msgspec.to_builtins(event))
     fields = {"peer": peer, "permit": permit}
@@ -90,7 +90,7 @@ def test_an_edit_is_found_at_its_line(ada: Machine, edit: str, number: int) -> N
 
 
 @pytest.mark.parametrize("has_heads", [True, False])
-def test_what_is_deleted_inserted_or_reordered_is_found(ada: Machine, has_heads: bool) -> None:
+def test_deleted_inserted_or_reordered_entries_are_found(ada: Machine, has_heads: bool) -> None:
     if not has_heads:
         (ada.folder / "heads.jsonl").unlink()
     whole = ada.lines
@@ -127,12 +127,12 @@ def test_no_byte_can_be_changed_unnoticed(tmp_path: Path, data: st.DataObject) -
     assert is_last_newline or audit(path, (), None).verdict == "refuted"
 
 
-def test_truncation_below_its_own_head_is_found_without_witnesses(ada: Machine) -> None:
+def test_truncation_below_its_own_head_is_found_without_notaries(ada: Machine) -> None:
     ada.rewrite(ada.lines[:6])
     assert "truncated" in alone(ada)[1]
 
 
-def test_the_tail_can_be_cut_where_no_head_binds_it(ada: Machine) -> None:
+def test_truncation_after_the_last_signed_head_is_not_detectable(ada: Machine) -> None:
     ada.rewrite(ada.lines[:9])
     assert alone(ada) == ("self-consistent, unwitnessed", "")
 
@@ -145,9 +145,7 @@ def test_a_torn_line_is_named_and_is_no_fault(ada: Machine) -> None:
     assert (found.torn_lines, found.faults, found.entries) == (1, (), ENTRIES)
 
 
-def test_a_consistent_rewrite_is_found_by_its_own_head_and_without_it_by_a_witness(
-    ada: Machine, tmp_path: Path
-) -> None:
+def test_consistent_rewrite_is_found_by_its_own_head_or_by_a_notary(ada: Machine, tmp_path: Path) -> None:
     bo = Machine(tmp_path / "bo", BO)
     for signed in statements.read(ada.folder / "heads.jsonl"):
         bo.witness(signed)
@@ -163,7 +161,7 @@ def test_a_consistent_rewrite_is_found_by_its_own_head_and_without_it_by_a_witne
     assert "the first 7 entries: rewritten" in cause
 
 
-def test_witnesses_name_the_tail_that_nobody_saw(ada: Machine, tmp_path: Path) -> None:
+def test_audit_reports_the_tail_that_no_notary_has_seen(ada: Machine, tmp_path: Path) -> None:
     bo = Machine(tmp_path / "bo", BO)
     cy = Machine(tmp_path / "cy", CY)
     (early,) = statements.read(ada.folder / "heads.jsonl")
@@ -179,7 +177,7 @@ def test_witnesses_name_the_tail_that_nobody_saw(ada: Machine, tmp_path: Path) -
     assert "unwitnessed tail: 2 entries" in found.text
 
 
-def test_a_ledger_shorter_than_a_witnessed_head_was_truncated(ada: Machine, tmp_path: Path) -> None:
+def test_ledger_shorter_than_a_notarised_head_is_reported_as_truncated(ada: Machine, tmp_path: Path) -> None:
     bo = Machine(tmp_path / "bo", BO)
     bo.witness(ada.sign(2))
     (ada.folder / "heads.jsonl").unlink()
@@ -223,7 +221,7 @@ def test_heads_without_their_authors_signature_count_for_nothing(ada: Machine, t
     assert audit(ada.path, [file], None).verdict == "witnessed"
 
 
-def test_who_it_belongs_to_is_said_by_heads_folder_or_user(ada: Machine, tmp_path: Path) -> None:
+def test_ledger_owner_comes_from_its_heads_its_folder_or_the_user(ada: Machine, tmp_path: Path) -> None:
     bo = Machine(tmp_path / "bo", BO)
     (head,) = statements.read(ada.folder / "heads.jsonl")
     bo.witness(head)

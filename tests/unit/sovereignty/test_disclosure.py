@@ -51,7 +51,7 @@ def test_the_first_line_says_whether_text_has_left(tmp_path: Path, permits: str,
     assert (NONE_LEFT in line) == (said == NONE_LEFT)
 
 
-def test_it_says_how_much_is_proven(tmp_path: Path) -> None:
+def test_first_line_states_how_much_is_proven(tmp_path: Path) -> None:
     ada = machine(tmp_path / "ada", SANDBOXED)
     bo = Machine(tmp_path / "bo", BO)
     bo.witness(ada.sign())

@@ -81,7 +81,7 @@ def test_a_request_is_allowed_or_refused_for_the_first_rule_it_breaks(
     assert ask(bound, request_) == code
 
 
-def test_an_enclave_is_never_pretended() -> None:
+def test_policy_that_requires_an_enclave_is_always_refused() -> None:
     bound = Restrictions(privacy=frozenset({Privacy.ENCLAVE}))
     for charter in (CHARTER, SECURE):
         request = WorkRequest(Use.SHARED_BASE, "DE", charter, protections_of(charter) | {Privacy.DP})
@@ -115,7 +115,7 @@ class Asked:
         )
 
 
-def test_private_data_leaves_only_under_a_protection_that_its_policy_names_and_that_is_in_force() -> None:
+def test_private_data_leaves_only_under_an_active_protection_that_its_policy_names() -> None:
     bare = Restrictions(label=Label.PRIVATE)
     named = Restrictions(label=Label.PRIVATE, privacy=frozenset({Privacy.SECAGG}))
     both = Restrictions(label=Label.PRIVATE, privacy=frozenset({Privacy.SECAGG, Privacy.DP}))
@@ -163,10 +163,10 @@ LINES = ("protocol", "update/7", "policy/ab", "permit/update/x/allowed/-/-", "a/
 
 
 @pytest.mark.parametrize("line", LINES)
-def test_what_is_no_decision_is_not_read_as_one(line: str) -> None:
+def test_other_lines_are_not_parsed_as_decisions(line: str) -> None:
     assert read_decision(line) is None
 
 
-def test_every_code_is_explained() -> None:
+def test_every_reason_code_is_documented() -> None:
     page = (Path(__file__).parents[3] / "docs/reference/events.md").read_text()
     assert [code for code in Reason if f"`{code}`" not in page] == []

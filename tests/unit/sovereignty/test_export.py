@@ -85,7 +85,7 @@ def test_entries_cannot_be_left_out_of_a_whole_export(ada: Machine, tmp_path: Pa
     assert "not the ones the head was signed over" in check_export(out, None).faults[0]
 
 
-def test_a_selection_stands_by_its_proofs(ada: Machine, tmp_path: Path) -> None:
+def test_partial_export_is_verified_by_its_inclusion_proofs(ada: Machine, tmp_path: Path) -> None:
     out = tmp_path / "out.jsonl"
     write_export(ada.path, out, Tier.PUBLIC, frozenset({Kind.UPDATE}))
     lines = [json.loads(line) for line in out.read_text().splitlines()]

@@ -1,4 +1,4 @@
-"""Data files are known by the endings of their names, however a system spells them."""
+"""The format of a data file is recognised by its suffix, however a system spells it."""
 
 import pytest
 
@@ -24,7 +24,7 @@ from swarm.sovereignty.files.formats import DATA_SUFFIXES, PACKED_SUFFIXES, File
         ("v1.2.txt", Format(FileKind.TEXT)),
     ],
 )
-def test_the_ending_names_the_format(name: str, expected: Format) -> None:
+def test_suffix_determines_the_format(name: str, expected: Format) -> None:
     assert format_of(name) == expected
 
 
@@ -36,7 +36,7 @@ def test_other_files_are_no_data_files(name: str) -> None:
     assert format_of(name) is None
 
 
-def test_every_ending_counts_also_packed() -> None:
+def test_every_suffix_is_also_recognised_when_compressed() -> None:
     for suffix in DATA_SUFFIXES:
         plain = format_of(f"a{suffix}")
         assert plain is not None
