@@ -1,4 +1,4 @@
-"""Cohorts of a large swarm whose rounds go by the clock: every link can carry what it is given."""
+"""Tests of cohorts in a large swarm with timed rounds: no link is assigned more than it can carry."""
 
 from collections import Counter
 
@@ -55,13 +55,15 @@ def owners_of(plan: ReducePlan) -> set[int]:
 
 @pytest.mark.parametrize("rate_bps", [SERVER_BPS, 0])
 @pytest.mark.parametrize(("pcs", "servers"), [(170, 1), (200, 2), (1000, 6)])
-def test_the_servers_that_found_asks_for_carry_all_in_half_a_round(pcs: int, servers: int, rate_bps: int) -> None:
+def test_recommended_number_of_servers_carries_all_traffic_in_half_a_round(
+    pcs: int, servers: int, rate_bps: int
+) -> None:
     assert auxiliary_peers_needed(RUN, pcs) == servers
     plan, roster = plan_of([rate_bps] * servers, 0, pcs)
     assert longest_s(plan, roster) <= ROUND_S / 2
 
 
-def test_volunteers_own_nothing_while_the_servers_suffice_and_are_their_heirs() -> None:
+def test_volunteers_are_only_fallback_owners_while_the_servers_suffice() -> None:
     plan, _ = plan_of([SERVER_BPS] * 6, 200, 800)
     assert owners_of(plan) == set(range(6))
     for cohort in plan.root.children:
@@ -70,12 +72,14 @@ def test_volunteers_own_nothing_while_the_servers_suffice_and_are_their_heirs() 
 
 
 @pytest.mark.parametrize(("servers", "most_rounds"), [(5, 0.6), (1, 0.75), (0, 0.9)])
-def test_volunteers_carry_what_missing_servers_leave(servers: int, most_rounds: float) -> None:
+def test_volunteers_carry_the_traffic_of_missing_servers(servers: int, most_rounds: float) -> None:
     assert longest_s(*plan_of([SERVER_BPS] * servers, 200, 800)) <= most_rounds * ROUND_S
 
 
 @pytest.mark.parametrize(("servers", "volunteers_own"), [(3, False), (2, True)])
-def test_unproven_volunteers_own_only_if_a_round_would_not_suffice(servers: int, volunteers_own: bool) -> None:
+def test_unproven_volunteers_own_chunks_only_if_the_servers_cannot_finish_in_a_round(
+    servers: int, volunteers_own: bool
+) -> None:
     plan, _ = plan_of([SERVER_BPS] * servers, 200, 800, are_proven=False)
     assert (max(owners_of(plan)) >= servers) == volunteers_own
 
@@ -89,7 +93,7 @@ def test_one_server_makes_only_half_of_the_results_if_volunteers_can_carry_the_r
 
 @settings(max_examples=example_count(60), deadline=None)
 @given(st.lists(st.integers(0, 2 * 10**9), min_size=1, max_size=5), st.integers(0, 40), st.integers(64, 120))
-def test_every_seat_is_in_one_cohort_and_its_part_reaches_the_root(
+def test_every_participant_is_in_one_cohort_and_its_part_reaches_the_root(
     servers_bps: list[int], dialable: int, hidden: int
 ) -> None:
     plan, roster = plan_of(servers_bps, dialable, hidden)

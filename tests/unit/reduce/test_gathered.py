@@ -1,4 +1,4 @@
-"""The results that one peer has: the first of each chunk, whole, told once to every caller that asked."""
+"""Tests of `ChunkResults`, which keeps the first well-formed result of each chunk and notifies waiters once."""
 
 import asyncio
 
@@ -40,7 +40,7 @@ def test_results_are_kept_with_their_digests() -> None:
     assert heard == list(reversed(range(RUN.grid.chunks)))
 
 
-def test_the_memory_a_frame_came_in_may_be_written_over() -> None:
+def test_adopted_result_survives_reuse_of_the_receive_buffer() -> None:
     """A lane reads the next frame into the same memory."""
     found, _ = gathered()
     one = result(0)
@@ -71,7 +71,7 @@ def test_a_full_disk_loses_no_result() -> None:
     assert found[0].data == result(0).data
 
 
-def test_the_first_result_stays() -> None:
+def test_first_result_of_a_chunk_is_kept() -> None:
     found, heard = gathered()
     found.adopt(result(1, seed=1))
     digest = found.digest(1)
@@ -86,7 +86,7 @@ BAD = ("short", "long", "bitmap too long", "bitmap of nobody there", "scale of N
 
 
 @pytest.mark.parametrize("bad", BAD)
-def test_a_result_that_is_not_well_formed_is_refused_and_leaves_nothing(bad: str) -> None:
+def test_malformed_result_is_refused_and_not_stored(bad: str) -> None:
     found, heard = gathered()
     one = result(0)
     data = bytes(one.data)
@@ -116,7 +116,7 @@ def test_a_short_last_chunk_has_its_own_size() -> None:
     assert LAST in found
 
 
-def test_whoever_asks_is_told_once_before_or_after() -> None:
+def test_waiter_is_notified_once_whether_it_asks_before_or_after_the_result() -> None:
     async def main() -> None:
         found, _ = gathered()
         early = asyncio.Queue[int]()
@@ -139,7 +139,7 @@ def test_a_result_that_nobody_asked_for_is_refused() -> None:
         check_requested(result(1), {0})
 
 
-def test_what_was_released_is_forgotten() -> None:
+def test_released_results_are_forgotten() -> None:
     found, _ = gathered()
     found.adopt(result(0))
     found.release()

@@ -1,4 +1,4 @@
-"""Guards where peers train different rows: other languages, rare experts, frozen layers."""
+"""Tests of guards when peers train different rows, as with other languages, rare experts or frozen layers."""
 
 from collections.abc import Sequence
 
@@ -46,7 +46,7 @@ def touching(seed: int, rows_n: np.ndarray) -> Vector:
 
 @pytest.mark.parametrize(("most", "other"), [(1, 1), (1, 16), (10, 3)])
 def test_a_peer_that_touches_unrelated_rows_is_not_noise(most: int, other: int) -> None:
-    """The numbers are sixteenths of all rows."""
+    """`most` and `other` count the sixteenths of all rows that the first two peers and the third one touch."""
     assert not left_out([touching(0, most > ROWS % 16), touching(1, most > ROWS % 16), touching(2, other > ROWS // 16)])
 
 
@@ -79,14 +79,14 @@ def test_the_only_peer_that_trained_a_chunk_counts_in_full(idle_n: Vector) -> No
 
 
 @IDLE
-def test_a_liar_in_an_idle_chunk_is_held_to_the_others_peaks(idle_n: Vector) -> None:
+def test_oversized_update_in_an_idle_chunk_is_clipped_by_the_other_peers_peaks(idle_n: Vector) -> None:
     judge = after_a_busy_chunk()
     for _ in range(10):
         mean_n = merge(judge, [idle_n, idle_n, part(5, 1e6)]).values_n
         assert np.linalg.norm(3 * mean_n - 2 * idle_n) == pytest.approx(MAX_LENGTHS, rel=1e-3)
 
 
-def test_neither_a_loud_peer_nor_noise_for_privacy_gains_by_an_idle_chunk() -> None:
+def test_oversized_or_noised_updates_get_no_higher_limit_in_an_idle_chunk() -> None:
     for judge, private in ((after_a_busy_chunk(1000), None), (after_a_busy_chunk(), 2)):
         mean_n = merge(judge, [DECAY, DECAY, part(5)], private).values_n
         assert np.linalg.norm(3 * mean_n - 2 * DECAY) == pytest.approx(MAX_LENGTHS * 0.003, rel=1e-3)
@@ -104,7 +104,7 @@ def test_the_only_group_that_trained_a_chunk_is_limited_like_a_peer(length: floa
     assert np.linalg.norm(3 * mean_n) == pytest.approx(counts_as, rel=1e-3)
 
 
-def test_without_any_peaks_the_charter_limits_a_liar_and_the_owner_says_so() -> None:
+def test_charter_limits_an_oversized_update_without_peaks_and_the_owner_warns() -> None:
     said = list[str]()
     training = RUN.charter.training
     open_sums = GuardedOpenSums(RUN, roster_of((1, 1, 1)), Judge(said.append))

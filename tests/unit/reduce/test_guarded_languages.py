@@ -1,4 +1,4 @@
-"""Guards where one peer's dense updates have nothing in common with the others': another language, from scratch."""
+"""Tests of guards when one peer's dense updates are unrelated to the rest, as when it trains on another language."""
 
 import numpy as np
 import pytest
@@ -13,7 +13,7 @@ from tests.unit.reduce.test_guarded_sum import LENGTH, part, rounds_with
 
 
 def uneven(x_n: Vector, width: int = 128) -> Vector:
-    """With columns of different sizes."""
+    """Scale the columns of `x_n`, read as a matrix of this width, by different random factors."""
     sizes = np.random.default_rng(0).lognormal(0, 0.4, width)
     return (x_n * np.resize(sizes, x_n.size)).astype(np.float32)
 
@@ -52,11 +52,11 @@ def test_a_structured_update_may_oppose_the_others_a_little() -> None:
     assert left_out([*others, places_n * -part(3, common=0.5)]) == {"p3"}, "with the others' magnitudes"
 
 
-def test_structure_hides_no_negated_update() -> None:
+def test_negated_update_is_excluded_even_if_it_has_structure() -> None:
     assert left_out(beside_three(uneven(-np.sign(part(3, common=2))), common=2)) == {"p3"}
 
 
-def test_faint_agreement_brings_a_peer_back_but_no_negated_one() -> None:
+def test_weak_agreement_readmits_an_honest_peer_but_not_a_negated_one() -> None:
     judge = Judge()
     assert rounds_with(judge, -1, 1, common=0.5) == {"p5"}
     assert rounds_with(judge, -1, 3, common=0.3) == {"p5"}
@@ -64,6 +64,6 @@ def test_faint_agreement_brings_a_peer_back_but_no_negated_one() -> None:
     assert not rounds_with(Judge(), -1, 3, common=0.3), "faint agreement leaves nobody out"
 
 
-def test_the_judge_tells_a_peers_shares() -> None:
+def test_judge_reports_a_peers_shares() -> None:
     merge(judge := Judge(), beside_three(-part(3, common=2), common=2))
     assert judge.shares(PeerId("p3")) == pytest.approx((-1, 1), abs=0.1)

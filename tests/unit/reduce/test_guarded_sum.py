@@ -1,4 +1,4 @@
-"""Means with guards: plain means among honest peers, the harm a broken peer can do, and which peers are judged."""
+"""Tests of guarded means: honest peers get the plain mean, and broken peers are clipped or excluded."""
 
 import math
 from collections.abc import Sequence
@@ -62,7 +62,7 @@ def test_nothing_but_zeros_gives_zeros() -> None:
 
 
 @pytest.mark.parametrize("place", [0, 3, 7])
-def test_one_huge_update_counts_for_a_multiple_of_the_median(place: int) -> None:
+def test_huge_update_is_clipped_to_a_multiple_of_the_median_length(place: int) -> None:
     said: list[str] = []
     updates = merging(Judge(said.append))
     for number in range(8):
@@ -76,8 +76,8 @@ def test_one_huge_update_counts_for_a_multiple_of_the_median(place: int) -> None
     assert said == ["an update of p0 is 1e+06 times as long as most: it counts as 2 times"]
 
 
-def test_honest_owners_of_a_large_crew_are_not_cut() -> None:
-    """An owner's update carries the loss of the mean times the number of peers."""
+def test_honest_owners_in_a_large_swarm_are_not_clipped() -> None:
+    """An owner's update includes the mean's quantisation error, multiplied by the number of peers."""
     said: list[str] = []
     peers = 32
     grid = Grid(32 * 256, 256)
@@ -106,7 +106,7 @@ def rounds_with(judge: Judge, rogue: float, rounds: int, common: float) -> froze
     return left_out
 
 
-def test_who_contradicts_all_others_is_left_out_until_it_agrees() -> None:
+def test_peer_that_contradicts_all_others_is_excluded_until_it_agrees() -> None:
     judge = Judge()
     assert rounds_with(judge, -1, 1, common=0.5) == {"p5"}
     assert rounds_with(judge, -1, 3, common=0.0) == {"p5"}, "remembered while the others do not agree either"
@@ -128,7 +128,7 @@ def test_a_broken_peer_leaves_its_own_update_out_of_its_chunks() -> None:
     assert said == [f"this peer's own updates contradict all others: {advice}"]
 
 
-def test_noise_is_left_out_until_it_ends_unless_its_peer_adds_it_for_privacy() -> None:
+def test_noise_is_excluded_until_it_stops_unless_it_is_declared_for_privacy() -> None:
     """Honest updates are large in the same places, even if their directions have nothing in common."""
     random = np.random.default_rng(0)
     said = list[str]()
@@ -157,7 +157,7 @@ def test_noise_is_left_out_until_it_ends_unless_its_peer_adds_it_for_privacy() -
 
 
 def test_updates_that_are_large_where_others_are_small_are_not_noise() -> None:
-    """So are the embeddings of a language that only one peer has."""
+    """The embeddings of a language that only one peer trains on look like this."""
     random = np.random.default_rng(0)
     judge = Judge()
     is_own_n = np.arange(LENGTH) % 4 == 0
@@ -169,7 +169,7 @@ def test_updates_that_are_large_where_others_are_small_are_not_noise() -> None:
         assert not updates.merge().left_out
 
 
-def test_nobody_is_judged_while_peers_pull_apart() -> None:
+def test_nobody_is_excluded_while_updates_cancel_each_other() -> None:
     """Late in a run, the updates of peers with texts of their own nearly cancel each other."""
     judge = Judge()
     pulls = [part(seed) for seed in range(6)]
@@ -196,7 +196,7 @@ def test_a_sum_of_a_group_counts_like_its_members(weights: tuple[int, ...], comm
     assert np.abs(above.merge().values_n - merged(parts, weights)).max() < 1e-5
 
 
-def test_a_peer_carries_what_its_own_update_made_upside_down() -> None:
+def test_own_share_is_the_inverse_of_the_peers_influence_on_the_mean() -> None:
     """A peer carries `own_share` units for each unit that quantising takes from a result, or from a sum going up."""
     weights = (3, 1, 2)
     for goes_up in (False, True):
@@ -218,7 +218,7 @@ def test_a_peer_carries_what_its_own_update_made_upside_down() -> None:
 
 
 @pytest.mark.parametrize(("length", "scale"), [(math.nan, 1), (-1, 1), (1e9, 1), (1, 2)])
-def test_a_sum_that_no_owner_makes_is_refused(length: float, scale: float) -> None:
+def test_sum_with_an_impossible_stated_length_is_refused(length: float, scale: float) -> None:
     roster = roster_of((1, 1, 1))
     elements = RUN.grid.length(0)
     data = RUN.codec.encode(np.full(elements, scale / math.sqrt(elements), np.float32))
@@ -240,7 +240,7 @@ def test_a_fast_peer_among_many_slow_ones_may_have_a_longer_update(length: float
     assert np.linalg.norm(found - expected) < 0.05 * np.linalg.norm(expected)
 
 
-def test_a_large_claim_does_not_make_a_peer_the_median() -> None:
+def test_large_claimed_weight_does_not_make_a_peer_the_median() -> None:
     said: list[str] = []
     updates = merging(Judge(said.append), 25)
     for number in range(10):
@@ -262,7 +262,7 @@ def test_many_peers_of_a_capped_member_are_not_the_median() -> None:
     assert updates.merge().length < 2
 
 
-def test_long_updates_are_reported_once_and_only_if_they_last() -> None:
+def test_oversized_updates_are_reported_once_and_only_if_they_persist() -> None:
     said: list[str] = []
     judge = Judge(said.append)
     for attempt in range(12):

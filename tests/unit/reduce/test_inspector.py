@@ -1,4 +1,4 @@
-"""Signatures and limits of owners' means, and what a statement proves."""
+"""Tests of `Inspector`: owners sign their means, receivers check the limits, and a signed wrong mean is proof."""
 
 import math
 
@@ -64,14 +64,14 @@ def test_a_result_within_the_limits_passes_from_any_peer(rms: float, chunk: int)
 
 
 @pytest.mark.parametrize(("rms", "chunk"), [(0.2, 0), (0.2, 3), (0.0, 0), (1e25, 0)])
-def test_a_wrong_result_names_its_maker_and_not_the_peer_that_passed_it_on(rms: float, chunk: int) -> None:
+def test_wrong_result_is_blamed_on_its_owner_and_not_on_the_relaying_peer(rms: float, chunk: int) -> None:
     seen: list[wire.Sealed] = []
     with pytest.raises(WrongMeanError):
         inspector(0, seen=seen).check(result(rms, chunk), IDS[2])
     assert [sealed.author for sealed in seen] == [IDS[1]]
 
 
-def test_a_peer_that_passes_a_result_on_cannot_frame_its_maker() -> None:
+def test_relaying_peer_cannot_frame_the_owner_of_a_result() -> None:
     good = result(0.01)
     seen = []
     assert good.made is not None
@@ -127,7 +127,7 @@ def test_voters_allow_for_rounding_in_a_summary_and_for_nothing_else() -> None:
         assert not lengths_agree(bent, BEFORE)
 
 
-def test_only_a_proof_bars_its_author_and_only_for_a_while() -> None:
+def test_only_a_proof_bars_an_owner_and_the_bar_expires() -> None:
     roster = roster_of(10, statements=(statement(5.0), statement(0.01, by=2)))
     service = service_after(((IDS[1], 500),), roster, [ALL])
     assert barred_owners(service) == {IDS[1]: BARRED_ROUNDS - 1}
@@ -140,7 +140,7 @@ def test_only_a_proof_bars_its_author_and_only_for_a_while() -> None:
     assert not barred_owners(service_after(service, roster_of(9 + BARRED_ROUNDS, statements=roster.refused), [ALL]))
 
 
-def test_a_leader_takes_only_proofs_against_peers_that_it_knows() -> None:
+def test_leader_accepts_only_proofs_against_known_peers() -> None:
     suspects = Suspects(RUN.id, lambda event: None)
     proof = statement(5.0)
     suspects.hear((statement(0.01), statement(5.0, by=2), proof), {IDS[1]})
@@ -162,14 +162,16 @@ def test_an_owner_cannot_shorten_its_bar_with_an_older_proof() -> None:
     assert barred_owners(service_after(((IDS[1], -200),), late, [ALL])) == {IDS[1]: 199}
 
 
-def test_service_takes_tokens_and_most_chunks() -> None:
+def test_service_credit_requires_tokens_and_a_contribution_to_most_chunks() -> None:
     few = [ROSTER.bitmap(participants) for participants in ((0, 1, 2), (0, 1, 2), (0, 1), (0,), (), ())]
     assert dict(service_after((), ROSTER, few)).keys() == set(IDS[:2])
     assert not service_after((), roster_of(tokens=0), [ALL])
 
 
 @pytest.mark.parametrize(("proven", "bad", "owners"), [("01", "", "01"), ("01", "0", "1"), ("0", "0", "12")])
-def test_heirs_are_proven_and_not_refused_unless_nobody_else_is_left(proven: str, bad: str, owners: str) -> None:
+def test_fallback_owners_are_proven_and_not_refused_unless_nobody_else_is_left(
+    proven: str, bad: str, owners: str
+) -> None:
     def ids(numbers: str) -> frozenset[PeerId]:
         return frozenset(IDS[int(number)] for number in numbers)
 

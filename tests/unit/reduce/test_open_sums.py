@@ -1,4 +1,4 @@
-"""One peer's sums against a dense mean: each seat counts once, with its weight, and only with well-formed bytes."""
+"""Tests of `OpenSums` against a dense mean: each participant's well-formed part counts once, with its weight."""
 
 import numpy as np
 import pytest
@@ -59,7 +59,7 @@ def test_the_mean_is_the_dense_weighted_mean_of_those_counted(
         else:
             assert open_sums.add(chunk, {participant}, RUN.codec.encode(x_n))
             x_n = RUN.codec.decode(RUN.codec.encode(x_n), length)
-        assert not open_sums.add(chunk, {participant}, encoded(99, chunk))  # a second part of a seat changes nothing
+        assert not open_sums.add(chunk, {participant}, encoded(99, chunk))  # a duplicate part changes nothing
         open_sums.add_own(chunk, participant, part(98, chunk))
         dense += weights[participant] * x_n.astype(np.float64)
         largest = max(largest, float(np.abs(x_n).max()))
@@ -73,7 +73,9 @@ def test_the_mean_is_the_dense_weighted_mean_of_those_counted(
 
 @settings(max_examples=example_count(40))
 @given(weights=st.tuples(*[st.integers(1, 50)] * 4), own_is_counted=st.booleans())
-def test_a_sum_of_a_group_counts_as_all_of_it(weights: tuple[int, int, int, int], own_is_counted: bool) -> None:
+def test_group_sum_counts_with_the_weight_of_all_its_participants(
+    weights: tuple[int, int, int, int], own_is_counted: bool
+) -> None:
     open_sums = OpenSums(RUN, roster_with(weights))
     mean_n = RUN.codec.decode(encoded(1), RUN.grid.length(0)).astype(np.float64)
     assert open_sums.add(0, {1, 2}, encoded(1))
@@ -83,7 +85,7 @@ def test_a_sum_of_a_group_counts_as_all_of_it(weights: tuple[int, int, int, int]
         open_sums.add_own(0, 0, part(0))
         dense = dense + weights[0] * part(0).astype(np.float64)
         counted = {0, 1, 2}
-    # A seat in a sum that came is in no other sum: not alone, and not in a larger group.
+    # A participant in a received sum cannot be counted again, either alone or in another group.
     assert not open_sums.add(0, {2}, encoded(2))
     assert not open_sums.add(0, {2, 3}, encoded(2))
     taken = open_sums.take(0, 1, goes_up=False)
@@ -93,7 +95,7 @@ def test_a_sum_of_a_group_counts_as_all_of_it(weights: tuple[int, int, int, int]
     assert np.abs(taken.values_n - dense / weight).max() < 1e-5
 
 
-def test_waiting_ends_when_each_giver_gave_withheld_or_was_lost() -> None:
+def test_waiting_ends_when_every_contributor_has_sent_withheld_or_been_lost() -> None:
     open_sums = OpenSums(RUN, roster_with((1,) * 5, silent=frozenset({4})))
     assert open_sums.waits_for(0, ALL) == {0, 1, 2, 3}
     assert open_sums.waits_for(0, {1, 4}) == {1}
@@ -105,14 +107,14 @@ def test_waiting_ends_when_each_giver_gave_withheld_or_was_lost() -> None:
     assert open_sums.take(0, 0, goes_up=False).counted == {0}
 
 
-def test_who_was_lost_still_counts_if_its_part_came() -> None:
+def test_lost_peer_still_counts_if_its_part_arrived() -> None:
     open_sums = OpenSums(RUN, roster_with((1, 1)))
     open_sums.lose(1)
     assert open_sums.add(0, {1}, encoded(1))
     assert open_sums.take(0, 0, goes_up=False).counted == {1}
 
 
-def test_a_seat_that_gives_nothing_is_never_counted() -> None:
+def test_non_contributor_is_never_counted() -> None:
     open_sums = OpenSums(RUN, roster_with((1, 1), silent=frozenset({1})))
     assert not open_sums.add(0, {1}, encoded(1))
     assert not open_sums.add(0, {0, 1}, encoded(1))
@@ -143,7 +145,7 @@ def test_discarding_forgets_the_sum() -> None:
     assert not taken.values_n.any()
 
 
-def test_memory_that_is_used_again_brings_nothing_of_the_sum_before() -> None:
+def test_reused_buffer_keeps_nothing_of_the_previous_sum() -> None:
     """A sum reuses the memory of an earlier one. Neither its first part nor its own part may add to the old values."""
     for first in ("part", "own"):
         open_sums = OpenSums(RUN, roster_with((1, 1)))

@@ -1,4 +1,4 @@
-"""Lanes that are kept level: which lane waits for which, for how long, and at which rate."""
+"""Tests of `LanePacer`, which keeps a peer's outgoing streams (lanes) progressing at the same relative pace."""
 
 import asyncio
 from dataclasses import dataclass, field
@@ -51,7 +51,7 @@ def test_a_lane_of_many_chunks_does_not_wait_for_the_last_one_of_a_lane_of_few()
     run_virtual(main())
 
 
-def test_a_lane_that_stalls_holds_up_the_others_no_longer_than_their_patience() -> None:
+def test_stalled_lane_delays_the_others_only_for_a_bounded_time() -> None:
     async def main() -> None:
         pace = LanePacer()
         ends = list[float]()
@@ -77,7 +77,7 @@ def test_a_lane_with_nothing_to_send_holds_up_nobody() -> None:
     run_virtual(main())
 
 
-def test_a_lane_that_is_gone_holds_up_nobody() -> None:
+def test_closed_lane_delays_nobody() -> None:
     async def main() -> None:
         pace = LanePacer()
         ends = list[float]()
@@ -94,7 +94,7 @@ def test_a_lane_that_is_gone_holds_up_nobody() -> None:
     run_virtual(main())
 
 
-def test_a_limited_lane_is_let_go_near_its_end_and_when_it_is_over() -> None:
+def test_rate_limit_is_lifted_near_the_end_of_a_lane() -> None:
     async def main() -> None:
         pace = LanePacer()
         link = Link()

@@ -1,4 +1,4 @@
-"""The order of an owner's chunks, against a plain list, and at the size of a large model."""
+"""Tests of `ChunkQueue`, the order of an owner's chunks, against a simple oracle and at a large model's size."""
 
 import random
 import time
@@ -9,7 +9,7 @@ CHUNKS = 66_757
 """The chunks of 7 billion parameters."""
 
 
-def test_the_first_place_is_that_of_the_first_unfinished_chunk() -> None:
+def test_first_position_is_that_of_the_first_unfinished_chunk() -> None:
     chance = random.Random(0)
     places = ChunkQueue()
     oracle = dict[int, int]()
@@ -25,7 +25,7 @@ def test_the_first_place_is_that_of_the_first_unfinished_chunk() -> None:
         assert all(chunk in places and places.position(chunk) == place for chunk, place in oracle.items())
 
 
-def test_a_chunk_that_is_taken_on_again_goes_to_the_end() -> None:
+def test_chunk_that_is_appended_again_moves_to_the_end() -> None:
     places = ChunkQueue()
     for chunk in (7, 8, 7):
         places.append(chunk)

@@ -1,4 +1,4 @@
-"""The tree of a roster: one path for every part, owners by measured rates, and an heir for everything."""
+"""Tests of `ReducePlan`: each part has one path, shares follow measured rates, and each owner has a fallback."""
 
 import itertools
 from collections import Counter
@@ -62,7 +62,7 @@ def plans(draw: st.DrawFn) -> tuple[ReducePlan, Roster, int, frozenset[int]]:
 
 @settings(max_examples=example_count(200))
 @given(made=plans())
-def test_every_chunk_has_one_path_from_every_seat_to_one_root(
+def test_every_chunk_has_one_path_from_every_participant_to_one_root(
     made: tuple[ReducePlan, Roster, int, frozenset[int]],
 ) -> None:
     plan, roster, chunks, failed = made
@@ -89,7 +89,7 @@ def test_every_chunk_has_one_path_from_every_seat_to_one_root(
 
 @settings(max_examples=example_count(200))
 @given(made=plans())
-def test_who_owns_a_chunk_in_a_group_owns_it_in_its_own_child(
+def test_owner_of_a_chunk_in_a_group_also_owns_it_in_its_subgroup(
     made: tuple[ReducePlan, Roster, int, frozenset[int]],
 ) -> None:
     plan, _, chunks, failed = made
@@ -108,7 +108,7 @@ def test_who_owns_a_chunk_in_a_group_owns_it_in_its_own_child(
 @settings(max_examples=example_count(200))
 @given(made=plans())
 def test_scope_and_branch_fit_what_is_sent(made: tuple[ReducePlan, Roster, int, frozenset[int]]) -> None:
-    """A seat's sum covers only the branch that the owner above grants it, without that owner."""
+    """A participant's sum covers only the branch that the owner above assigns to it, without that owner."""
     plan, roster, chunks, failed = made
     for chunk in range(chunks):
         for participant in range(len(roster.participants)):
@@ -135,7 +135,7 @@ def test_scope_and_branch_fit_what_is_sent(made: tuple[ReducePlan, Roster, int, 
 
 @settings(max_examples=example_count(100))
 @given(made=plans())
-def test_owners_that_fail_are_followed_by_everybody_who_can_be_dialled(
+def test_every_dialable_peer_eventually_replaces_a_failed_owner(
     made: tuple[ReducePlan, Roster, int, frozenset[int]],
 ) -> None:
     plan, roster, chunks, _ = made
@@ -149,7 +149,7 @@ def test_owners_that_fail_are_followed_by_everybody_who_can_be_dialled(
 
 @settings(max_examples=example_count(100))
 @given(made=plans())
-def test_groups_hold_every_seat_once_and_no_region_is_mixed_with_another(
+def test_groups_contain_every_participant_once_and_do_not_mix_regions(
     made: tuple[ReducePlan, Roster, int, frozenset[int]],
 ) -> None:
     plan, roster, _, _ = made
@@ -192,7 +192,7 @@ def test_large_regions_form_even_cohorts(peers: int) -> None:
     assert plan.depth == (1 if len(groups) == 1 else 2)
 
 
-def test_cohorts_are_dealt_anew_every_round() -> None:
+def test_cohorts_are_reshuffled_every_round() -> None:
     def cohort_of_first(number: int) -> frozenset[int]:
         plan = ReducePlan(roster_of(["eu"] * 130, number=number), 3, 2)
         return next(group.indices for group in leaves(plan.root) if 0 in group.indices)
@@ -200,13 +200,13 @@ def test_cohorts_are_dealt_anew_every_round() -> None:
     assert len({cohort_of_first(number) for number in range(1, 6)}) == 5
 
 
-def test_cohorts_of_a_region_lie_under_it() -> None:
+def test_cohorts_are_children_of_their_region() -> None:
     plan = ReducePlan(roster_of(["eu"] * 65 + ["asia"] * 3), 4, 2)
     assert plan.depth == 3
     assert sorted(len(child.children) for child in plan.root.children) == [0, 2]
 
 
-def test_a_region_that_nobody_can_dial_gives_nothing_and_gets_results_from_the_root() -> None:
+def test_undialable_region_contributes_nothing_and_gets_results_from_the_root() -> None:
     plan = ReducePlan(roster_of(["eu", "eu", "asia", "asia"], undialable=frozenset({2, 3})), 6, 2)
     for chunk in range(6):
         root = plan.owner(plan.root, chunk, set())
@@ -217,7 +217,7 @@ def test_a_region_that_nobody_can_dial_gives_nothing_and_gets_results_from_the_r
             assert root not in plan.neighbours(participant)
 
 
-def test_a_peer_that_nobody_can_dial_and_that_is_alone_in_its_region_gives_its_sum_and_makes_no_result() -> None:
+def test_lone_undialable_peer_of_a_region_sends_its_sum_and_owns_no_result() -> None:
     plan = ReducePlan(roster_of(["eu", "eu", "asia"], undialable=frozenset({2})), 6, 2)
     for chunk in range(6):
         for failed in (set[int](), {0}, {1}):
@@ -230,7 +230,7 @@ def test_a_peer_that_nobody_can_dial_and_that_is_alone_in_its_region_gives_its_s
             assert plan.branch(root, 2) == {2}
 
 
-def test_a_region_too_small_to_let_anything_out_makes_no_results() -> None:
+def test_region_with_too_few_members_to_export_a_mean_owns_no_results() -> None:
     """A mean made there could not hold the region's own updates, so the region asks others for results."""
     roster = roster_of(["eu"] * 3 + ["asia"] * 2)
     plan = ReducePlan(roster, 12, 2, min_members=3)
@@ -244,14 +244,14 @@ def test_a_region_too_small_to_let_anything_out_makes_no_results() -> None:
     assert plan.owner(plan.root, 0, {0, 1, 2}) in (3, 4), "nobody else is left, and zeros are better than nothing"
 
 
-def test_when_everybody_who_can_be_dialled_has_failed_nobody_is_left() -> None:
+def test_no_owner_is_left_when_all_dialable_peers_have_failed() -> None:
     plan = ReducePlan(roster_of(["eu"] * 3, undialable=frozenset({2})), 1, 2)
     with pytest.raises(LookupError):
         plan.upstream(2, 0, {0, 1})
 
 
 @pytest.mark.parametrize("regions", [["eu"] * 4, ["eu", "eu", "asia", "asia"]])
-def test_heirs_share_what_a_failed_owner_leaves(regions: list[str]) -> None:
+def test_fallback_owners_share_the_chunks_of_a_failed_owner(regions: list[str]) -> None:
     plan = ReducePlan(roster_of(regions), 48, 2)
     chunks = range(48)
     lost = [chunk for chunk in chunks if plan.owner(plan.root, chunk, set()) == 0]
@@ -285,7 +285,7 @@ def test_known_shares() -> None:
     assert of_all([fast, 5 * fast, 40 * fast]) == pytest.approx([1 / 3] * 3)
 
 
-def test_whose_rate_is_not_known_counts_as_the_median_of_those_that_are() -> None:
+def test_unknown_rate_counts_as_the_median_of_the_known_rates() -> None:
     assert of_all([100, 100, 60, 60, 0]) == of_all([100, 100, 60, 60, 60])
 
 
@@ -301,7 +301,7 @@ def test_shares_are_never_worse_than_an_equal_split(rates: list[int]) -> None:
 
 @settings(max_examples=example_count(150))
 @given(rates=st.lists(st.integers(1, 1000), min_size=3, max_size=16), data=st.data())
-def test_no_split_that_moves_some_chunks_is_better(rates: list[int], data: st.DataObject) -> None:
+def test_moving_chunks_between_owners_never_improves_the_split(rates: list[int], data: st.DataObject) -> None:
     """The shares minimise the longest time: moving any amount from one owner to another makes nothing faster."""
     assume(max(rates) * 100 > min(rates) * 115)
     part = of_all(rates)
@@ -314,7 +314,7 @@ def test_no_split_that_moves_some_chunks_is_better(rates: list[int], data: st.Da
 
 @settings(max_examples=example_count(200))
 @given(weights=st.lists(st.integers(0, 2**40), min_size=1, max_size=20).filter(any), turns=st.integers(1, 300))
-def test_turns_are_exact_to_one_and_evenly_spread(weights: list[int], turns: int) -> None:
+def test_interleaved_turns_match_the_weights_within_one_and_are_evenly_spread(weights: list[int], turns: int) -> None:
     sequence = interleave(weights, turns)
     total = sum(weights)
     counts = Counter(sequence)
@@ -330,7 +330,7 @@ def test_turns_are_exact_to_one_and_evenly_spread(weights: list[int], turns: int
             assert max(gaps) <= turns / counts[index] + len(counts)
 
 
-def test_unequal_owners_own_what_is_due_to_them() -> None:
+def test_owners_with_unequal_rates_own_their_computed_shares() -> None:
     plan = ReducePlan(roster_of(["eu"] * 4, rates_bps=[100 * MBIT, 100 * MBIT, 60 * MBIT, 60 * MBIT]), 64, 2)
     owned = Counter(plan.owner(plan.root, chunk, set()) for chunk in range(64))
     assert owned == {0: 28, 1: 28, 2: 4, 3: 4}
@@ -345,7 +345,7 @@ def test_owners_take_turns_from_round_to_round() -> None:
     assert firsts == {0, 1, 2}
 
 
-def test_lanes_of_unequal_owners_have_the_rates_at_which_all_links_end_together() -> None:
+def test_lane_rates_make_all_links_of_unequal_owners_finish_together() -> None:
     rates_bps = [100 * MBIT, 100 * MBIT, 60 * MBIT, 60 * MBIT]
     plan = ReducePlan(roster_of(["eu"] * 4, rates_bps=rates_bps), 1600, 1)
     owned = Counter(plan.root.first)

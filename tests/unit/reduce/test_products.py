@@ -1,4 +1,4 @@
-"""The inner products of a checked mean: no updates make an honest owner fail, and no bytes break a receiver."""
+"""Tests of the inner products of a checked mean: honest owners always pass, and no bytes crash a receiver."""
 
 from contextlib import suppress
 
@@ -54,7 +54,7 @@ def disputes(run: Run, result: wire.ChunkResult, x_n: Vector) -> bool:
 
 
 def odd_parts(random: np.random.Generator) -> Vector:
-    """Spikes above a floor, as quantisers like least. The parts may be equal, cancel, or exceed the limit."""
+    """Draw spikes above a floor, the worst case for quantisers. Parts may be equal, cancel or exceed the limit."""
     shape = random.integers(1, 5), LENGTH
     floor_Pn = random.choice([0, 0.072, random.random()]) * random.random(shape) ** random.choice([0, 1, 5])
     parts_Pn = np.where(np.arange(LENGTH) % random.integers(1, 130) == 0, 1, floor_Pn) * random.choice([-1, 1], shape)
@@ -79,7 +79,7 @@ def test_no_updates_make_an_honest_owner_fail(codec: str, is_auxiliary: bool) ->
 
 
 @pytest.mark.parametrize("size", [0.01, 0.3, 3.0])
-def test_a_mean_that_few_bits_shrink_a_lot_passes_below_and_at_its_limit(size: float) -> None:
+def test_mean_shrunk_by_coarse_quantisation_passes_below_and_at_its_limit(size: float) -> None:
     run = Run(with_codec(CHECKED, "float32", "int3"))
     places_n = np.arange(LENGTH)
     x_n = (size * ((places_n % 32 == 0) + 0.1 * (places_n % 8 == 1))).astype(np.float32)
@@ -96,11 +96,11 @@ def test_a_scaled_mean_within_the_limits_is_refused(times: float) -> None:
         inspector(0, Run(CHECKED)).check(made(Run(CHECKED), USUAL_Pn, times=times), IDS[1])
 
 
-def test_a_sender_finds_that_its_owner_has_read_another_update() -> None:
+def test_sender_disputes_a_result_computed_from_a_different_update() -> None:
     assert disputes(Run(CHECKED), made(Run(CHECKED), -USUAL_Pn), USUAL_Pn[0])
 
 
-def test_a_peer_that_passes_a_result_on_cannot_change_its_products() -> None:
+def test_relaying_peer_cannot_change_the_products_of_a_result() -> None:
     run = Run(CHECKED)
     seen = []
     for products in (b"", bytes(32)):
@@ -126,7 +126,7 @@ def test_any_signed_bytes_are_refused_or_read_without_an_error() -> None:
     assert passed < count / 20
 
 
-def test_the_charter_needs_guards_and_usual_blocks() -> None:
+def test_checked_means_require_guards_and_small_blocks_in_the_charter() -> None:
     check_charter(usual := with_codec(CHECKED, "int4"))
     with pytest.raises(CharterError, match=r"needs aggregation\.guarded"):
         check_charter(replace(usual, aggregation=Mean(checked=True)))

@@ -1,4 +1,8 @@
-"""The sum that counts for a region abroad: its owner's, an heir's once the owner is lost, at the deadline the first."""
+"""Tests of `BranchSenders`, which decides whose sum counts for another region.
+
+The sum of that region's owner counts. A fallback owner's sum counts once all before it are lost, or at the deadline
+if it is the first in order among those that arrived.
+"""
 
 from dataclasses import dataclass
 from itertools import permutations
@@ -32,7 +36,7 @@ class View:
 
 
 class Table:
-    """The sum of one chunk at one peer, and the owners of that chunk abroad in their order."""
+    """One peer's sum of one chunk, and the other region's owners of that chunk in fallback order."""
 
     def __init__(self) -> None:
         self.roster = roster_of((1,) * 6, ("eu",) * 3 + ("asia",) * 3)
@@ -43,13 +47,13 @@ class Table:
         assert set(self.order) == AWAY
 
     def hear(self, participant: int, scope: frozenset[int] = EVERYONE) -> None:
-        """A seat's sum over its whole region arrives; every value in it is the seat's number."""
+        """Receive a participant's sum over its whole region, in which every value is the participant's index."""
         data = bytearray(encoded(participant))
         self.speakers.receive(participant, CHUNK, wire.Sum(CHUNK, self.roster.bitmap(AWAY), memoryview(data)), scope)
         data[:] = bytes(len(data))  # a lane reads the next frame into the same memory
 
     def counted(self) -> int | None:
-        """The seat whose sum counted."""
+        """Return the index of the participant whose sum was counted, or None if there was none."""
         taken = self.open_sums.take(CHUNK, ME, goes_up=False)
         assert taken.counted in (frozenset(), AWAY)
         return round(float(taken.values_n[0])) if taken.counted else None
@@ -60,14 +64,14 @@ def encoded(value: float) -> bytes:
 
 
 @pytest.mark.parametrize("places", list(permutations(range(3))))
-def test_the_owner_counts_whoever_comes_first(places: tuple[int, ...]) -> None:
+def test_owners_sum_counts_in_any_order_of_arrival(places: tuple[int, ...]) -> None:
     table = Table()
     for place in places:
         table.hear(table.order[place])
     assert table.counted() == table.order[0]
 
 
-def test_an_heir_counts_as_soon_as_all_before_it_are_lost() -> None:
+def test_fallback_sum_counts_once_all_earlier_owners_are_lost() -> None:
     table = Table()
     first, second, third = table.order
     table.hear(third)
@@ -79,7 +83,7 @@ def test_an_heir_counts_as_soon_as_all_before_it_are_lost() -> None:
     assert table.counted() == third
 
 
-def test_at_the_deadline_the_first_heir_that_spoke_counts() -> None:
+def test_first_available_fallback_sum_counts_at_the_deadline() -> None:
     table = Table()
     for participant in reversed(table.order[1:]):
         table.hear(participant)
@@ -87,7 +91,7 @@ def test_at_the_deadline_the_first_heir_that_spoke_counts() -> None:
     assert table.counted() == table.order[1]
 
 
-def test_what_comes_before_this_peer_owns_the_chunk_for_both_waits_until_it_does() -> None:
+def test_early_sum_is_deferred_until_this_peer_owns_the_chunk_for_both_regions() -> None:
     table = Table()
     table.hear(table.order[0], HOME)
     table.speakers.count_deferred(CHUNK, HOME, is_last=True)
@@ -96,7 +100,7 @@ def test_what_comes_before_this_peer_owns_the_chunk_for_both_waits_until_it_does
     assert table.counted() == table.order[0]
 
 
-def test_a_question_of_an_heir_silences_nobody() -> None:
+def test_request_from_a_fallback_owner_does_not_displace_the_owners_sum() -> None:
     table = Table()
     question = wire.GetReduced(1, table.roster.ballot, (CHUNK,))
     for participant in table.order[1:]:
@@ -106,7 +110,7 @@ def test_a_question_of_an_heir_silences_nobody() -> None:
     assert table.counted() == table.order[0]
 
 
-def test_what_no_turn_could_make_good_is_refused_when_it_comes() -> None:
+def test_invalid_fallback_sum_is_refused_on_arrival() -> None:
     table = Table()
     heir = table.order[1]
     for participant, participants, data in (

@@ -1,4 +1,4 @@
-"""A round reduced by hand, the slow obvious way: real plans, sums and deliveries, and no network between them."""
+"""Test helpers that reduce a round step by step, with real plans, sums and deliveries but no network."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -72,7 +72,10 @@ def begin(roster: Roster, offers: Sequence[Offer], levels: int = 2) -> list[Hand
 def reduce_by_hand(
     offers: Sequence[Offer], counted: Sequence[Sequence[int]], roster: Roster, levels: int = 2
 ) -> tuple[Decided, list[HandReduction], np.ndarray]:
-    """Every chunk averaged along the plan over the seats in `counted[chunk]`; the mean applied, float32 [N]."""
+    """Average each chunk along the plan over the participants in `counted[chunk]`.
+
+    Returns the decided round, each peer's reduction, and the applied mean as float32 [N].
+    """
     members = begin(roster, offers, levels)
     plan = members[0].plan
     results: list[wire.ChunkResult] = []

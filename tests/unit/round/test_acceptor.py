@@ -1,4 +1,4 @@
-"""The durable acceptor: no crash, full disk or cancellation makes it break a promise or forget a vote it cast."""
+"""Tests of the durable Paxos acceptor: its promises and votes survive crashes, full disks and cancellation."""
 
 import asyncio
 from dataclasses import dataclass
@@ -43,7 +43,7 @@ def ballot(attempt: int) -> Ballot:
     return Ballot(attempt, LEADER)
 
 
-def test_a_promise_that_was_cancelled_while_it_was_written_still_binds() -> None:
+def test_promise_cancelled_during_its_write_is_still_binding() -> None:
     async def main() -> None:
         store = SlowStore()
         acceptor = Acceptor(store)
@@ -56,7 +56,7 @@ def test_a_promise_that_was_cancelled_while_it_was_written_still_binds() -> None
     run_virtual(main())
 
 
-def test_a_vote_that_was_cancelled_while_it_was_written_is_remembered() -> None:
+def test_vote_cancelled_during_its_write_is_remembered() -> None:
     async def main() -> None:
         store = SlowStore()
         acceptor = Acceptor(store)
@@ -72,7 +72,7 @@ def test_a_vote_that_was_cancelled_while_it_was_written_is_remembered() -> None:
     run_virtual(main())
 
 
-def test_a_promise_is_durable_before_anyone_hears_of_it() -> None:
+def test_promise_is_durable_before_it_is_returned() -> None:
     async def main() -> None:
         store = SlowStore()
         acceptor = Acceptor(store)
@@ -86,7 +86,7 @@ def test_a_promise_is_durable_before_anyone_hears_of_it() -> None:
     run_virtual(main())
 
 
-def test_a_write_that_fails_is_no_promise() -> None:
+def test_failed_write_makes_no_promise() -> None:
     async def main() -> None:
         store = SlowStore()
         acceptor = Acceptor(store)
@@ -163,7 +163,7 @@ steps = st.builds(
 
 @settings(max_examples=example_count(120))
 @given(script=st.lists(steps, max_size=12))
-def test_what_was_said_binds_whatever_fails(script: list[Step]) -> None:
+def test_promises_and_votes_stay_binding_under_any_sequence_of_failures(script: list[Step]) -> None:
     async def main() -> None:
         store = SlowStore()
         acceptor = Acceptor(store)

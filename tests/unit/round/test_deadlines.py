@@ -1,4 +1,4 @@
-"""How long an all-reduce may take, from the bytes of its plan and the rates that joins say."""
+"""Tests of the all-reduce's time limit, which depends on the plan's traffic and on the rates reported in joins."""
 
 from collections.abc import Sequence
 from dataclasses import replace
@@ -15,7 +15,7 @@ from tests.unit.reduce.test_plan import MBIT, roster_of
 
 PEERS = 4
 VECTORS = 1.5
-"""So many vectors pass each link of four equal peers, each way."""
+"""The number of vectors that cross each link, in each direction, among four equal peers."""
 
 
 def run_with(deadlines: Deadlines) -> Run:
@@ -45,7 +45,7 @@ def limit_s(run: Run, learnt_s: float, rates_bps: Sequence[int] = ()) -> float:
         (("eu",) * 3 + ("asia",) * 2, frozenset[int](), (), 3),
     ],
 )
-def test_what_a_plan_sends_over_each_link(
+def test_plan_predicts_the_traffic_of_each_link(
     regions: tuple[str, ...], undialable: frozenset[int], rates: tuple[int, ...], least_members: int
 ) -> None:
     """Counted part by part: each goes up once, and its result comes back the same way."""
@@ -63,7 +63,7 @@ def test_what_a_plan_sends_over_each_link(
         assert plan.vectors_through(participant) == pytest.approx(count / chunks, rel=0.05)
 
 
-def test_without_a_slowest_link_only_what_joins_have_learnt_counts() -> None:
+def test_only_observed_durations_count_if_the_charter_names_no_slowest_link() -> None:
     run = run_with(Deadlines())
     assert [limit_s(run, learnt_s, [MBIT] * PEERS) for learnt_s in (0.1, 7.0, 1e9)] == [2.0, 7.0, 60.0]
     assert scaled_deadlines(run, Phase.VOTE) is run.charter.deadlines
@@ -73,12 +73,12 @@ def test_links_that_nobody_has_measured_count_as_the_slowest() -> None:
     assert limit_s(MEASURED, 0.1) == pytest.approx(HEADROOM * VECTORS * MEASURED.vector_s)
 
 
-def test_what_was_learnt_counts_as_long_as_it_is_enough_for_the_bytes() -> None:
+def test_observed_duration_is_used_if_it_suffices_for_the_traffic() -> None:
     needed_s = HEADROOM * VECTORS * MEASURED.vector_s / 10
     limits_s = [limit_s(MEASURED, learnt_s, [100 * MBIT] * PEERS) for learnt_s in (0.1, 2 * needed_s)]
     assert limits_s == pytest.approx([needed_s, 2 * needed_s])
 
 
-def test_nobody_makes_a_round_longer_than_the_slowest_link_needs() -> None:
+def test_no_claim_extends_the_deadline_beyond_what_the_slowest_link_needs() -> None:
     longest_s = MEASURED.charter.deadlines.ceiling_s + HEADROOM * 2 * MEASURED.vector_s
     assert limit_s(MEASURED, 1e9, [1, 100 * MBIT, 100 * MBIT, 100 * MBIT]) <= longest_s

@@ -1,4 +1,4 @@
-"""How long joining took, as the leader's table saw it."""
+"""Tests of `Followers`, the leader's registry of joined peers: how long joining took, and when waiting starts."""
 
 from swarm.chain.participant import Participant
 from swarm.chain.run import Run
@@ -18,7 +18,7 @@ def guest(number: int) -> FollowerConnection:
     return FollowerConnection(None, wire.seal(identity, join), join, participant)  # pyright: ignore[reportArgumentType]
 
 
-def test_joining_lasts_from_the_first_join_to_the_last_however_long_the_leader_then_waits() -> None:
+def test_join_spread_runs_from_the_first_join_to_the_last() -> None:
     participants = Followers()
     assert participants.join_spread_s(1, BALLOT, 7.0, 0.0) == 0.0
     participants.add(guest(1), 10.0)
@@ -28,7 +28,7 @@ def test_joining_lasts_from_the_first_join_to_the_last_however_long_the_leader_t
     assert participants.join_spread_s(1, BALLOT, 20.0, 0.0) == 10.0
 
 
-def test_how_much_too_early_somebody_came_is_no_part_of_how_long_joining_takes() -> None:
+def test_early_arrival_does_not_add_to_the_join_spread() -> None:
     participants = Followers()
     participants.add(guest(1), 10.0)
     participants.add(guest(2), 312.5)
@@ -36,14 +36,14 @@ def test_how_much_too_early_somebody_came_is_no_part_of_how_long_joining_takes()
     assert participants.join_spread_s(1, BALLOT, 11.0, 400.0) == 0.0
 
 
-def test_who_comes_a_second_time_was_not_late() -> None:
+def test_rejoining_peer_is_not_counted_as_late() -> None:
     participants = Followers()
     participants.add(guest(1), 10.0)
     participants.add(guest(1), 40.0)
     assert participants.join_spread_s(1, BALLOT, 10.0, 0.0) == 0.0
 
 
-def test_guests_are_waited_for_from_when_half_of_the_electors_are_there() -> None:
+def test_waiting_starts_when_the_required_number_of_voting_peers_have_joined() -> None:
     participants = Followers()
     electors = {peer_identity(number).peer_id for number in (1, 2, 3)}
     assert participants.waiting_since_s(1, BALLOT, electors, 1) is None
@@ -57,7 +57,7 @@ def test_guests_are_waited_for_from_when_half_of_the_electors_are_there() -> Non
     assert participants.waiting_since_s(1, BALLOT, electors, 3) is None
 
 
-def test_nobody_is_waited_for_at_a_table_that_all_have_left() -> None:
+def test_waiting_has_not_started_if_all_followers_have_left() -> None:
     participants = Followers()
     visitor = guest(1)
     participants.add(visitor, 10.0)
@@ -65,7 +65,7 @@ def test_nobody_is_waited_for_at_a_table_that_all_have_left() -> None:
     assert participants.waiting_since_s(1, BALLOT, {visitor.peer}, 1) is None
 
 
-def test_a_guest_that_comes_again_takes_its_own_place_and_others_that_leave_were_not_sent_away() -> None:
+def test_reconnecting_follower_replaces_its_earlier_connection() -> None:
     participants = Followers()
     first = guest(1)
     second = guest(1)

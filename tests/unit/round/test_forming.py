@@ -1,4 +1,4 @@
-"""When a roster closes, which peer leads an attempt, and how long each wait lasts."""
+"""Tests of roster formation: when a roster closes, which peer leads an attempt, and how long each wait lasts."""
 
 from statistics import median
 
@@ -39,7 +39,7 @@ def voter_set(*names: PeerId, undialable: frozenset[PeerId] = frozenset()) -> Vo
     return VoterSet(frozenset(names), frozenset({PeerId("witness")}), undialable)
 
 
-def test_attempts_move_the_lead_around_and_witnesses_never_have_it() -> None:
+def test_leadership_rotates_between_attempts_and_skips_witnesses() -> None:
     leaders = [voter_set(*NAMES).ballot("run", 5, attempt).leader for attempt in range(1, 60)]
     assert set(leaders) == set(NAMES)
     assert [voter_set(*reversed(NAMES)).ballot("run", 5, attempt).leader for attempt in range(1, 60)] == leaders
@@ -47,7 +47,7 @@ def test_attempts_move_the_lead_around_and_witnesses_never_have_it() -> None:
     assert [voter_set(*NAMES).ballot("nur", 5, attempt).leader for attempt in range(1, 60)] != leaders
 
 
-def test_peers_that_can_be_dialled_come_first() -> None:
+def test_dialable_peers_are_preferred_as_leaders() -> None:
     some = voter_set(*NAMES, undialable=frozenset(NAMES[1:]))
     assert {some.ballot("run", 1, attempt).leader for attempt in range(1, 40)} == {NAMES[0]}
     none = voter_set(*NAMES[:2], undialable=frozenset(NAMES[:2]))
@@ -68,13 +68,13 @@ def test_a_deadline_is_median_plus_deviations_within_the_charters_bounds(observe
     assert limit == min(max(wanted, 2.0), 60.0)
 
 
-def test_with_nothing_observed_it_is_a_guess_or_the_ceiling() -> None:
+def test_deadline_without_observations_is_the_guess_or_the_ceiling() -> None:
     assert deadline_s([], RULE) == 60.0
     assert deadline_s([], RULE, 5.0) == 5.0
     assert deadline_s([], RULE, 500.0) == 60.0
 
 
-def test_phases_are_learnt_apart_and_old_observations_fade() -> None:
+def test_phases_have_separate_deadlines_and_old_observations_fade() -> None:
     book = AdaptiveDeadlines()
     for _ in range(40):
         book.observe(Phase.REDUCE, 50.0)

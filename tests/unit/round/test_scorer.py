@@ -1,4 +1,4 @@
-"""A peer's verdict on a candidate base: from the same text, and with allowance for chance in the losses."""
+"""Tests of a peer's verdict on a candidate base, which compares losses on the same text and allows for noise."""
 
 import math
 
@@ -28,18 +28,18 @@ def test_a_change_within_the_tolerance_is_rejected_once_in_a_hundred_at_most(noi
     assert rejected(TOLERANCE / 100, noise) <= 0.02
 
 
-def test_a_change_that_is_no_chance_is_rejected() -> None:
+def test_significant_rise_in_loss_is_rejected() -> None:
     assert rejected(0.03, 0.01) == 1
     assert rejected(0.5, 0.1) == 1
 
 
-def test_one_loss_is_taken_as_it_is() -> None:
+def test_single_loss_is_compared_directly_with_the_tolerance() -> None:
     assert judge(2.0, 2.01, TOLERANCE).accepts
     assert not judge(2.0, 2.03, TOLERANCE).accepts
     assert judge(2.0, 2.4, TOLERANCE).change_percent == 20
 
 
-def test_a_loss_that_is_no_number_is_worse_than_any() -> None:
+def test_infinite_loss_is_worse_than_any_finite_loss() -> None:
     losses = (1.0,) * 16
     assert not judge(losses, math.inf, TOLERANCE).accepts
     assert judge(math.inf, losses, TOLERANCE).accepts

@@ -1,4 +1,4 @@
-"""Error feedback against the slow obvious rule: updates are applied as they were meant, but for residuals at hand."""
+"""Tests of error feedback in `settle`: whatever a round did not apply of an update stays in the residual."""
 
 import asyncio
 from dataclasses import replace
@@ -72,7 +72,7 @@ def result_of(participants: set[int], data: bytes, chunk: int = CHUNK) -> wire.C
     levels=st.sampled_from([1, 2]),
     data=st.data(),
 )
-def test_nothing_is_lost(
+def test_applied_mean_plus_residuals_equals_the_sum_of_updates(
     seed: int, weights: tuple[int, ...], regions: tuple[str, ...], levels: int, data: st.DataObject
 ) -> None:
     """For each chunk: W x applied + sum of w x (residuals of the counted) = sum of w x (their updates).
@@ -149,7 +149,7 @@ def settled(member: HandReduction, participants: set[int], data: bytes) -> np.nd
     return given.x_N[RUN.grid.bounds(CHUNK)]
 
 
-def test_a_part_that_was_counted_leaves_what_its_quantising_took() -> None:
+def test_counted_part_leaves_its_quantisation_error_as_residual() -> None:
     member, x_n = member_of(updates_of(1, 3))
     sent = member.delivery.encode_part(CHUNK)
     assert np.array_equal(settled(member, {0, 1}, b"made by another"), own_loss(x_n))
@@ -157,7 +157,7 @@ def test_a_part_that_was_counted_leaves_what_its_quantising_took() -> None:
 
 
 @pytest.mark.parametrize("before", ["nothing", "part", "mean", "sum"])
-def test_what_was_not_counted_stays_whole(before: str) -> None:
+def test_uncounted_update_stays_in_the_residual_in_full(before: str) -> None:
     updates = updates_of(2, 3)
     member, x_n = member_of(updates)
     if before == "part":
@@ -169,7 +169,7 @@ def test_what_was_not_counted_stays_whole(before: str) -> None:
     assert settled(member, {1, 2}, b"made by another").tobytes() == x_n.tobytes()
 
 
-def test_a_mean_made_here_that_was_committed_leaves_its_error_blown_up() -> None:
+def test_own_committed_mean_leaves_its_error_scaled_by_the_weight() -> None:
     member, x_n = member_of(updates_of(3, 3))
     mean_n = ((x_n + updates_of(4, 1)[0][RUN.grid.bounds(CHUNK)]) / np.float32(2)).astype(np.float32)
     data = member.delivery.encode_mean(CHUNK, mean_n, 2, RUN.codec)
@@ -179,8 +179,8 @@ def test_a_mean_made_here_that_was_committed_leaves_its_error_blown_up() -> None
     assert np.allclose(lost_n, 2 * (mean_n - RUN.codec.decode(data, x_n.size)), atol=1e-4)
 
 
-def test_a_mean_made_here_when_anothers_was_committed_leaves_what_the_earlier_part_lost() -> None:
-    """The peer's part was in the result of an owner that it took for dead. Its own result was for nothing."""
+def test_own_uncommitted_mean_leaves_the_error_of_the_earlier_part() -> None:
+    """The peer's part was counted by an owner that it believed dead, so its own result went unused."""
     member, x_n = member_of(updates_of(5, 3))
     member.delivery.encode_part(CHUNK)
     data = member.delivery.encode_mean(CHUNK, (x_n / 2).astype(np.float32), 2, RUN.codec)
@@ -188,7 +188,7 @@ def test_a_mean_made_here_when_anothers_was_committed_leaves_what_the_earlier_pa
     assert np.array_equal(settled(member, {0, 1}, b"the first owner's"), own_loss(x_n))
 
 
-def test_a_sum_made_here_leaves_its_error_whatever_result_it_went_into() -> None:
+def test_own_group_sum_leaves_its_error_whichever_result_included_it() -> None:
     member, x_n = member_of(updates_of(6, 3))
     mean_n = ((x_n + updates_of(7, 1)[0][RUN.grid.bounds(CHUNK)]) / np.float32(2)).astype(np.float32)
     data = member.delivery.encode_mean(CHUNK, mean_n, 2, RUN.codec)
@@ -197,7 +197,7 @@ def test_a_sum_made_here_leaves_its_error_whatever_result_it_went_into() -> None
     assert np.allclose(lost_n, 2 * (mean_n - RUN.codec.decode(data, x_n.size)), atol=1e-4)
 
 
-def test_a_sum_and_the_result_made_from_it_here_leave_both_errors() -> None:
+def test_own_group_sum_and_own_result_leave_both_errors() -> None:
     """The owner above failed and this peer, next in order, made the result of its own sum."""
     member, x_n = member_of(updates_of(8, 3))
     sum_n = ((x_n + updates_of(9, 1)[0][RUN.grid.bounds(CHUNK)]) / np.float32(2)).astype(np.float32)
@@ -221,7 +221,7 @@ def test_a_part_after_a_mean_counts_as_a_part() -> None:
     assert np.array_equal(settled(member, {0, 1}, b"another's"), own_loss(x_n))
 
 
-def test_an_attempt_that_left_nothing_here_is_settled_from_the_inputs() -> None:
+def test_discarded_attempt_is_settled_by_encoding_the_update_again() -> None:
     """The peer was counted in an attempt whose reduction it has discarded: it encodes the same update again."""
     updates = updates_of(12, 3)
     given = [offer(update) for update in updates]
@@ -274,7 +274,7 @@ def test_an_update_that_diverged_is_dropped_and_does_not_spoil_the_rounds_after_
         assert not mine.x_N.any()
 
 
-def test_what_members_rejected_is_dropped_and_what_was_not_in_it_stays() -> None:
+def test_rejected_chunks_are_dropped_and_uncounted_chunks_are_kept() -> None:
     roster = roster_of([1, 1])
     given = updates_of(4, 2)
     offers = [offer(x_N) for x_N in given]

@@ -1,4 +1,4 @@
-"""The peers that are still at their inner steps, by their announcements, and for how long an announcement counts."""
+"""Tests of `StillTraining`, which infers from announcements which peers are still taking inner steps."""
 
 import msgspec
 
@@ -22,14 +22,14 @@ ENTRY = wire.Announcement(
 )
 
 
-def test_those_of_this_round_that_are_training_count() -> None:
+def test_only_peers_that_are_training_in_this_round_count() -> None:
     ready = msgspec.structs.replace(ENTRY, phase="ready")
     earlier = msgspec.structs.replace(ENTRY, round=2)
     seen = StillTraining()
     assert seen.of_round(ALL, {"a": ENTRY, "b": ready, "c": earlier}, 3, 0.0) == {"a"}
 
 
-def test_word_that_is_not_renewed_counts_for_a_while_only() -> None:
+def test_announcement_expires_unless_it_is_renewed() -> None:
     """The directory keeps showing an entry where the peer can no longer renew it."""
     seen = StillTraining()
     assert seen.of_round(ALL, {"a": ENTRY}, 3, 0.0) == {"a"}
@@ -48,7 +48,7 @@ def test_an_older_entry_renews_nothing() -> None:
     assert seen.of_round(ALL, {"a": older}, 3, RENEWED_WITHIN_S + 1) == frozenset()
 
 
-def test_whom_nobody_asks_for_or_who_is_doubted_does_not_count() -> None:
+def test_unrequested_or_doubted_peer_does_not_count() -> None:
     seen = StillTraining()
     assert seen.of_round({"b"}, {"a": ENTRY}, 3, 0.0) == frozenset()
     seen.doubted.add("a")

@@ -1,4 +1,4 @@
-"""The peers from which guests fetch a leader's frames."""
+"""Tests of the forwarding tree through which followers fetch a leader's frames."""
 
 from collections import Counter
 
@@ -15,7 +15,7 @@ def guests(dialable: int, others: int) -> tuple[list[PeerId], list[PeerId]]:
 
 
 @pytest.mark.parametrize("peers", [50, 1000, 4096])
-def test_no_peer_sends_more_copies_in_a_larger_run(peers: int) -> None:
+def test_copies_sent_per_peer_stay_bounded_as_the_run_grows(peers: int) -> None:
     forwarders, leaves = guests(peers // 5, peers - peers // 5)
     found = holders_for(LEADER, forwarders, leaves)
     assert {*forwarders, *leaves} - found.keys() == set(forwarders[:FAN_OUT])

@@ -1,4 +1,4 @@
-"""A witness promises and votes for the open round of its chain only, and only to the leader of a real ballot."""
+"""Tests of `Witness`, which promises and votes only in its chain's open round, and only to a ballot's leader."""
 
 import asyncio
 
@@ -27,7 +27,7 @@ def make_witness() -> Witness:
 
 
 def question(made: MadeRound, voters: int, ballot: wire.Ballot | None = None) -> wire.AskVote:
-    """Asks for a vote on a made round's value, in its own ballot or a later one, with the votes of so many."""
+    """Build a request to vote on `made`, in its own ballot or a later one, that carries `voters` votes."""
     ballot = made.ballot if ballot is None else ballot
     leader = next(one for one in made.fleet if one.peer_id == ballot.leader)
     fleet = [leader, *(one for one in made.fleet if one is not leader)]
@@ -41,7 +41,7 @@ def prepare(witness: Witness, made: MadeRound, asker: Identity | None = None) ->
     return asyncio.run(witness.prepare(wire.Prepare(made.value.round, made.ballot), remote))
 
 
-def test_it_promises_the_open_round_to_the_leader_of_the_ballot() -> None:
+def test_witness_promises_the_open_round_to_the_leader_of_the_ballot() -> None:
     witness = make_witness()
     assert isinstance(prepare(witness, FIRST), wire.PromiseIs)
     assert witness.acceptor.promised_in(1) == FIRST.ballot
@@ -69,14 +69,14 @@ def test_a_later_round_needs_its_records_first() -> None:
     assert isinstance(prepare(witness, SECOND), wire.PromiseIs)
 
 
-def test_of_a_round_that_is_over_it_gives_the_record() -> None:
+def test_witness_answers_with_the_record_of_a_finished_round() -> None:
     witness = make_witness()
     asyncio.run(witness.learn(FIRST.record))
     assert prepare(witness, FIRST) == wire.RecordIs(FIRST.record)
     assert asyncio.run(witness.vote(question(FIRST, 3), FIRST.ballot.leader)) == wire.RecordIs(FIRST.record)
 
 
-def test_it_votes_for_what_more_than_half_of_the_roster_holds() -> None:
+def test_witness_votes_only_for_a_value_that_most_of_the_roster_holds() -> None:
     witness = make_witness()
     refused = asyncio.run(witness.vote(question(FIRST, 1), FIRST.ballot.leader))
     assert isinstance(refused, wire.Refusal)
@@ -86,7 +86,7 @@ def test_it_votes_for_what_more_than_half_of_the_roster_holds() -> None:
     assert wire.unseal(answer.vote, wire.Vote) == vote_for(RUN, 1, FIRST.ballot, FIRST.digest)
 
 
-def test_what_a_later_ballot_proposes_again_needs_its_leaders_vote_only() -> None:
+def test_value_proposed_again_in_a_later_ballot_needs_only_its_leaders_vote() -> None:
     witness = make_witness()
     again = FIRST.before.voter_set.ballot(RUN.id, 1, FIRST.ballot.attempt + 1)
     assert isinstance(asyncio.run(witness.vote(question(FIRST, 0, again), again.leader)), wire.Refusal)

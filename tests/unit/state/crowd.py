@@ -1,4 +1,7 @@
-"""Donors on one in-memory network, honest unless a test gives them other answers, and a caller that asks them."""
+"""A test fixture for catching up: source peers on an in-memory network, and a client that downloads from them.
+
+The source peers (called donors in these tests) are honest unless a test overrides their answers.
+"""
 
 from collections.abc import Awaitable, Callable, Sequence
 
@@ -30,11 +33,11 @@ ME = peer_identity(40)
 NOW_S = CREATED_S + 1000.0
 
 Answer = Callable[[AuditedStream, wire.Request], Awaitable[bool]]
-"""Handles a request in a bad donor's way and says True, or leaves it to the honest code."""
+"""Either handles a request as a faulty source would and returns True, or leaves it to the honest code."""
 
 
 class Crowd:
-    """All donors hold `chain` of `run`."""
+    """A set of source peers, which by default all hold `chain` of `run`."""
 
     def __init__(self, run: Run, chain: Sequence[MadeRound], *, link: Link | None = None) -> None:
         self.run = run

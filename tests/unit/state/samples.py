@@ -1,4 +1,4 @@
-"""Sealed joins, rosters, records and whole chains of rounds, made by hand the slow obvious way."""
+"""Builders of signed joins, rosters, records and whole chains of rounds for tests."""
 
 import asyncio
 from collections.abc import Sequence
@@ -78,7 +78,7 @@ def roster_of(run: Run, joins: Sequence[wire.Sealed], leader: Identity, ballot: 
 
 
 def sealed_roster(run: Run, head: Head, fleet: Sequence[Identity], ballot: wire.Ballot) -> wire.Sealed:
-    """A good roster of a crew, each peer of a member of its own; the ballot's leader is one of them."""
+    """Build a valid roster of `fleet`, which includes the ballot's leader. Each peer has its own member."""
     joins = [wire.seal(one, join_of(run, head, one, ballot, member=n)) for n, one in enumerate(fleet)]
     leader = next(one for one in fleet if one.peer_id == ballot.leader)
     return roster_of(run, joins, leader, ballot, head)
@@ -112,7 +112,7 @@ def vote_for(run: Run, round_number: int, ballot: wire.Ballot, digest: bytes) ->
 
 
 def ballot_of(run: Run, head: Head, fleet: Sequence[Identity]) -> wire.Ballot:
-    """The first ballot of the round after `head` that one of the crew leads."""
+    """Return the first ballot of the round after `head` that a peer of `fleet` leads."""
     ballots = (head.voter_set.ballot(run.id, head.round + 1, attempt) for attempt in count(1))
     return next(ballot for ballot in ballots if ballot.leader in {one.peer_id for one in fleet})
 
@@ -126,9 +126,9 @@ async def make_round(
     documents: tuple[bytes, ...] = (),
     voters: Sequence[Identity] = (),
 ) -> MadeRound:
-    """A round that a crew commits with a random mean; the `voters` vote, or else all of the crew.
+    """Commit a round of `fleet` with a random mean. The `voters` vote, or by default the whole fleet.
 
-    `run` is under the rules after the record before; `documents` come into force with this one.
+    `run` has the rules in force after the previous record, and `documents` take effect with this one.
     """
     before = run
     run = run.under(apply_record_documents(run.rules, documents, head.round + 1))

@@ -1,7 +1,7 @@
-"""Faulty records and newcomers: each is refused with its reason, and honest peers come to no harm.
+"""Tests that faulty records and inadmissible newcomers are refused with a reason, without harming honest peers.
 
-Every record below is offered by a donor that stands further than any honest one. The newcomer goes by the honest
-records alone. A newcomer that is no peer of the run gets a reason, and the donor goes on serving others.
+Each faulty record comes from a source peer that claims to be ahead of all honest ones, and the newcomer must follow
+only the honest records. A source that refuses a newcomer must keep serving others.
 """
 
 from collections.abc import Callable, Sequence
@@ -57,7 +57,7 @@ def forged() -> bytes:
 
 
 def with_passport(signed: SignedPassport) -> bytes:
-    """A record with the votes of the whole crew. One peer of its roster has this passport."""
+    """Build a record that all peers voted for, and in whose roster one peer has this passport."""
     fleet = NEXT.fleet
     joins = [join_of(RUN, NEXT.before, one, NEXT.ballot, member=number) for number, one in enumerate(fleet)]
     joins[0] = msgspec.structs.replace(joins[0], passport=passports.encode(signed))
@@ -107,7 +107,7 @@ RECORDS: dict[str, tuple[Callable[[], bytes], str]] = {
 
 
 def offering(record: bytes) -> Answer:
-    """A donor that claims to stand at round 2, and offers this record as proof."""
+    """Play a source peer that claims to be at round 2, and offers this record as proof."""
 
     async def answer(stream: AuditedStream, request: wire.Request) -> bool:
         match request:
@@ -136,13 +136,13 @@ def test_a_record_that_no_quorum_of_the_run_signed_is_refused_with_the_reason(na
         notes = [event.text for event in crowd.seen if isinstance(event, events.Note)]
         assert any(reason in note and donors[0] in note for note in notes), notes
         assert crowd.store.load_record(2) is None
-        later = await crowd.catch_up(donors, caught.head)  # and for one that stands on round 1 already
+        later = await crowd.catch_up(donors, caught.head)  # the same holds for a peer already at round 1
         assert later.head.round == 1
 
     run_virtual(main())
 
 
-def test_the_same_offer_with_the_true_record_is_taken() -> None:
+def test_same_offer_with_the_valid_record_is_accepted() -> None:
     """The records above are refused for their faults, and for nothing else."""
 
     async def main() -> None:
@@ -198,7 +198,7 @@ NEWCOMERS: dict[str, tuple[Callable[[Crowd], Caller], str]] = {
 
 
 @pytest.mark.parametrize("name", NEWCOMERS)
-def test_a_newcomer_that_is_not_of_the_run_is_told_why_and_the_donors_go_on(name: str) -> None:
+def test_inadmissible_newcomer_gets_a_reason_and_sources_keep_serving(name: str) -> None:
     caller_of, reason = NEWCOMERS[name]
 
     async def main() -> None:
@@ -217,7 +217,7 @@ def test_a_newcomer_that_is_not_of_the_run_is_told_why_and_the_donors_go_on(name
     run_virtual(main())
 
 
-def test_donors_of_another_run_are_not_believed() -> None:
+def test_sources_of_another_run_are_not_trusted() -> None:
     """The given addresses lead to a swarm with another charter: the newcomer takes nothing from it."""
 
     async def main() -> None:
@@ -233,5 +233,5 @@ def test_donors_of_another_run_are_not_believed() -> None:
     run_virtual(main())
 
 
-def test_the_times_of_this_file_are_what_they_seem() -> None:
+def test_sample_passport_is_valid_at_the_time_these_tests_use() -> None:
     assert GOOD.payload.not_before < CREATED_S + 1 <= NOW_S < GOOD.payload.expires

@@ -1,4 +1,4 @@
-"""Catching up from donors that lie, stall and vanish: it takes longer, and a wrong byte is never accepted."""
+"""Tests of catching up from source peers that lie, stall or vanish, which may cost time but never correctness."""
 
 import asyncio
 from collections.abc import Callable
@@ -140,7 +140,7 @@ LIARS: dict[str, Answer] = {
 
 
 @pytest.mark.parametrize("liar", LIARS.values(), ids=LIARS)
-def test_with_one_bad_donor_first_the_right_state_comes_from_the_other(liar: Answer) -> None:
+def test_state_comes_from_the_honest_source_when_a_bad_one_is_asked_first(liar: Answer) -> None:
     async def main() -> None:
         crowd = Crowd(RUN, CHAIN)
         bad = await crowd.add(50, liar)
@@ -155,7 +155,7 @@ def test_with_one_bad_donor_first_the_right_state_comes_from_the_other(liar: Ans
 
 
 @pytest.mark.parametrize("liar", LIARS.values(), ids=LIARS)
-def test_with_bad_donors_alone_no_wrong_state_is_taken(liar: Answer) -> None:
+def test_no_wrong_state_is_accepted_when_all_sources_are_bad(liar: Answer) -> None:
     async def main() -> None:
         crowd = Crowd(RUN, CHAIN)
         donors = [await crowd.add(50 + number, liar) for number in range(2)]
@@ -170,7 +170,7 @@ def test_with_bad_donors_alone_no_wrong_state_is_taken(liar: Answer) -> None:
     run_virtual(main())
 
 
-def test_a_donor_that_dies_in_the_middle_is_replaced_by_the_next() -> None:
+def test_source_that_dies_midway_is_replaced_by_the_next() -> None:
     async def main() -> None:
         crowd = Crowd(RUN, CHAIN)
         first = await crowd.add(50)
@@ -190,7 +190,7 @@ def test_a_donor_that_dies_in_the_middle_is_replaced_by_the_next() -> None:
     run_virtual(main())
 
 
-def test_nobody_to_ask_is_a_network_error() -> None:
+def test_having_no_reachable_source_is_a_network_error() -> None:
     async def main() -> None:
         crowd = Crowd(RUN, CHAIN)
         with pytest.raises(NetworkError):
@@ -211,7 +211,7 @@ def test_a_few_missed_rounds_are_replayed() -> None:
     run_virtual(main())
 
 
-def test_a_head_that_nobody_is_ahead_of_stays() -> None:
+def test_up_to_date_head_is_kept() -> None:
     async def main() -> None:
         crowd = Crowd(RUN, CHAIN)
         caught = await crowd.catch_up([await crowd.add(50)], CHAIN[2].after)
@@ -257,7 +257,7 @@ def test_results_that_nobody_signed_are_not_replayed(change: str) -> None:
     run_virtual(main())
 
 
-def test_what_a_donor_gave_of_a_round_stays_when_another_goes_on() -> None:
+def test_results_from_one_source_are_kept_when_another_takes_over() -> None:
     crowd = Crowd(RUN, CHAIN)
 
     async def give_one(stream: AuditedStream, request: wire.Request) -> bool:
@@ -280,7 +280,7 @@ def test_what_a_donor_gave_of_a_round_stays_when_another_goes_on() -> None:
     run_virtual(main())
 
 
-def test_a_donor_that_trickles_holds_nobody_up_for_long() -> None:
+def test_trickling_source_causes_only_a_bounded_delay() -> None:
     """The donor claims to stand furthest, and gives one true record, or one true mean, every nine seconds."""
     chain = make_chain(RUN, 20)
 
@@ -310,7 +310,7 @@ def test_a_donor_that_trickles_holds_nobody_up_for_long() -> None:
     run_virtual(main())
 
 
-def test_a_state_zero_download_is_checked_against_the_charter() -> None:
+def test_downloaded_initial_state_is_checked_against_the_charter() -> None:
     async def main() -> None:
         crowd = Crowd(RUN, CHAIN)
 
@@ -326,7 +326,7 @@ def test_a_state_zero_download_is_checked_against_the_charter() -> None:
     run_virtual(main())
 
 
-def test_a_download_that_was_begun_goes_on_though_the_swarm_has_moved() -> None:
+def test_partial_download_resumes_after_the_swarm_has_advanced() -> None:
     chain = make_chain(RUN, 4)
     begun = chain[2].after
     pieces = [
@@ -351,7 +351,7 @@ def test_a_download_that_was_begun_goes_on_though_the_swarm_has_moved() -> None:
     run_virtual(main())
 
 
-def test_a_begun_download_that_nobody_holds_any_more_or_that_no_record_names_makes_way() -> None:
+def test_unavailable_or_unrecorded_partial_download_is_replaced() -> None:
     async def main() -> None:
         for target in (Target(1, CHAIN[0].after.state_digest), Target(2, bytes(32)), Target(9, bytes(32))):
             crowd = Crowd(RUN, CHAIN)
@@ -364,7 +364,7 @@ def test_a_begun_download_that_nobody_holds_any_more_or_that_no_record_names_mak
 
 
 @pytest.mark.parametrize("missed", [1, KEPT_ROUNDS, KEPT_ROUNDS + 1])
-def test_at_most_so_many_missed_rounds_cost_their_means_and_more_cost_a_state(missed: int) -> None:
+def test_missed_rounds_are_replayed_up_to_a_limit_and_then_the_state_is_downloaded(missed: int) -> None:
     chain = make_chain(RUN, missed + 1)
 
     async def main() -> None:
@@ -384,7 +384,7 @@ def test_at_most_so_many_missed_rounds_cost_their_means_and_more_cost_a_state(mi
 
 
 @pytest.mark.parametrize("cut_s", [1.0, 6.0, 12.0, 20.0])
-def test_an_outage_costs_a_download_nothing_that_it_had(cut_s: float) -> None:
+def test_outage_loses_no_downloaded_pieces(cut_s: float) -> None:
     newest = CHAIN[2].after
     target = Target(3, newest.state_digest)
     pieces = [
@@ -427,7 +427,7 @@ def test_an_outage_costs_a_download_nothing_that_it_had(cut_s: float) -> None:
     run_virtual(main())
 
 
-def test_what_was_begun_makes_way_when_its_donor_is_gone_for_good_and_another_has_an_older_state() -> None:
+def test_partial_download_is_replaced_when_only_an_older_state_is_available() -> None:
     async def have_no_newest(stream: AuditedStream, request: wire.Request) -> bool:
         if isinstance(request, wire.GetState) and request.round == 3:
             await stream.send(wire.Missing())
@@ -456,9 +456,7 @@ def test_what_was_begun_makes_way_when_its_donor_is_gone_for_good_and_another_ha
         ("gives too few leaves", True),
     ],
 )
-def test_who_lied_about_a_piece_is_not_asked_again_and_who_stands_on_another_chain_is(
-    liar: str, is_asked_again: bool
-) -> None:
+def test_source_of_a_wrong_piece_is_banned_but_one_on_another_chain_is_retried(liar: str, is_asked_again: bool) -> None:
     """The second try is made by the same process. Wrong leaves in the first try may be those of another chain."""
 
     async def main() -> None:
@@ -481,7 +479,7 @@ def test_who_lied_about_a_piece_is_not_asked_again_and_who_stands_on_another_cha
     run_virtual(main())
 
 
-def test_the_next_process_fetches_no_record_and_no_piece_again_though_rounds_went_on(tmp_path: Path) -> None:
+def test_restarted_process_refetches_no_record_or_piece_after_further_rounds(tmp_path: Path) -> None:
     begun = CHAIN[0].after
     kept = RUN.grid.chunks - 1
 
@@ -507,7 +505,7 @@ def test_the_next_process_fetches_no_record_and_no_piece_again_though_rounds_wen
     assert not list(tmp_path.iterdir())
 
 
-def test_any_number_of_rounds_is_replayed_if_no_state_is_given_and_no_checkpoint_is_written() -> None:
+def test_any_number_of_rounds_is_replayed_without_a_checkpoint_if_no_state_is_served() -> None:
     chain = make_chain(RUN, KEPT_ROUNDS + 4)
     crowd = Crowd(RUN, chain)
 
@@ -529,7 +527,7 @@ def test_any_number_of_rounds_is_replayed_if_no_state_is_given_and_no_checkpoint
 
 
 @pytest.mark.parametrize("record", [OTHER_CHAIN[0].record, CHAIN[0].record[:-9]], ids=["lost chain", "damaged"])
-def test_saved_records_that_lead_nowhere_are_replaced(record: bytes) -> None:
+def test_damaged_or_abandoned_saved_records_are_replaced(record: bytes) -> None:
     async def main() -> None:
         crowd = Crowd(RUN, CHAIN)
         await crowd.store.save_record(1, record)
@@ -539,7 +537,7 @@ def test_saved_records_that_lead_nowhere_are_replaced(record: bytes) -> None:
     run_virtual(main())
 
 
-def test_a_donor_that_keeps_giving_records_has_as_long_as_it_needs() -> None:
+def test_source_that_keeps_sending_records_does_not_time_out() -> None:
     chain = make_chain(RUN, 16)
 
     async def slowly(stream: AuditedStream, request: wire.Request) -> bool:
@@ -558,7 +556,7 @@ def test_a_donor_that_keeps_giving_records_has_as_long_as_it_needs() -> None:
     run_virtual(main())
 
 
-def test_a_donor_with_later_records_and_nothing_else_costs_no_pieces() -> None:
+def test_source_with_only_later_records_does_not_cost_downloaded_pieces() -> None:
     async def give_only_records(stream: AuditedStream, request: wire.Request) -> bool:
         return isinstance(request, wire.GetState | wire.GetResults) and await have_nothing(stream, request)
 

@@ -1,4 +1,4 @@
-"""A chain without state: it grows only by the next good record, and survives a restart."""
+"""Tests of `StoredChain`, a chain of records without model state: it accepts only the next valid record."""
 
 import asyncio
 
@@ -22,7 +22,7 @@ def stands_at(chain: StoredChain, number: int) -> None:
     assert chain.position == ChainPosition(number, head.record_digest, head.voter_set, head.state_digest, head.rules)
 
 
-def test_it_advances_record_by_record_and_passes_over_other_rounds() -> None:
+def test_chain_advances_record_by_record_and_ignores_other_rounds() -> None:
     async def main() -> None:
         chain = StoredChain(RUN, MemoryStore())
         stands_at(chain, 0)
@@ -49,7 +49,7 @@ def test_a_record_that_no_quorum_signed_is_refused() -> None:
     asyncio.run(main())
 
 
-def test_it_reads_its_own_records_forward_as_far_as_they_verify() -> None:
+def test_chain_loads_its_stored_records_as_far_as_they_verify() -> None:
     async def main() -> None:
         store = MemoryStore()
         for made in MADE:
@@ -65,5 +65,5 @@ def test_it_reads_its_own_records_forward_as_far_as_they_verify() -> None:
     asyncio.run(main())
 
 
-def test_the_round_a_record_says_it_is_of() -> None:
+def test_round_of_reads_the_round_number_of_a_record() -> None:
     assert [round_of(made.record) for made in MADE] == [1, 2, 3]

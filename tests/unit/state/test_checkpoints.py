@@ -1,4 +1,4 @@
-"""Checkpoints are written beside the rounds, the newest wins, and no instant of a crash loses a committed round."""
+"""Tests of `Checkpoints`: they are written in the background, and no crash loses a committed round."""
 
 import asyncio
 import os
@@ -111,7 +111,7 @@ def test_a_snapshot_written_in_pieces_is_a_safetensors_file(tmp_path: Path, size
     }
 
 
-def test_nobody_waits_for_the_disk_and_the_newest_wins() -> None:
+def test_saving_does_not_block_and_only_the_newest_pending_checkpoint_is_written() -> None:
     store: SlowStore
 
     async def play(checkpoints: Checkpoints) -> None:
@@ -173,7 +173,7 @@ def test_a_residual_does_not_wait_for_a_checkpoint_that_is_being_written() -> No
     asyncio.run(main())
 
 
-def test_rounds_wait_for_a_disk_that_falls_so_far_behind_that_their_results_would_be_pruned() -> None:
+def test_rounds_wait_for_a_slow_disk_before_their_results_would_be_pruned() -> None:
     async def main() -> None:
         store = SlowStore()
         checkpoints = Checkpoints(RUN, ME, store, lambda event: None)
@@ -196,7 +196,7 @@ def test_rounds_wait_for_a_disk_that_falls_so_far_behind_that_their_results_woul
     asyncio.run(main())
 
 
-def test_a_refused_checkpoint_is_said_and_the_next_one_is_tried() -> None:
+def test_failed_checkpoint_is_reported_and_the_next_one_is_tried() -> None:
     store = FullStore()
     asyncio.run(MemoryStore.save_snapshot(store, 0, (CHAIN[0].before.base_N,)))
 
@@ -217,7 +217,7 @@ def test_a_refused_checkpoint_is_said_and_the_next_one_is_tried() -> None:
 
 
 @pytest.mark.parametrize("kept", [1, 2, 5])
-def test_as_many_checkpoints_stay_as_were_asked_for(tmp_path: Path, kept: int) -> None:
+def test_configured_number_of_checkpoints_is_kept(tmp_path: Path, kept: int) -> None:
     store = DiskStore(tmp_path, kept_snapshots=kept)
     for made in CHAIN:
         saved(store, made.after)
@@ -229,7 +229,7 @@ def test_as_many_checkpoints_stay_as_were_asked_for(tmp_path: Path, kept: int) -
 # --- the residual -----------------------------------------------------------------------------------------------------
 
 
-def test_the_residual_comes_back_within_a_hundredth_and_is_the_owners_alone(tmp_path: Path) -> None:
+def test_residual_is_restored_within_one_percent_from_an_owner_only_file(tmp_path: Path) -> None:
     store = DiskStore(tmp_path)
     saved(store, CHAIN[1].after)
     residual_N, said = left_over(store, CHAIN[1].after)
@@ -239,7 +239,7 @@ def test_the_residual_comes_back_within_a_hundredth_and_is_the_owners_alone(tmp_
     assert (tmp_path / "residual").stat().st_size < RESIDUAL_N.nbytes / 3
 
 
-def test_a_late_update_that_came_into_the_residual_is_on_disk_with_its_tokens(tmp_path: Path) -> None:
+def test_late_update_in_the_residual_is_saved_with_its_tokens(tmp_path: Path) -> None:
     store = DiskStore(tmp_path)
 
     async def play(checkpoints: Checkpoints) -> None:
@@ -253,9 +253,7 @@ def test_a_late_update_that_came_into_the_residual_is_on_disk_with_its_tokens(tm
 
 
 @pytest.mark.parametrize("is_slow", [False, True])
-def test_a_residual_may_be_changed_as_soon_as_it_was_handed_over_however_slow_the_disk(
-    is_slow: bool, tmp_path: Path
-) -> None:
+def test_residual_may_change_right_after_handover_even_on_a_slow_disk(is_slow: bool, tmp_path: Path) -> None:
     async def main() -> None:
         store = DiskStore(tmp_path)
         disk = asyncio.Event()
@@ -283,7 +281,7 @@ def test_a_residual_may_be_changed_as_soon_as_it_was_handed_over_however_slow_th
     assert np.allclose(residual_N, RESIDUAL_N, atol=0.01 * np.abs(RESIDUAL_N).max())
 
 
-def test_without_a_residual_it_is_zeros_and_nothing_is_said(tmp_path: Path) -> None:
+def test_missing_residual_is_restored_as_zeros_without_a_warning(tmp_path: Path) -> None:
     residual_N, said = left_over(DiskStore(tmp_path), CHAIN[0].after)
     assert not residual_N.any()
     assert residual_N.shape == (ELEMENTS,)
@@ -291,7 +289,7 @@ def test_without_a_residual_it_is_zeros_and_nothing_is_said(tmp_path: Path) -> N
 
 
 @pytest.mark.parametrize("at", [0, 9, 45, -1])
-def test_a_damaged_residual_is_dropped_and_said(tmp_path: Path, at: int) -> None:
+def test_damaged_residual_is_dropped_and_reported(tmp_path: Path, at: int) -> None:
     store = DiskStore(tmp_path)
     saved(store, CHAIN[1].after)
     data = bytearray((tmp_path / "residual").read_bytes())
@@ -306,7 +304,7 @@ def test_a_damaged_residual_is_dropped_and_said(tmp_path: Path, at: int) -> None
     assert "damaged" in said[0]
 
 
-def test_a_residual_is_used_on_a_later_round_only_if_this_peer_was_not_in_the_rounds_between(tmp_path: Path) -> None:
+def test_older_residual_is_restored_only_if_the_peer_missed_the_rounds_since(tmp_path: Path) -> None:
     """A peer in a roster may have been counted, and its residual with it. A peer that missed the round still has it."""
     store = DiskStore(tmp_path)
     for made in CHAIN[:3]:
@@ -374,7 +372,7 @@ def live(folder: Path, rounds: list[MadeRound], committed: list[int]) -> None:
 
 
 @LONG
-def test_killed_at_any_instant_the_last_committed_round_is_still_there(
+def test_last_committed_round_survives_a_kill_at_any_disk_operation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The test kills the process before each disk operation of two rounds, one operation at a time."""
@@ -436,7 +434,7 @@ print(type(done).__name__, done.round)
 
 
 @LONG
-def test_on_a_disk_that_is_really_full_the_checkpoint_before_stays(tmp_path: Path) -> None:
+def test_previous_checkpoint_survives_a_really_full_disk(tmp_path: Path) -> None:
     """A small file system in memory, in a mount namespace of its own, filled to the last block."""
     mount = 'mount -t tmpfs -o size=256k none "$1" && exec "$2" -c "$0" "$1/state"'
     done = subprocess.run(

@@ -1,4 +1,4 @@
-"""The choice of voters and of owners in runs whose rounds go by the clock."""
+"""Tests of how voters and chunk owners are chosen in runs with timed rounds."""
 
 import msgspec
 import numpy as np
@@ -20,7 +20,7 @@ from tests.simulation import clocked, make_charter
 
 
 def roster_of(*kinds: str) -> Roster:
-    """Peers "0", "1" and so on, each described by words."""
+    """Build a roster of peers "0", "1" and so on. Each of `kinds` lists one peer's traits, such as "member nat"."""
     participants = tuple(
         Participant(
             peer=PeerId(str(number)),
@@ -53,7 +53,7 @@ def roster_of(*kinds: str) -> Roster:
         (("leaves", "member leaves", "nat"), "1"),
     ],
 )
-def test_three_vote_with_two_dialable_or_one(kinds: tuple[str, ...], chosen: str) -> None:
+def test_committee_has_three_voters_if_two_are_dialable_and_otherwise_one(kinds: tuple[str, ...], chosen: str) -> None:
     assert {participant.peer for participant in choose_committee(roster_of(*kinds), ((PeerId("4"), 9),))} == set(chosen)
 
 
@@ -80,7 +80,7 @@ def test_a_straggler_owns_no_chunks_and_does_not_limit_the_lanes_of_others() -> 
     assert plan.lane_rate_bps(1, 95) == 10**7
 
 
-def test_an_auxiliary_peers_rounding_of_sums_and_results_counts_by_their_weight() -> None:
+def test_auxiliary_peers_rounding_error_is_fed_back_by_weight() -> None:
     codec = make_codec("int2", 256)
     rounding = AuxiliaryResidual(Fragments(Grid(512, 512)))
     mean_n = np.random.default_rng(0).standard_normal(512).astype(np.float32)
@@ -116,7 +116,7 @@ def test_a_committee_needs_rounds_of_a_sensible_length(seconds: float) -> None:
         check_charter(clocked(make_charter(1), seconds))
 
 
-def test_several_members_have_no_committee() -> None:
+def test_committee_is_refused_in_a_run_with_several_members() -> None:
     charter = clocked(make_charter(1), kind="majority")
     with pytest.raises(CharterError, match="one member"):
         check_charter(msgspec.structs.replace(charter, quorum=Quorum(kind="committee")))

@@ -1,4 +1,4 @@
-"""The donor's side: a few newcomers at a time, the state that they began with, and no answer to improper requests."""
+"""Tests of `StateServer`, which serves a pinned state to a few newcomers at a time and rejects bad requests."""
 
 import asyncio
 import gc
@@ -36,7 +36,7 @@ Answer = wire.StateIs | wire.StateChunk | wire.Missing | wire.Refusal
 
 @dataclass
 class Booth:
-    """A donor on a network. The test moves its head by hand, and its store keeps the last two snapshots."""
+    """A source peer on a network. The test moves its head, and its store keeps the last two snapshots."""
 
     network: MemoryNetwork = field(default_factory=lambda: MemoryNetwork(2))
     store: MemoryStore = field(default_factory=MemoryStore)
@@ -106,9 +106,7 @@ def test_pieces_come_in_the_order_asked_for_over_one_stream() -> None:
     ("wanted", "reason"),
     [((PIECES,), "there is no piece"), ((-1,), "there is no piece"), ((1, 1), "twice")],
 )
-def test_a_wrong_request_ends_the_stream_whether_it_is_the_first_or_a_later_one(
-    wanted: tuple[int, ...], reason: str
-) -> None:
+def test_invalid_first_or_later_request_closes_the_stream(wanted: tuple[int, ...], reason: str) -> None:
     async def main() -> None:
         booth = await Booth().open()
         await booth.ask(1, 0, *wanted)
@@ -123,7 +121,7 @@ def test_a_wrong_request_ends_the_stream_whether_it_is_the_first_or_a_later_one(
     run_virtual(main())
 
 
-def test_a_state_that_nobody_asks_for_any_more_is_let_go() -> None:
+def test_state_that_is_no_longer_requested_is_released() -> None:
     def held() -> int:
         return sum(type(each).__name__ == "_PinnedState" for each in gc.get_objects())
 
@@ -156,7 +154,7 @@ def test_no_piece_is_given_twice_over_one_stream() -> None:
     run_virtual(main())
 
 
-def test_a_stream_is_of_one_state() -> None:
+def test_stream_serves_only_one_state() -> None:
     async def main() -> None:
         booth = await Booth().open()
         stream = await booth.ask(1, 0)
@@ -170,7 +168,7 @@ def test_a_stream_is_of_one_state() -> None:
     run_virtual(main())
 
 
-def test_a_held_state_takes_room_of_its_own_only_until_it_is_let_go() -> None:
+def test_pinned_state_uses_extra_space_only_until_it_is_released() -> None:
     async def main() -> None:
         vectors = tuple(StoredVector.of(RUN.grid, vector_N) for vector_N in HEADS[1].vectors)
         booth = await Booth(head=replace(HEADS[1], vectors=vectors)).open()
@@ -181,7 +179,7 @@ def test_a_held_state_takes_room_of_its_own_only_until_it_is_let_go() -> None:
         await stream.send(wire.encode(wire.GetState(1, (0,))))
         assert await pieces_of(stream, 1) == [0]
         assert store.used_slots == RUN.grid.chunks
-        await asyncio.sleep(IDLE_LIMIT_S + HELD_S + 1)  # the guest says nothing more
+        await asyncio.sleep(IDLE_LIMIT_S + HELD_S + 1)  # the client stays silent
         assert store.used_slots == 0
 
     run_virtual(main())
@@ -208,7 +206,7 @@ def test_a_state_that_somebody_downloads_is_kept_however_far_the_head_moves() ->
     run_virtual(main())
 
 
-def test_only_so_many_states_are_held_and_one_that_is_in_use_stays() -> None:
+def test_number_of_pinned_states_is_limited_and_those_in_use_stay() -> None:
     async def main() -> None:
         booth = await Booth().open()
         streams = list[Stream]()
@@ -264,7 +262,7 @@ def test_pieces_wait_while_a_round_is_in_its_data_phase() -> None:
     run_virtual(main())
 
 
-def test_a_state_is_hashed_chunk_by_chunk_with_turns_for_others_between() -> None:
+def test_hashing_a_state_yields_to_other_tasks_between_chunks() -> None:
     async def main() -> tuple[int, bytes]:
         hashing = StateServer(RUN, MemoryStore(), unlimited_upload())._load_state(
             1, replace(HEADS[1], leaves=()), HEADS[1].state_digest
@@ -279,7 +277,7 @@ def test_a_state_is_hashed_chunk_by_chunk_with_turns_for_others_between() -> Non
     assert run_virtual(main()) == (PIECES, HEADS[1].state_digest)
 
 
-def test_newcomers_that_come_together_cost_one_hashing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_simultaneous_newcomers_share_one_hashing_of_the_state(monkeypatch: pytest.MonkeyPatch) -> None:
     hashed = 0
 
     def counted(vector: int, chunk: int, data: memoryview) -> bytes:
@@ -300,7 +298,7 @@ def test_newcomers_that_come_together_cost_one_hashing(monkeypatch: pytest.Monke
 
 
 @pytest.mark.parametrize("is_further", [False, True])
-def test_after_a_change_of_chains_the_state_given_is_the_new_chains(is_further: bool) -> None:
+def test_state_of_the_new_chain_is_served_after_a_change_of_chains(is_further: bool) -> None:
     """This holds whether the head or a snapshot has the requested round. The abandoned state is held all the while."""
 
     async def main() -> None:
@@ -321,7 +319,7 @@ def test_after_a_change_of_chains_the_state_given_is_the_new_chains(is_further: 
     run_virtual(main())
 
 
-def test_a_snapshot_that_is_not_what_its_record_says_is_not_given() -> None:
+def test_snapshot_that_does_not_match_its_record_is_not_served() -> None:
     async def main() -> None:
         booth = await Booth().open()
         await booth.move_to(2)
@@ -334,8 +332,8 @@ def test_a_snapshot_that_is_not_what_its_record_says_is_not_given() -> None:
     run_virtual(main())
 
 
-def test_a_piece_that_somebody_has_written_to_is_not_given() -> None:
-    """A base lies in memory that the trainer can write to."""
+def test_modified_piece_is_not_served() -> None:
+    """The base is stored in memory that the trainer can write to."""
 
     async def main() -> None:
         booth = await Booth().open()

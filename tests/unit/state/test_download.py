@@ -1,4 +1,4 @@
-"""One state from many donors at once: their rates add up, and a bad, slow or silent donor costs only its own pieces."""
+"""Tests of downloading a state from several source peers, of which some are faulty, slow or silent."""
 
 import asyncio
 from collections import Counter
@@ -52,7 +52,7 @@ class PacedCrowd(Crowd):
 
 
 def capped(per_s: float) -> Upload:
-    """An uplink in a data phase that never ends, for so many pieces a second."""
+    """Return an uplink that stays in a round's data phase, and allows `per_s` pieces a second."""
     upload = Upload(lambda: round(per_s * 8 * PIECE_BYTES / SHARE))
     upload.see(events.RosterReady(round=2, attempt=1, leader="", peers=(), form_s=0.0))
     return upload
@@ -180,7 +180,7 @@ async def another_runs_state(stream: AuditedStream, request: wire.Request) -> bo
     return True
 
 
-def test_the_rates_of_all_donors_add_up() -> None:
+def test_rates_of_all_sources_add_up() -> None:
     async def main(donors: int) -> float:
         crowd = PacedCrowd()
         asker = Asker(crowd)
@@ -193,7 +193,7 @@ def test_the_rates_of_all_donors_add_up() -> None:
     assert run_virtual(main(4)) == pytest.approx(alone_s / 4, rel=0.15)
 
 
-def test_work_goes_from_the_slow_to_the_fast() -> None:
+def test_work_shifts_from_slow_sources_to_fast_ones() -> None:
     async def main() -> None:
         crowd = PacedCrowd()
         slow = await crowd.add_paced(50, per_s=0.5)
@@ -209,7 +209,7 @@ def test_work_goes_from_the_slow_to_the_fast() -> None:
 
 
 @pytest.mark.parametrize("bad_sources", [1, 2])
-def test_a_donor_that_corrupts_every_piece_costs_one_piece_and_never_a_wrong_byte(bad_sources: int) -> None:
+def test_source_that_corrupts_every_piece_costs_one_piece_and_no_wrong_byte(bad_sources: int) -> None:
     async def main() -> None:
         crowd = PacedCrowd()
         bad = [await crowd.add(50 + number, bending()) for number in range(bad_sources)]
@@ -225,7 +225,7 @@ def test_a_donor_that_corrupts_every_piece_costs_one_piece_and_never_a_wrong_byt
     run_virtual(main())
 
 
-def test_a_donor_that_lies_now_and_then_is_found_out_and_its_good_pieces_count() -> None:
+def test_source_that_sometimes_corrupts_pieces_does_not_spoil_the_download() -> None:
     async def main() -> None:
         crowd = PacedCrowd()
         bad = await crowd.add(50, bending(every=40))
@@ -237,7 +237,7 @@ def test_a_donor_that_lies_now_and_then_is_found_out_and_its_good_pieces_count()
     run_virtual(main())
 
 
-def test_a_silent_donor_does_not_hold_up_the_others() -> None:
+def test_silent_source_does_not_delay_the_others() -> None:
     async def main() -> None:
         crowd = PacedCrowd()
         silent = await crowd.add(50, stop_after_the_leaves)
@@ -263,7 +263,7 @@ REFUSED: dict[str, tuple[Answer, str]] = {
 
 
 @pytest.mark.parametrize("name", REFUSED)
-def test_what_a_donor_may_not_send_drops_it_and_the_state_comes_from_others(name: str) -> None:
+def test_source_that_violates_the_protocol_is_dropped_and_others_supply_the_state(name: str) -> None:
     answer, reason = REFUSED[name]
 
     async def main() -> None:
@@ -281,7 +281,7 @@ def test_what_a_donor_may_not_send_drops_it_and_the_state_comes_from_others(name
     run_virtual(main())
 
 
-def test_who_is_busy_is_asked_again() -> None:
+def test_busy_source_is_asked_again() -> None:
     async def main() -> None:
         crowd = PacedCrowd()
         until_s = 60.0
@@ -299,7 +299,7 @@ def test_who_is_busy_is_asked_again() -> None:
     run_virtual(main())
 
 
-def test_a_donor_that_was_lost_for_a_moment_gives_again() -> None:
+def test_briefly_unreachable_source_is_used_again() -> None:
     async def main() -> None:
         crowd = PacedCrowd()
         count = Count(crowd)
@@ -316,7 +316,7 @@ def test_a_donor_that_was_lost_for_a_moment_gives_again() -> None:
     run_virtual(main())
 
 
-def test_an_interrupted_download_goes_on_where_it_was(tmp_path: Path) -> None:
+def test_interrupted_download_resumes(tmp_path: Path) -> None:
     """The pieces survive on disk, as after SIGKILL. The loop is real, since files are written in threads."""
 
     async def first() -> int:
@@ -354,7 +354,7 @@ def test_an_interrupted_download_goes_on_where_it_was(tmp_path: Path) -> None:
     assert received <= PIECES - begun + 4
 
 
-def test_progress_is_told_now_and_then() -> None:
+def test_progress_is_reported_periodically() -> None:
     async def main() -> None:
         crowd = PacedCrowd()
         assert await Asker(crowd).run([await crowd.add_paced(50), await crowd.add_paced(51)])
@@ -368,7 +368,7 @@ def test_progress_is_told_now_and_then() -> None:
     run_virtual(main())
 
 
-def test_nobody_or_only_those_that_do_not_have_it() -> None:
+def test_download_fails_if_no_source_has_the_state() -> None:
     async def nothing(stream: AuditedStream, request: wire.Request) -> bool:
         await stream.send(wire.Missing())
         return True
@@ -381,7 +381,7 @@ def test_nobody_or_only_those_that_do_not_have_it() -> None:
     run_virtual(main())
 
 
-def test_a_donor_that_is_only_capped_is_not_taken_for_one_that_stalls() -> None:
+def test_rate_limited_source_is_not_mistaken_for_a_stalled_one() -> None:
     """Every piece waits for 40 s, longer than a donor may be silent, at the only donor there is."""
 
     async def main() -> None:
@@ -400,7 +400,7 @@ def test_a_donor_that_is_only_capped_is_not_taken_for_one_that_stalls() -> None:
     run_virtual(main())
 
 
-def test_four_newcomers_of_slow_donors_all_come_to_their_state() -> None:
+def test_four_newcomers_all_finish_downloading_from_a_slow_source() -> None:
     """As on links that no round has measured, each of the four newcomers waits for 33.6 s for a piece."""
 
     async def main() -> None:
@@ -423,7 +423,7 @@ def test_four_newcomers_of_slow_donors_all_come_to_their_state() -> None:
 
 
 async def wait_for_ever(stream: AuditedStream, request: wire.Request) -> bool:
-    """The right leaves, and then that it is not yet the newcomer's turn, again and again."""
+    """Send the right leaves, and then `Waiting` messages for ever."""
     if not isinstance(request, wire.GetState):
         return False
     await stream.send(wire.StateIs(LEAVES))
@@ -441,7 +441,7 @@ async def wait_without_a_pause(stream: AuditedStream, request: wire.Request) -> 
 
 
 @pytest.mark.parametrize("answer", long_after(1, [wait_for_ever, wait_without_a_pause]))
-def test_who_only_ever_says_that_it_waits_is_left_and_holds_up_nobody(answer: Answer) -> None:
+def test_source_that_only_sends_keepalives_is_dropped_and_delays_nobody(answer: Answer) -> None:
     async def main() -> None:
         crowd = PacedCrowd()
         bad = await crowd.add(50, answer)
@@ -457,7 +457,7 @@ def test_who_only_ever_says_that_it_waits_is_left_and_holds_up_nobody(answer: An
     run_virtual(main())
 
 
-def test_a_donor_that_says_nothing_is_left_in_time() -> None:
+def test_silent_source_is_dropped_in_time() -> None:
     async def main() -> None:
         crowd = PacedCrowd()
         asker = Asker(crowd)

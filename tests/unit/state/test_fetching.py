@@ -1,4 +1,4 @@
-"""The means of a round are fetched by their digest, for catching up and for a vote, even if one holder lacks some."""
+"""Tests of fetching a round's means by digest, for catching up or voting, when holders are slow or lack some."""
 
 import asyncio
 from pathlib import Path
@@ -36,7 +36,7 @@ async def lack_the_first(stream: AuditedStream, request: wire.Request) -> bool:
     return True
 
 
-def test_fetched_results_lie_in_a_file_if_the_state_does(tmp_path: Path) -> None:
+def test_fetched_results_are_stored_on_disk_if_the_state_is(tmp_path: Path) -> None:
     async def main() -> None:
         store = MemoryStore()
         store.chunks = ChunkStores(IN_FILES, tmp_path)
@@ -50,7 +50,7 @@ def test_fetched_results_lie_in_a_file_if_the_state_does(tmp_path: Path) -> None
     run_virtual(main())
 
 
-def test_what_a_holder_lacks_comes_from_the_next() -> None:
+def test_results_missing_at_one_holder_come_from_the_next() -> None:
     async def main() -> None:
         holders = [await CROWD.add(50, lack_the_first), await CROWD.add(51)]
         found = await fetch_results(RUN, CROWD.caller(), holders[:1], MADE.value, MADE.digest, [0, 1, 2])

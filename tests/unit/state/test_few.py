@@ -1,4 +1,4 @@
-"""The choice of the few peers, among many, that are asked."""
+"""Tests of `sample_peers`, which chooses a few of many peers to ask."""
 
 from swarm.chain.voter_set import sample_peers
 from swarm.identity.peer_id import PeerId
@@ -6,11 +6,11 @@ from swarm.identity.peer_id import PeerId
 PEERS = [PeerId(f"peer{number}") for number in range(100)]
 
 
-def test_few_are_all_when_there_are_no_more() -> None:
+def test_sample_contains_all_peers_if_there_are_no_more_than_its_size() -> None:
     assert sample_peers(PEERS[:8], 8, "salt") == PEERS[:8]
 
 
-def test_another_salt_asks_others_and_over_many_salts_everybody_is_asked() -> None:
+def test_sample_depends_on_the_salt_and_eventually_covers_every_peer() -> None:
     drawn = [sample_peers(PEERS, 8, f"me/{attempt}") for attempt in range(100)]
     assert all(len(set(few)) == 8 for few in drawn)
     assert drawn[0] != drawn[1]

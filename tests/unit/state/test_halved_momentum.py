@@ -1,4 +1,4 @@
-"""A momentum in bfloat16 takes two bytes a parameter wherever a state is held, stored or sent."""
+"""Tests that bfloat16 momentum takes two bytes a parameter wherever a state is held, stored or sent."""
 
 import asyncio
 from pathlib import Path
@@ -103,13 +103,13 @@ def test_a_download_survives_its_process_follows_a_round_and_becomes_the_snapsho
     asyncio.run(main())
 
 
-def test_a_base_in_bfloat16_is_no_state_0(tmp_path: Path) -> None:
+def test_bfloat16_file_is_refused_as_initial_weights(tmp_path: Path) -> None:
     save_file({"base": torch.ones(ELEMENTS, dtype=torch.bfloat16)}, tmp_path / "zero")
     with pytest.raises(StateError, match="no vector of float32"):
         read_initial_weights(tmp_path / "zero")
 
 
-def test_a_newcomer_and_a_rollback_end_on_the_bits_of_all() -> None:
+def test_newcomer_and_rollback_reach_the_same_state_as_all_peers() -> None:
     async def main() -> None:
         sim = Simulation(clocked(charter_of(1)))
         await start_auxiliary(sim)

@@ -1,4 +1,4 @@
-"""The outer step beside a head and in its place, in memory and in files."""
+"""Tests of the outer step on a head, both in place and into a copy, in memory and in files."""
 
 import asyncio
 import errno
@@ -59,7 +59,7 @@ def test_a_replay_writes_over_a_head_that_is_not_pinned(placement: Placement, is
     asyncio.run(main())
 
 
-def test_a_replay_of_other_results_gives_no_head_and_keeps_no_slot() -> None:
+def test_replay_of_wrong_results_returns_no_head_and_frees_its_slots() -> None:
     async def main() -> None:
         chunks = ChunkStores()
         head = await first_head(chunks)
@@ -69,7 +69,7 @@ def test_a_replay_of_other_results_gives_no_head_and_keeps_no_slot() -> None:
     asyncio.run(main())
 
 
-def test_a_disk_that_stands_still_holds_up_no_other_task(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stalled_disk_blocks_no_other_task(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Nor may a cancelled step free a slot that its thread still writes to."""
     is_writing = threading.Event()
     may_go_on = threading.Event()
@@ -142,7 +142,7 @@ def test_only_an_unreadable_checkpoint_is_set_aside(
         assert store.snapshots() == [1]
 
 
-def test_zeros_take_no_room_and_negative_zeros_stay() -> None:
+def test_zeros_take_no_space_and_negative_zeros_are_preserved() -> None:
     chunks = ChunkStores()
     zero = CHAIN[0].before
     with Head.at(zero.position, asyncio.run(chunks.copy_state(RUN.grid, zero.vectors))) as head:

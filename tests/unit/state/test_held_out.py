@@ -1,4 +1,4 @@
-"""The alarm on the held-out loss: it follows jumps and no honest curve, and a long chain costs few reads."""
+"""Tests of the held-out loss alarm: it detects jumps and stalls, ignores healthy curves and reads few records."""
 
 import json
 import math
@@ -35,7 +35,7 @@ def curve(losses: Iterable[float]) -> Curve:
     return reduce(lambda before, point: before.with_loss(*point), enumerate(losses), Curve())
 
 
-def test_fewer_than_half_of_the_seats_cannot_move_the_loss() -> None:
+def test_minority_of_participants_cannot_move_the_loss() -> None:
     assert loss_in(roster(1, None, 3.0, 3.0, 3.0, 0.0, 900.0)) == (0, 3.0)
     assert loss_in(roster(1, None)) is None
 
@@ -65,7 +65,7 @@ def test_a_loss_that_stands_still_or_creeps_raises_an_alarm_until_it_falls(slope
     assert curve([*losses, *[2.5] * 4]).stall is None
 
 
-def test_a_peer_that_starts_finds_an_old_stall() -> None:
+def test_starting_peer_detects_an_old_stall() -> None:
     assert curve_at(lambda number: roster(number, 2 + 9 / min(number, 9000) ** 0.4), 26_000).stall is not None
     assert curve_at(lambda number: roster(number, 2 + 9 / number**0.4), 26_000).stall is None
 
@@ -88,7 +88,7 @@ def test_a_slow_rise_is_a_jump_from_where_it_began() -> None:
 
 @pytest.mark.parametrize("fragments", [1, 4])
 @pytest.mark.parametrize("damaged", [None, 25_990, 20_001, 9_000])
-def test_a_peer_that_starts_finds_an_old_jump_in_few_records(fragments: int, damaged: int | None) -> None:
+def test_starting_peer_detects_an_old_jump_from_few_records(fragments: int, damaged: int | None) -> None:
     read: set[int] = set()
 
     def roster_of(number: int) -> Roster:

@@ -1,4 +1,4 @@
-"""Records that releases before 0.10 made without a clock keep the rules that they were made under."""
+"""Tests that records of untimed rounds from releases before 0.10 are verified under their original rules."""
 
 import asyncio
 from dataclasses import dataclass
@@ -50,23 +50,23 @@ class OldRound:
 OLD = OldRound(Run(small_charter()))
 
 
-def test_a_seat_without_an_update_keeps_its_weight() -> None:
+def test_participant_without_an_update_keeps_its_weight() -> None:
     assert all(OLD.verify(wire.encode(OLD.value())))
 
 
-def test_a_charter_that_needs_this_release_has_no_such_records() -> None:
+def test_charter_that_needs_this_release_refuses_legacy_records() -> None:
     new = OldRound(Run(without_older_peers(small_charter())))
     with pytest.raises(ProtocolError, match="another service"):
         new.verify(wire.encode(new.value()))
 
 
 @pytest.mark.parametrize("changes", [{"weights": ()}, {"service": ((FLEET[0].peer_id, 1),)}])
-def test_todays_fields_are_refused_in_such_a_value(changes: dict[str, object]) -> None:
+def test_current_fields_are_refused_in_a_legacy_value(changes: dict[str, object]) -> None:
     with pytest.raises(ProtocolError, match=r"weights|earlier release"):
         OLD.verify(wire.encode(replace(OLD.value(), **changes)))
 
 
-def test_short_forms_are_refused_in_such_a_value() -> None:
+def test_compact_forms_are_refused_in_a_legacy_value() -> None:
     value = OLD.value()
     with pytest.raises(ProtocolError, match="short forms"):
         OLD.verify(wire.with_fields(pack_value(value), weights=value.weights))
@@ -75,12 +75,12 @@ def test_short_forms_are_refused_in_such_a_value() -> None:
 @pytest.mark.parametrize(
     ("changes", "cause"), [({"release": ONE_PROTOCOL}, "before and after"), ({"is_auxiliary": True}, "could not have")]
 )
-def test_a_roster_is_of_one_protocol(changes: dict[str, object], cause: str) -> None:
+def test_roster_cannot_mix_protocol_versions(changes: dict[str, object], cause: str) -> None:
     with pytest.raises(ProtocolError, match=cause):
         OLD.value(**changes)
 
 
-def test_an_amendment_is_not_on_such_a_record_before_its_round() -> None:
+def test_legacy_record_cannot_carry_an_amendment_before_its_round() -> None:
     members = MEMBER_KEYS[: len(OLD.run.charter.members)]
     early = OldRound(OLD.run, (amendment(OLD.run.rules, members, from_round=9),))
     with pytest.raises(ProtocolError, match="from round 9"):

@@ -109,7 +109,7 @@ def rosters_read(monkeypatch: pytest.MonkeyPatch) -> Iterator[set[int]]:
 # --- starting ---------------------------------------------------------------------------------------------------------
 
 
-def test_a_witness_reads_a_few_records_at_its_start_and_goes_on_before_a_damaged_one() -> None:
+def test_witness_starts_from_a_few_records_and_stops_before_a_damaged_one() -> None:
     store = Counting(chain())
     assert StoredChain(RUN, store).position == chain()[-1].after.position
     assert store.reads < 30
@@ -118,7 +118,7 @@ def test_a_witness_reads_a_few_records_at_its_start_and_goes_on_before_a_damaged
         assert StoredChain(RUN, store).position == chain()[damaged - 2].after.position
 
 
-def test_a_look_at_a_record_reads_only_the_last_record_with_documents() -> None:
+def test_position_lookup_rereads_only_the_last_record_with_documents() -> None:
     async def banning() -> list[MadeRound]:
         made = chain()[:1]
         for number in range(10, 20):
@@ -147,7 +147,7 @@ def test_a_state_folder_opens_without_a_listing_of_its_records(tmp_path: Path, m
     assert len(list((tmp_path / "records").iterdir())) == 5
 
 
-def test_saved_sums_of_tokens_spare_the_reads_and_stay_right_after_a_rollback(
+def test_cached_token_totals_save_reads_and_stay_correct_after_a_rollback(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tokens, "SUM_EVERY", 16)
@@ -171,7 +171,7 @@ def test_saved_sums_of_tokens_spare_the_reads_and_stay_right_after_a_rollback(
 # --- joining ----------------------------------------------------------------------------------------------------------
 
 
-def test_certificates_lead_where_full_verification_leads() -> None:
+def test_quorum_certificates_give_the_same_position_as_full_verification() -> None:
     made = asyncio.run(rolled_back(12))
     for last in range(BACK_TO + 1, len(made) + 1):
         mark, carried = check_batch(
@@ -205,7 +205,7 @@ def test_an_old_record_needs_the_votes_of_a_quorum_and_the_hash_of_the_one_befor
             check_batch(RUN, ChainPosition.genesis(RUN), [first.record, record, third.record])
 
 
-def test_a_newcomer_takes_batches_from_all_donors_and_verifies_few_joins(rosters_read: set[int]) -> None:
+def test_newcomer_fetches_batches_from_all_sources_and_verifies_few_joins(rosters_read: set[int]) -> None:
     async def main() -> None:
         crowd = crowd_of(chain())
         store = crowd.store = Counting()
@@ -249,7 +249,7 @@ def sending(pause_s: float, change: object = None) -> Answer:
     [sending(1000), sending(1.5), sending(0, ()), sending(0)],
     ids=["stalls", "trickles", "gives no votes", "sends more"],
 )
-def test_one_bad_donor_costs_a_newcomer_seconds(answer: Answer) -> None:
+def test_one_bad_source_delays_a_newcomer_only_by_seconds(answer: Answer) -> None:
     async def main() -> None:
         crowd = crowd_of(chain())
         crowd.store = Counting()
@@ -263,7 +263,7 @@ def test_one_bad_donor_costs_a_newcomer_seconds(answer: Answer) -> None:
     run_virtual(main())
 
 
-def test_a_newcomer_shows_progress_and_goes_on_where_it_was_stopped() -> None:
+def test_newcomer_reports_progress_and_resumes_after_an_interruption() -> None:
     async def main() -> None:
         crowd = crowd_of(chain())
         donor = await crowd.add(50)
@@ -280,7 +280,7 @@ def test_a_newcomer_shows_progress_and_goes_on_where_it_was_stopped() -> None:
     run_virtual(main())
 
 
-def test_a_newcomer_reads_nothing_of_a_chain_that_founders_gave_up() -> None:
+def test_newcomer_ignores_a_chain_that_the_founders_abandoned() -> None:
     async def main() -> None:
         other = await rolled_back(80)
         crowd = crowd_of(other)
@@ -292,7 +292,7 @@ def test_a_newcomer_reads_nothing_of_a_chain_that_founders_gave_up() -> None:
 
 
 @pytest.mark.parametrize(("floor", "is_left"), [(BACK_TO, True), (BACK_TO + 1, False)])
-def test_a_client_leaves_a_lost_chain_but_no_record_up_to_its_floor(floor: int, is_left: bool) -> None:
+def test_client_leaves_an_abandoned_chain_but_keeps_records_up_to_its_floor(floor: int, is_left: bool) -> None:
     async def main() -> None:
         other = await rolled_back(10)
         crowd = crowd_of(chain())
@@ -355,7 +355,7 @@ def test_a_second_visit_fetches_only_new_records_and_follows_a_rollback() -> Non
     run_virtual(main())
 
 
-def test_commands_at_one_time_have_caches_of_their_own_and_need_none(
+def test_concurrent_commands_get_separate_caches_and_work_without_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(CACHE_VARIABLE, str(tmp_path))

@@ -1,4 +1,4 @@
-"""The kept part of a download: it survives the process, never hides a wrong byte, and is gone at the end."""
+"""Tests of `DownloadStore`, which keeps a partial download across restarts and removes it when it is complete."""
 
 import asyncio
 import os
@@ -84,7 +84,7 @@ def test_a_file_that_lacks_a_piece_does_not_become_the_snapshot(tmp_path: Path) 
     asyncio.run(main())
 
 
-def test_a_download_that_a_release_has_begun_goes_on(tmp_path: Path) -> None:
+def test_download_begun_by_an_earlier_release_resumes(tmp_path: Path) -> None:
     """Its file has no header, and ends with the last piece that came."""
 
     async def main() -> None:
@@ -104,7 +104,7 @@ def test_a_download_that_a_release_has_begun_goes_on(tmp_path: Path) -> None:
     asyncio.run(main())
 
 
-def test_the_same_download_goes_on_in_memory_and_another_begins_anew() -> None:
+def test_same_target_resumes_in_memory_and_another_starts_afresh() -> None:
     async def main() -> None:
         partials = DownloadStore(RUN, None, print)
         assert partials.target() is None
@@ -119,7 +119,7 @@ def test_the_same_download_goes_on_in_memory_and_another_begins_anew() -> None:
     asyncio.run(main())
 
 
-def test_pieces_are_there_after_the_process_and_gone_when_it_is_done(tmp_path: Path) -> None:
+def test_pieces_survive_a_restart_and_are_removed_by_clear(tmp_path: Path) -> None:
     async def main() -> None:
         await keep(DownloadStore(RUN, tmp_path / "download", print), 1, 5)
         later = DownloadStore(RUN, tmp_path / "download", print)
@@ -174,7 +174,7 @@ def test_a_torn_or_overlong_file_is_read_as_far_as_it_goes(tmp_path: Path, size:
     asyncio.run(main())
 
 
-def test_another_download_makes_way_and_foreign_files_stay(tmp_path: Path) -> None:
+def test_new_download_replaces_the_old_one_and_keeps_unrelated_files(tmp_path: Path) -> None:
     async def main() -> None:
         await keep(DownloadStore(RUN, tmp_path, print), 0)
         for name in ("notes.txt", "7-zz", "7"):
@@ -186,7 +186,7 @@ def test_another_download_makes_way_and_foreign_files_stay(tmp_path: Path) -> No
     asyncio.run(main())
 
 
-def test_a_disk_that_cannot_be_used_costs_the_resuming_only(tmp_path: Path) -> None:
+def test_unusable_disk_only_prevents_resuming(tmp_path: Path) -> None:
     async def main() -> None:
         said: list[str] = []
         (tmp_path / "download").write_text("a file where a folder should be")
@@ -200,7 +200,7 @@ def test_a_disk_that_cannot_be_used_costs_the_resuming_only(tmp_path: Path) -> N
     asyncio.run(main())
 
 
-def test_a_disk_that_fills_up_in_the_middle_is_said_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_disk_that_fills_up_midway_is_reported_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def main() -> None:
         said: list[str] = []
         partials = DownloadStore(RUN, tmp_path, said.append)
@@ -219,7 +219,7 @@ def test_a_disk_that_fills_up_in_the_middle_is_said_once(tmp_path: Path, monkeyp
     asyncio.run(main())
 
 
-def test_only_so_many_liars_are_remembered_and_the_newest_stay() -> None:
+def test_list_of_bad_sources_is_bounded_and_keeps_the_newest() -> None:
     partials = DownloadStore(RUN, None, print)
     peers = [peer_identity(number).peer_id for number in range(2)]
     partials.distrust(peers[0])

@@ -1,4 +1,4 @@
-"""The choice of a donor for each piece: every piece comes, whatever donors do, and the slowest donor delays no peer."""
+"""Tests of `PieceScheduler`, which assigns pieces to source peers so that all arrive and slow sources delay none."""
 
 from collections import Counter
 
@@ -40,19 +40,19 @@ def fetch(
     return now_s, given_by
 
 
-def test_donors_give_in_proportion_to_their_rates() -> None:
+def test_sources_deliver_in_proportion_to_their_rates() -> None:
     took_s, given_by = fetch(PieceScheduler(range(400)), {FAST: 0.1, SLOW: 0.3})
     assert took_s == pytest.approx(400 / (1 / 0.1 + 1 / 0.3), rel=0.03)
     assert given_by[FAST] == pytest.approx(300, rel=0.05)
 
 
-def test_a_silent_donor_costs_the_pieces_it_holds_once_more_and_no_time() -> None:
+def test_pieces_of_a_silent_source_are_requested_again_without_delay() -> None:
     took_s, given_by = fetch(PieceScheduler(range(100)), {SILENT: 5000.0, FAST: 0.1})
     assert given_by == {FAST: 100}
     assert took_s == pytest.approx(100 * 0.1, rel=0.05)
 
 
-def test_a_donor_that_falls_silent_after_a_good_start_is_not_waited_for() -> None:
+def test_source_that_falls_silent_after_a_good_start_is_not_waited_for() -> None:
     pieces = PieceScheduler(range(6))
     assert pieces.ask(SILENT, 0.0) == (0, 1)
     assert pieces.arrived(SILENT, 0, 0.01)
@@ -73,7 +73,7 @@ def test_the_first_copy_counts_and_nobody_is_asked_for_a_piece_twice() -> None:
     assert not pieces.arrived(SLOW, 7, 0.2)
 
 
-def test_what_a_donor_leaves_is_asked_of_others_first() -> None:
+def test_pieces_of_a_departed_source_are_reassigned_first() -> None:
     pieces = PieceScheduler(range(100))
     owed = pieces.ask(SLOW, 0.0)
     pieces.leave(SLOW)
@@ -81,7 +81,7 @@ def test_what_a_donor_leaves_is_asked_of_others_first() -> None:
     pieces.leave(SILENT)  # a donor that owes nothing
 
 
-def test_windows_hold_about_a_second() -> None:
+def test_request_window_covers_about_a_second() -> None:
     pieces = PieceScheduler(range(1000))
     assert len(pieces.ask(FAST, 0.0)) == MIN_WINDOW
     now_s = 0.0
@@ -101,7 +101,7 @@ def test_windows_hold_about_a_second() -> None:
     count=st.integers(1, 30),
     steps=st.lists(st.tuples(st.sampled_from([FAST, SLOW, SILENT]), st.sampled_from("agl")), max_size=200),
 )
-def test_whatever_donors_do_no_piece_is_lost_or_counted_twice(count: int, steps: list[tuple[PeerId, str]]) -> None:
+def test_no_piece_is_lost_or_counted_twice_whatever_sources_do(count: int, steps: list[tuple[PeerId, str]]) -> None:
     pieces = PieceScheduler(range(count))
     here = Counter[int]()
     now_s = 0.0

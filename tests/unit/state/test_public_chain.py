@@ -1,4 +1,4 @@
-"""The chain of the lab suite `age`, at a small size: committees, short seats and signed joins."""
+"""Tests a small version of the lab suite `age`'s chain, with committees, compact entries and signed joins."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""A record stands alone: it needs the signatures of a quorum of the right electorate, on the right history."""
+"""Tests of record verification: a record needs a quorum of the right voter set, and must extend the right history."""
 
 from collections.abc import Sequence
 
@@ -70,19 +70,19 @@ def with_value(field: str, value: object) -> bytes:
     return wire.encode(Record(encoded, tuple(wire.seal(one, ballot_vote) for one in FLEET)))
 
 
-def test_a_good_record_and_any_quorum_of_its_votes() -> None:
+def test_record_verifies_with_any_quorum_of_its_votes() -> None:
     assert verify(MADE.record).digest == MADE.digest
     for pair in ((0, 1), (1, 2), (2, 0)):
         assert verify(record_with(*(vote(FLEET[n]) for n in pair))).digest == MADE.digest
 
 
-def test_too_few_votes() -> None:
+def test_record_with_too_few_votes_is_refused() -> None:
     for votes in ((), (vote(FLEET[0]),)):
         with pytest.raises(ProtocolError, match="of 3 votes: no quorum"):
             verify(record_with(*votes))
 
 
-def test_one_elector_counts_once() -> None:
+def test_each_voter_counts_once() -> None:
     with pytest.raises(ProtocolError, match="with 1 of 3 votes"):
         verify(record_with(vote(FLEET[0]), vote(FLEET[0])))
     with pytest.raises(ProtocolError, match="with 1 of 3 votes"):
@@ -99,17 +99,17 @@ def test_votes_of_different_ballots_do_not_add_up() -> None:
         verify(record_with(*split))
 
 
-def test_votes_of_others_do_not_count() -> None:
+def test_votes_of_non_voters_do_not_count() -> None:
     with pytest.raises(ProtocolError, match="with 1 of 3 votes"):
         verify(record_with(vote(FLEET[0]), vote(STRANGER), vote(peer_identity(50))))
 
 
-def test_more_votes_than_electors_are_not_even_read() -> None:
+def test_record_with_more_votes_than_voters_is_refused() -> None:
     with pytest.raises(ProtocolError, match="more votes"):
         verify(record_with(*(vote(one) for one in FLEET), vote(STRANGER)))
 
 
-def test_witnesses_count() -> None:
+def test_votes_of_witnesses_count() -> None:
     witness = peer_identity(90)
     voter_set = VoterSet(MADE.before.voter_set.peers, frozenset({witness.peer_id, peer_identity(91).peer_id}))
     assert (voter_set.vote_weights.total, voter_set.is_thin) == (5, False)
@@ -168,7 +168,7 @@ def test_another_history_is_refused() -> None:
         ("roster", NEXT.value.roster),
     ],
 )
-def test_a_value_that_does_not_fit_is_refused_though_all_have_voted_for_it(field: str, value: object) -> None:
+def test_invalid_value_is_refused_even_if_all_voted_for_it(field: str, value: object) -> None:
     with pytest.raises(ProtocolError):
         verify(with_value(field, value))
 
@@ -214,7 +214,7 @@ def read(value: bytes, voter_set: VoterSet = MADE.before.voter_set) -> Value:
     return read_value(value, RUN, voter_set, round_number=1, previous=NO_RECORD, base_digest=base_digest)[0]
 
 
-def test_a_roster_is_led_by_whose_turn_it_is() -> None:
+def test_roster_must_be_led_by_the_leader_of_its_attempt() -> None:
     turn = ballot_of(RUN, MADE.before, FLEET)
     assert read(value_of(FLEET, turn)).round == 1
     other = next(one for one in FLEET if one.peer_id != turn.leader)
@@ -228,7 +228,7 @@ def test_a_roster_is_led_by_whose_turn_it_is() -> None:
             read(value_of([*FLEET, STRANGER], bent))
 
 
-def test_a_roster_has_a_quorum_of_the_electorate_in_it() -> None:
+def test_roster_must_contain_a_quorum_of_the_voter_set() -> None:
     turn = ballot_of(RUN, MADE.before, FLEET)
     leader = next(one for one in FLEET if one.peer_id == turn.leader)
     newcomers = [peer_identity(number) for number in (5, 6, 7)]
@@ -244,7 +244,7 @@ def with_least(min_contributors: int) -> Run:
     return Run(msgspec.structs.replace(charter, reduce=reduce))
 
 
-def test_no_state_holds_a_mean_of_too_few_members_where_states_cross_borders() -> None:
+def test_mean_of_too_few_members_is_refused_in_a_run_with_several_regions() -> None:
     bitmaps = {count: MADE.roster.bitmap(set(range(count))) for count in range(4)}
     for count in (0, 3):
         check_contributors(with_least(3), MADE.roster, [bitmaps[3], bitmaps[count]])
@@ -257,7 +257,7 @@ def test_no_state_holds_a_mean_of_too_few_members_where_states_cross_borders() -
     check_contributors(one_region, MADE.roster, [bitmaps[1]])
 
 
-def test_the_next_electorate_is_the_roster_and_the_charters_witnesses() -> None:
+def test_next_voter_set_is_the_roster_plus_the_charters_witnesses() -> None:
     run = Run(small_charter(witnesses=1))
     (made,) = make_chain(run, 1)
     after = VoterSet.after(run, made.roster)
@@ -266,7 +266,7 @@ def test_the_next_electorate_is_the_roster_and_the_charters_witnesses() -> None:
     assert (after.voters, after.vote_weights.total) == (after.peers | after.witnesses, len(FLEET) + 1)
 
 
-def test_a_value_goes_without_its_roster_and_is_whole_again_byte_for_byte() -> None:
+def test_value_round_trips_exactly_without_its_roster() -> None:
     made = MADE
     value = wire.decode(made.encoded, Value)
     brief = without_roster(made.encoded)
@@ -277,7 +277,7 @@ def test_a_value_goes_without_its_roster_and_is_whole_again_byte_for_byte() -> N
         with_roster(b"no value", value.roster)
 
 
-def test_in_a_base_are_all_that_one_of_its_chunks_counts_and_nobody_of_a_rejected_candidate() -> None:
+def test_peer_counts_if_any_chunk_includes_it_unless_the_candidate_was_rejected() -> None:
     only = tuple(MADE.roster.bitmap(participants) for participants in ([0], [], [2]))
     value = msgspec.structs.replace(MADE.value, contributors=only)
     decided = Decided(MADE.record, MADE.digest, value, MADE.roster)

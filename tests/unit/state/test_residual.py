@@ -1,4 +1,4 @@
-"""The residuals of updates, in memory and on disk, with and without fragments."""
+"""Tests of the error feedback residual, in memory and on disk, with and without fragments."""
 
 import asyncio
 import struct
@@ -41,7 +41,7 @@ def near(found: np.ndarray, meant: np.ndarray) -> bool:
 
 
 @pytest.mark.parametrize("count", [1, 3])
-def test_a_residual_goes_into_the_fragment_that_it_was_left_of(count: int) -> None:
+def test_residual_is_added_to_its_own_fragment(count: int) -> None:
     fragments = Fragments(WHOLE, count)
     values = values_of(fragments)
 
@@ -61,7 +61,7 @@ def test_a_residual_goes_into_the_fragment_that_it_was_left_of(count: int) -> No
 
 
 @pytest.mark.parametrize("fragments", [Fragments(WHOLE), Fragments(WHOLE, 3), Fragments(WHOLE, 3, "contiguous")])
-def test_it_comes_back_from_the_disk_as_it_was_when_it_was_handed_over(fragments: Fragments) -> None:
+def test_saved_residual_has_the_values_it_had_at_handover(fragments: Fragments) -> None:
     values = values_of(fragments)
 
     async def main() -> None:
@@ -99,7 +99,7 @@ def test_a_file_of_release_0_5_has_its_fragments_one_after_the_other() -> None:
     asyncio.run(main())
 
 
-def test_a_damaged_file_is_none() -> None:
+def test_damaged_file_reads_as_none() -> None:
     async def main() -> None:
         data = b"".join((await left(Fragments(WHOLE), values_of(Fragments(WHOLE)))).parts(7, 0))
         for damaged in (b"", data[:-1], data[:40] + bytes([data[40] ^ 1]) + data[41:], data + b"\0"):

@@ -1,4 +1,4 @@
-"""Adding the residual measures an update for the gate, or says that it has not."""
+"""Tests that adding the residual returns the update's largest RMS for the gate, or None if it did not measure it."""
 
 import asyncio
 
@@ -13,7 +13,7 @@ GRID = Grid(1000, 256)
 
 
 @pytest.mark.parametrize("last", [1.0, 1e4, np.nan])
-def test_the_pass_finds_what_the_gate_would(last: float) -> None:
+def test_adding_the_residual_measures_the_same_rms_as_the_gate(last: float) -> None:
     async def main() -> None:
         residual = Residual(Fragments(GRID, 1))
         x_N = np.linspace(-1, 2, GRID.elements, dtype=np.float32)

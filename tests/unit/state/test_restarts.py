@@ -1,4 +1,4 @@
-"""Restarts on a chain: which record they follow, which term wins, and that the records after them verify alone."""
+"""Tests of founders' restarts of a chain: which record they follow, which term wins, and how records verify."""
 
 import asyncio
 from dataclasses import replace
@@ -22,7 +22,7 @@ from tests.unit.state.samples import MadeRound, make_chain, make_round, small_ch
 RUN = Run(small_charter())
 CHAIN = make_chain(RUN, 2)
 FLEET = (peer_identity(1), peer_identity(5))
-"""A peer of the old electorate, and one outside it."""
+"""One peer of the old voter set, and one outside it."""
 
 
 def document(mark: ChainPosition, *, term: int = 1, record: bytes | None = None, run: Run = RUN) -> bytes:
@@ -37,7 +37,7 @@ def document(mark: ChainPosition, *, term: int = 1, record: bytes | None = None,
 
 
 def after_restart(made: MadeRound, *, term: int = 1) -> MadeRound:
-    """The next round, by the crew that the founders named."""
+    """Commit the next round with the peers that the founders named."""
     mark = made.after.position.restarted(RUN, (document(made.after.position, term=term),))
     head = replace(made.after, voter_set=mark.voter_set)
     return asyncio.run(make_round(RUN, head, FLEET, seed=9))
@@ -84,7 +84,7 @@ def test_terms_only_rise_and_each_has_one_restart() -> None:
         MARK.restarted(RUN, (document(MARK, term=2), document(MARK, term=1)))
 
 
-def test_a_witness_follows_founders_back_and_keeps_the_chain_on_disk() -> None:
+def test_witness_follows_a_rollback_and_persists_the_chain() -> None:
     async def main() -> None:
         store = MemoryStore()
         chain = StoredChain(RUN, store)
@@ -114,7 +114,7 @@ def test_a_witness_follows_founders_back_and_keeps_the_chain_on_disk() -> None:
     asyncio.run(main())
 
 
-def test_where_whoever_is_there_may_go_on_more_than_half_of_those_decide() -> None:
+def test_available_quorum_is_a_majority_of_the_voters_present() -> None:
     charter = msgspec.structs.replace(
         small_charter(), quorum=Quorum(kind="available"), admission=Admission(kind="open")
     )

@@ -1,4 +1,4 @@
-"""From a state folder back to a head: only its own records count as proof, from the newest whole snapshot on."""
+"""Tests of `resume`, which rebuilds the head from a state folder's newest intact snapshot and later records."""
 
 import asyncio
 from pathlib import Path
@@ -55,7 +55,7 @@ def damage(path: Path, *, at: int = -5) -> None:
     path.write_bytes(data)
 
 
-def test_nothing_is_resumed_from_nothing() -> None:
+def test_empty_store_resumes_nothing() -> None:
     assert resumed(MemoryStore()) == (None, [])
 
 
@@ -91,7 +91,7 @@ def test_a_truncated_snapshot_falls_back_too(tmp_path: Path, length: int) -> Non
     assert_is(resumed(store)[0], CHAIN[2].after)
 
 
-def test_with_every_snapshot_damaged_nothing_is_believed(tmp_path: Path) -> None:
+def test_nothing_is_resumed_if_every_snapshot_is_damaged(tmp_path: Path) -> None:
     store = filled(DiskStore(tmp_path))
     for path in (tmp_path / "snapshots").iterdir():
         damage(path)
@@ -100,7 +100,7 @@ def test_with_every_snapshot_damaged_nothing_is_believed(tmp_path: Path) -> None
     assert len(said) == 2
 
 
-def test_a_snapshot_without_its_record_proves_nothing(tmp_path: Path) -> None:
+def test_snapshot_without_its_record_is_not_used(tmp_path: Path) -> None:
     store = filled(DiskStore(tmp_path))
     (tmp_path / "records" / "000000003").unlink()
     assert_is(resumed(store)[0], CHAIN[1].after)
@@ -150,7 +150,7 @@ def test_the_state_of_another_charter_is_not_taken() -> None:
     assert len(said) == 2
 
 
-def test_state_zero_is_the_charters_and_no_other() -> None:
+def test_only_the_charters_initial_weights_are_accepted() -> None:
     base_N = base_zero(ELEMENTS)
     assert merkle_root(initial_state_leaves(RUN, base_N) or ()).hex() == RUN.charter.model.state_digest
     bent_N = base_N.copy()

@@ -1,4 +1,4 @@
-"""Which checkpoints an auxiliary peer keeps, over a run of months."""
+"""Tests of which checkpoints an auxiliary peer keeps over a run of months."""
 
 from collections.abc import Callable
 from itertools import pairwise
@@ -28,7 +28,7 @@ def kept_after(
 
 @pytest.mark.parametrize("count", [5, 6, 25, pytest.param(60, marks=LAB)])
 @pytest.mark.parametrize("hours_more", [0, 1, 13])
-def test_recent_hours_and_older_days_reach_as_far_as_the_peer_says(count: int, hours_more: int) -> None:
+def test_hourly_and_daily_checkpoints_cover_the_advertised_period(count: int, hours_more: int) -> None:
     now = (count // 2 + 6) * DAY + hours_more * HOUR
     # Two places go to the losses.
     kept = kept_after(now, count, lambda number: {3 * HOUR: 1.0, 8 * HOUR: 9.0}.get(number, 4.0))
@@ -39,7 +39,7 @@ def test_recent_hours_and_older_days_reach_as_far_as_the_peer_says(count: int, h
 
 
 @pytest.mark.parametrize("count", [1, 6])
-def test_the_checkpoint_before_a_damage_outlasts_weeks(count: int) -> None:
+def test_last_checkpoint_before_damage_is_kept_for_weeks(count: int) -> None:
     damage = 3 * DAY + 5 * HOUR + 3
     kept = kept_after(20 * DAY, count, lambda number: 4 - number / 1e4 + 3 * (number >= damage))
     assert damage - 3 in kept
@@ -52,7 +52,7 @@ def test_a_damage_after_a_change_of_text_is_found_too() -> None:
     assert 2 * DAY + 4 * HOUR in kept_after(20 * DAY, 4, loss)
 
 
-def test_a_run_of_minutes_has_checkpoints_from_its_start_on_and_the_newest_lie_closest() -> None:
+def test_short_run_keeps_checkpoints_from_its_start_with_the_newest_densest() -> None:
     kept = kept_after(600, 1000, every=6, round_s=1.0)
     gaps = [later - earlier for earlier, later in pairwise(kept)]
     assert kept[0] == 0

@@ -1,4 +1,4 @@
-"""A roster is believed only if its leader sealed it, every author sealed its own join, and all joins fit."""
+"""Tests of roster verification: the leader signs the roster, each peer signs its join, and all joins must match."""
 
 from fractions import Fraction
 
@@ -42,7 +42,7 @@ def read(*joins: wire.Sealed, run: Run = RUN) -> Roster:
     return read_roster(roster_of(run, joins, FLEET[0], BALLOT, HEAD), run, HEAD.state_digest)
 
 
-def test_seats_are_in_one_order_whatever_the_order_of_joins() -> None:
+def test_participants_are_sorted_regardless_of_the_order_of_joins() -> None:
     joins = [wire.seal(one, good_join(number)) for number, one in enumerate(FLEET)]
     there = read(*joins)
     back = read(*reversed(joins))
@@ -79,7 +79,7 @@ def test_a_cap_that_this_roster_cannot_keep_is_refused() -> None:
         read(*joins, run=capped)
 
 
-def test_a_join_twice_is_refused() -> None:
+def test_duplicate_join_is_refused() -> None:
     sealed = wire.seal(FLEET[0], good_join(0))
     with pytest.raises(ProtocolError, match="twice"):
         read(sealed, sealed)
@@ -92,7 +92,7 @@ def test_an_empty_roster_and_one_nobody_can_dial_are_refused() -> None:
         read(wire.seal(FLEET[0], msgspec.structs.replace(good_join(0), dialable=False)))
 
 
-def test_a_passport_that_had_expired_before_another_one_began_is_refused_whatever_the_clock_says() -> None:
+def test_roster_with_passports_that_were_never_valid_together_is_refused() -> None:
     """Auditors, and peers that verify a record years later, have no clock but the passports themselves."""
 
     def timed(number: int, begins_s: int, ends_s: int) -> wire.Sealed:
@@ -157,7 +157,7 @@ def test_a_stranger_is_refused_and_one_with_a_members_passport_is_not() -> None:
     assert read_join(wire.seal(STRANGER, welcome), RUN)[1].member == "m5"
 
 
-def test_a_roster_is_its_ballots_leaders() -> None:
+def test_roster_must_be_signed_by_the_leader_of_its_ballot() -> None:
     joins = [wire.seal(one, good_join(number)) for number, one in enumerate(FLEET)]
     with pytest.raises(ProtocolError, match="leader"):
         read_roster(roster_of(RUN, joins, FLEET[1], BALLOT, HEAD), RUN, HEAD.state_digest)
@@ -174,7 +174,7 @@ def made_roster(*, contributes: tuple[bool, ...]) -> Roster:
 
 
 @given(contributes=st.lists(st.booleans(), min_size=1, max_size=40), data=st.data())
-def test_bitmaps_round_trip_and_name_givers_only(contributes: list[bool], data: st.DataObject) -> None:
+def test_bitmaps_round_trip_and_name_only_contributors(contributes: list[bool], data: st.DataObject) -> None:
     roster = made_roster(contributes=tuple(contributes))
     chosen = data.draw(st.sets(st.integers(0, len(contributes) - 1)))
     bitmap = roster.bitmap(chosen)
@@ -189,7 +189,7 @@ def test_bitmaps_round_trip_and_name_givers_only(contributes: list[bool], data: 
 
 @settings(deadline=None)
 @given(participants=st.integers(1, 20), bitmap=st.binary(max_size=5))
-def test_any_bitmap_names_seats_that_exist_or_is_refused(participants: int, bitmap: bytes) -> None:
+def test_any_bitmap_names_existing_participants_or_is_refused(participants: int, bitmap: bytes) -> None:
     roster = made_roster(contributes=(True,) * participants)
     try:
         numbers = roster.contributors(bitmap)
@@ -199,7 +199,7 @@ def test_any_bitmap_names_seats_that_exist_or_is_refused(participants: int, bitm
     assert roster.bitmap(set(numbers)) == bitmap
 
 
-def test_a_rate_nobody_can_have_is_refused() -> None:
+def test_impossible_rate_is_refused() -> None:
     for field in ("up_bps", "down_bps"):
         for value in (-1, MAX_BPS + 1):
             bent = wire.seal(FLEET[1], msgspec.structs.replace(good_join(1), **{field: value}))
@@ -210,7 +210,7 @@ def test_a_rate_nobody_can_have_is_refused() -> None:
     assert (participant.up_bps, participant.down_bps) == (MAX_BPS, 7)
 
 
-def test_a_roster_waits_as_long_as_half_of_its_members_would() -> None:
+def test_roster_deadline_is_the_median_of_the_claimed_deadlines() -> None:
     waits_s = (3.0, 2.0, 1e9)  # the last claim is an outlier
     joins = [
         wire.seal(FLEET[number], msgspec.structs.replace(good_join(number), reduce_s=wait_s))
@@ -227,7 +227,7 @@ def test_a_roster_waits_as_long_as_half_of_its_members_would() -> None:
     members=st.lists(st.tuples(st.sampled_from(("m0", "m1", "m2")), st.sampled_from(("eu", "asia"))), max_size=8),
     least=st.integers(1, 3),
 )
-def test_a_mean_may_cross_where_each_region_in_it_stands_for_enough_members(
+def test_mean_may_cross_borders_if_each_region_in_it_has_enough_members(
     members: list[tuple[str, str]], least: int
 ) -> None:
     participants = tuple(
@@ -238,11 +238,11 @@ def test_a_mean_may_cross_where_each_region_in_it_stands_for_enough_members(
     assert roster.may_cross(range(len(participants)), least) == all(len(found) >= least for found in of_region.values())
 
 
-def test_a_result_digest_binds_who_is_in_it() -> None:
+def test_result_digest_binds_the_contributors() -> None:
     assert len({result_digest(*pair) for pair in ((b"a", b"bc"), (b"ab", b"c"), (b"", b"abc"))}) == 3
 
 
-def test_a_roster_that_was_read_before_is_not_read_again_and_another_base_still_refuses_it() -> None:
+def test_cached_roster_is_reused_but_still_checked_against_base_run_and_signature() -> None:
     joins = [wire.seal(one, good_join(number)) for number, one in enumerate(FLEET)]
     sealed = roster_of(RUN, joins, FLEET[0], BALLOT, HEAD)
     again = wire.Sealed(sealed.author, bytes(bytearray(sealed.payload)), sealed.signature)
@@ -256,7 +256,7 @@ def test_a_roster_that_was_read_before_is_not_read_again_and_another_base_still_
         read_roster(forged, RUN, HEAD.state_digest)
 
 
-def test_a_join_that_was_read_before_is_the_same_and_a_changed_byte_is_not() -> None:
+def test_cached_join_is_reused_but_a_changed_byte_is_refused() -> None:
     sealed = wire.seal(FLEET[1], good_join(1))
     assert read_join(sealed, RUN) is read_join(wire.Sealed(*msgspec.structs.astuple(sealed)), RUN)
     changed = bytearray(sealed.payload)
@@ -265,7 +265,7 @@ def test_a_join_that_was_read_before_is_the_same_and_a_changed_byte_is_not() -> 
         read_join(wire.Sealed(sealed.author, bytes(changed), sealed.signature), RUN)
 
 
-def test_who_is_in_an_aggregate_is_the_same_the_second_time_and_bad_bitmaps_stay_bad() -> None:
+def test_contributor_lookups_are_repeatable_for_good_and_bad_bitmaps() -> None:
     roster = read(*(wire.seal(one, good_join(number)) for number, one in enumerate(FLEET)))
     bitmap = roster.bitmap((0, 2))
     assert roster.contributors(bitmap) == roster.contributors(bytes(bitmap)) == (0, 2)

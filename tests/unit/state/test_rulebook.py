@@ -1,4 +1,4 @@
-"""The rules in force at one peer: one answer, which changes when a round says so, not when a document arrives."""
+"""Tests of `Rulebook`: a peer's rules change when a round adopts a document, not when the document arrives."""
 
 from swarm.chain.run import Run
 from swarm.charter.epochs import apply_document
@@ -13,7 +13,7 @@ AMENDMENT = amendment(RUN.rules, MEMBER_KEYS[:9], from_round=5, deadlines={"floo
 AMENDED = RUN.under(apply_document(RUN.rules, AMENDMENT))
 
 
-def test_documents_count_when_a_round_adopts_them_and_from_their_round_on() -> None:
+def test_documents_take_effect_when_adopted_and_not_before_their_round() -> None:
     document_store = DocumentStore(MemoryStore(), lambda event: None)
     rulebook = Rulebook(RUN, document_store)
     assert not rulebook.adopt(RUN.rules, 4)
@@ -27,7 +27,7 @@ def test_documents_count_when_a_round_adopts_them_and_from_their_round_on() -> N
     assert rulebook.unrecorded == ()
 
 
-def test_before_there_is_a_head_all_that_is_at_hand_counts() -> None:
+def test_all_known_documents_apply_before_there_is_a_head() -> None:
     document_store = DocumentStore(MemoryStore(), lambda event: None)
     rulebook = Rulebook(RUN, document_store)
     assert rulebook.run is RUN

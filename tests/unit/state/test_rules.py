@@ -1,4 +1,4 @@
-"""Rosters, values and kept records under changing rules: the refused peers, and the proof in a chain alone."""
+"""Tests of how rosters, values and stored records are verified after amendments and revocations."""
 
 import asyncio
 
@@ -59,7 +59,7 @@ def read(sealed: wire.Sealed, run: Run) -> tuple[str, ...]:
     return read_roster(sealed, run, zero_head(RUN).state_digest).peers
 
 
-def test_a_roster_under_older_newer_or_other_rules_is_refused_with_both() -> None:
+def test_roster_under_different_rules_is_refused_with_both_epochs_named() -> None:
     assert len(read(roster_under(AMENDED), AMENDED)) == 3
     for theirs, ours in ((RUN, AMENDED), (AMENDED, RUN), (REVOKED, RUN), (AMENDED, REVOKED)):
         with pytest.raises(RulesApartError, match=r"a roster under epoch \d.*here it is epoch \d"):
@@ -68,7 +68,7 @@ def test_a_roster_under_older_newer_or_other_rules_is_refused_with_both() -> Non
         read(roster_under(AMENDED, joins_under=RUN), AMENDED)
 
 
-def test_a_revoked_peer_owns_no_part_whatever_its_leader_lists() -> None:
+def test_roster_that_lists_a_revoked_peer_is_refused() -> None:
     assert len(read(roster_under(REVOKED, (0, 1)), REVOKED)) == 2
     with pytest.raises(ProtocolError, match="refused: revoked"):
         read(roster_under(REVOKED), REVOKED)
@@ -120,7 +120,7 @@ def test_records_bring_their_documents_and_a_chain_verifies_from_the_charter_alo
 
 
 def test_the_vote_of_a_peer_whose_passport_is_withdrawn_makes_no_quorum() -> None:
-    """The peer stays in the electorate that the record before left, but silent: its key alone commits nothing."""
+    """The peer remains in the previous record's voter set, but its vote no longer counts."""
     document = revocation(RUN.id, MEMBERS[2].peer_id, [MEMBERS[2]], peer=FLEET[2].peer_id)
 
     async def main() -> tuple[MadeRound, MadeRound]:
@@ -143,7 +143,7 @@ def test_the_vote_of_a_peer_whose_passport_is_withdrawn_makes_no_quorum() -> Non
     assert mark.verify(RUN, before.record), "under the rules before, the same peers were a quorum"
 
 
-def test_what_lies_in_the_governance_folder_is_taken_and_stays(tmp_path) -> None:
+def test_documents_in_the_governance_folder_are_loaded_and_kept(tmp_path) -> None:
     store = DiskStore(tmp_path)
     seen = []
     document = amendment(RUN.rules, MEMBERS)

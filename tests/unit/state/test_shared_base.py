@@ -1,4 +1,4 @@
-"""The Shared Base as a model folder: an older one keeps its files under another name, and is found there."""
+"""Tests that an older export of the Shared Base is renamed rather than overwritten, and can still be found."""
 
 from pathlib import Path
 
@@ -6,7 +6,7 @@ from swarm.storage.past_rounds import derived_files
 from swarm.storage.shared_base import EXPORT, exports, set_aside
 
 
-def test_an_older_one_keeps_its_files(tmp_path: Path) -> None:
+def test_older_export_keeps_its_files_under_another_name(tmp_path: Path) -> None:
     folder = tmp_path / EXPORT
     set_aside(folder)
     assert exports(tmp_path) == []

@@ -1,4 +1,4 @@
-"""Rosters with short seats, and values in short forms: their sizes, and what a leader cannot make of them."""
+"""Tests of compact roster entries and compact values: their sizes, and that a leader cannot abuse them."""
 
 import math
 import random
@@ -39,7 +39,7 @@ SPENT = Spent("sequence", 1.0, 1e-6, 1.0, 1.0, 3, "made up")
 
 
 class Table:
-    """The joins of the round after `mark`. Peer 0 is the member's; four of five volunteers are behind NAT."""
+    """The joins of the round after `mark`. Peer 0 belongs to the member, and four in five peers are behind NAT."""
 
     def __init__(self, peers: int, mark: ChainPosition | None = None, run: Run = RUN) -> None:
         self.run = run
@@ -118,7 +118,7 @@ def test_a_record_of_240_chunks_is_short(peers: int, most_bytes: int) -> None:
     assert len(table.position.verify(RUN, record).roster.participants) == peers
 
 
-def test_a_short_seat_says_what_the_join_said() -> None:
+def test_compact_entry_matches_the_join() -> None:
     table = Table(20)
     table.joins[7] = table.join(7, contributes=False, is_auxiliary=True, leaves=True, is_part_time=True, held_out=None)
     roster = table.read(table.listed)
@@ -132,7 +132,7 @@ def test_a_short_seat_says_what_the_join_said() -> None:
         assert not matches_join(replace(participant, tokens=1), signed)
 
 
-def test_a_value_in_short_forms_reads_like_the_value_and_its_tokens_count() -> None:
+def test_compact_value_round_trips_and_its_tokens_count() -> None:
     table = Table(20, Table(20, Table(20).committed()).committed())
     table.joins = [join for join in table.joins if join[1].dialable]
     value = table.value(table.listed)
@@ -144,20 +144,20 @@ def test_a_value_in_short_forms_reads_like_the_value_and_its_tokens_count() -> N
 
 
 @pytest.mark.parametrize("forms", [{"bitmap_of": (10,)}, {"bitmap_of": (-1,)}, {"seated_service": (1, 2)}])
-def test_short_forms_that_do_not_fit_are_refused(forms: dict[str, object]) -> None:
+def test_inconsistent_compact_forms_are_refused(forms: dict[str, object]) -> None:
     table = Table(12)
     with pytest.raises(ProtocolError, match="a value with"):
         table.position.read(RUN, wire.with_fields(pack_value(table.value(table.listed)), **forms))
 
 
-def test_members_and_statements_of_privacy_keep_their_signatures() -> None:
+def test_joins_of_members_and_joins_with_privacy_statements_stay_signed() -> None:
     table = Table(12)
     table.joins[3] = table.join(3, passport=passport_of(RUN, peer_identity(3)))
     table.joins[4] = table.join(4, privacy=SPENT, is_part_time=True)
     assert {peer_identity(3).peer_id, peer_identity(4).peer_id} < set(table.read(table.listed).signed.peers)
 
 
-def test_a_voter_of_this_round_or_the_next_cannot_have_a_short_seat() -> None:
+def test_voter_of_this_round_or_the_next_cannot_have_a_compact_entry() -> None:
     first = Table(12)
     second = Table(12, first.committed())
     for table in (first, second):
@@ -170,7 +170,7 @@ def test_a_voter_of_this_round_or_the_next_cannot_have_a_short_seat() -> None:
     assert len(second.position.voter_set.passports) == 3
 
 
-def test_a_peer_has_one_seat_and_a_banned_one_none() -> None:
+def test_duplicate_or_banned_compact_entry_is_refused() -> None:
     table = Table(12)
     listed = table.listed
     twice = msgspec.structs.replace(listed, short_seats=listed.short_seats + listed.short_seats[:COMPACT_ENTRY_BYTES])
@@ -193,7 +193,7 @@ def test_a_peer_has_one_seat_and_a_banned_one_none() -> None:
         (COMPACT_ENTRY_BYTES, b"\0"),
     ],
 )
-def test_a_short_seat_keeps_the_limits_of_a_join(place: int, data: bytes) -> None:
+def test_compact_entry_has_the_same_limits_as_a_join(place: int, data: bytes) -> None:
     good = pack_entries([Table(2).joins[1][1]])
     with pytest.raises(ProtocolError, match="compact entr"):
         unpack_entries(good[:place] + data + good[place + len(data) :], RUN)
@@ -216,7 +216,7 @@ def test_other_runs_take_signed_joins_only(changes: dict[str, object]) -> None:
 
 
 @pytest.mark.parametrize("added", ["a stranger's vote", "a vote of a later term", "a field twice"])
-def test_a_donor_can_add_nothing_to_a_record(added: str) -> None:
+def test_source_peer_cannot_add_anything_to_a_record(added: str) -> None:
     """Peers keep a record's very bytes, and read its term from its votes when they start again."""
     table = Table(12, Table(12).committed())
     good = table.record()

@@ -1,4 +1,4 @@
-"""The state folder: a crash leaves the old file or the new one, and every refusal of the disk is a StateError."""
+"""Tests of the state folder's store: writes are atomic, and every disk failure becomes a `StateError`."""
 
 import asyncio
 import errno
@@ -53,7 +53,7 @@ def test_what_was_saved_comes_back(store: Store) -> None:
     assert all(np.array_equal(a[:], b) and a[:].dtype == b.dtype for a, b in zip(loaded, VECTORS, strict=True))
 
 
-def test_old_results_and_snapshots_go_records_stay(store: Store) -> None:
+def test_old_results_and_snapshots_are_pruned_but_records_are_kept(store: Store) -> None:
     async def save() -> None:
         for number in range(1, KEPT_ROUNDS + 4):
             await store.save_record(number, b"r")
@@ -68,7 +68,7 @@ def test_old_results_and_snapshots_go_records_stay(store: Store) -> None:
     assert all(store.load_record(number) == b"r" for number in range(1, last + 1))
 
 
-def test_results_since_the_newest_snapshot_stay_however_long_no_other_could_be_written(store: Store) -> None:
+def test_results_since_the_newest_snapshot_are_never_pruned(store: Store) -> None:
     async def save(numbers: range) -> None:
         for number in numbers:
             await store.save_results(number, DIGEST, [b"abc"])
@@ -243,7 +243,7 @@ def test_a_write_of_records_waits_for_a_cancelled_one(tmp_path: Path, monkeypatc
     assert [path.read_bytes() for path in sorted((tmp_path / "records").iterdir())] == [b"second", b"first"]
 
 
-def test_only_the_newest_snapshots_set_aside_stay_and_every_record_does(tmp_path: Path) -> None:
+def test_only_the_newest_set_aside_snapshots_are_kept_but_all_records_are(tmp_path: Path) -> None:
     async def main() -> None:
         store = DiskStore(tmp_path)
         for number in range(6, 0, -1):
@@ -261,7 +261,7 @@ def test_only_the_newest_snapshots_set_aside_stay_and_every_record_does(tmp_path
     asyncio.run(main())
 
 
-def test_what_was_set_aside_under_the_same_name_or_by_hand_is_no_hindrance(tmp_path: Path) -> None:
+def test_setting_aside_tolerates_existing_names_and_manual_entries(tmp_path: Path) -> None:
     async def main() -> None:
         store = DiskStore(tmp_path)
         (tmp_path / "snapshots" / "mine.damaged").mkdir()
@@ -274,14 +274,14 @@ def test_what_was_set_aside_under_the_same_name_or_by_hand_is_no_hindrance(tmp_p
     asyncio.run(main())
 
 
-def test_results_of_a_chain_that_was_left_are_removed(tmp_path: Path) -> None:
+def test_results_of_an_abandoned_chain_are_removed(tmp_path: Path) -> None:
     store = DiskStore(tmp_path)
     for number in (900, 901, 12, 11):
         asyncio.run(store.save_results(number, b"digest", [b"result"]))
     assert [path.name[:9] for path in sorted((tmp_path / "results").iterdir())] == ["000000011", "000000012"]
 
 
-def test_zeros_of_a_snapshot_take_no_room(tmp_path: Path) -> None:
+def test_zeros_of_a_snapshot_take_no_disk_space(tmp_path: Path) -> None:
     store = DiskStore(tmp_path)
     base_N = np.zeros(2**21, np.float32)
     base_N[2**20 - 1] = -0.0
@@ -292,7 +292,7 @@ def test_zeros_of_a_snapshot_take_no_room(tmp_path: Path) -> None:
     assert 512 * (tmp_path / "snapshots" / "000000000").stat().st_blocks < base_N.nbytes
 
 
-def test_what_was_opened_outlasts_its_file(tmp_path: Path) -> None:
+def test_opened_snapshot_and_results_stay_readable_after_deletion(tmp_path: Path) -> None:
     """A donor or a replay may still read when later rounds remove the files."""
     store = DiskStore(tmp_path)
     asyncio.run(store.save_snapshot(1, VECTORS))

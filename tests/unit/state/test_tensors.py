@@ -1,4 +1,4 @@
-"""Vectors in safetensors files: the library reads our files, and our code reads the library's."""
+"""Tests that our safetensors reader and writer are compatible with the safetensors library."""
 
 from collections.abc import Mapping
 from pathlib import Path
@@ -17,7 +17,7 @@ def same(found: Mapping[str, Readable]) -> bool:
     return found.keys() == VECTORS.keys() and all(np.array_equal(found[name][:], VECTORS[name]) for name in VECTORS)
 
 
-def test_both_ways(tmp_path: Path) -> None:
+def test_files_are_compatible_with_the_library_in_both_directions(tmp_path: Path) -> None:
     ours = tmp_path / "ours"
     theirs = tmp_path / "theirs"
     ours.write_bytes(b"".join(safetensors_parts(VECTORS)))
@@ -28,7 +28,7 @@ def test_both_ways(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("damage", ["empty", "short", "long", "header", "dtype", "shape", "length"])
-def test_what_is_damaged_is_refused(damage: str, tmp_path: Path) -> None:
+def test_damaged_file_is_refused(damage: str, tmp_path: Path) -> None:
     data = b"".join(safetensors_parts(VECTORS))
     bad = {
         "empty": b"",

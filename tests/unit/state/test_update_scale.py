@@ -1,4 +1,4 @@
-"""The factor by which a slow peer lengthens its updates."""
+"""Tests of the factor by which a slow peer scales up its updates."""
 
 import math
 
@@ -17,7 +17,7 @@ STEP = CHARTER.training.batch_size * CHARTER.training.sequence_length
     ("steps", "fastest", "scale"),
     [(1, 1, 1.0), (2, 8, 2.0), (1, 4, 2.0), (2, 800, 2.0), (8, 800, 1.0), (0, 8, math.sqrt(10))],
 )
-def test_only_peers_below_the_planned_speed_scale_and_nobody_can_claim_them_higher(
+def test_only_peers_below_the_planned_speed_scale_and_claims_cannot_raise_the_factor(
     steps: int, fastest: int, scale: float
 ) -> None:
     assert Run(CHARTER).update_scale(steps * STEP, fastest * STEP) == scale

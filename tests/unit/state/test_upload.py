@@ -1,4 +1,4 @@
-"""Uploads beside a round: at full speed before and after it, with a tenth of the link during its data phase."""
+"""Tests of `Upload`, which serves downloads at full speed except during a round's data phase."""
 
 import asyncio
 
@@ -41,7 +41,7 @@ def test_between_data_phases_nothing_waits() -> None:
 
 
 @pytest.mark.parametrize("newcomers", [1, 4])
-def test_in_a_data_phase_a_share_of_the_measured_link_goes_to_all_newcomers_together(newcomers: int) -> None:
+def test_newcomers_together_get_a_fixed_share_of_the_link_in_a_data_phase(newcomers: int) -> None:
     async def main() -> None:
         upload = Upload(lambda: 80 * MB)
         upload.see(ROSTER)
@@ -53,7 +53,7 @@ def test_in_a_data_phase_a_share_of_the_measured_link_goes_to_all_newcomers_toge
 
 
 @pytest.mark.parametrize("end", ENDS, ids=lambda event: type(event).__name__)
-def test_what_waits_goes_as_soon_as_the_round_ends(end: events.AnyEvent) -> None:
+def test_waiting_uploads_proceed_as_soon_as_the_round_ends(end: events.AnyEvent) -> None:
     async def main() -> None:
         upload = Upload(lambda: 8)
         upload.see(ROSTER)
@@ -69,7 +69,7 @@ def test_what_waits_goes_as_soon_as_the_round_ends(end: events.AnyEvent) -> None
     run_virtual(main())
 
 
-def test_an_unmeasured_link_still_gives_something() -> None:
+def test_unmeasured_link_still_allows_uploads() -> None:
     async def main() -> None:
         upload = Upload(lambda: 0)
         upload.see(ROSTER)
@@ -78,7 +78,7 @@ def test_an_unmeasured_link_still_gives_something() -> None:
     run_virtual(main())
 
 
-def test_who_goes_away_while_it_waits_is_not_waited_for() -> None:
+def test_cancelled_waiters_do_not_delay_later_uploads() -> None:
     async def main() -> None:
         upload = Upload(lambda: 80 * MB)  # a piece a second
         upload.see(ROSTER)
@@ -105,7 +105,7 @@ def test_downloads_get_the_uplink_that_a_round_leaves(needed: float, share: floa
     run_virtual(main())
 
 
-def test_downloads_show_a_fast_uplink_and_then_more_of_them_have_a_place() -> None:
+def test_fast_measured_uplink_allows_more_concurrent_downloads() -> None:
     async def main() -> None:
         upload = Upload(lambda: 0, Run(replace(make_charter(2), deadlines=MEASURED_DEADLINES)))
         assert upload.places == 0

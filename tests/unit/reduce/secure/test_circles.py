@@ -1,4 +1,4 @@
-"""Rosters that a secure sum refuses when they are closed: too few members in them, or more weight than 16 bits hold."""
+"""Tests of masking groups: a secure sum refuses rosters with too few members, or with weights that overflow."""
 
 import asyncio
 
@@ -52,20 +52,20 @@ def givers(across: bool, roster: Roster) -> frozenset[int]:
 
 
 @pytest.mark.parametrize("across", [False, True])
-def test_three_peers_of_two_members_are_no_circle(across: bool) -> None:
+def test_masking_group_needs_three_distinct_members(across: bool) -> None:
     assert givers(across, roster_of("abc", "eee")) == {0, 1, 2}
     with pytest.raises(ProtocolError, match="needs updates from 3 distinct members"):
         givers(across, roster_of("abb", "eee"))
 
 
-def test_three_members_in_two_regions_are_a_circle_only_across_them() -> None:
+def test_masking_group_spans_regions_only_if_the_charter_allows_it() -> None:
     apart = roster_of("abc", "eej")
     assert givers(True, apart) == {0, 1, 2}
     with pytest.raises(ProtocolError, match="in no region"):
         givers(False, apart)
 
 
-def test_nobody_counts_who_gives_nothing() -> None:
+def test_non_contributor_does_not_count_towards_the_minimum_of_members() -> None:
     made = roster_of("abc", "eee")
     silent = Participant(PeerId("p2"), "c", "e", False, True, 0)
     with pytest.raises(ProtocolError, match="3 distinct members"):
@@ -86,7 +86,9 @@ def aborted(sim: Simulation) -> list[events.RoundAborted]:
 
 
 @pytest.mark.parametrize("fault", ["3 distinct members", "do not fit into the 16 bits"])
-def test_a_leader_tells_nobody_a_roster_that_it_refuses_at_close(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leader_does_not_announce_a_roster_that_it_refuses_when_closing_it(
+    fault: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     is_heavy = fault.startswith("do not fit")
     rule = SecureSum(block_elements=64, initial_rms=0.1, across_regions=True)
     made = make_charter(4, members=4 if is_heavy else 2, aggregation=rule, min_contributors=3)

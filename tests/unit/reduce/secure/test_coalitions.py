@@ -51,7 +51,7 @@ def own_key(group: int, chunk: int, participant: int) -> bytes:
 
 @dataclass(frozen=True)
 class Sum:
-    """One attempt: chunk j is owned by seat j."""
+    """One attempt at a secure sum, in which participant j owns chunk j."""
 
     members: tuple[int, ...]
     group: int = 0
@@ -119,7 +119,7 @@ def moved(codes: dict[int, Uint16Vector], giver: int, taker: int) -> dict[int, U
 
 
 @pytest.mark.parametrize("n", [3, 4, 5])
-def test_no_coalition_below_all_but_one_learns_more_than_the_sum(n: int) -> None:
+def test_coalition_that_excludes_two_members_learns_only_the_sum(n: int) -> None:
     members = tuple(range(n))
     sums = Sum(members)
     for coalition in coalitions(members):
@@ -129,7 +129,7 @@ def test_no_coalition_below_all_but_one_learns_more_than_the_sum(n: int) -> None
             table = Table(1)
             before = sums.view(codes, coalition, table)
             other = moved(codes, giver, taker)
-            # w dx leaves the giver's part, and its stream with the taker takes it up: + for the smaller seat, - there.
+            # The pair's mask absorbs the weighted change: the lower index adds it, the higher subtracts it.
             delta = np.uint16(WEIGHTS[giver]) * (codes[giver] - other[giver])
             shift = {pair_key(0, chunk, giver, taker): delta for chunk in members}
             assert sums.view(other, coalition, table.shifted(shift)) == before
@@ -137,7 +137,7 @@ def test_no_coalition_below_all_but_one_learns_more_than_the_sum(n: int) -> None
 
 
 @pytest.mark.parametrize("n", [4, 5])
-def test_a_false_claim_that_somebody_vanished_tells_nothing_of_its_update(n: int) -> None:
+def test_false_dropout_claim_reveals_nothing_about_the_victims_update(n: int) -> None:
     """The sum of all is not opened. The other members make another sum of the same updates, without the victim."""
     members = tuple(range(n))
     for coalition in coalitions(members):
@@ -204,7 +204,7 @@ def test_with_keys_used_twice_an_owner_sees_how_an_update_changed() -> None:
     assert (change == np.uint16(WEIGHTS[victim]) * (two[victim] - one[victim])).all()
 
 
-def test_all_but_one_together_always_learn_the_last_one() -> None:
+def test_coalition_of_all_but_one_member_learns_the_remaining_update() -> None:
     """The bound is tight: a sum and all but one of its terms always give away the last term."""
     members = (0, 1, 2, 3)
     victim = 2

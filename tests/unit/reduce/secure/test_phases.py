@@ -1,4 +1,4 @@
-"""The machine of a secure sum: whatever the order, a self-mask goes out once, and only when all are ready."""
+"""Tests of the secure sum's state machine: a peer reveals its self-mask once, and only when all are ready."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -42,7 +42,7 @@ def played(happened: list[Event], phases: Phases = PHASES) -> tuple[Phases, list
 
 
 @given(st.lists(happenings, max_size=25))
-def test_nothing_is_revealed_before_every_receipt_and_everybodys_word(happened: list[Event]) -> None:
+def test_self_mask_is_revealed_only_after_every_receipt_and_acknowledgement(happened: list[Event]) -> None:
     _, todos = played(happened)
     has_ended = False
     for index, todo in enumerate(todos):
@@ -60,14 +60,14 @@ def test_nothing_is_revealed_before_every_receipt_and_everybodys_word(happened: 
     assert sum(isinstance(each, SendAck) for each in flat) <= 1
 
 
-def test_all_receipts_and_words_lead_to_the_self_mask() -> None:
+def test_all_receipts_and_acknowledgements_reveal_the_self_mask() -> None:
     phases, todos = played([Ack(1), OwnerReceipt(1), Ack(2), OwnerReceipt(2), OwnerReceipt(3), Ack(3)])
     assert todos[5] == [SendAck()]
     assert todos[6] == [Reveal()]
     assert phases.is_revealed
 
 
-def test_whoever_is_missing_in_any_phase_keeps_the_self_mask_here() -> None:
+def test_self_mask_stays_secret_if_any_receipt_or_acknowledgement_is_missing() -> None:
     whole: list[Event] = [OwnerReceipt(1), OwnerReceipt(2), OwnerReceipt(3), Ack(1), Ack(2), Ack(3)]
     for absent in range(len(whole)):
         phases, todos = played([*whole[:absent], *whole[absent + 1 :], Failure(Code.TOO_LATE), whole[absent]])
@@ -77,7 +77,7 @@ def test_whoever_is_missing_in_any_phase_keeps_the_self_mask_here() -> None:
         assert End(Code.TOO_LATE, is_spent=False) in todos[-2]
 
 
-def test_an_end_after_the_self_mask_says_that_the_update_is_spent() -> None:
+def test_failure_after_revealing_the_self_mask_marks_the_update_as_spent() -> None:
     phases, todos = played(
         [
             OwnerReceipt(1),
@@ -100,13 +100,13 @@ def test_two_self_masks_of_one_member_end_the_sum() -> None:
     assert todos[3] == [End(Code.BAD_MASK, is_spent=False)]
 
 
-def test_who_gives_nothing_says_and_reveals_nothing() -> None:
+def test_non_contributor_sends_and_reveals_nothing() -> None:
     watcher = Phases(index=None, contributors=CONTRIBUTORS, awaited_receipts=frozenset())
     _, todos = played([Ack(0), Ack(1), Ack(2), Ack(3), Seed(1, b"a")], watcher)
     assert not any(todos)
 
 
-def test_who_sends_its_parts_to_nobody_is_ready_at_once() -> None:
+def test_peer_that_awaits_no_receipts_acknowledges_immediately() -> None:
     owner_of_all = Phases(index=ME, contributors=CONTRIBUTORS, awaited_receipts=frozenset())
     _, todos = played([Ack(1), Ack(2), Ack(3)], owner_of_all)
     assert todos[0] == [SendAck()]
