@@ -1,8 +1,10 @@
 """Speeds up simulations by computing only once what all simulated machines would compute from the same bytes.
 
-Only pure functions are cached, such as checking a signature, decoding a long frame or planning a reduction, so every
-machine gets exactly what it would have computed itself. Real peers do all this work separately, so the processor time
-of a simulation says nothing about theirs.
+Only pure functions are cached, such as checking a signature, decoding a long frame (a message) or planning a reduction,
+so every machine gets exactly what it would have computed itself. Real peers do all this work separately, so the
+processor time of a simulation says nothing about theirs.
+
+`memoised` suits any simulation. `shared_work` adds caches that assume that all machines are in the same run.
 """
 
 # pyright: reportPrivateUsage=false

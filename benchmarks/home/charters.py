@@ -1,4 +1,7 @@
-"""Makes the charter of a simulated run, at the model's real size and with keys that the simulation holds."""
+"""Makes the charter of a simulated run, at the model's real size and with keys that the simulation holds.
+
+A *rough* run (`--rough`) adds unequal links and broken PCs, and its PCs train a tiny real model. See `day.py`.
+"""
 
 from pathlib import Path
 
@@ -31,7 +34,7 @@ _VALID_S = 91 * 86_400
 
 
 def servers_needed(charter: Charter, peers: int) -> int:
-    """Return the number of auxiliary peers that `tapestry found` asks for."""
+    """Return the number of auxiliary peers that `tapestry found` asks for. It is 1 unless rounds are due by time."""
     if not charter.training.round_seconds:
         return 1
     return auxiliary_peers_needed(Run(charter), peers)
@@ -43,7 +46,13 @@ def identity(host: int, seed: int) -> Identity:
 
 
 def from_options(path: Path | None, parameters: str | None, rules: str, setup: day.Setup) -> Charter:
-    """Return the charter that the command's options ask for. Raises TapestryError if they contradict each other."""
+    """Return the charter that the command's options ask for. Raises TapestryError if they contradict each other.
+
+    Args:
+        path: A founder's own charter, or None to draft one.
+        parameters: The drafted model's size, such as "1B", which is also what None stands for.
+        rules: "today" for the settings that `tapestry found` chooses now, or "0.8" for those of that release.
+    """
     if setup.rough and setup.holds_state:
         raise UsageError(f"--rough needs PCs that download the state: take --peers {day.MAX_DOWNLOADING} or fewer")
     if path is not None:

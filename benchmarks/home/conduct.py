@@ -1,4 +1,9 @@
-"""Compares what the PCs of a rough run really did with the blame and the credit that the run gave them."""
+"""Compares what the simulated PCs really did with the blame and the credit that the run gave them.
+
+It is used in a *rough* run, in which some PCs break and send bad updates (`day.py`). A PC is *named* when an event or a
+log message objects to its work. Its *credit* is the tokens that the run's public page attributes to it. Ideally, every
+broken PC is named soon and gets no more credit, and no honest PC is ever named.
+"""
 
 import re
 from collections.abc import Mapping
@@ -36,6 +41,7 @@ class Case(msgspec.Struct, kw_only=True):
     text: str = ""
     """That first message."""
     messages: int = 0
+    """The number of messages that blamed it."""
 
 
 class Conduct:
@@ -54,8 +60,11 @@ class Conduct:
         self.credit = 0
         """The tokens for which the run's public page has given credit."""
         self.unearned_credit = 0
+        """The part of `credit` that went to PCs after they broke."""
         self.checked_credit = 0
+        """The part of `credit` that went to PCs which had passed their latest spot checks."""
         self.spot_check_tokens = 0
+        """The cost of all spot checks, as the tokens that the PCs could have trained on in that time."""
 
     def add_broken_update(self, host: int, round_number: int) -> None:
         """Note a broken update. From that round on, the PC's credit counts as unearned."""

@@ -1,7 +1,8 @@
 """Draws the machines of a simulated run, and the times at which each is switched on.
 
-*Steady* PCs stay on around the clock, and *night* PCs run only at night. The run is founded four hours before its first
-morning, so that even a short simulation has every kind of event:
+A *stay* is a period in which a machine is on. It ends with a *goodbye*, which is a clean stop, or with a power cut.
+*Steady* PCs stay on around the clock, and *night* PCs run only at night. Times count from the run's founding, which is
+four hours before the first night ends, so that even a short simulation has every kind of event:
 
     0:00   the server starts, then a lone PC; the other steady PCs follow one by one
     1:00   the night PCs arrive together, without any state
@@ -47,12 +48,14 @@ _SHARE_KEEPING_PORTS = 0.7
 """The assumed share of routers that allow hole punching. Two peers behind NAT both need such a router."""
 
 Fault = Literal["", "noise", "repeats", "idle"]
+"""How a PC is broken: its gradients are noise, it resends old updates, or it claims work without training."""
 Span = tuple[float, float]
 """A start and an end, in seconds since the run was founded."""
 
 # The settings of a rough run.
 _FAULT_BY_PC: dict[int, Fault] = {3: "noise", 4: "repeats", 5: "idle"}
 _LOSS_BY_LAST_DIGIT = {6: 0.01, 7: 0.001}
+"""The share of packets that a PC's link loses, by the last digit of the PC's number."""
 _HOUSEMATE_LAST_DIGIT = 1
 """A PC whose number ends in this digit shares a household with the PC before it."""
 _TROUBLE_S = 2 * HOUR_S
@@ -71,7 +74,9 @@ class Setup(msgspec.Struct, frozen=True, kw_only=True):
     down_mbit: float
     server_mbit: float
     nat_share: float
+    """The share of PCs that are behind NAT, and cannot be dialled."""
     night_share: float
+    """The share of PCs that run only at night."""
     servers: int = 1
     """The number of the founder's auxiliary peers."""
     rough: bool = False
@@ -100,6 +105,7 @@ class Host:
     down_bps: float
     is_dialable: bool = True
     keeps_ports: bool = True
+    """Whether its router allows hole punching."""
     speed: float = 0.0
     """Its training speed, in units of the gaming GPU that `tapestry found` plans for. It is 0 for a server."""
     stays: tuple[Stay, ...] = ()
@@ -163,7 +169,11 @@ def hosts(setup: Setup) -> list[Host]:
 
 
 def _dialable_pcs(setup: Setup, steady_pcs: int) -> list[int]:
-    """Choose the PCs that can be dialled. The first PC is always chosen first, and the second PC last."""
+    """Return the numbers of the PCs that can be dialled.
+
+    They are chosen in this order: PCs 0 and 2, the night PCs, the remaining steady PCs, and PC 1 last. So a run usually
+    begins with one dialable PC and one behind NAT.
+    """
     steady = [0, *range(2, steady_pcs)]
     if steady_pcs > 1:
         steady.append(1)
@@ -227,7 +237,7 @@ def average_swarm(machines: Iterable[Host], end_s: float) -> tuple[float, float]
 
 
 def expected_swarm(setup: Setup, days: float) -> tuple[float, float]:
-    """Return `average_swarm` for the simulated PCs if they kept their habits for this many days."""
+    """Return `average_swarm` for the simulated PCs if they followed their timetables for this many days."""
     # Speeds are drawn after the stays, so a longer setup has other speeds. Take only its stays.
     longer_hosts = hosts(msgspec.structs.replace(setup, days=days))
     machines = [replace(host, stays=longer.stays) for host, longer in zip(hosts(setup), longer_hosts, strict=True)]

@@ -50,6 +50,7 @@ class Disk(MemoryStore):
         self._inner_saved_s = -math.inf
 
     async def save_acceptor(self, data: bytes) -> None:
+        # This is the node's Paxos state, which does not grow with the model.
         await self._write(len(data))
         await super().save_acceptor(data)
 
@@ -85,7 +86,7 @@ class Disk(MemoryStore):
         await super().save_residual([data])
 
     def count_downloads(self, partials: DownloadStore) -> None:
-        """Count the pieces that a process would write into its download's file, and again into a state in files."""
+        """Patch a node's downloads so that they count their writes, twice if the PC also keeps its state in files."""
         copies = 2 if self._state_file_bytes else 1
 
         async def write(partial: PartialState, index: int, data: Buffer) -> None:

@@ -1,4 +1,9 @@
-"""Computes the result of a simulation from its log, and compares the figures with their targets, called *bars*."""
+"""Computes the result of a simulation from its log, and compares the figures with their targets, called *bars*.
+
+A *session* is one period in which a machine is on, and a PC is *counted* once a committed round includes its update.
+*Steady* PCs are on around the clock, and *night* PCs only at night. A *rough* run adds unequal links and broken PCs to
+a *plain* one, and has other bars. `day.py` has the timetables of both.
+"""
 
 from collections.abc import Callable, Sequence
 from itertools import accumulate, pairwise
@@ -49,6 +54,7 @@ _MAX_SAMPLES = 300
 _DECAY_DAYS_WITHOUT_DOWNLOADS = 0.1
 """The decay is judged after a day, or after this time if no PC has to download. It includes the server's outage."""
 _MAX_HABIT_DAYS = 90
+"""The PCs' timetables are drawn for at most this many days, to estimate their average number in the long run."""
 
 
 class Level(msgspec.Struct, frozen=True):
@@ -140,14 +146,18 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
     written_bytes_per_day: int
     """All writes of the busiest PC, including results, checkpoints, residuals, downloads and optimizer state."""
     usual: Usual | None = None
+    """A PC's daily costs under the most frequent mix of peers."""
     sent_bytes_per_day: int
     server_bytes_per_day: int
     dht_bytes_per_day: int
     on: SwarmSize | None = None
+    """How many PCs were on at the same time."""
     enough: UsefulSize | None = None
+    """The predicted limits of the swarm's useful size."""
     planned_days: float | None = None
     planned_tokens: int | None = None
     decay_day: float | None = None
+    """The day on which the learning rate would begin to decay, extrapolated from the simulated pace."""
     honest_named: int | None = None
     """The number of healthy PCs that were named: some peer objected to their updates or means, or suggested a ban."""
     broken_named_s: float | None = None
@@ -157,6 +167,7 @@ class Document(msgspec.Struct, frozen=True, kw_only=True):
     """The public page's credit that went to PCs after they broke."""
     checked_credit_share: float | None = None
     audit_share: float | None = None
+    """The cost of spot checks, relative to the tokens for which the public page gave credit."""
     outage_arrival_s: float | None = None
     """The longest wait for a counted update among night PCs that arrived while a server was down."""
     late_arrivals: int | None = None
@@ -362,7 +373,10 @@ def judge_decay(decay_day: float | None, planned_days: float, setup: Setup) -> B
 
 
 def longest_streak(are_full: Sequence[bool], on_time: Sequence[bool]) -> int:
-    """Return the longest streak of full rounds that follow each other on time. `on_time` starts at the second round."""
+    """Return the longest streak of rounds that count every PC and follow each other on time.
+
+    `are_full` has an entry for every round, and `on_time` for every round but the first.
+    """
     longest = 0
     streak = 0
     for is_full, is_on_time in zip(are_full, (False, *on_time), strict=False):
@@ -393,7 +407,10 @@ def _longest_wait_s(sessions: Sequence[Session], end_s: float) -> float | None:
 
 
 def _open_tokens(session: Session, head: int, round_s: float) -> float:
-    """Return the tokens whose round was still to come when the simulation ended. A stuck trainer's count as lost."""
+    """Return a PC's tokens that no round could have counted yet when the simulation ended.
+
+    They are limited to `_OPEN_ROUNDS` rounds of work, so that the tokens of a stuck trainer still count as lost.
+    """
     if session.to_s is not None:
         return 0.0
     pending_tokens = session.open_tokens

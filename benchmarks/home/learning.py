@@ -1,9 +1,17 @@
-"""Real updates for the rough run: each PC trains a tiny transformer on Python's manual, and some do it wrongly.
+"""Makes real updates for a simulation with broken PCs (`--rough`): each PC trains a tiny model on Python's manual.
 
-The model's weights are the simulation's vector, so the guards and codecs see real gradients under Muon and AdamW. A
-broken PC claims text just like a healthy one, and its fault also spoils the spot checks that it makes for others.
+The model's weights are the simulation's vector, so the guards and codecs see real gradients under Muon and AdamW.
 
-Shapes: N elements of the vector, F of a fragment, S steps, B sequences, L tokens, D the model's width, H heads.
+A PC's *claim* lists the sequences that it says it has trained on. In a *spot check*, another PC computes the gradients
+of some of them, and measures their cosines with the update. A broken PC claims text just like a healthy one, and its
+fault also spoils the spot checks that it makes for others. The faults are:
+
+    noise     its gradients are random
+    repeats   it sends its last update again
+    idle      its gradients are zero, and it claims more tokens than it could have trained on
+
+Shapes: N elements of the vector, F of a fragment, n of the chunks under a spot check, P updates under check, S steps,
+B sequences, L tokens, D the model's width, H heads.
 """
 
 import math
@@ -169,6 +177,7 @@ class Learner:
         # First let the time of the real model's passes go by, and then compute the whole result at once.
         training = self._run.charter.training
         pass_s = _CHECK_SLOWDOWN * step_s / training.batch_size
+        # A pass handles one sequence. The check gets through at most half as many as the training does.
         passes = min(self._passes_left, steps * training.batch_size / 2)
         if passes:
             self._passes_left -= passes
@@ -204,6 +213,7 @@ class Learner:
         self._unsent_N[:] = 0
 
     def make(self, round_number: int, base_N: Vector, steps: int) -> tuple[Vector, int]:
+        """Train from the base, and return the update of the round's fragment and the steps that the PC claims."""
         fragment = self._run.fragments.of_round(round_number)
         self._steps_by_round[round_number] = steps
         if self._fault == "repeats" and fragment in self._last_updates:

@@ -16,6 +16,7 @@ DHT = b"DHT"
 RELAYED = b"RelayData"
 TEXT = b"Text"
 REDUCED = (b"Part", b"Sum", b"ChunkResult")
+"""The frames of the all-reduce: parts of updates, partial sums and means."""
 _NOT_COORDINATION = (*REDUCED, b"StateChunk", TEXT, RELAYED)
 
 _GOODPUT = 0.94
@@ -39,7 +40,8 @@ Done = Callable[[], None]
 def congestion_limit_bps(loss: float, round_trip_s: float, *, is_lane: bool) -> float:
     """Return the highest rate of a stream on a path that loses packets. This is the only model of congestion control.
 
-    Every machine is assumed to use CUBIC, which under such loss follows the formula for Reno (Mathis et al., 1997).
+    Every machine is assumed to use CUBIC, which under such loss follows the formula for Reno (Mathis et al., 1997). A
+    *lane*, which is a direct connection for bulk data, spreads its traffic over several TCP connections.
     """
     connections = MAX_STRIPES if is_lane else 1
     return connections * _SEGMENT_BITS / round_trip_s * math.sqrt(1.5 / loss)
@@ -99,6 +101,7 @@ class Direction:
         if not transfers:
             return self._short_free_s
         self._served_bytes -= size_bytes / transfers
+        # The message gets only its share of the link, which it divides with the transfers, and waits in the router.
         return self._short_free_s + transfers * alone_s + _QUEUE_S
 
     def peak_bps(self) -> float:
@@ -160,6 +163,7 @@ class HostLink:
         self.received_frames = defaultdict[bytes, float](float)
         self.received_bytes = 0.0
         self.peaks_bps = deque[tuple[float, float]](maxlen=_KEPT_ROUNDS)
+        """The highest upload and download rate in each of the last few measurements."""
 
     @property
     def coordination_bytes(self) -> float:

@@ -1,4 +1,9 @@
-"""Logs what happens in a simulation. Rounds and counted tokens come from the records that peers write to disk."""
+"""Logs what happens in a simulation. Rounds and counted tokens come from the records that peers write to disk.
+
+An update is *counted* if a committed round includes it in the mean of some chunk. A *claim* is the number of tokens
+that a PC reports for its update. *Coordination traffic* is all that a machine sends except chunks of the model, text
+and relayed messages. All times are virtual seconds since the run was founded.
+"""
 
 from collections import Counter, defaultdict
 from collections.abc import Mapping
@@ -20,6 +25,7 @@ class Session:
     from_s: float
     is_pc: bool = True
     to_s: float | None = None
+    """None while the machine is still on."""
     joined_s: float | None = None
     """When it first appeared in a committed roster."""
     counted_s: float | None = None
@@ -56,6 +62,7 @@ class Round:
     claims: tuple[int, ...]
     """The claims that advance the learning-rate schedule: those of all who have not failed their spot checks."""
     dialable: int
+    """The number of participants that can be dialled."""
     owner_share: float
     """The largest share of the chunks that one peer owned."""
     leader_bytes: float
@@ -90,7 +97,12 @@ class Log:
         return session
 
     def add_record(self, decided: Decided, plan: ReducePlan | None, roster_s: float | None = None) -> None:
-        """Log a record that a peer has saved, given that peer's plan of the round and the time of its roster."""
+        """Log a record that a peer has saved, unless it was logged before.
+
+        Args:
+            plan: That peer's assignment of chunks to owners, or None if it has none for this round.
+            roster_s: When the round's roster was closed. None stands for now.
+        """
         if decided.digest in self._previous:
             return
         value = decided.value

@@ -1,4 +1,8 @@
-"""One simulated machine, which starts a real engine for each of its stays, and stops it with or without a goodbye."""
+"""One simulated machine, which runs the real protocol code, the `Engine`, with a simulated link, disk and trainer.
+
+It starts a new engine for each *stay*, a period in which it is on (`day.py`). A stay ends with a *goodbye*, in which
+the engine leaves the run cleanly, or with a power cut. In a *rough* run, PCs also download text and train a tiny model.
+"""
 
 import asyncio
 from collections.abc import Callable
@@ -102,6 +106,7 @@ class Machine:
         self.disk.count_downloads(engine._partials)  # pyright: ignore[reportPrivateUsage]
 
         trainer = None
+        # A server has the speed 0, and no trainer.
         speed = self.link.host.speed
         if speed:
             trainer = SimulatedTrainer(self._world.network.scale, speed, session, self._updates(engine), self._on_step)

@@ -1,5 +1,8 @@
 """The in-memory network with home links, on which every frame takes the time of its real size on each link it crosses.
 
+A *frame* is one message on a stream. Because the simulated model is small, a frame may stand for a much larger real one
+(`scale.py`). A *lane* is a direct connection for bulk data, which can use several TCP connections on a lossy link.
+
 Peers behind NAT keep connections to the dialable peers, which can therefore reach them. Two peers behind NAT talk
 through a relay, although their bulk streams go directly if both routers allow hole punching. A machine that loses power
 closes no connection, and just falls silent.
@@ -56,6 +59,7 @@ class HomeNetwork(MemoryNetwork):
         """The cached result of `dialable`."""
         self._found_again_s: dict[PeerId, float] = {}
         self.households = {peer: link.host.household for peer, link in links.items() if link.host.household}
+        """The household of each PC that has one. The PCs of a household share one link to the internet."""
         self._household_links = {household: HostLink(links[peer].host) for peer, household in self.households.items()}
 
     def plug_in(self, peer: PeerId) -> "HomeTransport":
@@ -145,6 +149,7 @@ class HomeNetwork(MemoryNetwork):
         return await super().connect(source, target, is_bulk=is_bulk)
 
     def _pair(self, source: PeerId, target: PeerId, is_bulk: bool) -> tuple[StreamEnd, StreamEnd]:
+        """Return the two ends of a new stream, which goes through a relay if it has no direct path."""
         near = self.links[source].host
         far = self.links[target].host
         relay = None

@@ -1,7 +1,14 @@
-"""Patches the real engines so that they behave, on a small vector, as they would on the real model.
+"""Patches the real node code, the *engine*, so that it behaves on a small vector as it would on the real model.
 
-One simulated frame stands for many real ones, so the engines' few limits in absolute bytes or seconds are scaled. Their
-arithmetic takes as much virtual time as it would on the real model, but is computed only once for all machines.
+The simulation replaces the model by a short vector with few chunks (`scale.py`). Each simulated element stands for
+`element_factor` real ones, and each simulated chunk for `chunk_factor` real ones. So one simulated message, or *frame*,
+that carries a chunk stands for many real frames, and the engine's few absolute limits must be scaled to match:
+
+- Limits in bytes or in bits per second are divided by `element_factor`. `Scale.shrink` does that and rounds up.
+- Time limits for a single frame are lengthened or switched off.
+
+An outer step takes as much virtual time as it would on the real model, but is computed only once for all machines.
+`play.py` runs the whole simulation inside both context managers of this module.
 """
 
 # pyright: reportPrivateUsage=false
@@ -40,7 +47,11 @@ _KEPT_ANNOUNCEMENTS = 4096
 
 @contextmanager
 def coarse_chunks(network: HomeNetwork) -> Generator[None]:
-    """Within the block, count a long frame in transit as a sign of life, and scale down all limits in bytes."""
+    """Within the block, adapt the engine's limits to chunks that each stand for many real ones.
+
+    A real peer would hear many frames while one simulated frame is on its way. So a long frame in transit counts as a
+    sign of life.
+    """
     scale = network.scale
     real_probe = SilenceDetector._probe
 
@@ -55,7 +66,8 @@ def coarse_chunks(network: HomeNetwork) -> Generator[None]:
         return real_bytes > broadcast.SHORT_BYTES
 
     def record_turn(server: StateServer, size_bytes: int) -> Awaitable[None]:
-        # Records keep their real size, so they must be scaled down to match the uplink's rate as the engine sees it.
+        # This waits until the uplink may send a commit record. The engine sees a shrunken uplink rate, but a record
+        # does not shrink with the vector, so its size is shrunk here to make the wait as long as the real one.
         return server._upload.turn(scale.shrink(size_bytes))
 
     spot_check_bytes = coordinator.spot_check_bytes(scale.real, scale.sampled_chunks) / scale.element_factor
@@ -64,9 +76,11 @@ def coarse_chunks(network: HomeNetwork) -> Generator[None]:
         patch.object(StateServer, "_record_turn", record_turn),
         patch.object(broadcast, "is_long", is_really_long),
         patch.object(SilenceDetector, "_probe", probe_unless_moving),
-        # These two limits are for one real frame. The network itself breaks streams to dead machines.
+        # Time limits for one real frame. Sending needs none, because the network breaks streams to dead machines.
         patch.object(audited, "SEND_LIMIT_S", None),
+        # A download allows this time for each default-sized chunk, of which a real chunk spans `coarseness`.
         patch.object(download, "STALL_LIMIT_S", download.STALL_LIMIT_S * scale.real.coarseness * scale.chunk_factor),
+        # Rates and sizes, which shrink with the vector.
         patch.object(cohorts, "SERVER_BPS", scale.shrink(cohorts.SERVER_BPS)),
         patch.object(upload, "_UNMEASURED_BPS", scale.shrink(upload._UNMEASURED_BPS)),
         patch.object(catchup, "_BYTES_AT_ONCE", scale.shrink(catchup._BYTES_AT_ONCE)),
@@ -83,8 +97,8 @@ def local_work(scale: Scale) -> Generator[None]:
     gc.set_threshold(*_GC_THRESHOLDS)
     try:
         with (
-            memoised(),
-            shared_work(scale.run),
+            memoised(),  # caches the checks of signatures, records and small chunks
+            shared_work(scale.run),  # caches encoded frames, decoded frames and the plans of all-reduces
             patch.object(head, "_step_in_place", _OuterSteps(scale)),
             patch.object(announcements, "_verify", lru_cache(_KEPT_ANNOUNCEMENTS)(announcements._verify)),
             patch.object(Run, "_check_chunk", _no_check),
@@ -99,11 +113,15 @@ def _no_check(*_: object) -> None:
 
 
 class _OuterSteps:
-    """Computes each outer step only once, which works because all machines share their chunk stores."""
+    """Replaces the engine's outer step, and computes each distinct step only once.
+
+    All machines keep their vectors in the same chunk stores, so each can use the state that another has computed.
+    """
 
     def __init__(self, scale: Scale) -> None:
         self._real_step = head._step_in_place
         self._pass_s = pass_s(scale.real.state_bytes / scale.real.fragments.count)
+        """The virtual time of one outer step, which passes once over one fragment of the real state."""
         self._cache: dict[tuple[int, bytes, tuple[float, ...], OuterStep | None, bytes], Successor] = {}
 
     async def __call__(

@@ -1,4 +1,6 @@
-"""Simulates a run of home PCs in virtual time. This is the entry point of the package, whose other modules are:
+"""Simulates a run of home PCs, on the real protocol code and in virtual time.
+
+A *rough* run adds unequal links and broken PCs. This is the entry point of the package, whose other modules are:
 
 day.py        draws the machines, and the times at which they are on
 machine.py    runs one machine's real engine
@@ -51,6 +53,7 @@ def play(
     """Simulate a run under the rules of a charter, and return its result.
 
     Args:
+        say: Receives a line of progress from time to time.
         see: Receives every machine's events.
         hosts: Machines to simulate instead of those that `day.hosts` draws.
     """

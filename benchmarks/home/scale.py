@@ -1,7 +1,9 @@
 """Shrinks a run to a small vector with few chunks, and converts between the simulated and the real sizes.
 
-The engines see link rates that are shrunk by the same factor as the vector, so every deadline that follows from bytes
-and rates stays the same.
+The simulated nodes see link rates that are shrunk by the same factor as the vector, so every deadline that follows from
+bytes and rates stays the same. The simulated network, in contrast, charges each message, or *frame*, its real size.
+
+A round's *value* is the result that its leader proposes and its voters sign. N is the number of simulated elements.
 """
 
 import math
@@ -16,9 +18,9 @@ from swarm.vector.digest import LEAF_BYTES, state_digest
 from swarm.vector.grid import Grid
 
 CHUNKS_A_ROUND = 32
-"""With fewer chunks, ten owners could not share half of them. More would cost processor time."""
+"""The simulated chunks of a round. With fewer, ten owners could not share half of them. More would cost CPU time."""
 CHUNKS_OF_SERVERS = 8
-"""Enough while every group has one owner. Coarser chunks lengthen a round, since each waits for its last part."""
+"""The number if only servers own chunks. Fewer would lengthen a round, since each chunk waits for its last part."""
 _PASS_BYTES_PER_S = 500e6
 """The assumed rate of a node's outer step with its hashing, and of its disk."""
 _FRAMES_WITH_VALUE = (b"Propose", b"RecordIs", b"PushRecord", b"PassedIs")
@@ -26,7 +28,7 @@ _FRAMES_WITH_VALUE = (b"Propose", b"RecordIs", b"PushRecord", b"PassedIs")
 
 
 class Scale:
-    """A real run, its small copy, and the factors between them."""
+    """A real run (`real`), its small copy that the simulation runs (`run`), and the factors between them."""
 
     def __init__(
         self, charter: Charter, peers: int, chunks_a_round: int = CHUNKS_A_ROUND, min_elements: int = 1
@@ -35,6 +37,7 @@ class Scale:
         self.real = real
         fragments = real.fragments.count
         self.fragment_bytes = 4 * real.grid.elements / fragments
+        """The size of one real fragment in float32."""
 
         # A simulated chunk must hold whole blocks of every codec.
         chunks = max(fragments, min(real.grid.chunks, chunks_a_round * fragments))
@@ -64,10 +67,12 @@ class Scale:
         }
         """For the frames that carry a chunk, the size of that chunk in the simulation."""
 
+        # The real run has this many more chunks, and some frames carry a few bytes for each.
         missing_chunks = max(0, real.grid.chunks - chunks)
         self.value_bytes = missing_chunks / fragments * (LEAF_BYTES + 4 + math.ceil(peers / 8))
         """How much longer a real round's value is, since it has a digest and a bitmap for each chunk."""
         self.sampled_chunks = min(max_sampled_chunks(real), real.grid.chunks // fragments)
+        """The number of chunks of an update that a real spot check examines."""
         self._extra_bytes: dict[bytes, float] = dict.fromkeys(_FRAMES_WITH_VALUE, self.value_bytes)
         """For other frames that grow with the model, how much longer the real ones are."""
         self._extra_bytes[b"StateIs"] = missing_chunks * (1 + real.rule.vectors) * (LEAF_BYTES + 2)
@@ -79,7 +84,11 @@ class Scale:
         return math.ceil(rate_bps / self.element_factor)
 
     def real_size(self, kind: bytes, size_bytes: int) -> tuple[float, float]:
-        """Return the real bytes and the number of real frames that one simulated frame stands for."""
+        """Return the real bytes and the number of real frames that one simulated frame stands for.
+
+        `kind` is the frame's class name. If it carries a chunk, that grows with the elements, and its header is
+        repeated for each real chunk. Any other frame stands for a single real one.
+        """
         payload_bytes = self._payload_bytes.get(kind)
         if payload_bytes is None:
             return size_bytes + self._extra_bytes.get(kind, 0.0), 1.0

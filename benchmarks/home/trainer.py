@@ -24,7 +24,9 @@ _SHORTEST_STEP_S = 0.005
 _MAX_SLEEPS_PER_ROUND = 50
 """Short steps are simulated several at a time, so that a round needs about this many timers at most."""
 _PULL = np.float32(0.02)
+"""The size of the goal's elements in `CommonGoal`, and the share of the way to it that an update covers."""
 _NOISE = np.float32(3e-4)
+"""The standard deviation of the noise that each peer adds to its update."""
 
 
 class Updates(Protocol):
@@ -72,7 +74,7 @@ class _Request:
     base_N: Vector
     since_s: float
     seconds: float | None
-    """The time in which the update is due, or None if it is due after the charter's number of steps."""
+    """The update is due this long after `since_s`: at once with 0, and after the charter's steps with None."""
     keeps: bool
     """Whether the trainer keeps the steps that it has made since its last update."""
     update: asyncio.Future[Update]

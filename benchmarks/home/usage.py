@@ -1,7 +1,10 @@
 """Adds up what a simulated run costs each PC: growth on its disk, writes, and traffic.
 
-The simulated engines keep no ledger and exchange no receipts. Those bytes are computed from the frames that were sent
-and received, using sizes that `make lab NAME=disk` checks on real peers.
+A real node logs every message, or *frame*, in its ledger. In each round it also calls a few *notaries*, which are peers
+that keep the ledger's signed hash (its *head*), and it exchanges signed *receipts* for frames with them.
+
+The simulated nodes do none of this. Those bytes are computed from the frames that were sent and received, using sizes
+that `make lab NAME=disk` checks on real peers.
 """
 
 from collections import defaultdict
@@ -43,6 +46,7 @@ class Usual(msgspec.Struct, frozen=True, kw_only=True):
     """The daily costs during rounds with the most frequent mix of peers. A kind of PC that it lacks is None."""
 
     company: daily.RunPeers
+    """That mix: the numbers of trainers, auxiliary peers and dialable peers."""
     rounds: int
     dialable: Pair | None
     behind_nat: Pair | None
@@ -59,7 +63,9 @@ class Account:
     kept_bytes: float = 0.0
     """The size of signed heads and receipts, without the digests of frames in them."""
     pages: float = 0.0
+    """The disk pages that a real node would rewrite in its small files."""
     traffic_bytes: float = 0.0
+    """The traffic that a real node would have in addition: with notaries, and to keep its connections up."""
 
     @property
     def owns_chunks(self) -> bool:
@@ -126,7 +132,12 @@ class Usage:
         self._previous_totals = totals
 
     def maximum(self, figure: int, *, of_owners: bool | None = None) -> float | None:
-        """Return the maximum of one of `Account.totals`, over all PCs, only owners of chunks, or only the others."""
+        """Return the highest total of any PC, or None if there is no such PC.
+
+        Args:
+            figure: An index into `Account.totals`, such as `GROWTH`.
+            of_owners: True for only the PCs that have owned chunks, False for only the others, and None for all.
+        """
         accounts = [account for account in self.accounts.values() if of_owners in (None, account.owns_chunks)]
         return max((float(account.totals()[figure]) for account in accounts), default=None)
 
@@ -168,6 +179,7 @@ def _add_round(account: Account, mix: daily.RunPeers, seconds: float) -> None:
     is_dialable = account.link.host.is_dialable
     other_peers = mix.participants - 1
     clock_checks = min(MAX_ASKED, other_peers) * seconds / CHECK_EVERY_S
+    # Every peer calls a few dialable notaries, so the dialable peers share the calls of all the others.
     if is_dialable:
         calls_made = min(MAX_NOTARIES_PER_ROUND, mix.dialable - 1)
         calls_received = other_peers * min(1.0, MAX_NOTARIES_PER_ROUND / max(1, mix.dialable))

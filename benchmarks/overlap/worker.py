@@ -1,4 +1,8 @@
-"""One peer of `tapestry bench overlap`: a real engine with a stand-in trainer in a process of its own."""
+"""One peer of `tapestry bench overlap`, which measures how much of its time a trainer computes while rounds go on.
+
+The peer runs the real protocol code. Its trainer, in a process of its own, is a stand-in whose steps only sleep. The
+`ScaledRun` gives the model's size, the time of a step and the link's rate.
+"""
 
 import asyncio
 import ctypes
@@ -96,7 +100,7 @@ class OverlapWorker(Worker):
     def _watch(self, event: events.AnyEvent) -> None:
         if not isinstance(event, events.RoundCommitted):
             return
-        counted = counted_peers(self._engine, event.round)
+        counted = counted_peers(self._engine, event.round)  # for each chunk, the number of updates in its mean
         self._commits.put_nowait(
             CommitFigures(
                 round=event.round,
@@ -112,7 +116,7 @@ class OverlapWorker(Worker):
 
 
 def _charter(scaled_run: ScaledRun, introductions: list[Introduction]) -> Charter:
-    """Draft the charter that `tapestry charter new` writes, with every peer as a first voter of its own member."""
+    """Draft the charter that `tapestry charter new` writes. Each peer has its own member, and is a first voter."""
     from peers.founding.charter import draft_charter  # only one peer needs these slow imports
     from peers.founding.options import RunOptions
     from peers.founding.pacing import with_pacing

@@ -129,6 +129,7 @@ class Measurement:
         self._seeds = seeds
         self._steps = setting.rounds * setting.defaults.training.round_steps
         if size.outer_steps:
+            # A long setting. `outer_steps` is 0 in a short one.
             self._min_budget, self._first_budget, self._max_budget = (share * self._steps for share in _LONG_BUDGETS)
         else:
             first_replicas = 2.0 ** max(0, math.floor(math.log2(min(peers) / _REPLICA_RANGE_FACTOR)))
@@ -240,7 +241,10 @@ class Measurement:
         return bits
 
     async def _tuning(self, optimizer: str, budget: float) -> Tuning:
-        """Tune a baseline, beginning at the best hyperparameters of the next budget towards the first one."""
+        """Tune a baseline, and return its best hyperparameters.
+
+        The search begins at those of the neighbouring budget, half or twice as large, that is closer to the first one.
+        """
         if budget == self._first_budget:
             start = Tuning(self._first_rate, self._setting.defaults.training.inner_weight_decay, _FIRST_REPLICAS)
         else:
@@ -251,7 +255,7 @@ class Measurement:
             start = replace(start, replicas=budget / self._steps)
             axes = [("rate",)]
         elif self._size == SIZES["long-large"] and budget > _LARGE_TUNED_BUDGET * self._steps:
-            axes = [()]
+            axes = [()]  # nothing is varied, so the neighbour's values are kept
         else:
             axes = [("replicas", "rate"), ("rate",), ("weight_decay",)]  # a larger batch wants a higher rate
         search = await tune(partial(self._loss, optimizer, self._seeds[0], budget), start, axes)

@@ -2,8 +2,13 @@
 
 The charter is that of a public run with a billion parameters on links of 20 Mbit/s, scaled down to a tiny model. The
 steps of a round, the delay, codecs, fragments, guards, weights and outer step come from the large run, while the inner
-optimizer and its rate suit the tiny model. A *long* setting shortens the rounds, so that every swarm trains on the same
-tokens with the same number of outer steps.
+optimizer and its rate suit the tiny model. The *delay* is the steps that a peer makes before a round's result arrives.
+
+A *row* is one swarm to measure, and becomes a row of the report. It is compared with *baselines*, which are ordinary
+data-parallel trainings. There are two kinds of setting:
+
+- In a *short* one (`size.outer_steps` is 0), every swarm has the same rounds, so more peers train on more tokens.
+- A *long* one shortens the rounds, so that every swarm trains on the same tokens with the same number of outer steps.
 
 To try another outer step, for example:
 
@@ -63,6 +68,7 @@ _DELAY_IN_TRANSFERS = 3.2
 """The time until a round's result arrives, in units of `transfer_seconds`, with four of five peers behind NAT."""
 _CHUNKS_A_FRAGMENT = 8
 _LONG_CHUNK_FACTOR = 5
+"""A long setting has chunks that are this many times larger."""
 _LONG_WARM_UP = 2**30
 """These runs are so short that the product ends the warm-up by its share of the tokens, not by this many steps."""
 
@@ -137,7 +143,8 @@ class Setting:
     def paced(self, peers: int, steps: int, inner_steps: int) -> tuple[Charter, Swarm]:
         """Return the charter and swarm of equal peers that each make `steps` steps, about `inner_steps` between syncs.
 
-        Results are late by the usual share of that interval. Each round needs a step, so there may be fewer fragments.
+        A *sync* averages the whole model, and takes one round for each fragment. Each round needs a step, so there may
+        be fewer fragments than usual. The delay stays the same share of the time between syncs as in `defaults`.
         """
         usual = self.defaults.training
         fragments = min(usual.fragments, inner_steps)

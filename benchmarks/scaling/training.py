@@ -117,6 +117,7 @@ class Trainers:
         vocabulary, width = model.get_input_embeddings().weight.shape
         elements = initial_N.numel()
         tokens = training.batch_size * training.sequence_length
+        # A rough size of one peer's pass: its weights, and for each token the logits and the layers' activations.
         elements_per_peer = elements + tokens * (vocabulary + elements // width)
         self._peers_per_pass = max(1, _PASS_ELEMENTS // elements_per_peer)
         if count > 1 and self._peers_per_pass > 1:
@@ -209,7 +210,8 @@ def train_swarm(
     base_N = replicas[0].weights()
     run = DiLoCo(run=planned, base_N=base_N, replicas=replicas, inner_step=inner_step)
     for number in range(1, swarm.rounds + 1):
-        # The previous round's result is late by a whole number of steps, whose mean is the swarm's delay.
+        # The previous round's result is late by a whole number of steps, whose mean is the swarm's delay. For example,
+        # a delay of 1.5 gives 1, 2, 1, 2, ... With 0, the outer step is taken before this round begins.
         late_steps = math.floor(number * swarm.delay_steps) - math.floor((number - 1) * swarm.delay_steps)
         if not late_steps:
             run.outer_step()

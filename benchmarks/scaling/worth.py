@@ -1,6 +1,7 @@
 """Searches for the best hyperparameters, and for the amount of data-parallel training that reaches a given loss.
 
-The caller supplies the function that trains.
+That amount is a swarm's *worth*. It is counted in *replicas*, each of which trains on as many tokens as one peer. The
+caller supplies the function that trains.
 """
 
 import asyncio
@@ -68,7 +69,10 @@ class Search(msgspec.Struct, frozen=True):
 
 
 async def tune(loss_at: Callable[[Tuning], Awaitable[float]], first: Tuning, axes: Sequence[Sequence[str]]) -> Search:
-    """Run coordinate descent: halve or double the values that each axis names, until that no longer lowers the loss."""
+    """Run coordinate descent: halve or double the values that each axis names, until that no longer lowers the loss.
+
+    An axis lists the fields of `Tuning` that change together, such as `("replicas", "rate")`.
+    """
     centre = first
     losses: dict[Tuning, float] = {}
     while True:
@@ -98,9 +102,10 @@ def _next_trials(centre: Tuning, axes: Sequence[Sequence[str]], losses: dict[Tun
 async def search_worth(
     bits_per_byte: float, loss_of: Callable[[float], Awaitable[float]], *, first: float, least: float, most: float
 ) -> Worth:
-    """Halve or double the replicas until two neighbours enclose the loss, and interpolate in their logarithm.
+    """Return the replicas with which a baseline reaches the loss `bits_per_byte`. `loss_of` trains such a baseline.
 
-    Nothing is extrapolated, so outside the range from `least` to `most` the result is only a bound.
+    Beginning at `first`, it halves or doubles the replicas until two neighbours enclose the loss, and interpolates in
+    their logarithm. Nothing is extrapolated, so outside the range from `least` to `most` the result is only a bound.
     """
     replicas = first
     loss = await loss_of(first)

@@ -1,6 +1,8 @@
 """Turns a topology into the `sysctl`, `ip`, `tc` and `nft` commands that build it. `link_process.py` runs them.
 
-The interfaces have these names:
+Every host and router is a Linux network namespace. One router, the *core*, connects everything. A region's hosts reach
+it through the region's own router, whose link to the core is the region's *border*. A parameter called `border` is that
+link's index, and so the region's. The interfaces have these names:
 
     eth0       on a host
     h<i>       on a router, towards host i
@@ -87,7 +89,7 @@ def border_link(border: int) -> str:
 
 
 def namespaces(topology: Topology) -> tuple[str, ...]:
-    """Return the names of all namespaces that the lab needs, starting with the core."""
+    """Return the names of all namespaces that a topology needs, starting with the core."""
     hosts = tuple(host_name(index) for index in range(len(topology.hosts)))
     nats = tuple(nat_name(index) for index, host in enumerate(topology.hosts) if host.nat)
     routers = tuple(router_name(index) for index in range(len(topology.borders)))
@@ -148,12 +150,14 @@ def _host_steps(topology: Topology, index: int, path_of: Callable[[str], str]) -
     if border is None:
         yield _delay_step(host_link(index))
     else:
+        # The region's router has the second address of its border's network (see `_border_steps`).
         yield _ip_step(CORE, f"route add {host_network(index)} via 10.78.{border}.2")
     yield _rate_limit_step(topology, router, host_link(index), host.down_bps or host.rate_bps)
     yield _rate_limit_step(topology, edge, edge_device, host.rate_bps)
 
     if host.nat:
         yield from _link_steps(edge, "lan", host_name(index), "eth0", NAT_NETWORK, path_of)
+        # A silent router drops incoming connections, while another one refuses them.
         rules = (_NAT_RULES, _DROP_INCOMING_RULES) if host.silent else (_NAT_RULES,)
         yield Step(namespace=edge, tool="nft", lines=rules)
 

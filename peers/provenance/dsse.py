@@ -2,7 +2,7 @@
 
 A peer signs with its identity key, and the envelope's key id is its peer id, which is all that a verifier needs. The
 signature covers DSSE's pre-authentication encoding of exactly the payload's bytes. An envelope has one signature and
-one spelling, so a file is refused unless it is byte for byte the output of `seal`.
+only one valid encoding, so a file is refused unless it is byte for byte the output of `seal`.
 """
 
 from pathlib import Path

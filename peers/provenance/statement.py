@@ -5,10 +5,13 @@ It is an in-toto Statement v1 with a predicate of our own:
     subject      the model's files, each with its digests
     predicate    kind, parents, the run and its rounds, data, privacy spent, evaluation, stages, code
 
-A model belongs to one of two *domains*: a run's Shared Bases are "shared", and a member's builds are "sovereign". A
-build descends from a Shared Base, but never the reverse. A statement is written for a *tier* of readers, and shows data
-sets only as far as that tier may see them. The types have no fields for what only the private tier sees, such as names,
-digests and salts. Signatures are the job of `dsse.py`.
+A model belongs to one of two *domains*: a run's Shared Bases are "shared", and a member's builds, which are its private
+fine-tuned models, are "sovereign". A build descends from a Shared Base, but never the reverse. In an *adapter run*, the
+peers train only a LoRA adapter for a *frozen* model.
+
+A statement is written for a *tier* of readers, such as the public, and shows data sets only as far as that tier may see
+them. The types have no fields for what only a data set's owner sees, such as its name, digest and salt. Signatures are
+the job of `dsse.py`.
 """
 
 from pathlib import Path
@@ -71,7 +74,7 @@ class Base(_Part, frozen=True, kw_only=True):
     state: str
     """The hex digest of the state."""
     epoch: int
-    """The epoch of the charter that was in force in that round."""
+    """The version of the charter that was in force in that round, which amendments raise."""
     origin: str = ""
     """The model that the run adopted, if its charter names one."""
     licence: str = ""
@@ -94,7 +97,7 @@ class Counted(_Part, frozen=True, kw_only=True):
 
 
 class Span(_Part, frozen=True, kw_only=True):
-    """Successive rounds with the same roster and weights. In a run with timed rounds, all rounds form one span."""
+    """Successive rounds with the same roster and weights. If rounds are due by time, all rounds form one span."""
 
     first: int
     last: int

@@ -1,4 +1,7 @@
-"""Defines the pilot's three regions, and writes the data folder, with its policy, that a region's peer trains on."""
+"""Defines the three regions of the demo's run, the *pilot*, and writes the data folder that a region's peer trains on.
+
+A data folder holds text files and a `policy.toml`, which states the restrictions on each.
+"""
 
 import shutil
 from collections.abc import Mapping, Sequence
@@ -32,7 +35,7 @@ REGIONS = (
 
 
 COMMONS = Restrictions(uses=frozenset({Use.SHARED_BASE, Use.EVALUATION}))
-"""The restrictions on the text that the pilot downloads, apart from its licence."""
+"""The restrictions on the demo's downloaded open text, which may be used for shared training and for evaluation."""
 
 
 def write_region_folder(
@@ -49,7 +52,7 @@ def write_region_folder(
     Raises:
         PolicyError: No policy file can express these restrictions.
     """
-    # A policy gives each data set exactly one residency and one privacy tier.
+    # A policy gives each data set exactly one residency (its country) and one privacy tier (the protection it needs).
     residency = None
     if restrictions.residency is not None:
         if len(restrictions.residency) != 1:
@@ -78,7 +81,7 @@ def make_dataset_table(
     licence = " AND ".join(sorted(restrictions.licences))
     if not licence:
         licence = corpus.licences[language]
-    privacy = next(iter(restrictions.privacy), Privacy.LICENCE)
+    privacy = next(iter(restrictions.privacy), Privacy.LICENCE)  # the lowest tier, which only checks the licence
     return {
         "name": name,
         "files": [file],

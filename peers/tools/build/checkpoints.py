@@ -4,7 +4,8 @@
     whole.json           the index: every complete checkpoint, with the digest of its files
 
 A checkpoint that the index does not list is incomplete. Folders from earlier versions have no index, and there a
-checkpoint counts if its trainer_state.json is complete. The safetensors files in a checkpoint are marked as a build's.
+checkpoint counts if its trainer_state.json is complete. The safetensors files in a checkpoint are marked as a member's
+private weights (`peers.provenance.mark`).
 """
 
 import json

@@ -1,8 +1,9 @@
 """Defines the jobs that a build gives to its sandboxed worker, and the messages that the worker sends back.
 
-A job is stored in a file that only its owner can read, because it contains the canaries. The worker reads and writes
-only the paths that its job names, and leaves its output in the scratch folder `out` for the parent process to collect.
-Each message is one line of JSON.
+A build fine-tunes the Shared Base in stages, and plants random secrets, called *canaries*, in their data to test for
+memorisation. A job contains those secrets, so it is stored in a file that only its owner can read. The worker reads and
+writes only the paths that its job names, and leaves its output in the scratch folder `out` for the parent process to
+collect. Each message is one line of JSON.
 """
 
 from typing import Literal

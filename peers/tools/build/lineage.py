@@ -1,8 +1,12 @@
 """Signs a statement of where a build's model comes from: the Shared Base, the stages and their data.
 
+A build fine-tunes the Shared Base in stages, and a *rebase* moves those stages to a newer base (see `manifest.py`).
 Every digest in the build's manifest is first recomputed from the files, and the base is checked against the run's
-commit records. The statement identifies each data set only by a salted commitment. The owner keeps the salts in
-BUILD/artefacts.json, so that a second signature gives the same ids, and so that the owner can open the commitments.
+commit records. In this module, `steps` are the verified rounds of those records.
+
+The statement identifies each data set only by a salted hash, its *commitment*. An *artefact* is the owner's description
+of a data set, with the salt. The owner keeps them in BUILD/artefacts.json, so that a second signature gives the same
+ids, and so that the owner can later prove which data set an id stands for.
 """
 
 import os
@@ -42,6 +46,7 @@ def sign_build(build: Path, identity: Identity, *, tier: Tier, at: float, state:
     """Sign the files of BUILD/model, and write the statement beside them.
 
     Args:
+        tier: the readers for whom the statement is written, which decides how much it shows of each data set.
         at: the time of the signature, in Unix seconds.
         state: a state folder with the records that lead to the base; by default the one that the base was taken from.
 

@@ -10,6 +10,10 @@ A build is a folder in which a member fine-tunes the Shared Base, stage by stage
     BUILD/model/              the result, if every stage was accepted: weights, tokenizer and model card
     BUILD/work/               an unfinished or refused stage with its checkpoints, private to this machine
 
+A stage is one training: continued pre-training (`cpt`), instruction tuning (`sft`) or preference alignment (`dpo`). It
+changes all weights (`full`) or trains an adapter (`lora`), and a quality check then accepts or refuses it. A *rebase*
+applies a build's adapters to a newer Shared Base.
+
 The model after a stage is the base with every accepted stage up to it applied in order, so the digests in `parent` and
 `result` chain the stages together. This module judges nothing and does not import torch.
 """

@@ -1,7 +1,14 @@
 """The quality check that follows every stage of a build, which a recipe configures in its `[gate]` table.
 
-A stage is accepted if it keeps the Shared Base's other languages, does not memorise its canaries, and meets the limits
-of its tasks. A missing result counts as a failure. This module only compares scores, and does no I/O.
+A *build* fine-tunes the Shared Base into a member's own model, in *stages* of training that its *recipe* lists. A stage
+is accepted if it meets three conditions:
+
+1. In the languages that no stage trains on, the loss is not much higher than the Shared Base's.
+2. The model has not memorised the *canaries*, which are random secrets planted in the training data. A canary's
+   *exposure* measures in bits how much the model prefers it to other random secrets.
+3. The scores on the recipe's evaluation tasks are within their limits.
+
+A missing result counts as a failure. This module only compares scores, and does no I/O.
 """
 
 import math
@@ -77,6 +84,7 @@ def worst_retention(evaluation: Evaluation) -> float | None:
 
 def _task_failures(number: int, task: TaskLimits, scores: Sequence[TaskScore]) -> list[str]:
     """Return a sentence for each limit that the task with this number breaks."""
+    # The difference is finite only if both scores are.
     usable = [score for score in scores if score.n == number and math.isfinite(score.after - score.base)]
     if not usable:
         return [f"no result on the task {task.task}"]

@@ -1,8 +1,9 @@
 """Implements `tapestry build evaluate`, which scores a finished build again, and `tapestry build rebase`.
 
-A rebase applies a build's adapters to a newer Shared Base, in order, and writes the result as another build. That works
-because an adapter is a change that can be added to any weights, so it is possible only if every stage trained an
-adapter. The scores show whether the result is as good as training again.
+A build is a member's own model, fine-tuned from the Shared Base in stages. A rebase applies the stages' LoRA adapters
+to a newer Shared Base, in order, and writes the result as another build. An adapter is a change that can be added to
+any weights, so a rebase is possible only if every stage trained one. The scores show whether the result is as good as
+training again.
 """
 
 import shutil
@@ -257,7 +258,10 @@ def _rebased_manifest(check: CheckResult, old_result: Result, new_base: Base) ->
 
 
 def _rebase_history(manifest: BuildManifest, old_result: Result, scores: tuple[LanguageScore, ...]) -> Rebased:
-    """Return the bases on which the stages were trained. Each stage has one, however often its build is rebased."""
+    """Return the new build's list of the bases on which its stages were trained.
+
+    A stage is listed only under the base that it was trained on, however often its build is rebased afterwards.
+    """
     stage_count = len(manifest.accepted)
     moved_count = sum(len(stages) for _, stages in manifest.moves)
     earlier = None

@@ -1,6 +1,7 @@
 """Applies the member's data policy to a build: decides what it may train on and be scored on, and logs each decision.
 
-A stage names data sets of the policy. Each must meet four rules, and the first broken one is the reason for a refusal:
+A build fine-tunes the Shared Base in stages, and each stage names the policy's data sets that it trains on. Each of
+those must meet four rules, and the first broken one is the reason for a refusal:
 
 1. The data set has a label.
 2. Its `uses` include `sovereign-build`.
@@ -8,7 +9,7 @@ A stage names data sets of the policy. Each must meet four rules, and the first 
 4. It may be used in the machine's jurisdiction.
 
 The data of all earlier stages must still meet the same rules under today's policy. `plan_scoring` then selects what the
-quality check measures: held-out text, tasks, and the canaries of all stages.
+quality check measures: held-out text, tasks, and the canaries (random secrets planted in the data) of all stages.
 """
 
 from collections.abc import Collection, Sequence

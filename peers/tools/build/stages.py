@@ -1,5 +1,8 @@
 """Runs one stage of a build: asks the policy, trains in the sandbox, checks the quality, and installs the result.
 
+A stage is one training that fine-tunes the build's model further (see `manifest.py`). A sandboxed process, the
+*worker*, trains and scores it. *Canaries* are random secrets planted in the data, to test whether it is memorised.
+
 Repeating a request never repeats its training. An accepted stage is skipped, and an interrupted one resumes from its
 last checkpoint. A refused stage is only scored and checked again, since the held-out text or the limits may have
 changed.
@@ -66,6 +69,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     parent: str
     """The digest of the model that the stage starts from."""
     planted: tuple[Canary, ...] = ()
+    """The secrets that were drawn according to the settings in `canaries`."""
     started: float = 0.0
 
     def is_like(self, other: "Plan") -> bool:

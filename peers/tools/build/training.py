@@ -3,6 +3,9 @@
 Continued pre-training (`cpt`) uses the Trainer of `transformers`, while instruction tuning (`sft`) and preference
 alignment (`dpo`) use those of `trl`. Training resumes from the newest complete checkpoint in the job's folder.
 
+*Canaries*, which are random secrets, are planted in the data, so that the quality check can test for memorisation. With
+several GPUs, each runs this module in a process of its own, called a *rank*.
+
 The weights in a checkpoint are safetensors, but the optimizer's state is a pickle. So it stays in the build's private
 work folder, is read with `weights_only`, and is removed when the stage is accepted.
 """

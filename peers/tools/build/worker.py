@@ -3,6 +3,9 @@
 `sandboxed.py` starts it as `python -m peers.tools.build.worker JOB`. The sandbox (`swarm.sandbox`) leaves it no
 network, only the files of its job, a scratch folder, and a socket on which it reports progress. It ends with its
 parent.
+
+A *stage* is one step in fine-tuning the Shared Base (see `manifest.py`), and `jobs.py` defines the three kinds of job.
+With several GPUs, one worker, or *rank*, runs for each. Only the first rank reports, saves the model and scores it.
 """
 
 import math
@@ -248,7 +251,9 @@ def evaluate(
 ) -> Evaluation:
     """Score three model folders, one after another, on text and tasks, and also score the last one on canaries.
 
-    A result that is not finite is left out, so the quality check finds it missing.
+    `base` is the Shared Base, and `before` and `after` are the build's model before and after the job. Canaries are the
+    random secrets that were planted in the training data. A result that is not finite is left out, so the quality check
+    finds it missing.
     """
     bits_by_folder: dict[str, Mapping[str, float]] = {}
     canaries: tuple[CanaryScore, ...] = ()

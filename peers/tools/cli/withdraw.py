@@ -1,4 +1,8 @@
-"""`tapestry audit withdraw`: erases a data set's packed text, and prints its effect and the remaining steps."""
+"""`tapestry audit withdraw`: erases the tokenized copies of a data set, and prints its effect and the remaining steps.
+
+A Shared Base is *affected* if an update made from the data set went into it or into an earlier one, and *clean* if not.
+The report lists the peers that have had an affected base, and as "copies" the local files that derive from one.
+"""
 
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,5 +1,11 @@
 """Finds the text and the tasks that `tapestry eval` scores a model on, and formats the results of tasks.
 
+The command uses the three parts of this module in order:
+
+1. `find_text` resolves `--text` to files, on which the model's loss is measured.
+2. `find_tasks` and `load_tasks` resolve `--tasks` to benchmarks for lm-evaluation-harness, *the harness*.
+3. `results_with_round0` and `task_table` compare the tasks' results with those of *round 0*, the run's initial weights.
+
 Evaluation data needs no policy. But if a policy.toml covers a file, in its own folder or any folder above, that policy
 decides whether the file may be used.
 """
@@ -47,18 +53,20 @@ class TextFile:
 
     path: Path
     field: str
+    """The column or key that holds the text, in a file with rows."""
     encoding: str = ""
     quoting: Quoting = "auto"
     remarks: Remarks | None = None
+    """Collects the reader's notes for the user, such as the number of rows that it skipped."""
 
     def documents(self, max_characters: int) -> Iterator[str]:
         """Yield the file's documents, cut to a length and with Unix line ends. Raises DataError or OSError."""
         file_format = format_of(self.path.name)
         with self.path.open("rb") as file:
             parts = self._read_parts(file)
-            # A plain text file is read in parts, but is a single document.
-            has_documents = file_format is not None and (file_format.has_rows or file_format.is_document)
-            documents = parts if has_documents else [_join_up_to(parts, max_characters)]
+            # Each part is a document if the format has rows or is read whole. Plain text is a single document.
+            parts_are_documents = file_format is not None and (file_format.has_rows or file_format.is_document)
+            documents = parts if parts_are_documents else [_join_up_to(parts, max_characters)]
             for document in documents:
                 text = document[:max_characters].encode("utf-8", "replace").decode()  # JSON can hold half a character
                 yield text.replace("\r\n", "\n").replace("\r", "\n")
@@ -78,7 +86,14 @@ class TextFile:
 def find_text(
     text: Path, field: str | None, jurisdiction: str | None, warn: Callable[[str], None]
 ) -> tuple[list[TextFile], Accounting]:
-    """Return the files at `text`, a file or folder, that may be scored, and an account of those that are left out.
+    """Return the files that may be scored, and an account of those that are left out and why.
+
+    Each file is decided by the nearest policy that covers it. A file that no policy covers is allowed.
+
+    Args:
+        text: the path of a file or folder.
+        field: the column or key with the text, or None for the one in the policy, or else the default.
+        jurisdiction: the country that this machine is in, or None if the user has not said.
 
     Raises:
         UsageError, DataError: there is no text.
@@ -87,6 +102,7 @@ def find_text(
     if not text.exists():
         raise UsageError(f"--text: {text} does not exist")
     root = text.resolve()
+    # A file stays undecided until a policy covers it.
     undecided, left_out = _list_data_files(root)
     remarks = Remarks()
     files: list[TextFile] = []
@@ -94,19 +110,20 @@ def find_text(
 
     # Deeper folders come first, so the policy nearest to a file decides.
     for folder in sorted({folder for path in undecided for folder in path.parents}, reverse=True):
-        names = {path: path.relative_to(folder).as_posix() for path in undecided if path.is_relative_to(folder)}
-        if not names or not (folder / POLICY_NAME).is_file():
+        name_of = {path: path.relative_to(folder).as_posix() for path in undecided if path.is_relative_to(folder)}
+        if not name_of or not (folder / POLICY_NAME).is_file():
             continue
         policy = read_policy(folder / POLICY_NAME)
-        matching = Patterns([dataset.files for dataset in policy.datasets]).assign(names.values()).matching
-        # A policy inside `text` covers all files below it. One further up covers only those that its patterns match.
-        covered = {path for path, name in names.items() if matching[name] or folder.is_relative_to(root)}
+        matches_by_name = Patterns([dataset.files for dataset in policy.datasets]).assign(name_of.values()).matching
+        # A policy inside `root` covers all files below it. One further up covers only those that its patterns match.
+        covered = {path for path, name in name_of.items() if matches_by_name[name] or folder.is_relative_to(root)}
         if not covered:
             continue
 
-        surveyed = survey(folder, policy)
-        left_out += [entry for entry in surveyed.left_out if entry.path in covered]
-        for file in surveyed.labelled:
+        # Assign each file in the folder to its data set, and apply that data set's rules to the covered ones.
+        assignment = survey(folder, policy)
+        left_out += [entry for entry in assignment.left_out if entry.path in covered]
+        for file in assignment.labelled:
             if file.path not in covered:
                 continue
             dataset = file.dataset
@@ -117,6 +134,8 @@ def find_text(
                 refusals.append(refusal)
                 left_out.append(LeftOut(file.path, f"the policy does not allow its data set {dataset.name} here"))
         undecided = [path for path in undecided if path not in covered]
+
+    # No policy covers the remaining files, so they are allowed.
     files += [TextFile(path, field or TEXT_FIELD, remarks=remarks) for path in undecided]
 
     if not files:
@@ -131,16 +150,20 @@ def find_text(
 
 
 def _list_data_files(root: Path) -> tuple[list[Path], list[LeftOut]]:
-    """Return the data files at `root`, and the other files. A data set's card is data only if it is `root` itself."""
+    """Return the data files at `root`, and the other files with the reasons for leaving them out.
+
+    In a folder, files that only describe the data, such as a README, are left out. If `root` itself is such a file, the
+    user has asked for it, so it counts as data.
+    """
     if not root.is_dir():
         if format_of(root.name):
             return [root], []
         return [], [unknown_format(root, root.stat().st_size)]
     listing = list_folder(root, enter_hidden=False)
     data_files = [file.path for file in listing.files if not metadata_keyword(file.path.name)]
-    cards = [LeftOut(file.path, ABOUT_DATA) for file in listing.files if metadata_keyword(file.path.name)]
+    descriptions = [LeftOut(file.path, ABOUT_DATA) for file in listing.files if metadata_keyword(file.path.name)]
     others = [entry for entry in listing.left_out if entry.path.name != POLICY_NAME]
-    return data_files, [*cards, *others]
+    return data_files, [*descriptions, *others]
 
 
 def _policy_refusal(file: LabelledFile, isolation: str, jurisdiction: str | None) -> PolicyError | None:
@@ -186,13 +209,15 @@ def find_tasks(arguments: Sequence[str], jurisdiction: str | None, warn: Callabl
     items = _split_arguments(arguments)
     if not items:
         raise UsageError("--tasks: give names of the harness's tasks, or files of your own")
+    # An item is the name of a built-in task, or a path that may hold several tasks of the user's own.
     by_path = {task.path: task for item in items if is_path(item) for task in tasks_at(Path(item).expanduser())}
 
     by_name: dict[str, OwnTask] = {}
     for path, task in by_path.items():
         name = task.name
         namesakes = [other.path for other in by_path.values() if other.name == task.name]
-        if len(namesakes) > 1 and not task.described_in:  # such as de/exam.csv and fr/exam.csv
+        # A task without a YAML file is named after its file of questions. Tell de/exam.csv from fr/exam.csv by path.
+        if len(namesakes) > 1 and not task.described_in:
             name = str(path.relative_to(os.path.commonpath(namesakes)))
         if name in by_name:
             raise UsageError(f"{by_name[name].path} and {path} are both the task {name}: rename one")

@@ -1,8 +1,9 @@
-"""Scores a model and its run's round 0 for `tapestry eval`, on windows of held-out text and on tasks.
+"""Scores a model and its run's initial weights, *round 0*, for `tapestry eval`, on held-out text and on tasks.
 
-The loss is that of `model(ids, labels=ids)` in transformers, without the router's term of a mixture of experts. No
-window spans two documents. Each begins with BOS if the tokenizer adds one, and its first token is not scored. A
-conversation is one window, in the model's chat template, and only its answers are scored.
+The loss is that of `model(ids, labels=ids)` in transformers, without the router's term of a mixture of experts. Text is
+cut into *windows*, sequences that the model reads at once. No window spans two documents. Each begins with BOS if the
+tokenizer adds one, and its first token is not scored. A conversation is one window, in the model's chat template, and
+only its answers are scored.
 
 In the names of tensors, L is the number of tokens in a window, and V the size of the vocabulary.
 """
@@ -74,6 +75,9 @@ class Score:
 
 def read_held_out(files: Sequence[TextFile], reading: Reading, context: int, max_tokens: int) -> HeldOut:
     """Read the beginnings of the files as windows of `context` tokens, giving each an equal share of `max_tokens`.
+
+    Args:
+        reading: the model's tokenizer and folder. A model without a tokenizer reads bytes.
 
     Raises:
         DataError: a file cannot be read, or there is no token to score.
@@ -290,6 +294,7 @@ def score_with_round_zero(
         fetcher.warn("round 0 is not scored, since this model is no export of a run: score other models one by one")
         return score_model(model_label(opened)), None
 
+    # This is a function that loads round 0 into `opened`, or a sentence that says why it cannot be found.
     loader_or_reason = find_round_zero_loader(opened, opened.run, initial_weights, fetcher)
     if isinstance(loader_or_reason, str):
         fetcher.warn(loader_or_reason)

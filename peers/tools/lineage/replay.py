@@ -6,6 +6,8 @@ Where a round's means are missing, it skips ahead to the next checkpoint.
 
 A checkpoint is read from its own file until a round is replayed on it. Then it is copied into memory, or into anonymous
 temporary files if it is large.
+
+In this module, a `step` is one verified round of the chain, and N is the number of elements in the Shared Base.
 """
 
 import asyncio
@@ -115,7 +117,7 @@ async def _outer_step(
     """Return the state after one round, or None if the round's means are not in the folder."""
     decided = step.decided
     position = step.after
-    if decided.value.keeps_base:
+    if decided.value.keeps_base:  # the round was empty or rejected, so it has no outer step
         if isinstance(before, _Checkpoint):
             return before
         return Head.at(position, before.vectors, before.leaves)

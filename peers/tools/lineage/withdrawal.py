@@ -1,5 +1,10 @@
 """Withdraws a data set from a member's state folders: traces its effect, erases its packed text, and plans a restart.
 
+*Packed text* is a peer's tokenized copy of the data. A round is *affected* once an update made from the data set has
+entered the Shared Base, and a *restart* is a document by which the founders roll the run back to before that. The
+evidence in each folder is its *trail*: which data sets the peer had in each session (from one start to the next stop),
+and which updates its ledger lists.
+
 This implements `tapestry audit withdraw`. `swarm.sovereignty.auditing.withdrawal` decides which rounds are affected,
 and this module reads the evidence for it. It holds the folders' locks meanwhile, so that no peer trains on text that is
 reported as erased.
@@ -77,7 +82,10 @@ class _History:
 
     @property
     def recency(self) -> tuple[int, int, float]:
-        """A key that sorts folders from stale to current. After a rollback, the later term wins with fewer rounds."""
+        """A key that sorts folders from stale to current.
+
+        Every restart begins a higher term, so a folder that has followed a rollback wins although it has fewer rounds.
+        """
         last_start_s = self.trail.sessions[-1].at if self.trail.sessions else 0.0
         return self.end.voter_set.term, self.end.round, last_start_s
 
@@ -257,8 +265,8 @@ def _plan_restart(run: Run, state: Path, round_number: int, history: _History, t
 def _restart_voters(position: ChainPosition, history: _History, trainers: Collection[PeerId]) -> dict[PeerId, str]:
     """Return the voters of a restart from `position`, each with its member ("" if it votes by itself).
 
-    They are those of the newest record, because the voters of an old round may be gone for good. So may some of the
-    member's own `trainers`, and therefore the peer with the most current folder votes in place of all of them.
+    They are the voters of the newest record, because those of an old round may have left for good. Some of `trainers`,
+    the withdrawing member's own peers, may have left too. So the peer with the most current folder replaces them all.
     """
     newest = history.end.voter_set
     own_peer = history.trail.peer

@@ -1,6 +1,7 @@
 """Computes the figures of a run's public page from the sums over its commit records, without any I/O.
 
-The field names of these types are the keys of the page's JSON files.
+A peer's *credit* is its share of the run's tokens (`sums.py`). The field names of these types are the keys of the
+page's JSON files.
 """
 
 import math
@@ -113,7 +114,9 @@ class Figures(msgspec.Struct, frozen=True, kw_only=True):
     better: Loss | None = None
     """In a run that is over, an earlier model with a lower loss."""
     alarm: Jump | None
+    """Set while the held-out loss is unusually high."""
     stall: Jump | None = None
+    """Set while the held-out loss has stopped improving."""
     curve: tuple[Loss, ...]
     rollbacks: tuple[Rollback, ...]
     peers: int

@@ -1,10 +1,11 @@
 """Adds up the commit records of a state folder for the public page: tokens, each peer's credit, and the loss curve.
 
-The folder's peer has verified the records, and may still be running. The sums are extended record by record and saved,
-so that a long run is read only once.
+A peer's *credit* is its share of the tokens that the run has trained on. The folder's peer has verified the records,
+and may still be running. The sums are extended record by record and saved, so that a long run is read only once.
 
-Rounds that were rolled back must count for nobody. So copies of the totals are kept at doubling distances from the
-newest record. After a rollback of n rounds, the sums resume from a copy that is at most a few times n rounds older.
+The founders can sign a *restart*, which makes the run continue from an earlier round. The rounds that it rolls back
+must count for nobody. So copies of the totals are kept at doubling distances from the newest record. After a rollback
+of n rounds, the sums resume from a copy that is at most a few times n rounds older.
 """
 
 from collections.abc import Iterator
@@ -97,7 +98,7 @@ class Records:
             return None
 
     def rules(self, number: int) -> Rules:
-        """Return the rules on record after a round. Raises ProtocolError for a damaged record."""
+        """Return the rules after a round, amendments and bans included. Raises ProtocolError for a damaged record."""
         data = self.store.load_record(number) if number else None
         if data is None:
             return self.run.rules
@@ -137,7 +138,9 @@ class Records:
         """Summarise a record, dividing its tokens among the peers whose updates counted."""
         roster = decided.roster
         charter = self.run.charter
+        # A round that leaves the base unchanged, because it was empty or rejected, has trained on nothing.
         participants = () if decided.value.keeps_base else roster.participants
+        # A claim is the number of tokens that a peer reports. Peers that failed their spot checks are left out.
         claims = {
             index: participant.tokens
             for index, participant in enumerate(participants)
@@ -207,10 +210,11 @@ class Rollback(msgspec.Struct, frozen=True):
     """The last round that was kept."""
     digest: bytes
     term: int
+    """The restart's term, which tells two restarts from the same round apart."""
     tokens: int
     lost_rounds: int
     lost_tokens: int | None
-    """None unless the source had all those rounds."""
+    """None unless the state folder had all those rounds."""
     lost_points: tuple[Point, ...]
 
 
@@ -321,7 +325,10 @@ def _add_share(credit: Credit, share: Share, round_number: int) -> Credit:
 
 
 def _copy_lifetime(round_number: int) -> int:
-    """Return for how many rounds a copy is kept: twice the highest power of two that divides its round's number."""
+    """Return for how many rounds a copy is kept: twice the highest power of two that divides its round's number.
+
+    For example, the copy of round 48 is kept for 32 rounds, and that of round 64 for 128.
+    """
     return 2 * (round_number & -round_number)
 
 
