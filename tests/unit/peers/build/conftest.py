@@ -1,4 +1,4 @@
-"""One played state folder for all tests here; members' folders are each test's own."""
+"""Fixtures: one peer's state folder that all build tests share, and a separate member folder for each test."""
 
 from pathlib import Path
 

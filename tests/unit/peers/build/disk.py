@@ -1,4 +1,4 @@
-"""Shows which files a power cut would leave: those on disk before the record that vouches for them."""
+"""Tracks which files were synced before the file that refers to them, and so would survive a power cut."""
 
 import os
 from pathlib import Path

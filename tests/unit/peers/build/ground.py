@@ -1,4 +1,4 @@
-"""Makes the ground for builds, without a network: a peer's state folder with a small real model, and labelled text."""
+"""Creates the inputs of a build offline: a peer's state folder with a small real model, and labelled text."""
 
 import asyncio
 import json

@@ -1,4 +1,4 @@
-"""Records of builds as text, for tests that need no model."""
+"""Build manifests for tests that need no model."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""A run that began from an open-weights folder: its signed bases and its bundles have the tokenizer to build on."""
+"""Builds from a run that adopted an open-weights model: its signed bases and bundles include the tokenizer."""
 
 import shutil
 from collections.abc import Callable, Sequence
@@ -61,7 +61,7 @@ def is_built_on(base: Path, member: Member, build: Path, checkpoint: Path) -> No
 @LONG
 @pytest.mark.parametrize("folder", ["kept", "older"])
 @pytest.mark.parametrize("scored", [False, True])
-def test_a_signed_base_is_built_on(
+def test_signed_base_can_be_built_on(
     folder: str,
     scored: bool,
     request: pytest.FixtureRequest,
@@ -82,7 +82,7 @@ def test_a_signed_base_is_built_on(
 
 
 @pytest.mark.parametrize("folder", ["kept", "older"])
-def test_what_was_taken_along_is_built_on(
+def test_exit_bundle_can_be_built_on(
     folder: str, request: pytest.FixtureRequest, checkpoint: Path, key: Path, member: Member, tmp_path: Path
 ) -> None:
     state: Path = request.getfixturevalue(folder)
@@ -101,7 +101,7 @@ def test_what_was_taken_along_is_built_on(
     is_built_on(back / "state" / "shared-base", member, tmp_path / "on-export", checkpoint)
 
 
-def test_a_base_signed_without_a_tokenizer_is_not_taken_along_as_it_is(kept: Path, checkpoint: Path, key: Path) -> None:
+def test_bundle_adds_the_tokenizer_to_a_base_signed_without_one(kept: Path, checkpoint: Path, key: Path) -> None:
     """Earlier versions have signed such bases."""
     tapestry("lineage", "sign", "--state", kept, "--identity", key)
     for name in tokenizer_files(kept / "shared-base"):
@@ -113,7 +113,7 @@ def test_a_base_signed_without_a_tokenizer_is_not_taken_along_as_it_is(kept: Pat
     assert tokenizer_digest_of(into / "state" / "shared-base") == tokenizer_digest_of(checkpoint)
 
 
-def test_without_the_tokenizer_it_is_said_where_it_goes(kept: Path, key: Path, member: Member, tmp_path: Path) -> None:
+def test_missing_tokenizer_error_says_where_to_copy_it(kept: Path, key: Path, member: Member, tmp_path: Path) -> None:
     tapestry("lineage", "sign", "--state", kept, "--identity", key)
     signed = (kept / "shared-base" / STATEMENT_NAME).read_bytes()
     shutil.rmtree(kept / "tokenizer")
@@ -144,7 +144,7 @@ def put_in(monkeypatch: pytest.MonkeyPatch) -> Callable[[Sequence[Piece]], None]
     return put
 
 
-def test_another_tokenizer_in_a_bundle_is_found(
+def test_wrong_tokenizer_in_a_bundle_is_detected(
     kept: Path, tmp_path: Path, put_in: Callable[[Sequence[Piece]], None]
 ) -> None:
     put_in([Piece.of("state/tokenizer/tokenizer.json", b"{}")])
@@ -152,7 +152,7 @@ def test_another_tokenizer_in_a_bundle_is_found(
         write_bundle(kept, tmp_path / "bundle.tar", ME, Extras(), at=0.0)
 
 
-def test_a_bundle_of_an_earlier_version_still_holds(
+def test_bundle_of_an_earlier_version_still_verifies(
     kept: Path, tmp_path: Path, put_in: Callable[[Sequence[Piece]], None]
 ) -> None:
     """Such a bundle has no tokenizer."""

@@ -1,4 +1,4 @@
-"""The base of a build: verified from the charter's signatures on, or refused."""
+"""The base of a build is verified back to the charter's signatures, or refused."""
 
 import json
 import shutil
@@ -22,7 +22,7 @@ def own(state: Path, tmp_path: Path) -> Path:
     return Path(shutil.copytree(state, tmp_path / "state"))
 
 
-def test_each_round_on_record_is_a_base(state: Path, tmp_path: Path) -> None:
+def test_every_committed_round_can_be_a_base(state: Path, tmp_path: Path) -> None:
     bases = [verify_base(state, number) for number in range(ROUNDS + 1)]
     assert [base.position.round for base in bases] == [0, 1, 2]
     assert len({base.base_N[:].tobytes() for base in bases}) == ROUNDS + 1
@@ -33,7 +33,7 @@ def test_each_round_on_record_is_a_base(state: Path, tmp_path: Path) -> None:
     assert json.loads((tmp_path / "base" / "config.json").read_text())["max_position_embeddings"] == LONGEST
 
 
-def test_weights_that_nothing_proves_are_refused(state: Path, own: Path, tmp_path: Path) -> None:
+def test_unverified_weights_are_refused(state: Path, own: Path, tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="does not exist"):
         verify_base(tmp_path / "none", None)
     with pytest.raises(StateError, match="is not verified: nothing there proves"):
@@ -66,7 +66,7 @@ def test_a_checkpoint_with_pickle_files_is_refused(own: Path) -> None:
     refuse_pickles(export)
 
 
-def test_records_that_were_changed_prove_nothing(own: Path) -> None:
+def test_tampered_or_missing_records_are_refused(own: Path) -> None:
     path = own / "records" / "000000002"
     data = bytearray(path.read_bytes())
     data[-1] ^= 1
@@ -86,7 +86,7 @@ def test_a_round_without_means_or_checkpoint_cannot_be_built_on(own: Path) -> No
         verify_base(own, None)
 
 
-def test_weights_on_record_are_looked_at_again(tmp_path: Path) -> None:
+def test_weights_are_checked_against_their_recorded_digest(tmp_path: Path) -> None:
     folder = weights(tmp_path / "model", 1.0)
     digest = weights_digest(folder)
     require_digest(folder, digest)

@@ -1,4 +1,4 @@
-"""The model card and the lines for people: facts about a build that they name, and facts that they leave out."""
+"""What the model card and the terminal output report about a build, and what they keep private."""
 
 import io
 
@@ -64,7 +64,7 @@ def test_a_table_says_what_was_gained_and_lost() -> None:
     assert "before" not in shown(score_table(scores, {"base": "Shared Base", "after": "model"}))
 
 
-def test_a_refused_stage_is_shown_with_its_reasons() -> None:
+def test_refused_stage_is_shown_with_its_reasons() -> None:
     lines = manifest_lines(record(stage(), stage(2, verdict="refused", reasons=("fr: too much",))))
     assert "  refused: fr: too much" in lines
     assert lines[-1] == "no model yet"
@@ -87,7 +87,7 @@ def test_progress_is_a_few_lines_where_there_is_no_terminal() -> None:
     assert len(lines) < 15
 
 
-def test_only_what_was_trained_elsewhere_is_said_to_be() -> None:
+def test_card_calls_only_rebased_stages_reapplied() -> None:
     """This holds for older records, too. They do not count the stages that were put on another base."""
     base = record().base
     earlier = msgspec.structs.replace(base, round=1)

@@ -24,7 +24,7 @@ def vouched(folder: Path, step: int) -> Path:
     return path
 
 
-def test_a_stage_goes_on_from_the_newest_checkpoint_that_is_whole(tmp_path: Path) -> None:
+def test_stage_resumes_from_the_newest_complete_checkpoint(tmp_path: Path) -> None:
     """The checkpoints lie as an earlier version has left them."""
     assert find_resume_point(tmp_path / "none").checkpoint is None
     old = checkpoint(tmp_path, 9, "{}")
@@ -41,7 +41,7 @@ def test_a_stage_goes_on_from_the_newest_checkpoint_that_is_whole(tmp_path: Path
     assert not unknown.exists()
 
 
-def test_a_checkpoint_counts_once_it_is_on_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_checkpoint_is_used_only_after_it_is_synced_to_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A power cut leaves whole state files beside weights that never came to the disk."""
     checkpoints.start_index(tmp_path, find_resume_point(tmp_path))
     first = vouched(tmp_path, 50)
@@ -72,7 +72,7 @@ def test_a_checkpoint_counts_once_it_is_on_disk(tmp_path: Path, monkeypatch: pyt
     assert {each.stat().st_ino for each in (path, *path.iterdir(), tmp_path)} <= synced
 
 
-def test_what_vouches_for_nothing_is_believed_in_nothing(tmp_path: Path) -> None:
+def test_damaged_index_invalidates_all_checkpoints(tmp_path: Path) -> None:
     vouched(tmp_path, 50)
     (tmp_path / "whole.json").write_bytes(b"{")
     assert find_resume_point(tmp_path).checkpoint is None

@@ -1,4 +1,4 @@
-"""`tapestry build` given something it cannot use: one sentence, the right exit code, and nothing left behind."""
+"""`tapestry build` refuses unusable input with one sentence and the right exit code, and leaves nothing behind."""
 
 import json
 import os
@@ -40,7 +40,7 @@ def begun(state: Path, member: Member, tmp_path: Path) -> Path:
     return build
 
 
-def test_a_build_begins_with_what_it_stands_on(begun: Path, state: Path, member: Member) -> None:
+def test_new_build_records_its_base_and_policy(begun: Path, state: Path, member: Member) -> None:
     found = read_manifest(begun)
     assert (found.base.round, found.member, found.jurisdiction) == (2, "acme", "DE")
     assert found.base.checkpoint == str(state)
@@ -86,7 +86,7 @@ def test_a_build_that_cannot_begin_leaves_nothing(state: Path, member: Member, t
     assert "data without a label is refused" in new(1)
 
 
-def test_a_setting_that_makes_no_sense_is_named_as_it_was_typed(tmp_path: Path) -> None:
+def test_invalid_setting_is_reported_with_its_option_name(tmp_path: Path) -> None:
     words = ("cpt", tmp_path / "acme-1", "--data", OWN)
     assert "learning_rate (--learning-rate) is -1.0" in tapestry(*words, "--learning-rate", -1, code=1)
     assert "max_exposure_bits (--max-exposure-bits) 40" in tapestry(*words, "--max-exposure-bits", 40, code=1)
@@ -114,7 +114,7 @@ def test_a_stage_without_its_data_label_is_refused(begun: Path, member: Member) 
     assert read_manifest(begun).stages == ()
 
 
-def test_every_policy_that_has_decided_can_be_read_later(begun: Path, member: Member) -> None:
+def test_every_policy_used_in_a_decision_is_kept(begun: Path, member: Member) -> None:
     tapestry("cpt", begun, "--data", OTHER, code=1)
     first = (member.folder / "policy.toml").read_text()
     member.change(OTHER, licence="MIT")
@@ -139,7 +139,7 @@ def test_every_policy_that_has_decided_can_be_read_later(begun: Path, member: Me
         (lambda member: member.change(OTHER, label="sovereign", residency="FR"), "in another language"),
     ],
 )
-def test_a_result_that_will_be_missing_is_said_before_training(
+def test_missing_evaluation_data_is_reported_before_training(
     begun: Path, member: Member, change: Callable[[Member], None], cause: str
 ) -> None:
     change(member)
@@ -148,7 +148,7 @@ def test_a_result_that_will_be_missing_is_said_before_training(
     assert not list((begun / "work").glob("*cpt*"))
 
 
-def test_what_no_stage_can_do_is_refused_before_training(begun: Path, member: Member, tmp_path: Path) -> None:
+def test_impossible_requests_are_refused_before_training(begun: Path, member: Member, tmp_path: Path) -> None:
     assert "takes 128 tokens" in tapestry("cpt", begun, "--data", OWN, code=1)
     assert "takes rows" in tapestry("sft", begun, "--data", OWN, code=1)
     assert "too few for 2 canaries" in tapestry("cpt", begun, "--data", OWN, "--steps", 1, "--batch-size", 1, code=1)
@@ -172,7 +172,7 @@ def test_files_of_a_build_that_were_changed_are_noticed(begun: Path) -> None:
     assert "is a pickle file" in tapestry("cpt", begun, "--data", OWN, "--sequence-length", 64, code=1)
 
 
-def test_another_stage_in_a_stages_place_is_refused(begun: Path, tmp_path: Path) -> None:
+def test_recipe_that_differs_from_the_finished_stages_is_refused(begun: Path, tmp_path: Path) -> None:
     write_manifest(
         begun,
         record(
@@ -213,9 +213,7 @@ def test_a_stage_gets_the_machines_accelerator_and_its_precision(
     assert given == [wanted]
 
 
-def test_a_gpu_that_does_not_start_ends_the_start_and_cpu_is_for_those_who_mean_it(
-    begun: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_broken_gpu_is_an_error_unless_cpu_is_requested(begun: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def broken(choice: str, shown: object) -> Device:
         if choice == "cpu":
             return cpu()

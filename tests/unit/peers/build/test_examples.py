@@ -1,4 +1,4 @@
-"""Rows as examples: two forms of answers, preferences, canaries among them, and never a row's content in a refusal."""
+"""Converting rows to SFT and DPO examples, inserting canaries, and refusing bad rows without showing their content."""
 
 import json
 from collections.abc import Sequence
@@ -41,7 +41,7 @@ def dpo(order: ExampleRequest) -> list[Example]:
     return make_dpo_examples(order, PreTrainedTokenizerFast(tokenizer_object=byte_tokenizer(), eos_token=END))[0]
 
 
-def test_canaries_stand_among_the_examples_and_all_are_seen(tmp_path: Path) -> None:
+def test_every_canary_is_inserted_among_the_examples(tmp_path: Path) -> None:
     canaries = new_canaries(2)
     for stage, found in ((sft, ANSWERS), (sft, CHATS), (dpo, CHOICES)):
         path = rows(tmp_path, found)
@@ -86,14 +86,14 @@ def test_parquet_holds_the_same_examples(tmp_path: Path) -> None:
         (["SECRET"], "not a JSON object"),
     ],
 )
-def test_a_row_that_is_no_example_is_named_but_not_shown(tmp_path: Path, row: object, cause: str) -> None:
+def test_invalid_row_is_reported_without_its_content(tmp_path: Path, row: object, cause: str) -> None:
     with pytest.raises(DataError, match=r"rows\.jsonl, line 2") as caught:
         sft(order_of(rows(tmp_path, [ANSWERS[0], row])))
     assert cause in str(caught.value)
     assert "SECRET" not in str(caught.value)
 
 
-def test_files_that_are_no_rows(tmp_path: Path) -> None:
+def test_unreadable_or_empty_row_files_are_refused(tmp_path: Path) -> None:
     path = tmp_path / "rows.jsonl"
     path.write_bytes(b'{"prompt": "\xff"}\n')
     (tmp_path / "rows.parquet").write_bytes(b"PAR1 and no more")

@@ -1,4 +1,4 @@
-"""The gate: nothing passes on a missing result, and no limit is passed unseen."""
+"""A build's quality check refuses a stage if a result is missing or exceeds its limit."""
 
 import math
 
@@ -36,22 +36,22 @@ def test_good_results_pass() -> None:
         (changed(canaries=(exposed(1.0), exposed(math.nan))), "1 of 2 canaries have a result"),
     ],
 )
-def test_what_is_missing_or_beyond_its_limit_is_refused(evaluation: Evaluation, cause: str) -> None:
+def test_missing_or_out_of_limit_results_are_refused(evaluation: Evaluation, cause: str) -> None:
     reasons = refusal_reasons(evaluation, LANGUAGES, CANARIES, Limits())
     assert cause in "; ".join(reasons)
 
 
-def test_a_members_own_language_may_get_worse_but_not_others() -> None:
+def test_retention_limit_does_not_apply_to_the_members_own_language() -> None:
     worse = changed(languages=(score("de", 5.0, is_own=True), GOOD.languages[1]))
     assert refusal_reasons(worse, LANGUAGES, CANARIES, Limits()) == ()
 
 
-def test_limits_are_those_that_were_asked_for() -> None:
+def test_custom_limits_are_applied() -> None:
     limits = Limits(retention_factor=1.01, max_exposure_bits=1.5)
     assert len(refusal_reasons(GOOD, LANGUAGES, CANARIES, limits)) == 2
 
 
-def test_text_that_is_not_there_is_said_before_anything_is_trained() -> None:
+def test_missing_held_out_text_is_reported_before_training() -> None:
     assert missing_held_out({"de"}, {"de", "fr"}, {"fr"}) == ()
     (no_own,) = missing_held_out({"de"}, {"fr"}, ())
     assert no_own.startswith("no held-out text in 'de', which a stage trains on")

@@ -37,7 +37,7 @@ def test_one_of_two_accelerators_trains_without_network(state: Path, member: Mem
 
 
 @LAB
-def test_ranks_train_without_a_sandbox_by_the_owners_word(state: Path, member: Member, tmp_path: Path) -> None:
+def test_several_ranks_train_if_the_sandbox_is_turned_off(state: Path, member: Member, tmp_path: Path) -> None:
     ended = stage(state, member, tmp_path, "--device", "cpu", "--devices", "2", "--sandbox", "none")
     assert ended.returncode == 0, ended.stderr
     assert json.loads(ended.stdout)["stages"][0]["isolation"] == "none"

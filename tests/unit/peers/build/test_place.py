@@ -1,4 +1,4 @@
-"""The files of a build, and what is left of them when the machine stops between any two steps."""
+"""A build's folder and manifest stay consistent if the machine stops between any two steps."""
 
 import os
 import shutil
@@ -53,9 +53,7 @@ def steps_of(build: Path, second: BuildManifest, monkeypatch: pytest.MonkeyPatch
     return True
 
 
-def test_model_and_record_belong_together_whenever_the_machine_stops(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_model_and_manifest_match_after_a_crash_at_any_step(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ended = False
     for stop_at in range(20):
         build = tmp_path / f"build{stop_at}"
@@ -77,7 +75,7 @@ def test_model_and_record_belong_together_whenever_the_machine_stops(
     assert stop_at > 3, stop_at
 
 
-def test_all_that_a_record_speaks_of_is_on_disk_before_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_files_are_synced_before_the_manifest_that_lists_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     build = tmp_path / "build"
     weights(build / "made", 1.0)
     weights(build / "base", 0.0)
@@ -89,7 +87,7 @@ def test_all_that_a_record_speaks_of_is_on_disk_before_it(tmp_path: Path, monkey
     assert disk.is_synced(*folders, *(path for folder in folders for path in folder.iterdir()))
 
 
-def test_a_model_that_a_power_cut_has_torn_gives_way_to_the_one_on_record(tmp_path: Path) -> None:
+def test_half_written_model_is_replaced_by_the_one_in_the_manifest(tmp_path: Path) -> None:
     build = tmp_path / "build"
     weights(build / "first", 1.0)
     first = place_model(build, build / "first", record(stage()))
@@ -101,7 +99,7 @@ def test_a_model_that_a_power_cut_has_torn_gives_way_to_the_one_on_record(tmp_pa
     assert weights_digest(build / "model") == first.result.digest
 
 
-def test_a_first_model_that_is_not_on_record_goes(tmp_path: Path) -> None:
+def test_first_model_missing_from_the_manifest_is_deleted(tmp_path: Path) -> None:
     build = tmp_path / "build"
     weights(build / "model", 1.0)
     write_manifest(build, record())
@@ -119,7 +117,7 @@ def test_a_stage_that_was_refused_is_replaced_by_the_next_attempt() -> None:
     assert build.tip == "result 2"
 
 
-def test_a_stages_folder_is_what_its_worker_made(tmp_path: Path) -> None:
+def test_stage_folder_holds_the_workers_output(tmp_path: Path) -> None:
     weights(tmp_path / "out" / "stage", 1.0, "adapter_model.safetensors")
     weights(tmp_path / "out" / "model", 2.0)
     digest = place_stage(tmp_path / "out", "lora", tmp_path / "1-cpt")
@@ -128,7 +126,7 @@ def test_a_stages_folder_is_what_its_worker_made(tmp_path: Path) -> None:
     assert [path.name for path in (tmp_path / "1-cpt").iterdir()] == ["model.safetensors"]
 
 
-def test_a_build_lies_where_no_peer_and_no_policy_reaches_it(tmp_path: Path) -> None:
+def test_build_may_not_be_inside_a_state_or_data_folder(tmp_path: Path) -> None:
     data = tmp_path / "data"
     data.mkdir()
     (tmp_path / "charter.toml").touch()  # where a founder made it: no peer's state
@@ -153,7 +151,7 @@ def test_a_build_lies_where_no_peer_and_no_policy_reaches_it(tmp_path: Path) -> 
         pass
 
 
-def test_one_command_at_a_time(tmp_path: Path) -> None:
+def test_build_is_locked_against_a_second_command(tmp_path: Path) -> None:
     with lock_build(tmp_path), pytest.raises(StateError, match="another command is at work"), lock_build(tmp_path):
         pass
     with lock_build(tmp_path):
@@ -162,7 +160,7 @@ def test_one_command_at_a_time(tmp_path: Path) -> None:
         pass
 
 
-def test_records_that_cannot_be_used_are_refused(tmp_path: Path) -> None:
+def test_missing_or_damaged_manifest_is_refused(tmp_path: Path) -> None:
     with pytest.raises(StateError, match=r"holds no build\.json: begin with"):
         read_manifest(tmp_path)
     write_manifest(tmp_path, record(stage()))
@@ -174,7 +172,7 @@ def test_records_that_cannot_be_used_are_refused(tmp_path: Path) -> None:
             read_manifest(tmp_path)
 
 
-def test_an_interrupted_stage_goes_on_only_if_it_is_the_one_asked_for(tmp_path: Path) -> None:
+def test_interrupted_stage_resumes_only_with_the_same_plan(tmp_path: Path) -> None:
     asked = StageRequest("cpt", ("notes",), "lora", Settings(), Canaries(), Limits())
     wanted = plan_of(asked, [used("notes")], "base")
     plan = begin_or_resume(tmp_path / "work", wanted)
@@ -196,7 +194,7 @@ def test_an_interrupted_stage_goes_on_only_if_it_is_the_one_asked_for(tmp_path: 
     assert begin_or_resume(tmp_path / "work", wanted).planted != plan.planted
 
 
-def test_a_stage_on_record_is_known_by_what_decides_its_weights() -> None:
+def test_stage_plan_depends_only_on_what_affects_the_weights() -> None:
     done = stage()
     asked = StageRequest("cpt", ("notes",), "lora", Settings(), Canaries(), Limits(retention_factor=9.0))
     assert plan_of(done, done.data, done.parent) == plan_of(asked, [used("notes")], "base")

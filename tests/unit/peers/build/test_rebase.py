@@ -1,4 +1,4 @@
-"""Rebasing builds: which Shared Base they go onto, what is refused before any work, and what their records say."""
+"""Rebasing builds: which Shared Bases are accepted, what is refused before any work, and what the manifest records."""
 
 import json
 from pathlib import Path
@@ -68,7 +68,7 @@ def is_taken(build: Path, source: Path, round_number: int | None, tmp_path: Path
     return True
 
 
-def test_what_could_never_be_signed_is_not_begun(build: Path, state: Path) -> None:
+def test_rebase_onto_an_invalid_base_is_refused_before_any_work(build: Path, state: Path) -> None:
     base = read_manifest(build).base
     assert "stands on that Shared Base already" in refused(build, state, 1)
     assert "round 0 is older than round 1" in refused(build, state, 0)
@@ -80,9 +80,7 @@ def test_what_could_never_be_signed_is_not_begun(build: Path, state: Path) -> No
     assert "--base" in said
 
 
-def test_a_build_on_a_round_that_was_taken_back_is_rebased_all_the_same(
-    build: Path, state: Path, tmp_path: Path
-) -> None:
+def test_build_on_a_rolled_back_round_can_be_rebased(build: Path, state: Path, tmp_path: Path) -> None:
     """After the founders' restart the base may even be of a lower round."""
     assert is_taken(build, state, 2, tmp_path)
     change(build, round=2, state="11" * 32)
@@ -90,7 +88,7 @@ def test_a_build_on_a_round_that_was_taken_back_is_rebased_all_the_same(
     assert is_taken(build, state, 1, tmp_path)
 
 
-def test_data_that_is_not_for_builds_any_more_goes_into_no_rebase(build: Path, state: Path, member: Member) -> None:
+def test_rebase_is_refused_if_the_policy_no_longer_allows_its_data(build: Path, state: Path, member: Member) -> None:
     member.add("more notes", "more.txt", text("de", 8))
     member.change(OWN, uses=["evaluation"])
     said = refused(build, state, 2, PolicyError)
@@ -126,7 +124,7 @@ def test_a_rebase_that_was_refused_is_not_trained_on(build: Path, state: Path, m
     assert not list((out / "work").glob("*cpt*"))
 
 
-def test_each_stage_is_said_to_be_trained_where_it_was(
+def test_manifest_keeps_the_base_that_each_stage_was_trained_on(
     build: Path, state: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     first = read_manifest(build)

@@ -1,4 +1,4 @@
-"""Recipes: the settings that they ask for, and a sentence for everything that makes no sense."""
+"""Reading build recipes: their stages and settings, and the errors for invalid ones."""
 
 from pathlib import Path
 
@@ -35,7 +35,7 @@ def file(tmp_path: Path) -> Path:
     return tmp_path / "recipe.toml"
 
 
-def test_a_recipe_is_its_stages_in_order(file: Path) -> None:
+def test_recipe_yields_its_stages_in_order(file: Path) -> None:
     file.write_text(WHOLE)
     canaries = Canaries(count=3)
     limits = Limits(retention_factor=1.5)
@@ -65,14 +65,14 @@ def test_a_recipe_is_its_stages_in_order(file: Path) -> None:
         ("[[stage]]", "[[stage", "is not TOML"),
     ],
 )
-def test_what_makes_no_sense_is_named(file: Path, old: str, new: str, cause: str) -> None:
+def test_invalid_recipe_is_refused_with_the_cause(file: Path, old: str, new: str, cause: str) -> None:
     file.write_text(WHOLE.replace(old, new, 1))
     with pytest.raises(DataError, match=r"recipe\.toml") as caught:
         read_recipe(file)
     assert cause in str(caught.value)
 
 
-def test_a_recipe_that_is_not_there(file: Path) -> None:
+def test_missing_or_empty_recipe_is_refused(file: Path) -> None:
     with pytest.raises(UsageError, match="does not exist"):
         read_recipe(file)
     file.write_text("version = 1\nstage = []\n")
@@ -81,14 +81,14 @@ def test_a_recipe_that_is_not_there(file: Path) -> None:
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_a_recipe_may_come_from_any_editor(file: Path, encoding: str) -> None:
+def test_recipe_accepts_crlf_and_unicode_encodings(file: Path, encoding: str) -> None:
     file.write_text(WHOLE)
     plain = read_recipe(file)
     file.write_bytes(WHOLE.replace("\n", "\r\n").encode(encoding))
     assert read_recipe(file) == plain
 
 
-def test_a_recipe_in_a_code_page_is_named_with_its_line(file: Path) -> None:
+def test_recipe_in_a_legacy_encoding_is_refused_with_its_line(file: Path) -> None:
     file.write_bytes(WHOLE.replace('"notes"', '"Führung"').encode("cp1252"))
     with pytest.raises(DataError, match=r"recipe\.toml, line 5: not UTF-8 text.*save it as UTF-8"):
         read_recipe(file)

@@ -1,4 +1,4 @@
-"""The parent of a confined worker: hears it to the end, stops it cleanly, and says why it failed."""
+"""The parent of a sandboxed worker relays all its messages, stops it cleanly, and reports why it failed."""
 
 import socket
 from collections.abc import Iterator
@@ -44,7 +44,7 @@ class Presses:
             raise KeyboardInterrupt
 
 
-def test_a_worker_is_heard_to_its_end(ends: tuple[socket.socket, socket.socket]) -> None:
+def test_all_messages_of_a_worker_are_relayed(ends: tuple[socket.socket, socket.socket]) -> None:
     ours, theirs = ends
     said = (WALLS, LOADING, TRAINING, Step(step=1, steps=2), Step(step=2, steps=2, loss=1.0), DONE)
     say(theirs, *said)
@@ -54,7 +54,7 @@ def test_a_worker_is_heard_to_its_end(ends: tuple[socket.socket, socket.socket])
     assert seen == list(said)
 
 
-def test_a_worker_that_trains_is_asked_to_stop_and_heard(ends: tuple[socket.socket, socket.socket]) -> None:
+def test_interrupt_asks_a_training_worker_to_stop_and_waits_for_it(ends: tuple[socket.socket, socket.socket]) -> None:
     ours, theirs = ends
     say(theirs, WALLS, TRAINING, Step(step=7, steps=9), STOPPED)
     theirs.shutdown(socket.SHUT_WR)
@@ -62,7 +62,7 @@ def test_a_worker_that_trains_is_asked_to_stop_and_heard(ends: tuple[socket.sock
     assert theirs.recv(100) == STOP
 
 
-def test_a_worker_that_ends_without_having_read_is_heard_all_the_same(
+def test_messages_are_relayed_if_the_worker_exits_without_reading(
     ends: tuple[socket.socket, socket.socket],
 ) -> None:
     ours, theirs = ends
@@ -72,7 +72,7 @@ def test_a_worker_that_ends_without_having_read_is_heard_all_the_same(
     assert relay_messages(ours, lambda message: None) == [WALLS, STOPPED]
 
 
-def test_what_cannot_be_saved_is_ended_at_once(
+def test_interrupt_ends_the_worker_at_once_if_it_cannot_save(
     ends: tuple[socket.socket, socket.socket], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ours, theirs = ends

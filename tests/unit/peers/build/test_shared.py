@@ -45,7 +45,7 @@ def new_charter(adopt: Path, out: Path) -> tuple[int, str]:
     return result.exit_code, result.stderr
 
 
-def test_no_run_begins_with_anything_of_a_build(build: Path, tmp_path: Path) -> None:
+def test_no_part_of_a_build_can_initialise_a_run(build: Path, tmp_path: Path) -> None:
     elsewhere = shutil.copytree(build / "model", tmp_path / "downloads")
     assert not (elsewhere.parent / BUILD_MANIFEST_NAME).exists()
     for part in (
@@ -63,7 +63,7 @@ def test_no_run_begins_with_anything_of_a_build(build: Path, tmp_path: Path) -> 
     assert not (tmp_path / "run.toml").exists()
 
 
-def test_a_lone_file_of_a_build_is_known_wherever_it_lies(build: Path, tmp_path: Path) -> None:
+def test_weights_copied_out_of_a_build_are_still_recognised(build: Path, tmp_path: Path) -> None:
     lone = tmp_path / "downloads" / "weights.safetensors"
     lone.parent.mkdir()
     for part in (build / "model" / "model.safetensors", build / "1-cpt" / "adapter_model.safetensors"):
@@ -77,7 +77,7 @@ def test_a_lone_file_of_a_build_is_known_wherever_it_lies(build: Path, tmp_path:
     assert new_charter(lone, tmp_path / "run.toml") == (0, "")
 
 
-def test_a_mark_changes_no_tensor_and_stays_one(tmp_path: Path) -> None:
+def test_marking_weights_is_idempotent_and_changes_no_tensor(tmp_path: Path) -> None:
     folder = tmp_path / "made"
     folder.mkdir()
     tensors = {"b": torch.arange(5.0), "a": torch.tensor([[1, 2]])}

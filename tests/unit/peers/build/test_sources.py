@@ -58,7 +58,7 @@ def test_each_rule_refuses_with_its_code(member: Member) -> None:
     assert refused(member, OWN)[0] == Reason.PRIVACY_MISSING
 
 
-def test_what_stages_were_trained_on_is_judged_by_the_policy_of_now(member: Member, tmp_path: Path) -> None:
+def test_data_of_earlier_stages_is_checked_against_the_current_policy(member: Member, tmp_path: Path) -> None:
     """The record keeps the policy that was in force when the stage passed."""
     member.add("archive", "archive.txt", text("de", 7), label="sovereign")
     build = record(stage(data=data_used(member.folder, training_files(ground(member), "cpt", ["archive"]), tmp_path)))
@@ -92,7 +92,7 @@ def test_data_that_is_gone_from_the_disk_keeps_its_label(member: Member, tmp_pat
     assert refused(member, "archive", build)[0] == Reason.UNLABELLED
 
 
-def test_a_decision_is_noted_before_it_ends_a_command(member: Member, tmp_path: Path) -> None:
+def test_denial_is_logged_before_the_command_fails(member: Member, tmp_path: Path) -> None:
     build = record(stage(data=(used(OTHER),)))
     with pytest.raises(PolicyError, match=r"which stage 1-cpt was trained on, .* \[purpose_mismatch\]"):
         require_allowed(tmp_path, ground(member), (), build, "sign")
@@ -111,7 +111,7 @@ def test_a_refusal_ends_in_its_code(member: Member) -> None:
     assert "data without a label is refused" in str(error)
 
 
-def test_a_policy_without_labels_is_no_ground(member: Member) -> None:
+def test_unlabelled_data_is_refused(member: Member) -> None:
     (member.folder / "more.txt").write_text("no label at all")
     with pytest.raises(UnlabelledDataError, match=r"more\.txt has no label"):
         ground(member)
@@ -121,7 +121,7 @@ def test_a_policy_without_labels_is_no_ground(member: Member) -> None:
         ground(member)
 
 
-def test_held_out_text_is_what_no_stage_has_trained_on(member: Member) -> None:
+def test_held_out_text_excludes_all_training_data(member: Member) -> None:
     def languages(names: list[str], build: BuildManifest = FRESH) -> list[str]:
         return list(held_out_files(ground(member), names, build))
 
@@ -137,13 +137,13 @@ def test_held_out_text_is_what_no_stage_has_trained_on(member: Member) -> None:
     assert file.field == "text"
 
 
-def test_languages_stay_the_members_own_whatever_the_policy_says_later(member: Member) -> None:
+def test_own_languages_include_those_of_earlier_stages(member: Member) -> None:
     assert own_languages(ground(member), [OWN], FRESH) == {"de"}
     member.add("recordings", "ja.txt", text("fr", 4), language="ja")
     assert own_languages(ground(member), ["recordings"], record(stage(data=(used("gone"),)))) == {"de", "ja"}
 
 
-def test_instructions_are_rows(member: Member) -> None:
+def test_sft_stage_requires_rows(member: Member) -> None:
     with pytest.raises(DataError, match="the stage sft takes rows"):
         training_files(ground(member), "sft", [OWN])
     member.add_rows("answers", "answers.jsonl", [{"prompt": "?", "completion": "!"}])

@@ -1,4 +1,4 @@
-"""Tasks in a build's gate: their limits, their data by the policy, and a whole stage in the sandbox."""
+"""Evaluation tasks in a build's quality check: their limits, the policy for their data, and a sandboxed stage."""
 
 import json
 from pathlib import Path
@@ -62,7 +62,7 @@ def test_the_card_names_open_tasks_alone() -> None:
     assert "| quiz | acc, higher is better | 90 | 0.800 | 0.700 ± 0.050 |" in card
 
 
-def test_a_recipe_names_files_beside_it(tmp_path: Path) -> None:
+def test_task_paths_are_relative_to_the_recipe_and_validated(tmp_path: Path) -> None:
     (tmp_path / "exam.jsonl").touch()
     (asked,) = read_recipe(recipe_with(tmp_path, "exam.jsonl", "max_worsening = -0.1"))
     assert asked.limits.tasks == (TaskLimits(task=str(tmp_path / "exam.jsonl"), max_worsening=-0.1),)
@@ -120,7 +120,7 @@ def test_a_stage_is_scored_on_a_task_in_the_sandbox(build: Path, member: Member)
 
 
 @LAB
-def test_a_task_refuses_a_stage_and_stays_in_the_gate(build: Path) -> None:
+def test_failed_task_refuses_a_stage_and_later_stages_are_scored_on_it(build: Path) -> None:
     def run(more: str, code: int) -> str:
         recipe = recipe_with(build.parent, "data/exam.jsonl", more)
         result = CliRunner().invoke(app, ["build", "run", str(build), "--recipe", str(recipe)])

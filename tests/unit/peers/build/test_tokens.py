@@ -39,7 +39,7 @@ def test_ids_are_bytes_and_come_back_as_text(folder: Path) -> None:
         assert tokenizer(chr(byte))["input_ids"] == [byte]
 
 
-def test_what_is_not_text_has_bytes_that_no_text_has(folder: Path) -> None:
+def test_special_tokens_use_bytes_that_utf8_never_contains(folder: Path) -> None:
     tokenizer = AutoTokenizer.from_pretrained(folder)
     assert (tokenizer.eos_token_id, tokenizer.pad_token_id) == (255, 254)
     turns = [{"role": "user", "content": "Wer?"}, {"role": "assistant", "content": "Ich."}]
@@ -59,7 +59,7 @@ def test_a_saved_tokenizer_still_reads_bytes(folder: Path, tmp_path: Path) -> No
         assert list(encoder(reading)(b"\xff\x00a")) == [255, 0, 97]
 
 
-def test_a_build_reads_text_in_the_tokens_beside_its_base(tmp_path: Path) -> None:
+def test_build_uses_the_tokenizer_stored_with_its_base(tmp_path: Path) -> None:
     checkpoint = make_checkpoint(tmp_path / "checkpoint")
     base = tmp_path / "base"
     base.mkdir()

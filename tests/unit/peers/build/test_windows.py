@@ -1,4 +1,4 @@
-"""Windows of text: the same by number, with every canary in them, for any kind of tokens."""
+"""Training windows of text are reproducible by index and contain every canary, with any tokenizer."""
 
 from pathlib import Path
 
@@ -43,7 +43,7 @@ def test_a_window_depends_on_its_number_and_the_seed_alone(texts: list[Path]) ->
     assert np.array_equal(one[0]["labels"], drawn[0])
 
 
-def test_a_file_counts_by_its_size_however_short(tmp_path: Path, texts: list[Path]) -> None:
+def test_files_are_sampled_in_proportion_to_their_size(tmp_path: Path, texts: list[Path]) -> None:
     note = tmp_path / "note.txt"
     empty = tmp_path / "none.txt"
     note.write_bytes(b"\0" * 10)
@@ -53,14 +53,14 @@ def test_a_file_counts_by_its_size_however_short(tmp_path: Path, texts: list[Pat
     assert holding <= 4, "10 of 2,810 bytes stand in one window of 38 or so"
 
 
-def test_text_that_changes_is_named_and_not_trained_on(texts: list[Path]) -> None:
+def test_truncated_text_file_is_reported(texts: list[Path]) -> None:
     data = windows(texts[:1], {})
     texts[0].write_bytes(b"cut")
     with pytest.raises(DataError, match=r"a\.txt was cut short"):
         data[0]
 
 
-def test_each_canary_stands_in_as_many_windows_as_it_shall(texts: list[Path]) -> None:
+def test_each_canary_appears_in_the_requested_number_of_windows(texts: list[Path]) -> None:
     canaries = new_canaries(3)
     data = windows(texts, place_canaries(canaries, 2, 40, seed=5))
     seen = [bytes(data[number]["input_ids"].astype(np.uint8)) for number in range(len(data))]

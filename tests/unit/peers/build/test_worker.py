@@ -1,4 +1,4 @@
-"""The confined process's work, done in this one: it trains, stops on request, resumes and scores."""
+"""The build worker, run in the test's own process: training, stopping on request, resuming and scoring."""
 
 import json
 import os
@@ -107,7 +107,7 @@ def told(work: TrainStage | Score, stop: Callable[[], bool] = lambda: False) -> 
 
 
 @LONG
-def test_a_stage_that_was_stopped_ends_with_the_same_weights(base: Path, member: Member, tmp_path: Path) -> None:
+def test_stopped_and_resumed_stage_ends_with_the_same_weights(base: Path, member: Member, tmp_path: Path) -> None:
     whole, said = told(job(base, member, tmp_path / "whole"))
     assert isinstance(whole, Done)
     assert whole.final_loss is not None
@@ -146,7 +146,7 @@ def test_a_stage_that_was_stopped_ends_with_the_same_weights(base: Path, member:
 
 @LONG
 @pytest.mark.parametrize(("stage", "method"), long_after(1, [("sft", "lora"), ("dpo", "full")]))
-def test_answers_and_preferences_go_on_as_well(
+def test_sft_and_dpo_stages_resume_to_the_same_weights(
     base: Path, member: Member, tmp_path: Path, stage: str, method: str
 ) -> None:
     answers = {"sft": {"completion": "Ja, gewiss."}, "dpo": {"chosen": "Ja, gewiss.", "rejected": "Nein."}}[stage]
@@ -175,7 +175,7 @@ def test_an_adapter_warns_of_an_end_token_that_its_base_never_learnt(
     assert any("never learnt" in remark for remark in remarks) != is_learnt
 
 
-def test_a_runs_own_tokens_are_those_of_its_builds(member: Member, tmp_path: Path) -> None:
+def test_builds_use_the_tokenizer_of_their_run(member: Member, tmp_path: Path) -> None:
     checkpoint = make_checkpoint(tmp_path / "checkpoint")
     settings = Settings(steps=STEPS, batch_size=2, sequence_length=64, learning_rate=1e-2)
     work = job(checkpoint, member, tmp_path / "out", settings=settings)
@@ -192,7 +192,7 @@ def test_a_runs_own_tokens_are_those_of_its_builds(member: Member, tmp_path: Pat
 
 @LONG
 @pytest.mark.parametrize("method", ["lora", "full"])
-def test_what_a_power_cut_has_torn_is_trained_again(
+def test_output_damaged_by_a_power_cut_is_trained_again(
     base: Path, member: Member, tmp_path: Path, method: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     disk = Disk(monkeypatch, "trained.json")
@@ -215,7 +215,7 @@ def test_what_a_power_cut_has_torn_is_trained_again(
     assert any(each.is_damaged for each in said if isinstance(each, Doing))
 
 
-def test_everything_that_a_stage_writes_is_marked(base: Path, member: Member, tmp_path: Path) -> None:
+def test_all_weights_that_a_stage_writes_are_marked_sovereign(base: Path, member: Member, tmp_path: Path) -> None:
     for method in ("lora", "full"):
         told(job(base, member, tmp_path / method, method=method))
         found = list((tmp_path / method).rglob("*.safetensors"))
@@ -224,7 +224,7 @@ def test_everything_that_a_stage_writes_is_marked(base: Path, member: Member, tm
 
 
 @LONG
-def test_a_sequence_holds_a_whole_canary_or_there_is_no_stage(base: Path, member: Member, tmp_path: Path) -> None:
+def test_sequence_length_too_short_for_a_canary_is_refused(base: Path, member: Member, tmp_path: Path) -> None:
     """From a canary that is cut off, a model learns too few digits for the gate to notice."""
     turns = [{"role": "user", "content": "Was?"}, {"role": "assistant", "content": "Das."}]
     rows = {
@@ -250,7 +250,7 @@ def test_a_sequence_holds_a_whole_canary_or_there_is_no_stage(base: Path, member
         assert isinstance(ended, Done)
 
 
-def test_memorising_shows(base: Path, member: Member, tmp_path: Path) -> None:
+def test_memorised_canary_has_maximum_exposure(base: Path, member: Member, tmp_path: Path) -> None:
     """Trains sixty steps on hardly anything but the canary."""
     settings = Settings(steps=60, batch_size=4, sequence_length=64, learning_rate=1e-2, checkpoint_steps=100)
     ended, _ = told(job(base, member, tmp_path / "out", method="full", settings=settings, insertions=200))
@@ -258,7 +258,7 @@ def test_memorising_shows(base: Path, member: Member, tmp_path: Path) -> None:
     assert ended.evaluation.canaries[0].exposure_bits == 6.0
 
 
-def test_a_result_that_is_no_number_is_missing(base: Path, member: Member, tmp_path: Path) -> None:
+def test_non_finite_score_counts_as_missing(base: Path, member: Member, tmp_path: Path) -> None:
     (member.folder / "held" / "fr.txt").write_text("x")
     work = Score(base=str(base), model=str(base), scoring=scoring(member), out=str(tmp_path))
     ended, _ = told(work)
@@ -315,7 +315,7 @@ def test_a_card_without_float64_builds_scores_and_clips_like_the_cpu(
     assert found[KIND] == pytest.approx(found["cpu"], rel=1e-3)
 
 
-def test_a_stage_begun_in_fp16_goes_on_in_bf16_and_keeps_float32_weights(
+def test_stage_begun_in_fp16_resumes_in_bf16_and_keeps_float32_weights(
     base: Path, member: Member, tmp_path: Path
 ) -> None:
     settings = Settings(steps=2, batch_size=2, sequence_length=64, learning_rate=1e-2, checkpoint_steps=1)
@@ -335,7 +335,7 @@ def test_a_stage_begun_in_fp16_goes_on_in_bf16_and_keeps_float32_weights(
 
 
 @LONG
-def test_two_devices_make_the_model_of_one(base: Path, member: Member, tmp_path: Path) -> None:
+def test_two_devices_train_the_same_model_as_one(base: Path, member: Member, tmp_path: Path) -> None:
     settings = Settings(steps=4, batch_size=4, sequence_length=64, learning_rate=1e-3, checkpoint_steps=2)
     made: list[dict[str, torch.Tensor]] = []
     for ranks in (1, 2):

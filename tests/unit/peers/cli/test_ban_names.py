@@ -1,4 +1,4 @@
-"""The peer that `tapestry run ban` takes a word for."""
+"""How `tapestry run ban` resolves a typed name or id to a peer."""
 
 import pytest
 
@@ -11,18 +11,18 @@ KNOWN = {ONE: "open", OTHER: "open"}
 
 
 @pytest.mark.parametrize("name", [*HOSTILE, "pc-1", "x", "...pc,"])
-def test_a_name_of_its_own_finds_its_peer(name: str) -> None:
+def test_unique_name_resolves_to_its_peer(name: str) -> None:
     assert _resolve_peer(name, KNOWN, {ONE: name, OTHER: "pc-2", AWAY: ""}, True) == ONE
 
 
 @pytest.mark.parametrize("twin", ["attic", "ATTIC", "at\u200btic", "attic\u3164", "\u0430ttic", "\uff41ttic", "attíc"])
-def test_a_name_that_looks_like_another_finds_nobody(twin: str) -> None:
+def test_lookalike_names_are_ambiguous(twin: str) -> None:
     for peer, typed in ((OTHER, "attic"), (OTHER, twin), (AWAY, "attic")):
         with pytest.raises(UsageError, match="fits 2 peers"):
             _resolve_peer(typed, KNOWN, {ONE: "attic", peer: twin}, True)
 
 
-def test_a_name_that_ends_an_id_finds_nobody_and_the_whole_id_always_works() -> None:
+def test_name_equal_to_an_id_suffix_is_ambiguous_but_the_full_id_resolves() -> None:
     for name in (OTHER[-8:], f"…{OTHER[-8:]}", OTHER[-40:], AWAY[-8:]):
         with pytest.raises(UsageError, match="fits 2 peers"):
             _resolve_peer(name, KNOWN, {ONE: name, AWAY: ""}, True)
@@ -33,7 +33,7 @@ def test_a_name_that_ends_an_id_finds_nobody_and_the_whole_id_always_works() -> 
     ("typed", "cause"),
     [("Attic", "exactly"), ("cellar", "no recent"), ("", "no peer"), ("\x1b[2J", "no peer"), (ONE[-3:], "4 letters")],
 )
-def test_other_words_are_refused(typed: str, cause: str) -> None:
+def test_unresolvable_names_are_refused(typed: str, cause: str) -> None:
     with pytest.raises(UsageError, match=cause) as refused:
         _resolve_peer(typed, KNOWN, {ONE: "attic", OTHER: "", AWAY: "cellar"}, True)
     assert str(refused.value).isprintable()

@@ -1,4 +1,4 @@
-"""A bootstrap node is an auxiliary peer where it can be, and says why where it cannot."""
+"""A bootstrap node is also an auxiliary peer where possible, and otherwise explains why not."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -31,7 +31,7 @@ def test_only_the_first_voter_of_a_clocked_run_is_a_peer(start: StartingNode) ->
     assert not is_auxiliary(replace(start, me="another"), pytest.fail)
 
 
-def test_a_small_server_falls_back_only_before_it_has_voted(
+def test_small_server_falls_back_to_a_plain_node_only_before_it_has_voted(
     start: StartingNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(role, "measure_resources", lambda *_: Resources(memory_bytes=50 * 10**6))
@@ -64,5 +64,5 @@ def test_a_missing_file_is_named(start: StartingNode, name: str) -> None:
 
 
 @pytest.mark.parametrize(("host", "remedy"), [("127.0.0.1", "--listen"), ("0.0.0.0", "--announce")])
-def test_an_invite_for_this_machine_alone_names_the_option_that_helps(host: str, remedy: str) -> None:
+def test_local_only_invite_suggests_the_right_option(host: str, remedy: str) -> None:
     assert remedy in role.explain_unreachable(offer_addresses(["/ip4/127.0.0.1/tcp/31337"]), f"/ip4/{host}/tcp/31337")

@@ -44,7 +44,7 @@ def place(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_from_an_edited_charter_to_an_epoch_and_on_to_the_next(place: Path) -> None:
+def test_edited_charter_becomes_an_amendment_and_a_second_can_follow(place: Path) -> None:
     rules = ("--charter", place / "charter.toml")
     out = place / "first.json"
     new = ("charter", "amend", "new", out, *rules, "--to", place / "edited.toml")
@@ -71,7 +71,7 @@ def test_from_an_edited_charter_to_an_epoch_and_on_to_the_next(place: Path) -> N
     assert "those between are missing" in tapestry("charter", "amend", "verify", second, *rules, code=1)
 
 
-def test_withdrawing_a_passport_a_peer_and_a_member(place: Path) -> None:
+def test_revoking_a_passport_a_peer_and_a_member(place: Path) -> None:
     rules = ("--charter", place / "charter.toml")
     passport = place / "passport.json"
     issue = ("passport", "issue", passport, *rules, "--identity", place / "1.key", "--peer", PEER)
@@ -121,7 +121,7 @@ def test_a_revocation_that_cannot_ban_a_volunteer_says_so(place: Path) -> None:
     assert f"--member {PEER}" in " ".join(result.stderr.split())
 
 
-def test_what_a_person_may_get_wrong(place: Path) -> None:
+def test_amend_and_revoke_refuse_invalid_input(place: Path) -> None:
     rules = ("--charter", place / "charter.toml")
     out = place / "out.json"
     new = ("charter", "amend", "new", out, *rules, "--reason", "x")

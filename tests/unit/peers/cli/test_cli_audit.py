@@ -38,7 +38,7 @@ def pair(tmp_path: Path) -> tuple[Machine, Machine]:
     return ada, bo
 
 
-def test_verify_alone_and_with_witnesses(pair: tuple[Machine, Machine]) -> None:
+def test_verify_works_with_and_without_notaries(pair: tuple[Machine, Machine]) -> None:
     ada, bo = pair
     for path in (ada.path, ada.folder):
         assert "self-consistent, unwitnessed: 7 entries" in tapestry("verify", path)[0]
@@ -92,7 +92,7 @@ def test_an_export_verifies_where_nothing_else_lies(pair: tuple[Machine, Machine
     assert "not the ones the head was signed over" in tapestry("verify", out, code=1)[1]
 
 
-def test_what_is_typed_wrongly_exits_2(pair: tuple[Machine, Machine], tmp_path: Path) -> None:
+def test_usage_errors_exit_2(pair: tuple[Machine, Machine], tmp_path: Path) -> None:
     ada, bo = pair
     export = tmp_path / "export.jsonl"
     tapestry("export", ada.path, "--out", export)
@@ -119,7 +119,7 @@ def test_help_names_every_command() -> None:
     assert all(word in text for word in ("verify", "reconcile", "export"))
 
 
-def test_an_unreadable_witness_is_said(pair: tuple[Machine, Machine], tmp_path: Path) -> None:
+def test_unusable_notary_file_is_reported(pair: tuple[Machine, Machine], tmp_path: Path) -> None:
     ada, _ = pair
     (tmp_path / "folder.jsonl").mkdir()
     tapestry("verify", ada.path, "--notary", tmp_path / "folder.jsonl")
@@ -128,7 +128,7 @@ def test_an_unreadable_witness_is_said(pair: tuple[Machine, Machine], tmp_path: 
     assert "no notary holds a head of this peer" in tapestry("verify", ada.path, "--notary", empty)[0]
 
 
-def test_a_data_set_is_withdrawn_whatever_the_first_expiry_was(tmp_path: Path) -> None:
+def test_data_set_can_be_withdrawn_after_the_original_charter_expiry(tmp_path: Path) -> None:
     """An amendment may have moved the expiry, and the Shared Base keeps the data's influence past any expiry."""
     charter = changed(make_charter(3, elements=600), run={"expires": CREATED_S + 10**6})
     make_state(tmp_path / "state", rounds=2, charter=charter)

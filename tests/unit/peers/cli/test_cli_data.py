@@ -61,7 +61,7 @@ def test_it_lists_what_is_trained_on_and_what_is_left_out(folder: Path) -> None:
     assert text.endswith("2 files, 3 documents, 23 bytes of text\n")
 
 
-def test_programs_get_a_document(folder: Path) -> None:
+def test_json_output_lists_files_and_totals(folder: Path) -> None:
     document = json.loads(show(folder, "--json", "--text"))
     assert [(file["path"], file["label"], file["format"], file["text"]) for file in document["files"]] == [
         ("a.txt", "open", "plain text", "red \x1b[31m text\n"),
@@ -71,7 +71,7 @@ def test_programs_get_a_document(folder: Path) -> None:
     assert document["total"] == {"files": 2, "bytes": 73, "documents": 3, "conversations": 0, "text_bytes": 23}
 
 
-def test_text_is_the_text_itself_and_harmless_on_a_terminal(folder: Path) -> None:
+def test_text_output_is_verbatim_but_escaped_on_a_terminal(folder: Path) -> None:
     command = [sys.executable, "-P", "-m", "peers", "data", "show", str(folder), "--text"]
     assert subprocess.run(command, capture_output=True, check=True).stdout == b"red \x1b[31m text\none\ntwo\n"
     ours, theirs = pty.openpty()
@@ -93,7 +93,7 @@ def test_refusals_exit_1_and_missing_paths_2(folder: Path) -> None:
     assert "private.jsonl has no label" in show(folder, code=1)
 
 
-def test_a_folder_without_a_word_in_it_is_refused_as_a_peer_refuses_it(folder: Path) -> None:
+def test_folder_without_text_is_refused(folder: Path) -> None:
     (folder / "a.txt").write_text("")
     (folder / "b.jsonl").write_text('{"body": ""}\n')
     for words in ((), ("--text",), ("--json",)):

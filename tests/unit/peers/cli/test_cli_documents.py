@@ -78,7 +78,7 @@ def test_a_new_key_prints_its_peer_id(tmp_path: Path) -> None:
     assert _json("keys", "show", tmp_path / "key") == {"peer_id": printed, "file": str(tmp_path / "key")}
 
 
-def test_key_mistakes(tmp_path: Path) -> None:
+def test_key_commands_refuse_bad_paths_and_permissions(tmp_path: Path) -> None:
     _tapestry("keys", "new", tmp_path / "key")
     assert "exists already" in _tapestry("keys", "new", tmp_path / "key", code=1)[1]
     assert "does not exist" in _tapestry("keys", "new", tmp_path / "nowhere" / "key", code=2)[1]
@@ -103,7 +103,7 @@ def test_wrong_syntax_is_one_line_and_exit_2(words: tuple[str, ...]) -> None:
     assert "--help" in _tapestry(*words, code=2)[1]
 
 
-def test_founders_sign_until_there_are_enough(place: Path) -> None:
+def test_charter_is_valid_once_enough_founders_have_signed(place: Path) -> None:
     charter = place / "charter.toml"
     assert "has 0" in _tapestry("charter", "verify", charter, code=1)[1]
     assert _json("charter", "sign", charter, "--identity", place / "f1.key")["signatures"] == 1
@@ -128,7 +128,7 @@ def test_a_strangers_control_characters_never_reach_the_terminal(place: Path) ->
     assert "\x1b" not in _tapestry("charter", "verify", place / "rude.toml", code=1)[1]
 
 
-def test_show_says_what_a_reader_may_not_expect(signed: Path) -> None:
+def test_charter_show_warns_about_surprising_settings(signed: Path) -> None:
     text = _tapestry("charter", "show", signed / "charter.toml")[0]
     assert "single updates may cross borders" in text
     assert "Note: single_update_may_cross is set" in text
@@ -162,7 +162,7 @@ def test_a_member_admits_a_peer(signed: Path) -> None:
     )
 
 
-def test_passport_mistakes(signed: Path) -> None:
+def test_passport_issue_refuses_invalid_input(signed: Path) -> None:
     assert "not the key of a member" in _issue(signed, code=1, identity="stranger.key")[1]
     assert "no region" in _issue(signed, code=1, jurisdiction="US")[1]
     assert "did you mean DE (Germany)" in _issue(signed, code=2, jurisdiction="Germny")[1]
@@ -231,7 +231,7 @@ def _new_words(place: Path) -> list[str]:
         (["--chunk-elements", "1000"], 1, "chunk_elements"),
     ],
 )
-def test_a_charter_that_cannot_be_is_not_written(tmp_path: Path, more: list[str], code: int, cause: str) -> None:
+def test_invalid_charter_is_not_written(tmp_path: Path, more: list[str], code: int, cause: str) -> None:
     assert cause in _tapestry(*_new_words(tmp_path), *more, code=code)[1]
     assert sorted(os.listdir(tmp_path)) == ["model.json"]
 
@@ -251,7 +251,7 @@ def test_a_charter_that_cannot_be_is_not_written(tmp_path: Path, more: list[str]
         (["--mode", "gradient"], Recipe(), RateDecay()),
     ],
 )
-def test_a_new_charter_has_a_recipe_for_its_inner_steps(
+def test_new_charter_has_hyperparameters_for_its_inner_steps(
     tmp_path: Path, more: list[str], recipe: Recipe, decay: RateDecay
 ) -> None:
     words = _new_words(tmp_path)
@@ -284,7 +284,7 @@ def test_a_refused_charter_names_the_options_that_were_typed(tmp_path: Path, mor
     assert [option for option in named if f"({option})" in cause] == named, cause
 
 
-def test_members_are_the_founders_and_hear_of_regions_that_they_cannot_fill(tmp_path: Path) -> None:
+def test_members_become_founders_and_are_warned_of_too_small_regions(tmp_path: Path) -> None:
     (tmp_path / "model.json").write_text(json.dumps(TINY_MODEL))
     words = ["--name", "x", "--config", tmp_path / "model.json", "--genesis", samples.PEERS[0].peer_id]
     words += ["--region", "de=DE"]
@@ -299,7 +299,7 @@ def test_members_are_the_founders_and_hear_of_regions_that_they_cannot_fill(tmp_
     assert files.read(tmp_path / "one.toml").charter.founders.keys == keys
 
 
-def test_every_key_that_an_option_sets_is_one_of_the_charter_and_the_other_way_round() -> None:
+def test_option_table_matches_the_charter_keys_and_the_commands_options() -> None:
     charter = msgspec.to_builtins(samples.charter())
     more = {"outer": "momentum", "aggregation": "initial_rms across_regions", "quality": "tolerance_percent silence"}
     more |= {"model.adapter": "rank targets"}
@@ -314,7 +314,7 @@ def test_every_key_that_an_option_sets_is_one_of_the_charter_and_the_other_way_r
     assert {*OPTION_BY_KEY.values()} - only_of_found == typed - no_single_key
 
 
-def test_the_help_of_a_new_charter_begins_with_what_everybody_needs(tmp_path: Path) -> None:
+def test_charter_new_help_lists_the_essential_options_first(tmp_path: Path) -> None:
     lines = _tapestry("charter", "new", "--help")[0].splitlines()
     first = next(number for number, line in enumerate(lines) if "Who takes part" in line)
     assert len(lines) < 160
@@ -322,7 +322,7 @@ def test_the_help_of_a_new_charter_begins_with_what_everybody_needs(tmp_path: Pa
         assert any(option in line for line in lines[:first]), option
 
 
-def test_a_config_that_is_missing_or_no_json(tmp_path: Path) -> None:
+def test_missing_or_malformed_config_is_refused(tmp_path: Path) -> None:
     words = _new_words(tmp_path)
     (tmp_path / "model.json").write_text("{")
     assert "not JSON" in _tapestry(*words, code=1)[1]
@@ -330,7 +330,7 @@ def test_a_config_that_is_missing_or_no_json(tmp_path: Path) -> None:
     assert "does not exist" in _tapestry(*words, code=2)[1]
 
 
-def test_a_config_may_come_from_any_editor(tmp_path: Path) -> None:
+def test_config_accepts_crlf_and_unicode_encodings(tmp_path: Path) -> None:
     text = '{\r\n  "model_type": "llama",\r\n  "name": "Führung"\r\n}\r\n'
     path = tmp_path / "model.json"
     for encoding in ("utf-8", "utf-8-sig", "utf-16"):

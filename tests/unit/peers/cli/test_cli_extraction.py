@@ -44,7 +44,7 @@ def test_canaries_are_made_planted_and_measured(checkpoint: Path, tmp_path: Path
     assert not any(secret in json.dumps(found) for secret in secrets)
 
 
-def test_wrong_words_and_wrong_files_are_told_apart(checkpoint: Path, tmp_path: Path) -> None:
+def test_usage_errors_exit_2_and_bad_files_exit_1(checkpoint: Path, tmp_path: Path) -> None:
     file = tmp_path / "canaries.json"
     assert "does not exist" in tapestry("extraction", checkpoint, "--canaries", file, code=2)[1]
     tapestry("canaries", "--out", file)

@@ -41,7 +41,7 @@ def _found(folder: Path, *words: object, code: int = 0) -> str:
     return result.stderr if code else result.stdout
 
 
-def test_an_open_run_is_one_command_away(tmp_path: Path, config: Path) -> None:
+def test_one_command_founds_an_open_run(tmp_path: Path, config: Path) -> None:
     printed = json.loads(_found(tmp_path / "my run", "--config", config, "--open", "--json"))
     charter = verify_charter(files.read(tmp_path / "my run" / "charter.toml"))
     assert printed["run_id"] == run_id(charter)
@@ -61,7 +61,7 @@ def test_an_open_run_is_one_command_away(tmp_path: Path, config: Path) -> None:
     assert kept == {"bootstrap.key": 0, "opening.key": 0, "": 0}
 
 
-def test_state_0_fits_the_charter_if_found_chooses_other_chunks(
+def test_initial_weights_match_the_charter_with_another_chunk_size(
     tmp_path: Path, config: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("peers.founding.presets.usual_chunk_elements", lambda _: 1024)
@@ -71,7 +71,7 @@ def test_state_0_fits_the_charter_if_found_chooses_other_chunks(
     assert (charter.reduce.chunk_elements, charter.model.state_digest) == (1024, made.state_digest)
 
 
-def test_a_members_run_takes_the_key_that_its_founder_has(tmp_path: Path, config: Path) -> None:
+def test_found_uses_the_founders_existing_key(tmp_path: Path, config: Path) -> None:
     mine = Identity.generate()
     mine.save(tmp_path / "mine.key")
     printed = _found(tmp_path / "run", "--config", config, "--identity", tmp_path / "mine.key")
@@ -84,7 +84,7 @@ def test_a_members_run_takes_the_key_that_its_founder_has(tmp_path: Path, config
     assert sorted(os.listdir(tmp_path)) == ["mine.key", "model.json", "run"]
 
 
-def test_what_cannot_be_leaves_nothing_behind(tmp_path: Path, config: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_found_leaves_nothing_behind(tmp_path: Path, config: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     before = sorted(os.listdir(tmp_path))
     assert "does not exist" in _found(tmp_path / "none" / "run", code=2)
     assert "exists already" in _found(config, code=2)
@@ -102,7 +102,7 @@ def test_what_cannot_be_leaves_nothing_behind(tmp_path: Path, config: Path, monk
     assert sorted(os.listdir(tmp_path)) == before
 
 
-def test_the_founder_of_an_open_run_amends_the_clock_and_revokes_a_volunteer(
+def test_founder_of_an_open_run_amends_the_round_length_and_revokes_a_volunteer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -128,7 +128,7 @@ def test_the_founder_of_an_open_run_amends_the_clock_and_revokes_a_volunteer(
     assert rules.revoked.withdraws(passport.volunteer(volunteer, rules.charter, "DE", 2, 1, run=rules.run_id))
 
 
-def test_charter_new_counts_seconds_only_when_asked(tmp_path: Path, config: Path) -> None:
+def test_charter_new_uses_timed_rounds_only_when_asked(tmp_path: Path, config: Path) -> None:
     ada, bo, peer = (Identity.generate().peer_id for _ in range(3))
     usual = f"--name x --region eu=DE --founder {ada} --member a={ada} --genesis a={peer} --config {config}"
 
@@ -147,7 +147,7 @@ def test_charter_new_counts_seconds_only_when_asked(tmp_path: Path, config: Path
         assert (charter.quorum.kind, charter.weights.policy, charter.training.round_seconds) == (kind, "tokens", 30)
 
 
-def test_the_pages_texts_are_signed_with_the_charter(tmp_path: Path, config: Path) -> None:
+def test_public_page_texts_are_signed_with_the_charter(tmp_path: Path, config: Path) -> None:
     url = "https://example.org:8443/a/b.git@v1"
     about = ("--description", "<b>Für\r\nalle</b> [/x]\n", "--contact", "Ada", "--install-from", f"git+{url}")
     _found(tmp_path / "run", "--config", config, *about)

@@ -17,13 +17,13 @@ from swarm.net import web
 NOTICE = Notice("spring", "alarm", "Frühling: $(exit 1) `false` \"'")
 
 
-def test_a_command_gets_the_text_as_text(tmp_path: Path) -> None:
+def test_command_hook_receives_the_notice_verbatim(tmp_path: Path) -> None:
     with Hook(parse_hook(f"sh -c '(echo $TAPESTRY_NOTICE; cat) > {tmp_path}/got'"), pytest.fail) as founder:
         founder.send(NOTICE)
     assert (tmp_path / "got").read_text() == f"alarm\n{NOTICE.text}\n"
 
 
-def test_a_url_gets_json_and_another_try(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_url_hook_receives_json_and_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
     class Handler(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
             got.append((self.path, json.loads(self.rfile.read(int(self.headers["Content-Length"])))))
@@ -53,7 +53,7 @@ def test_hooks_that_hang_are_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
         parse_hook(f"http://127.0.0.1:{silent.getsockname()[1]}")(NOTICE)
 
 
-def test_nobody_waits_for_a_hook_that_hangs_and_its_queue_has_an_end() -> None:
+def test_hanging_hook_does_not_block_and_its_queue_is_bounded() -> None:
     goes_on = threading.Event()
     got = list[Notice]()
     said = list[str]()

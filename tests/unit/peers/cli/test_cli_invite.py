@@ -30,7 +30,7 @@ def _invite(charter: Path, *addresses: str, code: int = 0) -> tuple[str, str]:
     return result.stdout, result.stderr
 
 
-def test_it_holds_the_run_and_the_addresses_that_others_can_dial(charter: Path) -> None:
+def test_invite_contains_the_run_id_and_dialable_addresses(charter: Path) -> None:
     printed, said = _invite(charter, HERE, HOME, OUTSIDE)
     run = run_id(samples.charter())
     document = json.loads(printed)
@@ -39,14 +39,14 @@ def test_it_holds_the_run_and_the_addresses_that_others_can_dial(charter: Path) 
     assert said == ""
 
 
-def test_who_cannot_use_it_is_said(charter: Path) -> None:
+def test_invite_warns_if_its_addresses_are_local(charter: Path) -> None:
     assert "machines of other networks cannot join" in _invite(charter, HOME)[1]
     printed, said = _invite(charter, HERE)
     assert "only this machine can join" in said
     assert decode(json.loads(printed)["invite"]).addresses == (HERE,)
 
 
-def test_what_leads_to_no_run_is_refused(charter: Path) -> None:
+def test_bad_address_or_charter_is_refused(charter: Path) -> None:
     assert "does not name the peer" in _invite(charter, "/ip4/192.168.1.2/tcp/31337", code=2)[1]
     files.write(charter.with_name("unsigned.toml"), SignedCharter(charter=samples.charter()))
     assert "signature" in _invite(charter.with_name("unsigned.toml"), HOME, code=1)[1]

@@ -50,7 +50,7 @@ def lay_out(folder: Path, charter: Charter, chain: list[MadeRound]) -> Path:
     return folder
 
 
-def test_from_a_state_folder_to_a_document_that_peers_take(place: Path) -> None:
+def test_restart_document_made_from_a_state_folder_is_accepted(place: Path) -> None:
     out = place / "restart.json"
     charter = ("--charter", place / "charter.toml")
     made = json.loads(tapestry("new", out, *charter, "--state", place / "state", *SURVIVORS, "--json"))
@@ -62,7 +62,7 @@ def test_from_a_state_folder_to_a_document_that_peers_take(place: Path) -> None:
     assert mark.restarted(RUN, (out.read_bytes(),)).voter_set.vote_weights.total == 2
 
 
-def test_what_a_person_may_get_wrong(place: Path) -> None:
+def test_restart_refuses_invalid_input(place: Path) -> None:
     out = place / "restart.json"
     charter = ("--charter", place / "charter.toml")
     state = ("--state", place / "state")
@@ -79,7 +79,7 @@ def test_what_a_person_may_get_wrong(place: Path) -> None:
     assert "canonical" in tapestry("verify", out, *charter, code=1)
 
 
-def test_from_an_earlier_round_of_a_state_folder(place: Path) -> None:
+def test_restart_from_an_earlier_round_of_a_state_folder(place: Path) -> None:
     out = place / "restart.json"
     state = ("--charter", place / "charter.toml", "--state", place / "state")
     made = json.loads(tapestry("new", out, *state, "--round", 1, *SURVIVORS, "--json"))
@@ -92,7 +92,7 @@ def test_from_an_earlier_round_of_a_state_folder(place: Path) -> None:
 
 
 @pytest.mark.parametrize("is_on_record", [False, True])
-def test_a_run_whose_expiry_was_amended_is_restarted_past_the_first_one(tmp_path: Path, is_on_record: bool) -> None:
+def test_run_with_an_amended_expiry_can_restart_after_the_original_expiry(tmp_path: Path, is_on_record: bool) -> None:
     run = Run(changed(CHARTER, run={"expires": CREATED_S + 10**6}))
     extended = amendment(run.rules, MEMBER_KEYS[:9], run={"expires": CREATED_S + 10**9})
     fleet = [peer_identity(number) for number in range(3)]

@@ -1,4 +1,4 @@
-"""The charters that `tapestry run set` and `run finish` make, and what they refuse before they visit a run."""
+"""The amendments that `tapestry run set` and `run finish` make, and what they refuse before connecting to a run."""
 
 import asyncio
 from dataclasses import replace as with_fields
@@ -33,7 +33,7 @@ def test_only_a_tight_norm_bound_rises_with_the_rate(bound: float, rate: float, 
     )
 
 
-def test_the_rate_falls_from_the_record_of_a_finish_to_the_last_round() -> None:
+def test_learning_rate_decays_from_the_finish_record_to_the_last_round() -> None:
     document = amendment(GENESIS, FOUNDER, run={"final_rounds": 5}, training={"inner_lr": 0.01})
     rules = epochs.apply_record_documents(GENESIS, [document], 20)
     later = epochs.apply_record_documents(rules, [amendment(rules, FOUNDER, lr_decay={"tokens": 10**9})], 22)
@@ -49,7 +49,7 @@ def test_the_rate_falls_from_the_record_of_a_finish_to_the_last_round() -> None:
     assert with_fields(rules, finish_from=0).last_round == 0, "an amendment that no record has carried sets no round"
 
 
-def test_a_record_that_calls_a_finish_off_and_brings_another_begins_a_new_decay() -> None:
+def test_cancelling_and_reissuing_a_finish_starts_a_new_decay() -> None:
     rules = epochs.apply_record_documents(GENESIS, [amendment(GENESIS, FOUNDER, run={"final_rounds": 500})], 8)
     off = amendment(rules, FOUNDER, run={"final_rounds": 0})
     again = amendment(epochs.apply_document(rules, off), FOUNDER, run={"final_rounds": 5})
@@ -85,7 +85,7 @@ def test_a_peer_that_left_with_the_losing_amendment_starts_under_the_winner() ->
         (["sign", "nowhere"], "does not exist"),
     ],
 )
-def test_bad_options_are_refused_before_the_visit(words: list[str], cause: str, tmp_path: Path) -> None:
+def test_bad_options_are_refused_before_connecting(words: list[str], cause: str, tmp_path: Path) -> None:
     ended = in_process("run", words[0], "INVITE", "--identity", tmp_path / "key", *words[1:])
     assert ended.returncode == 2
     assert cause in ended.stderr

@@ -57,7 +57,7 @@ def refuse(*_: object, **__: object) -> NoReturn:
     raise NetworkError("nobody answers")
 
 
-def test_an_agent_starts_the_peer_with_the_typed_options(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_launchd_agent_starts_the_peer_with_the_typed_options(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(service, "local_service_manager", Launchd)
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "1")
     monkeypatch.setenv("HF_TOKEN", "secret")
@@ -119,7 +119,7 @@ def test_install_says_when_a_desktop_will_fall_asleep(short_folder: Path, monkey
     assert "lock the screen instead of logging out" in text
 
 
-def test_a_unit_keeps_an_odd_path_as_it_is() -> None:
+def test_systemd_unit_escapes_special_characters_in_paths() -> None:
     typed("service", "install", INVITE, "--state", odd := 'ä 5%h $HOME "x"\\')
     assert Systemd().state() == Path(odd).absolute()
     assert r'ä 5%%h $$HOME \"x\"\\"' in Systemd().file.read_text()
@@ -162,7 +162,7 @@ def test_remove_offers_to_delete(is_terminal: bool, answer: str, stays: bool, mo
     assert "no service" in typed("service", "remove", code=1)
 
 
-def test_a_refused_peer_waits_ever_longer_and_a_finished_one_stays_off(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_refused_peer_backs_off_and_a_finished_one_stays_stopped(monkeypatch: pytest.MonkeyPatch) -> None:
     typed("service", "install", INVITE)
     waits: list[float] = []
     monkeypatch.setattr(service, "pause_s", waits.append)
@@ -179,7 +179,7 @@ def test_a_refused_peer_waits_ever_longer_and_a_finished_one_stays_off(monkeypat
     assert "last round is over" in typed("status")
 
 
-def test_status_follows_any_peer() -> None:
+def test_status_works_for_a_peer_that_is_not_a_service() -> None:
     assert json.loads(typed("status", "--json")) == {"peers": []}
     with state_folders.lock(state := folder()):
         (state / "given.json").write_text('{"rounds": 3, "tokens": 4000, "bytes": 5000000}')

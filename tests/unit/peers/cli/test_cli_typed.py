@@ -11,7 +11,7 @@ from peers.models.model import build
 from swarm.errors import ModelError
 
 
-def test_a_home_folder_is_found_behind_an_equals_sign(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tilde_is_expanded_after_an_equals_sign(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", "/home/somebody")
     assert _expand_home("--state=~/x") == "--state=/home/somebody/x"
     assert _expand_home("~/x") == "/home/somebody/x"
@@ -42,7 +42,7 @@ def test_python_without_docstrings_is_named_as_the_cause(monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize("has_triton", [True, False])
-def test_the_last_collections_are_skipped_unless_triton_would_report_leaks(has_triton: bool) -> None:
+def test_garbage_collection_at_exit_is_skipped_unless_triton_is_loaded(has_triton: bool) -> None:
     script = (
         "import atexit, gc, sys; from peers.cli import main; "
         "atexit.register(lambda: print(gc.get_freeze_count(), file=sys.stderr)); "

@@ -145,7 +145,7 @@ def test_rounds_that_a_lost_ledger_had_are_affected(state: Path) -> None:
     assert "lost ledger" in found["warnings"][0]
 
 
-def test_an_update_beyond_the_records_is_named(state: Path) -> None:
+def test_update_newer_than_the_stored_records_causes_a_warning(state: Path) -> None:
     shutil.rmtree(state / "records")
     found = report(state)
     assert (found["rounds"], found["last_round"]) == ([], 0)

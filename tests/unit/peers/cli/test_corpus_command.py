@@ -50,7 +50,7 @@ def corpus(*words: object, code: int = 0) -> str:
     return result.stderr if code else result.stdout
 
 
-def test_text_comes_back_document_by_document(folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_packing_preserves_every_document(folder: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pieces, "PIECE_BYTES", 100)  # so that documents are cut, and characters are not
     monkeypatch.setattr(packing, "_BATCH_BYTES", 1000)
     out = tmp_path / "corpus"
@@ -93,7 +93,7 @@ def test_a_full_shard_is_followed_by_another(folder: Path, tmp_path: Path, monke
     corpus("verify", tmp_path / "corpus")
 
 
-def test_a_tokenizer_of_ones_own_is_taken_along(folder: Path, tmp_path: Path) -> None:
+def test_given_tokenizer_is_copied_into_the_corpus(folder: Path, tmp_path: Path) -> None:
     first = tmp_path / "first"
     second = tmp_path / "second"
     tokenizer = json.loads(corpus("pack", folder, "--out", first, "--json"))["tokenizer"]
@@ -125,7 +125,7 @@ def test_a_full_disk_leaves_no_half_corpus(folder: Path, tmp_path: Path, monkeyp
     assert sorted(path.name for path in tmp_path.iterdir()) == [".corpus.new", "data"]
 
 
-def test_what_has_changed_is_named(folder: Path, tmp_path: Path) -> None:
+def test_verify_names_the_damaged_file(folder: Path, tmp_path: Path) -> None:
     out = tmp_path / "corpus"
     corpus("pack", folder, "--out", out)
     tokens = out / "shard-0-000000.tokens.bin"

@@ -52,7 +52,7 @@ def in_terminal(keys: str, *options: str) -> subprocess.CompletedProcess[bytes]:
         os.close(terminal)
 
 
-def test_a_licence_makes_text_fit_to_share() -> None:
+def test_licence_option_labels_text_as_open() -> None:
     Path("text/README.md").write_text("about the text")
     Path("text/dataset_info.json").write_text("{}")
     Path("text/B.v2.JSONL.gz").write_bytes(gzip.compress(b'{"text": "eins"}\n'))
@@ -73,7 +73,7 @@ def test_a_licence_makes_text_fit_to_share() -> None:
         ("", ("--licence", "MIT"), "open MIT ZZ und"),
     ],
 )
-def test_a_terminal_is_asked_once(keys: str, options: tuple[str, ...], expected: str) -> None:
+def test_labels_are_prompted_for_only_once(keys: str, options: tuple[str, ...], expected: str) -> None:
     assert labels(json.loads(in_terminal(keys, *options).stdout)) == expected == labels(packed("again"))
 
 
@@ -97,7 +97,7 @@ def test_open_text_needs_a_licence(licence: str) -> None:
 
 
 @pytest.mark.parametrize(("label", "licence"), [("private", "CC0-1.0"), ("open", "MIT")])
-def test_an_existing_policy_stands(label: str, licence: str) -> None:
+def test_existing_policy_is_not_overwritten(label: str, licence: str) -> None:
     POLICY.write_text(written := "version = 2\n" + SET.format(name="laws", files="*.txt", label=label))
     assert "leave --licence out" in corpus("pack", "text", "--out", "packed", "--licence", licence, code=2)
     assert POLICY.read_text() == written
@@ -119,7 +119,7 @@ def test_all_obstacles_to_sharing_are_named_once() -> None:
     assert refused.value.code == "needs_open_data"
 
 
-def test_a_tokenizer_comes_by_name_without_weights(tmp_path: Path) -> None:
+def test_tokenizer_is_downloaded_by_name_without_the_weights(tmp_path: Path) -> None:
     first = packed("first", "--licence", "MIT", "--vocabulary", "260")
     with stand_in_hub(tmp_path / "cache") as hub:
         hub.files = {path.name: path.read_bytes() for path in Path("first/tokenizer").iterdir()}

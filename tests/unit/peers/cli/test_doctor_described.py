@@ -35,7 +35,7 @@ def said(*words: object) -> tuple[int, dict[str, Any]]:
     return result.exit_code, json.loads(result.stdout)
 
 
-def test_a_config_or_its_folder(tmp_path: Path) -> None:
+def test_config_may_be_a_file_or_its_folder(tmp_path: Path) -> None:
     row = MODELS["Qwen2.5-3B"]
     (tmp_path / "config.json").write_text(row.config_json)
     code, fitting = said("--config", tmp_path / "config.json", *PC)
@@ -47,7 +47,7 @@ def test_a_config_or_its_folder(tmp_path: Path) -> None:
     assert "these needs are those of the streamed mode" in str(small["findings"])
 
 
-def test_a_gateway_for_235_billion_parameters(tmp_path: Path) -> None:
+def test_predicts_gateway_needs_for_235_billion_parameters(tmp_path: Path) -> None:
     sizes = {"hidden_size": 4096, "num_hidden_layers": 94, "num_attention_heads": 64, "head_dim": 128}
     experts = {"model_type": "qwen3_moe", "num_experts": 128, "moe_intermediate_size": 1536}
     (tmp_path / "config.json").write_text(json.dumps(sizes | experts))
@@ -64,7 +64,7 @@ def test_a_gateway_for_235_billion_parameters(tmp_path: Path) -> None:
     assert [each["found"].split()[0] for each in found["findings"] if "gateway" in each["check"]] == ["predicted"] * 5
 
 
-def test_a_charter_and_a_cpu(tmp_path: Path) -> None:
+def test_predicts_needs_of_a_charter_on_a_cpu(tmp_path: Path) -> None:
     code, found = said("--charter", written(tmp_path, large()), "--gpu-gb", 0, "--memory-gb", 12)
     assert (code, found["rung"], found["needs"]["accelerator_bytes"]) == (0, "lean", 0)
 

@@ -1,4 +1,4 @@
-"""Long commands say what they do, after a while."""
+"""Slow commands report their progress after a delay, and treat signals like Ctrl+C."""
 
 import io
 import signal
@@ -20,7 +20,7 @@ class ToldVotes(io.StringIO):
         self.line.set()
 
 
-def test_what_takes_long_is_said_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slow_step_is_reported_once(monkeypatch: pytest.MonkeyPatch) -> None:
     heard = ToldVotes()
     monkeypatch.setattr("sys.stderr", heard)
     with ProgressReporter(quiet_s=0.01, every_s=0.01) as doing:
@@ -32,7 +32,7 @@ def test_what_takes_long_is_said_once(monkeypatch: pytest.MonkeyPatch) -> None:
     assert heard.getvalue() == "verifying round 1 of 2\nverifying round 2 of 2\n"
 
 
-def test_what_is_done_soon_says_nothing(capsys: pytest.CaptureFixture[str]) -> None:
+def test_fast_step_is_not_reported(capsys: pytest.CaptureFixture[str]) -> None:
     with ProgressReporter() as doing:
         doing.report("reading")
     assert capsys.readouterr() == ("", "")
@@ -46,7 +46,7 @@ def test_a_signal_ends_like_ctrl_c(number: signal.Signals) -> None:
     assert signal.getsignal(number) is before
 
 
-def test_what_is_ignored_stays_so(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_ignored_signal_stays_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     """`nohup` starts programs with SIGHUP ignored."""
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:

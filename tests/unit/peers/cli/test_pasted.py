@@ -35,7 +35,7 @@ OTHER = f"/ip4/127.0.0.1/tcp/2/p2p/{PEER}"
         [f"$ tapestry join {INVITE}"],
     ],
 )
-def test_the_words_of_an_invite_become_one_and_its_neighbours_stay(pieces: list[str]) -> None:
+def test_split_invite_is_rejoined_and_other_arguments_are_kept(pieces: list[str]) -> None:
     command, peer, whole, prompt, mark = rejoin_invites(["admit", PEER, *pieces, "Hallo", "?"])
     assert (command, peer, prompt, mark) == ("admit", PEER, "Hallo", "?")
     assert decode(whole) == decode(INVITE)
@@ -44,12 +44,12 @@ def test_the_words_of_an_invite_become_one_and_its_neighbours_stay(pieces: list[
     assert flag == "--json"
 
 
-def test_other_words_are_never_joined() -> None:
+def test_other_arguments_are_never_joined() -> None:
     for words in (["sample", INVITE, "Hallo"], ["export", INVITE, "."], ["a", PEER, PEER, PEER], [""]):
         assert rejoin_invites(words) == words
 
 
-def test_a_command_takes_the_words_and_names_a_damaged_invite_once() -> None:
+def test_commands_accept_a_split_invite_and_report_a_damaged_one_once() -> None:
     assert "--hours" in in_process("join", INVITE[:62], INVITE[62:], "--hours", "never").stderr
     assert "parts of an invite" in in_process("join", INVITE[:62], INVITE[63:]).stderr
     for words in (

@@ -81,7 +81,7 @@ def test_no_placeholder_is_a_valid_value() -> None:
 
 
 @pytest.mark.parametrize("source", ["f'admit --jurisdiction {typed or \"CC\"}'", "'--region NAME=CC,CC'"])
-def test_the_released_placeholders_would_fail(source: str) -> None:
+def test_check_detects_the_placeholders_of_an_earlier_release(source: str) -> None:
     assert valid(strings(source))
 
 

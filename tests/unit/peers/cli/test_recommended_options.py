@@ -170,7 +170,7 @@ def test_recommended_options_exist() -> None:
     assert not excused - {(place, name) for (place, _), names in wrong.items() for name in names}, "stale exceptions"
 
 
-def test_the_options_of_the_released_join_would_fail() -> None:
+def test_check_detects_the_missing_options_of_an_earlier_join_command() -> None:
     released = {"--data", "--state", "--max-rounds", "--yes", "--jurisdiction", "--upload-limit", "--hours", "--json"}
     found = {(place.rpartition(".")[0], each) for place, text in messages("join") for each in missing(text, released)}
     assert {("peers.machine.fit", each) for each in ("--device", "--anyway", "--checkpoints")} <= found

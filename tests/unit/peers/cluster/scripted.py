@@ -1,4 +1,4 @@
-"""A gateway that gives the orders of a test. It follows the folder's contract, and shares no code with either side."""
+"""A fake gateway that sends a test's orders. It follows the folder protocol, but shares no code with either side."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""Jobs of any size read on behind each other."""
+"""A restarted cluster job continues reading after the previous one, whatever their numbers of ranks."""
 
 from collections.abc import Iterator
 from functools import partial

@@ -49,13 +49,13 @@ def running(folder: Path, engine: Engine, step: Callable[[], Any] = lambda: 1.0)
             ended.result()
 
 
-def test_a_site_needs_only_torch() -> None:
+def test_cluster_package_imports_only_torch() -> None:
     for path in Path(job.__file__).parent.glob("*.py"):
         allowed = {"torch", "torchtitan"} if path.stem == "titan" else {"torch"}
         assert read(path).imports - sys.stdlib_module_names <= allowed
 
 
-def test_files_are_those_of_the_safetensors_library(tmp_path: Path) -> None:
+def test_tensor_files_are_compatible_with_the_safetensors_library(tmp_path: Path) -> None:
     tensors = {str(dtype): torch.arange(15).view(5, 3).to(dtype) for dtype in reversed(DTYPE_NAMES)}
     save_file(tensors, path := tmp_path / "file")
     torch.testing.assert_close(job.load(path), tensors)
@@ -66,7 +66,7 @@ def test_files_are_those_of_the_safetensors_library(tmp_path: Path) -> None:
             job.load(path)
 
 
-def test_hand_overs_are_exact_and_open_to_the_group(tmp_path: Path) -> None:
+def test_weight_transfers_are_exact_and_group_readable(tmp_path: Path) -> None:
     model = Toy()
     weights = Toy().checkpoint()
     umask = os.umask(0o077)
@@ -102,7 +102,7 @@ def test_optimizers_follow_the_run_like_the_built_in_trainers(tmp_path: Path) ->
     assert not optimizers[0].state
 
 
-def test_the_heart_beats_in_a_step_and_an_error_drops_the_rates(tmp_path: Path) -> None:
+def test_heartbeat_continues_during_a_step_and_an_error_stops_training(tmp_path: Path) -> None:
     meeting = threading.Barrier(2, timeout=60)
     with running(tmp_path, Engine(Toy(), []), lambda: meeting.wait() + meeting.wait() + math.nan) as gateway:
         gateway.ask("train", **TRAIN, rates=[0.1] * 9)
@@ -143,7 +143,7 @@ def test_master_weights_in_bfloat16_are_refused(tmp_path: Path) -> None:
         assert "embed.weight in torch.bfloat16" in gateway.refusal("check", shapes=SHAPES, fixed=["scale"])
 
 
-def test_a_score_moves_no_statistics(tmp_path: Path) -> None:
+def test_scoring_does_not_update_batch_norm_statistics(tmp_path: Path) -> None:
     model = nn.BatchNorm1d(1, eps=3.0)
     with running(tmp_path, Engine(model, [], token_losses=lambda tokens: 1 / model(1.0 * tokens[1:, None]))) as gateway:
         assert gateway.ask("score", tokens=[1, 4, 0])["losses"] == [0.5, None]
@@ -164,7 +164,7 @@ def test_the_job_waits_for_a_late_file_and_says_so(tmp_path: Path, caplog: pytes
         assert model.scale == 5
 
 
-def test_heartbeat_and_answers_outlast_a_full_disk(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_heartbeat_and_answers_survive_a_full_disk(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     stepped = threading.Event()
     with running(tmp_path, Engine(Toy(), []), stepped.set) as gateway:
         gateway.ask("reset")

@@ -31,7 +31,7 @@ def start() -> Iterator[Start]:
 
 @LONG
 @pytest.mark.parametrize("mesh", lab_after(3, ["fsdp tp", "fsdp pp", "ep", "fsdp", "hsdp", "tp", "replicas"]))
-def test_hand_overs_are_exact(start: Start, tmp_path: Path, mesh: str) -> None:
+def test_weight_transfers_are_exact_on_every_mesh(start: Start, tmp_path: Path, mesh: str) -> None:
     gateway = start(4, tmp_path, mesh)
     model = Toy()
     gateway.assert_exact_hand_overs(model.checkpoint())
@@ -40,7 +40,7 @@ def test_hand_overs_are_exact(start: Start, tmp_path: Path, mesh: str) -> None:
     assert gateway.ask("score", tokens=None)["losses"] == torch.cat(first).tolist()
 
 
-def test_a_full_disk_on_one_rank_is_answered_and_the_job_goes_on(start: Start, tmp_path: Path) -> None:
+def test_full_disk_on_one_rank_is_reported_and_the_job_continues(start: Start, tmp_path: Path) -> None:
     gateway = start(4, tmp_path, "full disk")
     gateway.next_folder()
     assert "rank 2: OSError: [Errno 28] No space" in gateway.refusal("give", rows=all_rows(Toy().checkpoint()))

@@ -1,4 +1,4 @@
-"""Every file of a folder is read, or named as left out with its cause. Cards are no text."""
+"""Every file in a data folder is either read or reported as left out, with the reason. Dataset cards are skipped."""
 
 import json
 import lzma
@@ -44,7 +44,7 @@ def trained(folder: Path) -> list[str]:
     return [file.path.relative_to(folder).as_posix() for file in select_data(folder, None).trained]
 
 
-def test_the_suggested_policy_takes_all_data_and_no_card(tmp_path: Path) -> None:
+def test_suggested_policy_includes_all_data_but_no_dataset_cards(tmp_path: Path) -> None:
     data = {"AA/wiki_00": ARTICLES.encode(), "a.json": b"[]", "de.TXT.BZ2": b"", "notes.md": b"", "x.txt": b""}
     fill(tmp_path, data | dict.fromkeys(CARDS, b"card"))
     (tmp_path / "policy.toml").write_text(suggested_policy(tmp_path, "DE"))
@@ -54,7 +54,7 @@ def test_the_suggested_policy_takes_all_data_and_no_card(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("name", ["state.txt", "notice.txt", "license_plates.txt", "readme_corpus.txt", "metadata.csv"])
-def test_text_with_a_similar_name_is_no_card(name: str) -> None:
+def test_text_with_a_similar_name_is_not_a_dataset_card(name: str) -> None:
     assert not metadata_keyword(name)
 
 
@@ -141,7 +141,7 @@ def test_a_folder_of_save_to_disk_is_read_with_its_splits(tmp_path: Path) -> Non
     assert "a test or validation split is trained on" in said
 
 
-def test_the_state_folder_may_not_lie_among_the_data(tmp_path: Path) -> None:
+def test_state_folder_may_not_be_inside_the_data_folder(tmp_path: Path) -> None:
     folder = fill(tmp_path / "text", {"a.txt": b"text"}, "*.txt")
     (tmp_path / "link").symlink_to(folder)
     hidden = fill(folder / ".local" / "state", {"events.jsonl": b"{}"})
@@ -152,7 +152,7 @@ def test_the_state_folder_may_not_lie_among_the_data(tmp_path: Path) -> None:
         assert OwnText(PeerOptions(state=state), folder).allowed.is_open
 
 
-def test_a_policy_from_a_web_page(tmp_path: Path) -> None:
+def test_typographic_characters_in_a_pasted_policy_are_accepted_or_reported(tmp_path: Path) -> None:
     policy = fill(tmp_path, {"a.tsv": b'id\ttext\n1\t"a, b"\n'}, "*.tsv") / "policy.toml"
     written = policy.read_text() + 'quoting = "none"  # it\'s "plain"\n'
     policy.write_text(written.replace("texts", "my texts").replace(" ", "\u00a0"))

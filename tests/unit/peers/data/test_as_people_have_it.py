@@ -1,4 +1,4 @@
-"""Packed streams, Arrow, Wikipedia extracts, nulls and other fields: each is read, or refused with a way on."""
+"""Compressed files, Arrow, Wikipedia extracts, nulls and other fields are read, or refused with a remedy."""
 
 import io
 import json
@@ -26,7 +26,7 @@ ARTICLES = (
 
 
 @pytest.mark.parametrize("ending", PACKS)
-def test_all_streams_of_a_file_are_read_and_none_is_lost_quietly(ending: str) -> None:
+def test_concatenated_compressed_streams_are_all_read_or_refused(ending: str) -> None:
     long = random.Random(0).randbytes(80_000).hex()
     first, second = (PACKS[ending](json_lines([text])) for text in (long, "second"))
     name = f"a.jsonl{ending}"
@@ -41,7 +41,7 @@ def test_all_streams_of_a_file_are_read_and_none_is_lost_quietly(ending: str) ->
 
 
 @pytest.mark.parametrize("ending", PACKS)
-def test_limits_hold_for_every_packer(ending: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_expansion_limit_applies_to_every_compression_format(ending: str, monkeypatch: pytest.MonkeyPatch) -> None:
     endless = PACKS[ending](b"a" * 2**21)
     assert "".join(read(endless, f"a.txt{ending}")) == "a" * 2**21
     monkeypatch.setattr(compressed, "ALWAYS_ALLOWED_BYTES", 2**20)
@@ -49,7 +49,7 @@ def test_limits_hold_for_every_packer(ending: str, monkeypatch: pytest.MonkeyPat
         read(endless, f"a.txt{ending}")
 
 
-def test_a_wrong_packer_or_window_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wrong_compression_format_or_oversized_window_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(DataError, match=r"but with xz: let its name end in \.xz"):
         read(lzma.compress(b"text", preset=0), "a.txt.gz")
     with pytest.raises(DataError, match="a web page: download it again"):
@@ -60,13 +60,13 @@ def test_a_wrong_packer_or_window_is_named(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 @pytest.mark.parametrize("name", [*WRITE, "a.txt", "wiki_00", "a.tokens.bin"])
-def test_a_pointer_of_git_lfs_is_called_that_under_any_name(name: str) -> None:
+def test_git_lfs_pointer_is_recognised_under_any_name(name: str) -> None:
     for ending in ("",) if name.endswith(".bin") else ("", *PACKS):
         with pytest.raises(DataError, match=r"pointer of Git LFS.*git lfs pull"):
             read(POINTER, name + ending)
 
 
-def test_arrow_in_both_forms_and_cut_anywhere() -> None:
+def test_both_arrow_formats_are_read_and_truncation_is_refused() -> None:
     texts = ["eins", "zwei", "drei"]
     assert read(arrow(texts, pyarrow.ipc.new_file), "a.arrow") == texts
     whole = arrow(texts)
@@ -75,7 +75,7 @@ def test_arrow_in_both_forms_and_cut_anywhere() -> None:
             read(broken, "a.arrow")
 
 
-def test_wikipedia_extracts_in_all_forms() -> None:
+def test_wikipedia_extracts_are_read_in_all_forms() -> None:
     expected = ["Ferry\n\nRopes & winches.\nA second line.", "", "Tide\n\nIt turns."]
     assert read(ARTICLES.encode(), "AA/wiki_00") == read(PACKS[".bz2"](ARTICLES.encode()), "wiki_00.bz2") == expected
     assert read(json_lines(["a &lt; b", "c"]), "wiki_01") == ["a < b", "c"]
@@ -118,7 +118,7 @@ def test_rows_without_text_are_skipped_and_counted_once(name: str) -> None:
         ({"text": ["a", "secret"]}, "text", "is a list, not text: write each document as one text"),
     ],
 )
-def test_text_in_another_field_gets_a_way_on(name: str, row: dict, field: str, said: str) -> None:
+def test_error_suggests_the_field_that_holds_the_text(name: str, row: dict, field: str, said: str) -> None:
     with pytest.raises(DataError, match=said) as refusal:
         read(as_rows([row], name), name, field=field)
     assert "secret" not in str(refusal.value)

@@ -20,7 +20,7 @@ def texts(tmp_path: Path) -> list[Path]:
     return paths
 
 
-def test_rows_are_windows_and_files_count_by_their_size(texts: list[Path]) -> None:
+def test_rows_are_windows_sampled_in_proportion_to_file_size(texts: list[Path]) -> None:
     sampler = ByteSampler(texts, batch_size=4, sequence_length=9, seed=1)
     rows = np.concatenate(list(islice(sampler.batches(0), 2500)))
     assert rows.shape == (10_000, 10)
@@ -40,7 +40,7 @@ def test_short_and_empty_files_are_joined_with_their_neighbours(tmp_path: Path) 
     assert bytes(row.astype(np.uint8)) == b"0123456789"
 
 
-def test_peers_with_one_seed_draw_differently_and_each_the_same_again() -> None:
+def test_sampling_seeds_differ_between_peers_and_are_reproducible() -> None:
     seeds = [own_seed(seed, peer) for seed in (0, 1) for peer in ("12D3KooWa", "12D3KooWb")]
     assert len(set(seeds)) == 4
     assert min(seeds) >= 0

@@ -68,7 +68,7 @@ def turns(*texts: str) -> list[Row]:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_random_conversations_come_back_from_every_layout_and_format(name: str) -> None:
+def test_random_conversations_round_trip_in_every_layout_and_format(name: str) -> None:
     for seed in range(example_count(60)):
         draw = random.Random(seed)
         key, role, content, *speakers = draw.choice(_SPELLINGS)
@@ -154,12 +154,12 @@ def test_tool_calls_of_openai_and_sharegpt_are_the_same(name: str) -> None:
     assert three.turns[1]["tool_calls"] == [CALL, other]
 
 
-def test_a_csv_of_datasets_has_no_commas_between_turns() -> None:
+def test_csv_turns_without_commas_between_them_are_parsed() -> None:
     file = written([{"messages": turns("a", "b")}], "a.csv", lambda each: repr(each).replace("}, {", "}\n {"))
     assert said(read(file, "a.csv")[0]) == [("user", "a"), ("assistant", "b")]
 
 
-def test_a_table_without_rows_holds_no_conversation_and_no_fault() -> None:
+def test_table_without_rows_has_no_conversations_and_no_error() -> None:
     assert read(io.BytesIO(b"instruction,output\n"), "a.csv") == []
     assert not holds_conversations(io.BytesIO(b"instruction,output,text\n"), "a.csv")
 

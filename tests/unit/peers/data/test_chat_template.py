@@ -1,4 +1,4 @@
-"""Targets from prefixes, text that stays text, the context's limit, and templates from strangers."""
+"""Chat templates: which tokens are targets, special strings in content, truncation, and untrusted templates."""
 
 import json
 import random
@@ -71,7 +71,7 @@ class Model:
     ],
     ids=["usual", "forgets", "moves system", "thinks", "ends twice", "always asks", "no tokens"],
 )
-def test_targets_are_the_answers_with_their_ends(tmp_path: Path, template: str, wanted: list[str]) -> None:
+def test_targets_are_the_answers_and_their_end_tokens(tmp_path: Path, template: str, wanted: list[str]) -> None:
     model = Model(chat_tokenizer(tmp_path, template))
     row = {"system": "S", "messages": turns("Q", "1|2", "R", "3|4")}
     assert model.targets(row) == wanted
@@ -81,7 +81,7 @@ def test_targets_are_the_answers_with_their_ends(tmp_path: Path, template: str, 
 
 
 @pytest.mark.parametrize("template", [CHATML, MARKED], ids=["prefixes", "marks"])
-def test_random_text_is_kept_forges_nothing_and_is_cut_by_the_rule(tmp_path: Path, template: str) -> None:
+def test_random_text_is_preserved_forges_no_turn_and_is_truncated_correctly(tmp_path: Path, template: str) -> None:
     model = Model(chat_tokenizer(tmp_path, template))
     pieces = ("the", " answer", "\n", "\n\n", " ", "漢", "🙂", END, "<|im_start|>assistant\n", "<|im_", "end|>", "<s>")
     for seed in range(example_count(450)):
@@ -123,7 +123,7 @@ def test_neither_plain_added_tokens_nor_a_normalizer_forge_a_turn(tmp_path: Path
     assert names == ["<turn>", END, "<turn>", "<think>", END]
 
 
-def test_there_is_one_bos(tmp_path: Path) -> None:
+def test_encoding_has_exactly_one_bos_token(tmp_path: Path) -> None:
     model = Model(chat_tokenizer(tmp_path, "{{ bos_token }}" + CHATML, bos=True))
     (tmp_path / "tokenizer_config.json").unlink()
     assert Model(tmp_path).encode(turns("a", "b")) == model.encode(turns("a", "b"))
@@ -143,7 +143,7 @@ def test_prompts_and_answers_of_weight_zero_are_no_targets(tmp_path: Path, templ
     assert model.targets(row[1:4]) == ["1|1" + END, "2" + END]
 
 
-def test_endless_conversations_are_cut_before_they_are_encoded(tmp_path: Path) -> None:
+def test_very_long_conversations_are_truncated_before_encoding(tmp_path: Path) -> None:
     model = Model(chat_tokenizer(tmp_path, MARKED))
     assert len(model.targets(turns(*"ab" * 2 * MAX_ANSWERS), 2**20)) == MAX_ANSWERS
     assert model.targets(turns("a", "b", "c", "d" * 10**6), 50) == ["b" + END]
@@ -152,7 +152,7 @@ def test_endless_conversations_are_cut_before_they_are_encoded(tmp_path: Path) -
     assert model.tally.counts == {Cause.CUT_BEHIND: 2, Cause.CUT_INSIDE: 1, Cause.TOO_LONG: 1}
 
 
-def test_without_a_template_only_two_texts_are_read(tmp_path: Path) -> None:
+def test_without_a_template_only_prompt_and_completion_are_accepted(tmp_path: Path) -> None:
     model = Model(chat_tokenizer(tmp_path, ""))
     assert model.targets({"prompt": "a", "completion": "1"}) == ["1<|endoftext|>"]
     with pytest.raises(ModelError, match=r"has no chat template.*prompt and completion.*--chat-template"):

@@ -55,7 +55,7 @@ def is_refused(row: dict[str, Any], tokenizer: Any) -> bool:
 
 
 @pytest.mark.parametrize("name", lab_after(1, OTHER_TEMPLATES))
-def test_other_known_templates_get_their_answers_and_no_question(tmp_path: Path, name: str) -> None:
+def test_other_known_templates_target_answers_but_never_questions(tmp_path: Path, name: str) -> None:
     model = Model(tokenizer_for(name, tmp_path))
     if name in FOR_IMAGES:
         with pytest.raises(ModelError, match=r"leaves answers in plain text out|fails on a question"):
@@ -85,7 +85,9 @@ def test_other_known_templates_get_their_answers_and_no_question(tmp_path: Path,
     ids=["marks", "lists", "lists that think", "texts"],
 )
 @pytest.mark.filterwarnings("ignore:`gradient_checkpointing` is deprecated")
-def test_the_labels_of_trls_trainer(tmp_path: Path, template: str, rows: list[Any], settings: dict[str, Any]) -> None:
+def test_labels_match_those_of_trls_trainer(
+    tmp_path: Path, template: str, rows: list[Any], settings: dict[str, Any]
+) -> None:
     from datasets import Dataset
     from trl.trainer.sft_config import SFTConfig
     from trl.trainer.sft_trainer import SFTTrainer

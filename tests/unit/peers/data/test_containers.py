@@ -97,14 +97,14 @@ def test_the_same_data_gives_the_same_tokens_and_unread_fields(layout: str, tmp_
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_text_is_found_alike(name: str) -> None:
+def test_text_field_is_found_in_every_format(name: str) -> None:
     rows = [{"Text": text, "Pair": {"de": "Ebbe", "en": "ebb"}, "year": 1984} for text in ("[1]", "b")]
     for field, texts in (("text", ["[1]", "b"]), ("year", ["1984"] * 2), ("pair.de", ["Ebbe"] * 2)):
         assert list(documents(written(rows, name), name, field=field, remarks=(remarks := Remarks()))) == texts
         assert len(remarks.counts) == 2 + ("." in field)
 
 
-def test_maps_dates_and_pictures_in_parquet() -> None:
+def test_parquet_with_maps_dates_and_binary_columns_is_read() -> None:
     kind = pyarrow.list_(pyarrow.map_(pyarrow.string(), pyarrow.string()))
     day = pyarrow.array([86400], pyarrow.timestamp("s"))
     table = pyarrow.table({"prompt": pyarrow.array([turns("When?")], kind), "answer": day, "scan": [b"\xff"]})
@@ -112,7 +112,7 @@ def test_maps_dates_and_pictures_in_parquet() -> None:
     assert said(read(io.BytesIO(out.getvalue()), "a.parquet")[0]) == [("user", "When?"), ("assistant", "1970-01-02")]
 
 
-def test_printed_values_come_back_and_damaged_ones_stay_text() -> None:
+def test_printed_values_are_parsed_and_damaged_ones_stay_text() -> None:
     for seed in range(example_count(1500)):
         draw = random.Random(seed)
         value = [drawn(draw.choice(_LAYOUTS), seed, draw), {"a": [None, -1.5e-9, True]}]
@@ -126,7 +126,7 @@ def test_printed_values_come_back_and_damaged_ones_stay_text() -> None:
 
 @pytest.mark.parametrize("name", NAMES[:6])
 @pytest.mark.parametrize("depth", [101, 600, 100_000])
-def test_deep_nesting_is_refused_with_place_and_limit(name: str, depth: int) -> None:
+def test_deep_nesting_is_refused_with_location_and_limit(name: str, depth: int) -> None:
     deep = '{"a": ' * depth + "1" + "}" * depth
     listed = '[{"role": "assistant", "tool_calls": [{"name": "f", "arguments": ' + deep + "}]}]"
     with pytest.raises(DataError, match=rf"{name}, (line|row) \d.*the limit is 100 levels"):
@@ -137,7 +137,7 @@ def test_deep_nesting_is_refused_with_place_and_limit(name: str, depth: int) -> 
 
 
 @pytest.mark.parametrize("name", NAMES[:6])
-def test_a_huge_cell_is_refused_with_place_and_limit(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_huge_cell_is_refused_with_location_and_limit(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (columns, json_rows, lines):
         monkeypatch.setattr(module, "MAX_CHARACTERS", 9999)
     with pytest.raises(DataError, match=rf"{name}, (line|row) \d.*longer than 9,999"):
@@ -151,7 +151,7 @@ def test_a_long_cell_from_pandas_is_read_up_to_a_number_of_values(monkeypatch: p
         read(written([{"messages": turns(*"abcd")}], "a.csv", repr), "a.csv")
 
 
-def test_rows_within_one_object_take_flat_memory() -> None:
+def test_rows_nested_in_one_json_object_use_constant_memory() -> None:
     whole = {"version": "2", "data": [{"text": "a" * 10_000}] * 3000, "test": [{"text": "b"}] * 2}
     file = io.BytesIO(json.dumps(whole).encode())
     remarks = Remarks()
@@ -164,7 +164,7 @@ def test_rows_within_one_object_take_flat_memory() -> None:
     assert remarks.lines == ["a.json: fields that are not read: 'test' in 2 rows, 'version' in 1 row"]
 
 
-def test_an_object_around_rows_that_is_cut_anywhere_is_refused() -> None:
+def test_truncated_json_object_around_rows_is_refused() -> None:
     whole = json.dumps({"version": 2, "data": [{"text": "a"}] * 2, "more": 1}).encode()
     for size in range(1, len(whole)):
         with pytest.raises(DataError, match=r"a\.json, line 1"):

@@ -74,7 +74,7 @@ def test_exactly_the_labelled_bytes_arrive(seed: int, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_a_file_that_is_listed_by_name_brings_no_other_along(seed: int, tmp_path: Path) -> None:
+def test_file_name_in_a_policy_matches_no_other_file(seed: int, tmp_path: Path) -> None:
     """Of a few odd names one is open, and each of the others private: patterns are names here, and nothing more."""
     draw = random.Random(seed)
     files = [file for file in draw.sample(ODD, 8) if file not in ("-rf", "..txt") and not _needs_care(file)]
@@ -95,7 +95,7 @@ def _needs_care(name: str) -> bool:
 
 
 @pytest.mark.parametrize("link", [os.symlink, os.link])
-def test_a_file_under_two_names_has_one_label(tmp_path: Path, link: object) -> None:
+def test_linked_file_cannot_have_two_labels(tmp_path: Path, link: object) -> None:
     for name in ("open", "private"):
         (tmp_path / name).mkdir()
     (tmp_path / "private" / "a.txt").write_text("secret")
@@ -133,7 +133,7 @@ def test_what_is_left_out_is_counted_and_named_with_its_cause(tmp_path: Path) ->
     assert said.endswith("'protocolls' matches no data file")
 
 
-def test_a_script_of_ones_own_is_refused_what_is_hidden(tmp_path: Path) -> None:
+def test_hidden_files_are_refused_when_a_users_script_sees_the_folder(tmp_path: Path) -> None:
     (tmp_path / ".drafts").mkdir()
     for name in ("a.txt", "._a.txt", ".drafts/b.txt"):
         (tmp_path / name).write_text("text\n")

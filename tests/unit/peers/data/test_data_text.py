@@ -22,7 +22,7 @@ def whole(text: Text) -> bytes:
     return text.read(0, len(text))
 
 
-def test_documents_follow_each_other_and_their_ends_are_known(tmp_path: Path) -> None:
+def test_documents_are_concatenated_with_known_end_offsets(tmp_path: Path) -> None:
     files = [
         data_file(tmp_path / "a.txt", b"one\ntwo"),
         data_file(tmp_path / "empty.txt", b""),
@@ -36,7 +36,7 @@ def test_documents_follow_each_other_and_their_ends_are_known(tmp_path: Path) ->
     assert text.read(19, 1) == b""
 
 
-def test_large_plain_text_is_read_where_it_lies(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_plain_text_is_read_in_place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(gathering, "IN_PLACE_BYTES", 6)
     files = [
         data_file(tmp_path / "short.txt", b"abc"),
@@ -57,7 +57,7 @@ def test_large_plain_text_is_read_where_it_lies(tmp_path: Path, monkeypatch: pyt
     assert text.read(9, 4) == b"abc\n"  # the trainer has a copy
 
 
-def test_a_file_that_grows_is_as_good_as_before(tmp_path: Path) -> None:
+def test_appending_to_a_file_does_not_change_the_text(tmp_path: Path) -> None:
     path = tmp_path / "a.txt"
     path.write_bytes(b"0123456789")
     text = Text.of_files([path])
@@ -104,7 +104,7 @@ def test_a_file_that_cannot_be_read_is_named_with_its_cause(tmp_path: Path) -> N
         gather([data_file(tmp_path / "a.txt", b"a")], tmp_path / "nowhere")
 
 
-def test_scores_rest_on_the_beginnings_of_files(tmp_path: Path) -> None:
+def test_scoring_sample_takes_the_beginning_of_each_file(tmp_path: Path) -> None:
     files = [data_file(tmp_path / f"{number}.txt", bytes([97 + number]) * 100) for number in range(4)]
     assert read_beginnings(files, 40) == b"\n".join(bytes([97 + number]) * 10 for number in range(4))
     many = files * 500
@@ -112,7 +112,7 @@ def test_scores_rest_on_the_beginnings_of_files(tmp_path: Path) -> None:
     assert read_beginnings((), 40) == b""
 
 
-def test_names_reach_the_trainer_as_the_system_has_them(tmp_path: Path) -> None:
+def test_file_names_reach_the_trainer_byte_for_byte(tmp_path: Path) -> None:
     names = [b"/data/caf\xe9.txt", "/data/\U0001f5f3 two\nlines.txt".encode()]
     given = TrainerData(trained=tuple(DataFile(path=name, field="body", encoding="cp1252") for name in names))
     path = hand_over(given, tmp_path)
@@ -124,7 +124,7 @@ def test_names_reach_the_trainer_as_the_system_has_them(tmp_path: Path) -> None:
     assert not list(tmp_path.iterdir())
 
 
-def test_pieces_meet_without_a_gap(tmp_path: Path) -> None:
+def test_reads_across_file_boundaries_are_exact(tmp_path: Path) -> None:
     draw = np.random.default_rng(0)
     parts = [draw.bytes(int(size)) for size in draw.integers(0, 20, 30)]
     paths = [tmp_path / str(number) for number in range(30)]
@@ -137,7 +137,7 @@ def test_pieces_meet_without_a_gap(tmp_path: Path) -> None:
         assert text.read(int(start), int(size)) == expected[start : start + size]
 
 
-def test_the_supervisor_hears_how_far_the_trainer_has_read(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_supervisor_receives_the_trainers_read_progress(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     clock = [0.0]
     monkeypatch.setattr("peers.data.handover.process_s", lambda: clock[0])
     trainer = ReadProgress(tmp_path)

@@ -82,13 +82,13 @@ def read(data: bytes, name: str, **how: str) -> list[str]:
 @pytest.mark.parametrize("name", WRITE)
 @settings(max_examples=example_count(25), database=None)
 @given(texts=st.lists(st.text(st.characters(exclude_categories=["Cs"])), max_size=6))
-def test_any_text_survives(name: str, pack: str, texts: list[str]) -> None:
+def test_text_round_trips_in_every_format(name: str, pack: str, texts: list[str]) -> None:
     # Without the setting, a TSV that reads two ways is refused (test_quoting.py).
     assert read(PACK[pack](WRITE[name](texts)), name + pack, quoting="csv") == texts
 
 
 @pytest.mark.parametrize("pack", PACK)
-def test_plain_text_comes_in_parts_that_follow_each_other(pack: str) -> None:
+def test_plain_text_is_streamed_in_consecutive_parts(pack: str) -> None:
     text = "Größe 三つ目\r\n\n" * 100_000
     parts = read(PACK[pack](text.encode()), f"a.txt{pack}")
     assert len(parts) > 1
@@ -97,7 +97,7 @@ def test_plain_text_comes_in_parts_that_follow_each_other(pack: str) -> None:
 
 @pytest.mark.parametrize("pack", PACK | MORE_PACKS)
 @pytest.mark.parametrize("name", [*WRITE, "a.txt", "wiki_00"])
-def test_no_bytes_crash_a_reader(name: str, pack: str) -> None:
+def test_corrupted_input_never_crashes_a_reader(name: str, pack: str) -> None:
     """Whole files with a few bytes changed or cut, and noise, are read or refused."""
     draw = random.Random(name + pack)
     texts = ['Ein Text, mit "Zitat"', "二つ目\nhier", "drei"] * 3
@@ -131,7 +131,7 @@ class Counted(io.BytesIO):
 
 @pytest.mark.parametrize("pack", PACK)
 @pytest.mark.parametrize("name", ["a.txt", "a.jsonl", "a.json", "a.csv"])
-def test_the_first_document_is_there_before_the_file_is_read(name: str, pack: str) -> None:
+def test_first_document_arrives_before_the_whole_file_is_read(name: str, pack: str) -> None:
     draw = random.Random(1)
     texts = [draw.randbytes(5000).hex() for _ in range(800)]
     file = Counted(PACK[pack](WRITE.get(name, json_lines)(texts)))
@@ -182,11 +182,11 @@ def test_a_code_page_is_used_when_it_is_given_and_proposed_when_not() -> None:
         "id;note;text\n1;see the text,text;Eins, zwei\n",
     ],
 )
-def test_tables_as_spreadsheets_and_people_write_them(text: str) -> None:
+def test_common_csv_dialects_are_read(text: str) -> None:
     assert [each.strip() for each in read(text.encode(), "a.csv")] == ["Eins, zwei"]
 
 
-def test_parquet_whose_writer_kept_text_as_bytes() -> None:
+def test_parquet_text_stored_as_bytes_is_decoded() -> None:
     written = io.BytesIO()
     pyarrow.parquet.write_table(pyarrow.table({"text": [b"gr\xc3\xb6\xc3\x9fer", b"zwei"]}), written)
     assert read(written.getvalue(), "a.parquet") == ["größer", "zwei"]
@@ -195,7 +195,7 @@ def test_parquet_whose_writer_kept_text_as_bytes() -> None:
         read(written.getvalue(), "a.parquet")
 
 
-def test_json_as_others_write_it() -> None:
+def test_nonstandard_and_empty_json_is_read() -> None:
     rows = b'{"score": NaN, "text": "a"}\n{"text": "half \\ud83d"}\n{"text": "\\ud83d\\ude00"}'
     expected = ["a", "half \ufffd", "\U0001f600"]
     assert read(rows, "a.jsonl") == read(rows, "a.json") == expected
@@ -236,7 +236,7 @@ def test_the_cause_is_named_and_the_content_is_not_shown(name: str, content: str
 
 
 @pytest.mark.parametrize("pack", [".gz", ".zst"])
-def test_a_packed_file_that_is_cut_off_or_not_packed_is_named(pack: str) -> None:
+def test_truncated_or_mislabelled_compressed_file_is_reported(pack: str) -> None:
     draw = random.Random(2)
     whole = PACK[pack](json_lines([draw.randbytes(5000).hex() for _ in range(300)]))
     with pytest.raises(DataError, match=rf"a\.jsonl{pack}, line \d\d+: the packed file is cut off"):
@@ -246,13 +246,13 @@ def test_a_packed_file_that_is_cut_off_or_not_packed_is_named(pack: str) -> None
 
 
 @pytest.mark.parametrize("name", ["a.txt", "a.jsonl", "a.csv", "a.parquet"])
-def test_a_small_file_that_unpacks_to_an_endless_one_is_refused(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_decompression_bomb_is_refused(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(compressed, "ALWAYS_ALLOWED_BYTES", 2**20)
     with pytest.raises(DataError, match="unpacks to more than 250 times its size"):
         read(zstd.compress(b"\n" * 2**22), f"{name}.zst")
 
 
-def test_a_line_has_a_limit_and_long_texts_are_below_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_long_texts_are_read_up_to_the_line_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     novel = "word " * 400_000
     for name in ("a.csv", "a.jsonl", "a.json"):
         assert read(WRITE[name]([novel]), name) == [novel]

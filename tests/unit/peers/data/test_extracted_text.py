@@ -91,7 +91,7 @@ _READ = {
 
 
 @pytest.mark.parametrize("name", _READ)
-def test_the_text_is_what_a_reader_sees(name: str) -> None:
+def test_extracted_text_is_the_visible_text(name: str) -> None:
     assert read(name, _READ[name][0]) == [_READ[name][1]]
 
 
@@ -178,7 +178,7 @@ def test_damaged_files_give_text_or_a_refusal_and_print_nothing(capfd: pytest.Ca
     assert capfd.readouterr() == ("", "")
 
 
-def test_base64_goes_wherever_the_parts_are_cut_and_other_long_words_stay() -> None:
+def test_base64_is_removed_across_part_boundaries_and_other_long_words_stay() -> None:
     kept = ", ".join(("ACGTacgt" * 99, "3141" * 99, "9f0a" * 99, "-" * 400, "src/main/Java2/" * 40, PICTURE[:88]))
     text = f"{kept} ![](data:image/png;base64,{PICTURE}) and\n{WRAPPED}\nMore text"
     for size in (1, 50, 999):

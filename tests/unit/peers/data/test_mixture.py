@@ -32,7 +32,7 @@ def scratch(tmp_path: Path) -> Path:
     return tmp_path
 
 
-def test_every_batch_and_the_held_out_text_have_the_shares(scratch: Path) -> None:
+def test_batches_and_held_out_text_follow_the_corpus_shares(scratch: Path) -> None:
     mixture = Mixture(scratch, TRAINING, seed=1)
     assert mixture.held_out()[:, 0].tolist() == [1] * 6 + [2] * 2
     assert all(sorted(batch_BL[:, 0]) == [1, 1, 1, 2] for batch_BL in islice(mixture.batches(), 500))
@@ -46,7 +46,7 @@ def test_a_withdrawn_corpus_leaves_its_share_to_the_others(scratch: Path) -> Non
         next(Mixture(scratch, TRAINING, seed=1).batches())
 
 
-def test_a_charter_without_shares_keeps_its_one_place_in_the_text(tmp_path: Path) -> None:
+def test_charter_without_shares_uses_a_single_mailbox(tmp_path: Path) -> None:
     mailbox.write_mixture(tmp_path, [Corpus(name=name, digest=name, bytes=1, tokens=1, licences=()) for name in "ab"])
     assert mailbox.read_mixture(tmp_path) == {tmp_path: 1.0}
 
@@ -61,7 +61,7 @@ def test_a_corpus_whose_shard_comes_late_gets_its_share_back(scratch: Path) -> N
     assert sorted(next(batches)[:, 0]) == [1, 1, 1, 2]
 
 
-def test_nobody_waits_for_a_withdrawn_corpus(scratch: Path) -> None:
+def test_trainer_does_not_wait_for_a_withdrawn_corpus(scratch: Path) -> None:
     mailbox.write_offer(mailbox.folder_of(scratch, "1"), ShardOffer(is_withdrawn=True))
     with socket.socket() as unused:
         assert Mixture(scratch, TRAINING, seed=1).await_first(TrainerEnd(unused)) == scratch

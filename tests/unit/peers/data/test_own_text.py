@@ -1,4 +1,4 @@
-"""A member's own text as tokens: packed once, for its owner alone, and gone with the text."""
+"""A member's own text is tokenized once into a private copy, which is erased when the text is withdrawn."""
 
 import errno
 import os
@@ -84,7 +84,7 @@ def test_conversations_in_bytes_are_packed_once_and_limit_attention(data: Path, 
     assert PackedText(folder).boundary not in (None, *range(256))
 
 
-def test_text_is_packed_once_under_its_label_and_for_its_owner(data: Path, tmp_path: Path) -> None:
+def test_text_is_packed_once_with_its_label_and_private_permissions(data: Path, tmp_path: Path) -> None:
     state = tmp_path / "state"
     folder, read = packed(data, state)
     assert read == sum(path.stat().st_size for path in data.glob("*.txt"))
@@ -98,7 +98,7 @@ def test_text_is_packed_once_under_its_label_and_for_its_owner(data: Path, tmp_p
     assert all(path.stat().st_mode & 0o077 == 0 for path in (folder.parent, *folder.iterdir()))
 
 
-def test_what_is_withdrawn_or_changed_is_in_no_copy(data: Path, tmp_path: Path) -> None:
+def test_withdrawn_or_changed_text_is_removed_from_the_packed_copy(data: Path, tmp_path: Path) -> None:
     state = tmp_path / "state"
     packed(data, state)
     (data / "b.txt").unlink()
@@ -111,7 +111,7 @@ def test_what_is_withdrawn_or_changed_is_in_no_copy(data: Path, tmp_path: Path) 
     assert not folder.parent.exists()
 
 
-def test_a_torn_copy_is_made_anew(data: Path, tmp_path: Path) -> None:
+def test_truncated_copy_is_packed_again(data: Path, tmp_path: Path) -> None:
     state = tmp_path / "state"
     folder, _ = packed(data, state)
     (shard,) = folder.glob("*.bin")
@@ -119,7 +119,7 @@ def test_a_torn_copy_is_made_anew(data: Path, tmp_path: Path) -> None:
     assert packed(data, state)[1] > 0
 
 
-def test_a_full_disk_is_a_sentence_and_leaves_nothing(
+def test_full_disk_gives_a_clear_error_and_leaves_nothing(
     data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(*_: object, **__: object) -> NoReturn:
@@ -131,7 +131,7 @@ def test_a_full_disk_is_a_sentence_and_leaves_nothing(
     assert not list((tmp_path / "state.packed").iterdir())
 
 
-def test_the_copy_lies_neither_among_the_data_nor_where_it_cannot_be_written(
+def test_copy_avoids_the_data_folder_and_unwritable_locations(
     data: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     beside, elsewhere = own.copy_locations(data / "state")
@@ -164,7 +164,7 @@ def test_a_node_cannot_open_the_copy(data: Path, tmp_path: Path) -> None:
     os.close(built.ruleset)
 
 
-def test_text_that_was_packed_for_other_tokens_is_packed_anew_as_text(data: Path, tmp_path: Path) -> None:
+def test_corpus_packed_with_another_tokenizer_is_retokenized(data: Path, tmp_path: Path) -> None:
     pack(data, tmp_path / "corpus", "--vocabulary", 257)
     folder, _ = packed(tmp_path / "corpus", tmp_path / "state")
     (shard,) = read_manifest(folder).shards

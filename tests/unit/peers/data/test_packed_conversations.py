@@ -112,7 +112,7 @@ def test_each_conversation_is_whole_and_comes_once_an_epoch_or_is_held_out(corpu
     assert not sampler.sentences
 
 
-def test_a_restart_goes_on_at_its_place(corpus: Path) -> None:
+def test_restarted_sampler_resumes_at_its_position(corpus: Path) -> None:
     whole = list(islice(PackedSampler(shards_of(corpus), 7, LENGTH, seed=1).batches(), 30))
     again = islice(PackedSampler(shards_of(corpus), 7, LENGTH, seed=1, drawn=35).batches(), 25)
     assert np.array_equal(whole[5:], list(again))
@@ -153,7 +153,7 @@ def test_show_and_verify_count_conversations(corpus: Path) -> None:
         assert said["shards"] == 2
 
 
-def test_nothing_takes_packed_conversations_for_plain_text(corpus: Path) -> None:
+def test_packed_conversations_are_never_mistaken_for_plain_text(corpus: Path) -> None:
     entry = describe_for_charter(corpus, ())
     assert serialization.required_release(entry) == "0.9"
     assert serialization.required_release(msgspec.structs.replace(entry, conversations=0)) != "0.9"

@@ -28,7 +28,7 @@ def test_special_strings_in_rows_stay_text(family: str, tmp_path: Path) -> None:
     assert said["warnings"][0].startswith("rows that spell the model's special tokens")
 
 
-def test_text_that_is_normalised_to_the_boundarys_string_ends_no_document(tmp_path: Path) -> None:
+def test_text_normalised_to_the_boundary_string_does_not_end_a_document(tmp_path: Path) -> None:
     write_rows(tmp_path / "text/a.jsonl", ["a \uff1c/s\uff1e b"])
     pack(tmp_path / "text", tmp_path / "out", *OPEN, "--tokenizer", given_tokenizer("unigram", tmp_path))
     assert texts(tmp_path / "out") == ["a </s> b"]
@@ -69,7 +69,7 @@ def test_pieces_do_not_depend_on_how_a_file_is_read(seed: int, monkeypatch: pyte
 @pytest.mark.parametrize(
     "text", ["some words and  more words.\n" * 40 + "end", "unbroken" * 100], ids=["words", "none"]
 )
-def test_a_long_document_gets_the_tokens_of_the_whole(
+def test_long_document_is_tokenized_as_if_in_one_piece(
     family: str, text: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pieces, "PIECE_BYTES", 50)
@@ -103,7 +103,9 @@ def test_loss_at_the_end_of_much_text_is_found(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("limit", "found"), [(1, [""]), (4, ["one"]), (7, ["one", "tw"]), (99, ["one", "two", "six"])])
-def test_tokens_limits_a_folder(limit: int, found: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tokens_option_limits_how_much_is_packed(
+    limit: int, found: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(writing, "_BATCH_BYTES", 1)
     write_rows(tmp_path / "text/a.jsonl", ["one", "two"])
     write_rows(tmp_path / "text/b.jsonl", ["six"])

@@ -34,7 +34,7 @@ def plain(texts: list[str], row: str = "{n}\tSPEAKER\t{text}\n") -> bytes:
         ['"Go" or "stay"', '"'],
     ],
 )
-def test_marks_in_a_table_without_quoting_are_text(texts: list[str], row: str) -> None:
+def test_quotation_marks_in_an_unquoted_table_are_text(texts: list[str], row: str) -> None:
     assert read(plain(texts, row), "a.tsv") == texts
 
 
@@ -43,14 +43,14 @@ def test_marks_in_a_table_without_quoting_are_text(texts: list[str], row: str) -
 @pytest.mark.parametrize(
     "texts", [OVER_ROWS, ['"Come in," she said.', "b"], ["two\nlines", "b"], ["a\ttab", "b"], ["a\tb\nc", '5"']]
 )
-def test_tables_of_pandas_stay_right(texts: list[str], style: int, columns: list[str]) -> None:
+def test_tables_written_by_pandas_are_read_correctly(texts: list[str], style: int, columns: list[str]) -> None:
     frame = pandas.DataFrame({"id": range(len(texts)), "text": texts})[columns]
     assert read(frame.to_csv(sep="\t", index=False, quoting=style).encode(), "a.tsv") == texts
 
 
 @settings(max_examples=example_count(300), database=None)
 @given(texts=st.lists(st.text('ab" \t\n,', min_size=1, max_size=8), max_size=5))
-def test_a_quoted_table_is_right_or_refused_with_the_setting(texts: list[str]) -> None:
+def test_quoted_table_is_read_correctly_or_refused_with_the_setting(texts: list[str]) -> None:
     try:
         assert read(table(texts, "\t"), "a.tsv") == texts
     except DataError as error:
@@ -70,7 +70,7 @@ def test_other_columns_never_become_text(texts: list[str]) -> None:
         assert "SPEAKER" not in "".join(found)
 
 
-def test_a_table_that_has_other_rows_in_each_way_is_refused() -> None:
+def test_table_with_ambiguous_quoting_is_refused() -> None:
     data = b'name\ttext\nAda\t"one\nBob\ttwo"\n'
     with pytest.raises(DataError, match=r'line 2: .* quoting = "none" .* quoting = "csv"'):
         read(data, "a.tsv")
@@ -78,7 +78,7 @@ def test_a_table_that_has_other_rows_in_each_way_is_refused() -> None:
     assert read(data, "a.tsv", quoting="csv") == ["one\nBob\ttwo"]
 
 
-def test_a_guess_is_told() -> None:
+def test_guessed_quoting_is_reported() -> None:
     remarks = Remarks()
     as_excel_writes = io.BytesIO(b'id\ttext\n1\tone\n2\t"two, three"\n')
     assert list(documents(as_excel_writes, "a.tsv", remarks=remarks)) == ["one", "two, three"]
@@ -89,7 +89,9 @@ def test_a_guess_is_told() -> None:
     ("first", "later"),
     [('"a, b"', OVER_ROWS), ('"a ""b"""', OVER_ROWS), ('"a, b"', ['"So," he said.']), ('"a"', ['"a ""b"""'])],
 )
-def test_a_later_row_that_contradicts_is_refused(first: str, later: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_later_row_that_contradicts_the_guessed_quoting_is_refused(
+    first: str, later: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(quoting, "_LOOKAHEAD_CHARACTERS", 50)
     with pytest.raises(DataError, match=r'line 12: .*quoting = "none"'):
         read(plain([first, *["filler"] * 9, *later]), "a.tsv")

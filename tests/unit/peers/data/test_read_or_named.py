@@ -1,4 +1,4 @@
-"""All content of a row is learnt as its writer meant it, or is named."""
+"""All content of a row is trained on as its author intended, or is reported as left out."""
 
 import json
 import random
@@ -86,11 +86,11 @@ def taken(row: Row, *named: str) -> Conversation:
 
 
 @pytest.mark.parametrize("name", SPELLINGS)
-def test_calls_results_and_reasoning_in_each_spelling(name: str) -> None:
+def test_tool_calls_results_and_reasoning_are_read_in_every_layout(name: str) -> None:
     assert taken(SPELLINGS[name]) == taken(AGENT)
 
 
-def test_damaged_spellings_are_read_or_refused() -> None:
+def test_damaged_layouts_are_read_or_refused() -> None:
     values = (None, 7, True, "", "Secret", [], {}, ["Secret"], [[]], [None], [{}], {"a": "Secret"}, float("nan"), "[{")
     check = ModelCheck(None)
     for seed in range(example_count(3000)):
@@ -114,13 +114,13 @@ def test_damaged_spellings_are_read_or_refused() -> None:
     "mark",
     [{"train": False}, {"loss": "False"}, {"masked": True}, {"loss_weight": 0.0}, {"loss_mask": 0}, {"label": False}],
 )
-def test_a_mark_holds_on_a_turn_a_part_and_a_row(mark: Row) -> None:
+def test_do_not_train_flag_applies_to_a_turn_a_part_and_a_row(mark: Row) -> None:
     assert taken({"messages": [Q, A | mark, Q, A]}).answers == (3,)
     assert taken({"messages": [Q, A | {"content": [{"text": "a"} | mark]}, Q, A]}, *mark).answers == (3,)
     assert conversation_of({"prompt": "q", "completion": "a"} | mark, "") is Cause.MARKED
 
 
-def test_what_is_not_understood_is_named() -> None:
+def test_unknown_fields_and_parts_are_reported() -> None:
     row = {"messages": [Q, A | {"weight": 0.5, "audio": {"id": "x"}}], "label": "law", "prompt": "q", "id": 1, "x": ""}
     assert taken(row, "weight", "audio", "label").answers == (1,)
     assert conversation_of(row | {"images": ["a.png"]}, "") is Cause.MEDIA
@@ -166,7 +166,7 @@ def test_context_beside_turns_follows_the_question_once(row: Row) -> None:
     ],
     ids=range(4),
 )
-def test_what_a_template_leaves_out_is_named(template: str, lost: list[str], tmp_path: Path) -> None:
+def test_content_that_a_template_drops_is_reported(template: str, lost: list[str], tmp_path: Path) -> None:
     found = ModelCheck(chat_tokenizer(tmp_path, template))(taken(AGENT))
     assert [each.what for each in found] == [
         f"conversations whose {each} the chat template leaves out" for each in lost
@@ -183,7 +183,7 @@ def test_keys_that_differ_in_every_row_and_many_files_give_few_lines() -> None:
     assert remarks.lines[0].startswith("0/a.jsonl: fields that are not read: '...' in 60 rows, 'key0' in 1 row")
 
 
-def test_commands_and_peers_say_the_same(tmp_path: Path) -> None:
+def test_commands_and_peers_give_the_same_warnings(tmp_path: Path) -> None:
     model = chat_tokenizer(tmp_path / "model", CHATML)
     data = tmp_path / "data"
     state = tmp_path / "state"

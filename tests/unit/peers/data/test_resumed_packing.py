@@ -1,4 +1,4 @@
-"""`tapestry corpus pack` goes on after an interruption, and gives the same bytes."""
+"""`tapestry corpus pack` resumes after an interruption, and writes the same bytes."""
 
 import errno
 import json
@@ -85,7 +85,7 @@ def interrupted(owner: object, name: str, call: int, fault: BaseException, *word
     ("owner", "name", "fault"),
     [(ShardWriter, "extend", FULL), (ShardWriter, "close", FULL), (Journal, "keep", KeyboardInterrupt())],
 )
-def test_the_same_command_goes_on_from_any_place(
+def test_packing_resumes_from_any_point_of_interruption(
     owner: object, name: str, fault: BaseException, text: Path, tmp_path: Path
 ) -> None:
     given = ("--tokenizer", given_tokenizer("llama", tmp_path), "--tokens", 3700)

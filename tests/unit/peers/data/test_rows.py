@@ -42,7 +42,7 @@ def test_rows_become_text_in_order(tmp_path: Path, suffix: str, field: str) -> N
     assert made.read_text() == "".join(f"{text}\n" for text in DOCUMENTS)
 
 
-def test_a_text_is_on_disk_before_it_has_its_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_converted_text_is_synced_before_it_is_renamed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A text that exists is not made again. So a power cut must never leave a torn one under that name."""
     synced: list[int] = []
     monkeypatch.setattr(os, "fsync", lambda descriptor: synced.append(os.fstat(descriptor).st_ino))
@@ -100,7 +100,7 @@ def test_a_bad_table_is_named(tmp_path: Path) -> None:
         as_text([tmp_path / "gone.jsonl"], {}, tmp_path)
 
 
-def test_datasets_is_imported_for_parquet_and_for_nothing_else(tmp_path: Path) -> None:
+def test_parquet_libraries_are_not_imported_for_json_lines(tmp_path: Path) -> None:
     rows = write(tmp_path / "rows.jsonl")
     code = (
         "import sys, pathlib; from peers.data.gather import DataFile, as_text_files; "

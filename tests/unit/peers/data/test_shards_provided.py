@@ -1,4 +1,4 @@
-"""The run's text in the trainer: each shard once, then the next, and never a wait but for the first."""
+"""The trainer reads the run's shards once each, in turn, and waits only for the first."""
 
 import socket
 from collections.abc import Iterator
@@ -35,7 +35,7 @@ def drawn(batches: Iterator[np.ndarray], count: int) -> list[int]:
     return [int(next(batches)[0, 0]) for _ in range(count)]
 
 
-def test_shards_come_one_after_another_and_the_last_again(tmp_path: Path) -> None:
+def test_shards_are_read_in_order_and_the_last_one_repeats(tmp_path: Path) -> None:
     one, two, three = (turn(tmp_path, number) for number in (1, 2, 3))
     mailbox.write_offer(tmp_path, ShardOffer(turns=(one,)))
     batches = ProvidedText(tmp_path, TRAINING, seed=5).batches()
@@ -54,7 +54,7 @@ def test_shards_come_one_after_another_and_the_last_again(tmp_path: Path) -> Non
     assert drawn(batches, 100)[-1] == 1
 
 
-def test_a_restart_goes_on_in_the_same_shard(tmp_path: Path) -> None:
+def test_restart_resumes_in_the_same_shard(tmp_path: Path) -> None:
     shard = turn(tmp_path, 1, tokens=1000)
     mailbox.write_offer(tmp_path, ShardOffer(turns=(shard,)))
     text = ProvidedText(tmp_path, TRAINING, seed=5)
@@ -66,7 +66,7 @@ def test_a_restart_goes_on_in_the_same_shard(tmp_path: Path) -> None:
     assert mailbox.read_progress(tmp_path).done == (("c", 1),)  # some 60 sequences are in it
 
 
-def test_shards_shorter_than_a_sequence_are_passed_over_or_named(
+def test_shards_shorter_than_a_sequence_are_skipped_or_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("peers.data.shards.provided._POLL_INTERVAL_S", 0.0)
@@ -78,7 +78,7 @@ def test_shards_shorter_than_a_sequence_are_passed_over_or_named(
         drawn(ProvidedText(tmp_path, TRAINING, seed=5).batches(), 1)
 
 
-def test_text_that_the_run_withdraws_ends_nothing_while_there_is_other_text(tmp_path: Path) -> None:
+def test_unreadable_shard_and_empty_offer_raise_distinct_errors(tmp_path: Path) -> None:
     gone = turn(tmp_path, 1)
     mailbox.write_offer(tmp_path, ShardOffer(turns=(gone,)))
     text = ProvidedText(tmp_path, TRAINING, seed=5)
@@ -101,7 +101,7 @@ def test_a_trainer_that_waits_for_the_first_shard_ends_with_its_node(tmp_path: P
         assert text.await_first(TrainerEnd(end)) == tmp_path
 
 
-def test_a_portion_interrupts_a_spare_shard_and_ends_at_its_place_after_a_restart(tmp_path: Path) -> None:
+def test_assigned_portion_interrupts_a_spare_shard_and_survives_a_restart(tmp_path: Path) -> None:
     portion = Portion(epoch=0, shards=(("c", 2),), tokens=100, start=25, stop=75)
     spare = turn(tmp_path, 1, tokens=1000)
     dealt = replace(turn(tmp_path, 2, tokens=41 * 16), portion=portion)

@@ -41,7 +41,7 @@ def shards(tmp_path: Path) -> list[Path]:
 
 
 @pytest.mark.parametrize("count", [1, 2, 3, 17, 256, 1000])
-def test_an_order_has_everything_once_and_depends_on_its_key(count: int) -> None:
+def test_permutation_is_complete_and_depends_on_its_key(count: int) -> None:
     one = permute(np.arange(count), count, 5)
     other = permute(np.arange(count), count, 6)
     assert sorted(one.tolist()) == list(range(count))
@@ -73,7 +73,7 @@ def test_two_peers_of_one_corpus_share_no_batch(shards: list[Path]) -> None:
     assert not epoch(1) & epoch(2)
 
 
-def test_a_restart_goes_on_where_it_was(shards: list[Path]) -> None:
+def test_restart_resumes_at_the_same_position(shards: list[Path]) -> None:
     whole = PackedSampler(shards, 3, LENGTH, seed=1)
     drawn = [batch for batch, _ in zip(whole.batches(), range(100), strict=False)]
     first = PackedSampler(shards, 3, LENGTH, seed=1)
@@ -83,7 +83,7 @@ def test_a_restart_goes_on_where_it_was(shards: list[Path]) -> None:
     assert all(np.array_equal(a, b) for a, b in zip(drawn[42:], again.batches(), strict=False))
 
 
-def test_the_place_is_kept_and_only_for_the_same_text(tmp_path: Path) -> None:
+def test_saved_position_applies_only_to_the_same_seed_and_corpus(tmp_path: Path) -> None:
     training = Training(batch_size=2, sequence_length=LENGTH)
 
     def place(seed: int = 1, corpus: str = "a") -> CorpusPosition:
@@ -132,7 +132,7 @@ def test_a_shard_that_is_cut_while_it_is_read_is_named(tmp_path: Path) -> None:
         next(batches)
 
 
-def test_positions_begin_anew_behind_each_document() -> None:
+def test_position_ids_restart_after_each_document() -> None:
     tokens_BL = torch.tensor([[5, 0, 7, 8, 0, 9], [0, 0, 1, 2, 3, 4]])
     assert positions(tokens_BL, boundary=0).tolist() == [[0, 1, 0, 1, 2, 0], [0, 0, 0, 1, 2, 3]]
 
@@ -160,7 +160,7 @@ def test_packed_tokens_are_read_at_millions_a_second(tmp_path: Path) -> None:
     assert 400 * 8 * 1024 / (time.process_time() - began) > 5e6
 
 
-def test_a_document_sees_its_bos_also_where_that_token_ends_documents() -> None:
+def test_bos_starts_a_document_even_if_it_is_also_the_boundary_token() -> None:
     assert positions(torch.tensor([[2, 5, 6, 2, 2, 7, 8]]), 2, bos=2).tolist() == [[0, 1, 2, 0, 0, 1, 2]]
 
 

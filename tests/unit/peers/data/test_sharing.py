@@ -75,7 +75,7 @@ def new(place: Path, *more: object, code: int = 0) -> str:
     return tapestry("charter", "new", place / "run.toml", *words, "--open", *config, *more, code=code)
 
 
-def test_a_charter_names_what_the_run_provides(tmp_path: Path) -> None:
+def test_charter_lists_the_shared_corpus(tmp_path: Path) -> None:
     corpus = make_corpus(tmp_path)
     new(tmp_path, "--corpus", corpus, "--share")
     charter = files.read(tmp_path / "run.toml").charter
@@ -94,7 +94,7 @@ def test_a_charter_names_what_the_run_provides(tmp_path: Path) -> None:
     assert f"{packed.tokens:,} tokens" in shown
 
 
-def test_without_share_a_corpus_gives_its_tokens_alone(tmp_path: Path) -> None:
+def test_corpus_is_not_shared_without_the_share_option(tmp_path: Path) -> None:
     corpus = make_corpus(tmp_path)
     new(tmp_path, "--corpus", corpus)
     assert files.read(tmp_path / "run.toml").charter.data.corpora == ()
@@ -110,7 +110,7 @@ def test_without_share_a_corpus_gives_its_tokens_alone(tmp_path: Path) -> None:
         ({"more": 'isolation = "confined"'}, (), "which nobody can demand of text that everybody has"),
     ],
 )
-def test_text_that_is_not_free_is_refused(
+def test_text_that_may_not_be_shared_is_refused(
     tmp_path: Path, made: dict[str, Any], more: tuple[str, ...], cause: str
 ) -> None:
     corpus = make_corpus(tmp_path, **made)
@@ -125,7 +125,7 @@ def test_a_label_that_was_made_stricter_after_packing_counts(tmp_path: Path) -> 
     assert "is labelled sovereign" in new(tmp_path, "--corpus", corpus, "--share", code=1)
 
 
-def test_corpora_of_one_run_have_the_same_tokens(tmp_path: Path) -> None:
+def test_corpora_of_one_run_must_use_the_same_tokenizer(tmp_path: Path) -> None:
     one = make_corpus(tmp_path, "one")
     other = make_corpus(tmp_path, "two")
     (other / "tokenizer" / "tokenizer_config.json").write_text("{}")
@@ -136,7 +136,7 @@ def test_corpora_of_one_run_have_the_same_tokens(tmp_path: Path) -> None:
     assert "--share is for text that --corpus names" in new(tmp_path, "--share", code=2)
 
 
-def test_contents_are_taken_anew_when_a_file_has_changed(tmp_path: Path) -> None:
+def test_content_digests_are_recomputed_when_a_file_changes(tmp_path: Path) -> None:
     corpus = make_corpus(tmp_path)
     packed = read_manifest(corpus)
     before, contents = load_contents(corpus, packed)
@@ -146,7 +146,7 @@ def test_contents_are_taken_anew_when_a_file_has_changed(tmp_path: Path) -> None
     assert load_contents(corpus, packed)[0] != before
 
 
-def test_a_bootstrap_node_gives_only_what_the_charter_names(tmp_path: Path) -> None:
+def test_bootstrap_node_serves_only_corpora_in_the_charter(tmp_path: Path) -> None:
     one = make_corpus(tmp_path, "one")
     other = make_corpus(tmp_path, "two")
     named = [describe_for_charter(one, ())]

@@ -1,4 +1,4 @@
-"""Peers of the pilot without a process."""
+"""Creates peers of the demo without starting a process."""
 
 from pathlib import Path
 from unittest.mock import Mock

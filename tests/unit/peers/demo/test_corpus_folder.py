@@ -1,4 +1,4 @@
-"""A user's folder per region."""
+"""Reading the demo's `--data` folder, which has one subfolder for each region."""
 
 import lzma
 from pathlib import Path

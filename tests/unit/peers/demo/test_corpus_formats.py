@@ -1,4 +1,4 @@
-"""The three small readers: manual pages, HTML, gettext."""
+"""Extracting the demo's text from manual pages, HTML and gettext files."""
 
 from peers.demo.text import groff, markup, plone
 
@@ -39,7 +39,7 @@ Schluss\h'-04'.
 """
 
 
-def test_a_manual_page_gives_its_prose() -> None:
+def test_prose_is_extracted_from_a_manual_page() -> None:
     assert [" ".join(text.split()) for text in groff.paragraphs(MANUAL)] == [
         "mount - ein Dateisystem einhängen",
         "Siehe umount(8) und zwei Wörter .",

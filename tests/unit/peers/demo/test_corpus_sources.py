@@ -1,4 +1,4 @@
-"""Fetching with tools replaced at the subprocess boundary: the command lines, the failures, and the cache."""
+"""Downloading the demo's corpus with mocked subprocesses: the command lines, the failures, and the cache."""
 
 import gzip
 import hashlib
@@ -103,7 +103,7 @@ def test_debian_text_is_cleaned_and_free_of_held_out_paragraphs(
     assert said
 
 
-def test_the_second_time_nothing_is_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cached_corpus_needs_no_download(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     tools = Tools(monkeypatch, debian_answer)
     first = prepare(tmp_path, lambda _: None)
     before = len(tools.commands)
@@ -121,7 +121,7 @@ def test_a_damaged_cache_is_fetched_again(tmp_path: Path, monkeypatch: pytest.Mo
     assert tools.count("download") == 2
 
 
-def test_lists_of_our_own_when_the_systems_do_not_serve(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_private_apt_lists_are_used_if_the_system_lists_fail(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def answer(command: Sequence[str], folder: Path) -> int:
         own = any(word.startswith("Dir::State::Lists=") for word in command)
         if "update" in command:
@@ -184,7 +184,7 @@ def test_an_unknown_wheel_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyP
         prepare(tmp_path / "cache", lambda _: None, prefer="plone")
 
 
-def test_no_source_at_all_is_one_sentence_with_both_causes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_error_names_both_causes_if_both_sources_fail(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def answer(command: Sequence[str], folder: Path) -> int:
         if command[0] == "apt-get":
             raise subprocess.TimeoutExpired(command, 5)

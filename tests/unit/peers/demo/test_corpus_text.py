@@ -51,7 +51,7 @@ def test_short_paragraphs_are_copies_only_when_equal() -> None:
     assert cleaning.without_copies(["Abbrechen", "Abbruch"], ["Abbrechen"], 50) == ["Abbruch"]
 
 
-def test_capped_counts_bytes_with_newlines() -> None:
+def test_size_limit_counts_bytes_with_newlines() -> None:
     assert cleaning.take_within_limit(["ää", "bbb", "c"], 5) == ["ää"]
     assert cleaning.take_within_limit(["ää", "bbb", "c"], 9) == ["ää", "bbb"]
 

@@ -1,4 +1,4 @@
-"""The models that the pilot's Shared Base is compared with: their inner steps are those of the built-in trainer."""
+"""The demo's baseline models, which the Shared Base is compared with, train like the built-in trainer."""
 
 import threading
 from pathlib import Path
@@ -45,14 +45,14 @@ def test_a_replay_makes_the_steps_of_the_built_in_trainer(shard: Path, tmp_path:
     np.testing.assert_allclose(moved_N, 0.5 * sum(updates), rtol=1e-4, atol=1e-6)
 
 
-def test_one_peer_in_the_clear_is_that_peer_training_alone(shard: Path) -> None:
+def test_one_unmasked_peer_equals_that_peer_training_alone(shard: Path) -> None:
     alone = replay(shard).train_alone([(1, "ada", NEW.inner_steps), (2, "ada", NEW.inner_steps)])
     np.testing.assert_allclose(
         vector_of(replay(shard).train_together({1: ["ada"], 2: ["ada"]})), vector_of(alone), atol=1e-6
     )
 
 
-def test_two_peers_in_the_clear_move_the_base_by_their_mean(shard: Path) -> None:
+def test_two_unmasked_peers_move_the_base_by_their_mean(shard: Path) -> None:
     ada_N, bo_N = (vector_of(replay(shard).train_alone([(1, peer, NEW.inner_steps)])) for peer in ("ada", "bo"))
     assert np.abs(ada_N - bo_N).max() > 1e-4
     np.testing.assert_allclose(
@@ -60,7 +60,7 @@ def test_two_peers_in_the_clear_move_the_base_by_their_mean(shard: Path) -> None
     )
 
 
-def test_a_steered_rate_counts_after_the_round_that_carries_it(shard: Path) -> None:
+def test_amended_learning_rate_applies_after_the_round_that_commits_it(shard: Path) -> None:
     updates = [(number, "ada", NEW.inner_steps) for number in (1, 2)]
     stopped = replay(shard, steering=Steering(command="", inner_lr=0.0, from_round=1)).train_alone(updates)
     np.testing.assert_array_equal(vector_of(stopped), vector_of(replay(shard).train_alone(updates[:1])))

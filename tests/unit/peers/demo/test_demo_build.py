@@ -115,7 +115,7 @@ def page(result: Result, folder: Path) -> str:
     return write_report(document(bare), folder).read_text("utf-8")
 
 
-def test_scores_are_those_of_the_last_stage_that_the_gate_let_pass() -> None:
+def test_scores_come_from_the_last_accepted_stage() -> None:
     refused = (stage("cpt", "eu", 0.25), stage("sft", "eu", 1.5, refused="too much"))
     none = (stage("cpt", "east-asia", 1.0, refused="no good"),)
     models = {"eu": model("eu", refused), "east-asia": model("east-asia", none)}
@@ -168,7 +168,7 @@ def test_the_drawing_has_every_stage_and_every_signature(tmp_path: Path) -> None
     assert "http" not in drawing
 
 
-def test_a_refused_stage_and_a_changed_ledger_are_said(tmp_path: Path) -> None:
+def test_refused_stage_and_changed_ledger_are_reported(tmp_path: Path) -> None:
     models = {
         "eu": model("eu", (stage("cpt", "eu", -0.5), stage("sft", "eu", 1.0, refused="ko: forgotten"))),
         "east-asia": model("east-asia", (stage("cpt", "east-asia", 1.0, refused="a canary"),)),
@@ -246,7 +246,7 @@ def test_statements_are_read_as_the_commands_print_them() -> None:
     )
 
 
-def test_what_left_is_counted_by_kind_and_place(tmp_path: Path) -> None:
+def test_sent_bytes_are_counted_by_kind_and_destination(tmp_path: Path) -> None:
     ids = [Identity.generate().peer_id for _ in range(4)]
     first, second, abroad, bootstrap = ids
     peers = [
@@ -289,7 +289,7 @@ def test_what_left_is_counted_by_kind_and_place(tmp_path: Path) -> None:
     assert found["eu"].ledgers[first].verdict == "self-consistent, unwitnessed"
 
 
-def test_a_ledger_that_is_gone_is_an_error_with_its_name(tmp_path: Path) -> None:
+def test_missing_ledger_is_an_error(tmp_path: Path) -> None:
     peer = peer_of(EU, "eu", tmp_path)
     with pytest.raises(StateError, match="cannot read the ledger"):
         ledger_digests([peer])

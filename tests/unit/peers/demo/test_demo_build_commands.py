@@ -171,9 +171,7 @@ def test_every_region_gives_its_commands_in_order_and_two_work_at_a_time(
     assert all((tmp_path / "sovereign" / region / "recipe.toml").is_file() for region in REGIONS)
 
 
-def test_a_refused_stage_leaves_the_model_before_it_which_is_signed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_model_from_before_a_refused_stage_is_signed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     refused = record(stage(1, "accepted", 3.5), stage(2, "refused", 9.0))
     answers = answered(monkeypatch, east_asia=refused)
     said = list[str]()
@@ -199,16 +197,14 @@ def test_a_failure_names_the_region_and_ends_the_others(tmp_path: Path, monkeypa
     assert answers.of("east-asia") == WHOLE[:2]
 
 
-def test_without_namespaces_the_commands_have_the_network_and_it_is_said(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_network_access_without_namespaces_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     answers = answered(monkeypatch, apart=False)
     models = made(tmp_path)
     assert ["build", "run"] in answers.of("eu")
     assert all(model.has_network for model in models.values())
 
 
-def test_lacking_libraries_are_named_before_anything_is_done(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_libraries_are_reported_before_any_work(monkeypatch: pytest.MonkeyPatch) -> None:
     require_libraries()
     monkeypatch.setattr("peers.tools.build.console.find_spec", lambda name: None if name == "trl" else object())
     with pytest.raises(UsageError, match=r'own models need trl: .* -m pip install "tapestry-swarm\[build\]"'):

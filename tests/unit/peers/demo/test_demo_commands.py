@@ -1,4 +1,4 @@
-"""The pilot's commands: real ones write its charter, and made-up ones show when a peer joins and one is killed."""
+"""The demo's commands: real ones write its charter, and mocked ones show when a peer joins and when one is killed."""
 
 import io
 from pathlib import Path
@@ -27,7 +27,7 @@ from tests.unit.peers.demo.peers import peer_of
 from tests.unit.peers.demo.test_demo_privacy import texts
 
 
-def test_options_become_words() -> None:
+def test_options_become_command_line_arguments() -> None:
     options = {"--flag": True, "--no": False, "--none": None, "--zero": 0, "--each": ["a", Path("b")]}
     assert format_options(options) == ["--flag", "--zero", "0", "--each", "a", "--each", "b"]
 
@@ -69,9 +69,7 @@ def test_the_charter_masks_across_regions_and_one_tokenizer_serves_all(tmp_path:
 
 
 @pytest.mark.parametrize(("counted_from", "killed_after"), [(9, 9), (20, 16)])
-def test_the_kill_waits_for_the_second_peer_but_not_for_ever(
-    counted_from: int, killed_after: int, tmp_path: Path
-) -> None:
+def test_kill_waits_for_the_second_peer_but_not_forever(counted_from: int, killed_after: int, tmp_path: Path) -> None:
     members = [peer_of(name, name, tmp_path).member for name in ("eu", "asia", "sea")]
     consortium = Mock(members=members, peer_id=str, key=Path)
     shown = io.StringIO()
@@ -95,7 +93,7 @@ def test_the_kill_waits_for_the_second_peer_but_not_for_ever(
     assert [call.args[0] for call in commands.start.call_args_list] == ["peer"] * 4 + ["run"]
 
 
-def test_a_spent_budget_ends_the_pilot_once_too_few_members_train(tmp_path: Path) -> None:
+def test_spent_privacy_budgets_end_the_demo_once_too_few_members_train(tmp_path: Path) -> None:
     run = SharedRounds(Settings(rounds=25, out=tmp_path, seed=0, privacy="dp"), Mock(), Mock(), Mock())
     eu, _, sea, fresh = run.peers = [peer_of(name, name, tmp_path) for name in ("eu", "asia", "sea", "sea")]
 

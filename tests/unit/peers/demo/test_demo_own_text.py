@@ -1,4 +1,4 @@
-"""A pilot member's text for its own model: none of it is shared, all of it is labelled, and the examples are real."""
+"""A demo member's text for its own model: none of it is shared, all of it is labelled, and the examples are real."""
 
 import random
 from pathlib import Path
@@ -90,7 +90,7 @@ def test_every_kept_file_is_private_bound_to_its_member_and_for_builds_alone(pil
             files_for(labelled, Use.SHARED_BASE)
 
 
-def test_the_build_is_allowed_its_recipe_at_home_and_nowhere_else(pilot_data: PilotData, tmp_path: Path) -> None:
+def test_build_recipe_is_allowed_only_in_the_members_country(pilot_data: PilotData, tmp_path: Path) -> None:
     import tomli_w
 
     member = pilot_data.members[0]
@@ -124,7 +124,7 @@ def test_the_build_is_allowed_its_recipe_at_home_and_nowhere_else(pilot_data: Pi
         assert set(held_out) == {"de", "fr", "ja", "vi"}, "what is trained on, and what is to be remembered"
 
 
-def test_what_is_scored_is_what_the_pilot_scores(pilot_data: PilotData) -> None:
+def test_builds_are_scored_on_the_demos_held_out_text(pilot_data: PilotData) -> None:
     for member in pilot_data.members:
         assert member.own is not None
         for language, path in pilot_data.corpus.held_out.items():
@@ -150,7 +150,7 @@ def test_examples_are_what_the_trainers_take_and_real_text(pilot_data: PilotData
         assert any(text.startswith(choice["rejected"]) for text in french)
 
 
-def test_with_one_language_the_worse_answer_is_the_real_one_in_disorder() -> None:
+def test_with_one_language_the_rejected_answer_is_the_shuffled_real_one() -> None:
     draw = random.Random(0)
     words = " ".join(f"word{number}" for number in range(60))
     letters = "".join(chr(0x3042 + number) for number in range(80))
@@ -165,7 +165,7 @@ def test_with_one_language_the_worse_answer_is_the_real_one_in_disorder() -> Non
 
 @pytest.mark.parametrize("text", ["plain words and more of them", "あいうえおかきくけこ", "ein Wort", ""])
 @pytest.mark.parametrize("limit", [5, 11, 16])
-def test_a_beginning_is_whole_characters_within_the_limit(text: str, limit: int) -> None:
+def test_truncation_keeps_whole_characters_within_the_limit(text: str, limit: int) -> None:
     start = truncate_text(text, limit)
     assert text.startswith(start)
     assert len(start.encode()) <= limit

@@ -1,4 +1,4 @@
-"""The pilot under a privacy tier: shares of text, how ledgers and events are read, and the page."""
+"""The demo under a privacy tier: how text is divided, how ledgers and events are read, and the report page."""
 
 import random
 import tomllib
@@ -78,7 +78,7 @@ def test_text_that_demands_another_tier_is_refused(tmp_path: Path) -> None:
         prepare_data(settings, lambda _: None)
 
 
-def test_events_say_what_was_spent_and_when_it_ended() -> None:
+def test_events_give_the_privacy_spent_and_the_round_it_ran_out() -> None:
     def told(epsilon: float, steps: int) -> events.PrivacySpent:
         return events.PrivacySpent(
             round=1,
@@ -100,7 +100,7 @@ def test_events_say_what_was_spent_and_when_it_ended() -> None:
     assert summarize_privacy("eu", [plain]) == PeerPrivacy(member="eu", protections=("licence",))
 
 
-def test_the_wire_shows_parts_of_another_size_and_parts_abroad(tmp_path: Path) -> None:
+def test_ledger_summary_counts_unmasked_and_cross_region_parts(tmp_path: Path) -> None:
     regions = {EU: "eu", ASIA: "asia", SEA: "asia"}
     paths = {peer: tmp_path / f"{peer}.jsonl" for peer in (EU, ASIA)}
     masked = [wire.encode(wire.Part(chunk, memoryview(bytes(2 * GRID.length(chunk))))) for chunk in range(2)]
@@ -206,7 +206,7 @@ def test_the_page_shows_what_masked_sums_put_on_the_wire(tmp_path: Path) -> None
     assert "More noise" not in text
 
 
-def test_text_that_somebody_brought_is_trained_on_as_bytes(tmp_path: Path) -> None:
+def test_user_supplied_text_is_trained_on_as_bytes(tmp_path: Path) -> None:
     terms = Settings(rounds=2, out=tmp_path, seed=0, data=tmp_path).setup
     assert (terms.batch_size, terms.sequence_length, terms.inner_lr) == (4, 256, 2e-3)
     assert (terms.members_per_region, terms.masks_across_regions, terms.dp) == (1, True, None)

@@ -1,4 +1,4 @@
-"""The pilot's report on made-up numbers: its conclusions and pictures, and that all text in it is escaped."""
+"""The demo's report on made-up numbers: its conclusions and plots, and that all text in it is escaped."""
 
 import re
 from html.parser import HTMLParser
@@ -184,7 +184,7 @@ def test_averages_and_headline() -> None:
 
 
 @LONG
-def test_an_unequal_base_is_shown(tmp_path: Path) -> None:
+def test_differing_base_digests_are_shown(tmp_path: Path) -> None:
     digests = {EU: DIGEST, ASIA: DIGEST, LATE: "cd" * 32}
     result = msgspec.structs.replace(made_up(), base_digests=digests)
     text = readable(write_report(document(result), tmp_path))
@@ -229,7 +229,7 @@ def test_a_run_with_nothing_to_show_still_has_a_report(tmp_path: Path) -> None:
     assert list(tmp_path.glob("*.png")) == []
 
 
-def test_a_short_run_without_kill_and_join_is_drawn() -> None:
+def test_plots_are_drawn_for_a_short_run_without_kill_or_join() -> None:
     result = msgspec.structs.replace(made_up(2), killed=None, joined=None, steering=None)
     drawn = plots.draw(result, plots.DARK)
     assert set(drawn) == {"bits_per_byte", "loss", "rounds", "bytes_sent"}

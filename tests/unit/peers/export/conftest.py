@@ -1,4 +1,4 @@
-"""Folders for all tests here; no test may change them."""
+"""Folders that all export tests share. No test may change them."""
 
 from pathlib import Path
 

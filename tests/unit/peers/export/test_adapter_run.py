@@ -134,7 +134,7 @@ def test_a_kill_during_the_final_export_stops_neither_the_next_start_nor_its_exp
     assert not list(bare.rglob("half.*"))
 
 
-def test_every_source_scores_and_writes_the_same_beside_the_frozen_model(
+def test_every_source_gives_the_same_loss_and_sample_with_the_frozen_model(
     state: Path, adapter: Path, merged: Path, checkpoint: Path, cache: Path, text: Path
 ) -> None:
     shutil.copytree(checkpoint, cache)
@@ -229,7 +229,7 @@ def test_a_build_begins_with_the_merged_model_in_16_bits(state: Path, tmp_path: 
 
 
 @LAB
-def test_a_member_trains_signs_and_takes_home_its_own_derivative(state: Path, key: Path, tmp_path: Path) -> None:
+def test_member_trains_signs_and_exits_with_its_own_derivative(state: Path, key: Path, tmp_path: Path) -> None:
     build = tmp_path / "build"
     member = Member(tmp_path / "data")
     tapestry("build", "new", build, "--base", state, "--data", member.folder, "--jurisdiction", "DE")

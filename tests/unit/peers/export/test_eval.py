@@ -1,4 +1,4 @@
-"""`tapestry eval`: the loss of plain transformers, the ways to round 0, and the text with and without a policy."""
+"""`tapestry eval`: its loss matches transformers, how it finds the initial weights, and how a policy limits it."""
 
 import asyncio
 import json
@@ -44,7 +44,7 @@ def plain_loss(folder: Path) -> float:
     return float(np.average(losses, weights=[ids.numel() - 1 for ids in rows]))
 
 
-def test_an_export_is_scored_beside_its_origin(
+def test_export_is_scored_against_its_original_model(
     exported: Path, checkpoint: Path, text: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(hub, "find_cached_snapshot", {ORIGIN: checkpoint}.get)
@@ -57,7 +57,9 @@ def test_an_export_is_scored_beside_its_origin(
     assert (short["tokens"], short["bytes"]) == (found["tokens"], found["bytes"])
 
 
-def test_byte_tokens_find_round_0_by_checkpoint_or_seed(of_bytes: Path, text: Path, tmp_path: Path) -> None:
+def test_byte_token_model_finds_its_initial_weights_by_checkpoint_or_seed(
+    of_bytes: Path, text: Path, tmp_path: Path
+) -> None:
     tapestry("export", of_bytes, "--out", tmp_path / "m")
     found = told("eval", of_bytes, "--text", text)
     assert found == told("eval", tmp_path / "m", "--text", text)
@@ -65,7 +67,7 @@ def test_byte_tokens_find_round_0_by_checkpoint_or_seed(of_bytes: Path, text: Pa
     assert found["round0"]["loss"] == told("eval", of_bytes, "--text", text, "--round", 0)["loss"] != found["loss"]
 
 
-def test_a_missing_round_0_is_explained_and_can_be_given(
+def test_missing_initial_weights_are_explained_and_can_be_given(
     exported: Path, checkpoint: Path, adopted: Path, text: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def offline(model: str) -> NoReturn:
@@ -84,7 +86,7 @@ def test_a_missing_round_0_is_explained_and_can_be_given(
 
 
 @pytest.mark.parametrize(("origin", "kept"), [("folder", [3, 2, 0]), (ORIGIN, [3, 2]), ("", [3, 2])])
-def test_peers_keep_a_round_0_that_nothing_else_gives(origin: str, kept: list[int], tmp_path: Path) -> None:
+def test_peers_keep_initial_weights_that_have_no_other_source(origin: str, kept: list[int], tmp_path: Path) -> None:
     charter = make_charter(3)
     store = DiskStore(tmp_path)
     run = Run(msgspec.structs.replace(charter, model=msgspec.structs.replace(charter.model, origin=origin)))
@@ -102,7 +104,7 @@ def test_the_limit_is_stated_and_shared_between_files(of_bytes: Path, text: Path
     assert "the limit is --max-tokens 500" in said
 
 
-def test_a_policy_decides_wherever_it_lies(of_bytes: Path, tmp_path: Path) -> None:
+def test_policy_applies_from_any_parent_or_child_folder(of_bytes: Path, tmp_path: Path) -> None:
     member = Member(tmp_path / "data")
     words = ("eval", of_bytes, "--max-tokens", 500, "--text")
     for folder in (member.folder, tmp_path):

@@ -145,7 +145,7 @@ def test_options_reach_the_harness_and_the_table(of_bytes: Path, exported: Path,
     assert "--tasks" in tapestry(*words[:2], "--text", exam, "--chat", code=2)
 
 
-def test_no_code_runs_unasked(of_bytes: Path, exam: Path) -> None:
+def test_task_code_runs_only_with_allow_code(of_bytes: Path, exam: Path) -> None:
     ran = exam.with_name("ran")
     exam.with_name("own.py").write_text(f"open({str(ran)!r}, 'w').close()\ndef text(row): return row['question']\n")
     exam.with_name("_common").write_text("description: !function own.text\n")
@@ -233,7 +233,7 @@ def test_a_policy_decides_on_the_data_of_a_task(of_bytes: Path, tmp_path: Path) 
 
 
 @pytest.mark.parametrize("folder", ["arc", pytest.param("", marks=LAB)])
-def test_the_harness_s_names_are_known_and_need_the_hub(
+def test_harness_task_names_are_recognised_and_need_the_hub(
     of_bytes: Path, folder: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     import lm_eval.tasks

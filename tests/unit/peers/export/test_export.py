@@ -42,7 +42,7 @@ from tests.unit.peers.leaving.test_bundle import tapestry
 from tests.unit.peers.lineage.folders import ME
 
 
-def test_an_export_is_the_base_in_its_original_dtype(adopted: Path, exported: Path, checkpoint: Path) -> None:
+def test_export_is_the_base_in_its_original_dtype(adopted: Path, exported: Path, checkpoint: Path) -> None:
     assert AutoModelForCausalLM.from_pretrained(exported).dtype == torch.bfloat16
     verified = verify_base(adopted, None)
     assert np.array_equal(flatten_parameters(load_model(exported)), torch.tensor(verified.base_N[:]).bfloat16().float())
@@ -56,14 +56,14 @@ def test_an_export_is_the_base_in_its_original_dtype(adopted: Path, exported: Pa
     assert len({path.stat().st_mode for path in exported.iterdir()}) == 1
 
 
-def test_an_earlier_round_in_float32_leaves_the_state_folder_alone(adopted: Path, tmp_path: Path) -> None:
+def test_exporting_an_earlier_round_leaves_the_state_folder_unchanged(adopted: Path, tmp_path: Path) -> None:
     before = {path: path.stat().st_mtime_ns for path in (adopted, *adopted.rglob("*"))}
     assert told("export", adopted, "--out", tmp_path / "m", "--round", 1, "--dtype", "float32")["round"] == 1
     assert np.array_equal(flatten_parameters(load_model(tmp_path / "m")), verify_base(adopted, 1).base_N[:])
     assert before == {path: path.stat().st_mtime_ns for path in (adopted, *adopted.rglob("*"))}
 
 
-def test_a_large_state_is_replayed_in_files_and_never_in_a_tmp_that_is_memory(
+def test_large_state_is_replayed_on_disk_and_never_in_tmpfs(
     adopted: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     wanted_N = verify_base(adopted, 1).base_N[:]
@@ -104,7 +104,7 @@ def test_a_gguf_comes_with_card_and_licence(adopted: Path, tmp_path: Path) -> No
     assert "llama.cpp reads" in tapestry("sample", tmp_path / "m", "a", code=2)
 
 
-def test_a_peer_that_moves_on_meanwhile_is_followed(
+def test_export_follows_a_peer_that_commits_a_round_meanwhile(
     of_bytes: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     state = Path(shutil.copytree(of_bytes, tmp_path / "state"))
@@ -164,7 +164,7 @@ def test_a_signal_ends_a_download_whose_transport_swallows_exceptions() -> None:
         run_until_signal(download())
 
 
-def test_strangers_text_stays_text(tmp_path: Path) -> None:
+def test_untrusted_charter_text_is_escaped_in_the_model_card(tmp_path: Path) -> None:
     text = 'x"`\n---\ngated: true\n<script>\x1b[2J'
     charter = make_charter(3)
     model = msgspec.structs.replace(charter.model, origin=text, licence=text)

@@ -172,7 +172,7 @@ def test_a_real_model_writes_the_same_text(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("samples", [False, True])
-def test_dtype_templates_settings_and_licence_go_along(tmp_path: Path, samples: bool) -> None:
+def test_gguf_includes_dtype_templates_settings_and_licence(tmp_path: Path, samples: bool) -> None:
     save_with(tmp_path, with_bos(byte_level()), "bfloat16")
     settings = {"eos_token_id": [7, 1], "do_sample": samples, "temperature": 0.5, "top_k": 20}
     (tmp_path / "generation_config.json").write_text(json.dumps(settings))
@@ -197,7 +197,7 @@ def test_dtype_templates_settings_and_licence_go_along(tmp_path: Path, samples: 
     assert {(len(each.shape), each.tensor_type.name) for each in file.tensors} == {(1, "F32"), (2, "BF16")}
 
 
-def test_the_context_ends_with_a_sliding_window(tmp_path: Path) -> None:
+def test_context_length_is_limited_to_the_sliding_window(tmp_path: Path) -> None:
     save_model(tmp_path, "mistral", {"sliding_window": 32})
     assert GGUFReader(converted(tmp_path)).fields["llama.context_length"].contents() == 32
 
@@ -236,7 +236,7 @@ def test_other_tokenizers_are_refused(tmp_path: Path, make: Callable[[], Tokeniz
     assert not list(tmp_path.glob("*.gguf"))
 
 
-def test_a_refusing_disk_is_named_and_leaves_no_file(tmp_path: Path) -> None:
+def test_disk_write_error_is_reported_and_leaves_no_file(tmp_path: Path) -> None:
     save_model(tmp_path, "llama", {"intermediate_size": 8192})
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (10**7, limits[1]))

@@ -48,7 +48,7 @@ def test_every_layout_and_container_gives_the_same_exam(rows: tuple[dict[str, An
         assert read(path) == (EXAM, []), path.name
 
 
-def test_a_passage_comes_first_and_doubts_are_named(tmp_path: Path) -> None:
+def test_context_precedes_the_question_and_ambiguous_answers_warn(tmp_path: Path) -> None:
     found, (unread, doubt) = read(tmp_path / "a.csv", "question,A,B,answer,Context,hint\nHow many?,1,2,1,One cat.,x\n")
     assert found == [("One cat.\n\nHow many?", ["1", "2"], 0)]
     assert "'hint' in 1 row" in unread

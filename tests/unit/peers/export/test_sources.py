@@ -69,7 +69,7 @@ def test_an_older_download_names_the_local_folder_unless_its_peer_runs(
         assert not told("export", invite_to(local), "--out", tmp_path / "running")["warnings"]
 
 
-def test_a_running_peer_without_a_round_gives_round_0_only_on_request(local: Path, tmp_path: Path) -> None:
+def test_running_peer_without_a_round_exports_initial_weights_only_on_request(local: Path, tmp_path: Path) -> None:
     shutil.rmtree(local / "records")
     for name in (PASSPORT_NAME, IDENTITY_NAME):
         (local / name).touch()
@@ -88,7 +88,7 @@ def test_a_state_folder_without_a_round_warns(local: Path, tmp_path: Path) -> No
 
 @LONG
 @pytest.mark.filterwarnings("ignore:`is_gradient_checkpointing` is deprecated")  # peft asks for it
-def test_a_bootstrap_node_alone_leads_to_round_0_of_an_adapter_run(
+def test_bootstrap_node_alone_provides_the_initial_weights_of_an_adapter_run(
     checkpoint: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     state = make_adopted(tmp_path / "state", checkpoint, Lora(2))

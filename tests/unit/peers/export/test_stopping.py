@@ -1,4 +1,4 @@
-"""However a model leaves a run, it gets the prompt that `sample` gives it, and stops where `sample` stops."""
+"""Every export format uses the same prompt and the same stop tokens as `tapestry sample`."""
 
 import json
 import re
@@ -57,7 +57,7 @@ def answer_of(folder: Path, model: Any = None) -> tuple[list[int], list[int]]:
 
 
 @pytest.mark.parametrize(("lora", "has_settings"), [(None, True), pytest.param(Lora(2), False, marks=LONG)])
-def test_every_way_out_stops(
+def test_every_export_format_stops_at_the_end_of_the_turn(
     lora: Lora | None, has_settings: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -121,7 +121,9 @@ def test_llama_cpp_chats_as_sample_does(before: str, adds_bos: bool, named: dict
     assert llama_cpp.chat(tmp_path / "model.gguf", ASKED, 6) == (told("sample", tmp_path, ASKED)["prompt_tokens"], "k")
 
 
-def test_found_warns_of_an_unlearnt_end_and_its_way_out_works(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_found_warns_of_an_untrained_end_token_and_its_remedy_works(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     base_model(Path("model"), bos=True, is_learnt=False)
     Path("text").mkdir()

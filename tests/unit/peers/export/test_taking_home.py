@@ -1,4 +1,4 @@
-"""A visitor takes the base from a simulated swarm: the newest round, earlier ones, and after forks and restarts."""
+"""Downloading the Shared Base from a simulated swarm: the newest round, earlier ones, and after forks and restarts."""
 
 import asyncio
 
@@ -44,7 +44,7 @@ async def take(sim: Simulation, taking: ModelDownload, wanted: int | None, annou
     return await taking.take(wanted)
 
 
-def test_recent_rounds_come_bit_for_bit_and_lost_ones_are_named() -> None:
+def test_recent_rounds_download_exactly_and_unavailable_ones_are_reported() -> None:
     async def main() -> None:
         sim = await played(make_charter(3, regions=REGIONS[:1]), 21)
         taking = visitor(sim)
@@ -64,7 +64,7 @@ def test_recent_rounds_come_bit_for_bit_and_lost_ones_are_named() -> None:
     run_virtual(main())
 
 
-def test_no_mean_is_asked_for_across_regions() -> None:
+def test_means_are_not_requested_across_regions() -> None:
     async def main() -> None:
         sim = await played(make_charter(3), 2)
         with pytest.raises(NetworkError, match="round 1"):
@@ -74,7 +74,7 @@ def test_no_mean_is_asked_for_across_regions() -> None:
     run_virtual(main())
 
 
-def test_rounds_that_founders_took_back_do_not_count() -> None:
+def test_rounds_that_founders_rolled_back_are_ignored() -> None:
     async def main() -> None:
         sim = await played(make_charter(3, regions=REGIONS[:1]), 3)
         record = sim.decided(0, 1).digest.hex()
@@ -88,7 +88,7 @@ def test_rounds_that_founders_took_back_do_not_count() -> None:
     run_virtual(main())
 
 
-def test_the_better_of_two_chains_counts() -> None:
+def test_download_picks_the_better_of_two_forks() -> None:
     async def main() -> None:
         sim = await played(msgspec.structs.replace(make_charter(3), quorum=Quorum(kind="available")), 5, until=1)
         taking = visitor(sim)
@@ -137,7 +137,7 @@ def test_a_peer_that_the_run_began_without_does_not_pass_round_0_off_as_the_newe
     run_virtual(main())
 
 
-def test_the_round_of_a_peer_that_was_off_comes_with_a_warning() -> None:
+def test_round_from_a_peer_that_was_offline_comes_with_a_warning() -> None:
     async def main() -> None:
         sim = Simulation(make_charter(3, regions=REGIONS[:1]))
         late, *others = await asyncio.gather(*map(sim.start, range(3)))

@@ -70,7 +70,7 @@ def test_link_and_node_fit_into_the_rounds_and_their_deadlines(
     ("tflops", "link_mbit", "codec", "said"),
     [(3200, 1000, "int8", "keep up"), (25_600, 100, "int2", "the link limits"), (1e6, 1e5, "int8", "the node limits")],
 )
-def test_the_summary_says_what_limits(tflops: float, link_mbit: float, codec: str, said: str) -> None:
+def test_summary_names_the_bottleneck(tflops: float, link_mbit: float, codec: str, said: str) -> None:
     charter, options = planned(30 * 10**9, tflops=tflops, link_mbit=link_mbit)
     text = "\n".join(summary.report(charter, options)[1])
     assert charter.reduce.codec == codec
@@ -92,7 +92,7 @@ def test_only_the_chosen_experts_count_for_a_step() -> None:
         assert active_parameters(replace(model, config_json=json.dumps(QWEN | wrong))) == MOE
 
 
-def test_typed_values_stay_and_get_a_warning_if_they_do_not_fit() -> None:
+def test_explicit_values_are_kept_with_a_warning_if_they_do_not_fit() -> None:
     charter, options = planned(DENSE, round_seconds=1.0)
     assert charter.training.round_seconds == 1
     assert "raise --round-seconds" in clusters.round_warnings(charter, options)[0]
@@ -138,7 +138,7 @@ def test_two_trillion_parameters_fit_into_frames() -> None:
             check_charter(replace(charter, **{table: replace(getattr(charter, table), **change)}))
 
 
-def test_a_large_model_of_ones_own_has_fragments(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_custom_model_has_fragments(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
         "peers.models.state_dict.read_state_dict", lambda _: SimpleNamespace(named_in=lambda model: model)
     )

@@ -40,14 +40,16 @@ def test_the_swarm_at_the_limit_makes_twenty_outer_steps_a_fragment(round_second
         (1e9, RunOptions(tokens=1), 1, 1, "outer_steps"),
     ],
 )
-def test_the_smaller_limit_is_named(parameters: float, options: RunOptions, least: int, most: int, cause: str) -> None:
+def test_smaller_of_the_two_limits_is_reported(
+    parameters: float, options: RunOptions, least: int, most: int, cause: str
+) -> None:
     enough = predict_useful_size(founded(parameters, options))
     assert least <= enough.gpus <= most
     assert enough.cause == cause
     assert enough.is_beyond_studies == (enough.gpus > 128)
 
 
-def test_each_remedy_raises_the_figure() -> None:
+def test_each_remedy_raises_the_useful_swarm_size() -> None:
     def gpus(parameters: float, options: RunOptions) -> int:
         return predict_useful_size(founded(parameters, options)).gpus
 

@@ -1,4 +1,4 @@
-"""The model of a run whose founder names none."""
+"""The default model of a run whose founder does not choose one."""
 
 import json
 
@@ -26,7 +26,7 @@ def _draft(words: int) -> Charter:
 
 @pytest.mark.parametrize("words", [256, 8_192, 32_000])
 @pytest.mark.parametrize(("gpu_gb", "least"), [(8, 4.5e8), (12, 1e9), (24, 1.6e9)])
-def test_it_fills_the_card_of_a_gaming_pc(words: int, gpu_gb: int, least: float) -> None:
+def test_default_model_fills_the_gpu_of_a_gaming_pc(words: int, gpu_gb: int, least: float) -> None:
     charter = with_home_link_settings(with_default_model(_draft(words), RunOptions(gpu_gb=gpu_gb)), RunOptions())
     config = json.loads(charter.model.config_json)
     assert (config["vocab_size"], config["bos_token_id"]) == (words, 3)

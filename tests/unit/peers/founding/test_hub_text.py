@@ -104,7 +104,7 @@ def test_conversations_are_packed_in_a_given_tokenizers_template(hub: Hub, tmp_p
     assert (said["conversations"], said["shards"]) == (6, 1)
 
 
-def test_a_broken_stream_goes_on(hub: Hub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupted_download_resumes(hub: Hub, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(writing, "_BATCH_BYTES", 4000)
     hub.files = {f"{number}.jsonl": rows(many(number, 10)) for number in range(4)}
     given = ("--tokenizer", given_tokenizer("bytes", tmp_path))
@@ -120,7 +120,7 @@ def test_a_broken_stream_goes_on(hub: Hub, tmp_path: Path, monkeypatch: pytest.M
     assert contents(tmp_path / "out") == contents(tmp_path / "whole")
 
 
-def test_text_in_another_field(hub: Hub, tmp_path: Path) -> None:
+def test_field_option_selects_the_text_field(hub: Hub, tmp_path: Path) -> None:
     hub.files = {"a.jsonl": rows(["eins"], "content")}
     assert "but content: name the one with the text, as in --field content" in run(AT, tmp_path / "out").stderr
     pack(AT, tmp_path / "out", *SMALL, "--field", "content")
@@ -138,7 +138,9 @@ def test_text_in_another_field(hub: Hub, tmp_path: Path) -> None:
         ("unknown", ("--licence", "cc0-1.0"), "open", "CC0-1.0"),
     ],
 )
-def test_labels(card: object, words: tuple[str, ...], label: str, licence: str, hub: Hub, tmp_path: Path) -> None:
+def test_label_and_licence_follow_the_card_and_the_options(
+    card: object, words: tuple[str, ...], label: str, licence: str, hub: Hub, tmp_path: Path
+) -> None:
     hub.card = {"license": card}
     (source,) = pack(AT, tmp_path / "out", *SMALL, *words)["sources"]
     assert (source["label"], source["licence"]) == (label, licence)
@@ -168,7 +170,9 @@ def test_a_gated_set_needs_a_token_and_is_not_open(hub: Hub, tmp_path: Path, mon
         (AT, {"fault": "busy"}, 1, "answers 503"),
     ],
 )
-def test_refusals(address: str, change: dict[str, object], code: int, sentence: str, hub: Hub, tmp_path: Path) -> None:
+def test_bad_data_sets_are_refused_and_leave_nothing(
+    address: str, change: dict[str, object], code: int, sentence: str, hub: Hub, tmp_path: Path
+) -> None:
     vars(hub).update(change)
     result = run(address, tmp_path / "out")
     assert (result.exit_code, list(tmp_path.iterdir())) == (code, [])

@@ -1,4 +1,4 @@
-"""The recipe that `found` chooses, and the schedule that follows from it."""
+"""The hyperparameters that `found` chooses, and the learning rate schedule that follows from them."""
 
 import json
 
@@ -42,7 +42,9 @@ def chosen(parameters: float, *, is_pretrained: bool = False, context: int = 819
         (7e9, True, (1.8e-5, 100, 2048, 32)),
     ],
 )
-def test_it_follows_size_and_origin(parameters: float, is_pretrained: bool, wanted: tuple[float, ...]) -> None:
+def test_hyperparameters_depend_on_model_size_and_pretraining(
+    parameters: float, is_pretrained: bool, wanted: tuple[float, ...]
+) -> None:
     training = chosen(parameters, is_pretrained=is_pretrained).training
     assert (training.inner_lr, training.recipe.warmup_steps, training.sequence_length, training.batch_size) == wanted
     work_s = gpu_seconds(int(parameters), training.inner_steps * training.batch_size * training.sequence_length)

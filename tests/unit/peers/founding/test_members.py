@@ -53,7 +53,7 @@ def test_lone_members_of_their_countries_mask_their_updates() -> None:
     assert charter.outer == FROM_SCRATCH_OUTER
 
 
-def test_members_of_one_region_go_by_the_clock_under_a_cap() -> None:
+def test_members_of_one_region_get_timed_rounds_and_a_weight_cap() -> None:
     charter = drafted(f"{THREE} --region eu=DE,FR,ES")
     assert (charter.aggregation, charter.training.due, charter.weights.cap_percent) == (
         Mean(guarded=True),
@@ -90,7 +90,7 @@ def test_a_private_adapter_takes_the_plain_mean(tmp_path: Path, privacy: str, ou
         (f"{THREE} --epsilon 8 --tokens 1M", "leave out --tokens"),
     ],
 )
-def test_what_cannot_work_is_refused(words: str, remedy: str) -> None:
+def test_impossible_member_options_are_refused_with_a_remedy(words: str, remedy: str) -> None:
     result = in_process(*FOUND, *words.split())
     assert result.returncode
     assert remedy in result.stderr
@@ -119,6 +119,6 @@ def test_a_node_refuses_less_privacy_than_the_charter_demands(dp: DpRules | None
 
 
 @pytest.mark.parametrize(("plan", "days"), [("", 12), ("--rounds 8", 10)])
-def test_only_a_plan_that_fills_the_days_gets_spare_ones(plan: str, days: int) -> None:
+def test_expiry_is_extended_only_if_the_plan_fills_the_days(plan: str, days: int) -> None:
     run = drafted(f"{THREE} --days 10 {plan}").run
     assert run.expires - run.created == days * 86_400

@@ -48,7 +48,7 @@ def of_size(parameters: int) -> Charter:
         (1_000_000, fast(wait=False, fragments=1), False, 1, "trainers continue meanwhile"),
     ],
 )
-def test_a_run_gets_what_its_rounds_cost(
+def test_pacing_depends_on_the_cost_of_a_round(
     parameters: int, options: RunOptions, waits: bool, fragments: int, why: str
 ) -> None:
     made = with_pacing(of_size(parameters), options)
@@ -57,7 +57,7 @@ def test_a_run_gets_what_its_rounds_cost(
     assert why in said
 
 
-def test_two_bits_are_for_rounds_that_take_long_otherwise() -> None:
+def test_two_bit_codec_is_chosen_only_for_slow_rounds() -> None:
     rules = [with_pacing(of_size(size), FAST).reduce for size in (1_000_000, 100_000_000, 1_000_000_000)]
     assert [(rule.codec, rule.result_codec) for rule in rules] == [("int8", ""), ("int2", "int3"), ("int2", "int3")]
     rounds = replace(rules[1], result_codec="int8")
@@ -85,7 +85,7 @@ def test_results_have_whole_blocks_in_chunks_of_any_size() -> None:
     assert (made.reduce.codec, made.reduce.result_codec) == ("int2", "int2")
 
 
-def test_a_round_takes_the_time_of_an_update_and_of_the_results() -> None:
+def test_round_time_covers_the_update_and_the_results() -> None:
     """Two vectors as large as the results would take 6.3 s, which is too long to wait for."""
     made = with_pacing(of_size(100_000_000), FAST)
     why = explain_pacing(made, FAST)
@@ -93,7 +93,7 @@ def test_a_round_takes_the_time_of_an_update_and_of_the_results() -> None:
     assert "about 5.5 s" in why
 
 
-def test_only_who_goes_on_gets_another_outer_step_and_nobody_who_has_asked_for_one() -> None:
+def test_outer_step_changes_only_for_overlapped_rounds_and_never_if_given() -> None:
     large = of_size(1_000_000_000)
     small = of_size(1_000_000)
     assert with_pacing(small, fast(outer_lr=0.7)) == small

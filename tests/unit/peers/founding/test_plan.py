@@ -49,7 +49,7 @@ def test_a_terminal_is_asked_for_what_is_missing(
     assert ("answer cpu" in screen.getvalue()) == (given.tflops is None)
 
 
-def test_a_script_reads_what_was_assumed() -> None:
+def test_plan_states_its_assumptions_without_a_terminal() -> None:
     options = expected_swarm.ask_for_expected_swarm(RunOptions())
     said = "\n".join(summary.format_plan(founded(1e9, options), options))
     assert "8 PCs for 8 hours a day, at 10 TFLOP/s each (assumed" in said
@@ -106,5 +106,5 @@ def test_the_charter_outlasts_the_simulated_decay(peers: int, name: str) -> None
     assert simulated["decay_day"] / (1 - DECAY_SHARE) < days_of(RunOptions(peers=peers, tflops=30)) == 104
 
 
-def test_the_days_stay_without_a_named_swarm_and_with_typed_tokens() -> None:
+def test_duration_is_not_extended_without_peers_or_with_explicit_tokens() -> None:
     assert days_of(RunOptions()) == days_of(RunOptions(peers=8, tokens=10**13)) == 90

@@ -76,7 +76,7 @@ def test_a_founder_is_warned_of_small_cards_and_short_rounds() -> None:
 
 
 @pytest.mark.parametrize("parameters", [1e6, 135e6, 1e9])
-def test_claims_of_speeds_one_to_ten_count_in_full_and_impossible_ones_do_not(parameters: float) -> None:
+def test_token_claims_count_in_full_at_tenfold_speed_and_impossible_ones_are_capped(parameters: float) -> None:
     charter = founded(parameters, RunOptions())
     training = charter.training
     slow = int(training.round_seconds / step_seconds(charter)) * training.batch_size * training.sequence_length
@@ -120,7 +120,7 @@ def test_a_run_from_scratch_has_muon_unless_the_founder_chooses() -> None:
     assert with_home_link_settings(adopted, RunOptions(inner_optimizer="muon")).training.recipe.optimizer == "muon"
 
 
-def test_secure_sums_by_seconds_expect_the_steps_of_that_time() -> None:
+def test_secure_sum_range_scales_with_the_steps_in_a_timed_round() -> None:
     def ranges(round_seconds: float, inner_steps: int, fragments: int = 1) -> tuple[float, float]:
         made = founded(135e6, RunOptions(batch_size=8, sequence_length=1024))
         training = replace(made.training, inner_lr=3e-5, inner_steps=inner_steps, round_seconds=round_seconds)

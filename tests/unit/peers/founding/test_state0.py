@@ -1,4 +1,4 @@
-"""The state that `charter new` makes is the one that every peer computes from the charter."""
+"""The initial state that `charter new` writes is the one that every peer computes from the charter."""
 
 import json
 import resource
@@ -34,14 +34,14 @@ CONFIG = json.dumps(
     [Nesterov(lr=0.7, momentum=0.9), Nesterov(lr=1.0, momentum=0.0), AdamW(), Nesterov(state_dtype="bfloat16")],
     ids=["momentum", "plain", "adamw", "bfloat16"],
 )
-def test_its_digest_is_over_the_vectors_that_the_outer_rule_has(outer: Outer) -> None:
+def test_digest_covers_the_outer_optimizer_state(outer: Outer) -> None:
     reduce = Reduce(chunk_elements=1024)
     made = initial_state(CONFIG, 0, outer, reduce)
     zeros = outer_rule(outer).zero_state(made.base.size)
     assert state_digest(Grid(made.base.size, 1024), made.base, zeros).hex() == made.state_digest
 
 
-def test_a_disk_that_refuses_it_is_a_sentence_and_keeps_no_half_of_it(tmp_path: Path) -> None:
+def test_write_error_is_reported_and_leaves_no_partial_file(tmp_path: Path) -> None:
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (1000, limits[1]))
     try:

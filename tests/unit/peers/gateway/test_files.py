@@ -1,4 +1,4 @@
-"""The places of a checkpoint's tensors, and the checks of a job's files."""
+"""How a checkpoint's tensors map to the parameter vector, and how the gateway validates a job's files."""
 
 import json
 import os
@@ -26,7 +26,7 @@ MOE = {"model_type": "qwen3_moe", "num_experts": 11, "num_experts_per_tok": 2, "
 
 
 @pytest.mark.parametrize("changes", [{}, MOE, {"model_type": "gpt_neox", "tie_word_embeddings": False}])
-def test_names_places_and_losses_are_those_of_transformers(tmp_path: Path, changes: dict[str, object]) -> None:
+def test_tensor_names_offsets_and_losses_match_transformers(tmp_path: Path, changes: dict[str, object]) -> None:
     model = build(config := json.dumps(MODEL | changes)).eval()
     model.save_pretrained(tmp_path)
     with weightless():
@@ -60,13 +60,15 @@ def box(path: Path, values: torch.Tensor, offsets: list[int], name: str = "w") -
         (torch.full((4, 3), torch.nan), [0, 1], "w", "NaN.* in second"),
     ],
 )
-def test_bad_boxes_are_named(tmp_path: Path, values: torch.Tensor, offsets: list[int], name: str, cause: str) -> None:
+def test_invalid_tensor_slices_are_reported(
+    tmp_path: Path, values: torch.Tensor, offsets: list[int], name: str, cause: str
+) -> None:
     paths = [box(tmp_path / "first", torch.ones(4, 1), [0, 0]), box(tmp_path / "second", values, offsets, name)]
     with pytest.raises((RefusedError, HandOverError), match=cause):
         list(read_rows(paths, ROWS))
 
 
-def test_no_file_that_is_cut_short_is_read(tmp_path: Path) -> None:
+def test_truncated_file_is_never_read(tmp_path: Path) -> None:
     path = box(tmp_path / "w", torch.ones(4, 4), [0, 0])
     for length in reversed(range(path.stat().st_size)):
         os.truncate(path, length)
@@ -98,7 +100,7 @@ def test_only_plain_files_of_the_orders_folder_are_read(tmp_path: Path) -> None:
     assert read_json(tmp_path / "pipe", Answer) is read_json(tmp_path / "link", Answer) is None
 
 
-def test_a_job_whose_heartbeats_are_seen_rarely_gets_more_patience(tmp_path: Path) -> None:
+def test_job_with_rarely_seen_heartbeats_gets_a_longer_timeout(tmp_path: Path) -> None:
     (job := Job(tmp_path, 0.0)).pauses_s.extend([0.25, 20.0, 0.25])
     assert job.patience_s <= Deadlines().floor_s / 2
     job.pauses_s.extend([20.0] * 4)

@@ -148,14 +148,14 @@ def test_a_candidate_is_scored_and_the_weights_stay(site: Site, job: Counting) -
     assert set(flatten_parameters(job.model)) == {-2}
 
 
-def test_steps_made_while_cut_off_go_into_the_next_update(site: Site, job: Counting) -> None:
+def test_steps_made_while_disconnected_go_into_the_next_update(site: Site, job: Counting) -> None:
     site.tell(GoOn())
     wait_for("more steps", lambda: len(job.rates) > 4)
     assert a_round(site) == {site.heard[-1].steps}
     assert site.heard[-1].steps > 2
 
 
-def test_a_timed_round_ends_when_it_is_due_or_called(site: Site, job: Counting) -> None:
+def test_timed_round_ends_when_due_or_on_request(site: Site, job: Counting) -> None:
     assert a_round(site, seconds=0.05) == {site.heard[-1].steps}
     site.begin(seconds=3600.0)
     site.tell(Finish(site.round))
@@ -173,7 +173,7 @@ def test_without_a_job_the_node_gets_all_its_answers(site: Site) -> None:
     assert site.heard[-1].tokens == 0
 
 
-def test_a_nan_costs_the_steps_and_the_optimizers_state(site: Site, job: Counting) -> None:
+def test_nan_discards_the_steps_and_the_optimizer_state(site: Site, job: Counting) -> None:
     job.model.weight.data[3, 3], job.optimizer.state[job.model.bias] = torch.nan, {}
     assert a_round(site) == {2}
     assert len(job.rates) == 6
@@ -269,7 +269,7 @@ def test_a_job_outlives_its_gateway(tmp_path: Path) -> None:
                 assert set(flatten_parameters(job.model)) == {value - 2}
 
 
-def test_a_job_learns_where_the_last_update_has_ended(tmp_path: Path) -> None:
+def test_job_receives_the_data_position_of_the_last_update(tmp_path: Path) -> None:
     for end in (2, 4):
         with Site(tmp_path, TENSORS, TRAINING, 16) as site, (job := Counting()).on(tmp_path):
             a_round(site)
@@ -321,7 +321,7 @@ def test_a_job_that_hangs_while_no_order_waits_is_replaced(
 
 
 @pytest.mark.parametrize("stops", [False, True])
-def test_a_long_load_outlasts_a_round_but_not_a_stop(site: Site, tmp_path: Path, stops: bool) -> None:
+def test_slow_load_survives_a_round_but_not_a_stop(site: Site, tmp_path: Path, stops: bool) -> None:
     job = Counting()
     asked = threading.Event()
     may_end = threading.Event()
@@ -345,7 +345,7 @@ def test_a_long_load_outlasts_a_round_but_not_a_stop(site: Site, tmp_path: Path,
     assert sum(isinstance(each, HeldOut) for each in site.heard) == 1, "it has loaded only once"
 
 
-def test_unfit_jobs_are_refused_and_the_next_one_counts(site: Site, tmp_path: Path) -> None:
+def test_incompatible_jobs_are_refused_and_the_next_one_is_accepted(site: Site, tmp_path: Path) -> None:
     site.begin()
     for model, cause in ((nn.Linear(8, 30), "has the shape"), (nn.Linear(7, 30).bfloat16(), "master weights")):
         with (job := Counting(model)).on(tmp_path) as thread:
@@ -356,7 +356,7 @@ def test_unfit_jobs_are_refused_and_the_next_one_counts(site: Site, tmp_path: Pa
         assert set(site.update()) == {2}
 
 
-def test_buffers_travel_in_their_form_in_the_vector(tmp_path: Path) -> None:
+def test_buffers_are_encoded_into_the_parameter_vector(tmp_path: Path) -> None:
     model = nn.BatchNorm1d(1)
     names = ("running_mean", "running_var", "bias", "weight")
     tensors = tensors_of(dict.fromkeys(names, (1,)), num_batches_tracked=torch.tensor(5))
@@ -368,7 +368,7 @@ def test_buffers_travel_in_their_form_in_the_vector(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("rounds_gone", [0, 2])
-def test_no_statistics_of_a_spent_update_recur(tmp_path: Path, rounds_gone: int) -> None:
+def test_buffer_changes_of_a_sent_update_are_not_sent_again(tmp_path: Path, rounds_gone: int) -> None:
     model = nn.BatchNorm1d(16)
     training = Training(inner_steps=2, fragments=2, fragment_layout="contiguous")
     tensors = tensors_of(dict.fromkeys(("running_mean", "running_var", "bias", "weight"), (16,)))

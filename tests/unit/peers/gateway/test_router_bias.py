@@ -75,7 +75,7 @@ def test_the_bias_that_a_job_moves_reaches_other_trainers_and_the_export(tmp_pat
 
 @LONG
 @pytest.mark.parametrize("members", [(), MEMBERS])
-def test_a_newcomer_makes_the_first_weights_from_its_own_copy(tmp_path: Path, members: tuple[str, ...]) -> None:
+def test_newcomer_derives_the_initial_weights_from_its_own_copy(tmp_path: Path, members: tuple[str, ...]) -> None:
     weights = make_model("deepseek_v3", tmp_path / "model")
     done("found", tmp_path / "run", "--name=r", "--adopt", weights, *members)
     (state := tmp_path / "state").mkdir()

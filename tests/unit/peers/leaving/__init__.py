@@ -1,1 +1,1 @@
-"""Bundles with which peers leave a run: `make leaving` takes them from a real swarm."""
+"""Tests of exit bundles, with which peers leave a run. `make leaving` tests them with a real swarm."""

@@ -1,4 +1,4 @@
-"""A bundle of a played peer, made once."""
+"""Fixture: the exit bundle of a simulated peer, made once."""
 
 from pathlib import Path
 

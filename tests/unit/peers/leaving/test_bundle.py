@@ -1,4 +1,4 @@
-"""Exit: one file with everything. Every byte of it is checked, and the check needs nothing but the run id."""
+"""`tapestry exit` writes a single bundle, in which every byte can be verified given only the run id."""
 
 import asyncio
 import io
@@ -69,7 +69,7 @@ def check(data: bytes, run: str) -> None:
         check_bundle(bundle, run, (), into)
 
 
-def test_it_says_what_it_has_checked(left: Path) -> None:
+def test_verify_reports_what_it_checked(left: Path) -> None:
     run = run_of(left / "state")
     found = json.loads(tapestry("exit", "verify", left / "bundle.tar", "--run-id", run.id, "--json"))
     assert found["valid"]
@@ -83,7 +83,7 @@ def test_it_says_what_it_has_checked(left: Path) -> None:
     assert not (left / "state" / "shared-base").exists(), "the state folder itself stays as it is"
 
 
-def test_heads_that_others_hold_witness_the_ledger(left: Path, tmp_path: Path) -> None:
+def test_heads_held_by_a_notary_confirm_the_ledger(left: Path, tmp_path: Path) -> None:
     witness = tmp_path / f"{ME.peer_id}.jsonl"
     shutil.copy(left / "state" / HEADS_NAME, witness)
     run = run_of(left / "state")
@@ -92,7 +92,9 @@ def test_heads_that_others_hold_witness_the_ledger(left: Path, tmp_path: Path) -
 
 
 @pytest.mark.parametrize(("at", "is_later"), [(MADE_AT - 1, False), (MADE_AT + 1, True)])
-def test_whoever_goes_on_afterwards_has_cut_nothing_off(left: Path, tmp_path: Path, at: float, is_later: bool) -> None:
+def test_ledger_entries_made_after_the_bundle_do_not_count_as_truncation(
+    left: Path, tmp_path: Path, at: float, is_later: bool
+) -> None:
     """A witness holds a head over more entries than the bundle has, signed before the bundle was made, or after."""
     state = Path(shutil.copytree(left / "state", tmp_path / "state"))
     run = run_of(state)
@@ -175,7 +177,7 @@ def test_one_byte_changed_anywhere_is_refused_by_name(left: Path, data: st.DataO
 
 
 @pytest.mark.parametrize("cut", [0, 100, 5000, -1, -1024])
-def test_a_cut_or_a_longer_bundle_is_refused(left: Path, cut: int) -> None:
+def test_truncated_or_extended_bundle_is_refused(left: Path, cut: int) -> None:
     whole = (left / "bundle.tar").read_bytes()
     run = run_of(left / "state").id
     for data in (whole[:cut], whole + b"\0"):
@@ -186,7 +188,7 @@ def test_a_cut_or_a_longer_bundle_is_refused(left: Path, cut: int) -> None:
 @pytest.mark.parametrize(
     "name", ["../state/x", "/tmp/x", "state/../../x", "state//x", "elsewhere/x", "state/a\\b", "state/\x1b[2J", ""]
 )
-def test_a_signed_manifest_can_name_no_place_outside(name: str, left: Path, tmp_path: Path) -> None:
+def test_signed_manifest_cannot_name_a_path_outside_the_bundle(name: str, left: Path, tmp_path: Path) -> None:
     with (left / "bundle.tar").open("rb") as file:
         envelope = tarball.read_first(file, manifests.MANIFEST_NAME, MAX_ENVELOPE_BYTES, "here")
     whole = manifests.decode(unseal(envelope, "here")[1], "here")
@@ -200,7 +202,7 @@ def test_a_signed_manifest_can_name_no_place_outside(name: str, left: Path, tmp_
         check(bundle.read_bytes(), run_of(left / "state").id)
 
 
-def test_what_does_not_hold_makes_no_bundle(left: Path, tmp_path: Path) -> None:
+def test_damaged_state_folder_makes_no_bundle(left: Path, tmp_path: Path) -> None:
     def broken(name: str, at: int) -> str:
         state = Path(shutil.copytree(left / "state", tmp_path / f"state-{at}"))
         path = state / name
@@ -218,7 +220,7 @@ def test_what_does_not_hold_makes_no_bundle(left: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP, signal.SIGINT])
-def test_who_ends_it_finds_nothing_half_written(
+def test_interrupted_exit_leaves_no_partial_file(
     left: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: signal.Signals
 ) -> None:
     def end(*_: object) -> None:
@@ -232,7 +234,7 @@ def test_who_ends_it_finds_nothing_half_written(
     assert [path.name for path in tmp_path.iterdir()] == ["key"]
 
 
-def test_what_a_killed_exit_left_behind_is_gone_after_the_next(left: Path, tmp_path: Path) -> None:
+def test_leftovers_of_a_killed_exit_are_removed_by_the_next(left: Path, tmp_path: Path) -> None:
     out = tmp_path / "out.tar"
     leftover = tmp_path / ".out.tar.new"
     (leftover / "state").mkdir(parents=True)
@@ -241,7 +243,7 @@ def test_what_a_killed_exit_left_behind_is_gone_after_the_next(left: Path, tmp_p
     assert list(tmp_path.iterdir()) == [out]
 
 
-def test_two_that_write_the_same_bundle_do_not_meet(left: Path, tmp_path: Path) -> None:
+def test_second_writer_of_the_same_bundle_is_refused(left: Path, tmp_path: Path) -> None:
     out = tmp_path / "out.tar"
 
     def second(text: str) -> None:
@@ -252,7 +254,9 @@ def test_two_that_write_the_same_bundle_do_not_meet(left: Path, tmp_path: Path) 
     assert list(tmp_path.iterdir()) == [out]
 
 
-def test_it_says_what_it_does_and_does_it_once(left: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_progress_is_reported_and_no_step_is_repeated(
+    left: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     said: list[str] = []
     write_bundle(left / "state", tmp_path / "out.tar", ME, Extras(), at=0.0, report=said.append)
     assert [text for text in said if "records" in text] == [
@@ -283,14 +287,14 @@ def check_elsewhere(left: Path, folder: Path, *before: str) -> None:
 
 
 @LONG
-def test_it_is_checked_by_who_knows_the_run_id_alone(left: Path, tmp_path: Path) -> None:
+def test_bundle_verifies_with_only_the_run_id(left: Path, tmp_path: Path) -> None:
     check_elsewhere(left, tmp_path / "nothing")
     words = ("exit", "verify", left / "bundle.tar", "--run-id", "0" * 64)
     assert "is the charter of run" in tapestry(*words, code=1)
 
 
 @LONG
-def test_it_is_checked_without_a_network(left: Path, tmp_path: Path) -> None:
+def test_bundle_verifies_without_a_network(left: Path, tmp_path: Path) -> None:
     apart = ("unshare", "--user", "--map-root-user", "--net")
     probe = subprocess.run([*apart, "true"], capture_output=True, text=True, check=False)
     if probe.returncode != 0:
@@ -327,7 +331,7 @@ def test_a_running_peer_is_copied_up_to_its_last_whole_line(left: Path, tmp_path
     write_bundle(state, tmp_path / "bundle.tar", ME, Extras(), at=0.0)
 
 
-def test_the_private_key_goes_along_only_when_asked(left: Path, tmp_path: Path) -> None:
+def test_private_key_is_included_only_on_request(left: Path, tmp_path: Path) -> None:
     key = tmp_path / "peer.key"
     ME.save(key)
     words = ("exit", left / "state", "--identity", key, "--out")
@@ -342,7 +346,7 @@ def test_the_private_key_goes_along_only_when_asked(left: Path, tmp_path: Path) 
     assert key.read_bytes() not in (left / "bundle.tar").read_bytes()
 
 
-def test_policies_come_along_by_themselves_and_are_what_sessions_name(left: Path, tmp_path: Path) -> None:
+def test_policies_named_by_sessions_are_included_automatically(left: Path, tmp_path: Path) -> None:
     state = Path(shutil.copytree(left / "state", tmp_path / "state"))
     (kept,) = (state / "policies").iterdir()
     (session,) = read_sessions(state)
@@ -362,7 +366,7 @@ def test_policies_come_along_by_themselves_and_are_what_sessions_name(left: Path
     assert (found.policies, found.policies_missing) == (1, 0)
 
 
-def test_a_passport_is_this_peers_or_refused(left: Path, tmp_path: Path) -> None:
+def test_passport_of_another_peer_is_refused(left: Path, tmp_path: Path) -> None:
     charter = run_of(left / "state").charter
 
     def passport(member: int, peer: int) -> Extras:
@@ -379,7 +383,7 @@ def test_a_passport_is_this_peers_or_refused(left: Path, tmp_path: Path) -> None
     assert not (tmp_path / "other.tar").exists()
 
 
-def test_the_shared_base_in_it_is_that_of_the_head(left: Path, tmp_path: Path) -> None:
+def test_bundle_contains_the_shared_base_of_the_head(left: Path, tmp_path: Path) -> None:
     """An older signed base does not go along. If the head's base is signed already, it goes along as it is."""
     state = Path(shutil.copytree(left / "state", tmp_path / "state"))
     later = [state / "records" / "000000002", *(state / "results").glob("000000002-*")]
@@ -403,7 +407,7 @@ def test_the_shared_base_in_it_is_that_of_the_head(left: Path, tmp_path: Path) -
     assert (current.base.round, current.tier, current.made_at) == (2, Tier.CONSORTIUM, 1.0)
 
 
-def test_wrong_paths_and_words_are_exit_2(left: Path, tmp_path: Path) -> None:
+def test_bad_paths_and_arguments_exit_2(left: Path, tmp_path: Path) -> None:
     tapestry("exit", tmp_path / "nowhere", "--out", tmp_path / "x.tar", code=2)
     tapestry("exit", left / "state", "--out", left / "bundle.tar", code=2)
     tapestry("exit", "verify", tmp_path / "nowhere.tar", "--run-id", "0" * 64, code=2)
@@ -414,7 +418,7 @@ def test_wrong_paths_and_words_are_exit_2(left: Path, tmp_path: Path) -> None:
     )
 
 
-def test_a_stranger_in_the_receipts_is_found(left: Path, tmp_path: Path) -> None:
+def test_receipt_for_a_frame_missing_from_the_ledger_is_detected(left: Path, tmp_path: Path) -> None:
     state = Path(shutil.copytree(left / "state", tmp_path / "state"))
     (path,) = (state / "receipts" / "got").iterdir()
     (signed,) = statements.read(path)
@@ -423,6 +427,6 @@ def test_a_stranger_in_the_receipts_is_found(left: Path, tmp_path: Path) -> None
         write_bundle(state, tmp_path / "out.tar", ME, Extras(), at=0.0)
 
 
-def test_reading_a_member_needs_all_of_it() -> None:
+def test_truncated_tar_member_is_refused() -> None:
     with pytest.raises(LineageError, match=r"x: the bundle ends inside it"):
         tarball.read_member(io.BytesIO(tarball.header("x", 9) + b"short"), "x", 9, lambda part: None)

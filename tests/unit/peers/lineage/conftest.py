@@ -1,4 +1,4 @@
-"""One played state folder for all tests here; each gets a copy of its own."""
+"""Fixtures: one state folder from a simulated run, of which each test gets its own copy."""
 
 import shutil
 from pathlib import Path

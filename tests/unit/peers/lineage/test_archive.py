@@ -1,4 +1,4 @@
-"""`tapestry peer --archive`: only an archive keeps on disk what a replay from the beginning needs."""
+"""`tapestry peer --archive`: only an archive keeps everything needed to replay a run from its start."""
 
 import asyncio
 from pathlib import Path
@@ -43,7 +43,7 @@ def configured(monkeypatch: pytest.MonkeyPatch, folder: Path, *words: str) -> No
 
 
 @pytest.mark.parametrize("archive", [False, True])
-def test_an_archive_keeps_all_means_and_state_zero(
+def test_archive_keeps_all_means_and_the_initial_state(
     archive: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Checks the way from the command line to the disk."""

@@ -173,7 +173,7 @@ def test_private_names_stay_in_the_builds_own_file(build: Path, key: Path) -> No
     assert own.artifact_id in dsse.read_envelope(build / "model" / "statement.dsse.json")[1].decode()
 
 
-def test_a_build_leaves_with_its_member(build: Path, state: Path, key: Path, tmp_path: Path) -> None:
+def test_signed_build_is_included_in_the_exit_bundle(build: Path, state: Path, key: Path, tmp_path: Path) -> None:
     with pytest.raises(LineageError, match="has no statement yet"):
         write_bundle(state, tmp_path / "b.tar", ME, Extras(builds=(build,)), at=0.0)
     tapestry("lineage", "sign", build, "--identity", key)
@@ -184,7 +184,9 @@ def test_a_build_leaves_with_its_member(build: Path, state: Path, key: Path, tmp
     assert b"optimizer.pt" not in (tmp_path / "b.tar").read_bytes()
 
 
-def test_what_decided_in_a_build_leaves_with_it(build: Path, state: Path, key: Path, tmp_path: Path) -> None:
+def test_policies_and_decisions_of_a_build_are_included_in_the_bundle(
+    build: Path, state: Path, key: Path, tmp_path: Path
+) -> None:
     """Two policies, one after the other in the same file, neither of them in the state folder."""
     file = tmp_path / "own.toml"
     words = POLICY.replace("CC0-1.0", "MIT")
@@ -215,7 +217,7 @@ def test_what_decided_in_a_build_leaves_with_it(build: Path, state: Path, key: P
         taken("damaged.tar")
 
 
-def test_what_is_no_finished_build_on_this_chain_is_not_signed(build: Path, key: Path, tmp_path: Path) -> None:
+def test_unfinished_or_foreign_build_is_not_signed(build: Path, key: Path, tmp_path: Path) -> None:
     def refused(code: int = 1) -> str:
         return tapestry("lineage", "sign", build, "--identity", key, code=code)
 
@@ -286,9 +288,7 @@ def test_a_rebased_build_names_where_it_was_trained(build: Path, state: Path, ke
             assert cause in tapestry("lineage", "verify", where, "--state", state, code=1)
 
 
-def test_a_base_that_the_chain_has_left_behind_is_named_as_that(
-    build: Path, state: Path, key: Path, tmp_path: Path
-) -> None:
+def test_rolled_back_base_is_reported_as_only_claimed(build: Path, state: Path, key: Path, tmp_path: Path) -> None:
     """This happens after the founders' restart, or when a heavier partition was taken over."""
     gone = msgspec.structs.replace(read_manifest(build).base, round=ROUNDS, state="11" * 32, weights="22" * 32)
     change(build, rebased=Rebased(base=gone, build="33" * 32, scores=(), stages=1))
@@ -300,7 +300,7 @@ def test_a_base_that_the_chain_has_left_behind_is_named_as_that(
     assert found.models == ("state/shared-base", "builds/acme-1/model")
 
 
-def test_where_stages_were_trained_must_be_sayable(build: Path, state: Path, key: Path) -> None:
+def test_rebased_build_with_an_inconsistent_earlier_base_is_not_signed(build: Path, state: Path, key: Path) -> None:
     def refused(base: Base) -> str:
         change(build, rebased=Rebased(base=base, build="33" * 32, scores=(), stages=1))
         return tapestry("lineage", "sign", build, "--identity", key, code=1)
@@ -320,7 +320,7 @@ def test_where_stages_were_trained_must_be_sayable(build: Path, state: Path, key
     assert f"was rebased to round 1, and round {ROUNDS}" in refused(base)
 
 
-def test_data_that_is_not_for_builds_any_more_is_not_signed_for(build: Path, key: Path, tmp_path: Path) -> None:
+def test_build_is_not_signed_if_the_policy_no_longer_allows_its_data(build: Path, key: Path, tmp_path: Path) -> None:
     tapestry("lineage", "sign", build, "--identity", key)
     policy = tmp_path / "policy.toml"
     policy.write_text(policy.read_text().replace("sovereign-build", "evaluation"))
@@ -349,7 +349,7 @@ def earlier_state(state: Path) -> Path:
     return folder
 
 
-def test_the_base_beside_a_build_is_looked_at(build: Path, state: Path, key: Path) -> None:
+def test_verify_checks_the_base_weights_stored_with_a_build(build: Path, state: Path, key: Path) -> None:
     tapestry("lineage", "sign", build, "--identity", key)
     assert "it began from the base, bit for bit" in tapestry("lineage", "verify", build, "--state", state)
     alone = tapestry("lineage", "verify", build / "model" / "statement.dsse.json", "--state", state)

@@ -1,4 +1,4 @@
-"""Exports: a statement in other formats, each valid by its own schema, and without a claim that is on no record."""
+"""Exporting a lineage statement to other formats: each matches its schema and claims only what was recorded."""
 
 import json
 from pathlib import Path
@@ -28,7 +28,7 @@ def exported(model: Path, form: str, out: Path) -> str:
     return text
 
 
-def test_spdx_is_read_back_by_its_own_classes(model: Path, tmp_path: Path) -> None:
+def test_spdx_export_loads_with_the_spdx_library(model: Path, tmp_path: Path) -> None:
     from spdx_python_model import load_data, v3_0_1
 
     _, objects = load_data(json.loads(exported(model, "spdx", tmp_path / "m.spdx.json")))
@@ -48,7 +48,7 @@ def test_spdx_is_read_back_by_its_own_classes(model: Path, tmp_path: Path) -> No
 
 
 @LONG
-def test_cyclonedx_has_the_card_and_the_data(model: Path, tmp_path: Path) -> None:
+def test_cyclonedx_export_has_the_model_card_and_the_data_sets(model: Path, tmp_path: Path) -> None:
     bom = json.loads(exported(model, "cyclonedx", tmp_path / "m.cdx.json"))
     component = bom["metadata"]["component"]
     assert component["type"] == "machine-learning-model"
@@ -60,7 +60,7 @@ def test_cyclonedx_has_the_card_and_the_data(model: Path, tmp_path: Path) -> Non
     assert all(each == {"license": {"id": "CC0-1.0"}} for each in licences)
 
 
-def test_rights_with_and_without_an_spdx_name_hold_in_both_formats(model: Path) -> None:
+def test_spdx_and_free_text_licences_are_valid_in_both_formats(model: Path) -> None:
     rights = ("cc-by-4.0", "MIT OR Apache-2.0", "by contract 7, for research")
     signer, found = read_statement(model / "shared-base" / "statement.dsse.json")
     sources = (msgspec.structs.replace(found.predicate.data[0], rights=rights, owner="ada"),)
@@ -111,7 +111,7 @@ def test_the_eu_summary_invents_nothing(model: Path, tmp_path: Path) -> None:
     )
 
 
-def test_the_public_tier_says_what_it_does_not_show(state: Path, key: Path, tmp_path: Path) -> None:
+def test_public_tier_marks_the_fields_that_it_hides(state: Path, key: Path, tmp_path: Path) -> None:
     signed(state, key)
     text = exported(state, "eu-summary", tmp_path / "m.md")
     assert "not shown to the public tier" in text
@@ -119,7 +119,7 @@ def test_the_public_tier_says_what_it_does_not_show(state: Path, key: Path, tmp_
     assert "| languages of the data | not shown to the public tier" in text
 
 
-def test_what_does_not_hold_is_not_exported(model: Path, tmp_path: Path) -> None:
+def test_statement_that_fails_verification_is_not_exported(model: Path, tmp_path: Path) -> None:
     flip(model / "shared-base" / "base.safetensors", -1)
     cause = tapestry("lineage", "export", model, "--format", "spdx", "--out", tmp_path / "m.json", code=1)
     assert "is not the file that was signed" in cause
@@ -127,7 +127,7 @@ def test_what_does_not_hold_is_not_exported(model: Path, tmp_path: Path) -> None
     tapestry("lineage", "export", model, "--format", "csv", "--out", tmp_path / "m.json", code=2)
 
 
-def test_the_schemas_do_judge(model: Path, tmp_path: Path) -> None:
+def test_schema_validation_rejects_invalid_documents(model: Path, tmp_path: Path) -> None:
     bom = json.loads(exported(model, "cyclonedx", tmp_path / "m.cdx.json"))
     bom["metadata"]["component"]["modelCard"]["approach"] = "none"
     with pytest.raises(LineageError, match="CycloneDX"):

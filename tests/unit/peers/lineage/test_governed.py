@@ -1,4 +1,4 @@
-"""Statements and bundles of runs that did not go straight on: amended rules, rejected rounds, a founders' restart.
+"""Statements and bundles of runs with amended rules, rejected rounds or a founders' restart.
 
 All of them rest on the chain alone: records from the charter on, and means that lead to the state they name.
 """
@@ -86,7 +86,7 @@ def grows(base_N: np.ndarray) -> float:
     return 1e6 / shrinks(base_N)
 
 
-def test_members_votes_are_in_the_statement_and_no_others(tmp_path: Path, key: Path) -> None:
+def test_statement_has_exactly_the_members_quality_votes(tmp_path: Path, key: Path) -> None:
     state = tmp_path / "state"
     charter = msgspec.structs.replace(make_charter(3, elements=ELEMENTS), quality=QualityVotes())
     make_state(state, charter=charter, rounds=3, scores={0: shrinks, 1: shrinks, 2: grows})

@@ -55,7 +55,7 @@ def rebased() -> Statement:
     return Statement(subject=(), predicate=lineage)
 
 
-def test_nothing_private_has_an_edge_into_what_is_shared(rebased: Statement) -> None:
+def test_no_private_node_has_an_edge_into_a_shared_one(rebased: Statement) -> None:
     edges = re.findall(r'"([^"]*)" -> "([^"]*)" \[label="([^"]*)"\]', as_dot(rebased))
     assert edges == [
         ("acme (eu)", BASE, "rounds 1-6"),
@@ -66,7 +66,7 @@ def test_nothing_private_has_an_edge_into_what_is_shared(rebased: Statement) -> 
     ]
 
 
-def test_text_has_what_is_shared_first(rebased: Statement) -> None:
+def test_text_output_lists_shared_nodes_first(rebased: Statement) -> None:
     lines = as_text(rebased, ME.peer_id).splitlines()
     (base,) = (number for number, line in enumerate(lines) if line.startswith(BASE))
     assert not any(OLD in line or BUILD in line for line in lines[:base])

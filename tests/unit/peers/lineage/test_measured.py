@@ -78,7 +78,7 @@ def test_every_language_that_is_for_evaluation_alone_is_scored(base: tuple[Run, 
     assert score_held_out(run, base_N, tmp_path, state=tmp_path, files=files, remarks=Remarks()) == found
 
 
-def test_without_anything_to_score_on_it_is_said(base: tuple[Run, np.ndarray], tmp_path: Path) -> None:
+def test_scoring_without_held_out_text_or_model_is_refused(base: tuple[Run, np.ndarray], tmp_path: Path) -> None:
     _, base_N = base
     data = labelled(tmp_path / "data", ("trained", "open", "es", '"evaluation", "shared-base"'))
     with pytest.raises(UsageError, match="nothing to score on"):

@@ -72,7 +72,7 @@ def test_an_envelope_is_what_any_dsse_reader_expects(state: Path, key: Path) -> 
     assert {"sha256", "blake3"} == set(statement["subject"][0]["digest"])
 
 
-def test_it_walks_to_the_charter_and_replays_every_mean(state: Path, key: Path) -> None:
+def test_verify_follows_the_chain_to_the_charter_and_replays_every_mean(state: Path, key: Path) -> None:
     signed(state, key)
     found = json.loads(tapestry("lineage", "verify", state, "--state", state, "--json"))
     assert found["coverage"] == {"files": 1, "records": ROUNDS, "rounds": ROUNDS, "means": ROUNDS, "weights": True}
@@ -80,7 +80,7 @@ def test_it_walks_to_the_charter_and_replays_every_mean(state: Path, key: Path) 
     assert "roster" in found["signer_is"]
 
 
-def test_coverage_says_what_was_not_looked_at(state: Path, key: Path) -> None:
+def test_coverage_reports_what_was_not_checked(state: Path, key: Path) -> None:
     signed(state, key)
     for path in sorted((state / "results").iterdir())[2:4]:
         path.unlink()
@@ -91,7 +91,7 @@ def test_coverage_says_what_was_not_looked_at(state: Path, key: Path) -> None:
     assert f"records 0 of {ROUNDS} rounds; means replayed 0 of {ROUNDS}; weights not compared" in alone
 
 
-def test_state_zero_may_come_from_the_founders(state: Path, key: Path, tmp_path: Path) -> None:
+def test_initial_weights_may_be_given_as_a_file(state: Path, key: Path, tmp_path: Path) -> None:
     signed(state, key)
     zero = tmp_path / "charter.state0.safetensors"
     replace_file(zero, safetensors_parts({"base": base_zero(ELEMENTS)}))
@@ -167,7 +167,7 @@ def change_text(path: Path, old: str, new: str) -> None:
 
 
 @pytest.mark.parametrize("case", REFUSED)
-def test_what_was_changed_is_refused_with_its_cause(case: str, state: Path, key: Path) -> None:
+def test_tampering_is_refused_with_its_cause(case: str, state: Path, key: Path) -> None:
     change, cause = REFUSED[case]
     signed(state, key)
     change(state)
@@ -186,7 +186,7 @@ def test_no_pickle_is_signed(state: Path, key: Path) -> None:
     tapestry("lineage", "sign", "--state", state, "--identity", key)
 
 
-def test_a_good_signature_does_not_make_a_statement_true(state: Path, key: Path) -> None:
+def test_false_statement_is_refused_despite_a_valid_signature(state: Path, key: Path) -> None:
     file = signed(state, key)
     statement = statements.decode(dsse.read_envelope(file)[1], "here")
     lineage = statement.predicate
@@ -226,7 +226,7 @@ def test_a_private_parent_inside_a_shared_model_is_refused(state: Path, key: Pat
     assert "a private parent inside a shared model" in tapestry("lineage", "verify", file, code=1)
 
 
-def test_private_data_without_a_protection_makes_no_shared_model(tmp_path: Path, key: Path) -> None:
+def test_unprotected_private_data_cannot_be_signed_into_a_shared_model(tmp_path: Path, key: Path) -> None:
     state = tmp_path / "private"
     make_state(state, label=Label.PRIVATE, rounds=1)
     cause = tapestry("lineage", "sign", "--state", state, "--identity", key, code=1)
@@ -234,7 +234,7 @@ def test_private_data_without_a_protection_makes_no_shared_model(tmp_path: Path,
     assert SECRET_NAME not in cause
 
 
-def test_privacy_spent_is_at_least_the_nodes_mark(tmp_path: Path, key: Path) -> None:
+def test_privacy_spent_is_at_least_the_nodes_watermark(tmp_path: Path, key: Path) -> None:
     state = tmp_path / "private"
     make_state(state, label=Label.PRIVATE, rounds=1)
     (state / WATERMARK_FILE).write_bytes(msgspec.json.encode(SpentMark(40, 2.5)))
@@ -244,7 +244,7 @@ def test_privacy_spent_is_at_least_the_nodes_mark(tmp_path: Path, key: Path) -> 
     assert "epsilon 2.5" in tapestry("lineage", "show", state)
 
 
-def test_privacy_spent_is_the_accounts_where_the_mark_says_less(
+def test_privacy_spent_comes_from_the_account_if_the_watermark_is_lower(
     tmp_path: Path, key: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     state = tmp_path / "private"
@@ -297,7 +297,7 @@ def test_a_changed_moved_or_added_source_shows_in_the_digest(tmp_path: Path, mon
     assert len({*found}) == len(found)
 
 
-def test_another_run_or_another_author_is_said(state: Path, key: Path, tmp_path: Path) -> None:
+def test_other_run_id_or_unknown_signer_is_reported(state: Path, key: Path, tmp_path: Path) -> None:
     file = signed(state, key)
     assert "is about run" in tapestry("lineage", "verify", file, "--run-id", "00" * 32, code=1)
     rewritten(file, lambda statement: statement, by=MEMBER)

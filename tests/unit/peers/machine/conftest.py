@@ -1,4 +1,4 @@
-"""Keeps these tests from the NVIDIA driver and the container of the machine that runs them."""
+"""Isolates these tests from the NVIDIA driver and the container of the machine that runs them."""
 
 from pathlib import Path
 

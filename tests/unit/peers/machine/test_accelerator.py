@@ -63,12 +63,14 @@ def on_linux(nvml: SimulatedNvml, monkeypatch: pytest.MonkeyPatch) -> None:
         (("dev/null",), CUDA, ""),
     ],
 )
-def test_what_device_files_say(tmp_path: Path, files: tuple[str, ...], built_for: frozenset[str], name: str) -> None:
+def test_accelerator_is_detected_from_device_files(
+    tmp_path: Path, files: tuple[str, ...], built_for: frozenset[str], name: str
+) -> None:
     found = detect_accelerator(machine(tmp_path, *files), built_for)
     assert (name in found.name) if found is not None and name else found is None and not name
 
 
-def test_an_amd_card_counts_though_torch_is_built_for_others(tmp_path: Path) -> None:
+def test_amd_card_is_detected_even_if_torch_is_not_built_for_it(tmp_path: Path) -> None:
     memory = "sys/class/drm/card0/device/mem_info_vram_total"
     machine(tmp_path, "dev/kfd", memory)
     (tmp_path / memory).write_text(f"{2**29}\n")
@@ -78,11 +80,11 @@ def test_an_amd_card_counts_though_torch_is_built_for_others(tmp_path: Path) -> 
         find(root=tmp_path, built_for=CUDA, attempt=lambda choice: refused())
 
 
-def test_without_an_accelerator_it_is_the_cpu_and_nothing_is_started(tmp_path: Path) -> None:
+def test_cpu_is_chosen_without_a_probe_if_there_is_no_accelerator(tmp_path: Path) -> None:
     assert find(root=tmp_path, built_for=CUDA, attempt=never).kind == "cpu"
 
 
-def test_the_cpu_is_taken_where_it_is_asked_for(tmp_path: Path) -> None:
+def test_cpu_is_chosen_on_request(tmp_path: Path) -> None:
     assert find("cpu", root=machine(tmp_path, "dev/nvidia0"), built_for=CUDA, attempt=never).kind == "cpu"
 
 
@@ -109,7 +111,7 @@ def test_a_peer_warns_if_only_the_pci_bus_shows_a_card(tmp_path: Path) -> None:
     assert not find("cpu", root=root, built_for=CUDA, attempt=never).warning
 
 
-def test_integrated_graphics_that_do_not_start_give_way_to_the_cpu(tmp_path: Path) -> None:
+def test_integrated_graphics_that_do_not_start_fall_back_to_the_cpu(tmp_path: Path) -> None:
     root = with_pci_graphics(machine(tmp_path, "dev/dri/renderD128"), "0000:00:02.0", "0x8086")
     device = find(root=root, built_for={"XPU"}, attempt=lambda choice: refused())
     assert device.kind == "cpu"
@@ -119,7 +121,7 @@ def test_integrated_graphics_that_do_not_start_give_way_to_the_cpu(tmp_path: Pat
         find("xpu", root=root, built_for={"XPU"}, attempt=lambda choice: refused())
 
 
-def test_what_starts_is_taken(tmp_path: Path) -> None:
+def test_accelerator_that_starts_is_chosen(tmp_path: Path) -> None:
     assert find(root=machine(tmp_path, "dev/nvidia0"), built_for=CUDA, attempt=lambda choice: STARTED) == GPU
 
 
@@ -132,7 +134,7 @@ def test_what_starts_is_taken(tmp_path: Path) -> None:
         (CUDA, refused(), ("dev/nvidia0", "dev/nvidiactl", "dev/nvidia-uvm"), "nvidia-smi"),
     ],
 )
-def test_what_does_not_start_is_an_error_with_cause_and_remedy(
+def test_accelerator_that_does_not_start_is_an_error_with_cause_and_remedy(
     tmp_path: Path, built_for: frozenset[str], came: SandboxResult, files: tuple[str, ...], remedy: str
 ) -> None:
     for choice in ("auto", "cuda"):
@@ -140,19 +142,19 @@ def test_what_does_not_start_is_an_error_with_cause_and_remedy(
             find(choice, root=machine(tmp_path, *files), built_for=built_for, attempt=lambda choice: came)
 
 
-def test_one_that_is_hidden_is_an_error_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_hidden_accelerator_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     with pytest.raises(AcceleratorError, match="unset CUDA_VISIBLE_DEVICES"):
         find(root=machine(tmp_path, "dev/nvidia0"), built_for=CUDA, attempt=lambda choice: refused())
 
 
-def test_one_that_is_asked_for_and_not_there_is_an_error(tmp_path: Path) -> None:
+def test_requested_but_absent_accelerator_is_an_error(tmp_path: Path) -> None:
     with pytest.raises(AcceleratorError, match="shows no device for --device cuda"):
         find("cuda", root=tmp_path, built_for=CUDA, attempt=lambda choice: refused())
 
 
 @LONG
-def test_the_attempt_is_made_with_this_machines_torch(tmp_path: Path) -> None:
+def test_probe_uses_this_machines_torch(tmp_path: Path) -> None:
     if sys.platform != "linux" or detect_accelerator(Path("/"), builds()) is not None:
         pytest.skip("a machine without an accelerator shows what a refusal looks like")
     with pytest.raises(AcceleratorError, match=r"torch is built for the CPU only|NVIDIA|CUDA"):

@@ -1,4 +1,4 @@
-"""An adapter run's needs of a machine, and the form of the frozen weights that a peer takes."""
+"""What an adapter run needs of a machine, and the precision that a peer chooses for the frozen weights."""
 
 import json
 from dataclasses import replace
@@ -71,7 +71,7 @@ def test_an_8_b_llama_fits_a_gaming_pc(has_bf16: bool) -> None:
         (TrainerSetup(memory_bytes=16 * GB), AdapterLayout("nf4", "bf16", computes_twice=True)),
     ],
 )
-def test_a_peer_takes_the_best_way_that_fits(choices: TrainerSetup, wanted: AdapterLayout) -> None:
+def test_peer_chooses_the_best_adapter_layout_that_fits(choices: TrainerSetup, wanted: AdapterLayout) -> None:
     assert choose_adapter_layout(CHARTER, choices) == wanted
     assert not is_sharded(CHARTER, choices)
 
@@ -95,7 +95,7 @@ def test_a_refusal_names_what_would_fit(checked: Path) -> None:
         check(8, card(8))
 
 
-def test_the_doctor_names_the_form(checked: Path, tmp_path: Path) -> None:
+def test_doctor_reports_the_precision_of_the_frozen_weights(checked: Path, tmp_path: Path) -> None:
     charter = files.read(checked).charter
     planned = plan_here(tmp_path, "cpu")
     needs = planned.needs(charter)

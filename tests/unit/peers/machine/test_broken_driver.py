@@ -80,7 +80,7 @@ def test_a_timeout_is_followed_by_another_attempt_only_if_the_driver_answers(
     assert [call.kwargs["highest"] for call in run_inside.call_args_list] == levels
 
 
-def test_an_attempt_that_survives_sigkill_is_abandoned(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_probe_that_survives_sigkill_is_abandoned(monkeypatch: pytest.MonkeyPatch) -> None:
     command = (sys.executable, "-I", "-S", "-c", "import signal; signal.pause()")
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as stuck:
         monkeypatch.setattr(sandboxed, "start_sandboxed", lambda *_, **__: stuck)

@@ -1,4 +1,4 @@
-"""A shared machine rests for a game and on battery, and never because of its own trainer."""
+"""A peer on a shared machine pauses for a game and on battery, but never because of its own trainer."""
 
 import random
 from collections.abc import Callable, Iterator
@@ -49,14 +49,14 @@ def pc(monkeypatch: pytest.MonkeyPatch) -> Pc:
     return made
 
 
-def test_noise_and_late_reports_are_no_game(pc: Pc) -> None:
+def test_noisy_and_late_readings_are_not_taken_for_a_game(pc: Pc) -> None:
     for looks, others, own in ((1, 4200, 3000), (3, 1200, 6000), (1, -1800, 6000), (9, 1500, 6000)):
         assert not pc.rests(looks, others, own)
     assert not pc.rests(1, 500, busy=99), "the last kernels before a pause"
 
 
 @pytest.mark.parametrize(("others", "own", "busy"), [(1800, 3000, 0), (1400, 6790, 0), (1200, 6000, 70)])
-def test_a_game_has_the_card_until_a_minute_after_its_end(pc: Pc, others: int, own: int, busy: int) -> None:
+def test_pause_lasts_until_a_minute_after_the_game_ends(pc: Pc, others: int, own: int, busy: int) -> None:
     assert pc.rests(2, others, own, busy)
     assert pc.rests(3600, 5000, busy=90)
     assert pc.rests(300, 5000), "its player makes tea"
@@ -64,7 +64,7 @@ def test_a_game_has_the_card_until_a_minute_after_its_end(pc: Pc, others: int, o
     assert not pc.rests(2, 500)
 
 
-def test_an_idle_program_that_keeps_its_memory_is_trained_beside(pc: Pc) -> None:
+def test_training_resumes_beside_an_idle_program_that_keeps_its_memory(pc: Pc) -> None:
     assert pc.rests(2, 3200, 4000)
     assert pc.rests(900, 2500)
     assert not pc.rests(61, 2500)
@@ -111,7 +111,7 @@ def watch(seen: Contention, root: Path, script: Callable[[], Iterator[None]], bu
         seen.watch(root, root / "rests")
 
 
-def test_a_laptop_rests_on_battery_and_leaves_its_card_alone(nvml: SimulatedNvml, tmp_path: Path) -> None:
+def test_laptop_pauses_on_battery_and_does_not_query_its_card(nvml: SimulatedNvml, tmp_path: Path) -> None:
     nvml.show(NvmlCard())
     write_supplies(tmp_path, battery("Full") | PLUGGED | MOUSE)
     seen = Contention(CARD, root=tmp_path)
@@ -177,7 +177,7 @@ def test_only_a_game_on_the_trainers_card_counts(uuid: str, rests: bool, nvml: S
     assert bool(seen.reason) == rests
 
 
-def test_a_peer_rests_and_names_the_remedy_while_the_driver_hangs(nvml: SimulatedNvml, tmp_path: Path) -> None:
+def test_peer_pauses_and_names_the_remedy_while_the_driver_hangs(nvml: SimulatedNvml, tmp_path: Path) -> None:
     nvml.show(NvmlCard())
     seen = Contention(CARD, root=tmp_path)
 

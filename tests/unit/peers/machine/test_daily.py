@@ -1,4 +1,4 @@
-"""The day that `join` and `doctor` state, beside the simulation of `bench home`."""
+"""The daily costs that `join` and `doctor` predict, compared with the simulation of `bench home`."""
 
 import pytest
 from msgspec.structs import replace
@@ -27,7 +27,7 @@ ALL = ("growth_bytes", "written_bytes", "traffic_bytes")
         pytest.param(True, 50, 10, 6000, ("growth_bytes", "traffic_bytes"), marks=LAB),
     ],
 )
-def test_the_statement_is_within_a_fifth_of_the_simulation(
+def test_prediction_is_within_a_fifth_of_the_simulation(
     is_public: bool, pcs: int, dialable: int, seconds: float, figures: tuple[str, ...]
 ) -> None:
     found = usual(PUBLIC if is_public else SMALL, pcs=pcs, dialable=dialable, seconds=seconds)
@@ -38,7 +38,9 @@ def test_the_statement_is_within_a_fifth_of_the_simulation(
 
 
 @pytest.mark.parametrize(("is_dialable", "growth_bytes"), [(False, 100e6), (True, 400e6)])
-def test_a_whole_day_among_all_pcs_of_the_public_run_keeps_the_bars(is_dialable: bool, growth_bytes: float) -> None:
+def test_daily_disk_growth_and_writes_in_the_public_run_stay_within_limits(
+    is_dialable: bool, growth_bytes: float
+) -> None:
     place = PeerInRun(
         charter=PUBLIC, company=RunPeers(trainers=50, auxiliary=1, dialable=11), is_dialable=is_dialable, votes=True
     )
@@ -49,14 +51,16 @@ def test_a_whole_day_among_all_pcs_of_the_public_run_keeps_the_bars(is_dialable:
 
 
 @pytest.mark.parametrize(("auxiliary", "owns"), [(8, False), (1, True)])
-def test_among_a_thousand_a_pc_owns_only_what_servers_leave_and_its_link_carries(auxiliary: int, owns: bool) -> None:
+def test_pc_in_a_large_swarm_owns_only_chunks_that_servers_leave_and_its_link_carries(
+    auxiliary: int, owns: bool
+) -> None:
     company = RunPeers(trainers=999, auxiliary=auxiliary, dialable=auxiliary + 6).joined(trains=True, is_dialable=True)
     place = PeerInRun(charter=PUBLIC, company=company, is_dialable=True)
     assert bool(place.owned) == owns
     assert 8 * max(place.round_bytes) < 300 * 20e6
 
 
-def test_the_doctor_states_both_kinds_of_day_where_rounds_have_a_length() -> None:
+def test_doctor_predicts_dialable_and_nat_days_only_for_timed_rounds() -> None:
     hidden, dialable = daily_findings(PUBLIC, USUAL_OTHERS, TrainerSetup())
     assert "among 51 peers, 10 of them dialable" in hidden.found
     assert "11 of them" in dialable.found

@@ -20,14 +20,14 @@ from swarm.errors import DeviceError
         ({"asimd", "bf16", "asimdhp"}, ("fp32", "bf16", "fp16")),
     ],
 )
-def test_precisions_of_a_cpu(flags: set[str], precisions: tuple[Precision, ...]) -> None:
+def test_cpu_flags_determine_the_precisions(flags: set[str], precisions: tuple[Precision, ...]) -> None:
     assert cpu_precisions(flags) == precisions
 
 
 @pytest.mark.parametrize(
     ("precisions", "chosen"), [(("fp32", "bf16", "fp16"), "bf16"), (("fp32", "fp16"), "fp16"), (("fp32",), "fp32")]
 )
-def test_the_precision_an_accelerator_is_used_with(precisions: tuple[Precision, ...], chosen: Precision) -> None:
+def test_device_chooses_its_precision(precisions: tuple[Precision, ...], chosen: Precision) -> None:
     assert Device("cuda", "an accelerator", 2**34, precisions).precision == chosen
     assert Device("cpu", "a processor", 2**34, precisions).precision == "fp32"
 
@@ -69,7 +69,7 @@ def test_a_process_describes_its_own_card(
     assert probe("cpu").kind == "cpu"
 
 
-def test_unequal_cards_count_as_the_least_of_them() -> None:
+def test_unequal_cards_combine_to_the_weakest() -> None:
     new = Device("cuda", "New", 2**33, ("fp32", "bf16", "fp16"), free_bytes=2**32)
     old = Device("cuda", "Old", 2**34, ("fp32", "fp16"), free_bytes=2**31)
     assert combine_devices([new, old, new]) == Device("cuda", "New / Old", 2**33, ("fp32", "fp16"), 3, 2**31)
@@ -80,7 +80,7 @@ def test_uuids_keep_the_order_of_the_ranks() -> None:
     assert combine_devices(cards).uuids == ("fast", "slow")
 
 
-def test_an_accelerator_that_is_not_there(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_absent_accelerator_is_an_error_only_if_requested(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(torch.accelerator, "is_available", lambda: False)
     assert probe("auto").kind == probe("cpu").kind == "cpu"
     monkeypatch.setattr(torch.accelerator, "current_accelerator", lambda: None)

@@ -24,7 +24,7 @@ from tests.simulation import CREATED_S, MEMBER_KEYS, make_charter, peer_identity
 from tests.unit.node.doors import Door, caller
 
 
-def test_little_memory_stands_in_the_way() -> None:
+def test_too_little_memory_is_an_error() -> None:
     assert machine.judge_memory(machine.MIN_MEMORY_BYTES, 8 * 10**9).verdict is Verdict.GOOD
     short = machine.judge_memory(machine.MIN_MEMORY_BYTES - 1, 8 * 10**9)
     assert short.verdict is Verdict.WRONG
@@ -47,7 +47,7 @@ def test_a_bench_keeps_within_the_limit_of_its_container(monkeypatch: pytest.Mon
     assert available_memory_bytes() == 10**6 < free_bytes
 
 
-def test_a_system_without_anonymous_files_is_examined_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_trainer_check_also_runs_on_macos(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("sys.platform", "darwin")
     assert sandbox.check_trainer().check == "trainer"
 
@@ -103,13 +103,13 @@ def test_version_1_of_control_groups_is_known_too(tmp_path: Path) -> None:
     assert cgroup.left_bytes("4:cpu:/a\n", tmp_path) is None
 
 
-def test_the_kernel_is_asked_who_keeps_the_clock() -> None:
+def test_clock_synchronisation_check_is_never_an_error() -> None:
     found = machine.check_clock_sync()
     assert found.verdict is not Verdict.WRONG
     assert "clock" in found.found
 
 
-def test_a_port_in_use_stands_in_the_way_and_is_named() -> None:
+def test_port_in_use_is_an_error_that_names_it() -> None:
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", 0))
         taken.listen()
@@ -126,13 +126,13 @@ def test_a_state_folder_that_does_not_exist_yet_is_judged_by_the_one_above_it(tm
     assert str(tmp_path) in machine.check_disk(tmp_path / "not" / "yet").found
 
 
-def test_a_state_folder_that_cannot_be_written_stands_in_the_way() -> None:
+def test_unwritable_state_folder_is_an_error() -> None:
     found = machine.check_disk(Path("/proc/1"))
     assert found.verdict is Verdict.WRONG
     assert "--state" in found.remedy
 
 
-def test_few_open_files_are_a_note_that_says_how_to_have_more(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_low_open_file_limit_is_a_note_with_a_remedy(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(machine.resource, "getrlimit", lambda which: (256, 4096))
     found = machine.check_descriptors()
     assert found.verdict is Verdict.NOTE
@@ -146,14 +146,14 @@ def test_every_level_below_confined_is_a_note_with_its_cause(level: str) -> None
     assert "because of this" in found.found + found.remedy
 
 
-def test_the_launcher_is_really_started_and_says_a_level() -> None:
+def test_trainer_check_starts_the_launcher_and_reports_a_level() -> None:
     found = sandbox.check_trainer()
     assert found.verdict is not Verdict.WRONG
     assert any(level in found.found for level in levels.LADDER)
 
 
 @pytest.mark.parametrize(("ahead_s", "word"), [(90.0, "90 s ahead of theirs"), (-90.0, "90 s behind theirs")])
-def test_a_wrong_clock_stands_in_the_way(ahead_s: float, word: str) -> None:
+def test_wrong_clock_is_an_error(ahead_s: float, word: str) -> None:
     found = network.judge_clock([events.ClockWrong(ahead_s=ahead_s, peers=2)], 2)
     assert found.verdict is Verdict.WRONG
     assert found.found == word
@@ -162,7 +162,7 @@ def test_a_wrong_clock_stands_in_the_way(ahead_s: float, word: str) -> None:
     assert network.judge_clock([], 1).verdict is Verdict.GOOD
 
 
-def test_a_clock_that_nobody_was_compared_with_is_not_called_right() -> None:
+def test_clock_without_a_comparison_is_only_a_note() -> None:
     assert network.judge_clock([], 0).verdict is Verdict.NOTE
 
 
@@ -174,13 +174,13 @@ def test_a_clock_that_nobody_was_compared_with_is_not_called_right() -> None:
         ("unknown", Verdict.NOTE),
     ],
 )
-def test_how_others_reach_this_machine(how: str, verdict: Verdict) -> None:
+def test_reachability_verdicts_have_a_remedy_unless_good(how: str, verdict: Verdict) -> None:
     found = network.judge_reachability([events.Reachable(how=how, host="192.0.2.1", relays=(), asked=1)])
     assert found.verdict is verdict
     assert (verdict is Verdict.GOOD) == (found.remedy == "")
 
 
-def test_a_run_is_over_by_its_newest_charter_only() -> None:
+def test_expiry_is_judged_by_the_newest_charter() -> None:
     charter = changed(make_charter(3), run={"expires": CREATED_S + 10**6})
     extended = amendment(Run(charter).rules, MEMBER_KEYS[:9], run={"expires": CREATED_S + 10**9})
     door = Door(MemoryNetwork(0), peer_identity(50), charter)

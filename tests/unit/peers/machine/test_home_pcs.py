@@ -38,7 +38,7 @@ def test_float32_is_taken_only_without_checkpointing(gpu_gb: float, free_gb: int
     )
 
 
-def test_headroom_is_for_shared_cards_and_never_keeps_a_step_out() -> None:
+def test_headroom_applies_to_shared_cards_and_never_prevents_a_step() -> None:
     large = hypothetical_peer(24, 32)
     small = hypothetical_peer(5, 32)
     assert headroom_bytes(RUN, large.choices) == 0
@@ -46,7 +46,7 @@ def test_headroom_is_for_shared_cards_and_never_keeps_a_step_out() -> None:
     assert headroom_bytes(RUN, replace(small.choices, is_shared=True)) < 5 * GB - small.needs(RUN).accelerator_bytes
 
 
-def test_a_macs_memory_counts_once() -> None:
+def test_unified_memory_of_a_mac_counts_once() -> None:
     pc = hypothetical_peer(12.7, 12.9)
     mac = replace(pc, choices=replace(pc.choices, found_kind="mps"))
     assert pc.with_memory_mode("float32").fit(RUN) is Fit.GOOD
@@ -85,7 +85,7 @@ def test_integrated_graphics_are_hidden_beside_a_card(chips: list, visible: str 
     assert _start(tmp_path, chips, {})[0] == visible
 
 
-def test_a_users_choice_stays_and_a_radeon_without_code_gets_its_remedy(tmp_path: Path) -> None:
+def test_visible_devices_are_kept_and_an_unsupported_radeon_gets_a_remedy(tmp_path: Path) -> None:
     visible, remedy = _start(tmp_path, [RADEON_780M, RX_6700], {"HIP_VISIBLE_DEVICES": "1"})
     assert visible is None
     assert "HSA_OVERRIDE_GFX_VERSION=10.3.0" in remedy
@@ -103,11 +103,11 @@ def test_a_users_choice_stays_and_a_radeon_without_code_gets_its_remedy(tmp_path
         'NVML_SUCCESS == r INTERNAL ASSERT FAILED at "/pytorch/c10/cuda/CUDACachingAllocator.cpp":1154',  # MIG
     ],
 )
-def test_errors_of_a_full_card(text: str) -> None:
+def test_out_of_memory_errors_are_recognised(text: str) -> None:
     assert is_out_of_memory(RuntimeError(text))
 
 
-def test_other_assertions_of_the_allocator_are_no_lack_of_memory() -> None:
+def test_other_allocator_assertions_are_not_out_of_memory() -> None:
     assert not is_out_of_memory(RuntimeError('!block->allocated INTERNAL ASSERT FAILED at "CUDACachingAllocator.cpp"'))
 
 

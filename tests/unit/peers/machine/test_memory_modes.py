@@ -31,7 +31,7 @@ BILLION, THREE, SEVEN = (Case(like, 0, 0, "lean").charter for like in ("a plain 
 
 
 @pytest.mark.parametrize("case", [each for each in CASES if each.like != "Llama-3.1-8B"], ids=str)
-def test_gaming_pcs_take_open_models(case: Case) -> None:
+def test_open_models_fit_on_gaming_pcs(case: Case) -> None:
     assert case.planned.fit(case.charter) is not Fit.TOO_SMALL
     assert choose_memory_mode(case.charter, case.planned.choices) == case.memory_mode
 
@@ -49,7 +49,9 @@ def test_gaming_pcs_take_open_models(case: Case) -> None:
         (0, 10, "lean", True),
     ],
 )
-def test_the_fastest_memory_mode_that_fits(gpu_gb: int, memory_gb: int, memory_mode: str, has_files: bool) -> None:
+def test_fastest_memory_mode_that_fits_is_chosen(
+    gpu_gb: int, memory_gb: int, memory_mode: str, has_files: bool
+) -> None:
     pc = hypothetical_peer(gpu_gb, memory_gb)
     needs = pc.needs(BILLION)
     assert (needs.memory_mode, needs.placement != IN_MEMORY) == (memory_mode, has_files)
@@ -85,7 +87,7 @@ def test_a_small_server_keeps_a_large_model() -> None:
         assert needs.memory_mode is None
 
 
-def test_a_days_writes_count_the_files() -> None:
+def test_daily_writes_include_file_backed_vectors() -> None:
     def a_day(memory_gb: int) -> int:
         choices = hypothetical_peer(16, memory_gb).choices
         company = RunPeers(trainers=8, auxiliary=1, dialable=2)
@@ -99,7 +101,7 @@ def test_a_days_writes_count_the_files() -> None:
     assert not wear.is_heavy(hypothetical_peer(16, 256).needs(SEVEN), round_s)
 
 
-def test_a_trainer_steps_down_only_where_memory_is_left() -> None:
+def test_fallback_memory_modes_need_enough_host_memory() -> None:
     assert fallback_memory_modes(BILLION, hypothetical_peer(32, 32).choices) == ("lean", "streamed")
     assert fallback_memory_modes(BILLION, hypothetical_peer(32, 20.3).choices) == ("lean",), (
         "the node's vectors stay in memory"
@@ -116,7 +118,7 @@ def test_other_trainers_stay_in_float32() -> None:
     assert needs_of(BILLION, replace(small, own_trainer=True)).memory_mode is None
 
 
-def test_a_typed_memory_mode_or_limit_that_cannot_work_is_refused_with_what_would(tmp_path: Path) -> None:
+def test_impossible_memory_mode_or_limit_is_refused_with_a_remedy(tmp_path: Path) -> None:
     path = written(tmp_path, large())
     with pytest.raises(DeviceError, match="it fits in lean mode: leave out --memory-mode"):
         check_fit(path, hypothetical_peer(12, 64).with_memory_mode("float32"))
@@ -142,7 +144,7 @@ def test_the_tightest_limit_decides_and_swap_holds_no_vectors(tmp_path: Path, mo
     assert vector_budget_bytes(None) == 1.5 * GB
 
 
-def test_the_node_of_a_loop_places_its_vectors_once_it_has_the_charter() -> None:
+def test_node_of_a_custom_loop_places_its_vectors_once_it_has_the_charter() -> None:
     said: list[events.AnyEvent] = []
     roomy, tight = (NodeConfig(join=(), state="", vectors_bytes=vector_budget_bytes(gb)) for gb in (16, 0))
     assert session.with_placement(roomy, BILLION, said.append).placement == IN_MEMORY
@@ -178,7 +180,7 @@ def test_a_founder_reads_which_cards_train_the_model() -> None:
 
 
 @pytest.mark.parametrize("field", ["hidden_size_per_layer_input", "num_kv_shared_layers"])
-def test_a_model_whose_layers_are_no_chain_is_refused_before_its_download(field: str, tmp_path: Path) -> None:
+def test_model_with_non_sequential_layers_cannot_be_streamed(field: str, tmp_path: Path) -> None:
     def gemma(value: int) -> Charter:
         config_json = json.dumps(
             {"model_type": "gemma4", "text_config": json.loads(BILLION.model.config_json) | {field: value}}

@@ -45,7 +45,7 @@ def written(folder: Path, charter: Charter) -> Path:
     ("codec", "block"),
     [("float32", 128), ("bfloat16", 128), ("int8", 128), ("int4", 64), ("int3", 256), ("int2", 128)],
 )
-def test_bytes_of_a_codec_are_those_it_makes(codec: str, block: int) -> None:
+def test_predicted_codec_bytes_match_the_encoded_size(codec: str, block: int) -> None:
     elements = 262_144
     reduce = Reduce(codec=codec, block_elements=block)
     assert part_bytes(reduce) * elements == make_codec(codec, block).encoded_bytes(elements)
@@ -99,7 +99,7 @@ def test_embeddings_keep_full_states() -> None:
     assert saved == pytest.approx(6 * (charter.model.parameters - 128_256 * 2048))
 
 
-def test_a_card_below_the_least_need_is_refused_and_one_that_a_game_fills_is_waited_for(tmp_path: Path) -> None:
+def test_too_small_card_is_refused_and_a_busy_one_is_waited_for(tmp_path: Path) -> None:
     charter = written(tmp_path, large())
     card = TrainerSetup(on_accelerator=True)
     needed = needs_of(large(), card).accelerator_bytes
@@ -126,7 +126,7 @@ def test_a_machine_is_too_small_tight_or_large_enough() -> None:
     assert (fit(0.8), fit(1.0), fit(1.2)) == (Fit.TOO_SMALL, Fit.TIGHT, Fit.GOOD)
 
 
-def test_a_link_that_no_round_waits_for_is_too_slow() -> None:
+def test_link_that_would_miss_the_round_deadline_is_too_slow() -> None:
     fixed = large()
     waits = msgspec.structs.replace(fixed, deadlines=MEASURED_DEADLINES)
 
@@ -140,7 +140,7 @@ def test_a_link_that_no_round_waits_for_is_too_slow() -> None:
     assert fit(waits, 1e6) is Fit.TOO_SMALL
 
 
-def test_votes_on_quality_and_eight_bits_count() -> None:
+def test_quality_votes_and_8_bit_state_change_the_memory_needs() -> None:
     charter = large()
     voting = msgspec.structs.replace(charter, quality=QualityVotes())
     assert needs_of(voting).trainer_bytes - needs_of(charter).trainer_bytes == 4 * BILLION
@@ -157,7 +157,7 @@ def test_the_doctor_says_what_a_run_needs(tmp_path: Path) -> None:
     assert with_options(planned, None, checkpoints=1).needs(large()).disk_bytes < planned.needs(large()).disk_bytes
 
 
-def test_a_run_that_cannot_work_is_refused_with_what_would(tmp_path: Path) -> None:
+def test_run_that_does_not_fit_is_refused_with_a_remedy(tmp_path: Path) -> None:
     charter = written(tmp_path, large())
     small = Resources(memory_bytes=8 * 10**9, disk_bytes=10**12)
     with pytest.raises(
@@ -188,7 +188,7 @@ def test_a_peer_that_knows_its_run_is_refused_before_torch_is_imported(
     assert "--anyway" in result.stderr
 
 
-def test_what_a_peer_has_on_its_disk_already_counts_as_room(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_existing_checkpoints_count_as_available_disk_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("shutil.disk_usage", lambda path: SimpleNamespace(free=10**9))
     (tmp_path / "snapshots").mkdir()
     (tmp_path / "snapshots" / "000000001").write_bytes(bytes(10**6))

@@ -79,7 +79,7 @@ def test_a_driver_is_queried_again_after_a_failure(nvml: SimulatedNvml, driver: 
     assert driver.cards().cards[0].name == "L4"
 
 
-def test_a_process_that_survives_sigkill_gets_no_successor(nvml: SimulatedNvml, driver: Nvml) -> None:
+def test_query_process_that_survives_sigkill_is_not_replaced(nvml: SimulatedNvml, driver: Nvml) -> None:
     nvml.show(NvmlCard())
     driver.cards()
     stuck = psutil.Process(nvml.calls()[0][0])

@@ -1,4 +1,4 @@
-"""The level that a text gets on each imitated host, found by real trials with a stand-in for the driver."""
+"""The sandbox level that open and other data get on each imitated host, found by real trials with a fake driver."""
 
 import json
 import re
@@ -51,7 +51,7 @@ def outcomes(host: str, home: Path, *cases: dict[str, Any], **variables: object)
 
 
 @pytest.mark.parametrize("host", long_after(1, HOSTS), ids=lambda host: host.name)
-def test_other_text_keeps_a_trainer_without_network(host: Host, tmp_path: Path) -> None:
+def test_non_open_text_requires_a_trainer_without_network(host: Host, tmp_path: Path) -> None:
     one, two, insisting = outcomes(
         host.name, tmp_path, OTHER, OTHER | {"ranks": 2}, OTHER | {"ranks": 2, "needs_all": True}
     )
@@ -66,7 +66,7 @@ def test_other_text_keeps_a_trainer_without_network(host: Host, tmp_path: Path) 
 
 
 @LONG
-def test_neither_open_text_nor_the_owner_goes_below_the_policy(tmp_path: Path) -> None:
+def test_sandbox_level_never_goes_below_what_the_policy_requires(tmp_path: Path) -> None:
     demands = OPEN | {"required": FILTERED, "ranks": 2}
     two, typed, more, typed_more, findings = outcomes(
         "docker",
@@ -91,7 +91,7 @@ def test_a_typed_level_is_the_one_that_the_trainer_gets(tmp_path: Path) -> None:
 
 
 @LONG
-def test_a_driver_that_needs_more_than_any_sandbox_gives(tmp_path: Path) -> None:
+def test_driver_that_starts_in_no_sandbox_needs_open_text_or_consent(tmp_path: Path) -> None:
     (needed := tmp_path / "firmware").touch()
     of_open, of_other, agreed, on_cpu, findings = outcomes(
         "plain",
@@ -119,7 +119,7 @@ def test_a_broken_driver_is_not_blamed_on_the_sandbox(tmp_path: Path) -> None:
     assert "--sandbox" not in found
 
 
-def test_a_host_without_any_sandbox_trains_other_text_only_by_its_owners_word(tmp_path: Path) -> None:
+def test_host_without_a_sandbox_trains_non_open_text_only_with_consent(tmp_path: Path) -> None:
     of_open, of_other, agreed = outcomes("no-seccomp", tmp_path, OPEN | {"ranks": 2}, OTHER, OTHER | {"typed": NONE})
     assert of_open["level"] == agreed["level"] == NONE
     assert of_open["ranks"] == 2
@@ -134,14 +134,14 @@ def test_a_user_namespace_without_ids_is_left_to_the_trial(tmp_path: Path) -> No
 
 @LONG
 @pytest.mark.parametrize(("host", "level"), [("no-mounts", NETWORK_NAMESPACE), ("no-overlay", CONFINED)])
-def test_with_others_sockets_in_sight_only_the_cpus_ranks_meet(tmp_path: Path, host: str, level: str) -> None:
+def test_only_cpu_ranks_train_together_if_foreign_sockets_are_visible(tmp_path: Path, host: str, level: str) -> None:
     two = OTHER | {"ranks": 2, "shown": ["/tmp/data"]}
     on_cpu, on_gpu = outcomes(host, tmp_path, two | {"kind": "cpu"}, two)
     assert [(each["level"], each["ranks"]) for each in (on_cpu, on_gpu)] == [(level, 2), (level, 1)]
 
 
 @pytest.mark.parametrize("text", ["system call filter", "System-Call-Filter", " SYSTEM_CALL_FILTER"])
-def test_a_levels_name_is_forgiving(text: str) -> None:
+def test_level_names_are_parsed_leniently(text: str) -> None:
     assert levels.parse_level(text) == FILTERED
     assert levels.parse_level(text[:-1]) is None
 

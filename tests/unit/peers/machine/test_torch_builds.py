@@ -123,7 +123,9 @@ def test_cards_and_driver_decide_the_cuda_build(
     assert ("CUDA_VISIBLE_DEVICES" in said.remedy) == ("CUDA_VISIBLE_DEVICES" in words)
 
 
-def test_a_second_card_without_code_is_noticed(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture) -> None:
+def test_second_card_without_compiled_kernels_is_noticed(
+    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture
+) -> None:
     def probe(choice: str, index: int = 0) -> None:
         if index == 1:
             raise DeviceError("no kernel image is available")
@@ -145,7 +147,9 @@ def test_a_card_that_the_user_has_hidden_does_not_count(machine: Machine, monkey
     assert "hide" not in remedy
 
 
-def test_without_nvml_the_kernel_and_torch_tell(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_nvml_the_build_is_inferred_from_the_kernel_and_torch(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
     machine.write("dev/nvidia0")
     for driver, builds in (("535.261.03", ["cu126"]), ("580.65.06", [])):
         machine.write("proc/driver/nvidia/version", MODULE.format(driver))
@@ -158,7 +162,7 @@ def test_without_nvml_the_kernel_and_torch_tell(machine: Machine, monkeypatch: p
 
 
 @pytest.mark.parametrize("processor", ["x86_64", "aarch64"])
-def test_the_table_of_builds_is_torchs_own(processor: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_table_of_builds_matches_torch(processor: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("platform.machine", lambda: processor)
     assert torch.__version__.partition("+")[0] == torch_builds.TORCH
     for cuda in nvidia.COMPILED_FOR:
@@ -193,7 +197,7 @@ AMD_CARD = {"dev/kfd": "", "sys/class/drm/card0/device/mem_info_vram_total": str
         ({}, CPU, Verdict.NOTE, [], "tapestry bench"),
     ],
 )
-def test_the_build_for_amd_for_wsl2_and_for_no_gpu(
+def test_right_build_is_suggested_for_amd_wsl2_and_no_gpu(
     machine: Machine, files: dict[str, str], built: dict[str, str], verdict: Verdict, builds: list[str], words: str
 ) -> None:
     for name, text in files.items():
@@ -238,7 +242,7 @@ def test_an_nvidia_card_without_a_driver_is_noticed(machine: Machine) -> None:
         ([], 0, "none: the CPU trains", "tapestry bench"),
     ],
 )
-def test_what_the_nvidia_driver_says_where_there_are_no_device_files(
+def test_nvidia_driver_status_is_reported_without_device_files(
     machine: Machine, monkeypatch: pytest.MonkeyPatch, cards: list[NvmlCard], fault: int, found: str, remedy: str
 ) -> None:
     if fault == "hang":
