@@ -1,8 +1,9 @@
 """Runs a plain bootstrap node: a server at a known address with the charter, the initial weights and the DHT.
 
-The node is not a coordinator. It sees no update and decides nothing alone, and once two peers know each other, the run
-continues without it. It also relays streams, serves corpora and records, and acts as a notary for the peers' ledgers.
-If the charter names it as a witness, it votes too, without holding the model (`swarm.round.witness`).
+"Plain" means that the node is not a peer, and takes no part in the all-reduce. Nor is it a coordinator. It sees no
+update and decides nothing alone, and once two peers know each other, the run continues without it. It also relays
+streams, serves corpora and records, and keeps signed hashes of the peers' ledgers as their notary. If the charter names
+it as a witness, it votes too, without holding the model (`swarm.round.witness`).
 
 In a run made by `tapestry found`, the server is an auxiliary peer instead if its machine is large enough
 (`auxiliary.py`).
@@ -163,6 +164,7 @@ class BootstrapNode:
         witnesses = {*self._run.charter.genesis.witnesses, *self._witness.chain.position.voter_set.witnesses}
         self._is_witness = self._identity.peer_id in witnesses
         self._opening = Opening.of(self._run, self._identity.peer_id, self._store, charter, sink)
+        """Appoints the peer that begins the run, or is None if the founders have named the first peers themselves."""
 
         passport_file = charter.with_name(BOOTSTRAP_PASSPORT_NAME)
         self._issued_passport = b""

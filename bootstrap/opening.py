@@ -1,11 +1,12 @@
 """Lets a plain bootstrap node start a run, by appointing the first dialable peer that joins to vote on round 1.
 
 When `tapestry found` writes a charter, no peer is known yet. The charter therefore names the bootstrap node as the only
-voting peer of round 1, and names a founder whose key is stored beside it. When a peer joins, the node uses that key to
-sign a founders' restart, which makes this peer the voter and leader instead.
+voting peer of round 1, although a plain one holds no model and cannot lead a round. It also names a founder whose key
+is stored beside it. When a peer joins, the node uses that key to sign a *restart*, the document with which founders
+name new voters. This makes that peer the voter and leader instead.
 
-If all peers leave while the run is young, the node appoints another in the same way, and the run begins anew. After
-that period it deletes the key, so that nobody who later breaks into the machine can restart the run.
+If all peers leave during the first `YOUNG_ROUNDS` rounds, the node appoints another in the same way, and the run begins
+anew. After that it deletes the key, so that nobody who later breaks into the machine can restart the run.
 """
 
 import asyncio

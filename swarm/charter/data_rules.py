@@ -22,13 +22,17 @@ def check_licences(key: str, licences: Sequence[str]) -> None:
 
 
 def check_corpora(charter: Charter) -> None:
-    """Raise `CharterError` unless the corpora are distinct and licensed, and either all or none have a share."""
+    """Raise `CharterError` unless the corpora are distinct and licensed, and either all or none have a share.
+
+    A corpus's `share` is its mixing weight in the training, where 0 means that none is set.
+    """
     corpora = charter.data.corpora
     check_count("data.corpora", len(corpora), 0, MAX_CORPORA)
     for corpus in corpora:
         check_name("data.corpora.name", corpus.name)
         check_digest("data.corpora.digest", corpus.digest)
         check_number("data.corpora.bytes", corpus.bytes, 1, MAX_CORPUS_BYTES)
+        # A token takes at least one byte, so the limit on bytes serves for tokens too.
         check_number("data.corpora.tokens", corpus.tokens, 1, MAX_CORPUS_BYTES)
         check_number("data.corpora.share", corpus.share, 0.0, 1.0)
         if bool(corpus.share) != bool(corpora[0].share):

@@ -1,7 +1,8 @@
 """The rules of a run at some point in time, which result from its founding charter, its amendments and its revocations.
 
-Amendments and revocations are the run's *governance documents*. They are applied one at a time, and each is verified
-under the rules that the earlier ones have produced:
+An amendment replaces the charter and begins a new *epoch*, so the founding charter is epoch 0. A revocation withdraws a
+key or passports. Both are the run's *governance documents*. They are applied one at a time, and each is verified under
+the rules that the earlier ones have produced:
 
  1. A document must be in canonical form and belong to this run, whose id is the same in every epoch.
  2. An amendment must follow the newest epoch, by number and by digest, so there are no gaps and no duplicates.
@@ -106,7 +107,10 @@ class Rules:
 
     @property
     def voters(self) -> frozenset[PeerId]:
-        """The keys of the members that have not been revoked, which are those that can sign governance documents."""
+        """The keys of the members that have not been revoked, which are those that can sign governance documents.
+
+        These are not the peers that vote on rounds.
+        """
         return frozenset(member.key for member in self.charter.members if not self.revoked.has_key(member.key))
 
     @property
@@ -131,7 +135,7 @@ class Rules:
 
     @property
     def lr_decay(self) -> RateDecay:
-        """The charter's decay, brought forward if necessary so that it ends by the last round with updates."""
+        """The charter's learning rate decay, brought forward if necessary to end by the last round with updates."""
         decay = self.charter.lr_decay
         if not self.last_round:
             return decay

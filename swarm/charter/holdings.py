@@ -1,7 +1,9 @@
 """Derives the rules in force from the governance documents that a peer holds, and decides whether to accept new ones.
 
-A revocation applies immediately, and an amendment from its `from_round` onwards. The result depends only on the set of
-documents, so two peers with the same documents follow the same rules, in whatever order they arrived.
+Governance documents are amendments, each of which replaces the charter and begins the next *epoch*, and revocations of
+keys or passports. A revocation applies immediately, and an amendment from its `from_round` onwards. The result depends
+only on the set of documents, so two peers with the same documents follow the same rules, in whatever order they
+arrived.
 
 Two amendments may claim the same epoch. If a commit record contains one, that one wins. Until then the lower digest
 wins, so that peers which received different ones first still come to agree.
@@ -75,7 +77,10 @@ def in_force_now(rules: Rules, held: Iterable[bytes], open_round: int | None) ->
 
 
 def find_outvoted(on_record: Rules, held: Iterable[bytes]) -> list[bytes]:
-    """Return the amendments that can never apply, because a record has a rival of theirs or of a predecessor."""
+    """Return the held amendments that can never apply.
+
+    These are the ones whose epoch has another amendment in the commit records (`on_record`), and all that follow them.
+    """
     amendments: list[tuple[Amendment, bytes]] = []
     for data in held:
         document = decode(data)

@@ -6,21 +6,26 @@ it. Signatures and expiry are checked in `signing.py`. The rules are:
  1. Every number is finite and in range, and every text is short enough and free of control characters.
  2. Names, keys, peers and jurisdictions are unique, and no member is called "open".
  3. Keys and peers are canonical Ed25519 peer ids, and no member's key also runs a peer.
- 4. The members' weight caps add up to at least 100 %, where all volunteers together count as one member.
- 5. The founders' threshold is between 1 and their number. There is at least one genesis peer and one region.
+ 4. The members' weight caps, which limit each one's share of a mean, add up to at least 100 %. All volunteers together
+    count as one member.
+ 5. The founders' threshold is between 1 and their number. There is at least one region, and one genesis peer to vote on
+    the first round.
  6. A chunk is a whole number of blocks, the deadlines' floor is not above their ceiling, and the run ends after it
     begins.
  7. Secure aggregation needs three members, uniform weights and a majority quorum, and each sum must fit in 16 bits.
- 8. The quorum `available` is only for open runs. It has no witnesses, because no peer would wait for their votes.
+ 8. The quorum `available`, under which both sides of a partition continue, is only for open runs. It has no witnesses
+    (machines that only vote), because no peer would wait for their votes.
  9. With several regions, a sum needs three members, unless it is masked across regions or single updates may cross.
 10. The accepted licences are distinct names.
 11. If older releases cannot read the charter, `needs` names the first release that can.
 12. Settings for the inner optimizer and its decay require the mode `diloco`, which is the only one that has one.
 13. Corpora have distinct names and digests, have licences, and use the run's tokenizer. Either all or none have a
-    share.
-14. Each fragment has at least sixteen chunks and one inner step. Fragments require the mode `diloco`, and trainers that
-    do not wait also require unmasked means.
-15. Only one rule says when a round is due. A committee allows at most one member, and no witnesses.
+    share (mixing weight).
+14. Each fragment (the part of the model that one round averages) has at least sixteen chunks and one inner step.
+    Fragments require the mode `diloco`. Trainers that keep stepping during a round (`waits = false`) require that mode
+    too, and no secure aggregation.
+15. A round is due after either `round_seconds` or `target_tokens`, never both. The quorum `committee` allows at most
+    one member, and no witnesses.
 """
 
 import re
@@ -98,6 +103,7 @@ SECURE_MEMBERS = 3
 MAX_SECURE_BITS = 14
 """With this many bits, the sum of three members with a weight of 1 still fits in 16 bits."""
 MAX_KAPPA = 1_000.0
+"""The limit on `aggregation.kappa`, which scales the range that a secure sum's values are clipped to."""
 MIN_SECURE_RMS = 1e-30
 _MAX_RANGES = 2**24
 """The number of quantisation ranges in one round. They then fill half of the frame that carries its record."""

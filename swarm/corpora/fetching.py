@@ -55,7 +55,11 @@ async def fetch_contents(
 
 
 class FileFetch(PieceDownload):
-    """One download of one of a corpus's files into its folder. It resumes from the pieces of an earlier attempt."""
+    """One download of one of a corpus's files into its folder. It resumes from the pieces of an earlier attempt.
+
+    The base class talks to all sources at once (`gather`), and calls the private methods below for each of them. The
+    first source that shows valid digests of the file's pieces starts the schedule of the missing ones (`_pieces`).
+    """
 
     def __init__(
         self,

@@ -1,5 +1,8 @@
 """Serves corpora to the run's other peers: their lists of files, and pieces of the files that are complete here.
 
+A corpus is a folder of tokenized text, identified by the digest of its list of files. Files are requested by their
+index in that list, and sent in pieces of 1 MiB (`contents.py`).
+
 Every answer needs a permit from the data policy's gate, so only corpora that the charter names can leave. Downloads
 share the uplink with rounds, which have priority (`swarm.sync.upload`).
 """
@@ -23,6 +26,7 @@ MAX_DOWNLOADERS = 8
 _REMEMBERED = 256
 """The number of files whose pieces' digests are cached. They take about 2 KiB for a shard, or 32 KiB per gigabyte."""
 _PIECES_AT_ONCE = 64
+"""The number of pieces that one call to a worker thread hashes."""
 _READING_S = 20.0
 """How long a downloader waits while a file is hashed. It is then told to retry, before it takes this peer for lost."""
 _FileVersion = tuple[int, int, int]

@@ -3,9 +3,9 @@
     file                  writer    contents
     shards-offered.json   node      the complete shards on disk, in the order in which to train on them
     shards-trained.json   trainer   how far it has read
-    mixture.json          node      each corpus's share of the training, if the charter sets shares
+    mixture.json          node      each corpus's share (mixing weight) in the training, if the charter sets shares
     model-files.json      node      whether the model's files are complete
-    frozen.json           node      whether the frozen weights are complete
+    frozen.json           node      whether the frozen weights, on top of which a run trains an adapter, are complete
 
 If the charter sets shares, each corpus has the first two files in a folder of its own.
 

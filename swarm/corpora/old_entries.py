@@ -1,8 +1,9 @@
 """Distinguishes model files from text in old ledgers. Releases before 0.10 recorded both under the kind `corpus`.
 
-An entry's permit names the folder that was sent from, and the entry has the digest of its frame. Both are compared with
-the files in the state folder. A missing or changed file therefore leaves an entry unclassified, and can never make text
-pass for a model file.
+A ledger has an entry for each message (frame) that was sent, with the frame's digest and the id of its permit. That id
+names the folder that the frame came from. This module rebuilds the frames of that folder's model files from the state
+folder, and looks for the entry's digest among them. A missing or changed file therefore leaves an entry unclassified,
+and can never make text pass for a model file.
 """
 
 from collections.abc import Iterator

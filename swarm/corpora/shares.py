@@ -1,8 +1,12 @@
 """Deals a run's text out to its peers, so that together they read each token once per epoch, whatever their speeds.
 
-The shards form an endless queue, from which each peer is dealt *portions*. The commit records state how many tokens
-each peer has trained on, and therefore how far it has read. A peer that is about to run out gets the next portion, and
-when a peer leaves, its unread text returns to the front of the queue.
+The text is stored in files called shards, which repeat in a fixed order as an endless queue. Each peer is dealt
+*portions* from its front. A portion is the range from token `start` to token `stop` of a few shards that are shuffled
+together. For example, two shards with 1,000 tokens between them may be dealt as the portions 0-400 and 400-1,000.
+
+The commit records state how many tokens each peer has trained on (its *claim*), and therefore how far it has read. A
+peer that is about to run out gets the next portion, and when a peer leaves, its unread text returns to the front of the
+queue. A peer without a portion reads *spare* shards of its own choice, which the queue does not track.
 
 Every peer replays the same records, so all agree on the portions without exchanging a message. No round depends on that
 agreement.
@@ -23,8 +27,8 @@ from swarm.storage.tokens import Claims
 MAX_MIXED_SHARDS = 4
 """The most shards that a trainer draws from at the same time, so that its batches mix several texts."""
 _PORTIONS_AN_EPOCH = 8
-"""The fewest portions of each peer in an epoch. With longer ones, some peers would be far into the next epoch before
-others had finished theirs."""
+"""A portion's target size is this fraction (one eighth) of what its peer reads in an epoch. With larger portions, some
+peers would be far into the next epoch before others had finished this one."""
 _ROUNDS_AHEAD = 4
 """The rounds of text that a peer has in reserve. Its trainer is up to two rounds ahead of the records, and its node
 needs time to download."""
@@ -75,12 +79,13 @@ class ShardQueue:
 
         Args:
             tokens: The number of tokens in each shard, which must be positive.
-            share: The fraction of a peer's tokens that comes from these shards.
+            share: The mixing weight of these shards, which is the fraction of a peer's tokens that comes from them.
         """
         self._tokens = tokens
         self._total_tokens = sum(tokens.values())
         self._share = share
-        # All epochs use the same order, so a corpus that is added later is read in full from wherever the queue is.
+        # The order is the same in every epoch. Any one lap of the queue therefore covers each shard once, wherever it
+        # begins, which matters for a corpus that is added in the middle of a run.
         self._order = shuffled(tokens, run_id)
         self.holders = defaultdict[ShardId, deque[PeerId]](lambda: deque(maxlen=MAX_MIXED_SHARDS))
         """The last peers that were dealt each shard, which are likely to still have it."""
@@ -97,7 +102,12 @@ class ShardQueue:
         self._readers = defaultdict[PeerId, _Reader](_Reader)
 
     def follow(self, head: tuple[int, bytes], claims_of: Callable[[int], Claims | None]) -> bool:
-        """Replay records towards a head, given by its round and its record's digest. Return whether it was reached."""
+        """Replay records towards the chain's head, and return whether it was reached. If not, call this again.
+
+        Args:
+            head: The last committed round, and the digest of its record.
+            claims_of: Returns the tokens that a round's record counts for each peer, or None if it is unavailable.
+        """
         head_round, _ = head
         if head_round <= self._followed_round and not self._is_at(head):  # The run was rolled back.
             self._restart()
@@ -137,7 +147,8 @@ class ShardQueue:
             reader.last_round = self._rounds
             reader.advance(tokens)
             if is_worth_dealing:
-                # A portion's size is proportional to the peer's speed.
+                # The peer reads `claimed / round_tokens` of each epoch. A portion is an eighth of that, but it lasts
+                # for at least one round.
                 portion_tokens = max(tokens, self._total_tokens * claimed // (_PORTIONS_AN_EPOCH * round_tokens))
                 self._refill(peer, tokens, portion_tokens, peers=len(claims))
         self._reclaim_from_departed()
@@ -145,7 +156,8 @@ class ShardQueue:
     def _refill(self, peer: PeerId, tokens_per_round: int, portion_tokens: int, peers: int) -> None:
         """Deal portions to a peer until it has enough unread text in reserve."""
         reader = self._readers[peer]
-        # A few short rounds would leave no time for a download, so the reserve is at least a fraction of a shard.
+        # The reserve lasts for `_ROUNDS_AHEAD` rounds. Very short rounds would leave no time for a download, so it is
+        # also at least an eighth of a portion or of an average shard, whichever is smaller.
         mean_shard_tokens = self._total_tokens // len(self._order)
         reserve_tokens = max(_ROUNDS_AHEAD * tokens_per_round, min(portion_tokens, mean_shard_tokens) // 8)
         while len(reader.held) < _MAX_HELD and reader.unread_tokens < reserve_tokens:
@@ -179,8 +191,9 @@ class ShardQueue:
 
     def _next_shards(self, wanted_tokens: int, peers: int) -> Portion:
         """Take the next few shards from the queue, as one portion in which they are mixed."""
-        # Mixing costs extra downloads if a peer reads only part of each shard. With many peers, averaging their updates
-        # mixes the texts anyway, so a peer then gets only as many shards as it will read in full.
+        # Take the larger of two counts. The first keeps about `2 * MAX_MIXED_SHARDS` shards in use in the whole swarm,
+        # whose averaged updates mix them: 2 peers take 4 shards each, and 8 peers take 1. The second is the number of
+        # average shards that fit in `wanted_tokens`. Mixing those is free, because the peer needs all of them anyway.
         shards_for_mixing = math.ceil(2 * MAX_MIXED_SHARDS / peers)
         shards_read_fully = wanted_tokens * len(self._order) // self._total_tokens
         count = min(MAX_MIXED_SHARDS, max(shards_for_mixing, shards_read_fully))

@@ -1,8 +1,10 @@
 """Keeps a peer's trainer supplied with shards of the run's shared text, within a limit on disk space.
 
-The node works out this peer's next portions (`shares.py`), fetches their shards, offers them to the trainer
-(`mailbox.py`), and deletes old ones. Each corpus is stored in `STATE/corpora/DIGEST/`. A peer that has no portion, for
-example because it has just joined, reads *spare* shards in a random order of its own.
+A shard is one file of a corpus, and a *portion* is the part of a few shards that is assigned to one peer. The node
+works out this peer's next portions (`shares.py`), fetches their shards, offers them to the trainer (`mailbox.py`), and
+deletes old ones. The offer is a list of *turns*, each of which tells the trainer to read one shard in one epoch. A peer
+that has no portion, for example because it has just joined, reads *spare* shards in a random order of its own. Each
+corpus is stored in `STATE/corpora/DIGEST/`.
 
 One shard is fetched at a time, from several peers (sources). A failure is reported once, and the fetch is retried.
 Meanwhile the trainer continues with the shards that it has, and a `TextSupply` event warns when it begins to repeat
@@ -40,6 +42,7 @@ _MAX_REPORTS = 1000
 _POLL_EVERY_S = 2.0
 _TRY_AGAIN_S = 10.0
 _FULL_PAUSE_S = 60.0
+"""The pause after the disk has failed or is full, and while the charter names no corpus to supply."""
 PATIENCE_S = 60.0
 """How long the supply may go without receiving anything before it warns the user."""
 _NO_SOURCE = "no peer gives other shards: check the connection, or ask the founder to start a server with the corpus"
@@ -80,7 +83,7 @@ class ShardSupply:
     only: str | None = None
     """The digest of the one corpus to supply, or None to supply all."""
     scored: str = ""
-    """The digest of the corpus that has the run's held-out text."""
+    """The digest of the corpus that has the held-out text on which all peers score the model, or "" if none has."""
 
     def __post_init__(self) -> None:
         self._folders: dict[str, CorpusFolder] = {}
@@ -137,8 +140,8 @@ class ShardSupply:
             self._offer(ShardOffer(is_withdrawn=True))
             return _FULL_PAUSE_S
 
-        are_open = [await self._open_corpus(corpus) for corpus in corpora]
-        if not any(are_open):
+        are_opened = [await self._open_corpus(corpus) for corpus in corpora]
+        if not any(are_opened):
             self._warn_if_overdue(f"corpus {corpora[0].name}")
             return _TRY_AGAIN_S
 
@@ -214,7 +217,11 @@ class ShardSupply:
         self._queue_inputs = (opened, share)
 
     def _next_turns(self, portions: Sequence[Portion], progress: TrainerProgress, at_once: int) -> list[Turn]:
-        """Return what the trainer should read next: its portions and then spare shards, up to `2 * at_once` shards."""
+        """Return what the trainer should read next: its portions, and then spare shards.
+
+        The trainer draws from `at_once` shards at a time. The result covers up to twice as many, so that their
+        successors are downloaded in advance.
+        """
         max_shards = 2 * at_once
         turns: list[Turn] = []
         shards = set[ShardId]()
@@ -308,7 +315,11 @@ class ShardSupply:
         return self._folders[digest].written_s(number)
 
     def _count_at_once(self, largest_bytes: int, *, has_held_out: bool) -> int:
-        """Return how many shards the trainer may draw from at once. Raises DataError if not even two shards fit."""
+        """Return how many shards the trainer may draw from at once. Raises DataError if not even two shards fit.
+
+        Args:
+            largest_bytes: The size of the largest shard.
+        """
         if 2 * largest_bytes > self.limit_bytes:
             raise DataError(
                 f"shards of this run take up to {largest_bytes / 1e9:.2f} GB and two must fit, but --data-disk allows "

@@ -7,7 +7,7 @@
                                       <-    FilesWanted
     for each wanted file:
       CorpusPiece for each piece      ->
-                                      <-    Missing
+                                      <-    Missing, which here means "the file is intact"
 
 The host may send a `Refusal` in place of any answer. It accepts only a corpus that is named by the charter, or by a
 proposed amendment that a member has signed, so that the text can be in place before the amendment takes effect. The
@@ -42,7 +42,7 @@ from swarm.storage.disk import disk_errors, free_bytes
 
 HOSTED_NAME = "hosted"
 _STALL_S = 120.0
-"""This is enough for the largest list of files at 3 Mbit/s."""
+"""How long either side waits for the other's next message. It is enough for the largest list of files at 3 Mbit/s."""
 _SPARE_STATES = 3
 """A corpus must leave enough disk space for this many checkpoints."""
 _STATE_BYTES_PER_PARAMETER = 8
@@ -64,6 +64,7 @@ async def upload(
         ProtocolError: The host refuses, for the reason in the message.
         OSError: A file cannot be read.
     """
+    # Only `check_corpus` is used, so the gate's region and its rule for aggregates do not matter.
     gate = Gate(region="", label=Label.OPEN, min_contributors=wire.MAX_PEERS)
     permit = gate.check_corpus(corpus=folder.digest, shared={folder.digest}, recipient=host)
     assert not isinstance(permit, Denied), "it is shared"
@@ -137,7 +138,8 @@ class HostedCorpora:
         earlier = rules.before
         while earlier is not None:
             for digest in earlier.charter.shared - rules.charter.shared:
-                # A withdrawn corpus that was uploaded again in this epoch stays, because the next will name it again.
+                # A withdrawn corpus stays if it was uploaded again under the current rules, because a pending amendment
+                # names it again.
                 if self._upload_epoch.get(digest, -1) < rules.epoch:
                     await asyncio.to_thread(shutil.rmtree, self._folder / digest, ignore_errors=True)
             earlier = earlier.before

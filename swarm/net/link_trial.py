@@ -1,10 +1,11 @@
 """Measures a newcomer's link before a run relies on it, by exchanging a few megabytes with a node.
 
-The newcomer sends loads of increasing size until one takes long enough to be timed, and then requests loads in the same
-way. Strangers may do this, so a node never sends more than it has received, and serves one newcomer at a time.
+The newcomer sends payloads (*loads*) of increasing size until one takes long enough to be timed, and then requests
+loads in the same way. Strangers may do this, so a node never sends more than it has received, and serves one newcomer
+at a time.
 
-The loads are zeros, and enter the ledger like any other frame. They use a lane as rounds do, because libp2p would carry
-far less on a lossy link.
+The loads are zeros, and enter the ledger like any other message. They use a direct TCP connection (a lane) as rounds
+do, because libp2p would carry far less on a lossy link.
 """
 
 import asyncio
@@ -23,7 +24,8 @@ LOADS_BYTES = (16 * wire.KIB, 64 * wire.KIB, 256 * wire.KIB, 1024 * wire.KIB, 20
 """Sizes of the loads each way, in order."""
 _LONG_ENOUGH_S = 0.4
 _LONG_ENOUGH_TRIPS = 12
-"""A load must take longer than both of these. A quicker one would measure only slow start, or one lost packet."""
+"""A load must take longer than this many round trips, and than `_LONG_ENOUGH_S`. A quicker one would measure only TCP's
+slow start, or one lost packet."""
 _OPEN_LIMIT_S = 6.0
 _LOAD_LIMIT_S = 8.0
 _SERVE_LIMIT_S = 25.0

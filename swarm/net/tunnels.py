@@ -1,7 +1,8 @@
 """Connects p2pd to peers when the environment names an HTTP proxy: directly if that works, and otherwise by a tunnel.
 
-p2pd does not support proxies, so it dials a loopback port instead, which accepts one connection and copies it into the
-tunnel. libp2p's encryption still runs from end to end.
+p2pd, the libp2p daemon, does not support proxies. It therefore dials a loopback port instead, which accepts one
+connection and copies it into a *tunnel*, a TCP connection through the proxy. libp2p's encryption still runs from end to
+end.
 
 A direct connection gets a head start over the proxy. Once one has worked, the machine evidently does not need its
 proxy, and stops using it.
@@ -131,7 +132,7 @@ class Tunnels:
         await self.connect(self._tunnelled_before[peer])
 
     async def open_another(self, peer: PeerId) -> Streams:
-        """Open an additional tunnel to a peer that already has one, for a lane. Raises ProxyError."""
+        """Open an additional tunnel to a peer that already has one, for bulk data (a lane). Raises ProxyError."""
         if self._proxy is None or peer not in self.open:
             raise ProxyError(f"the tunnel to {peer} has ended")
         return await self._proxy.tunnel(self.open[peer])
@@ -201,6 +202,7 @@ class Tunnels:
         targets = [target for target in dict.fromkeys(map(_target, addresses)) if not is_exempt(target)]
         targets.sort(key=lambda target: target.port != HTTPS_PORT)
         has_port_443 = targets[0].port == HTTPS_PORT
+        # Until a probe ends, the known obstacle is that the proxy has not answered.
         _remember(self._obstacles, peer, _Obstacle(has_port_443, str(proxy.silence(targets[0]))))
 
         probes = [asyncio.create_task(self._probe_target(proxy, target)) for target in targets]

@@ -1,5 +1,16 @@
 """Switches a peer to another chain of records: one that the founders restarted, or a heavier one after a partition.
 
+A chain is the sequence of commit records, and its *head* is the state after the last one. A peer leaves its chain in
+two cases:
+
+  - The founders have signed a *restart*, which names an existing record and new voters to continue from it. Each
+    restart begins a higher *term*, and the highest term wins. A restart that undoes rounds is a rollback.
+  - Under the quorum `available`, both sides of a network partition keep committing. Afterwards the *heavier* chain
+    wins, which is the one whose rounds since the fork counted more members' updates (`swarm.sync.forks`).
+
+`keep_comparing` runs in the background and notes such cases in the inbox. `ChainSync` then calls `switch_chain`, with
+the peers to download from (`donors`).
+
 The order of the steps makes a switch safe against crashes:
 
   1. The new chain is verified and downloaded beside the old one, which stays untouched.
@@ -77,6 +88,7 @@ class ChainSwitch:
     ctx: Context
     caller: Caller
     partials: DownloadStore
+    """Keeps the pieces of unfinished downloads."""
     checkpoints: Checkpoints
     restorer: Restorer
     sink: events.Sink
@@ -115,7 +127,8 @@ class ChainSwitch:
             reduction = ctx.aggregator.reduction
             roster = None if reduction is None else reduction.roster
             if roster is not None and roster is not skipped_roster and not ctx.run.charter.training.round_seconds:
-                # These peers joined on this very head seconds ago, so they can be skipped once.
+                # The participants of the current all-reduce joined on this same head seconds ago, so asking them would
+                # reveal nothing. Each roster is skipped only once, in case its round gets stuck.
                 peers = peers - roster.index.keys()
                 skipped_roster = roster
             if ctx.open_round.partition.was_reported:
@@ -156,8 +169,10 @@ class ChainSwitch:
         ctx = self.ctx
         chain = StoredChain(ctx.run, ctx.replica.store, ctx.head.position)
         source = peer_record_source(self.caller, peer)
-        first_look = ctx.run.kept_rounds
-        return await find_fork(chain, source, our_round=ctx.head.round, their_round=their_round, first_look=first_look)
+        recent_rounds = ctx.run.kept_rounds
+        return await find_fork(
+            chain, source, our_round=ctx.head.round, their_round=their_round, first_look=recent_rounds
+        )
 
     # --- switching ----------------------------------------------------------------------------------------------------
 
@@ -293,7 +308,9 @@ class ChainSwitch:
 
         Args:
             at: The last position that the two chains share.
-            start: The same position as the other chain has it. After a restart, it has another voter set.
+            start: That position with the voter set that continues from it. This is `at` itself after a partition, and
+                has the restart's voters after a restart.
+            donors: The peers to download from, or a function that chooses them.
         """
         staged = _StagingStore(self.ctx.replica.store, at.round)
         head = await self._fetch_head(at, start, donors, staged)
@@ -318,14 +335,15 @@ class ChainSwitch:
                 caught_up = await catch_up.run(base, start=start)
             except NetworkError as error:
                 self._note(str(error))
-                # A restart can proceed from the restored state. At a mere fork, that would only begin a third chain.
+                # With nothing to download, a restart can still proceed from this peer's own state at that record. After
+                # a partition (`start is at`), continuing from there would only begin a third chain.
                 if base is None or start is at:
                     return None
                 return base.pin()
             return caught_up.head
 
     async def _adopt(self, at: ChainPosition, start: ChainPosition, head: Head, staged: MemoryStore) -> None:
-        """Make the other chain's head this peer's own (steps 2 to 4)."""
+        """Make the other chain's head this peer's own (steps 2 to 4 in the module's docstring)."""
         ctx = self.ctx
         store = ctx.replica.store
         term = max(head.voter_set.term, start.voter_set.term)
@@ -334,7 +352,8 @@ class ChainSwitch:
 
         await self.checkpoints.finish()
         if head.round == at.round and at.round not in store.snapshots():
-            # A restart on disk is followed for good, and this process may be the only one that has its state.
+            # Once a restart is on disk, this peer always follows it. Its state must be saved first, because no other
+            # process may have it.
             with suppress(StateError):  # `_replace_stored_chain` may free space, and then tries again.
                 await store.save_snapshot(head.round, head.vectors)
 

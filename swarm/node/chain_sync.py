@@ -1,7 +1,9 @@
 """Brings a peer up to the swarm's head, both when it starts and whenever other peers are ahead.
 
-This module chooses the source peers (`donors`) to download from, and decides when to retry and when to pause the
-trainer. `swarm.sync.catchup` fetches and verifies the data, and `chain_switch.py` handles moves to another chain.
+The head is the state after the last commit record. This module chooses the source peers (`donors`) to download from,
+and decides when to retry and when to pause the trainer. `swarm.sync.catchup` fetches and verifies the data.
+`chain_switch.py` handles moves to another chain of records, which are needed when this peer's chain has *lost*: the
+founders have restarted the run, or the other side of a network partition has got further.
 """
 
 import asyncio
@@ -39,11 +41,13 @@ CATCH_UP_TRIES = 30
 """A peer gives up after this many consecutive tries that bring neither a state nor a sign that one will come."""
 _RETRY_S = 1.0
 _RETRIES_PER_ROUND = 20
+"""While a peer waits for a state, it tries at most this often in a round of the charter's `round_seconds`."""
 _PAUSE_AFTER_S = 30.0
 """A catch-up pauses the trainer if it takes longer than this, and longer than half a round."""
 _REMIND_EVERY_S = 300.0
 _LONE_ROUND_VECTORS = 2
-"""The minimum length of a lone peer's rounds while others follow it, in transfers of a vector over the slowest link."""
+"""While others follow a lone peer, its rounds last at least this many times `Run.vector_s`, which is the time that one
+update takes over the charter's slowest link."""
 _FOLLOWED_FOR_S = 60.0
 """How long after serving a download a lone peer assumes that a newcomer is still following it."""
 Reconnect = Callable[[int], Awaitable[Sequence[PeerId]]]
@@ -56,7 +60,7 @@ def choose_donors(
     """Choose a few of `peers` to download from. Each `salt` gives a different choice.
 
     Auxiliary peers are preferred because they have uplink to spare, voters because they have the newest round, and
-    dialable peers because they need no relay.
+    dialable peers because they need no relay. `known` has the peers' announcements from the DHT.
     """
     chosen: list[PeerId] = []
 
@@ -72,7 +76,9 @@ def choose_donors(
 
 
 async def wait_for_slower_peers(ctx: Context, last_served_s: float) -> None:
-    """Slow down a lone peer in a run without timed rounds, which would commit faster than newcomers can follow.
+    """Slow down a peer that trains alone, which would otherwise commit rounds faster than newcomers can follow.
+
+    This does nothing if the charter fixes the length of a round (`round_seconds`).
 
     Args:
         last_served_s: The time at which this peer last served a download. This reveals newcomers, which announce
@@ -170,7 +176,7 @@ class ChainSync:
                     return CaughtUp(on_disk, True, catch_up.received_bytes)
 
                 # Verified records prove that the run exists, so this peer waits for their state unless all refuse it.
-                last = catch_up.records.position
+                last = catch_up.records.position  # The newest record that has been verified so far.
                 is_refused = bool(catch_up.answers.refusals) and not catch_up.answers.statuses
                 is_waiting = catch_up.is_queued or (last.round > 0 and not is_refused)
                 if is_waiting or catch_up.received_bytes > bytes_before:

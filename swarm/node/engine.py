@@ -3,6 +3,10 @@
 The engine connects the components, but knows nothing about processes, daemons or real trainers. The node process gives
 it libp2p and a link to the trainer (`lifecycle/process.py`), whereas tests give it an in-memory network and synthetic
 updates. It wraps the transport and the DHT, so that everything it sends needs a permit and is written to the ledger.
+
+The *head* is the state after the last commit record, and a *restart* is a document with which the founders make a run
+continue from a given record with new voters. A peer's *presence* is its signed announcement in the DHT, together with
+its view of the others' announcements.
 """
 
 import asyncio
@@ -96,7 +100,8 @@ class Engine:
         Args:
             is_part_time: Whether this peer runs only at certain hours, in which case others are preferred as voters.
             downloads: The folder in which unfinished downloads survive a restart. Without it, they are lost.
-            evidence: Exchanges tree heads and receipts with other peers. Without it, the ledger has no notaries.
+            evidence: Exchanges signed hashes of ledgers, and receipts for messages, with other peers. Without it, no
+                other peer can vouch for this one's ledger.
             observer_service: Answers observers. Without it, nobody can watch this peer.
             throttle: Limits the rate at which this peer sends.
             ends: Opens and answers streams for peers behind a proxy. Without it, none are forwarded.
@@ -143,7 +148,7 @@ class Engine:
         )
         self.caller = Caller(self._transport, lambda: wire.Hello(run.id, own_passport.encoded()))
 
-        # What this peer serves to others.
+        # What this peer serves to others. The "donor" serves records and states to peers that are catching up.
         self._donor = StateServer(run, store, self._upload)
         self.corpus_server = CorpusServer(gate, self._upload, self._note)
         """Serves shards to other peers. `swarm.corpora.supply` offers it those that this peer keeps."""
@@ -296,7 +301,7 @@ class Engine:
             await handover.hand_over(self._context)
 
     def _report_round(self) -> None:
-        """Report the traffic of the round that has just ended, and have the ledger's new head notarised."""
+        """Report the last round's traffic, and have other peers (notaries) keep the ledger's new hash."""
         ctx = self._context
         last = ctx.replica.archive.committed(ctx.head.round)
         self._traffic_reporter.report(ctx.head.round, self._presence, last)
@@ -433,6 +438,7 @@ class Engine:
     # --- callbacks of `Presence` --------------------------------------------------------------------------------------
 
     def _open_round(self) -> int:
+        """Return the number of the round in progress, or 0 while this peer has no state."""
         return 0 if self.ctx is None else self.ctx.round
 
     def _needs_whole_dht(self) -> bool:

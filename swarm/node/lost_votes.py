@@ -2,8 +2,11 @@
 
 Such a node no longer knows in which rounds it has voted, and the peer from which it downloads the model may be behind.
 If it is the only voter, it would decide those rounds a second time. Its voting is therefore suspended until the
-founders sign a restart, which every peer follows. The suspension is stored as a term in the acceptor that no ballot
-has.
+founders sign a restart, which every peer follows.
+
+The suspension is stored in the Paxos acceptor. Ballots belong to a *term*, which only restarts raise, and they raise it
+in large steps. The acceptor is moved to a term in between, so it refuses the current ballots but not those after the
+next restart.
 """
 
 from swarm import events

@@ -65,12 +65,13 @@ class Membership:
             PassportError: The run no longer admits this peer.
             RunExpiredError: This peer's member has left, or the run has expired and the passport has no end of its own.
         """
-        stop_at_s = math.inf
+        stop_at_s = math.inf  # It is finite only during the overtime after the run has expired.
         reported_end_s = 0
         while True:
             signed = ctx.peer.passport.signed()
             verdict = ctx.run.rules.admit(signed, ctx.me, self.wall_clock())
             if isinstance(verdict, Refused):
+                # `is_in_group` means that an all-reduce is under way, which this peer finishes first.
                 if not ctx.is_in_group and verdict.reason is not Reason.NOT_YET_VALID:
                     raise _refusal_error(ctx, signed, verdict)
                 pause_s = _CHECK_INTERVAL_S

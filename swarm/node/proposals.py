@@ -67,7 +67,9 @@ async def keep_sharing(engine: Engine, board: Board) -> NoReturn:
 async def _exchange_with_one_peer(
     engine: Engine, ctx: Context, board: Board, member_peers: set[PeerId], turn: int
 ) -> None:
-    # Every other turn goes to a node from the invite, because a plain bootstrap node cannot call anybody itself.
+    """Exchange the board with one peer, and send it the governance documents if it has fewer than this one."""
+    # Every other turn goes to a node from the invite (a seed). That may be a plain bootstrap node, which takes no part
+    # in rounds and never starts an exchange itself.
     candidates = member_peers if turn % 2 else set(ctx.peer.seeds)
     if not candidates:
         candidates = member_peers.union(ctx.peer.seeds)

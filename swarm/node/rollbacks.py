@@ -1,9 +1,12 @@
 """A peer's side of `tapestry run rollback`: listing its past states, accepting a restart, and finding source peers.
 
-A rollback is a restart from an earlier round. The command first offers it to the one peer that it names as the voter,
-which accepts only if it can restore that state and knows no other restart of the same term. The command spreads no
-restart that was refused. If two rollbacks compete, the winner therefore always has a voter with its state, even though
-the other one discards checkpoints.
+A *restart* is a document in which the founders name a commit record and the voters that continue from it. Restarts are
+numbered by their *term*, and the highest one wins. A rollback is a restart from an earlier round.
+
+The command first offers its restart to the one peer that it names as the voter, which accepts only if it can restore
+that state and knows no other restart of the same term. The command spreads no restart that was refused. If two
+rollbacks compete, the winner therefore always has a voter with its state, even though the other one discards
+checkpoints.
 """
 
 import asyncio
@@ -44,9 +47,9 @@ async def serve_rollback(
         ProtocolError: The restart is not valid, or does not name this peer as a voter.
     """
     if isinstance(request, wire.GetRestorable):
-        async for offer in restorer.offers(min(request.until, replica.head.round)):
-            await stream.send(offer)
-        await stream.send(wire.Missing())
+        async for restorable in restorer.offers(min(request.until, replica.head.round)):
+            await stream.send(restorable)
+        await stream.send(wire.Missing())  # This marks the end of the list.
     else:
         await stream.send(await _consider_restart(local, replica, restorer, request.document))
 
@@ -80,8 +83,8 @@ async def _consider_restart(
         return wire.Missing()
 
     replica.receive_restarts((document,))
-    # The answer lets the command tell all peers. Until the rollback is on this peer's disk, a stop could lose the
-    # state.
+    # Once the command has the answer, it tells all peers. So wait until the rollback is on this peer's disk, because
+    # stopping before that could lose the state.
     while has_state and replica.voter_set.term < ballot_term(replica.run, restart):  # noqa: ASYNC110
         await asyncio.sleep(_POLL_INTERVAL_S)
     return wire.RestartsAre((document,))
@@ -102,6 +105,10 @@ async def donors_in_term(
 
     Peers on the abandoned chain claim later rounds, so they would otherwise be asked first. Each peer that has switched
     becomes one more source for the others.
+
+    Args:
+        donors: The source peers that the caller would use otherwise.
+        last: The position of the last verified record.
     """
     nearby = [
         peer

@@ -3,6 +3,11 @@
 For each round, `RoundLoop` gives the trainer its work, calls `run_round`, catches up if other peers are ahead, and then
 saves and reports the outcome. `TrainerRounds` is the trainer as a round sees it. `TrafficReporter` and `LossAlarm` turn
 the outcome of a round into events.
+
+The *head* is the last committed state, and the *open round* is the one after it. An *offer* is the trainer's update for
+that round plus the *residual*, which holds whatever earlier rounds did not transmit. Under secure aggregation, an
+update is *spent* once this peer has revealed its own mask (self-mask) so that a sum could be decoded. It must then
+never enter a second sum, because the difference between the two sums could expose it.
 """
 
 import asyncio
@@ -56,7 +61,12 @@ class TrainerRounds:
         checkpoints: Checkpoints,
         donor: StateServer,
     ) -> None:
-        """Connect a trainer to the rounds, continuing from the residual `left` that an earlier process has saved."""
+        """Connect a trainer to the rounds.
+
+        Args:
+            left: The residual that an earlier process of this peer has saved.
+            donor: Serves this peer's state to newcomers. Its `gave_s` is the time at which it last did so.
+        """
         self._ctx = ctx
         self._presence = presence
         self._checkpoints = checkpoints
@@ -92,7 +102,10 @@ class TrainerRounds:
         self._request_offer(self.updates.next_offer)
 
     async def end(self, offer: Offer | None) -> None:
-        """Settle the offer according to its round's record, and drop the steps if the head has moved too far."""
+        """Update the residual according to whether the round's record counted the offer.
+
+        The trainer's steps are dropped if the head has moved back, or too many rounds ahead of their base.
+        """
         ctx = self._ctx
         mine = self._presence.mine
         if handover.is_scoring(ctx):
@@ -111,7 +124,7 @@ class TrainerRounds:
         await self._checkpoints.keep(self._ctx.head, self._residual, self.updates.carried_tokens)
 
     def account(self) -> Account:
-        """Return what has become of the trainer's updates, and how long it should wait for them to count."""
+        """Return the last round that counted an update, the tokens still to be sent, and how long a round may take."""
         ctx = self._ctx
         # The update has to go out, and the results have to come back.
         transfer_s = 2 * ctx.run.vector_s
@@ -182,7 +195,7 @@ class TrainerRounds:
     async def _make_and_announce(self, make_offer: Callable[[Head], Coroutine[None, None, Offer]], head: Head) -> Offer:
         offer = await make_offer(head)
 
-        # A trainer that has resumed stops counting as idle once it delivers new steps.
+        # `back_s` is set when an idle trainer resumes. It stops counting as idle once it delivers new steps.
         peer = self._ctx.peer
         if peer.back_s is not None and offer.tokens > self.updates.carried_tokens:
             peer.end_idleness()
@@ -192,6 +205,7 @@ class TrainerRounds:
         self._presence.mine.tokens = offer.tokens
         self._presence.mine.privacy = None if offer.receipt is None else offer.receipt.spent
         has_score = self.held_out is not None and self.held_out.round == head.round
+        # The last round of a run may only score the final model. There, "ready" means that this peer has its score.
         if handover.is_scoring(self._ctx) and not has_score:
             self._presence.set_phase("auxiliary")
         else:
@@ -214,7 +228,10 @@ def _discard_if_unusable(ctx: Context, left: SavedResidual, spent_round: int) ->
 
 
 def _is_base_unchanged_since(ctx: Context, first_round: int) -> bool:
-    """Return whether the fragment of `first_round` has had only empty or rejected records from that round onwards."""
+    """Return whether no round since `first_round`, inclusive, has changed the part of the model that it averaged.
+
+    Rounds take the model's fragments in turn, so only every `fragments.count`-th record concerns that part.
+    """
     if not 0 < first_round <= ctx.round:
         return False
     for round_number in range(first_round, ctx.round, ctx.run.fragments.count):
@@ -234,7 +251,9 @@ class RoundLoop:
     switch: ChainSwitch
     checkpoints: Checkpoints
     donor: StateServer
+    """Serves this peer's state to peers that are catching up."""
     history: History | None
+    """Keeps older checkpoints on an auxiliary peer, or is None if only the newest ones are kept."""
     training: TrainerRounds | None = None
     _reported_voters: frozenset[PeerId] = frozenset()
     _reported_standings: dict[PeerId, Standing] = field(default_factory=dict[PeerId, Standing])
@@ -311,7 +330,10 @@ class RoundLoop:
         return outcome.offer
 
     def _report_standings(self) -> None:
-        """Report new verdicts of spot checks: all of them on an auxiliary peer, and otherwise only this peer's own."""
+        """Report changes of a peer's standing, which is whether it has passed or failed its spot checks.
+
+        An auxiliary peer reports those of all peers, and any other peer only its own.
+        """
         ctx = self.ctx
         if not ctx.run.charter.weights.audited:
             return
@@ -335,7 +357,7 @@ class RoundLoop:
 
 @dataclass
 class TrafficReporter:
-    """Reports the ledger's byte counts as a `TrafficReporter` event after each round."""
+    """Reports the ledger's byte counts as a `BytesOut` event after each round."""
 
     ledger: Ledger
     region: str
@@ -345,7 +367,7 @@ class TrafficReporter:
     """The region of every peer seen so far. Peers that have left remain, because the bytes sent to them still count."""
 
     def report(self, round_number: int, presence: Presence, last: Decided | None) -> None:
-        """Report the bytes sent up to the end of a round, by kind, by recipient and by side of the border."""
+        """Report the bytes sent up to the end of a round: by kind, by recipient, and within or outside the region."""
         self._regions.update({peer: entry.region for peer, entry in presence.known.items()})
         if last is not None:
             self._regions.update(last.roster.regions)

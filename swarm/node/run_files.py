@@ -2,7 +2,8 @@
 
 The node downloads them from other peers, and tells the trainer through its scratch folder (`swarm.corpora.mailbox`)
 once they are complete. A peer that trains on the run's corpora does so under a data policy that is derived from the
-charter.
+charter. In an *adapter run*, which trains only a small adapter such as LoRA, the run also provides the *frozen weights*
+of the underlying model.
 """
 
 import asyncio
@@ -91,7 +92,7 @@ def _format_policy(corpora: Sequence[Corpus], charter: Charter) -> str:
             # Any jurisdiction will do, because no rule ties open data to one.
             "residency": charter.regions[0].jurisdictions[0],
             "licence": " AND ".join(corpus.licences),
-            "language": "mul",
+            "language": "mul",  # This is ISO 639's code for multiple languages.
             "uses": [Use.SHARED_BASE.value],
         }
         for corpus in corpora
@@ -152,7 +153,7 @@ async def _keep_supplying(
 
 
 async def _until_corpora_change(config: NodeConfig, engine: Engine) -> None:
-    """Wait until a record has added a corpus or changed the shares.
+    """Wait until a commit record has added a corpus, or changed the corpora's shares (mixing weights).
 
     The supplies handle withdrawn corpora themselves.
     """
@@ -246,6 +247,7 @@ class Downloads:
         if not model_files.digest_of(charter):
             charter = self.engine.run_info.charter  # The trainer knows no amendment, and waits for this one's files.
 
+        # Without files of its own, the model uses a corpus's tokenizer, which the shard supply fetches anyway.
         comes_with_shards = self.config.corpora_bytes and not charter.model.files_digest
         if model_files.digest_of(charter) and not comes_with_shards:
             await self._fetch_model_files(charter)
@@ -343,7 +345,7 @@ async def _wait_for_turn(state: Path) -> None:
 
 
 def _end_turn(state: Path) -> None:
-    """Let the supervisor search again."""
+    """Let the supervisor search for the frozen weights again."""
     with disk_errors(state):
         (state / frozen.SEARCHED_NAME).unlink(missing_ok=True)
 

@@ -3,6 +3,10 @@
 Hosts refuse at different steps. Docker refuses `unshare`. Ubuntu's AppArmor allows it, but then refuses to map the
 user's ids. Kubernetes covers parts of `/proc`, so that the kernel will not mount a new one. A process cannot leave a
 namespace that proves useless, so a throwaway child tries all the steps first.
+
+A *view* is the trainer's own file system, which has only the files that it needs (`view.py`). Namespaces can provide
+two levels of isolation (`levels.py`): `NETWORK_NAMESPACE` guarantees only an empty network, and the stronger
+`NAMESPACES` also guarantees a view and a private table of processes.
 """
 
 import os
@@ -75,9 +79,14 @@ _BY_LEVEL = {
 
 
 def find(highest: str, wanted_view: view.View, missing: dict[str, str]) -> Namespaces:
-    """Return the best namespaces that work here, up to the level `highest`. Add each refused level to `missing`."""
+    """Return the best namespaces that work here.
+
+    Args:
+        highest: The level to stop at, even if the host allows more.
+        missing: Receives each level that the host refuses, with the cause.
+    """
     for level, candidates in _BY_LEVEL.items():
-        if not levels.is_enough(highest, level):
+        if not levels.is_enough(highest, level):  # This level is above the highest one that is wanted.
             continue
 
         causes: list[str] = []
@@ -102,7 +111,7 @@ def _try_in_child(namespaces: Namespaces, wanted_view: view.View) -> str:
 
     def enter() -> str:
         namespaces.enter()
-        # Only a further child is inside the PID namespace, as the guard will be.
+        # Only a further child is inside the new PID namespace, so the view is built there, as in the real launch.
         return _run_in_child(build_view) if namespaces.has_view else ""
 
     return _run_in_child(enter)

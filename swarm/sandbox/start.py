@@ -35,6 +35,7 @@ _CACHES = {
 """Where libraries should cache compiled code, within the scratch folder. Their default, the home folder, is hidden."""
 
 _LAUNCHER = Path(__file__).resolve().parent
+"""This package's folder. Python runs its `__main__.py`, which calls `launcher.main`."""
 
 
 class Scratch:
@@ -85,9 +86,9 @@ def start_sandboxed(
         output: Its standard output, as for `subprocess`.
         errors: Its standard error.
         required: The lowest acceptable level (`swarm.sandbox.levels`).
-        highest: The level to stop at, even if the host allows more.
-        has_driver: Whether it starts an accelerator's driver.
-        own: Further folders that it may write.
+        highest: The level to stop at, even if the host allows more. The default is the strongest one.
+        has_driver: Whether the command will load the driver of a GPU or another accelerator.
+        own: Further folders that it may write, besides its scratch folder.
         withheld: The environment variables that it must not inherit.
         file_fd: The descriptor of the vectors that it shares in a file, or -1.
         nice: How much to lower its priority.

@@ -2,9 +2,9 @@
 
 A peer saves an artefact for each data set that it trains on (see `sessions.py`). Each tier adds these fields:
 
-    public       id, type, label, permitted uses, and whether its quality was assessed
-    consortium   owner, licences, residency, protections, language, and the artefacts that it was made from
-    private      name, size, the digest of its content, and the salt
+    public       id, type, label (`visibility`), permitted uses, and whether its quality was assessed
+    consortium   owner, licences (`rights`), residency, protections (`privacy`), language, and ancestors (`lineage`)
+    private      name (`source`), size (`provenance`), the digest of its content (`version`), and the salt
 
 The id is a salted commitment to the name and the digest. It can therefore refer to an artefact, also as an ancestor of
 others, without revealing what the data is. The owner can prove that later by revealing the salt.
@@ -42,7 +42,10 @@ class DataUsed(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
 
     @property
     def votes(self) -> bool:
-        """Always False, because candidate bases are not scored on training data."""
+        """Whether peers may score a round's proposed model on this data and vote on it. Training data never counts.
+
+        This exists so that `lattice.restrictions_of` can treat this class like a policy's `Dataset`.
+        """
         return False
 
     @classmethod

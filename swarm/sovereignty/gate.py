@@ -9,6 +9,10 @@ nothing. Three invariants make its decisions binding:
     the exception propagates, and the caller never gets the permit.
   - The gate fails closed. The trainer counts as not isolated, and no protection as active, until it is told otherwise.
 
+A data set's *label* says how confidential it is, and a *protection* is secure aggregation or differential privacy. Data
+*crosses a border* when it leaves the peer's region. An *aggregate* is a sum or mean of updates, a *candidate base* is
+the model that a round proposes, and *figures* are metrics such as speed and loss.
+
 The rules, in order:
   0. No update leaves if the data's `uses` do not include the Shared Base, or if the charter does not accept its
      licence. The same applies if the data demands an isolation level or a protection that is not in force.
@@ -90,7 +94,8 @@ class Gate:
             min_contributors: The charter's border rule, which applies until `follow_charter` is called.
             policy: The restrictions on the training data. A peer that has no data yet omits it, and then the label
                 alone decides.
-            budget: The differential privacy budget. If there is one, every update needs a receipt within it.
+            budget: The differential privacy budget. If there is one, every update needs the trainer's account of the
+                privacy spent so far (a `Receipt`), which must be within it.
             on_decision: Called with each recorded decision, before anything is sent because of it.
             held_out: The restrictions on the data that candidate bases are scored on, if that is not the training data.
         """
@@ -470,6 +475,12 @@ class Gate:
 
     @staticmethod
     def _make_permit(id: str, kinds: frozenset[Kind], peers: frozenset[str] | None, region: str = "") -> Permit:
+        """Create a permit for these kinds of frame.
+
+        Args:
+            peers: The allowed recipients, or None for any.
+            region: The region that the frames must stay in, even on relays, or "" if they may leave it.
+        """
         return Permit(permits._GATE_TOKEN, id, kinds, peers, region)  # pyright: ignore[reportPrivateUsage]
 
 

@@ -2,8 +2,9 @@
 
     STATE/heads.jsonl    every head that this peer has signed, oldest first
 
-A tree head states the ledger's size and Merkle root. A new head is signed only if the ledger extends the one under the
-previous head. Otherwise the two heads would be a fork, which any peer that kept the previous head could prove.
+A tree head states the ledger's size and Merkle root, and has nothing to do with the head of the chain of rounds. A new
+one is signed only if the ledger extends the one under the previous head. Otherwise the two heads would be a fork, which
+any peer that kept the previous head could prove.
 """
 
 from pathlib import Path

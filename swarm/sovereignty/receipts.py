@@ -1,4 +1,4 @@
-"""Receipts, with which a peer countersigns the frames that it has received from each other peer, once a round.
+"""Receipts, with which a peer confirms once a round which messages (frames) it has received from each other peer.
 
     STATE/receipts/given/<peer id>.jsonl    receipts that this peer has signed, saved before they are sent
     STATE/receipts/got/<peer id>.jsonl      receipts that other peers have signed for this one
@@ -31,6 +31,7 @@ MAX_WAITING_FRAMES = 16 * MAX_RECEIPT_FRAMES
 MAX_TOTAL_WAITING_FRAMES = 4 * MAX_WAITING_FRAMES
 """The same limit for all peers together, which takes about 20 MB."""
 MAX_RECEIPTS_PER_FRAME = 16
+"""The number of receipts that one message delivers. `MAX_RECEIPT_FRAMES` limits the frames that each of them lists."""
 MAX_UNSENT_PEERS = 256
 """The number of peers whose undelivered receipts are kept in memory."""
 _DIGEST_BYTES = 32
@@ -179,7 +180,10 @@ class Receipts:
         self._unsent.pop(sender, None)
 
     def keep(self, signed: Signed, max_frames: int) -> None:
-        """Save a receipt from another peer, to which this peer has sent at most `max_frames` frames in total.
+        """Verify and save a receipt that another peer has signed for this one.
+
+        Args:
+            max_frames: An upper bound on the number of frames that this peer has ever sent to the receipt's author.
 
         Raises:
             ProtocolError: The receipt is not for this peer, or counts more frames than were sent.

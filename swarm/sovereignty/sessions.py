@@ -1,11 +1,13 @@
 """Records which data a peer trained on in each *session*, which lasts from one start of its node to the next.
 
-Each line of `STATE/trained.jsonl` names the data sets in use, their policy, and the ledger entry at which the session
-began. Until the next line, every update in the ledger's decisions was made from these data sets alone. The line's
-digest is written to the ledger as a `policy` entry, so changing the line later would contradict the tree heads that
-notaries keep. Readers skip a line that a crash has torn, because its session never began.
+Each line of `STATE/trained.jsonl` describes the data sets in use (as *artefacts*), and names their policy and the
+ledger entry at which the session began. Until the next line, every update in the ledger's decisions was made from these
+data sets alone. The line's digest is written to the ledger as a `policy` entry, so changing the line later would
+contradict the signed hashes of the ledger that other peers keep. Readers skip a line that a crash has torn, because its
+session never began.
 
-A session's residual is derived from its data too, so it is dropped if the next session lacks one of the data sets.
+The residual, which is the part of earlier updates that has not been sent yet, is derived from a session's data too. It
+is therefore dropped if the next session lacks one of the data sets.
 """
 
 import os

@@ -1,4 +1,7 @@
-"""The two statements that peers sign about ledgers, tree heads and receipts, and their verification.
+"""Defines and verifies the two kinds of statement that peers sign about ledgers.
+
+A *tree head* commits its author to the entries of its own ledger so far. A *receipt* confirms to another peer which of
+its messages (frames) have arrived.
 
 A statement is sent and stored inside `Signed`, as the exact bytes that were signed, so verifying it needs no
 re-encoding. On disk, each one is a JSON line (`encode_line`).

@@ -36,6 +36,8 @@ async def call(
 ) -> "Circuit":
     """Play the caller's side of the handshake, on a stream to a relay in `region` that leads to `peer`.
 
+    `punches` tells the other end that the stream serves only to arrange a direct connection by hole punching.
+
     Raises:
         ProtocolError: The relay refuses, or somebody other than `peer` answers.
         StreamLostError, TimeoutError: There is no answer.
@@ -131,7 +133,10 @@ async def _send_key(stream: AuditedStream, identity: Identity, statement: wire.R
 
 
 def _verify_key(data: wire.RelayData, identity: Identity, run_id: str, peer: PeerId, answers: bytes) -> wire.RelayKey:
-    """Return the other end's handshake. Raises ProtocolError unless `peer` signed it for this run, peer and stream."""
+    """Return the other end's handshake. Raises ProtocolError unless `peer` signed it for this run, peer and stream.
+
+    `answers` is the public key that the handshake must respond to, or is empty if it must be the first of the two.
+    """
     signed = wire.decode(data.data, wire.Sealed)
     statement = wire.unseal(signed, wire.RelayKey)
     is_for_us = statement.run_id == run_id and statement.peer == identity.peer_id and statement.answers == answers

@@ -1,8 +1,9 @@
 """Relays streams between peers that cannot connect to each other.
 
-A peer that cannot be dialled *parks* a stream here, and the relay joins a caller's stream to it. A peer behind a proxy
-cannot dial most peers, so the relay *forwards* for it by opening the second stream itself. It does so only to peers
-that it is already connected to, so that no request can make it dial an address.
+A peer that cannot be dialled *parks* a stream here, which means that it opens one and leaves it idle. The relay later
+*joins* a caller's stream to it, by copying the frames in both directions. A peer behind a proxy cannot dial most peers,
+so the relay *forwards* for it by opening the second stream itself. It does so only to peers that it is already
+connected to, so that no request can make it dial an address.
 
 Bootstrap nodes and reachable peers relay for every admitted peer, within limits. Observers get only some of the slots,
 so that they cannot crowd out peers that train. The two ends encrypt their data (`circuit.py`), and each relayed frame
@@ -33,11 +34,12 @@ _FREE_LIMIT_S = 0.5
 """How long a request waits for a peer's next parked stream. Observers' requests do not wait."""
 MAX_FORWARDED = 1024
 MAX_FORWARDED_OF_A_PEER = 96
-"""This allows a stream to each owner in the peer's group, which has up to 64 peers."""
+"""The limit for one asking peer. It allows a stream to each other peer of its all-reduce group, which has up to 64."""
 MAX_FORWARDED_TO_A_PEER = 64
 """This is half of the streams that a peer accepts from one node, which leaves the rest for this node's own."""
 FORWARDED_PATIENCE_S = 1800.0
-"""This is long because an owner may stall a sender while it waits for a slow peer. The ends have shorter limits."""
+"""The timeout of a forwarded stream. It is long because the receiver of a chunk may stall the sender while it waits for
+a slow peer. The two ends have shorter limits of their own."""
 
 Request = wire.Park | wire.RelayTo | wire.ForwardTo | wire.ForwardFrom
 

@@ -8,8 +8,9 @@ The route to a peer depends on the two ends:
 - If this peer is behind a proxy, it reaches unconnected peers through a peer that the proxy allows, which forwards the
   stream.
 
-A peer that cannot be dialled keeps a stream parked at each of its relays (`relay.py`), which join callers' streams to
-it. Once the caller has proved its identity (`circuit.py`), it is served as on any other incoming stream.
+A peer that cannot be dialled keeps an idle stream open (*parked*) at each of its relays (`relay.py`), which join
+callers' streams to it. Once the caller has proved its identity (`circuit.py`), it is served as on any other incoming
+stream. A *lane* is a direct TCP connection for bulk data, which bypasses libp2p.
 """
 
 import asyncio
@@ -165,7 +166,7 @@ class RelayedTransport:
         except StreamLostError as error:
             if any(relay in announcements for relay in relays):
                 raise
-            # The proxy reaches only plain bootstrap nodes, which do not forward.
+            # No relay has announced itself, so all are bootstrap nodes that are not peers, and do not forward.
             raise StreamLostError(f"{error}: {ASK_FOR_443}") from None
 
     async def _try_punch(self, relays: Sequence[PeerId], peer: PeerId) -> Stream | None:

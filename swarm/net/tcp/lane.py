@@ -1,8 +1,8 @@
-"""Encrypts frames on one TCP connection, which carries streams (lanes) one after another.
+"""Encrypts messages (frames) on one direct TCP connection, which carries streams, called *lanes*, one after another.
 
 A frame is its length in four little-endian bytes, followed by its AES-256-GCM ciphertext and tag. The tag also covers
-the length, whose highest bit marks a frame that is spread over stripes (`stripes.py`). The nonce is the number of
-frames sent so far in this direction, so none can be repeated, reordered or dropped unnoticed.
+the length, whose highest bit marks a frame that is spread over extra connections, called stripes (`stripes.py`). The
+nonce is the number of frames sent so far in this direction, so none can be repeated, reordered or dropped unnoticed.
 
 An empty frame ends a stream. Once both ends have sent one, the dialler may begin the next stream on the same
 connection. That saves a handshake, and keeps the rate that congestion control has found.

@@ -14,7 +14,8 @@ know the secret, so a connection that uses the ticket's keys must come from the 
 Both ends derive a key for each direction from the secret and both nonces, by HKDF-SHA256. `lane.py` defines the frames
 that follow. When a stream ends, its connection stays open for a while to carry the next one.
 
-An end that supports stripes (`stripes.py`) begins its nonce with a marker, which releases before 0.10 simply ignore.
+A lane may spread its data over extra connections, called *stripes* (`stripes.py`). An end that supports them begins its
+nonce with a marker, which releases before 0.10 simply ignore.
 """
 
 import asyncio

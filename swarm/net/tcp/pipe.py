@@ -10,6 +10,9 @@ a frame of 256 KiB costs four copies and several wake-ups. A `Pipe` instead hand
   worker thread transfers such a frame while the event loop continues.
 
 A cancelled read may have consumed bytes, so its stream must be closed.
+
+Pipes carry *lanes*, the direct connections on which a round sends its bulk data to many peers at once. A *frame* is one
+message on such a connection.
 """
 
 import asyncio

@@ -1,8 +1,9 @@
 """Listens on a node's one TCP port, and routes each connection to either the lanes or libp2p.
 
-p2pd cannot share a port, so the node listens and p2pd stays on loopback. The first bytes of a connection show its kind.
-A lane is served directly on the accepted socket, while a libp2p connection is copied to p2pd, still encrypted. To p2pd,
-every connection therefore comes from loopback, and `remote_host` recovers the true host.
+A *lane* is Tapestry's own encrypted connection for bulk data, and p2pd is the libp2p daemon. p2pd cannot share a port,
+so the node listens and p2pd stays on loopback. The first bytes of a connection show its kind. A lane is served directly
+on the accepted socket, while a libp2p connection is copied to p2pd, still encrypted. To p2pd, every connection
+therefore comes from loopback, and `remote_host` recovers the true host.
 """
 
 import asyncio

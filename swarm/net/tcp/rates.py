@@ -1,14 +1,17 @@
 """Measures this machine's link from the traffic of rounds, so that peers with faster links can own more chunks.
 
+A chunk's owner receives and averages that slice of every update. This traffic runs over *lanes*, which are direct TCP
+connections between peers.
+
 A round's rates are the highest that any sliding window of time shows for acknowledged and for received bytes. The
 kernel counts both for each connection (`TCP_INFO`), whereas the bytes that a peer writes into a buffer say nothing
 about its link. Two kinds of round are ignored:
 
 - Rounds of half a second or a few megabytes are too short to measure. They need no rate either, because latency decides
   how long they last.
-- In rounds where a fast peer's processor was the limit, its rate follows from the chunks that it owned, and would let
-  it own still more. Even the quiet windows of such a round are ignored, because the peer was then waiting for others,
-  and all its lanes would be limited to that rate in later rounds.
+- If a fast peer's processor was the limit, the rate reflects how many chunks it owned, and not its link. Counting that
+  rate would give it still more chunks. Even the quiet windows of such a round are ignored, because the peer was then
+  waiting for others, and all its lanes would be limited to that low rate in later rounds.
 """
 
 import asyncio
@@ -66,7 +69,10 @@ class _PathInfo(NamedTuple):
     min_round_trip_us: int  # tcpi_min_rtt
 
     def is_slow_with(self, packets: int) -> bool:
-        """Return whether a congestion window of this many packets allows only a low rate. Bits per µs are Mbit/s."""
+        """Return whether a congestion window of this many packets allows less than `_SMALL_WINDOW_MBIT_S`.
+
+        TCP sends one window per round trip, and bits per microsecond are Mbit/s.
+        """
         return 8 * self.packet_bytes * packets < _SMALL_WINDOW_MBIT_S * self.min_round_trip_us
 
 

@@ -1,6 +1,7 @@
-"""Spreads a lane's frames over additional TCP connections, called stripes, when a link is lossy and BBR is not allowed.
+"""Spreads the frames of a lane, a direct TCP connection for bulk data, over additional connections called stripes.
 
-CUBIC takes every lost packet for congestion, so at 150 ms and 1 % loss one connection carries only about 1 Mbit/s.
+This is for lossy links on which the kernel does not allow BBR congestion control. The default, CUBIC, takes every lost
+packet for congestion, so at 150 ms and 1 % loss one connection carries only about 1 Mbit/s.
 
 A striped frame is encrypted as a whole and then cut into pieces. For each piece, one byte on the main connection gives
 the number of the stripe that carries it, or says that the piece follows on the main connection. The receiver reads the

@@ -1,8 +1,8 @@
 """Keeps a peer connected to the swarm, by dialling the peers that it hears of and re-entering the DHT.
 
 This depends on no single peer, not even the bootstrap node. Peers that are missing from the DHT are dialled repeatedly:
-those given with `--join`, the voters, and those in the address book. A committee has few voters, so the address book is
-the only way to reach all other dialable peers.
+those given with `--join`, the voters, and those in the address book, which remembers other peers' addresses on disk. In
+a run where only a small committee votes, the address book is the only way to reach all other dialable peers.
 """
 
 import asyncio
@@ -108,7 +108,10 @@ class Contacts:
             turn += 1
 
     async def keep_passing_on(self) -> NoReturn:
-        """Store the entries of proxied peers whose relay this is at the DHT nodes that they cannot reach themselves."""
+        """Publish the announcements of the peers behind a proxy that use this one as their relay.
+
+        They cannot reach most DHT nodes themselves.
+        """
         me = self.transport.peer_id
         while True:
             await asyncio.sleep(_CONNECT_EVERY_S)

@@ -62,7 +62,7 @@ class Network:
     forwarding: Forwarding | None = None
 
     def carried_bytes(self) -> int:
-        """Return the bytes sent and received so far, over both the lanes and the daemon."""
+        """Return the bytes sent and received so far, both on direct connections (lanes) and through the daemon."""
         return self.transport.lanes.carried_bytes + self.daemon.carried_bytes
 
     def router_port(self) -> int:

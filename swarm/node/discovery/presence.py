@@ -1,6 +1,8 @@
 """Announces a peer in the DHT, and keeps a view of the other peers' announcements.
 
-The DHT supplies only addresses and progress. The voter set always comes from the commit records, never from here.
+An announcement is a signed entry with a peer's addresses, its progress, and its *phase*, which says what it is doing:
+for example "joining", "training", "ready" (it has an update), "auxiliary" or "leaving". The DHT supplies nothing else.
+In particular, the voter set always comes from the commit records.
 
 In a large swarm, only voters and auxiliary peers read all entries. The other peers read a sample, and look up any other
 peer when they open a stream to it (`LookupTransport`).
@@ -67,7 +69,9 @@ class Presence:
     dht: AuditedDHT
     wall_clock: WallClock
     open_round: Callable[[], int]
+    """Returns the number of the round that this peer is in."""
     say: Callable[[str], None]
+    """Logs a message for the user."""
 
     def __post_init__(self) -> None:
         self.mine = OwnAnnouncement()
@@ -192,7 +196,7 @@ class Presence:
             return  # The previous view stays.
         entries, total = sample
         self.total = max(total, len(entries))
-        self.is_sampled = total > WHOLE_ENTRIES
+        self.is_sampled = total > WHOLE_ENTRIES  # A larger DHT answers with a sample, unless all entries are asked for.
 
         invalid = self._replace_view(entries)
         if invalid and not self._invalid_entries:  # This is reported only when such entries first appear.

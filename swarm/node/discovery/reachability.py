@@ -1,7 +1,7 @@
 """Finds out whether other peers can reach this one, by asking them to dial it back at its start and then periodically.
 
-A peer that cannot be dialled takes part by dialling out, owns no chunk and never leads. A few of the peers that it
-asked become its relays, through which other undialable peers reach it.
+A peer that cannot be dialled takes part by dialling out. It never averages a chunk for others, and never leads a round.
+A few of the peers that it asked become its relays, through which other undialable peers reach it.
 
 A successful dial-back from the same machine proves nothing, because it passes no firewall. Until a peer on the internet
 answers, peers behind NAT also count as evidence. They dial every announced address, so one that never connects counts
@@ -105,7 +105,7 @@ class ReachabilityCheck:
     router_port: Callable[[], int] = lambda: 0
     """Returns the port that the router has agreed to forward, or 0."""
     is_entry: bool = False
-    """Whether peers enter the run through this one. If so, it stays dialable, or one wrong answer would stop all."""
+    """Whether this is a bootstrap node. It always stays dialable, or one wrong answer would lock all newcomers out."""
     idle_period_s: float = 0.0
     """The time for which other peers may leave the DHT unread."""
 
@@ -125,7 +125,10 @@ class ReachabilityCheck:
         """Whether each peer behind NAT on another machine has connected (True) or is overdue (False)."""
         self._arrival_limit_s = ARRIVAL_LIMIT_S + 2 * self.idle_period_s
         self._arrival_deadlines: dict[PeerId, float] = {}
-        """When each peer behind NAT should have connected. This is on its own clock, so a dead peer is never late."""
+        """When each peer behind NAT should have connected.
+
+        This is compared with the time of its newest announcement, so a peer that has died never becomes overdue.
+        """
         self._doubted = asyncio.Event()
 
     async def ask(self, peers: Sequence[PeerId]) -> Reach:

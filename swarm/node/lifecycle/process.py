@@ -5,6 +5,9 @@
 
     start the daemon -> fetch, verify and pin the charter -> join the DHT -> get a verified state -> run rounds
 
+To *pin* the charter is to save it in the state folder, so that later starts accept no other. The *seeds* are the peers
+that answered the first dials.
+
 Everything that happens becomes an event, which is written as a JSON line to stdout and to `STATE/events.jsonl`. The
 node stops on SIGTERM or when its trainer goes away, and then reports what it has saved (`stopping.py`).
 """
@@ -89,8 +92,8 @@ class Node:
         """Lock the state folder, and open the event log, the ledger and the key in it.
 
         Args:
-            tell: Receives every event, with its Unix time.
-            hosting: The additional duties of a bootstrap node.
+            on_event: Receives every event, with its Unix time.
+            hosting: The additional duties of a bootstrap node, or None for any other peer.
         """
         self._hosting = hosting
         self._config = config
@@ -120,6 +123,7 @@ class Node:
         self._status: PeerStatus | None = None
         """This peer's published figures, once the run is known."""
         self._services = Services(config, self._ledger, self._note)
+        # `dp` holds the settings for differential privacy, if this peer trains with it.
         self._private = None if config.dp is None else PrivateTraining(config.dp, self._state, self._sink)
         self._reports = Reports(self._sink, self._ledger, self._startup, self._private, is_gateway=config.is_gateway)
         self._tasks: list[asyncio.Task[None]] = []

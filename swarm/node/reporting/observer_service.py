@@ -2,8 +2,11 @@
 
     Observe(first) -> Observed(summary, head), any number of ObservedRecord, Missing      or Refusal
 
-Every answer needs a permit from the gate, and has its own kind in the ledger. Rounds take priority, so the size and
-rate of answers are limited, both for each observer and in total. A plain bootstrap node answers without a summary.
+`first` is the first round whose record is wanted, or 0 for no records, and `Missing` marks the end of the answer.
+
+Every answer needs a permit from the data policy's gate, and the ledger lists it under the kind `observed`. Rounds take
+priority, so the size and rate of answers are limited, both for each observer and in total. A bootstrap node that is not
+itself a peer has no figures, so it answers without a summary.
 """
 
 from collections import OrderedDict
@@ -46,12 +49,13 @@ ROUNDS_KEPT = 2 * ROUNDS_PUBLISHED
 class PeerStatus:
     """The figures that a peer publishes about itself. Pass every event of its node to `see`.
 
-    As in an export of the ledger, there are tiers: every observer gets the figures, but only those with a passport also
-    learn to whom the peer has sent data.
+    Every observer gets the figures. Only one with a passport, which certifies that the run has admitted it, also learns
+    to whom the peer has sent data.
     """
 
     def __init__(self, run: Run, identity: Identity) -> None:
         self._run_id = run.id
+        # The charter's `needs` is the oldest release that can take part, so every observer has that one or a later one.
         oldest_release = run.charter.needs or serialization.FIRST_RELEASE
         self._can_include_held_out = not serialization.is_newer(_HELD_OUT_RELEASE, oldest_release)
         self._identity = identity
@@ -76,7 +80,7 @@ class PeerStatus:
             self._too_slow_s = None
 
     def sealed(self, now_s: float, *, may_publish_loss: bool, with_links: bool) -> wire.Sealed:
-        """Return the current figures as a signed `Summary`.
+        """Return the current figures as a signed `wire.Summary`, whose definition explains the fields.
 
         Args:
             may_publish_loss: Whether to include figures that depend on the training data.

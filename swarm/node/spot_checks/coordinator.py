@@ -1,7 +1,8 @@
 """Coordinates spot checks, which test whether a trainer's updates really come from the text that it claims.
 
-The *coordinator* is a member's auxiliary peer. As an owner it receives chunks of the updates, and it has the shared
-text, but it has no GPU. It therefore borrows another trainer, the *checker*, to compute gradients:
+The *coordinator* is a member's auxiliary peer. In the all-reduce it owns (averages) some chunks, so it receives those
+chunks of every update. It also has the shared text, but no GPU. It therefore borrows another trainer, the *checker*, to
+compute gradients:
 
   1. During a round, the coordinator keeps a few chunks of the updates of the peers that are due for a check.
   2. It asks each of those peers for its *claim*, which lists the sequences that it has trained on. It samples some of
@@ -10,6 +11,9 @@ text, but it has no GPU. It therefore borrows another trainer, the *checker*, to
      sequence's gradient and each update.
   4. The findings add up to a verdict (`verdicts.py`), which reaches the commit record through the coordinator's join
      request (`swarm.chain.verdicts`).
+
+A *finding* is one check's t statistic for one peer, which is high if its update fits its claim. A *verdict* sets the
+peer's *standing*: unchecked, checked or failed. A *household* is the set of peers at one network address.
 
 The checker learns neither whose chunks it has, nor which sequences were claimed. No round waits for any of this.
 Frames, events and the charter call a spot check an "audit", because those names are part of released formats.
@@ -71,10 +75,12 @@ _CHECKER_ROUNDS = 6
 """The minimum number of rounds that a checker gets for its answer."""
 _POLLS_PER_ROUND = 10
 _MAX_STRIKES = 3
-"""A peer that gives no claim this often in a row becomes a newcomer again. One that sends only weight decay fails."""
+"""After this many missing claims in a row, a peer is unchecked again. After as many updates that consist only of weight
+decay, it fails."""
 _FULL_REPORTERS = 2
 """The number of coordinators that repeat all verdicts in every join request. Others report only what differs."""
 _MAX_CASES = 4 * wire.MAX_PEERS
+"""The number of peers for which verdicts and cases are kept in memory."""
 
 _Text = list[tuple[str, bytes]]
 """The sequences for one checked peer, controls first, each with the digest of its corpus."""
@@ -109,7 +115,7 @@ class _Case:
 
     @property
     def is_doubtful(self) -> bool:
-        """Whether the evidence so far points towards a failure."""
+        """Whether the evidence so far points towards a failure: a decay-only update, or under half the expected t."""
         if self.decay_only_updates > 0:
             return True
         total_t = sum(finding.t for finding in self.findings)
@@ -147,7 +153,7 @@ class _ClaimedSequence(NamedTuple):
 
 def spot_check_bytes(run: Run, chunks: int) -> float:
     """Return an upper estimate of the traffic for one spot check that uses this many chunks of each update."""
-    text_bytes = wire.MAX_CHECKED_SEQUENCES * 4 * run.charter.training.sequence_length
+    text_bytes = wire.MAX_CHECKED_SEQUENCES * 4 * run.charter.training.sequence_length  # At most 4 bytes per token.
     return wire.MAX_CHECKED_PEERS * chunks * run.part_bytes(0) + text_bytes
 
 
@@ -320,7 +326,11 @@ class SpotCheckCoordinator:
         return max(0.5, self._ctx.run.charter.training.round_seconds / _POLLS_PER_ROUND)
 
     def _budget_earned(self, sample: _Sample) -> float:
-        """Return the number of spot checks that a round pays for, with its training or its traffic if that is less."""
+        """Return the number of spot checks that a round adds to the budget.
+
+        That is `BUDGET_SHARE` of the checks that would use as many sequences as the round, or as many bytes if those
+        are fewer. For example, a round with 40 times the sequences and bytes of a check pays for one.
+        """
         run = self._ctx.run.of_round(sample.roster.round)
         sequences = sum(sample.tokens.values()) / run.charter.training.sequence_length
         sent_bytes = len(sample.tokens) * (run.part_bytes_total + run.encoded_bytes_total)
@@ -352,7 +362,8 @@ class SpotCheckCoordinator:
         checker_household = self._household(roster, checker)
         waiting = [peer for peer in waiting if peer not in checker_household]
         peers = waiting[: wire.MAX_CHECKED_PEERS - 1]
-        # A failure counts only beside a peer that does better, so the last place goes to one that is likely to pass.
+        # A low t counts against a peer only if another does better in the same check. The last place therefore goes to
+        # the peer that is most likely to pass.
         remaining = waiting[len(peers) :]
         if remaining:
             peers.append(min(remaining, key=lambda peer: (cases[peer].is_doubtful, -self._standing(peer))))
@@ -515,6 +526,7 @@ class SpotCheckCoordinator:
         if answer is None or not _are_valid_cosines(answer, len(rows), len(texts)):
             return []
 
+        # Undo the shuffle. There is a row for each of the S sequences, and a column for each of the P peers.
         cosines_SP = np.array(answer.rows)[np.argsort(order)]
         statistics = t_statistics(cosines_SP, [len(text) for text in texts.values()])
 
@@ -554,7 +566,7 @@ class SpotCheckCoordinator:
     # --- reaching verdicts --------------------------------------------------------------------------------------------
 
     def _note_missing_claim(self, peer: PeerId) -> None:
-        """Postpone the check of a peer that gave no claim, and make it a newcomer again if that keeps happening."""
+        """Postpone the check of a peer that gave no claim, and reset it to unchecked if that keeps happening."""
         case = self._cases[peer]
         case.missing_claims += 1
         if case.missing_claims >= _MAX_STRIKES and not case.decay_only_updates:

@@ -1,6 +1,10 @@
 """A trainer's side of spot checks: reporting which sequences it has read, and computing cosines as a checker.
 
-The trainer has no network, so its node answers the coordinator (`coordinator.py`) through files in the scratch folder:
+A spot check tests whether a peer really trained on the text that it lists in its *claim*. An auxiliary peer, the
+coordinator (`coordinator.py`), asks a second trainer, the *checker*, for the cosines between that peer's update and the
+gradients of some sequences. Every trainer may play either part.
+
+The trainer has no network, so its node answers the coordinator through files in the scratch folder:
 
     claim-N.msgpack   written by the trainer: the sequences that it has read for a recent round
     audit.msgpack     written by the node: chunks of other peers' updates, and the sequences to test them against
@@ -41,7 +45,10 @@ Request = wire.GetClaim | wire.OpenAudit | wire.GetCosines
 
 
 def claimed_rounds(run: Run, round_number: int) -> range:
-    """Return the recent rounds whose steps are in a round's update. A fragment collects steps since its last turn."""
+    """Return the recent rounds whose steps are in a round's update.
+
+    If the model is averaged in n fragments, one per round, each update has the steps of the last n rounds.
+    """
     count = min(_MAX_CLAIMED_ROUNDS, run.fragments.count)
     return range(max(0, round_number - count) + 1, round_number + 1)
 

@@ -1,11 +1,13 @@
 """The statistics that turn a spot check's cosines into a verdict on a peer.
 
-An update aligns better with the gradients of the sequences that it was trained on than with those of control sequences
-from the same shards. A two-sample t-test measures the difference. For any other vector the two groups are alike, so its
-t statistic is roughly standard normal.
+A spot check tests whether a peer really trained on the sequences that it claims. Another peer, the checker, computes
+the cosine between the update and the gradient of each sequence. An honest update aligns better with the claimed
+sequences than with control sequences from the same shards, and a two-sample t-test measures the difference. For any
+other vector the two groups are alike, so its t statistic is roughly standard normal.
 
 A low t alone proves nothing, because the checker may be broken, or the test may be too weak for this model and text. It
-therefore counts against a peer only to the extent that other peers did better in the same check.
+therefore counts against a peer only to the extent that other peers did better in the same check. The results of several
+checks decide the peer's *standing*: unchecked, checked or failed.
 
 Shapes: S sequences, P peers.
 """
@@ -85,7 +87,9 @@ def _expected_t(peer: int, statistics: Sequence[float], tokens: Sequence[int]) -
     if clear_passes:
         return median_low(clear_passes)
 
-    # Without a clear pass, the best t is probably lucky, and an honest peer could not live up to it.
+    # Without a clear pass, the best t is probably lucky, and an honest peer could not live up to it. Use the second
+    # best t, or the best one less the margin for luck if that is higher. The two zeros keep the result from being
+    # negative.
     scaled = [t * scale for t, scale in others]
     second_best = sorted([0.0, 0.0, *scaled])[-2]
     discounted = [(t - _LUCK_MARGIN) * scale for t, scale in others]
@@ -113,8 +117,8 @@ def find_decay_only_peers(
 def decide_standing(findings: Sequence[Finding], current: Standing) -> Standing | None:
     """Return the standing that follows from a peer's findings since its last verdict, or None if more are needed.
 
-    A change of standing must hold even without the findings of any one household, so that the checkers of a single
-    person can never decide it.
+    A change of standing must hold even without the findings of any one household (the checkers at one address), so
+    that a single person can never decide it.
     """
     if current is Standing.CHECKED and (_passes(findings) or _passes(findings[-1:])):
         return current
@@ -146,7 +150,10 @@ def _passes(findings: Sequence[Finding]) -> bool:
 
 
 def _fails(findings: Sequence[Finding]) -> bool:
-    """Return whether the least-squares ratio of observed to expected t is low, and enough was expected to tell."""
+    """Return whether the peer reaches too little of the expected t, although enough was expected to tell.
+
+    `observed / expected` is the least-squares slope of t over expected t, which is about 1 for an honest peer.
+    """
     expected = sum(finding.expected_t**2 for finding in findings)
     observed = sum(finding.t * finding.expected_t for finding in findings)
     return expected > _MIN_EXPECTED_T**2 and observed < _FAILING_SHARE * expected
